@@ -2,35 +2,57 @@
 //! [`Core::handle`] together with the time, carries out the effects from [`Core::next_effect`], and wakes the core at
 //! [`Core::next_deadline`].
 //!
-//! The crate foca keeps the list of members (SWIM with suspicion: Das, Gupta and Motivala, 2002). `swim` connects
-//! it. The other submodules do what foca leaves to its user:
+//! # How an offer reaches the balancers
 //!
+//! 1. A backend's core gets its offer as [`Input::Offer`], and stores it in the node's record under a new version.
+//! 2. It sends the record to every member, balancers first, and retries until each one acknowledges it (`records`).
+//! 3. A balancer's core gets the record as [`Input::Message`]. It checks the sender's key (`trust`), and stores the
+//!    offer in the backend's [`Peer`]. An offer that does not fit into a datagram follows over TCP (`large_offer`).
+//! 4. The balancer pings the backend, and withholds the offer until the backend has replied (`echo`).
+//! 5. The balancer builds a new roster with the offer, and emits it as [`Effect::Roster`] (`publish`). The rest of the
+//!    program computes the pools from that roster.
+//! 6. The balancer reports to the backend which problems it has with the offer (`feedback`).
+//!
+//! # The other submodules
+//!
+//! The crate foca keeps the list of members (SWIM with suspicion: Das, Gupta and Motivala, 2002). The submodules add
+//! what foca leaves to its user.
+//!
+//! Membership and failure detection:
+//!
+//! - `swim`: configures foca, and passes packets and timers to and from it.
 //! - `join`: sends join requests to the seeds with backoff, because foca does nothing without members. An isolated node
 //!   rejoins as a newcomer. A node whose clock went back learns the epoch to exceed.
-//! - `records`: each node sends its record (name, role, applications) directly to all members, which acknowledge it.
-//!   Every message names the record version of its sender, so a member that missed a change requests the record.
-//! - `large_offer`: a balancer asks for applications that do not fit into a record, and their node sends them over TCP.
+//! - `leave`: graceful shutdown. After its leave message the node ignores all messages, because one of them could make
+//!   it join again.
+//! - `guard`: a node that was paused, short of CPU time or unable to receive does not mark others as down. The number
+//!   of members that one node can introduce is limited.
+//! - `extension`: lists our extensions of foca's protocol, so that a simulation can disable one.
+//!
+//! Addresses and routes:
+//!
 //! - `address`: the advertised address changes only after another member has confirmed the new one.
-//! - `route`: answers a node behind NAT at the source of its datagrams, and keeps that route open.
+//! - `route`: replies to a node behind NAT at the source of its datagrams, and keeps that route open.
 //! - `forward`: balancers forward the gossip between backends that cannot reach each other.
-//! - `trust`: what the key of a message proves, which key a message gets, and the passes of invited backends.
+//!
+//! Keys and trust:
+//!
+//! - `trust`: checks what the key of a message proves, chooses the key for sending, and admits invited backends.
 //! - `mesh`: balancers hand out the key with which backends talk to each other.
 //! - `updates`: filters what one member says about another, which is unverified.
 //! - `hints`: limits how many unverified members a backend can add.
 //! - `keys`: key rotation and removals. A node without an accepted key leaves the roster at once.
-//! - `echo`: fast failure detection: balancers ping the backends and each other twice a second.
+//!
+//! Messages on behalf of other crates:
+//!
+//! - `spares`: balancers request more tunnel connections from a backend.
+//! - `index`: balancers announce to each other which documents they have.
+//!
+//! Diagnostics for the user:
+//!
 //! - `clock`: detects clock skew between this machine and other members.
 //! - `firewall`: reports firewalls that block UDP between this node and another.
-//! - `versions`: names the members whose messages this version cannot read.
-//! - `feedback`: balancers tell a backend which problems they have with its applications.
-//! - `spares`: balancers ask a backend for more tunnel connections.
-//! - `index`: balancers tell each other which documents they have.
-//! - `guard`: a node that was paused, short of CPU time or unable to receive does not mark others as down. The number
-//!   of members that one node can introduce is limited.
-//! - `leave`: graceful shutdown. After its leave message the node ignores all messages, because one of them could make
-//!   it join again.
-//! - `publish`: builds the roster for the rest of the program.
-//! - `extension`: names these extensions of foca's protocol, so that a simulation can disable one.
+//! - `versions`: reports the members whose messages this version cannot read.
 //!
 //! This module does no I/O.
 
@@ -112,8 +134,8 @@ use super::record::{Apps, AppsDigest, Catalog, Holder, Presence, Record};
 /// for tunnels. QUIC uses the same number (RFC 9000, 14).
 pub(crate) const DATAGRAM_BYTES_MAX: usize = 1200;
 
-/// The core accepts no more members than this. Clusters are much smaller; the limit protects the memory of all nodes
-/// from a faulty member that has the cluster key.
+/// Maximum number of members that the core accepts. Real clusters are much smaller. The limit protects the memory of
+/// all nodes from a faulty member that has the cluster key.
 pub(crate) const MEMBERS_MAX: usize = 4096;
 
 /// Maximum number of nodes that can become a [`Peer`] by sending a record or a pass. It exceeds [`MEMBERS_MAX`],
@@ -142,17 +164,17 @@ pub(crate) enum Input<'a> {
     Undecryptable(SocketAddr),
     /// An authentic message arrived from this address.
     Message { from: SocketAddr, sender: Sender, bytes: &'a [u8] },
-    /// The seed store named these addresses.
+    /// The seed stores list these addresses.
     Seeds(Vec<SocketAddr>),
-    /// Members have had these addresses, and may be back.
+    /// Send one join request to each of these addresses of former members, which may be back.
     RequestJoin(Vec<SocketAddr>),
-    /// An earlier process of this node has seen these members going down.
+    /// An earlier process of this node saw these members go down. The roster should list them.
     Remember(Vec<Member>),
     /// The applications of this node, or their states, changed.
     Offer(Offer),
-    /// This balancer is about to stop, or no longer.
+    /// Whether this balancer is about to stop.
     Stopping(bool),
-    /// A deploy of this backend began to be watched, or has ended.
+    /// The deploys of this backend changed: the watch of one has started or finished.
     Deploys(Deploys),
     /// This balancer has computed its pools from this roster, and has this feedback for each backend.
     OfferFeedback { roster: Arc<Roster>, feedback: HashMap<NodeId, OfferFeedback> },
@@ -160,21 +182,21 @@ pub(crate) enum Input<'a> {
     RequestSpares(Vec<SpareRequest>),
     /// The index of this balancer's documents about a topic changed to this digest.
     Index(Topic, DocumentDigest),
-    /// This machine has these addresses that others may reach, the preferred one first.
+    /// The addresses of this machine that other nodes may reach, the preferred one first.
     LocalAddresses(Vec<IpAddr>),
-    /// The interface whose address this node advertises has this address now.
+    /// The network interface whose address this node advertises has changed to this address.
     Advertise(SocketAddr),
     /// A member has sent encoded applications over TCP.
     Apps(&'a [u8]),
-    /// An [`Effect::DiagnoseSeed`] ended.
+    /// The result of an [`Effect::DiagnoseSeed`]: why the seed does not reply over UDP, and its version of scrimp.
     SeedDiagnosed { addr: SocketAddr, outcome: Failure, version: Option<Release> },
-    /// A node with the cluster key probed this node over TCP from this address, because it gets no answer over UDP.
+    /// A node with a valid key probed this node over TCP from this address, because it gets no reply over UDP.
     ProbedOverTcp(IpAddr, NodeName, Option<Release>),
-    /// A datagram with an unknown first byte arrived from this address.
+    /// A datagram with an unknown first byte arrived from this address. Its sender may run a newer version of scrimp.
     NewerEnvelope(SocketAddr),
     /// The pass or the keys of this node changed.
     Credentials(Arc<Credentials>),
-    /// This balancer knows these removals now.
+    /// The list of removed backends that this balancer knows has changed.
     Removals(Arc<Removals>),
     /// This node shuts down and should leave the cluster gracefully.
     Leave,
@@ -191,9 +213,9 @@ pub(crate) enum Effect {
     Keys(Arc<Keyring>),
     /// Publish the changed report on the cluster keys of all members.
     KeyReport(Arc<KeyReport>),
-    /// Send these encoded applications over TCP to a balancer, unless that is in progress.
+    /// Send these encoded applications over TCP to a balancer, unless a transfer to it is already in progress.
     SendApps { to: SocketAddr, apps: Arc<[u8]> },
-    /// Find out over TCP why a seed does not answer.
+    /// Find out over TCP why a seed does not reply over UDP.
     DiagnoseSeed(SocketAddr),
     /// Publish the changed roster.
     Roster(Arc<Roster>),
@@ -203,10 +225,10 @@ pub(crate) enum Effect {
     Indexes(Arc<BTreeMap<Topic, Indexes>>),
     /// Dial more tunnel connections to a balancer.
     DialSpares(SpareRequest),
-    /// All members have acknowledged the newest record of this node, or did not answer several attempts.
+    /// Every member has acknowledged the newest record of this node, or has ignored all attempts to send it.
     RecordDelivered,
-    /// Count that this node took a newer epoch at the same address: others had marked it as down, knew another run at
-    /// its address, or it was isolated and joined again.
+    /// Count a renewal: this node took a newer epoch at the same address. That happens if other members marked it as
+    /// down or knew another run at its address, or if it was isolated and joined again.
     Renewed,
     /// Seal under a new session, because other nodes may drop messages of the current one as replays.
     NewSession,
@@ -223,11 +245,12 @@ pub(crate) enum Dropped {
     Invalid,
     /// The message is for another run, most likely for this node before its restart.
     Misaddressed,
-    /// The message introduces more members than allowed, or exceeds its sender's share of forwarded messages.
+    /// The message introduces more members than allowed, or exceeds the rate at which its sender may have messages
+    /// forwarded.
     Excess,
 }
 
-/// Timers of the core; those of foca are wrapped.
+/// A scheduled action of the core.
 #[derive(Debug, PartialEq, Eq)]
 enum Timer {
     Foca(foca::Timer<Identity>),
@@ -239,9 +262,9 @@ enum Timer {
     RequestApps(NodeId),
     Echo(NodeId),
     RepeatIndex,
-    /// Sends the mesh key to a backend, after this many attempts.
+    /// Sends the mesh key to a backend. The number counts the earlier attempts.
     SendMesh(NodeId, u32),
-    /// Shows the pass to unknown balancers, after this many attempts.
+    /// Sends this backend's pass to the balancers that it has not met. The number counts the earlier attempts.
     GreetBalancers(u32),
     ExpireMeshKeys,
     CheckKeys,
@@ -295,6 +318,7 @@ impl Timers {
 /// Everything known about another node. It may be a member, a former member or not yet a member.
 #[derive(Debug)]
 struct Peer {
+    /// The address that the peer advertises.
     addr: SocketAddr,
     state: MemberState,
     state_since: SystemTime,
@@ -318,12 +342,13 @@ struct Peer {
 
     /// When the peer's last message arrived.
     last_heard: Option<Instant>,
-    /// When its last reply to an echo request arrived.
+    /// When the peer's last reply to an echo request arrived.
     last_reply: Option<Instant>,
     echo: Option<Echo>,
     route: Route,
+
     trust: PeerTrust,
-    /// The version of this balancer's announcement of the mesh that it has acknowledged.
+    /// The newest version of this balancer's mesh announcement that the peer has acknowledged.
     mesh_version: u32,
     unreadable: versions::Unreadable,
 }
@@ -379,6 +404,7 @@ pub(crate) struct Core {
     index: Index,
 
     foca: Foca<Identity, Codec, StdRng, NoCustomBroadcast>,
+    /// Collects foca's packets, timers and notifications until [`Core::drain_foca`] processes them.
     runtime: AccumulatingRuntime<Identity>,
     /// All other nodes that this node knows.
     peers: HashMap<NodeId, Peer>,
@@ -461,6 +487,7 @@ impl Core {
             #[cfg(any(test, feature = "testing"))]
             without: None,
         };
+
         core.begin_joining(now);
         core.schedule(now, UPKEEP_INTERVAL, Timer::Upkeep);
         core.publish(now);
@@ -470,7 +497,7 @@ impl Core {
     /// Handles an event that happened at `now`.
     ///
     /// # Errors
-    /// When a message was dropped. Only valid parts of it may have changed the state.
+    /// If the event is a message that was dropped. Its valid parts may still have changed the state.
     pub(crate) fn handle(&mut self, now: Instant, input: Input<'_>) -> Result<(), Dropped> {
         let identity_before = *self.foca.identity();
         self.correct_for_stall(now);
@@ -481,15 +508,16 @@ impl Core {
 
         // A changed address does not count as a renewal, because the node chose it itself.
         let identity = *self.foca.identity();
-        // A changed address does not count as a renewal, because the node chose it itself.
         if identity != identity_before && identity.addr == identity_before.addr {
             self.effects.push_back(Effect::Renewed);
         }
+
         self.report_delivery();
         outcome
     }
 
-    /// Returns whether all members have acknowledged the newest record of this node or did not answer.
+    /// Returns whether every member has acknowledged the newest record of this node, or has ignored all attempts to
+    /// send it.
     pub(crate) fn is_record_delivered(&self) -> bool {
         self.delivered_version == self.record.version
     }
@@ -588,6 +616,7 @@ impl Core {
 
     // === messages ===
 
+    /// Checks a decrypted message, and handles it if its sender may send it and it is addressed to this run.
     fn receive(&mut self, now: Instant, from: SocketAddr, sender: Sender, bytes: &[u8]) -> Result<(), Dropped> {
         match message::split_hop(bytes) {
             Some((Hop::To(node), bytes)) => return self.forward(now, sender, node, bytes),
@@ -595,6 +624,7 @@ impl Core {
             Some((Hop::Through(balancer), bytes)) => return self.receive_forwarded(now, from, balancer, bytes),
             None => {}
         }
+
         let (stamp, message) = message::decode(bytes).ok_or(Dropped::Invalid)?;
         let arrival = Arrival { node: stamp.node, path: Path::Direct(plain(from)), sender: None };
         self.arrival = Some(arrival);
@@ -606,6 +636,8 @@ impl Core {
             }
             return Err(Dropped::Invalid);
         }
+
+        // A pass needs no authorization, because it is how an invited backend gets authorized.
         if let Message::Pass(bytes) = message {
             return self.handle_pass(now, from, sender, &stamp, bytes);
         }
@@ -622,6 +654,7 @@ impl Core {
         }
     }
 
+    /// Handles an authorized message that is addressed to this run.
     fn handle_message(
         &mut self,
         now: Instant,
@@ -657,17 +690,19 @@ impl Core {
             Message::Mesh(bytes) => self.handle_mesh(now, from, &stamp, bytes)?,
             Message::MeshAck(version) => self.handle_mesh_ack(stamp.node, version),
         }
+
         self.note_sender(now, &stamp);
         self.note_address(now, &stamp);
         self.note_arrival(now);
         Ok(())
     }
 
-    /// Updates the entry of a message's sender. Requests its record if the message names a newer version.
+    /// Records that the sender of a message was heard. Requests its record if the header announces a newer version.
     fn note_sender(&mut self, now: Instant, stamp: &Stamp) {
         let Some(peer) = self.peers.get_mut(&stamp.node) else {
             return;
         };
+
         peer.last_heard = Some(now);
         peer.introducer = None;
         peer.exchange.announced_version = peer.exchange.announced_version.max(stamp.version);
@@ -678,7 +713,7 @@ impl Core {
         }
     }
 
-    /// Returns the entry of a node, and creates it if the node is unknown.
+    /// Returns the peer with this id, and creates it if the node is unknown.
     fn peer_entry(&mut self, now: Instant, node: NodeId, addr: SocketAddr) -> &mut Peer {
         let wall = self.wall_time(now);
         let sender = self.current_sender(node);

@@ -90,7 +90,7 @@ impl Core {
         self.send(to.addr, to.node, Message::Time(time.as_secs()));
     }
 
-    /// Handles a member's answer to [`Message::TimeRequest`].
+    /// Handles a member's reply to [`Message::TimeRequest`].
     pub(super) fn handle_time(&mut self, now: Instant, node: NodeId, seconds: u64) {
         let Some(reported) = UNIX_EPOCH.checked_add(Duration::from_secs(seconds)) else { return };
         let own = self.clocks.own.wall_at(now);
@@ -101,6 +101,7 @@ impl Core {
         if samples.len() > SAMPLES_MAX {
             samples.pop_front();
         }
+
         self.schedule_publish(now);
     }
 

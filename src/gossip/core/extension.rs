@@ -25,7 +25,7 @@ pub(crate) enum Extension {
     Rejoin,
     /// A node that is not a member retries its join requests.
     JoinRetries,
-    /// A node that restarted with its clock set back is told the epoch that it must exceed.
+    /// A node that restarted with its clock set back is sent the epoch that it must exceed.
     NewerEpochNotice,
 }
 

@@ -2,9 +2,9 @@
 //! many requests and connections are still open at a backend that drains. During a watched deploy, it also has the
 //! traffic of the old and the new program.
 //!
-//! A balancer sends its feedback when it has evaluated a new offer, also if there are no problems, and when it changes.
-//! It repeats problems and open requests every 5 s. A backend forgets them if they are not repeated for 15 s, or if the
-//! balancer is down. This module does no I/O.
+//! A balancer sends its feedback when it has evaluated a new offer, even if there are no problems, and whenever the
+//! feedback changes. It repeats problems and open requests every 5 s. A backend forgets them if they are not repeated
+//! for 15 s, or if the balancer is down. This module does no I/O.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
@@ -37,10 +37,11 @@ pub(super) struct Feedback {
     offer: OfferFeedback,
 }
 
-/// Replaces the problems that do not fit into a message by their number.
+/// Truncates the problems to those that fit into a datagram, and appends how many were left out.
 fn shorten(OfferFeedback { problems, traffic, floating, .. }: &mut OfferFeedback) {
     let floating_bytes: usize = floating.iter().map(|pair| wire::encode(pair).len()).sum();
     let mut bytes = FRAME_BYTES_MAX + wire::encode(traffic).len() + floating_bytes;
+
     let mut count = 0;
     for problem in &*problems {
         bytes += wire::encode(&wire::Part(Some(problem))).len();
@@ -49,6 +50,7 @@ fn shorten(OfferFeedback { problems, traffic, floating, .. }: &mut OfferFeedback
         }
         count += 1;
     }
+
     let left_out = u32::try_from(problems.len() - count).unwrap_or(u32::MAX);
     if left_out > 0 {
         problems.truncate(count);
@@ -56,14 +58,14 @@ fn shorten(OfferFeedback { problems, traffic, floating, .. }: &mut OfferFeedback
     }
 }
 
-/// The feedback between this node and another. A balancer uses the first two fields, a backend the last one.
+/// The feedback between this node and one peer.
 #[derive(Debug, Default)]
 pub(super) struct PeerFeedback {
     /// On a balancer: the last offer of the backend that it has evaluated, and its feedback about that offer.
     evaluated: Option<(Arc<Offer>, OfferFeedback)>,
     /// On a balancer: the last encoded feedback that it has sent to the backend.
     sent: Vec<u8>,
-    /// The last feedback from the balancer, and when it arrived.
+    /// On a backend: the last feedback from the balancer, and when it arrived.
     received: Option<(Instant, Feedback)>,
 }
 
@@ -109,7 +111,8 @@ impl Core {
         }
     }
 
-    /// Repeats the problems of this balancer, and forgets those of balancers that did not repeat theirs.
+    /// On a balancer, resends all feedback that is not empty. On a backend, forgets the problems that a balancer has
+    /// not repeated for [`FORGET_AFTER`].
     pub(super) fn repeat_feedback(&mut self, now: Instant) {
         let nodes: Vec<NodeId> = self.peers.keys().copied().collect();
         for node in nodes {
@@ -128,6 +131,7 @@ impl Core {
         }
     }
 
+    /// Stores the feedback of the balancer `node` about this node's offer.
     pub(super) fn handle_feedback(&mut self, now: Instant, node: NodeId, bytes: &[u8]) -> Result<(), Dropped> {
         let feedback: Option<Feedback> = wire::decode(bytes);
         let Some(peer) = self.peers.get_mut(&node) else {
@@ -178,7 +182,8 @@ impl Core {
         by_name
     }
 
-    /// See [`JoinReport::has_offer`](scrimp_report::JoinReport::has_offer).
+    /// Returns the active balancers that have confirmed an offer of this node by sending feedback. If this node has no
+    /// applications, returns all active balancers.
     pub(super) fn balancers_with_offer(&self) -> BTreeSet<NodeName> {
         let has_offer = |peer: &&Peer| self.record.states.is_empty() || peer.feedback.received.is_some();
         let balancers = self.peers.values().filter(|peer| peer.is_active_balancer()).filter(has_offer);
@@ -194,10 +199,11 @@ impl Core {
         self.peers.iter().filter(|(_, peer)| peer.is_active_balancer()).filter_map(report).collect()
     }
 
-    /// Returns whether all active balancers have evaluated the newest offer of this node. Ignores balancers that
-    /// have sent no feedback yet. Balancers do not evaluate an empty offer.
+    /// Returns whether all active balancers have evaluated the newest offer of this node. Ignores balancers that have
+    /// sent no feedback yet. An empty offer counts as evaluated, because balancers send no feedback about it.
     ///
-    /// Feedback counts once it is published. Otherwise the status could lack a problem after a command has waited for it.
+    /// Returns `false` while feedback waits to be published. Otherwise the status could lack a problem after a command
+    /// has waited for the feedback.
     pub(crate) fn is_offer_evaluated(&self) -> bool {
         if self.record.states.is_empty() {
             return true;
@@ -217,7 +223,7 @@ impl Peer {
         let version = self.record.as_ref()?.version;
         if let Some(error) = self.fetch_error() {
             let problems = vec![OfferProblem::NotFetched(error.clone().into())];
-            // Without any offer, this balancer sends nothing there.
+            // A balancer that has no offer of the backend routes nothing to it, so it can report zero open requests.
             let open = self.offer.is_none().then_some(0);
             return Some(Feedback { version, offer: OfferFeedback { problems, open, ..OfferFeedback::default() } });
         }

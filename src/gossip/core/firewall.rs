@@ -1,4 +1,4 @@
-//! Detects firewalls that block the gossip's UDP, and tells the user which port to open between which machines.
+//! Detects firewalls that block the gossip's UDP, and reports which port to open between which machines.
 //!
 //! This module does no I/O.
 
@@ -11,13 +11,16 @@ use scrimp_report::problem::Problem;
 
 use super::{Core, MemberState, NodeId, Peer, Reach};
 
-/// Requests for a record use exponential backoff. A backoff above this value means that five requests within 3 s had no
-/// answer.
+/// A peer counts as silent once the backoff of the requests for its record exceeds this value. By then, five requests
+/// within 3 s had no reply.
 const SILENT_REQUEST_DELAY: Duration = Duration::from_secs(3);
-/// A node that cannot join probes over TCP every 10 to 15 s. Its problem is forgotten after this time.
+
+/// Time after which a TCP probe is no longer reported. A node that still cannot join probes again every 10 to 15 s.
 const FORGET_AFTER: Duration = Duration::from_secs(20);
+
 /// Time after a new member has joined in which TCP probes are ignored: it may have sent them before it joined.
 const JOIN_TIME: Duration = Duration::from_secs(1);
+
 /// Maximum number of remembered nodes that probed over TCP.
 const PROBERS_MAX: usize = 16;
 
@@ -87,7 +90,7 @@ impl Peer {
             || self.exchange.request_delay.is_some_and(|delay| delay > SILENT_REQUEST_DELAY)
     }
 
-    /// Describes a member that does not answer this node although other members hear it.
+    /// Describes a member that does not reply to this node although other members hear it.
     fn silence_problem(&self, core: &Core) -> Option<Problem> {
         // Check `was_in_roster` too: a node that went down before its first roster keeps its initial state, `Alive`.
         let is_alive = self.was_in_roster && self.state == MemberState::Alive;

@@ -1,7 +1,8 @@
 //! Forwards gossip between two backends that cannot reach each other, so that foca sees a full mesh.
 //!
-//! A backend sends directly as long as the other one answers directly. Otherwise it also sends a copy through a balancer.
-//! Datagrams between a backend and a balancer are never forwarded, so a balancer's echo requests measure its own path.
+//! A backend sends directly as long as the other one replies directly. Otherwise it also sends a copy through a
+//! balancer. Datagrams between a backend and a balancer are never forwarded, so a balancer's echo requests measure its
+//! own path.
 //!
 //! This module does no I/O.
 
@@ -25,7 +26,9 @@ const REPLY_TIMEOUT: Duration = Duration::from_millis(140);
 /// Outside a private network, a direct route counts as open for this long after the last datagram. Some NAT routers and
 /// stateful firewalls forget a flow after 20 s.
 const OPEN_FOR: Duration = Duration::from_secs(15);
-/// A backend keeps the balancer through which another one has reached it, if it has heard that balancer in this time.
+
+/// Messages to a backend go through the balancer that forwarded its last message, if that balancer was heard within
+/// this time.
 const FORWARDER_HEARD: Duration = Duration::from_millis(700);
 
 /// A balancer forwards about this many datagrams per second at most. All members get an equal share.
@@ -46,11 +49,13 @@ pub(super) struct Link {
     requested_at: Option<Instant>,
     /// The balancer that has forwarded the backend's last indirect message.
     through: Option<NodeId>,
-    /// The start of the current second, and how many of its datagrams this balancer has forwarded in it.
+    /// On a balancer: the start of the current one-second window, and how many datagrams the backend has sent in it for
+    /// forwarding.
     forwarded: Option<(Instant, usize)>,
 }
 
 impl Link {
+    /// Records the path on which a message from the backend has arrived.
     pub(super) fn note(&mut self, path: Path) {
         match path {
             Path::Direct(_) => self.requested_at = None,
@@ -58,7 +63,7 @@ impl Link {
         }
     }
 
-    /// Counts a datagram. Returns `false` if it exceeds the share.
+    /// Counts a datagram to forward. Returns `false` if it exceeds `share`, the limit per second.
     fn admit(&mut self, now: Instant, share: usize) -> bool {
         let current = self.forwarded.filter(|(began, _)| now - *began < Duration::from_secs(1));
         let (began, count) = current.unwrap_or((now, 0));
@@ -73,8 +78,8 @@ impl Peer {
         self.route.link.through.is_some() && self.route.source.is_none()
     }
 
-    /// Returns whether a datagram from another backend probably reaches this one directly. In a private network it
-    /// does until a request has no answer.
+    /// Returns whether a datagram from another backend probably reaches this backend directly. In a private network
+    /// that is assumed until a request gets no reply.
     fn is_open(&self, now: Instant) -> bool {
         let ip = self.addr.ip();
         let is_private = self.is_at_advertised_address() && (is_private(ip) || ip.is_loopback());
@@ -85,7 +90,7 @@ impl Peer {
     }
 }
 
-/// Returns whether the receiver of a message always answers it.
+/// Returns whether the receiver of a message always replies to it.
 fn is_request(message: Message<'_>) -> bool {
     match message {
         Message::Swim(packet) => {
@@ -113,6 +118,7 @@ impl Core {
                 peer.route.link.requested_at = Some(now);
             }
         }
+
         let last_heard = |id: &NodeId| self.peers.get(id)?.last_heard;
         let is_heard = |id: &NodeId| last_heard(id).is_some_and(|heard| now - heard < FORWARDER_HEARD);
         let balancer = match self.arrival {
@@ -129,13 +135,15 @@ impl Core {
         }
     }
 
-    /// Repeats an unanswered probe of a backend, which then also goes through a balancer. `header` is that of foca's
-    /// request to another member to probe the target. That member may not reach it either.
+    /// Repeats an unanswered probe of another backend, so that it also goes through a balancer. Acts only if `header`
+    /// is foca's request for an indirect probe. That request is not enough, because the member that gets it may not
+    /// reach the target either.
     pub(super) fn repeat_probe(&mut self, header: &foca::Header<Identity>) {
         let foca::Message::PingReq { target, probe_number } = header.message else { return };
 
         let is_new = self.routing.repeated_probe.replace(probe_number) != Some(probe_number);
         let is_backend = self.peers.get(&target.node).is_some_and(|peer| self.is_between_backends(peer));
+
         let ping = foca::Header { dst: target, message: foca::Message::Ping(probe_number), ..*header };
         let mut packet = BytesMut::new();
         if is_new && is_backend && Codec.encode_header(&ping, &mut packet).is_ok() {
@@ -143,7 +151,7 @@ impl Core {
         }
     }
 
-    /// Passes a message from one backend to another. The message proves nothing to this balancer.
+    /// Forwards a message from one backend to another. This balancer does not process the message itself.
     pub(super) fn forward(&mut self, now: Instant, from: Sender, to: NodeId, bytes: &[u8]) -> Result<(), Dropped> {
         let (stamp, ..) = message::decode_stamp(bytes).ok_or(Dropped::Invalid)?;
         if self.settings.role != Role::Balancer || stamp.to != Tag::of(to) || stamp.node == to {
@@ -155,8 +163,9 @@ impl Core {
         if !from.is_trusted() && !self.peers.get(&stamp.node).is_some_and(is_authentic) {
             return Err(Dropped::Misaddressed);
         }
+
+        // An unknown target is no error: a backend may learn of a new member before this balancer has heard from it.
         let target = self.peers.get(&to).filter(|peer| peer.is_backend() && peer.route.source.is_some());
-        // News of a member may reach a backend before the member has reached this balancer.
         let Some(addr) = target.map(|peer| peer.addr) else { return Ok(()) };
 
         let share = (FORWARDS_MAX / self.foca.num_members().max(1)).clamp(SHARE_MIN, SHARE_MAX);
@@ -164,6 +173,7 @@ impl Core {
         if !sender.route.link.admit(now, share) {
             return Err(Dropped::Excess);
         }
+
         self.emit_directly(addr, to, &message::wrap(Hop::Through(self.settings.identity.node), bytes));
         Ok(())
     }
@@ -177,6 +187,7 @@ impl Core {
         bytes: &[u8],
     ) -> Result<(), Dropped> {
         let (stamp, message) = message::decode(bytes).ok_or(Dropped::Invalid)?;
+
         let is_from_balancer = self.peers.get(&stamp.node).is_some_and(Peer::is_balancer);
         if self.settings.role != Role::Backend || is_from_balancer || stamp.node == self.settings.identity.node {
             return Err(Dropped::Invalid);

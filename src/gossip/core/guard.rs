@@ -15,8 +15,8 @@ use foca::Codec as _;
 
 use super::{Codec, Core, Dropped, Extension, Identity, MEMBERS_MAX, Message, NodeId, Stamp, Timer};
 
-/// If the node wakes this much later than planned, it was paused or short of CPU time. Busy machines delay it less, and
-/// all timeouts for other nodes are much longer.
+/// A node that wakes this much later than planned was paused or short of CPU time. The normal delay on a busy machine
+/// is shorter, and all timeouts for other nodes are much longer.
 const STALL: Duration = Duration::from_millis(50);
 
 /// Time in which a suspected member can refute the suspicion before it is marked as down.
@@ -46,6 +46,7 @@ struct Suspicion {
 /// The progress of a suspicion whose timeout has expired.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Stage {
+    /// The timeout has not expired before.
     First,
     /// This node has heard from too few other members to mark the suspect as down.
     Postponed,
@@ -63,12 +64,13 @@ impl Suspicions {
     }
 }
 
-/// Members that a packet names and that this node did not know.
+/// Members that a packet mentions and that this node did not know.
 pub(super) type NewMembers = Vec<(NodeId, SocketAddr)>;
 
 impl Core {
-    /// If this node did not run for a while, extends the timeouts for all other nodes by that time: their answers may
-    /// still wait in the socket. foca alone would send a probe, give up on it at once and suspect the member.
+    /// If this node did not run for a while, extends the timeouts for all other nodes by that time, because their
+    /// replies may still wait in the socket. foca alone would send a probe, give up on it at once and suspect the
+    /// member.
     pub(super) fn correct_for_stall(&mut self, now: Instant) {
         let last_event = std::mem::replace(&mut self.last_event, now);
         let gap = self.next_deadline().map_or(Duration::ZERO, |deadline| now - deadline.max(last_event));
@@ -89,16 +91,18 @@ impl Core {
                 echo.extend(gap);
             }
         }
+
         self.joining.joined_at += gap;
     }
 
     /// Decides what happens when the timeout of a suspicion expires. Returns how long to postpone the decision. On
     /// `None` foca decides: it marks the suspect as down, or drops the suspicion if the suspect has refuted it.
     ///
-    /// The suspect may have answered all other members while this node was cut off. If this node had heard too few of
+    /// The suspect may have replied to all other members while this node was cut off. If this node had heard too few of
     /// them for a while, or has heard the suspect since, it sends echo requests to the suspect before it decides. The
     /// suspect remains a member as long as it replies. Other messages from it prove little, because a node that cannot
-    /// receive still sends. A suspect behind NAT is always asked: its refutation may need two hops, and each can lose it.
+    /// receive still sends. A suspect behind NAT always gets echo requests: its refutation may need two hops, and each
+    /// can lose it.
     pub(super) fn postpone_down(&mut self, now: Instant, suspect: Identity, incarnation: u16) -> Option<Duration> {
         if !self.has(Extension::DownConfirmation) {
             return None;
@@ -131,6 +135,7 @@ impl Core {
             let addr = peer.map_or(suspect.addr, |peer| peer.addr);
             self.send(addr, suspect.node, Message::EchoRequest(0));
         }
+
         self.suspicions.0.insert(key, next);
         Some(RECHECK)
     }
@@ -158,10 +163,12 @@ impl Core {
     /// there are too many, or if they need more entries than are free.
     pub(super) fn find_new_members(&self, src: &Identity, mut updates: &[u8]) -> Result<NewMembers, Dropped> {
         let me = self.foca.identity();
-        // The packet continues with a number and that many members. foca checks the rest.
+
+        // The updates are a count followed by that many members. foca validates anything after them.
         let count = usize::from(updates.try_get_u16().unwrap_or(0));
         let free = MEMBERS_MAX.saturating_sub(self.foca.iter_membership_state().len());
-        // The search is only needed near the limit.
+
+        // Searching foca's list is slow, so skip it while the free entries suffice for the whole packet.
         let needs_entry = |id: &Identity| count >= free && id != me && self.listed_identity(id.member_key()).is_none();
 
         let mut new_members = NewMembers::new();
@@ -174,13 +181,14 @@ impl Core {
                 new_members.push((id.node, id.addr));
             }
         }
+
         let unheard = || self.peers.values().filter(|peer| peer.introducer == Some(src.node)).count();
         let fits =
             new_entries <= free && (new_members.is_empty() || unheard() + new_members.len() <= UNHEARD_MEMBERS_MAX);
         if fits { Ok(new_members) } else { Err(Dropped::Excess) }
     }
 
-    /// Remembers the sender as the introducer of the new members that it named.
+    /// Remembers the sender of a packet as the introducer of the new members that the packet mentions.
     pub(super) fn note_introducer(&mut self, now: Instant, stamp: &Stamp, new_members: &NewMembers) {
         for (node, addr) in new_members {
             let peer = self.peer_entry(now, *node, *addr);

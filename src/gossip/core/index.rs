@@ -1,8 +1,8 @@
-//! Announces which documents a balancer has. For each topic, each balancer tells the others the digest of its newest
-//! index. They fetch the index and the documents in it over TCP.
+//! Announces which documents a balancer has. For each topic, each balancer sends the other balancers the digest of its
+//! newest index. They fetch the index and the documents in it over TCP.
 //!
-//! A change is sent at once, three more times within a second, and every 5 s, because datagrams may get lost. A balancer
-//! that begins to answer echo requests is told too, because it may have missed a change.
+//! A change is sent at once, three more times within a second, and every 5 s, because datagrams may get lost. A
+//! balancer that starts to reply to echo requests also gets the digests, because it may have missed a change.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,19 +12,21 @@ use scrimp_model::document::{DocumentDigest, Indexes, Topic};
 
 use super::{Core, Effect, Message, NodeId, Reach, Timer};
 
-/// Times from a change until it is sent again. At 10 % loss, all four messages are lost once in 10,000 changes.
+/// Delays after which a changed index is announced again. At 10 % loss, all four messages are lost once in 10,000
+/// changes.
 const REPEATS: [Duration; 3] = [Duration::from_millis(200), Duration::from_millis(500), Duration::from_millis(900)];
 
-/// The indexes of this node and of the others.
+/// The digests of the document indexes of this node and of the other balancers.
 #[derive(Debug, Default)]
 pub(super) struct Index {
     /// The digest of this node's index for each topic about which it has documents.
     own: BTreeMap<Topic, DocumentDigest>,
+    /// The last published digests of the other balancers.
     published: Arc<BTreeMap<Topic, Indexes>>,
 }
 
 impl Core {
-    /// Changes an index of this node and tells the other balancers.
+    /// Replaces this node's index about a topic. If it has changed, announces it to the other balancers.
     pub(super) fn set_index(&mut self, now: Instant, topic: Topic, digest: DocumentDigest) {
         if self.index.own.insert(topic, digest) != Some(digest) {
             self.repeat_index();
@@ -36,7 +38,7 @@ impl Core {
         }
     }
 
-    /// Tells all other balancers the indexes of this node.
+    /// Announces the indexes of this node to all other balancers.
     pub(super) fn repeat_index(&mut self) {
         let nodes: Vec<NodeId> = self.peers.keys().copied().collect();
         for node in nodes {
@@ -44,7 +46,7 @@ impl Core {
         }
     }
 
-    /// Tells one node the indexes of this node, if that node is a balancer that is active or answers.
+    /// Announces the indexes of this node to `node`, if that is a balancer that is active or replies to echo requests.
     pub(super) fn send_index(&mut self, node: NodeId) {
         let Some(peer) = self.peers.get(&node).filter(|peer| peer.is_balancer()) else { return };
         let replies = peer.echo.as_ref().is_some_and(|echo| echo.reach == Reach::Answers);
@@ -66,8 +68,9 @@ impl Core {
         }
     }
 
-    /// Publishes the indexes of the active balancers if they have changed. A replaced run counts while the roster lists it:
-    /// without its votes, a database with a rival would take no connections.
+    /// Publishes the indexes of the active balancers if they have changed. A run that a restart has replaced still
+    /// counts while the roster lists it. Its documents hold its votes for the primary of a database, and without them a
+    /// database that several machines offer would take no connections.
     pub(super) fn publish_indexes(&mut self) {
         let members = self.published.roster.as_ref().map(|roster| roster.members.as_slice()).unwrap_or_default();
         let is_listed = |node: NodeId| members.iter().any(|member| member.id == node && member.state.is_active());

@@ -1,8 +1,9 @@
 //! Joining the cluster, and joining it again after isolation.
 //!
-//! A newcomer sends join requests to the addresses of its seeds. It does not know which nodes are there: a join request
-//! is foca's `Announce` to an unknown node. The reply names the id of that node, which the newcomer needs to join. So a
-//! recorded join request is useless. A balancer can only join if it is reached at the address that it advertises.
+//! A newcomer sends join requests to the addresses of its seeds. It does not know which nodes are there, so a join
+//! request is foca's `Announce` to an unknown node. The reply has the id of that node, and only a message to this id
+//! can join. So an attacker gains nothing by replaying a join request. A balancer can only join if it is reached at the
+//! address that it advertises.
 //!
 //! This module does no I/O.
 
@@ -30,8 +31,10 @@ use crate::codec::can_be_node;
 
 /// Backoff between join requests.
 const JOIN_BACKOFF: Backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(5));
+
 /// Replies to join requests are accepted for this long after the last request.
 const JOIN_REPLY_TIMEOUT: Duration = Duration::from_secs(10);
+
 /// Maximum number of seeds that are tried at once.
 const SEEDS_MAX: usize = 16;
 
@@ -42,6 +45,7 @@ const REPLY_SOURCES_MAX: usize = 256;
 /// from a memory snapshot repeats the message counters of its old session, and other nodes drop such messages as
 /// replays.
 const SESSION_AGE_MAX: Duration = Duration::from_secs(20);
+
 /// Join requests go to at most this many known nodes in addition to the seeds.
 const PEERS_TRIED_MAX: usize = 3;
 
@@ -54,25 +58,29 @@ const DIAGNOSE_INTERVAL: Duration = Duration::from_secs(10);
 /// A node that has heard fewer than [`HEARD_MEMBERS_MIN`] members for this long is isolated. The others are most likely
 /// healthy, so the node does not mark them as down but joins again as a newcomer.
 pub(super) const ISOLATED_AFTER: Duration = Duration::from_secs(20);
+
 /// The shorter isolation timeout that applies when a join request arrives. Example: three of five members die, and one
 /// survivor forgets them after 20 s and rejoins. If the other survivor did not forget them first, it would introduce
 /// the dead members again, and the two would loop forever.
 const ISOLATED_AFTER_ON_REQUEST: Duration = Duration::from_secs(15);
 
-/// A backend misses a suspected balancer after this time without a message. Its echo requests come at least each second.
+/// Time without a message after which a backend considers a suspected balancer missing. A healthy balancer sends echo
+/// requests at least once a second.
 const BALANCER_SILENCE: Duration = Duration::from_millis(1500);
 
 /// A node that has met no new member for this long announces itself less often. The reply to an announcement is a
 /// datagram full of members, which costs more than everything else that a quiet node sends.
 const SETTLED_AFTER: Duration = Duration::from_secs(30);
 
-/// Epochs are milliseconds of Unix time. A claimed epoch beyond this one (the year 4199) is ignored, so that a newer
-/// one cannot overflow.
+/// The highest epoch that another member may report (the year 4199, in milliseconds of Unix time). Higher ones are
+/// ignored, so that raising the epoch cannot overflow.
 const EPOCH_MAX: u64 = 1 << 46;
 
 /// After this many renewals (new epochs), each within [`RENEWAL_GAP_MAX`] of the last, another node seems to use the
 /// same address. A member that was marked as down, or whose clock went back, renews itself only once or twice.
 const CONTESTED_RENEWALS: u32 = 10;
+
+/// Maximum time between two renewals that count as consecutive.
 const RENEWAL_GAP_MAX: Duration = Duration::from_secs(10);
 
 /// The progress of joining.
@@ -100,20 +108,22 @@ pub(super) struct Joining {
     delay: Duration,
 }
 
+/// An address from the seed stores, and what this node has found out about it.
 #[derive(Debug)]
 struct Seed {
     /// When this node began to try the seed.
     since: Instant,
-    /// The member that answers at the seed's address.
+    /// The member that has replied from the seed's address.
     member: Option<NodeId>,
     /// When the seed was last contacted over TCP.
     last_diagnosis: Option<Instant>,
     /// Why the seed does not reply, described for the user.
     outcome: Option<Failure>,
-    /// The version of scrimp that it has named over TCP.
+    /// The version of scrimp that the seed has reported over TCP.
     version: Option<Release>,
     /// Whether a join request to the seed has come back to this node. Then the seed is probably this node itself, at an
-    /// address that only its network knows. Requests still go there, because an attacker may have returned a copy.
+    /// address that only its network knows. Requests still go there, because an attacker may have reflected the
+    /// datagram.
     is_this_node: bool,
 }
 
@@ -162,6 +172,8 @@ impl Core {
     pub(super) fn set_seeds(&mut self, now: Instant, found: &[SocketAddr]) {
         let found = found.iter().map(|addr| plain(*addr)).filter(|addr| !self.is_this_node(*addr));
         let found: Vec<SocketAddr> = found.collect();
+
+        // A node that is alone already retries its known seeds with backoff, so only new seeds need a request now.
         let mut untried = Vec::new();
         for addr in found.iter().take(SEEDS_MAX) {
             let is_being_retried = self.is_alone() && self.joining.seeds.contains_key(addr);
@@ -169,10 +181,12 @@ impl Core {
                 untried.push(*addr);
             }
         }
+
         self.joining.seeds.retain(|addr, _| found.contains(addr));
         for addr in found.into_iter().take(SEEDS_MAX) {
             self.joining.seeds.entry(addr).or_insert_with(|| Seed::new(now));
         }
+
         if self.is_alone() && !untried.is_empty() {
             self.begin_joining(now);
         }
@@ -205,6 +219,7 @@ impl Core {
         }
     }
 
+    /// Sends foca's `Announce`, which asks the receiver to accept this node as a member.
     pub(super) fn announce(&mut self, to: Identity) {
         // Ignore the result: foca fails only in a state that forbids an action, and every state allows an announcement.
         let _ = self.foca.announce(to, &mut self.runtime);
@@ -219,12 +234,16 @@ impl Core {
     /// Starts to send join requests, the first ones at short intervals.
     pub(super) fn begin_joining(&mut self, now: Instant) {
         self.joining.has_joined = false;
-        // A reply can arrive before the first request. Older ones may name an address that this machine has lost.
+
+        // Forget old replies now, because they may report an address that this machine has lost. Waiting for the first
+        // attempt is too late: a reply to an earlier request can arrive before it.
         self.observed.forget_replies();
+
         self.joining.delay = JOIN_BACKOFF.initial;
         self.schedule_join_attempt(now, JOIN_BACKOFF.initial);
     }
 
+    /// Schedules the next join attempt, and cancels the one that was scheduled before.
     pub(super) fn schedule_join_attempt(&mut self, now: Instant, after: Duration) {
         self.timers.cancel(|timer| *timer == Timer::JoinAttempt);
         self.schedule(now, after, Timer::JoinAttempt);
@@ -235,10 +254,12 @@ impl Core {
         if self.joining.has_joined || self.is_leaving() || !self.has(Extension::JoinRetries) {
             return;
         }
+
         if now - self.joining.session_began >= SESSION_AGE_MAX {
             self.joining.session_began = now;
             self.effects.push_back(Effect::NewSession);
         }
+
         self.observed.forget_replies();
         for seed in self.joining.seeds.values_mut() {
             seed.member = None;
@@ -249,6 +270,8 @@ impl Core {
             self.announce(Identity::unknown_at(*addr));
             self.diagnose_if_silent(now, *addr);
         }
+
+        // Also try a few random nodes that this node knows from earlier.
         let known = self.peers.values().map(Peer::address).filter(|addr| self.may_reach(*addr));
         let mut others: Vec<SocketAddr> = known.filter(|addr| !seeds.contains(addr)).collect();
         others.sort();
@@ -256,6 +279,7 @@ impl Core {
             let other = others.swap_remove(self.rng.random_range(..others.len()));
             self.announce(Identity::unknown_at(other));
         }
+
         self.schedule_join_attempt(now, self.joining.delay);
         self.joining.delay = JOIN_BACKOFF.after(self.joining.delay);
     }
@@ -299,7 +323,7 @@ impl Core {
         }
     }
 
-    /// Answers a join request, whose sender does not know the id of this node.
+    /// Replies to a join request, whose sender does not know the id of this node.
     ///
     /// A known member is accepted directly. Any other node is sent the id of this node, with which it can join. If the
     /// request came from an address that its sender does not advertise, a second reply goes to that source and reports
@@ -315,16 +339,19 @@ impl Core {
         if header.message != foca::Message::Announce {
             return Err(Dropped::Misaddressed);
         }
+
         if self.must_choose_first(now, stamp.addr) {
             return Ok(());
         }
         if self.is_isolated(now, ISOLATED_AFTER_ON_REQUEST) {
             self.rejoin(now);
         }
+
         let is_known = self.foca.iter_membership_state().any(|member| *member.id() == header.src);
         if is_known && header.dst.addr == self.foca.identity().addr {
             return self.accept_announcement(header);
         }
+
         let from = plain(from);
         if !is_hidden(stamp.addr, from) {
             self.send_at(stamp.addr, stamp.node, Message::JoinReply);
@@ -340,12 +367,13 @@ impl Core {
         self.joining.last_request.is_some_and(|last_request| now - last_request < JOIN_REPLY_TIMEOUT)
     }
 
-    /// Records which member answered at a seed's address.
+    /// Records which member has replied to a join request from the address `from`.
     pub(super) fn note_seed_reply(&mut self, from: SocketAddr, stamp: &Stamp) {
         let from = plain(from);
         if self.joining.reply_sources.len() < REPLY_SOURCES_MAX || self.joining.reply_sources.contains_key(&from) {
             self.joining.reply_sources.insert(from, stamp.addr);
         }
+
         if let Some(seed) = self.joining.seeds.get_mut(&from) {
             seed.member = Some(stamp.node);
         }
@@ -357,8 +385,9 @@ impl Core {
         !self.joining.seeds.is_empty() && self.joining.seeds.values().all(|seed| seed.member.is_some())
     }
 
-    /// Tells a restarted node whose clock went back which epoch its entry is known with. Members ignore an older
-    /// epoch, and the node's own renewals add only 1 ms each, so alone it could not join until the clock has caught up.
+    /// Sends `src` the epoch of its entry in foca's list, if that entry outranks it. This happens when a node restarts
+    /// with its clock set back. Members ignore its older epoch, and its own renewals add only 1 ms each. So without
+    /// this message it could not join until its clock has caught up.
     pub(super) fn report_newer_epoch(&mut self, src: &Identity) {
         use foca::Identity as _;
 
@@ -372,9 +401,11 @@ impl Core {
         }
     }
 
-    /// Whether the entry of `src` holds another run that is down or expelled, such as a copy of the machine that was
-    /// stopped. foca answers each packet of an older run by making it renew itself, and each renewal postpones its join
-    /// request. So that run has to learn the newer epoch without one.
+    /// Returns whether the entry of `src` in foca's list holds another run that is down or expelled, such as a clone of
+    /// the machine that was stopped.
+    ///
+    /// Then `src` must be sent the newer epoch even though it sends no join request. foca makes an older run renew its
+    /// identity in response to each of its packets, and each renewal postpones that run's join request.
     pub(super) fn is_other_run_gone(&self, src: &Identity) -> bool {
         let listed = self.foca.iter_membership_state().find(|member| member.id().member_key() == src.member_key());
         let Some(other_run) = listed.filter(|member| member.id().node != src.node) else { return false };
@@ -383,7 +414,7 @@ impl Core {
             || self.peers.get(&other_run.id().node).is_some_and(|peer| peer.trust.is_expelled)
     }
 
-    /// Takes a newer epoch than the one that another member knows for this address.
+    /// Takes a newer epoch than the one that another member has listed for this node, and announces it to that member.
     pub(super) fn handle_newer_epoch(&mut self, now: Instant, stamp: &Stamp, epoch: u64) {
         let last = *self.foca.identity();
         if (last.epoch..EPOCH_MAX).contains(&epoch) {
@@ -405,6 +436,7 @@ impl Core {
         }
     }
 
+    /// Switches to another identity, and joins the cluster again under it.
     pub(super) fn change_identity(&mut self, now: Instant, next: Identity) {
         self.settings.identity = next;
         // Ignore the result: foca fails only if the identity is unchanged, and all callers change it.
@@ -414,7 +446,7 @@ impl Core {
         self.schedule_publish(now);
     }
 
-    /// Returns whether this node has heard too few of the other members for the time `after`.
+    /// Returns whether this node has heard too few of the other members within the last `after`.
     pub(super) fn is_isolated(&self, now: Instant, after: Duration) -> bool {
         let needed = self.foca.num_members().min(HEARD_MEMBERS_MIN);
         if needed < 2 || !self.has(Extension::Rejoin) || now - self.joining.joined_at < after {
@@ -427,8 +459,9 @@ impl Core {
         heard_count < needed
     }
 
-    /// Notes whether this backend misses all its balancers, so that it looks for new ones. If several die at once, it may
-    /// hear too few members to mark them as down. foca does not report suspicions, so this runs with each probe.
+    /// Records whether all balancers of this backend are suspected and silent, so that it can look for new ones. It
+    /// cannot wait until they are down: if several die at once, it may hear too few members to mark them as down. foca
+    /// does not report suspicions, so this runs with each probe.
     pub(super) fn check_balancers(&mut self, now: Instant) {
         let misses_all = self.settings.role == Role::Backend && self.are_all_balancers_missing(now);
         if self.joining.misses_balancers != misses_all {
@@ -456,6 +489,7 @@ impl Core {
     pub(super) fn rejoin(&mut self, now: Instant) {
         let next = foca::Identity::renew(self.foca.identity()).unwrap_or_else(|| *self.foca.identity());
         self.settings.identity = next;
+
         let config = foca_config(|extension| self.has(extension));
         self.foca = Foca::new(next, config, StdRng::from_rng(&mut self.rng), Codec);
         self.timers.cancel(|timer| matches!(timer, Timer::Foca(_)));
@@ -468,6 +502,7 @@ impl Core {
         self.schedule_publish(now);
     }
 
+    /// Builds the report on joining: whether this node is alone, its problems, and the feedback of the balancers.
     pub(crate) fn join_report(&self) -> JoinReport {
         let alone = self.is_alone();
         JoinReport {

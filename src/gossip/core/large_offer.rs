@@ -1,8 +1,9 @@
-//! Applications that do not fit into a record. The record has their digest instead, and only balancers need them.
+//! Transfers applications that do not fit into a record. The record has their digest instead, and only balancers need
+//! them.
 //!
-//! A backend listens on no TCP port. So a balancer asks it in a datagram, again and again, and the backend connects to
-//! the balancer and sends the applications. The digest in the record proves them, whichever member has sent them. This
-//! module does no I/O.
+//! A backend listens on no TCP port. So a balancer requests the applications in a datagram, with retries, and the
+//! backend connects to the balancer and sends them. The digest in the record authenticates them, whichever member has
+//! sent them. This module does no I/O.
 
 use std::time::{Duration, Instant};
 
@@ -14,7 +15,9 @@ use crate::record::{decode_apps, digest_of, encode_apps};
 
 /// Backoff between requests for a node's applications.
 const REQUEST_BACKOFF: Backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(5));
-/// A backoff above this value means that four requests within 3 s had no result.
+
+/// A transfer is reported as failed once the backoff exceeds this value. By then, four requests within 3 s had no
+/// result.
 const OVERDUE_DELAY: Duration = Duration::from_secs(3);
 
 /// The progress of fetching a peer's applications over TCP.
@@ -27,9 +30,11 @@ pub(super) struct AppsFetch {
 }
 
 impl Core {
-    /// Begins to request the applications of a node, if this balancer lacks those that its new record names.
+    /// Begins to request the applications of a node, if its new record has a digest that this balancer has not fetched
+    /// yet.
     pub(super) fn begin_requesting_apps(&mut self, now: Instant, node: NodeId) {
         let Some(peer) = self.peers.get_mut(&node) else { return };
+
         if peer.missing_apps().is_none() {
             peer.apps_fetch.error = None;
         } else if self.settings.role == Role::Balancer && peer.apps_fetch.delay.is_none() {
@@ -59,13 +64,14 @@ impl Core {
             self.send_feedback(node);
             self.schedule_publish(now);
         }
+
         if is_active {
             self.send(addr, node, Message::AppsRequest);
         }
         self.schedule(now, delay, Timer::RequestApps(node));
     }
 
-    /// Answers a request for the applications of this node, if it is from a balancer.
+    /// Sends the applications of this node over TCP to `node`, which has requested them, if that is a balancer.
     pub(super) fn send_apps(&mut self, node: NodeId) {
         let balancer = self.peers.get(&node).filter(|peer| peer.is_balancer());
         if let (Some(balancer), Apps::Inline(apps)) = (balancer, &self.record.apps) {
@@ -73,7 +79,7 @@ impl Core {
         }
     }
 
-    /// Gives received applications to each node whose record names their digest.
+    /// Stores applications that arrived over TCP for each peer whose record has their digest.
     pub(super) fn handle_apps(&mut self, now: Instant, bytes: &[u8]) {
         let digest = digest_of(bytes);
         let owners = self.peers.iter().filter(|(_, peer)| peer.missing_apps() == Some(digest));
@@ -81,8 +87,10 @@ impl Core {
         if owners.is_empty() {
             return;
         }
-        // The order of a hash map is random, and a simulation must be repeatable.
+
+        // Sort the nodes, because the order of a hash map is random and a simulation must be repeatable.
         owners.sort();
+
         let decoded = decode_apps(bytes, &digest);
         for node in owners {
             let Some(peer) = self.peers.get_mut(&node) else { continue };
@@ -93,9 +101,11 @@ impl Core {
                 peer.refresh_offer();
                 self.timers.cancel(|timer| *timer == Timer::RequestApps(node));
             }
+
             self.start_echo(now, node);
             self.send_feedback(node);
         }
+
         self.schedule_publish(now);
     }
 }

@@ -66,8 +66,8 @@ impl Core {
         self.schedule(now, ROUND_INTERVAL, Timer::Leave(1));
     }
 
-    /// Takes the next step of leaving. Step 0 ends the wait for acknowledgements, the others repeat foca's leave
-    /// message.
+    /// Takes the next step of leaving. Round 0 stops waiting for acknowledgements of the last record. The following
+    /// rounds repeat foca's leave message, and the last one emits [`Effect::Left`].
     pub(super) fn continue_leaving(&mut self, now: Instant, round: u8) {
         match round {
             0 if self.is_alone() && self.lifecycle == Lifecycle::SendingLastRecord => {

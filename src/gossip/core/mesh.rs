@@ -1,7 +1,8 @@
-//! Balancers tell backends the mesh key and which members are balancers.
+//! Distributes the mesh key, with which backends encrypt their messages to each other. Each balancer sends the backends
+//! an announcement with that key and the list of the other balancers.
 //!
 //! A balancer repeats its announcement until each backend has acknowledged it. A cluster without invited backends needs
-//! no mesh key, and gets none. A backend uses the key of the balancers that know most removals, and accepts its
+//! no mesh key, and gets none. A backend uses the key of the balancers that know the most removals, and accepts its
 //! previous keys for 3 s more. It shows its pass to each balancer that it has not met. This module does no I/O.
 
 use std::collections::BTreeMap;
@@ -19,9 +20,12 @@ use crate::keyring::{KEYS_MAX, Keyring, MeshKey, Sender};
 
 /// Backoff between repetitions of the announcement, and between greetings to a balancer.
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(5));
-/// How long a replaced mesh key is accepted. Each backend is sent the new one six times meanwhile.
+
+/// How long a backend still accepts a mesh key after its replacement. In that time a balancer makes six attempts to
+/// send each backend the new key.
 const PREVIOUS_ACCEPTED: Duration = Duration::from_secs(3);
-/// Maximum number of balancers in the announcement. So many fit into a datagram with IPv6 addresses.
+
+/// Maximum number of balancers in an announcement. With IPv6 addresses, this many still fit into a datagram.
 const BALANCERS_MAX: usize = 32;
 
 /// Maximum number of balancers whose announcements a backend stores.
@@ -30,7 +34,7 @@ const ANNOUNCEMENTS_MAX: usize = 4 * BALANCERS_MAX;
 /// How long a backend keeps the announcement of a balancer that is not a member.
 const KEPT_WITHOUT_MEMBER: Duration = Duration::from_secs(60);
 
-/// What a balancer tells backends.
+/// A balancer's message to the backends: the mesh key and the other balancers.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Announcement {
     /// Grows by 1 with each change.
@@ -42,16 +46,16 @@ pub(super) struct Announcement {
     balancers: Vec<(NodeId, SocketAddr)>,
 }
 
-/// The state of the mesh. A balancer uses the first field, a backend the others.
+/// The announcements and mesh keys that this node has.
 #[derive(Debug, Default)]
 pub(super) struct Mesh {
-    /// The announcement of this balancer. `None` until it has admitted an invited backend.
+    /// On a balancer: its announcement. `None` until it has admitted an invited backend.
     own: Option<Announcement>,
-    /// The last announcement of each balancer, and when it arrived.
+    /// On a backend: the last announcement of each balancer, and when it arrived.
     received: BTreeMap<NodeId, (Instant, Announcement)>,
-    /// The keys that balancers hand out now, the one in use first.
+    /// On a backend: the keys that balancers hand out now, the one in use first.
     current: Vec<MeshKey>,
-    /// The keys before the last change, and until when they are accepted.
+    /// On a backend: the replaced keys, and until when they are accepted.
     previous: Vec<(MeshKey, Instant)>,
 }
 
@@ -63,10 +67,12 @@ impl Core {
 
     // === balancers ===
 
-    /// Sends a backend the announcement, which it may have forgotten.
+    /// Sends a backend the announcement, even if it has acknowledged it before, because it may have forgotten it. The
+    /// first invited backend causes the announcement to be created.
     pub(super) fn offer_mesh(&mut self, now: Instant, node: NodeId) {
         let Some(peer) = self.peers.get_mut(&node).filter(|peer| peer.needs_mesh()) else { return };
         peer.mesh_version = 0;
+
         if self.mesh.own.is_some() {
             self.schedule_mesh(now, node);
         } else if peer.trust.invited().is_some() {
@@ -74,9 +80,11 @@ impl Core {
         }
     }
 
-    /// Sends all backends the announcement if it has changed.
+    /// On a balancer with an announcement, sends it to all backends if it has changed. On other nodes, chooses the mesh
+    /// keys again.
     pub(super) fn update_mesh(&mut self, now: Instant) {
         let Some(last) = &self.mesh.own else { return self.choose_mesh_keys(now) };
+
         let announcement = self.announcement(last.version);
         if announcement != *last {
             self.change_announcement(now, Announcement { version: announcement.version + 1, ..announcement });
@@ -129,7 +137,7 @@ impl Core {
 
     // === backends ===
 
-    /// Takes the announcement of a balancer.
+    /// Acknowledges and stores the announcement of a balancer.
     pub(super) fn handle_mesh(
         &mut self,
         now: Instant,
@@ -143,9 +151,12 @@ impl Core {
         if !is_valid || self.settings.role == Role::Balancer {
             return Err(Dropped::Invalid);
         }
+
         self.send(stamp.addr, stamp.node, Message::MeshAck(announcement.version));
         self.note_acceptance(now, stamp.addr);
-        // The join request may have been lost, or have overtaken the pass.
+
+        // If the balancer has admitted this backend but is not in foca's list, request to join again. The first join
+        // request may have been lost, or may have arrived before the pass.
         if self.foca.iter_membership_state().all(|member| member.id().node != stamp.node) {
             if self.joining.has_joined {
                 self.announce(Identity::new(stamp.addr, 0, stamp.node));
@@ -153,6 +164,7 @@ impl Core {
                 self.greet(plain(from));
             }
         }
+
         let received = &mut self.mesh.received;
         let is_new = match received.get(&stamp.node) {
             Some((_, last)) => last.version < announcement.version,
@@ -173,14 +185,15 @@ impl Core {
         self.mesh.received.iter().filter(move |(node, _)| is_alive(node)).map(|(_, (_, announcement))| announcement)
     }
 
-    /// Whether this node, a backend, has been told that `node` is a balancer.
+    /// Returns whether `node` has sent this backend an announcement, or is listed in one as a balancer.
     pub(super) fn is_known_balancer(&self, node: NodeId) -> bool {
         self.mesh.received.iter().any(|(sender, (_, announcement))| {
             *sender == node || announcement.balancers.iter().any(|(other, _)| *other == node)
         })
     }
 
-    /// Whether `node` may be a balancer. A backend with an announcement knows all of them.
+    /// Returns whether `node` may be a balancer. Announcements list all balancers, so any node may be one only while
+    /// this node has no announcement.
     pub(super) fn may_be_balancer(&self, node: NodeId) -> bool {
         self.valid_announcements().next().is_none() || self.is_known_balancer(node)
     }
@@ -216,9 +229,11 @@ impl Core {
             self.mesh.previous.truncate(KEYS_MAX);
             self.schedule(now, PREVIOUS_ACCEPTED, Timer::ExpireMeshKeys);
         }
+
         self.mesh.previous.retain(|(_, until)| now < *until);
         let previous = self.mesh.previous.iter().map(|(key, _)| key);
         let accepted: Vec<MeshKey> = self.mesh.current.iter().chain(previous).copied().collect();
+
         if accepted != self.keyring.mesh {
             let mut keyring = Keyring::clone(&self.keyring);
             keyring.mesh = accepted;
@@ -244,7 +259,7 @@ impl Core {
 }
 
 impl Peer {
-    /// Whether it is a backend to which a balancer may give the mesh key.
+    /// Returns whether the peer is a backend to which a balancer may give the mesh key.
     fn needs_mesh(&self) -> bool {
         match self.trust.sender {
             Some(Sender::Invited(..)) => true,

@@ -21,7 +21,7 @@ const SHOWN_AFTER_DOWN: Duration = Duration::from_secs(3600);
 /// Information about a node is kept for at least this long after its last message, even if it is not a member.
 const KEPT_AFTER_MESSAGE: Duration = Duration::from_secs(60);
 
-/// A replaced run stays in the roster until the offer of the new one arrives. This is the timeout of that wait.
+/// Maximum time for which a replaced run stays in the roster while the offer of its successor has not arrived.
 const HANDOVER_MAX: Duration = Duration::from_secs(5);
 
 /// The snapshots that the core has emitted last. A new snapshot is emitted only if it differs.
@@ -49,6 +49,7 @@ fn has_apps(member: &Member) -> bool {
 }
 
 impl Core {
+    /// Publishes the state after [`PUBLISH_DELAY`], unless that is scheduled already.
     pub(super) fn schedule_publish(&mut self, now: Instant) {
         if !self.published.is_due {
             self.published.is_due = true;
@@ -56,6 +57,7 @@ impl Core {
         }
     }
 
+    /// Emits the roster and the reports, each only if it has changed.
     pub(super) fn publish(&mut self, now: Instant) {
         self.published.is_due = false;
 
@@ -64,17 +66,20 @@ impl Core {
             self.effects.push_back(Effect::Roster(Arc::clone(&roster)));
             self.published.roster = Some(roster);
         }
+
         let join = Arc::new(self.join_report());
         if self.published.join.as_ref() != Some(&join) {
             self.effects.push_back(Effect::Join(Arc::clone(&join)));
             self.published.join = Some(join);
         }
+
         self.publish_indexes();
         self.publish_keys();
         self.update_mesh(now);
     }
 
-    /// Adds members that are gone. Their records have version 0, so the real record of one that returns is newer.
+    /// Adds members that an earlier process of this node saw going down. Their records get version 0, so that the real
+    /// record of one that returns replaces it.
     pub(super) fn remember(&mut self, now: Instant, vanished: Vec<Member>) {
         for Member { id: node, name, role, address, state, since, version, deploys, offer, .. } in vanished {
             let (Some(name), Some(role)) = (name, role) else { continue };
@@ -90,9 +95,11 @@ impl Core {
             peer.state_since = since;
             peer.was_in_roster = true;
         }
+
         self.schedule_publish(now);
     }
 
+    /// Brings the peers up to date with foca's list, and builds the roster from them.
     fn roster(&mut self, now: Instant) -> Roster {
         let entries = self.entries();
         for (node, entry) in &entries {
@@ -117,11 +124,12 @@ impl Core {
         let mut entries = Entries::new();
 
         for member in self.foca.iter_membership_state() {
+            // Skip former identities of this node, which foca lists as down.
             let id = *member.id();
-            // foca lists former identities of this node as down.
             if id.member_key() == me.member_key() || id.node == me.node {
                 continue;
             }
+
             let state = match member.state() {
                 foca::State::Alive => MemberState::Alive,
                 foca::State::Suspect => MemberState::Suspect,
@@ -166,14 +174,17 @@ impl Core {
             let Some(entry) = entries.get(&member.id) else { continue };
             let keys = [entry.id.member_key(), MemberKey::Address(member.address)];
             let Some(old) = keys.iter().find_map(|key| predecessors.remove(key)) else { continue };
-            // The old entry must not hide that the new run has died, or that it has ended a silence.
+
+            // Prefer the reach of the new run. The old run's must not hide that the node has died, or that it replies
+            // again.
             let reach = match member.reach {
                 Reach::Silent => Reach::Silent,
                 Reach::Answers if member.address == old.address => Reach::Answers,
                 Reach::Answers | Reach::Unknown => old.reach,
             };
             *member = Member { reach, ..old };
-            // No event marks the end of its time.
+
+            // No timer fires when `HANDOVER_MAX` expires, so keep publishing until the old run is gone.
             self.schedule_publish(now);
         }
     }
@@ -216,25 +227,29 @@ impl Core {
         taken
     }
 
-    /// Updates the state of a node and returns its entry for the roster. Returns `None` for a node that has been down
-    /// for too long, or that was never more than a name in another node's message.
+    /// Updates the state of a node and returns its entry for the roster. Returns `None` for a node that is expelled,
+    /// that has been down for too long, or that went down before this node learned more than its id.
     fn update_member(&mut self, wall: SystemTime, node: NodeId, state: MemberState) -> Option<Member> {
         let needs_verification = self.settings.role == Role::Balancer && self.has(Extension::EchoRequests);
         let peer = self.peers.get_mut(&node).filter(|peer| !peer.trust.is_expelled)?;
+
         let has_left = peer.record.as_ref().is_some_and(|record| record.presence == Presence::Leaving);
         let state = if has_left { MemberState::Left } else { state };
         if !state.is_active() && !peer.was_in_roster {
             return None;
         }
+
         peer.was_in_roster = true;
         if peer.state != state {
             peer.state = state;
             peer.state_since = wall;
         }
+
         if !state.is_active() && (peer.record.is_none() || peer.is_expired(wall)) {
             peer.echo = None;
             return None;
         }
+
         Some(peer.member(node, needs_verification))
     }
 
@@ -263,6 +278,7 @@ impl Core {
             Apps::Inline(apps) => apps,
             Apps::Digest(_) | Apps::Outline(_) => &Catalog::default(),
         };
+
         Member {
             id: self.settings.identity.node,
             name: Some(self.record.name.clone()),
@@ -294,16 +310,18 @@ fn hide_former_runs(members: &mut Vec<Member>) {
 }
 
 impl Peer {
-    /// Returns the node's key in foca's list. Without a known key its address counts.
+    /// Returns the peer's key in foca's list, or its address while foca does not know it.
     fn member_key(&self) -> MemberKey {
         self.route.member_key.unwrap_or(MemberKey::Address(self.addr))
     }
 
-    /// Returns whether one of the `taken` keys is that of this node.
+    /// Returns whether the peer's key is among the `taken` ones. For a peer that foca does not list, this means that
+    /// another run has replaced it.
     fn is_replaced(&self, taken: &HashSet<MemberKey>) -> bool {
         taken.contains(&self.member_key())
     }
 
+    /// Returns whether the peer has been in its state for longer than [`SHOWN_AFTER_DOWN`].
     fn is_expired(&self, wall: SystemTime) -> bool {
         wall.duration_since(self.state_since).is_ok_and(|age| age > SHOWN_AFTER_DOWN)
     }
@@ -317,6 +335,7 @@ impl Peer {
         // A node that is gone and has only workers gets no traffic, so its offer needs no verified address.
         let is_harmless = |offer: &Arc<scrimp_model::app::Offer>| offer.apps.is_empty() && !self.state.is_active();
         let offer = self.offer.clone().filter(|offer| is_verified || !needs_verification || is_harmless(offer));
+
         Member {
             id: node,
             name: self.record.as_ref().map(|record| record.name.clone()),

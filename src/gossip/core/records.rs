@@ -1,8 +1,20 @@
-//! Exchange of records. Each node sends its record (name, role, applications) directly to all members.
+//! Exchange of records. A record is a node's description of itself: its name, its role and its offer. Each node sends
+//! its record directly to all members, and no member passes it on.
 //!
-//! A change goes to the balancers first. Each member is sent the record up to six times until it acknowledges it. If a
-//! member still misses the change, it notices the newer version in a later message and requests the record.
-//! Applications that do not fit into a record travel over TCP: see `large_offer`. This module does no I/O.
+//! A changed offer travels from a backend to each balancer in these steps:
+//!
+//! 1. [`Core::set_offer`] puts the offer into the backend's record.
+//! 2. [`Core::distribute_record`] gives the record a new version, and schedules it for every member, balancers first.
+//! 3. [`Core::push_record`] sends it to one member, up to six times with backoff, until an acknowledgement arrives in
+//!    [`Core::handle_record_ack`]. Balancers get the whole record, and backends only an outline.
+//! 4. On the balancer, [`Core::handle_record`] checks and acknowledges the record. [`Peer::refresh_offer`] rebuilds the
+//!    offer from it. Applications that do not fit into a record follow over TCP: see `large_offer`.
+//! 5. `publish` puts the offer into the balancer's next roster.
+//!
+//! The header of every message has the version of its sender's record. So a member that missed all six datagrams
+//! notices the change later, and pulls the record with [`Core::request_record`].
+//!
+//! This module does no I/O.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -20,18 +32,20 @@ use super::{
 };
 use crate::record::{Catalog, build_offer};
 
-/// A node continues from the version that a member knows if that is at most this much higher than its own.
+/// Maximum amount by which a node raises its record version because a member acknowledges a higher one.
 const VERSION_JUMP_MAX: u32 = 1 << 20;
 
 /// Backoff between requests for a record. The first request also waits, because the record may be on its way.
 pub(super) const REQUEST_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(5));
 
-/// Wait for the first acknowledgement, longer than most round trips. Doubles with each attempt. At 5 % loss the first
-/// three messages, sent within 150 ms, are all lost once in 8,000 times. A member that misses all six notices the newer
-/// version in a later message.
+/// Backoff between attempts to send a record. The first delay is longer than most round trips. At 5 % loss the first
+/// three attempts, sent within 150 ms, are all lost once in 8,000 times.
 const PUSH_BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::MAX);
+
+/// How often a record is sent to a member that does not acknowledge it.
 const PUSH_ATTEMPTS: u32 = 6;
-/// A change is sent to this many members at once, and to the next group 10 ms later.
+
+/// Number of members to which a changed record is sent at once.
 const PUSH_BURST: u32 = 64;
 
 /// Delay between two bursts of [`PUSH_BURST`] records.
@@ -65,6 +79,7 @@ pub(super) struct RecordExchange {
 }
 
 impl Core {
+    /// Sends this node's record to a node, or only the outline if that node may not see the offer.
     pub(super) fn send_record(&mut self, addr: SocketAddr, node: NodeId) {
         let EncodedRecord { full, outline } = &self.encoded_record;
         let bytes = if self.may_see_offer(node) { full.clone() } else { outline.clone() };
@@ -85,12 +100,14 @@ impl Core {
         if needs_request {
             self.schedule(now, REQUEST_BACKOFF.initial, Timer::RequestRecord(id.node));
         }
+
         self.offer_mesh(now, id.node);
-        // A backend that was away for a long time may come back with a known record.
+        // Echo requests normally start when a new record arrives. Start them here too: a backend may return after a
+        // long absence with a record that this node already has.
         self.start_echo(now, id.node);
     }
 
-    /// Handles a record. Accepts it only from its owner, and only if it is newer than the known one.
+    /// Handles a record. Accepts it only from the node that it describes, and only if it is newer than the known one.
     pub(super) fn handle_record(&mut self, now: Instant, stamp: Stamp, bytes: &[u8]) -> Result<(), Dropped> {
         let record = Record::decode(bytes);
         self.note_readability(now, stamp.node, bytes, record.is_none());
@@ -100,7 +117,7 @@ impl Core {
         if !self.has_room_for_peer(stamp.node) {
             return Err(Dropped::Excess);
         }
-        // A machine that was restored from a memory snapshot reuses versions that the others have already seen.
+
         let is_balancer = self.settings.role == Role::Balancer;
         let known_version = match &self.peer_entry(now, stamp.node, stamp.addr).record {
             // A machine that was restored from a memory snapshot reuses versions for different content. Acknowledge a
@@ -140,6 +157,7 @@ impl Core {
         if let Some(holder) = &record.holder {
             peer.trust.pass = Some(Arc::new(holder.pass.clone()));
         }
+
         let is_first = peer.record.replace(record).is_none();
         if !peer.is_record_outdated() {
             peer.exchange.request_delay = None;
@@ -156,7 +174,7 @@ impl Core {
         self.schedule_publish(now);
     }
 
-    /// Requests a node's record, and schedules the next request.
+    /// Requests a node's record if it is still outdated. Schedules a retry as long as the node is a member.
     pub(super) fn request_record(&mut self, now: Instant, node: NodeId) {
         let Some(peer) = self.peers.get_mut(&node) else { return };
         let Some(delay) = peer.exchange.request_delay else { return };
@@ -182,7 +200,7 @@ impl Core {
         }
     }
 
-    /// Changes the applications of this node and tells all members.
+    /// Replaces the offer of this node. If it has changed, sends the new record to all members.
     pub(super) fn set_offer(&mut self, now: Instant, mut offer: Offer) {
         offer.apps.sort();
         let (apps, states): (Vec<App>, Vec<_>) = offer.apps.into_iter().unzip();
@@ -190,12 +208,14 @@ impl Core {
         if self.record.apps == apps && self.record.states == states {
             return;
         }
+
         self.record.apps = apps;
         self.record.states = states;
         self.distribute_record(now);
     }
 
-    /// Changes the deploys of this node and tells all members. The last record of a node that leaves stays as it is.
+    /// Replaces the deploys of this node, and sends the new record to all members. Does nothing once the node is
+    /// leaving, because it has already sent its last record.
     pub(super) fn set_deploys(&mut self, now: Instant, deploys: Deploys) {
         if !self.is_leaving() && self.record.deploys != deploys {
             self.record.deploys = deploys;
@@ -216,7 +236,6 @@ impl Core {
 
         // Send to the balancers first, because the record decides where they route requests.
         let mut nodes: Vec<NodeId> = self.foca.iter_members().map(|member| member.id().node).collect();
-        // Balancers come first, because they send the requests.
         nodes.sort_by_key(|node| !self.peers.get(node).is_some_and(Peer::is_balancer));
         for (node, position) in nodes.into_iter().zip(0_u32..) {
             if let Some(peer) = self.peers.get_mut(&node) {
@@ -224,6 +243,7 @@ impl Core {
                 self.schedule(now, PUSH_BURST_INTERVAL * (position / PUSH_BURST), Timer::PushRecord(node));
             }
         }
+
         self.schedule_publish(now);
     }
 
@@ -255,8 +275,7 @@ impl Core {
         }
     }
 
-    /// Handles an acknowledgement. It names a higher version if this machine was restored from a memory snapshot: then
-    /// the member ignores the record until it has a new version.
+    /// Handles a member's acknowledgement of this node's record.
     pub(super) fn handle_record_ack(&mut self, now: Instant, node: NodeId, version: u32) {
         // If this machine was restored from a memory snapshot, the member knows a higher version and ignores the
         // current record. Continue from the member's version.
@@ -266,6 +285,7 @@ impl Core {
             self.record.version = version;
             self.distribute_record(now);
         }
+
         if version == self.record.version
             && let Some(peer) = self.peers.get_mut(&node)
         {
@@ -274,13 +294,15 @@ impl Core {
                 self.schedule_publish(now);
             }
         }
+
         self.report_delivery();
         if self.lifecycle == Lifecycle::SendingLastRecord && self.is_record_delivered() {
             self.leave_foca(now);
         }
     }
 
-    /// Emits [`Effect::RecordDelivered`] once all members have acknowledged the newest record or did not answer.
+    /// Emits [`Effect::RecordDelivered`] once every member has acknowledged the newest record or has ignored all
+    /// attempts to send it.
     pub(super) fn report_delivery(&mut self) {
         if !self.is_record_delivered() && self.peers.values().all(|peer| peer.exchange.push_attempts.is_none()) {
             self.delivered_version = self.record.version;
@@ -290,7 +312,7 @@ impl Core {
 }
 
 impl Peer {
-    /// Returns whether the node's record is missing or older than the version that its messages name.
+    /// Returns whether the node's record is missing, or older than the version that its messages announce.
     pub(super) fn is_record_outdated(&self) -> bool {
         self.record.as_ref().is_none_or(|record| record.version < self.exchange.announced_version)
     }
@@ -310,13 +332,14 @@ impl Peer {
         }
     }
 
-    /// Returns why the applications of this node cannot be fetched.
+    /// Returns why the applications of this peer cannot be fetched. Returns `None` if they are not missing, if the peer
+    /// is gone, or if fetching has not failed.
     pub(super) fn fetch_error(&self) -> Option<&Failure> {
         let error = self.apps_fetch.error.as_ref()?;
         (self.state.is_active() && self.missing_apps().is_some()).then_some(error)
     }
 
-    /// Describes for the user why the applications of this node cannot be fetched.
+    /// Describes for the user why the applications of this peer cannot be fetched.
     pub(super) fn fetch_problem(&self) -> Option<Problem> {
         let error = self.fetch_error()?;
         let addr = self.addr;
@@ -324,13 +347,14 @@ impl Peer {
         Some(Problem::new(addr, error.context(format!("cannot fetch the offer of {name}{addr}"))))
     }
 
-    /// Sets the node's identity in foca's list. That may be unverified, so an address that the node has proved stays.
+    /// Takes the peer's key and address from its identity in foca's list. That list may hold unverified updates, so an
+    /// address that the peer itself has proved takes precedence.
     pub(super) fn set_identity(&mut self, id: Identity) {
         self.route.member_key = Some(id.member_key());
         self.set_address(self.trust.address().unwrap_or(id.addr));
     }
 
-    /// Sets the node's advertised address. A new one is not verified yet.
+    /// Sets the peer's advertised address. A changed address counts as unverified until the peer replies there.
     pub(super) fn set_address(&mut self, addr: SocketAddr) {
         if self.addr != addr {
             self.addr = addr;

@@ -1,13 +1,14 @@
 //! Decides at which address another node is reached: behind NAT, behind a stateful firewall, or in the other IP family.
 //!
-//! - A node answers at the source of the newest authentic datagram. If that is not the advertised address, it probes the
-//!   advertised one with a nonce, and uses it as long as replies come. Otherwise the node counts as behind NAT.
+//! - A node replies to the source of the newest authentic datagram. If that is not the advertised address, it probes
+//!   the advertised one with a nonce, and uses it as long as replies come. Otherwise the sender counts as behind NAT.
 //! - A backend sends first. It sends a keepalive to each balancer that it has not heard for a while. That opens its NAT
 //!   or firewall, and shows the balancer a new source address.
-//! - A backend that does not hear a balancer asks another one where it is. It may have a new address, or one in the
-//!   other IP family. Its datagrams from there pass no NAT or firewall until the backend has sent first.
+//! - A backend that does not hear a balancer requests its addresses from another balancer. The silent one may have a
+//!   new address, or one in the other IP family. Its datagrams from there pass no NAT or firewall until the backend has
+//!   sent first.
 //!
-//! `forward` has the route between two backends. This module does no I/O.
+//! `forward` handles the route between two backends. This module does no I/O.
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -21,20 +22,27 @@ use crate::codec::shorten;
 use crate::identity::MemberKey;
 use crate::keyring::Sender;
 
-/// After this many unanswered probes, datagrams go to the source address too. One probe is usually on its way.
+/// After this many unanswered probes of a verified address, datagrams also go to the peer's source address. One
+/// unanswered probe is normal, because its reply may be on its way.
 const PROBES_IN_DOUBT: u32 = 2;
-/// An address that has never answered counts as translated after this many probes, which take 1 s.
+
+/// A peer that has never replied at its advertised address counts as behind NAT after this many probes, which take 1 s.
 const PROBES_FIRST: u32 = 3;
-/// An address that has answered counts as translated after this many probes, which take 8 s. At 30 % loss they all fail
-/// once in 50,000 times.
+
+/// A peer that has replied at its advertised address before counts as behind NAT after this many unanswered probes,
+/// which take 8 s. At 30 % loss they all fail once in 50,000 times.
 const PROBES_MAX: u32 = 16;
-/// Later probes and keepalives to a balancer that is down are sent in one of this many rounds: every 5 s.
+
+/// Probes beyond [`PROBES_MAX`], and keepalives to a balancer that is down, are sent only once in this many rounds:
+/// every 5 s.
 const SLOW_ROUNDS: u32 = 10;
 
-/// A backend with applications sends a keepalive after this much silence. Echo requests come every 0.5 or 1 s, and a
-/// balancer gives up at least 1.7 s after the last one that was answered.
+/// A backend with applications sends a balancer a keepalive after this much silence. Echo requests come every 0.5 or 1
+/// s, and a balancer gives up at least 1.7 s after the last one that got a reply.
 const KEEPALIVE_AFTER: Duration = Duration::from_millis(1100);
-/// The same limit for a backend that gets no echo requests. Some NAT routers forget a flow after 20 s.
+
+/// A backend without applications, which gets no echo requests, sends a balancer a keepalive after this much silence.
+/// Some NAT routers forget a flow after 20 s.
 const IDLE_KEEPALIVE_AFTER: Duration = Duration::from_secs(8);
 
 /// If a balancer stays silent for this long after the first keepalive was due, the backend also searches for it.
@@ -54,7 +62,7 @@ pub(super) struct Routing {
 /// How this node reaches a peer.
 #[derive(Debug, Default)]
 pub(super) struct Route {
-    /// The key of its entry in foca's list, once foca knows it.
+    /// The key of the peer's entry in foca's list, once foca knows it.
     pub(super) member_key: Option<MemberKey>,
     /// The source of the peer's newest datagram. Forwarded datagrams do not count.
     pub(super) source: Option<Source>,
@@ -85,6 +93,7 @@ struct Probes {
 /// The message that is being handled. Replies take its route, even if its sender is not a peer yet.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Arrival {
+    /// The id of the sender, as the header claims it.
     pub(super) node: NodeId,
     pub(super) path: Path,
     /// What the key of the message proves. `None` until the message is authorized, and for a forwarded message.
@@ -94,9 +103,9 @@ pub(super) struct Arrival {
 /// How a message has arrived.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Path {
-    /// It came from its sender, from this address.
+    /// The message came straight from its sender, with this source address.
     Direct(SocketAddr),
-    /// This balancer has forwarded it.
+    /// The balancer with this id has forwarded the message.
     Through(NodeId),
 }
 
@@ -114,24 +123,26 @@ impl Peer {
         !self.is_balancer() && (matches!(self.route.member_key, Some(MemberKey::Pass(_))) || self.record.is_some())
     }
 
-    /// Returns the source of its datagrams if that is not its advertised address.
+    /// Returns the source of the peer's datagrams, if that is not its advertised address.
     fn other_source(&self) -> Option<SocketAddr> {
         self.route.source.map(|source| source.addr).filter(|source| *source != self.addr)
     }
 
-    /// Returns the source of its datagrams if it is reached there and not at its advertised address.
+    /// Returns the source of the peer's datagrams, if the peer is reached there instead of at its advertised address
+    /// (NAT).
     pub(super) fn translated(&self) -> Option<SocketAddr> {
         self.other_source().filter(|source| {
             !self.route.is_verified && (self.route.probes.unanswered >= PROBES_FIRST || is_hidden(self.addr, *source))
         })
     }
 
-    /// Returns the address at which it is reached.
+    /// Returns the address at which the peer is reached.
     pub(super) fn address(&self) -> SocketAddr {
         self.translated().unwrap_or(self.addr)
     }
 
-    /// Returns whether its address is that of a router, or may be. A balancer's address of the other IP family is not.
+    /// Returns whether the peer's datagrams come from the address of a NAT router, or may do so. The address that a
+    /// balancer has in the other IP family does not count as one.
     pub(super) fn is_behind_nat(&self) -> bool {
         let own_address = match &self.record {
             Some(record) if self.is_balancer() => record.other_address,
@@ -140,14 +151,14 @@ impl Peer {
         !self.route.is_verified && self.other_source().is_some_and(|source| Some(source) != own_address)
     }
 
-    /// Returns whether datagrams go only to its advertised address, so that a reply proves that address.
+    /// Returns whether datagrams go only to the peer's advertised address, so that a reply proves that address.
     pub(super) fn is_at_advertised_address(&self) -> bool {
         self.other_source().is_none()
     }
 }
 
 /// Returns whether a node advertises an address of a private network, but sends from the internet. Nothing is sent to
-/// such an address: providers take that for a port scan.
+/// such an advertised address, because hosting providers take that for a port scan.
 pub(super) fn is_hidden(advertised: SocketAddr, source: SocketAddr) -> bool {
     is_private(advertised.ip()) && !is_private(source.ip()) && !source.ip().is_loopback()
 }
@@ -166,9 +177,11 @@ impl Core {
         self.emit(addr, node, &bytes);
     }
 
+    /// Encodes a message to `node` together with its header. A packet of foca is shortened if possible.
     pub(super) fn encode(&self, node: NodeId, message: Message<'_>) -> Vec<u8> {
         let me = self.foca.identity();
         let stamp = Stamp { node: me.node, to: Tag::of(node), addr: me.addr, version: self.record.version };
+
         let short = if let Message::Swim(packet) = message { shorten(packet) } else { None };
         message::encode(&stamp, short.as_deref().map_or(message, Message::ShortSwim))
     }
@@ -189,6 +202,7 @@ impl Core {
             Some(Arrival { node: origin, path: Path::Direct(from), .. }) if origin == node => Some(from),
             _ => route.source.map(|source| source.addr),
         };
+
         match source {
             Some(source) if source == addr => [Some(addr), None],
             Some(source) if route.is_verified => {
@@ -203,14 +217,17 @@ impl Core {
         }
     }
 
-    /// Returns whether an address can lead from here to another machine. Two homes may both have 192.168.1.10.
+    /// Returns whether an address can lead from here to another machine. This node's own address cannot, even if a peer
+    /// advertises it: machines in two home networks may both have 192.168.1.10. A private address can only if this
+    /// machine is in a private network.
     pub(super) fn may_reach(&self, addr: SocketAddr) -> bool {
         let me = self.foca.identity().addr;
         let is_inside = || is_private(me.ip()) || me.ip().is_loopback() || self.observed.has_private_address();
         addr != me && (!is_private(addr.ip()) || is_inside())
     }
 
-    /// Returns whether this node tries an advertised address that differs from the source. Two backends do not.
+    /// Returns whether this node tries a peer's advertised address `addr` although its datagrams come from `source`. A
+    /// backend never does that for another backend.
     fn is_probed_at(&self, addr: SocketAddr, source: SocketAddr, peer: Option<&Peer>) -> bool {
         !is_hidden(addr, source)
             && addr != self.foca.identity().addr
@@ -226,6 +243,7 @@ impl Core {
         let Some(Arrival { node, path, .. }) = self.arrival else { return };
         let Some(peer) = self.peers.get_mut(&node) else { return };
         peer.route.link.note(path);
+
         let Path::Direct(from) = path else { return };
         let last_source =
             peer.route.source.replace(Source { addr: from, heard: now }).map_or(peer.addr, |last| last.addr);
@@ -249,6 +267,7 @@ impl Core {
         let mut nodes: Vec<NodeId> =
             self.peers.iter().filter(|(_, peer)| needs_care(peer)).map(|(id, _)| *id).collect();
         nodes.sort();
+
         for node in nodes {
             self.probe_address(now, node);
             self.keep_alive(now, node);
@@ -273,6 +292,7 @@ impl Core {
         if may_reply && is_due {
             self.send_at(addr, node, Message::EchoRequest(nonce));
         }
+
         let Some(peer) = self.peers.get_mut(&node) else { return };
         peer.route.probes = Probes { unanswered: unanswered.saturating_add(1), nonce };
         peer.route.is_verified &= unanswered < PROBES_MAX;
@@ -350,7 +370,8 @@ impl Core {
         }
     }
 
-    /// Tries another address of a balancer. Only the balancer's own reply changes its route.
+    /// Tries an address that the balancer `sender` has reported for the balancer `about`. The route changes only if
+    /// `about` itself replies from there.
     pub(super) fn handle_other_address(&mut self, sender: NodeId, about: NodeId, addr: SocketAddr) {
         if !self.peers.get(&sender).is_some_and(Peer::is_balancer) {
             return;
@@ -359,12 +380,13 @@ impl Core {
 
         // Skip the known address, because the keepalives already go there.
         let known = peer.address();
-        // The keepalives go to the known address.
         if addr == known || !self.may_reach(addr) {
             return;
         }
+
         self.send_at(addr, about, Message::EchoRequest(0));
-        // A balancer that has moved needs a new entry in foca's list, and only its own packet creates that.
+        // Another address in the same IP family means that the balancer has moved. It needs a new entry in foca's list,
+        // which only its own packet creates, so send it a join request.
         if addr.is_ipv4() == known.is_ipv4() {
             self.announce(Identity::unknown_at(addr));
         }

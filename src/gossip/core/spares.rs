@@ -1,12 +1,12 @@
-//! A balancer that has no spare tunnel connection of a backend asks it for more. The tunnel repeats lost requests. This
-//! module does no I/O.
+//! Carries a balancer's requests for more spare tunnel connections to the backends. There are no retries here, because
+//! the tunnel crate repeats lost requests. This module does no I/O.
 
 use scrimp_tunnel::SpareRequest;
 
 use super::{Core, Effect, Message, NodeId, Peer};
 
 impl Core {
-    /// Sends requests to backends. A balancer with applications also asks itself.
+    /// Sends each request to its backend. A balancer with applications of its own may also get a request for itself.
     pub(super) fn request_spares(&mut self, requests: Vec<SpareRequest>) {
         for request in requests {
             if request.node == self.settings.identity.node {
@@ -17,6 +17,7 @@ impl Core {
         }
     }
 
+    /// Passes a request for spare connections on to the tunnel, if the sender `node` is a balancer.
     pub(super) fn handle_spare_request(&mut self, node: NodeId, waiting: u16) {
         if self.peers.get(&node).is_some_and(Peer::is_balancer) {
             self.effects.push_back(Effect::DialSpares(SpareRequest { node, waiting }));

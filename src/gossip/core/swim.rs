@@ -1,4 +1,5 @@
-//! Connects the core with foca: its settings, the packets and timers that go in, and all that comes out.
+//! Connects the core with foca: configures it, passes packets and timers in, and processes its packets, timers and
+//! notifications.
 //!
 //! This module does no I/O.
 
@@ -26,16 +27,19 @@ pub(super) fn foca_config(has: impl Fn(Extension) -> bool) -> foca::Config {
             num_members: const { NonZeroUsize::new(1).unwrap() },
         })
     };
+
     // The values for disabled extensions are those of foca's preset for a local network of 50 members.
     let transmissions = const { [NonZeroU8::new(6).unwrap(), NonZeroU8::new(30).unwrap()] };
     let [announce, announce_to_down] = if has(Extension::Announcements) { [5, 5] } else { [30, 65] };
+
     foca::Config {
         probe_period: Duration::from_millis(500),
         probe_rtt: Duration::from_millis(200),
         num_indirect_probes: const { NonZeroUsize::new(3).unwrap() },
         max_transmissions: transmissions[usize::from(has(Extension::Transmissions))],
         suspect_to_down_after: guard::SUSPICION_TIMEOUT,
-        // If members forget a dead one too early, old updates that still circulate make it look alive again.
+        // Remember a dead member for a day. If it is forgotten too early, old updates that still circulate make it look
+        // alive again.
         remove_down_after: Some(Duration::from_secs(24 * 3600)),
         max_packet_size: const { NonZeroUsize::new(DATAGRAM_BYTES_MAX - seal::OVERHEAD_BYTES - STAMP_BYTES_MAX).unwrap() },
         notify_down_members: true,
@@ -49,6 +53,7 @@ pub(super) fn foca_config(has: impl Fn(Extension) -> bool) -> foca::Config {
 }
 
 impl Core {
+    /// Handles one of foca's timers. The core may postpone marking a suspect as down, or rejoin instead of probing.
     pub(super) fn fire_foca(&mut self, now: Instant, timer: foca::Timer<Identity>) {
         match &timer {
             foca::Timer::ChangeSuspectToDown { member_id, incarnation, .. }
@@ -77,6 +82,7 @@ impl Core {
 
         let packet = self.filter_updates(now, &header.src, packet, updates)?;
         let new_members = self.find_new_members(&header.src, &packet[header_bytes..])?;
+
         if header.message == foca::Message::Announce {
             self.report_newer_epoch(&header.src);
             self.accept_announcement(header)?;
@@ -86,12 +92,14 @@ impl Core {
             }
             self.feed_foca(&packet)?;
         }
+
         self.drain_foca(now);
         self.note_introducer(now, stamp, &new_members);
         Ok(())
     }
 
-    /// Passes an announcement to foca. Its sender may know neither the advertised address of this node nor its pass.
+    /// Passes an announcement to foca, readdressed to this node's real identity. The sender may know neither the
+    /// advertised address of this node nor its pass.
     pub(super) fn accept_announcement(&mut self, header: foca::Header<Identity>) -> Result<(), Dropped> {
         let mut packet = Vec::new();
         let header = foca::Header { dst: *self.foca.identity(), ..header };
@@ -113,45 +121,55 @@ impl Core {
         while let Some((to, packet)) = self.runtime.to_send() {
             self.send_packet(now, &to, &packet);
         }
+
         while let Some((after, timer)) = self.runtime.to_schedule() {
             if let foca::Timer::ChangeSuspectToDown { member_id, incarnation, .. } = &timer {
                 self.suspicions.begin(now, member_id.node, *incarnation);
             }
-            // This timer runs for a day, and unverified updates can put one dead identity after another into an entry.
+
+            // Keep only one `RemoveDown` timer for each entry. It runs for a day, so such timers would pile up if
+            // forged updates put one dead identity after another into an entry.
             if let foca::Timer::RemoveDown(id) = &timer {
                 self.timers.cancel(|other| match other {
                     Timer::Foca(foca::Timer::RemoveDown(last)) => last.member_key() == id.member_key(),
                     _ => false,
                 });
             }
+
             let after = after * self.joining.delay_factor(now, &timer);
             self.schedule(now, after, Timer::Foca(timer));
         }
+
         while let Some(notification) = self.runtime.to_notify() {
             self.handle_notification(now, &notification);
         }
     }
 
+    /// Sends one of foca's packets, unless it is addressed to this node or would wrongly declare a member dead.
     pub(super) fn send_packet(&mut self, now: Instant, to: &Identity, packet: &[u8]) {
         let Ok(header) = Codec.decode_header(packet) else {
             return;
         };
+
         let is_active = || self.foca.iter_members().any(|member| member.id() == to);
         let node = match header.message {
             _ if to.member_key() == self.foca.identity().member_key() => return,
-            // foca 2.0.0 tells a member that it is dead when the timer of a suspicion expires, even if the member has
-            // refuted the suspicion in time. In a lossy network healthy members would change their identity again and
-            // again.
+            // Drop this message: foca 2.0.0 declares a member dead when the timer of a suspicion expires, even if the
+            // member has refuted the suspicion in time. In a lossy network healthy members would change their identity
+            // again and again.
             foca::Message::TurnUndead if is_active() && self.has(Extension::TurnUndeadFilter) => return,
-            // Another run may use the address of a dead member by now.
+            // Address the announcement to any run, because another run may use the address of a dead member by now.
             foca::Message::Announce if !is_active() && to.epoch > 0 => NodeId(0),
             _ => to.node,
         };
+
+        // The node id 0 makes the packet a join request.
         if node == NodeId(0) {
             self.joining.last_request = Some(now);
             self.emit_directly(to.addr, to.node, &self.encode(node, Message::Swim(packet)));
             return;
         }
+
         self.send(to.addr, node, Message::Swim(packet));
         self.repeat_probe(&header);
         if let Some(reminder) = self.reminder_for_suspect(&header) {
@@ -159,17 +177,19 @@ impl Core {
         }
     }
 
-    /// Returns a packet that tells the target of a probe that it is suspected, as in Lifeguard's buddy system. Only the
-    /// suspect can refute that. If it has missed all updates, it would otherwise stay a suspect although it answers.
+    /// Returns a packet that notifies the target of a probe that it is suspected, as in Lifeguard's buddy system. Only
+    /// the suspect can refute a suspicion. If it has missed all updates, it would otherwise stay a suspect although it
+    /// replies. Returns `None` for other packets and targets.
     fn reminder_for_suspect(&self, probe: &foca::Header<Identity>) -> Option<Vec<u8>> {
         if !matches!(probe.message, foca::Message::Ping(_)) || !self.has(Extension::DownConfirmation) {
             return None;
         }
         let suspect =
             self.foca.iter_members().find(|one| one.state() == foca::State::Suspect && *one.id() == probe.dst)?;
+
         let mut packet = Vec::new();
         Codec.encode_header(&foca::Header { message: foca::Message::Gossip, ..*probe }, &mut packet).ok()?;
-        // The number of updates.
+        // The header is followed by the number of updates, here one.
         packet.extend(1_u16.to_be_bytes());
         Codec.encode_member(suspect, &mut packet).ok()?;
         Some(packet)
@@ -183,7 +203,7 @@ impl Core {
                 self.member_up(now, *id);
             }
             OwnedNotification::Active => self.note_joined(now),
-            // Without members, or under a new identity that no member has accepted yet, foca is idle.
+            // foca has taken a new identity, and stays idle until a member accepts it. So send join requests again.
             OwnedNotification::Rejoin(_) => {
                 self.count_renewal(now);
                 self.begin_joining(now);
@@ -191,11 +211,12 @@ impl Core {
             OwnedNotification::Idle => self.begin_joining(now),
             OwnedNotification::MemberDown(_) | OwnedNotification::Defunct => {}
         }
+
         self.schedule_publish(now);
     }
 }
 
-/// Decodes the header of foca's packet. Refuses a header whose source is not the sender of the message.
+/// Decodes the header of foca's packet. Rejects a header whose source is not the sender of the message.
 pub(super) fn read_header(stamp: &Stamp, packet: &mut &[u8]) -> Result<foca::Header<Identity>, Dropped> {
     let header = Codec.decode_header(packet).map_err(|_| Dropped::Invalid)?;
     let is_authentic = header.src.node == stamp.node && header.src.addr == stamp.addr;

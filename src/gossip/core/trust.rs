@@ -1,9 +1,9 @@
 //! Decides what the key of a message proves, and chooses the key for each message that is sent.
 //!
 //! An invited backend shows its pass to each balancer, together with the secret from which its node id is derived. The
-//! message must name the balancer's random id, so it cannot be a recording from before the balancer's start. From
-//! then on the balancer believes messages with the backend's id only under its key. A message under the mesh key
-//! never speaks for a node that has proved itself with a better key. This module does no I/O.
+//! message must carry the balancer's random id, so it cannot be a recording from before the balancer's start. From then
+//! on the balancer accepts messages with the backend's id only under that backend's key. A message under the mesh key
+//! is never accepted for a node that has proved itself with a better key. This module does no I/O.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -22,6 +22,7 @@ use crate::record::{Apps, Record};
 
 /// Maximum number of runs with one pass that a balancer remembers.
 const RUNS_MAX: usize = 4;
+
 /// Minimum time between two join requests that unauthenticated datagrams cause.
 const UNDECRYPTABLE_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -37,20 +38,21 @@ pub(super) struct Greetings {
 /// What another node has proved.
 #[derive(Debug, Default)]
 pub(super) struct PeerTrust {
-    /// The key of its last message. `None` if the node is known only from other nodes, or is expelled.
+    /// What the key of the peer's last message proves. `None` if the peer is known only from other nodes, or is
+    /// expelled.
     pub(super) sender: Option<Sender>,
-    /// Its pass, if a key has proved it.
+    /// The peer's pass, if a key has proved it.
     pub(super) pass: Option<Arc<Pass>>,
     /// When this balancer has accepted the pass of an invited backend.
     pub(super) admitted: Option<Instant>,
-    /// Whether this node no longer accepts its key. It is not in the roster then, whatever other members say.
+    /// Whether this node no longer accepts the peer's key. The roster then omits the peer, whatever other members say.
     pub(super) is_expelled: bool,
-    /// The address that it advertised in its last message under a key that other backends do not have.
+    /// The address that the peer advertised in its last message under a key that other backends do not have.
     pub(super) advertised: Option<SocketAddr>,
 }
 
 impl PeerTrust {
-    /// Returns the digest of its pass if it is an invited backend that this balancer has admitted.
+    /// Returns the digest of the peer's pass if it is an invited backend that this balancer has admitted.
     pub(super) fn invited(&self) -> Option<PassDigest> {
         match self.sender {
             Some(Sender::Invited(pass, _)) => Some(pass),
@@ -58,12 +60,13 @@ impl PeerTrust {
         }
     }
 
-    /// Returns the advertised address that its key proves. Updates from other members do not change it.
+    /// Returns the advertised address that the peer has proved with its key. Updates from other members do not change
+    /// it.
     pub(super) fn address(&self) -> Option<SocketAddr> {
         if self.is_proved() { self.advertised } else { None }
     }
 
-    /// Whether it has used a key that other backends do not have.
+    /// Returns whether the peer has used a key that other backends do not have.
     pub(super) fn is_proved(&self) -> bool {
         self.sender.is_some_and(|sender| sender != Sender::Mesh)
     }
@@ -93,19 +96,24 @@ impl Core {
     ) -> Result<(), Dropped> {
         let is_balancer = self.settings.role == Role::Balancer;
         let peer = self.peers.get(&stamp.node);
+
         match sender {
             Sender::Holder(_) | Sender::Balancer => return Ok(()),
             Sender::Invited(..) if !is_balancer => return Err(Dropped::Misaddressed),
             Sender::Invited(..) if peer.is_some_and(|peer| peer.trust.sender == Some(sender)) => {}
             Sender::Invited(..) => {
-                // The answer to this request is a join request. To ask again then could go on forever.
+                // The key is valid, but this balancer has not admitted the run yet, so request its pass. Do not do that
+                // in response to a join request: a pass request triggers another join request, which could loop
+                // forever.
                 if stamp.to != Tag::ANY {
                     self.send_sealed(plain(from), stamp.node, sender.reply_seal(), Message::PassRequest);
                 }
                 return Err(Dropped::Misaddressed);
             }
             Sender::Mesh => {
-                // A backend that had the cluster key moves to the mesh key when it gets a key of its own.
+                // The mesh key cannot speak for a peer that has used a better key. A backend is protected only while it
+                // is heard under that key, because a holder switches to the mesh key when it becomes an invited
+                // backend.
                 let is_proved =
                     |peer: &Peer| peer.trust.is_proved() && (peer.is_balancer() || peer.is_recently_verified(now));
                 if is_balancer || self.is_known_balancer(stamp.node) || peer.is_some_and(is_proved) {
@@ -113,23 +121,29 @@ impl Core {
                 }
             }
         }
+
         allow_from_backend(message)
     }
 
-    /// Records the key of a message that is addressed to this run. Other messages may be replays.
+    /// Records the key of a message from `node`. Call it only for messages that are addressed to this run, because
+    /// others may be replays.
     pub(super) fn note_key(&mut self, now: Instant, node: NodeId, sender: Sender) {
         let Some(peer) = self.peers.get_mut(&node).filter(|peer| peer.trust.sender != Some(sender)) else { return };
+
+        // Any backend can forge messages under the mesh key. So never mix claims made under it with claims under
+        // another key.
         let last = peer.trust.sender.replace(sender);
         if last.is_some_and(|last| last == Sender::Mesh || sender == Sender::Mesh) {
             peer.forget_claims();
         }
+
         if std::mem::take(&mut peer.trust.is_expelled) {
             self.schedule_publish(now);
         }
     }
 
-    /// Takes the address of a node from the message that is being handled, if its key proves the sender. Where all
-    /// members have the cluster key, their word about each other is as good.
+    /// Takes the address of a node from the message that is being handled, if the key proves the sender. Does nothing
+    /// if all members have the cluster key, because then foca's updates about the address can be trusted too.
     pub(super) fn note_address(&mut self, now: Instant, stamp: &Stamp) {
         let is_proof = self.has_mesh() && self.current_sender(stamp.node).is_some_and(|sender| sender != Sender::Mesh);
         if !is_proof {
@@ -160,6 +174,7 @@ impl Core {
         if self.settings.role == Role::Balancer && matches!(record.apps, Apps::Outline(_)) {
             return None;
         }
+
         if !self.is_from_holder(record.node) {
             record.role = Role::Backend;
             record.holder = None;
@@ -167,12 +182,13 @@ impl Core {
                 record.name = pass.node.name.clone();
             }
         }
+
         Some(record)
     }
 
     // === passes ===
 
-    /// Admits an invited backend that shows its pass, or tells it that it was removed.
+    /// Admits an invited backend that shows its pass, or notifies it that it was removed.
     pub(super) fn handle_pass(
         &mut self,
         now: Instant,
@@ -184,6 +200,7 @@ impl Core {
         let (Sender::Invited(digest, _), Role::Balancer) = (sender, self.settings.role) else {
             return Err(Dropped::Misaddressed);
         };
+
         let (secret, pass) = bytes.split_first_chunk().ok_or(Dropped::Invalid)?;
         let is_authentic = |pass: &Pass| pass.digest() == digest && RunSecret(*secret).node() == stamp.node;
         let pass = Pass::decode_first(pass).filter(is_authentic).ok_or(Dropped::Invalid)?;
@@ -191,14 +208,18 @@ impl Core {
         if self.peers.get(&stamp.node).is_some_and(|peer| peer.trust.sender == Some(sender)) {
             return Ok(());
         }
-        // This may be a replay. The request has the id of this run, and only a running backend can repeat that.
+
+        // A pass that is not addressed to this run may be a replay. Request it again: the request has the id of this
+        // run, and only a running backend can put that id into a new message.
         if stamp.to != Tag::of(self.settings.identity.node) {
             self.send_sealed(plain(from), stamp.node, sender.reply_seal(), Message::PassRequest);
             return Ok(());
         }
+
         if self.removals.revokes(&pass) {
             self.send_sealed(plain(from), stamp.node, sender.reply_seal(), Message::Refused(Refusal::Removed));
-            // The datagram may be late, from before the run got a new pass.
+            // Do not expel a run that has proved another key. This datagram may be late, from before the run got a new
+            // pass.
             if self.peers.get(&stamp.node).is_some_and(|peer| peer.trust.sender.is_none()) {
                 self.expel(now, stamp.node);
             }
@@ -232,17 +253,20 @@ impl Core {
 
         self.note_arrival(now);
         self.offer_mesh(now, stamp.node);
-        // Until now the two could not read each other's records.
+
+        // If the backend is a member already, exchange the records again. Until now neither side could read the
+        // other's.
         let member = self.foca.iter_members().map(|member| *member.id()).find(|id| id.node == stamp.node);
         if let Some(id) = member {
             self.member_up(now, id);
             self.send_sealed(plain(from), id.node, sender.reply_seal(), Message::RecordRequest);
         }
+
         self.schedule_publish(now);
     }
 
-    /// Makes room for another run with this pass: forgets the one that has been silent longest, but never the one that has
-    /// the entry. Late datagrams of other runs can be newer than its last one.
+    /// Makes room for another run with this pass, by forgetting the run that has been silent longest. Never forgets the
+    /// run in foca's list: late datagrams of dead runs can make them look more recent than that one.
     fn limit_runs(&mut self, pass: PassDigest) {
         let runs = self.peers.iter().filter(|(_, peer)| peer.trust.invited() == Some(pass));
         let runs: Vec<_> = runs.map(|(node, peer)| (peer.last_heard, *node)).collect();
@@ -257,7 +281,8 @@ impl Core {
         }
     }
 
-    /// Shows this backend's pass to the balancer at an address, and asks to join.
+    /// Sends this backend's pass and a join request to the balancer at an address. Does nothing unless this node is an
+    /// invited backend.
     pub(super) fn greet(&mut self, addr: SocketAddr) {
         if self.keyring.is_invited() && !self.is_leaving() {
             self.announce(Identity::unknown_at(addr));
@@ -315,12 +340,13 @@ impl Core {
         self.effects.push_back(Effect::Send { to, seal, message: self.encode(node, message) });
     }
 
-    /// Returns the keys for a message: one, or each cluster key if this node does not know the receiver's. An answer has
-    /// the key of its request.
+    /// Returns the keys with which to seal a message to `node`: one, or each cluster key if this node does not know the
+    /// receiver's. A reply is sealed with the key of its request.
     fn seals(&self, node: NodeId) -> Vec<Seal> {
         let peer = self.peers.get(&node);
         let known = self.current_sender(node).map(Sender::reply_seal).or_else(|| self.seal_of(peer?));
         let is_invited = self.keyring.is_invited();
+
         match known {
             Some(Seal::Mesh) | None if is_invited && self.is_known_balancer(node) => vec![Seal::ToBalancer],
             Some(seal) => vec![seal],
@@ -333,7 +359,8 @@ impl Core {
         if self.keyring.is_invited() { vec![Seal::ToBalancer] } else { self.keyring.ids().map(Seal::Cluster).collect() }
     }
 
-    /// Returns the keys for a join request. It may reach a stranger, or the node that was last heard at the address.
+    /// Returns the keys for a join request. It may reach an unknown node, or the peer that was last heard at the
+    /// address.
     fn seals_to_join(&self, to: SocketAddr) -> Vec<Seal> {
         let mut seals = self.seals_for_unknown_node();
 
@@ -348,8 +375,8 @@ impl Core {
         seals
     }
 
-    /// Whether a message to a node may contain the offer of this one: it is for a balancer, and no backend without the
-    /// cluster key can read it.
+    /// Returns whether a message to `node` may contain this node's offer. The receiver must be a balancer, and no
+    /// backend without the cluster key may be able to read the message.
     pub(super) fn may_see_offer(&self, node: NodeId) -> bool {
         let is_backend = self.peers.get(&node).is_some_and(Peer::is_backend);
         let is_forwarded = matches!(self.arrival, Some(Arrival { path: Path::Through(_), .. }));
@@ -357,7 +384,8 @@ impl Core {
         !is_backend && !is_forwarded && self.seals(node).iter().all(is_secret)
     }
 
-    /// Returns the key for a known node. Two holders use the sender's first cluster key that both have.
+    /// Returns the key for messages to a peer, or `None` if it has not used one yet. Between two holders, that is this
+    /// node's first cluster key that the peer has too.
     fn seal_of(&self, peer: &Peer) -> Option<Seal> {
         let sender = peer.trust.sender?;
         let common = self.keyring.ids().find(|id| peer.claimed_keys().contains(id));
