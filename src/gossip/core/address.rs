@@ -42,15 +42,29 @@ pub(super) struct ObservedAddresses {
     lost: Vec<IpAddr>,
     /// For each member that answered a join request, the addresses at which it sees this node.
     by_member: BTreeMap<NodeId, BTreeSet<SocketAddr>>,
-    /// The members that this node can join, each with its advertised address and the source of its reply.
-    join_replies: BTreeMap<NodeId, [SocketAddr; 2]>,
+    /// The members that this node will join once it has chosen its own address.
+    join_replies: BTreeMap<NodeId, JoinReply>,
     /// Changes of the advertised address since this node last joined.
     changes: u32,
     /// An address at which members see this node but which it cannot advertise, most likely that of a NAT router.
     foreign: Option<SocketAddr>,
     is_choice_scheduled: bool,
-    /// When a member in a private network first asked this node to join it.
-    first_asked: Option<Instant>,
+    /// When the first join request from a member in a private network arrived.
+    first_request: Option<Instant>,
+}
+
+/// The two addresses of a member that has replied to a join request.
+#[derive(Debug, Clone, Copy)]
+struct JoinReply {
+    advertised: SocketAddr,
+    source: SocketAddr,
+}
+
+impl JoinReply {
+    /// Returns whether the member advertises a private address, but its reply came over the public network.
+    fn is_detour(&self) -> bool {
+        is_hidden(self.advertised, self.source)
+    }
 }
 
 impl ObservedAddresses {
@@ -65,13 +79,40 @@ impl ObservedAddresses {
 
     /// Returns the address that most members see. If several are equal, prefers a private address, which keeps traffic
     /// off the public network, then the current address, then the order of this machine's addresses.
-    fn best(&self, present: SocketAddr) -> Option<SocketAddr> {
-        let all: BTreeSet<SocketAddr> = self.by_member.values().flatten().copied().collect();
-        let members = |addr: &SocketAddr| self.by_member.values().filter(|seen| seen.contains(addr)).count();
-        let rank = |addr: &SocketAddr| self.local.iter().position(|ip| *ip == addr.ip()).unwrap_or(usize::MAX);
-        all.into_iter().max_by_key(|addr| {
-            (members(addr), is_private(addr.ip()), *addr == present, Reverse(rank(addr)), Reverse(*addr))
+    fn best(&self, current: SocketAddr) -> Option<SocketAddr> {
+        let candidates: BTreeSet<SocketAddr> = self.by_member.values().flatten().copied().collect();
+        candidates.into_iter().max_by_key(|addr| {
+            let votes = self.by_member.values().filter(|seen| seen.contains(addr)).count();
+            let local_rank = self.local.iter().position(|ip| *ip == addr.ip()).unwrap_or(usize::MAX);
+            (votes, is_private(addr.ip()), *addr == current, Reverse(local_rank), Reverse(*addr))
         })
+    }
+
+    /// Remembers an advertised address that this machine has lost. Keeps only the last [`LOST_MAX`].
+    fn note_lost(&mut self, ip: IpAddr) {
+        if self.lost.len() == LOST_MAX {
+            self.lost.remove(0);
+        }
+        self.lost.push(ip);
+    }
+
+    /// Chooses an address to advertise instead of `current`, after this machine has lost or regained one. Returns
+    /// `None` to keep `current`.
+    fn take_replacement(&mut self, current: IpAddr) -> Option<IpAddr> {
+        let last_lost = *self.lost.last()?;
+
+        // Prefer the earliest lost address that is back, and forget those that were lost after it.
+        if let Some(at) = self.lost.iter().position(|lost| self.local.contains(lost)) {
+            return self.lost.drain(at..).next();
+        }
+        if self.local.contains(&current) {
+            return None;
+        }
+
+        // If the machine briefly has no address at all, this keeps the current one.
+        let is_similar =
+            |ip: &&IpAddr| ip.is_ipv4() == last_lost.is_ipv4() && is_private(**ip) == is_private(last_lost);
+        self.local.iter().find(is_similar).or_else(|| self.local.first()).copied()
     }
 
     /// Returns whether this machine is in a private network.
@@ -107,21 +148,22 @@ impl Core {
     /// Returns whether an address belongs to this node. With `node.advertise = "auto"` it listens at all local
     /// addresses.
     pub(super) fn is_this_node(&self, addr: SocketAddr) -> bool {
-        let (me, ip) = (self.foca.identity().addr, addr.ip());
-        let is_here = || ip.is_loopback() || self.observed.local.contains(&ip);
-        addr == me || (self.settings.is_auto && addr.port() == me.port() && is_here())
+        let me = self.foca.identity().addr;
+        let is_local = || addr.ip().is_loopback() || self.observed.local.contains(&addr.ip());
+        addr == me || (self.settings.is_auto && addr.port() == me.port() && is_local())
     }
 
     /// Whether to ignore the join request of a member that advertises `member`. A lone balancer asks its former backends. One
     /// that joined in this way would never choose its private address.
     pub(super) fn must_choose_first(&mut self, now: Instant, member: SocketAddr) -> bool {
-        let is_open = self.settings.is_auto && self.settings.role == Role::Backend && !self.joining.has_joined;
-        // At the start, a request can arrive before the list of this machine's addresses.
+        let is_choosing = self.settings.is_auto && self.settings.role == Role::Backend && !self.joining.has_joined;
+        // Right after the start this machine's addresses may still be unknown. Assume then that one of them is private.
         let may_be_private = self.observed.local.is_empty() || self.observed.has_private_address();
-        is_open
+
+        is_choosing
             && may_be_private
             && is_hidden(member, self.foca.identity().addr)
-            && now < *self.observed.first_asked.get_or_insert(now) + OWN_JOIN_WAIT
+            && now < *self.observed.first_request.get_or_insert(now) + OWN_JOIN_WAIT
     }
 
     /// Handles a reply to a join request that arrived at the advertised address.
@@ -142,9 +184,12 @@ impl Core {
             self.announce(Identity::new(stamp.addr, 0, stamp.node));
             return;
         }
-        let is_worse = is_hidden(stamp.addr, from) && self.observed.join_replies.contains_key(&stamp.node);
+
+        // A reply over the public network must not replace a reply that the same member has sent before.
+        let reply = JoinReply { advertised: stamp.addr, source: from };
+        let is_worse = reply.is_detour() && self.observed.join_replies.contains_key(&stamp.node);
         if self.observed.join_replies.len() < MEMBERS_MAX && !is_worse {
-            self.observed.join_replies.insert(stamp.node, [stamp.addr, from]);
+            self.observed.join_replies.insert(stamp.node, reply);
         }
         self.schedule_address_choice(now);
     }
@@ -168,10 +213,13 @@ impl Core {
     }
 
     fn schedule_address_choice(&mut self, now: Instant) {
-        // A member answers twice. If it has a private address too, its reply over the public network must not win the race.
-        let is_detour = |[advertised, source]: &[SocketAddr; 2]| is_hidden(*advertised, *source);
-        let expects_more = self.observed.has_private_address() && self.observed.join_replies.values().any(is_detour);
-        if self.observed.local.len() < 2 || self.have_all_seeds_replied() && !expects_more {
+        // A member may reply over both the public and the private network. If this machine is in a private network too,
+        // wait for the private reply, so that the public one does not win just by being faster.
+        let expects_private_reply =
+            self.observed.has_private_address() && self.observed.join_replies.values().any(JoinReply::is_detour);
+        let has_all_replies = self.have_all_seeds_replied() && !expects_private_reply;
+
+        if self.observed.local.len() < 2 || has_all_replies {
             self.choose_address(now);
         } else if !self.observed.is_choice_scheduled {
             self.observed.is_choice_scheduled = true;
@@ -182,54 +230,44 @@ impl Core {
     /// Switches to the best address. If that is the current one, joins the members whose replies arrived there.
     pub(super) fn choose_address(&mut self, now: Instant) {
         self.observed.is_choice_scheduled = false;
-        let present = self.foca.identity().addr;
-        let best = self.observed.best(present);
+        let current = self.foca.identity().addr;
         let join_replies = std::mem::take(&mut self.observed.join_replies);
         let has_changed_enough = !join_replies.is_empty() && self.observed.changes >= CHANGES_MAX;
-        match best.filter(|best| *best != present && !has_changed_enough && !self.joining.has_joined) {
-            Some(best) => {
-                self.observed.changes += 1;
-                self.observed.lost.clear();
-                self.change_address(now, best);
-                self.schedule_join_attempt(now, Duration::ZERO);
-            }
-            None => {
-                for (node, [advertised, source]) in join_replies {
-                    self.announce(Identity::new(source, 0, node));
-                    if advertised != source && !is_hidden(advertised, source) {
-                        self.announce(Identity::new(advertised, 0, node));
-                    }
-                }
+        let may_change = !has_changed_enough && !self.joining.has_joined;
+
+        if may_change
+            && let Some(best) = self.observed.best(current)
+            && best != current
+        {
+            self.observed.changes += 1;
+            self.observed.lost.clear();
+            self.change_address(now, best);
+            self.schedule_join_attempt(now, Duration::ZERO);
+            return;
+        }
+
+        for (node, reply) in join_replies {
+            self.announce(Identity::new(reply.source, 0, node));
+            if reply.advertised != reply.source && !reply.is_detour() {
+                self.announce(Identity::new(reply.advertised, 0, node));
             }
         }
     }
 
     /// Sets the addresses of this machine. If the advertised one is gone, advertises another one until it is back.
     pub(super) fn set_local_addresses(&mut self, now: Instant, addresses: Vec<IpAddr>) {
-        let present = self.foca.identity().addr.ip();
-        let was_local = present.is_loopback() || self.observed.local.contains(&present);
+        let current = self.foca.identity().addr.ip();
+        let was_local = current.is_loopback() || self.observed.local.contains(&current);
         self.observed.local = addresses;
         self.update_other_address(now);
-        let observed = &mut self.observed;
         if !self.settings.is_auto {
             return;
         }
-        if was_local && !observed.local.contains(&present) {
-            if observed.lost.len() == LOST_MAX {
-                observed.lost.remove(0);
-            }
-            observed.lost.push(present);
+
+        if was_local && !self.observed.local.contains(&current) {
+            self.observed.note_lost(current);
         }
-        let Some(last) = observed.lost.last().copied() else { return };
-        let is_similar = |ip: &&IpAddr| ip.is_ipv4() == last.is_ipv4() && is_private(**ip) == is_private(last);
-        let local = &observed.local;
-        let next = match observed.lost.iter().position(|lost| local.contains(lost)) {
-            Some(at) => observed.lost.drain(at..).next(),
-            None if local.contains(&present) => None,
-            // The machine may briefly have no address.
-            None => local.iter().find(is_similar).or_else(|| local.first()).copied(),
-        };
-        if let Some(next) = next {
+        if let Some(next) = self.observed.take_replacement(current) {
             self.change_address(now, SocketAddr::new(next, self.foca.identity().addr.port()));
         }
     }
@@ -246,8 +284,13 @@ impl Core {
     /// Puts the address that a balancer has in the other IP family into its record.
     fn update_other_address(&mut self, now: Instant) {
         let me = self.foca.identity().addr;
-        let other = self.observed.local.iter().find(|ip| ip.is_ipv4() != me.is_ipv4());
-        let other = other.filter(|_| self.settings.role == Role::Balancer).map(|ip| SocketAddr::new(*ip, me.port()));
+        let other = if self.settings.role == Role::Balancer {
+            let other_ip = self.observed.local.iter().find(|ip| ip.is_ipv4() != me.is_ipv4());
+            other_ip.map(|ip| SocketAddr::new(*ip, me.port()))
+        } else {
+            None
+        };
+
         if self.record.other_address != other && !self.is_leaving() {
             self.record.other_address = other;
             self.distribute_record(now);
@@ -261,7 +304,11 @@ impl Core {
             let text = "this machine has no network address yet, so other machines cannot reach this node";
             return Some(Problem::new("address", text).with_remedy("connect it to a network, or set node.advertise"));
         }
-        let foreign = self.observed.foreign.filter(|_| !self.joining.has_joined)?;
+
+        if self.joining.has_joined {
+            return None;
+        }
+        let foreign = self.observed.foreign?;
         let text = format!(
             "this node advertises {me}, but other members see it at {foreign}, which this machine does not have"
         );

@@ -40,7 +40,7 @@ pub(super) struct Echo {
     pub(super) distance: Distance,
     /// The nonce of the current request; 0 before the first. Only a node that receives the request at its address can
     /// echo it.
-    number: u32,
+    nonce: u32,
     /// When the current request was first sent.
     began: Instant,
     unanswered_since: Option<Instant>,
@@ -52,7 +52,27 @@ impl Echo {
     /// Drops the current request after the backend's address changed, because a reply to it would not prove the new
     /// one.
     pub(super) fn drop_request(&mut self) {
-        (self.number, self.unanswered_since) = (0, None);
+        self.nonce = 0;
+        self.unanswered_since = None;
+    }
+
+    fn new(now: Instant) -> Self {
+        Self {
+            reach: Reach::Unknown,
+            distance: Distance::default(),
+            nonce: 0,
+            began: now,
+            unanswered_since: None,
+            proves_address: true,
+        }
+    }
+
+    /// Starts a new request with this nonce.
+    fn begin_request(&mut self, now: Instant, nonce: u32) {
+        self.nonce = nonce;
+        self.began = now;
+        self.unanswered_since = Some(now);
+        self.proves_address = true;
     }
 
     /// Extends the backend's timeout by a stall of this node, during which it could not receive replies.
@@ -64,19 +84,13 @@ impl Echo {
 impl Core {
     /// Starts to send echo requests to a backend or a balancer if this node is a balancer.
     pub(super) fn start_echo(&mut self, now: Instant, node: NodeId) {
-        let is_enabled = self.settings.role == Role::Balancer && self.has(Extension::EchoRequests);
-        let Some(peer) = self.peers.get_mut(&node).filter(|peer| is_enabled && peer.echo.is_none()) else {
+        if self.settings.role != Role::Balancer || !self.has(Extension::EchoRequests) {
             return;
-        };
-        if peer.is_probed() {
-            peer.echo = Some(Echo {
-                reach: Reach::Unknown,
-                distance: Distance::default(),
-                number: 0,
-                began: now,
-                unanswered_since: None,
-                proves_address: true,
-            });
+        }
+        let Some(peer) = self.peers.get_mut(&node) else { return };
+
+        if peer.echo.is_none() && peer.is_probed() {
+            peer.echo = Some(Echo::new(now));
             self.schedule(now, Duration::ZERO, Timer::Echo(node));
         }
     }
@@ -84,77 +98,69 @@ impl Core {
     /// Sends or repeats an echo request and schedules the next one.
     pub(super) fn send_echo_request(&mut self, now: Instant, node: NodeId) {
         let interval = if self.foca.num_members() > LARGE_CLUSTER { INTERVAL_LARGE } else { INTERVAL };
-        let new_number = self.rng.random_range(1..=u32::MAX);
-        let Some(peer) = self.peers.get_mut(&node) else {
-            return;
-        };
-        let (addr, is_down) = (peer.addr, !peer.state.is_active());
-        let proves_address = peer.is_at_advertised_address();
+        let new_nonce = self.rng.random_range(1..=u32::MAX);
+
+        let Some(peer) = self.peers.get_mut(&node) else { return };
         if !peer.is_probed() {
             peer.echo = None;
             return;
         }
-        let Some(echo) = &mut peer.echo else {
-            return;
-        };
-        let mut has_changed = false;
-        let next = match echo.unanswered_since {
-            None if echo.number > 0 && now < echo.began + interval => {
-                let next = echo.began + interval;
-                self.schedule(next, Duration::ZERO, Timer::Echo(node));
+        let addr = peer.addr;
+        let proves_address = peer.is_at_advertised_address();
+        let Some(echo) = &mut peer.echo else { return };
+
+        let reach_before = echo.reach;
+        let delay = match echo.unanswered_since {
+            // The peer has replied to the current request, so the next one waits for the rest of the interval.
+            None if echo.nonce > 0 && now < echo.began + interval => {
+                self.timers.insert(echo.began + interval, Timer::Echo(node));
                 return;
             }
             None => {
-                echo.number = new_number;
-                echo.began = now;
-                echo.proves_address = true;
-                echo.unanswered_since = Some(now);
+                echo.begin_request(now, new_nonce);
                 FIRST_RETRY
             }
-            Some(since) if now - since < SILENT_AFTER => {
-                if now - since < FAST_RETRY_AFTER {
-                    RETRY_INTERVAL
-                } else {
-                    RETRY_INTERVAL / 2
-                }
-            }
+            Some(since) if now - since < FAST_RETRY_AFTER => RETRY_INTERVAL,
+            Some(since) if now - since < SILENT_AFTER => RETRY_INTERVAL / 2,
             Some(_) => {
-                has_changed = echo.reach != Reach::Silent;
                 echo.reach = Reach::Silent;
-                if is_down { INTERVAL_DOWN } else { INTERVAL }
+                if peer.state.is_active() { INTERVAL } else { INTERVAL_DOWN }
             }
         };
-        let number = echo.number;
         echo.proves_address &= proves_address;
-        self.send(addr, node, Message::EchoRequest(number));
-        self.schedule(now, next, Timer::Echo(node));
-        if has_changed {
+        let has_fallen_silent = echo.reach != reach_before;
+        let nonce = echo.nonce;
+
+        self.send(addr, node, Message::EchoRequest(nonce));
+        self.schedule(now, delay, Timer::Echo(node));
+        if has_fallen_silent {
             self.schedule_publish(now);
         }
     }
 
-    pub(super) fn handle_echo_reply(&mut self, now: Instant, node: NodeId, number: u32) {
-        self.handle_probe_reply(now, node, number);
-        let Some(peer) = self.peers.get_mut(&node) else {
-            return;
-        };
+    /// Handles an echo reply. If it has the nonce of the current request, the peer counts as reachable.
+    pub(super) fn handle_echo_reply(&mut self, now: Instant, node: NodeId, nonce: u32) {
+        self.handle_probe_reply(now, node, nonce);
+        let Some(peer) = self.peers.get_mut(&node) else { return };
         peer.last_reply = Some(now);
-        let Some(echo) = &mut peer.echo else {
-            return;
-        };
-        // 0 means that no request is open, so anyone could guess it.
-        if number == 0 || echo.number != number {
+
+        // Reject the nonce 0. It stands for "no request", so a node could send it without having received anything.
+        let Some(echo) = &mut peer.echo else { return };
+        if nonce == 0 || echo.nonce != nonce {
             return;
         }
-        let has_moved = echo.unanswered_since.take().is_some() && echo.distance.record(now - echo.began, now);
-        let is_news = !peer.route.has_replied || (echo.proves_address && !peer.route.is_verified);
+
+        let was_unanswered = echo.unanswered_since.take().is_some();
+        let has_distance_changed = was_unanswered && echo.distance.record(now - echo.began, now);
+        let has_route_changed = !peer.route.has_replied || (echo.proves_address && !peer.route.is_verified);
         peer.route.has_replied = true;
         peer.route.is_verified |= echo.proves_address;
-        if echo.reach != Reach::Answers || is_news {
+
+        if echo.reach != Reach::Answers || has_route_changed {
             echo.reach = Reach::Answers;
             self.send_index(node);
             self.schedule_publish(now);
-        } else if has_moved {
+        } else if has_distance_changed {
             self.schedule_publish(now);
         }
     }
@@ -164,9 +170,10 @@ impl super::Peer {
     /// Returns whether balancers send echo requests to this node: it has not left, and has applications or is a
     /// balancer. A node that is down counts too, until it is forgotten.
     fn is_probed(&self) -> bool {
-        self.record.as_ref().is_some_and(|record| record.presence != Presence::Leaving)
-            && self.state != MemberState::Left
-            && (self.is_balancer()
-                || self.offer.as_ref().is_some_and(|offer| !offer.apps.is_empty() || !offer.workers.is_empty()))
+        let is_staying = self.record.as_ref().is_some_and(|record| record.presence != Presence::Leaving)
+            && self.state != MemberState::Left;
+        let has_work = self.offer.as_ref().is_some_and(|offer| !offer.apps.is_empty() || !offer.workers.is_empty());
+
+        is_staying && (self.is_balancer() || has_work)
     }
 }

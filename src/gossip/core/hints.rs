@@ -27,6 +27,24 @@ pub(super) const ENTRIES_PER_NODE_MAX: usize = 4;
 #[derive(Debug, Default)]
 pub(super) struct Hints(HashMap<MemberKey, Option<PassDigest>>);
 
+impl Hints {
+    /// Adds a hint that came from a node with `pass`, on a node with this role. Returns `false` if a limit is reached.
+    fn try_add(&mut self, member_key: MemberKey, pass: Option<PassDigest>, role: Role) -> bool {
+        let is_balancer = role == Role::Balancer;
+        let has_room = if is_balancer {
+            let from_same_pass = self.0.values().filter(|other| **other == pass).count();
+            self.0.len() < BALANCER_HINTS_MAX && from_same_pass < HINTS_PER_PASS_MAX
+        } else {
+            self.0.len() < BACKEND_HINTS_MAX
+        };
+
+        if has_room {
+            self.0.insert(member_key, if is_balancer { pass } else { None });
+        }
+        has_room
+    }
+}
+
 impl Core {
     /// Returns the identity that foca's list has for this key.
     pub(super) fn listed_identity(&self, member_key: MemberKey) -> Option<&Identity> {
@@ -36,42 +54,36 @@ impl Core {
     /// Returns whether `id`, which `src` names, may have its entry, and counts a new entry that is a hint. `pending`
     /// are the identities that were accepted from the same packet, which foca has not seen yet.
     pub(super) fn grant_entry(&mut self, src: &Identity, id: &Identity, pending: &[Identity]) -> bool {
-        let (me, member_key, sender) = (self.foca.identity(), id.member_key(), self.current_sender(src.node));
+        let me = self.foca.identity();
+        let member_key = id.member_key();
         if member_key == me.member_key() || id.node == me.node {
             return member_key == me.member_key();
         }
-        let is_balancer = self.settings.role == Role::Balancer;
+
+        let sender = self.current_sender(src.node);
         let is_proved = id == src && sender.is_some_and(|sender| sender != Sender::Mesh);
         let is_from_balancer = src.pass.is_none() && sender.is_some_and(Sender::is_trusted);
         if is_proved || is_from_balancer {
-            // Two balancers would confirm each other's hints.
-            if is_proved || !is_balancer {
+            // On a balancer, an entry stays a hint even if another balancer repeats it. Otherwise two balancers would
+            // confirm each other's hints, which would make room for more.
+            if is_proved || self.settings.role != Role::Balancer {
                 self.hints.0.remove(&member_key);
             }
             return true;
         }
-        let listed_identity = self.listed_identity(member_key).map(|known| known.node);
-        if listed_identity == Some(id.node) {
+
+        let listed_node = self.listed_identity(member_key).map(|known| known.node);
+        if listed_node == Some(id.node) {
             return true;
         }
-        let all = self.foca.iter_membership_state().map(foca::Member::id).chain(pending);
-        if all.filter(|known| known.node == id.node).count() >= ENTRIES_PER_NODE_MAX {
+
+        let identities = self.foca.iter_membership_state().map(foca::Member::id).chain(pending);
+        if identities.filter(|known| known.node == id.node).count() >= ENTRIES_PER_NODE_MAX {
             return false;
         }
-        let hints = &mut self.hints.0;
-        if listed_identity.is_some() || hints.contains_key(&member_key) {
-            return true;
-        }
-        let has_room = if is_balancer {
-            hints.len() < BALANCER_HINTS_MAX
-                && hints.values().filter(|pass| **pass == src.pass).count() < HINTS_PER_PASS_MAX
-        } else {
-            hints.len() < BACKEND_HINTS_MAX
-        };
-        if has_room {
-            hints.insert(member_key, src.pass.filter(|_| is_balancer));
-        }
-        has_room
+
+        let has_entry = listed_node.is_some() || self.hints.0.contains_key(&member_key);
+        has_entry || self.hints.try_add(member_key, src.pass, self.settings.role)
     }
 
     /// Forgets the hints whose entries are not in foca's list.

@@ -28,10 +28,19 @@ const OVERLAP_MAX: Duration = Duration::from_secs(5);
 /// The problems with keys that this node reports.
 #[derive(Debug, Default)]
 pub(super) struct KeyProblems {
-    /// The last refusal of this node's key: when, by the balancer at which address, and why.
-    refused: Option<(Instant, SocketAddr, Refusal)>,
-    /// The passes that several machines use.
+    /// The last refusal of this node's key.
+    refused: Option<Refused>,
+    /// One problem for each pass that several machines use.
     clones: Vec<Problem>,
+}
+
+/// A balancer's refusal of this node's key.
+#[derive(Debug, Clone, Copy)]
+struct Refused {
+    at: Instant,
+    /// The address of the balancer.
+    by: SocketAddr,
+    reason: Refusal,
 }
 
 impl Core {
@@ -43,7 +52,7 @@ impl Core {
         let mut next = Keyring::new(self.settings.cluster.clone(), credentials);
         next.mesh.clone_from(&self.keyring.mesh);
         if next.is_invited() || self.keyring.is_invited() {
-            self.change_class(&next);
+            self.reset_peer_keys(&next);
         }
         // The refusals need the old keys.
         let has_no_key = |peer: &Peer| peer.lacks_key(&next) && !peer.claimed_keys().iter().any(|id| next.has(*id));
@@ -57,13 +66,22 @@ impl Core {
         if last.pass.is_some_and(|pass| pass != self.keyring.pass) {
             self.change_identity(now, Identity { pass: Some(self.keyring.pass), epoch: last.epoch + 1, ..last });
         }
-        let balancers = self.peers.values().filter(|peer| peer.is_active_balancer());
-        let mut balancers: Vec<SocketAddr> = balancers.map(Peer::address).collect();
-        balancers.sort();
-        balancers.into_iter().for_each(|addr| self.greet(addr));
+
+        self.greet_active_balancers();
         self.distribute_record(now);
         self.publish_keys();
         self.update_mesh(now);
+    }
+
+    /// Shows this backend's pass to all active balancers.
+    fn greet_active_balancers(&mut self) {
+        let balancers = self.peers.values().filter(|peer| peer.is_active_balancer());
+        let mut addresses: Vec<SocketAddr> = balancers.map(Peer::address).collect();
+        addresses.sort();
+
+        for addr in addresses {
+            self.greet(addr);
+        }
     }
 
     pub(super) fn set_keyring(&mut self, keyring: Keyring) {
@@ -71,8 +89,9 @@ impl Core {
         self.effects.push_back(Effect::Keys(Arc::clone(&self.keyring)));
     }
 
-    /// Chooses other keys for all members, because this backend gets or loses the cluster key.
-    fn change_class(&mut self, next: &Keyring) {
+    /// Resets which key this node uses for each peer, because it becomes an invited backend, stops being one, or gets a
+    /// new backend key.
+    fn reset_peer_keys(&mut self, next: &Keyring) {
         for peer in self.peers.values_mut().filter(|peer| peer.trust.is_proved()) {
             let is_balancer = peer.is_balancer() || peer.trust.sender == Some(Sender::Balancer);
             peer.trust.sender = (is_balancer && next.is_invited()).then_some(Sender::Balancer);
@@ -111,19 +130,21 @@ impl Core {
         let Some(peer) = self.peers.get_mut(&node) else { return };
         peer.forget_claims();
         peer.trust = PeerTrust { is_expelled: true, ..PeerTrust::default() };
-        (peer.exchange.push_attempts, peer.was_in_roster) = (None, false);
+        peer.exchange.push_attempts = None;
+        peer.was_in_roster = false;
+
         self.schedule_publish(now);
     }
 
     /// Notes that a balancer refuses the key of this node.
     pub(super) fn handle_refusal(&mut self, now: Instant, stamp: &Stamp, refusal: Refusal) {
-        self.key_problems.refused = Some((now, stamp.addr, refusal));
+        self.key_problems.refused = Some(Refused { at: now, by: stamp.addr, reason: refusal });
         self.schedule_publish(now);
     }
 
     /// Forgets a refusal by the balancer at this address, which accepts this node again.
     pub(super) fn note_acceptance(&mut self, now: Instant, by: SocketAddr) {
-        if self.key_problems.refused.take_if(|(_, addr, _)| *addr == by).is_some() {
+        if self.key_problems.refused.take_if(|refused| refused.by == by).is_some() {
             self.schedule_publish(now);
         }
     }
@@ -131,7 +152,8 @@ impl Core {
     /// Expires an old refusal if another balancer accepts this node, and looks for machines that share a pass.
     pub(super) fn review_key_problems(&mut self, now: Instant) {
         let is_accepted = self.peers.values().any(|peer| peer.is_balancer() && peer.is_recently_verified(now));
-        let expired = self.key_problems.refused.take_if(|(at, ..)| is_accepted && now - *at > REFUSAL_SHOWN);
+        let expired = self.key_problems.refused.take_if(|refused| is_accepted && now - refused.at > REFUSAL_SHOWN);
+
         let clones = self.find_clones(now);
         if expired.is_some() || clones != self.key_problems.clones {
             self.key_problems.clones = clones;
@@ -143,7 +165,9 @@ impl Core {
         let is_running = |peer: &&Peer| peer.last_heard.is_some_and(|heard| now - heard < 2 * OVERLAP_MAX);
         let mut runs = HashMap::<_, Vec<&Peer>>::new();
         for peer in self.peers.values().filter(is_running) {
-            peer.trust.invited().into_iter().for_each(|pass| runs.entry(pass).or_default().push(peer));
+            if let Some(pass) = peer.trust.invited() {
+                runs.entry(pass).or_default().push(peer);
+            }
         }
         let mut clones: Vec<Problem> = runs.values().filter_map(|runs| clone_problem(runs)).collect();
         clones.sort_by_cached_key(ToString::to_string);
@@ -153,7 +177,7 @@ impl Core {
     /// Describes for the user that this node's key is refused, or that several machines use one key.
     pub(super) fn key_problems(&self) -> impl Iterator<Item = Problem> {
         let renew = crate::renewal_hint(&self.keyring.credentials.pass);
-        let refused = self.key_problems.refused.map(|(_, by, refusal)| match refusal {
+        let refused = self.key_problems.refused.map(|Refused { by, reason, .. }| match reason {
             Refusal::Removed => {
                 Problem::new("key", format!("this node was removed from the cluster, says the balancer at {by}"))
                     .with_remedy(format!("to join again, {renew}"))
@@ -184,8 +208,9 @@ impl Core {
 /// Returns a problem if two of these runs of one pass have been running at the same time.
 fn clone_problem(runs: &[&Peer]) -> Option<Problem> {
     let overlap = |a: &Peer, b: &Peer| {
-        let (began, heard) = (a.trust.admitted.max(b.trust.admitted)?, a.last_heard.min(b.last_heard)?);
-        (heard > began + OVERLAP_MAX).then(|| (a.address().min(b.address()), a.address().max(b.address())))
+        let both_admitted = a.trust.admitted.max(b.trust.admitted)?;
+        let both_heard = a.last_heard.min(b.last_heard)?;
+        (both_heard > both_admitted + OVERLAP_MAX).then(|| (a.address().min(b.address()), a.address().max(b.address())))
     };
     let pairs = runs.iter().enumerate().flat_map(|(at, a)| runs[..at].iter().map(move |b| (*a, *b)));
     let (one, other) = pairs.filter_map(|(a, b)| overlap(a, b)).min()?;
@@ -200,7 +225,10 @@ impl Peer {
     /// Returns the cluster keys that a holder names in its record, the preferred one first.
     pub(super) fn claimed_keys(&self) -> &[KeyId] {
         let holder = self.record.as_ref().and_then(|record| record.holder.as_ref());
-        holder.filter(|_| matches!(self.trust.sender, Some(Sender::Holder(_)))).map_or(&[], |holder| &holder.keys)
+        match (self.trust.sender, holder) {
+            (Some(Sender::Holder(_)), Some(holder)) => &holder.keys,
+            _ => &[],
+        }
     }
 
     /// Whether its last message was sealed with a key that does not follow from `keyring`.

@@ -61,7 +61,9 @@ fn packet_with_states(from: Identity, kind: foca::Message<Identity>, members: &[
     let mut packet = BytesMut::with_capacity(1 << 16);
     Codec.encode_header(&header, &mut packet).unwrap();
     packet.put_u16(members.len() as u16);
-    members.iter().for_each(|member| Codec.encode_member(member, &mut packet).unwrap());
+    for member in members {
+        Codec.encode_member(member, &mut packet).unwrap();
+    }
     packet.to_vec()
 }
 
@@ -93,7 +95,8 @@ pub(super) fn roster(core: &mut Core, now: Instant) -> Arc<Roster> {
 /// drops that message. If this test fails, foca has fixed the defect: remove the filter and this test.
 #[test]
 fn foca_still_sends_turn_undead_after_refutation() {
-    let (me, other) = (identity(7, 1), identity(1, 1));
+    let me = identity(7, 1);
+    let other = identity(1, 1);
     let mut foca = Foca::new(me, foca_config(|_| true), StdRng::seed_from_u64(1), Codec);
     let mut runtime = AccumulatingRuntime::new();
     foca.apply_many(std::iter::once(Member::alive(other)), false, &mut runtime).unwrap();
@@ -112,15 +115,16 @@ fn foca_still_sends_turn_undead_after_refutation() {
     foca.handle_timer(timeout, &mut runtime).unwrap();
     assert!(foca.iter_members().any(|member| *member.id() == other), "foca has removed the member");
     let sent = std::iter::from_fn(|| runtime.to_send());
-    let told =
+    let turn_undead =
         sent.filter(|(_, packet)| Codec.decode_header(&packet[..]).unwrap().message == foca::Message::TurnUndead);
-    assert_eq!(told.map(|(to, _)| to).collect::<Vec<_>>(), [other]);
+    assert_eq!(turn_undead.map(|(to, _)| to).collect::<Vec<_>>(), [other]);
 }
 
 #[test]
 fn core_drops_turn_undead_to_active_members() {
     let now = Instant::now();
-    let (mut core, other) = (balancer(now), identity(1, 1));
+    let mut core = balancer(now);
+    let other = identity(1, 1);
     introduce(&mut core, now, other, &[]).unwrap();
     while core.next_effect().is_some() {}
     core.send_packet(now, &other, &packet(identity(7, 1), foca::Message::TurnUndead, &[]));
@@ -135,13 +139,18 @@ fn core_drops_turn_undead_to_active_members() {
 
 #[test]
 fn member_that_is_down_before_its_first_roster_is_no_firewall_problem() {
-    let (start, one, dead) = (Instant::now(), identity(1, 1), identity(3, 1));
+    let start = Instant::now();
+    let one = identity(1, 1);
+    let dead = identity(3, 1);
     let mut core = balancer(start);
     introduce(&mut core, start, one, &[identity(2, 1), dead]).unwrap();
     let down = packet_with_states(one, foca::Message::Gossip, &[Member::new(dead, 0, State::Down)]);
     receive(&mut core, start, one, Message::Swim(&down)).unwrap();
     roster(&mut core, start);
-    core.peers.values_mut().for_each(|peer| peer.exchange.ignores_record = true);
+
+    for peer in core.peers.values_mut() {
+        peer.exchange.ignores_record = true;
+    }
     let problems = format!("{:?}", core.join_report().problems);
     assert!(problems.contains(&one.addr.to_string()) && !problems.contains(&dead.addr.to_string()), "{problems}");
 }
@@ -154,7 +163,9 @@ fn is_renewed(core: &mut Core) -> bool {
 #[test]
 fn renewal_is_reported_but_address_change_is_not() {
     let now = Instant::now();
-    let (mut core, other) = (balancer(now), identity(1, 1));
+    let mut core = balancer(now);
+    let other = identity(1, 1);
+
     core.handle(now, Input::LocalAddresses(vec![identity(7, 1).addr.ip()])).unwrap();
     core.handle(now, Input::LocalAddresses(vec![[10, 0, 0, 70].into()])).unwrap();
     assert_eq!((core.identity().epoch, is_renewed(&mut core)), (2, false));
@@ -176,7 +187,8 @@ fn renewal_is_reported_but_address_change_is_not() {
 #[test]
 fn one_member_introduces_at_most_1024_unheard_members() {
     let now = Instant::now();
-    let (mut core, faulty) = (balancer(now), identity(1, 1));
+    let mut core = balancer(now);
+    let faulty = identity(1, 1);
     let made_up: Vec<Identity> = (1000..20_000).map(|number| identity(number, 1)).collect();
     let mut refused = 0;
     for members in made_up.chunks(32) {
@@ -216,9 +228,9 @@ fn cluster_has_at_most_4096_members() {
     // The number of records from unknown nodes is limited too.
     let mut dropped = 0;
     for number in 100_000..100_000 + 3 * MEMBERS_MAX as u32 {
-        let stranger = identity(number, 1);
-        let record = record_of(stranger, 1, &offer(1, 1, 1)).encode();
-        match receive(&mut core, now, stranger, Message::Record(&record)) {
+        let unknown = identity(number, 1);
+        let record = record_of(unknown, 1, &offer(1, 1, 1)).encode();
+        match receive(&mut core, now, unknown, Message::Record(&record)) {
             Err(Dropped::Excess) => dropped += 1,
             other => assert_eq!((other, dropped), (Ok(()), 0)),
         }
@@ -231,7 +243,9 @@ fn cluster_has_at_most_4096_members() {
 #[test]
 fn record_is_accepted_only_from_its_owner_and_if_newer() {
     let now = Instant::now();
-    let (mut core, web, other) = (balancer(now), identity(1, 1), identity(2, 1));
+    let mut core = balancer(now);
+    let web = identity(1, 1);
+    let other = identity(2, 1);
     introduce(&mut core, now, web, &[other]).unwrap();
     let send_record =
         |core: &mut Core, from, record: &Record| receive(core, now, from, Message::Record(&record.encode()));
@@ -255,16 +269,21 @@ fn record_is_accepted_only_from_its_owner_and_if_newer() {
 
 #[test]
 fn unreadable_record_is_a_problem_until_a_valid_one_arrives() {
-    let (now, web) = (Instant::now(), identity(1, 1));
+    let now = Instant::now();
+    let web = identity(1, 1);
     let mut core = balancer(now);
     introduce(&mut core, now, web, &[]).unwrap();
     roster(&mut core, now);
-    let is_named = |core: &Core| core.join_report().problems.iter().any(|one| one.to_string().contains("cannot read"));
-    let (now, record) = (now + Duration::from_millis(30), record_of(web, 1, &offer(1, 1, 1)).encode());
+    let is_reported =
+        |core: &Core| core.join_report().problems.iter().any(|one| one.to_string().contains("cannot read"));
+
+    let now = now + Duration::from_millis(30);
+    let record = record_of(web, 1, &offer(1, 1, 1)).encode();
     assert_eq!(receive(&mut core, now, web, Message::Record(&record[..record.len() - 1])), Err(Dropped::Invalid));
-    assert!(is_named(&core));
+    assert!(is_reported(&core));
+
     receive(&mut core, now, web, Message::Record(&record)).unwrap();
-    assert!(!is_named(&core));
+    assert!(!is_reported(&core));
 }
 
 /// Takes the messages that the core wants to send, with their destinations.
@@ -280,7 +299,8 @@ fn sent_messages(core: &mut Core) -> Vec<(SocketAddr, Vec<u8>)> {
 #[test]
 fn balancer_uses_offer_only_after_reply_from_its_address() {
     let now = Instant::now();
-    let (mut core, web) = (balancer(now), identity(1, 1));
+    let mut core = balancer(now);
+    let web = identity(1, 1);
     introduce(&mut core, now, web, &[]).unwrap();
     let record = record_of(web, 2, &offer(1, 1, 1)).encode();
     receive(&mut core, now, web, Message::Record(&record)).unwrap();
@@ -352,8 +372,11 @@ fn address_of_this_machine_is_taken_again_when_it_returns() {
 
 #[test]
 fn backend_is_not_joined_before_it_knows_its_addresses() {
-    let (now, public) = (Instant::now(), SocketAddr::from(([203, 0, 113, 2], 7377)));
-    let (mut core, member) = (balancer(now), identity(1, 1).addr);
+    let now = Instant::now();
+    let public = SocketAddr::from(([203, 0, 113, 2], 7377));
+    let member = identity(1, 1).addr;
+    let mut core = balancer(now);
+
     core.change_address(now, public);
     core.settings.role = Role::Backend;
     assert!(core.must_choose_first(now, member));
@@ -374,7 +397,8 @@ fn acknowledged(core: &mut Core, by: Identity) -> Vec<u32> {
 #[test]
 fn machine_restored_with_its_memory_gets_a_newer_record() {
     let now = Instant::now();
-    let (mut core, web) = (balancer(now), identity(1, 1));
+    let mut core = balancer(now);
+    let web = identity(1, 1);
     introduce(&mut core, now, web, &[]).unwrap();
     // The last record has the same version as one before, but other applications.
     for (version, apps, known) in [(9, 1, 9), (5, 1, 9), (10, 1, 10), (10, 1, 10), (10, 2, 11)] {
@@ -393,7 +417,8 @@ fn machine_restored_with_its_memory_gets_a_newer_record() {
 #[test]
 fn late_applications_do_not_replace_newer_ones() {
     let now = Instant::now();
-    let (mut core, web) = (balancer(now), identity(1, 1));
+    let mut core = balancer(now);
+    let web = identity(1, 1);
     introduce(&mut core, now, web, &[]).unwrap();
     let record = record_of(web, 2, &offer(1, 1, 1)).encode();
     receive(&mut core, now, web, Message::Record(&record)).unwrap();
@@ -410,7 +435,9 @@ fn encoded(offer: Offer) -> Vec<u8> {
 #[test]
 fn large_offer_is_taken_by_its_digest_and_only_once() {
     let now = Instant::now();
-    let (mut core, web, large) = (balancer(now), identity(1, 1), offer(256, 4, 1));
+    let mut core = balancer(now);
+    let web = identity(1, 1);
+    let large = offer(256, 4, 1);
     introduce(&mut core, now, web, &[]).unwrap();
     receive(&mut core, now, web, Message::Record(&record_of(web, 2, &large).encode())).unwrap();
     let is_waiting = |core: &Core| core.peers[&web.node].apps_fetch.delay.is_some();
@@ -443,7 +470,8 @@ fn seed_that_is_this_node_is_no_problem() {
 #[test]
 fn private_address_is_preferred_if_all_members_see_it() {
     let now = Instant::now();
-    let (one, other) = (identity(1, 1), identity(2, 1));
+    let one = identity(1, 1);
+    let other = identity(2, 1);
     let mut core = joining_balancer(now);
     for by in [one, other] {
         receive(&mut core, now, by, Message::JoinReply).unwrap();
@@ -462,9 +490,14 @@ fn private_address_is_preferred_if_all_members_see_it() {
 
 #[test]
 fn earlier_replies_do_not_bring_a_lost_address_back() {
-    let (now, one, other) = (Instant::now(), identity(1, 1), identity(2, 1));
+    let now = Instant::now();
+    let one = identity(1, 1);
+    let other = identity(2, 1);
     let mut core = joining_balancer(now);
-    [one, other].into_iter().for_each(|by| receive(&mut core, now, by, Message::JoinReply).unwrap());
+    for by in [one, other] {
+        receive(&mut core, now, by, Message::JoinReply).unwrap();
+    }
+
     core.handle(now, Input::LocalAddresses(vec![[203, 0, 113, 8].into()])).unwrap();
     observe(&mut core, now, one, [203, 0, 113, 8]);
     assert_eq!(core.identity().addr, ([203, 0, 113, 8], 7377).into());
@@ -487,14 +520,16 @@ fn public_address_of_another_machine_is_reported_not_taken() {
 #[test]
 fn feedback_fits_a_datagram_and_is_forgotten() {
     let now = Instant::now();
-    let (mut lb, other) = (balancer(now), identity(1, 1));
+    let mut lb = balancer(now);
+    let other = identity(1, 1);
     introduce(&mut lb, now, other, &[]).unwrap();
     receive(&mut lb, now, other, Message::Record(&record_of(other, 2, &offer(1, 1, 1)).encode())).unwrap();
     let mut members = Roster::clone(&roster(&mut lb, now));
     let backend = members.members.iter_mut().find(|member| member.id == other.node).unwrap();
     backend.offer.clone_from(&lb.peers[&other.node].offer);
     let problem = OfferProblem::Refused("shop".parse().unwrap(), "é\n".repeat(1000).into());
-    let (most, score) = (u16::MAX, i16::MIN);
+    let most = u16::MAX;
+    let score = i16::MIN;
     let counts = SectionCounts { score, failed: most, late: most, missing: most, old_failed: most, old_late: most };
     let traffic = TakeoverTraffic {
         port: "65535".parse().unwrap(),
@@ -550,8 +585,11 @@ fn feedback_counts_once_it_is_published() {
 
 #[test]
 fn nothing_waits_for_a_replaced_balancer() {
-    let (now, old) = (Instant::now(), identity(1, 1));
-    let (mut core, new) = (balancer(now), Identity::new(old.addr, 2, NodeId(2)));
+    let now = Instant::now();
+    let mut core = balancer(now);
+    let old = identity(1, 1);
+    let new = Identity::new(old.addr, 2, NodeId(2));
+
     for run in [old, new] {
         introduce(&mut core, now, run, &[]).unwrap();
         let record = Record { role: Role::Balancer, ..record_of(run, 1, &offer(0, 0, 0)) };
@@ -565,27 +603,31 @@ fn nothing_waits_for_a_replaced_balancer() {
 
 #[test]
 fn new_index_reaches_other_balancers_although_a_datagram_is_lost() {
-    let (now, other) = (Instant::now(), identity(1, 1));
+    let now = Instant::now();
+    let other = identity(1, 1);
     let mut core = balancer(now);
     introduce(&mut core, now, other, &[]).unwrap();
     let record = Record { role: Role::Balancer, ..record_of(other, 1, &offer(0, 0, 0)) };
     receive(&mut core, now, other, Message::Record(&record.encode())).unwrap();
     core.handle(now, Input::Index(Topic::State, [1; 16])).unwrap();
-    let is_told = |core: &mut Core| {
+
+    let is_announced = |core: &mut Core| {
         let sent = sent_messages(core);
         sent.iter().any(|(to, message)| {
-            *to == other.addr
-                && matches!(message::decode(message), Some((_, Message::Index(Topic::State, digest))) if digest == [1; 16])
+            let body = message::decode(message).map(|(_, body)| body);
+            *to == other.addr && body == Some(Message::Index(Topic::State, [1; 16]))
         })
     };
-    assert!(is_told(&mut core));
+
+    assert!(is_announced(&mut core));
     core.handle(now + Duration::from_millis(300), Input::Wake).unwrap();
-    assert!(is_told(&mut core), "the first message may be lost");
+    assert!(is_announced(&mut core), "the first message may be lost");
 }
 
 #[test]
 fn balancer_without_applications_is_silent_within_2_seconds() {
-    let (start, other) = (Instant::now(), identity(1, 1));
+    let start = Instant::now();
+    let other = identity(1, 1);
     let mut core = balancer(start);
     introduce(&mut core, start, other, &[]).unwrap();
     let record = Record { role: Role::Balancer, ..record_of(other, 1, &Offer::new(Vec::new())) };

@@ -23,7 +23,8 @@ struct Backend {
 
 impl Backend {
     fn new(number: u8) -> Self {
-        let (pass, secret) = (Arc::clone(&samples::invited(&format!("n{number}"), 1).pass), RunSecret([number; 16]));
+        let pass = Arc::clone(&samples::invited(&format!("n{number}"), 1).pass);
+        let secret = RunSecret([number; 16]);
         let id = Identity { node: secret.node(), pass: Some(pass.digest()), ..identity(number.into(), 1) };
         let sender = Sender::Invited(pass.digest(), samples::keys(&[1])[0].id());
         Self { id, from: id.addr, sender, proof: [&secret.0[..], &pass.encode()].concat() }
@@ -46,7 +47,10 @@ impl Backend {
         let mut packet = packet(self.id, foca::Message::Gossip, &[]);
         packet.truncate(packet.len() - 2);
         packet.put_u16(members.len() as u16);
-        members.iter().for_each(|id| Codec.encode_member(&foca::Member::new(*id, 0, state), &mut packet).unwrap());
+        for id in members {
+            Codec.encode_member(&foca::Member::new(*id, 0, state), &mut packet).unwrap();
+        }
+
         self.send(core, now, Message::Swim(&packet));
     }
 
@@ -68,7 +72,9 @@ fn one_node_id_gets_few_entries() {
         let thief = Backend::new(1).join(&mut core, now);
         for (first, node, expected) in [(1000, ME, 1), (2000, NodeId(99), 1 + ENTRIES_PER_NODE_MAX)] {
             let lies: Vec<Identity> = (first..first + 200).map(|at| Identity { node, ..identity(at, 1) }).collect();
-            lies.chunks(20).for_each(|lies| thief.tell(&mut core, now, state, lies));
+            for lies in lies.chunks(20) {
+                thief.tell(&mut core, now, state, lies);
+            }
             assert_eq!(entries(&core), expected, "{node:?}, {state:?}");
         }
     }
@@ -77,7 +83,8 @@ fn one_node_id_gets_few_entries() {
 #[test]
 fn entries_of_one_node_id_count_towards_the_limit_of_members() {
     let now = Instant::now();
-    let (mut core, faulty) = (balancer(now), identity(1, 1));
+    let mut core = balancer(now);
+    let faulty = identity(1, 1);
     let lies: Vec<Identity> = (1000..5200).map(|at| Identity { node: faulty.node, ..identity(at, 1) }).collect();
     let refused = lies.chunks(32).filter(|lies| introduce(&mut core, now, faulty, lies).is_err()).count();
     assert!(refused > 0 && entries(&core) <= MEMBERS_MAX, "{} entries", entries(&core));
@@ -89,7 +96,9 @@ fn false_members_of_one_pass_crowd_out_nobody() {
     let mut core = balancer(now);
     let flood = |core: &mut Core, by: &Backend, first: u32| {
         let lies: Vec<Identity> = (first..first + 300).map(|number| identity(number, 1)).collect();
-        lies.chunks(20).for_each(|lies| by.tell(core, now, State::Alive, lies));
+        for lies in lies.chunks(20) {
+            by.tell(core, now, State::Alive, lies);
+        }
     };
     let thief = Backend::new(1).join(&mut core, now);
     flood(&mut core, &thief, 1000);
@@ -117,7 +126,11 @@ fn dead_identities_in_one_entry_share_a_timer() {
     let now = Instant::now();
     let mut core = balancer(now);
     let thief = Backend::new(1).join(&mut core, now);
-    (1..100).for_each(|epoch| thief.tell(&mut core, now, State::Down, &[identity(1000, epoch)]));
+
+    for epoch in 1..100 {
+        thief.tell(&mut core, now, State::Down, &[identity(1000, epoch)]);
+    }
+
     let timers = core.timers.queue.values();
     assert_eq!(timers.filter(|timer| matches!(timer, Timer::Foca(foca::Timer::RemoveDown(_)))).count(), 1);
 }
@@ -136,7 +149,8 @@ fn echo_reply_without_a_request_proves_nothing() {
 
 #[test]
 fn backend_cannot_claim_the_address_of_its_router() {
-    let (now, router) = (Instant::now(), SocketAddr::from(([203, 0, 113, 1], 40_000)));
+    let now = Instant::now();
+    let router = SocketAddr::from(([203, 0, 113, 1], 40_000));
     let mut core = balancer(now);
     let thief = Backend { from: router, ..Backend::new(1) }.join(&mut core, now);
     let record = Record { other_address: Some(router), ..record_of(thief.id, 1, &offer(1, 1, 1)) };
@@ -150,7 +164,9 @@ fn backend_cannot_claim_the_address_of_its_router() {
 fn identity_with_the_proved_pass_outranks_a_newer_one() {
     let now = Instant::now();
     let mut core = balancer(now);
-    let (thief, victim) = (Backend::new(1).join(&mut core, now), Backend::new(2));
+    let thief = Backend::new(1).join(&mut core, now);
+    let victim = Backend::new(2);
+
     let lie = Identity { addr: thief.id.addr, epoch: 1000, pass: Some(PassDigest([9; 16])), ..victim.id };
     thief.tell(&mut core, now, State::Suspect, &[lie]);
     let victim = victim.join(&mut core, now);
@@ -162,8 +178,11 @@ fn identity_with_the_proved_pass_outranks_a_newer_one() {
 fn earlier_lie_does_not_move_a_node_that_has_used_its_key() {
     let now = Instant::now();
     let mut core = balancer(now);
-    let (thief, invited) = (Backend::new(1).join(&mut core, now), Backend::new(2));
-    let (holder, other_balancer) = (Backend::new(3).id, identity(4, 1));
+    let thief = Backend::new(1).join(&mut core, now);
+    let invited = Backend::new(2);
+    let holder = Backend::new(3).id;
+    let other_balancer = identity(4, 1);
+
     let victims = [invited.id, holder, other_balancer];
     thief.tell(&mut core, now, State::Alive, &victims.map(|id| Identity { addr: thief.id.addr, epoch: 1000, ..id }));
     roster(&mut core, now);
@@ -180,7 +199,9 @@ fn earlier_lie_does_not_move_a_node_that_has_used_its_key() {
 #[test]
 fn pass_for_another_run_of_the_balancer_is_only_asked_for_again() {
     let now = Instant::now();
-    let (mut core, old) = (balancer(now), Backend::new(1));
+    let mut core = balancer(now);
+    let old = Backend::new(1);
+
     for to in [Tag::ANY, Tag::of(NodeId(77))] {
         while core.next_effect().is_some() {}
         let bytes =
@@ -198,7 +219,8 @@ fn late_passes_of_other_runs_do_not_evict_the_listed_one() {
     let mut core = balancer(now);
     let running = Backend::new(1).join(&mut core, now);
     for number in 2..10 {
-        let (mut old, secret) = (Backend::new(1), RunSecret([number; 16]));
+        let mut old = Backend::new(1);
+        let secret = RunSecret([number; 16]);
         old.id.node = secret.node();
         old.proof[..16].copy_from_slice(&secret.0);
         old.send(&mut core, now + MS, Message::Pass(&old.proof));

@@ -31,39 +31,53 @@ impl Core {
         packet: &'a [u8],
         mut updates: &[u8],
     ) -> Result<Cow<'a, [u8]>, Dropped> {
-        // This limit grows with the time. So a node can always exceed an epoch that a thief has left in its entry.
-        let (epoch_max, has_mesh) = (HINTED_EPOCH_MAX.saturating_add(self.clocks.unix_ms(now)), self.has_mesh());
+        // Let the limit grow with the time, so that a node can always exceed an epoch that an attacker has left in its
+        // entry.
+        let epoch_max = HINTED_EPOCH_MAX.saturating_add(self.clocks.unix_ms(now));
         if src.epoch > epoch_max {
             return Err(Dropped::Invalid);
         }
-        let is_its_entry = match self.current_sender(src.node) {
-            Some(Sender::Holder(_) | Sender::Balancer) => true,
-            Some(Sender::Invited(pass, _)) => src.pass == Some(pass),
-            Some(Sender::Mesh) | None => src.pass.is_some() && self.may_take_entry(now, src),
-        };
-        if has_mesh && (!is_its_entry || !self.grant_entry(src, src, &[])) {
+
+        // Without a mesh all members have the cluster key, so their updates need no further checks.
+        let has_mesh = self.has_mesh();
+        if has_mesh && !(self.is_entitled_to_entry(now, src) && self.grant_entry(src, src, &[])) {
             return Err(Dropped::Misaddressed);
         }
         let header = &packet[..packet.len() - updates.len()];
         let count = updates.try_get_u16().unwrap_or(0);
-        let (mut kept, mut kept_count, mut pending) = (Vec::new(), 0, vec![*src]);
+        let mut kept = Vec::new();
+        let mut kept_count = 0_u16;
+        let mut pending = vec![*src];
+
         for _ in 0..count {
             let rest = updates;
             let update = Codec.decode_member(&mut updates).map_err(|_| Dropped::Invalid)?;
-            if update.id().epoch <= epoch_max
-                && (!has_mesh || self.is_credible(now, src, &update) && self.grant_entry(src, update.id(), &pending))
-            {
+            let encoded_update = &rest[..rest.len() - updates.len()];
+
+            let is_accepted = update.id().epoch <= epoch_max
+                && (!has_mesh || (self.is_credible(now, src, &update) && self.grant_entry(src, update.id(), &pending)));
+            if is_accepted {
                 pending.push(*update.id());
-                kept.put_slice(&rest[..rest.len() - updates.len()]);
-                kept_count += 1_u16;
+                kept.put_slice(encoded_update);
+                kept_count += 1;
             }
         }
         Ok(if kept_count == count { packet.into() } else { [header, &kept_count.to_be_bytes(), &kept].concat().into() })
     }
 
+    /// Returns whether the key of the message that is being handled allows its sender to use the identity `src`.
+    fn is_entitled_to_entry(&self, now: Instant, src: &Identity) -> bool {
+        match self.current_sender(src.node) {
+            Some(Sender::Holder(_) | Sender::Balancer) => true,
+            Some(Sender::Invited(pass, _)) => src.pass == Some(pass),
+            Some(Sender::Mesh) | None => src.pass.is_some() && self.may_replace_entry(now, src),
+        }
+    }
+
     /// Whether this node believes what `src` says about a member.
     fn is_credible(&self, now: Instant, src: &Identity, update: &foca::Member<Identity>) -> bool {
-        let (id, me) = (update.id(), self.foca.identity());
+        let id = update.id();
+        let me = self.foca.identity();
         if id == src || id == me {
             return true;
         }
@@ -74,7 +88,9 @@ impl Core {
         if update.state() != State::Down && self.peers.get(&id.node).is_some_and(contradicts) {
             return false;
         }
-        if id.epoch >= HINTED_EPOCH_MAX || id.node == me.node && id.epoch > me.epoch || !self.may_take_entry(now, id) {
+
+        let is_newer_than_me = id.node == me.node && id.epoch > me.epoch;
+        if id.epoch >= HINTED_EPOCH_MAX || is_newer_than_me || !self.may_replace_entry(now, id) {
             return false;
         }
         let Some(peer) = self.peers.get(&id.node) else { return true };
@@ -82,25 +98,31 @@ impl Core {
         if !is_recently_verified && !peer.is_balancer() {
             return true;
         }
-        let all = self.foca.iter_membership_state().map(foca::Member::id).chain([src]);
-        let known: Vec<&Identity> = all.filter(|known| known.node == id.node).collect();
-        let has_known_entry = known.is_empty() || known.iter().any(|one| (one.addr, one.pass) == (id.addr, id.pass));
-        // A node with a new pass, or a balancer with a new address, leaves its former entry.
+
+        let identities = self.foca.iter_membership_state().map(foca::Member::id).chain([src]);
+        let known: Vec<&Identity> = identities.filter(|known| known.node == id.node).collect();
+        let has_known_entry = known.is_empty() || known.iter().any(|one| one.addr == id.addr && one.pass == id.pass);
+
+        // A node with a new pass, or a balancer with a new address, gets a new entry. Its former entry may be marked as
+        // down although the node is still heard.
         let is_former = known.iter().any(|one| one.member_key() != id.member_key() && one.epoch > id.epoch);
-        has_known_entry && (update.state() != State::Down || !is_recently_verified || is_former)
+        let declares_live_node_down = update.state() == State::Down && is_recently_verified && !is_former;
+
+        has_known_entry && !declares_live_node_down
     }
 
-    /// Whether an identity may replace the one that has its entry in foca's list. A member that is still heard gives
-    /// way only to its own next run, or to a holder of the cluster key.
-    fn may_take_entry(&self, now: Instant, id: &Identity) -> bool {
+    /// Returns whether `id` may replace the identity that currently has its entry in foca's list. A member that is
+    /// still heard can be replaced only by its own next run, or by a holder of the cluster key.
+    fn may_replace_entry(&self, now: Instant, id: &Identity) -> bool {
         let known = self.listed_identity(id.member_key());
-        let holder = known.filter(|known| known.node != id.node).and_then(|known| self.peers.get(&known.node));
-        let Some(holder) = holder.filter(|holder| holder.is_recently_verified(now)) else { return true };
-        let sender = self.peers.get(&id.node).and_then(|peer| peer.trust.sender);
-        sender.is_some_and(|sender| match sender {
-            Sender::Invited(pass, _) => holder.trust.invited() == Some(pass),
-            _ => sender.is_trusted(),
-        })
+        let owner = known.filter(|known| known.node != id.node).and_then(|known| self.peers.get(&known.node));
+        let Some(owner) = owner.filter(|owner| owner.is_recently_verified(now)) else { return true };
+
+        match self.peers.get(&id.node).and_then(|peer| peer.trust.sender) {
+            Some(Sender::Invited(pass, _)) => owner.trust.invited() == Some(pass),
+            Some(sender) => sender.is_trusted(),
+            None => false,
+        }
     }
 }
 

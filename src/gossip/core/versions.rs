@@ -34,8 +34,11 @@ pub(super) struct Unreadable {
 
 impl Core {
     pub(super) fn note_newer_envelope(&mut self, now: Instant, from: SocketAddr) {
-        let (senders, ip) = (&mut self.newer_envelopes.0, from.ip().to_canonical());
-        if (senders.len() < SENDERS_MAX || senders.contains_key(&ip)) && senders.insert(ip, now).is_none() {
+        let senders = &mut self.newer_envelopes.0;
+        let ip = from.ip().to_canonical();
+
+        let has_room = senders.len() < SENDERS_MAX || senders.contains_key(&ip);
+        if has_room && senders.insert(ip, now).is_none() {
             self.schedule_publish(now);
         }
     }
@@ -59,9 +62,10 @@ impl Core {
         version: Option<&Release>,
         firewall: Failure,
     ) -> Failure {
-        match self.newer_envelopes.0.contains_key(&ip.to_canonical()) {
-            true => mismatch(name, version).context(format!("cannot read the datagrams of {name}")),
-            false => or_mismatch(firewall, name, version),
+        if self.newer_envelopes.0.contains_key(&ip.to_canonical()) {
+            mismatch(name, version).context(format!("cannot read the datagrams of {name}"))
+        } else {
+            or_mismatch(firewall, name, version)
         }
     }
 }
@@ -72,7 +76,9 @@ fn or_mismatch(firewall: Failure, name: &str, version: Option<&Release>) -> Fail
         return firewall;
     }
     let other = mismatch(name, version);
-    let [first, second] = [&firewall, &other].map(|failure| failure.remedy().unwrap_or_default());
+
+    let first = firewall.remedy().unwrap_or_default();
+    let second = other.remedy().unwrap_or_default();
     Failure::new(format!("{} ({})", firewall.description(), other.description()), format!("{first}, or else {second}"))
 }
 
@@ -80,18 +86,18 @@ impl Peer {
     /// Returns the problem of an active member whose record or feedback cannot be read.
     pub(super) fn version_problem(&self) -> Option<Problem> {
         let Unreadable { record, feedback, head } = &self.unreadable;
-        (self.state.is_active() && (*record || *feedback)).then(|| {
-            let proved = self.trust.pass.as_ref().map(|pass| &pass.node.name);
-            let name = proved.or_else(|| head.as_ref().map(|head| &head.name));
-            let name = name.map_or_else(|| self.addr.to_string(), ToString::to_string);
-            let message = if *record { "offer" } else { "feedback" };
-            let cause = mismatch(
-                &name,
-                head.as_ref()
-                    .and_then(|head| head.scrimp_version.as_ref())
-                    .or_else(|| self.record.as_ref()?.scrimp_version.as_ref()),
-            );
-            Problem::new(self.addr, cause.context(format!("cannot read the {message} of {name}")))
-        })
+        if !self.state.is_active() || !(*record || *feedback) {
+            return None;
+        }
+
+        let proved_name = self.trust.pass.as_ref().map(|pass| &pass.node.name);
+        let name = proved_name.or_else(|| head.as_ref().map(|head| &head.name));
+        let name = name.map_or_else(|| self.addr.to_string(), ToString::to_string);
+
+        let version = head.as_ref().and_then(|head| head.scrimp_version.as_ref());
+        let version = version.or_else(|| self.record.as_ref()?.scrimp_version.as_ref());
+
+        let message = if *record { "offer" } else { "feedback" };
+        Some(Problem::new(self.addr, mismatch(&name, version).context(format!("cannot read the {message} of {name}"))))
     }
 }

@@ -183,7 +183,8 @@ proptest::proptest! {
         let mut sent = record();
         first_app(&mut sent).settings_mut().ignored.push(RawField { tag, is_required, value });
         let mut apps = Record::decode(&sent.encode()).unwrap().contained_apps().unwrap().apps;
-        (apps[1].protocol, apps[1].listen) = (Protocol::Http, parse("8001"));
+        apps[1].protocol = Protocol::Http;
+        apps[1].listen = parse("8001");
         let mut roster = Roster::of_one(parse("10.0.0.2:8080"), Protocol::Http, parse("80"), Reach::Answers);
         roster.members[1].offer = crate::record::build_offer(&apps[..2].to_vec().into(), &[AppState::Ready; 2]);
         let pools = Pools::default().next_with(&[], &roster, &PoolInputs::default(), std::time::Instant::now());
@@ -284,8 +285,8 @@ fn format_of_requests_and_invitations() {
     });
     let settings = vec![SharedSetting { key: "lb.hsts".into(), value: SharedValue::Toml("1".into()) }];
     let grant = joining::Grant::Balancer { name: parse("lb-2"), keys: samples::keys(&[1]), settings };
-    let answer =
-        joining::encode_response(Ok(joining::Welcome { cluster: parse("shop"), grant, seeds: Vec::new(), time: 5 }));
-    assert!(check_format("join-welcome-balancer", Growth::Bytes, answer, joining::decode_response).is_ok());
+    let welcome = joining::Welcome { cluster: parse("shop"), grant, seeds: Vec::new(), time: 5 };
+    let response = joining::encode_response(Ok(welcome));
+    assert!(check_format("join-welcome-balancer", Growth::Bytes, response, joining::decode_response).is_ok());
     assert!(check_format("join-welcome", Growth::Bytes, vector_bytes("welcome"), joining::decode_response).is_ok());
 }
