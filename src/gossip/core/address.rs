@@ -1,8 +1,8 @@
 //! Chooses the advertised address while `node.advertise` is `auto`.
 //!
 //! Other nodes send gossip and requests to the advertised address, so a wrong one breaks them too. The address
-//! therefore changes only after a member has confirmed the new one: it answers a join request at the address that the
-//! request came from, and names that address. An address from the seed store proves nothing, because it may be wrong or forged.
+//! therefore changes only after a member has confirmed the new one: the member replies to a join request at its source
+//! address, and reports that address. An address from the seed store proves nothing, because it may be wrong or forged.
 //!
 //! A backend advertises only addresses of its own machine. If members see it at another one, it joins from behind NAT.
 //!
@@ -22,15 +22,21 @@ use super::{Core, Identity, NodeId, Role, Stamp, Timer};
 
 /// How long a node with several addresses waits for replies from all seeds before it chooses an address.
 const REPLIES_WAIT: Duration = Duration::from_millis(300);
+
 /// How long a backend tries its own seeds before it lets a member in a private network join it at a public address.
 const OWN_JOIN_WAIT: Duration = Duration::from_secs(5);
+
 /// Maximum number of members whose replies are compared. Join requests go to fewer seeds than that.
 const MEMBERS_MAX: usize = 32;
+
 /// Maximum number of addresses remembered per member.
 const ADDRESSES_MAX: usize = 8;
+
 /// Maximum number of lost local addresses that are remembered.
 const LOST_MAX: usize = 4;
-/// After this many changes in a row the node keeps an address at which members answer, even if another looks better.
+
+/// Maximum number of address changes in a row. After that the node keeps an address at which members reach it, even if
+/// another one looks better.
 const CHANGES_MAX: u32 = 3;
 
 /// The addresses of this node, as this machine and other members see them.
@@ -38,9 +44,10 @@ const CHANGES_MAX: u32 = 3;
 pub(super) struct ObservedAddresses {
     /// This machine's addresses that others may reach, the preferred one first.
     local: Vec<IpAddr>,
-    /// Advertised addresses that this machine has lost, the earliest first. It goes back to the first one that returns.
+    /// Advertised addresses that this machine has lost, the earliest first. If one of them comes back, the node
+    /// advertises it again.
     lost: Vec<IpAddr>,
-    /// For each member that answered a join request, the addresses at which it sees this node.
+    /// For each member that replied to a join request, the addresses at which it sees this node.
     by_member: BTreeMap<NodeId, BTreeSet<SocketAddr>>,
     /// The members that this node will join once it has chosen its own address.
     join_replies: BTreeMap<NodeId, JoinReply>,
@@ -68,6 +75,7 @@ impl JoinReply {
 }
 
 impl ObservedAddresses {
+    /// Records that `member` sees this node at `addr`.
     fn note(&mut self, member: NodeId, addr: SocketAddr) {
         if self.by_member.len() < MEMBERS_MAX || self.by_member.contains_key(&member) {
             let addresses = self.by_member.entry(member).or_default();
@@ -134,9 +142,9 @@ impl ObservedAddresses {
 
 impl Core {
     /// Returns whether this node may advertise an address at which a member sees it. Allowed are addresses of this
-    /// machine and, for a balancer, private addresses, which may belong to a container host or a router. A public address of another
-    /// machine is refused: an attacker with write access to the seed store could relay the gossip from there and would
-    /// then receive the requests.
+    /// machine and, for a balancer, private addresses, which may belong to a container host or a router. A public
+    /// address of another machine is rejected: an attacker with write access to the seed store could relay the gossip
+    /// from there and would then receive the requests.
     fn is_usable_address(&self, addr: SocketAddr) -> bool {
         let ip = addr.ip();
         addr.port() == self.foca.identity().addr.port()
@@ -153,8 +161,9 @@ impl Core {
         addr == me || (self.settings.is_auto && addr.port() == me.port() && is_local())
     }
 
-    /// Whether to ignore the join request of a member that advertises `member`. A lone balancer asks its former backends. One
-    /// that joined in this way would never choose its private address.
+    /// Returns whether this backend must ignore a join request from a member that advertises `member`, because it has
+    /// not chosen its own address yet. A balancer that is alone sends join requests to its former backends. A backend
+    /// that accepted one would stay at its public address, and never switch to its private one.
     pub(super) fn must_choose_first(&mut self, now: Instant, member: SocketAddr) -> bool {
         let is_choosing = self.settings.is_auto && self.settings.role == Role::Backend && !self.joining.has_joined;
         // Right after the start this machine's addresses may still be unknown. Assume then that one of them is private.
@@ -171,6 +180,7 @@ impl Core {
         if !self.expects_join_reply(now) {
             return;
         }
+
         self.note_seed_reply(from, stamp);
         if !self.joining.has_joined && self.settings.is_auto {
             self.observed.note(stamp.node, self.foca.identity().addr);
@@ -194,12 +204,14 @@ impl Core {
         self.schedule_address_choice(now);
     }
 
-    /// Handles a reply that arrived at the address from which the join request came, and that names this address.
+    /// Handles a reply to a join request in which a member reports that it sees this node at `addr`.
     pub(super) fn handle_observed_address(&mut self, now: Instant, from: SocketAddr, stamp: &Stamp, addr: SocketAddr) {
         if !self.expects_join_reply(now) {
             return;
         }
+
         self.note_seed_reply(from, stamp);
+
         let addr = plain(addr);
         if !self.joining.has_joined && self.settings.is_auto && self.is_usable_address(addr) {
             self.observed.note(stamp.node, addr);
@@ -212,6 +224,7 @@ impl Core {
         }
     }
 
+    /// Chooses the address now if no further reply can change the choice, and otherwise after [`REPLIES_WAIT`].
     fn schedule_address_choice(&mut self, now: Instant) {
         // A member may reply over both the public and the private network. If this machine is in a private network too,
         // wait for the private reply, so that the public one does not win just by being faster.

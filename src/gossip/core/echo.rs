@@ -14,20 +14,29 @@ use scrimp_model::member::MemberState;
 
 use super::{Core, Extension, Message, NodeId, Presence, Reach, Role, Timer};
 
-/// Interval between two answered requests.
+/// Interval between two echo requests while the peer replies.
 const INTERVAL: Duration = Duration::from_millis(500);
-/// The interval in a cluster of more than [`LARGE_CLUSTER`] members, so that the replies do not fill a balancer's link.
+
+/// Interval between two echo requests in a large cluster. It is longer, so that the replies do not fill a balancer's
+/// link.
 const INTERVAL_LARGE: Duration = Duration::from_secs(1);
+
+/// A cluster with more members than this uses [`INTERVAL_LARGE`].
 const LARGE_CLUSTER: usize = 200;
-/// Interval of requests to a silent backend that gossip has marked as down. A reply brings it back sooner than gossip.
+
+/// Interval of requests to a silent backend that gossip has marked as down. They go on, because a reply shows sooner
+/// than gossip that the backend is back.
 const INTERVAL_DOWN: Duration = Duration::from_secs(2);
 
 /// Timeout before the first retry of a request. Most round trips are shorter.
 const FIRST_RETRY: Duration = Duration::from_millis(100);
-/// Interval of the further retries.
+
+/// Interval of the retries of an echo request after the first one.
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
+
 /// Time without a reply after which retries come twice as often.
 const FAST_RETRY_AFTER: Duration = Duration::from_millis(500);
+
 /// Time without a reply after which a backend counts as silent. A backend that dies between two requests is noticed
 /// after 1.2 to 1.7 s.
 const SILENT_AFTER: Duration = Duration::from_millis(1200);
@@ -36,7 +45,8 @@ const SILENT_AFTER: Duration = Duration::from_millis(1200);
 #[derive(Debug)]
 pub(super) struct Echo {
     pub(super) reach: Reach,
-    /// Round trips count from the first send of a request. A node cannot answer a nonce early, so it cannot seem nearer.
+    /// The measured round-trip time. It counts from the first send of a request, and a node cannot echo a nonce before
+    /// it has received it. So a node cannot pretend to be nearer.
     pub(super) distance: Distance,
     /// The nonce of the current request; 0 before the first. Only a node that receives the request at its address can
     /// echo it.

@@ -1,8 +1,8 @@
 //! Limits how many unverified members a backend can add to foca's list.
 //!
-//! Such an entry is a *hint*. It may be made up, also if an honest backend names it, because SWIM passes each update
-//! on. The limits never keep out a node that speaks under its own key, or one that a balancer names.
-//! This module does no I/O.
+//! An entry that only backends have mentioned is a *hint*. It may be forged even if it comes from an honest backend,
+//! because SWIM passes each update on. The limits never keep out a node that sends under its own key, or one that a
+//! balancer mentions. This module does no I/O.
 
 use std::collections::{HashMap, HashSet};
 
@@ -14,16 +14,19 @@ use crate::keyring::Sender;
 
 /// Maximum number of hints on a balancer. It needs them only to find other balancers, and its backends after a restart.
 pub(crate) const BALANCER_HINTS_MAX: usize = 256;
-/// Maximum number of hints that a balancer takes from one pass: a few more than fit into a datagram.
+
+/// Maximum number of hints that a balancer takes from the backend with one pass: a few more than fit into a datagram.
 pub(super) const HINTS_PER_PASS_MAX: usize = 32;
-/// Maximum number of hints on a backend, which learns most members of a large cluster from other backends. The mesh key
-/// does not tell them apart, so they have no shares.
+
+/// Maximum number of hints on a backend, which learns most members of a large cluster from other backends. There is no
+/// limit per sender, because the mesh key does not prove which backend sent a hint.
 pub(crate) const BACKEND_HINTS_MAX: usize = 1024;
-/// Hints give one node at most this many entries. A node takes another one with a new pass, or a balancer with a new
-/// address.
+
+/// Maximum number of entries that hints can create for one node id. A node needs several, because it gets another entry
+/// with each new pass, and a balancer with each new address.
 pub(super) const ENTRIES_PER_NODE_MAX: usize = 4;
 
-/// The entries that are hints. On a balancer each has the pass of the backend that named it.
+/// The entries of foca's list that are hints. On a balancer, each has the pass of the backend that sent the hint.
 #[derive(Debug, Default)]
 pub(super) struct Hints(HashMap<MemberKey, Option<PassDigest>>);
 
@@ -51,8 +54,9 @@ impl Core {
         self.foca.iter_membership_state().map(foca::Member::id).find(|known| known.member_key() == member_key)
     }
 
-    /// Returns whether `id`, which `src` names, may have its entry, and counts a new entry that is a hint. `pending`
-    /// are the identities that were accepted from the same packet, which foca has not seen yet.
+    /// Returns whether `id`, which a packet of `src` mentions, may have an entry in foca's list. Counts the entry if it
+    /// is a new hint. `pending` are the identities that were accepted from the same packet, which foca has not seen
+    /// yet.
     pub(super) fn grant_entry(&mut self, src: &Identity, id: &Identity, pending: &[Identity]) -> bool {
         let me = self.foca.identity();
         let member_key = id.member_key();

@@ -17,12 +17,16 @@ use crate::keyring::{Keyring, Sender};
 use crate::message::Refusal;
 use crate::record::Holder;
 
-/// Time in which a holder that says it has one of the remaining cluster keys must use it. It gets the new record of
-/// this node six times meanwhile.
+/// After a cluster key is deleted, a holder that claims to have one of the remaining keys must use it within this time,
+/// or is expelled. In that time this node makes six attempts to send it the new record.
 const PROOF_TIMEOUT: Duration = Duration::from_secs(2);
-/// A refusal is reported for this long after the balancer has repeated it. A refused node asks at least every 5 s.
+
+/// How long a refusal of this node's key is reported after the balancer last sent it. A refused node retries at least
+/// every 5 s.
 const REFUSAL_SHOWN: Duration = Duration::from_secs(20);
-/// Two runs with one pass are reported if both have been heard for this long. An upgrade overlaps for less.
+
+/// Two runs with the same pass are reported as clones if both were heard for longer than this. The two processes of an
+/// upgrade overlap for less.
 const OVERLAP_MAX: Duration = Duration::from_secs(5);
 
 /// The problems with keys that this node reports.
@@ -49,19 +53,24 @@ impl Core {
         if credentials == self.keyring.credentials {
             return;
         }
+
         let mut next = Keyring::new(self.settings.cluster.clone(), credentials);
         next.mesh.clone_from(&self.keyring.mesh);
         if next.is_invited() || self.keyring.is_invited() {
             self.reset_peer_keys(&next);
         }
-        // The refusals need the old keys.
+
+        // Expel the peers without a common key before the keyring changes, because their refusals must be sealed with
+        // the old keys.
         let has_no_key = |peer: &Peer| peer.lacks_key(&next) && !peer.claimed_keys().iter().any(|id| next.has(*id));
         self.expel_all(now, Refusal::KeyDeleted, has_no_key);
         self.schedule(now, PROOF_TIMEOUT, Timer::CheckKeys);
+
         self.record.name = next.credentials.pass.node.name.clone();
         self.record.holder = Holder::of(&next);
         self.set_keyring(next);
         self.key_problems.refused = None;
+
         let last = *self.foca.identity();
         if last.pass.is_some_and(|pass| pass != self.keyring.pass) {
             self.change_identity(now, Identity { pass: Some(self.keyring.pass), epoch: last.epoch + 1, ..last });
@@ -113,10 +122,11 @@ impl Core {
         self.update_mesh(now);
     }
 
-    /// Expels the nodes that match, and tells them why if this node has their key.
+    /// Expels the nodes that match. Invited backends among them are sent `refusal` first.
     fn expel_all(&mut self, now: Instant, refusal: Refusal, matches: impl Fn(&Peer) -> bool) {
         let found = self.peers.iter().filter(|(_, peer)| matches(peer));
         let found: BTreeMap<NodeId, SocketAddr> = found.map(|(node, peer)| (*node, peer.addr)).collect();
+
         for (node, addr) in found {
             if self.peers.get(&node).is_some_and(|peer| peer.trust.invited().is_some()) {
                 self.send(addr, node, Message::Refused(refusal));
@@ -161,6 +171,7 @@ impl Core {
         }
     }
 
+    /// Returns a problem for each pass with which several machines run at the same time.
     fn find_clones(&self, now: Instant) -> Vec<Problem> {
         let is_running = |peer: &&Peer| peer.last_heard.is_some_and(|heard| now - heard < 2 * OVERLAP_MAX);
         let mut runs = HashMap::<_, Vec<&Peer>>::new();
@@ -169,6 +180,7 @@ impl Core {
                 runs.entry(pass).or_default().push(peer);
             }
         }
+
         let mut clones: Vec<Problem> = runs.values().filter_map(|runs| clone_problem(runs)).collect();
         clones.sort_by_cached_key(ToString::to_string);
         clones
@@ -187,6 +199,7 @@ impl Core {
                     .with_remedy(renew)
             }
         });
+
         refused.into_iter().chain(self.key_problems.clones.iter().cloned())
     }
 
@@ -194,9 +207,11 @@ impl Core {
     pub(super) fn publish_keys(&mut self) {
         let is_public = self.keyring.credentials.cluster_keys == [ClusterKey::PUBLIC];
         let own = if is_public { Vec::new() } else { self.keyring.ids().collect() };
+
         let members = self.peers.iter().filter(|(_, peer)| peer.was_in_roster && peer.state.is_active());
         let members = members.filter_map(|(node, peer)| Some((*node, peer.keys(&self.keyring)?))).collect();
         let expelled = self.peers.iter().filter(|(_, peer)| peer.trust.is_expelled).map(|(node, _)| *node).collect();
+
         let report = KeyReport { own, members, expelled };
         if *self.published.keys != report {
             self.published.keys = Arc::new(report);
@@ -207,6 +222,7 @@ impl Core {
 
 /// Returns a problem if two of these runs of one pass have been running at the same time.
 fn clone_problem(runs: &[&Peer]) -> Option<Problem> {
+    // Returns the addresses of two runs in ascending order, if both were running for longer than `OVERLAP_MAX`.
     let overlap = |a: &Peer, b: &Peer| {
         let both_admitted = a.trust.admitted.max(b.trust.admitted)?;
         let both_heard = a.last_heard.min(b.last_heard)?;
@@ -214,6 +230,7 @@ fn clone_problem(runs: &[&Peer]) -> Option<Problem> {
     };
     let pairs = runs.iter().enumerate().flat_map(|(at, a)| runs[..at].iter().map(move |b| (*a, *b)));
     let (one, other) = pairs.filter_map(|(a, b)| overlap(a, b)).min()?;
+
     let name = &runs.first()?.trust.pass.as_ref()?.node.name;
     let text = format!("two machines use the key of {name}, at {one} and at {other}");
     Some(Problem::new(name, text).with_remedy(format!(
@@ -222,7 +239,8 @@ fn clone_problem(runs: &[&Peer]) -> Option<Problem> {
 }
 
 impl Peer {
-    /// Returns the cluster keys that a holder names in its record, the preferred one first.
+    /// Returns the cluster keys that the peer lists in its record, the preferred one first. Returns none unless its
+    /// last message was sealed with a cluster key.
     pub(super) fn claimed_keys(&self) -> &[KeyId] {
         let holder = self.record.as_ref().and_then(|record| record.holder.as_ref());
         match (self.trust.sender, holder) {
@@ -231,12 +249,13 @@ impl Peer {
         }
     }
 
-    /// Whether its last message was sealed with a key that does not follow from `keyring`.
+    /// Returns whether the peer's last message depends on a cluster key that `keyring` does not have.
     fn lacks_key(&self, keyring: &Keyring) -> bool {
         matches!(self.trust.sender, Some(Sender::Holder(id) | Sender::Invited(_, id)) if !keyring.has(id))
     }
 
-    /// Returns its cluster keys. An invited backend counts as having the one from which its own key is derived.
+    /// Returns the peer's cluster keys, or `None` if it shares none with `own`. An invited backend counts as having the
+    /// cluster key from which its own key is derived.
     fn keys(&self, own: &Keyring) -> Option<MemberKeys> {
         let opens = match self.trust.sender? {
             Sender::Invited(_, id) => vec![id],

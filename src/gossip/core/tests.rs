@@ -51,7 +51,7 @@ pub(super) fn receive(core: &mut Core, now: Instant, from: Identity, message: Me
     core.handle(now, Input::Message { from: from.addr, sender: holder(), bytes: &message::encode(&stamp, message) })
 }
 
-/// Encodes a packet of foca that names these members.
+/// Encodes a packet of foca that lists these members as alive.
 pub(super) fn packet(from: Identity, kind: foca::Message<Identity>, members: &[Identity]) -> Vec<u8> {
     packet_with_states(from, kind, &members.iter().copied().map(Member::alive).collect::<Vec<_>>())
 }
@@ -67,7 +67,7 @@ fn packet_with_states(from: Identity, kind: foca::Message<Identity>, members: &[
     packet.to_vec()
 }
 
-/// Lets the core receive a packet in which `from` names these members.
+/// Lets the core receive a packet in which `from` lists these members as alive.
 pub(super) fn introduce(core: &mut Core, now: Instant, from: Identity, members: &[Identity]) -> Result<(), Dropped> {
     let packet = packet(from, foca::Message::Gossip, members);
     receive(core, now, from, Message::Swim(&packet))
@@ -79,7 +79,7 @@ pub(super) fn record_of(id: Identity, version: u32, apps: &Offer) -> Record {
     Record { version, states, apps: Apps::Inline(apps.into()), ..Record::new(id.node, name, Role::Backend) }
 }
 
-/// Returns the newest roster after 30 ms.
+/// Wakes the core 30 ms after `now`, when pending changes are published, and returns the newest roster.
 pub(super) fn roster(core: &mut Core, now: Instant) -> Arc<Roster> {
     core.handle(now + Duration::from_millis(30), Input::Wake).unwrap();
     let mut found = core.published.roster.clone();
@@ -91,8 +91,8 @@ pub(super) fn roster(core: &mut Core, now: Instant) -> Arc<Roster> {
     found.unwrap()
 }
 
-/// foca 2.0.0 tells a member that it is dead even if the member refuted the suspicion in time. `Core::send_packet`
-/// drops that message. If this test fails, foca has fixed the defect: remove the filter and this test.
+/// foca 2.0.0 declares a member dead even if the member refuted the suspicion in time. `Core::send_packet` drops that
+/// message. If this test fails, foca has fixed the defect: remove the filter and this test.
 #[test]
 fn foca_still_sends_turn_undead_after_refutation() {
     let me = identity(7, 1);
@@ -100,19 +100,23 @@ fn foca_still_sends_turn_undead_after_refutation() {
     let mut foca = Foca::new(me, foca_config(|_| true), StdRng::seed_from_u64(1), Codec);
     let mut runtime = AccumulatingRuntime::new();
     foca.apply_many(std::iter::once(Member::alive(other)), false, &mut runtime).unwrap();
+
     let scheduled = std::iter::from_fn(|| runtime.to_schedule());
     let token = scheduled.into_iter().find_map(|(_, timer)| match timer {
         foca::Timer::ProbeRandomMember(token) => Some(token),
         _ => None,
     });
     let token = token.expect("foca starts to probe");
+
     for (incarnation, state) in [(0, State::Suspect), (1, State::Alive)] {
         let update = Member::new(other, incarnation, state);
         foca.apply_many(std::iter::once(update), false, &mut runtime).unwrap();
     }
     while runtime.to_send().is_some() {}
+
     let timeout = foca::Timer::ChangeSuspectToDown { member_id: other, incarnation: 0, token };
     foca.handle_timer(timeout, &mut runtime).unwrap();
+
     assert!(foca.iter_members().any(|member| *member.id() == other), "foca has removed the member");
     let sent = std::iter::from_fn(|| runtime.to_send());
     let turn_undead =
@@ -127,8 +131,10 @@ fn core_drops_turn_undead_to_active_members() {
     let other = identity(1, 1);
     introduce(&mut core, now, other, &[]).unwrap();
     while core.next_effect().is_some() {}
+
     core.send_packet(now, &other, &packet(identity(7, 1), foca::Message::TurnUndead, &[]));
     assert_eq!(core.next_effect(), None);
+
     let dead = identity(2, 1);
     core.send_packet(now, &dead, &packet(identity(7, 1), foca::Message::TurnUndead, &[]));
     assert!(
@@ -144,6 +150,7 @@ fn member_that_is_down_before_its_first_roster_is_no_firewall_problem() {
     let dead = identity(3, 1);
     let mut core = balancer(start);
     introduce(&mut core, start, one, &[identity(2, 1), dead]).unwrap();
+
     let down = packet_with_states(one, foca::Message::Gossip, &[Member::new(dead, 0, State::Down)]);
     receive(&mut core, start, one, Message::Swim(&down)).unwrap();
     roster(&mut core, start);
@@ -169,12 +176,15 @@ fn renewal_is_reported_but_address_change_is_not() {
     core.handle(now, Input::LocalAddresses(vec![identity(7, 1).addr.ip()])).unwrap();
     core.handle(now, Input::LocalAddresses(vec![[10, 0, 0, 70].into()])).unwrap();
     assert_eq!((core.identity().epoch, is_renewed(&mut core)), (2, false));
+
     core.handle(now, Input::LocalAddresses(vec![identity(7, 1).addr.ip()])).unwrap();
     introduce(&mut core, now, other, &[]).unwrap();
     assert!(!is_renewed(&mut core));
+
     // Another member knows a newer run at this address, from before the clock went back.
     receive(&mut core, now, other, Message::NewerEpoch(50)).unwrap();
     assert_eq!((core.identity().epoch, is_renewed(&mut core)), (51, true));
+
     // Another member has marked this node as down, so foca itself renews the identity.
     let header = Header { src: other, src_incarnation: 0, dst: core.identity(), message: foca::Message::TurnUndead };
     let mut turn_undead = BytesMut::with_capacity(1 << 10);
@@ -190,6 +200,7 @@ fn one_member_introduces_at_most_1024_unheard_members() {
     let mut core = balancer(now);
     let faulty = identity(1, 1);
     let made_up: Vec<Identity> = (1000..20_000).map(|number| identity(number, 1)).collect();
+
     let mut refused = 0;
     for members in made_up.chunks(32) {
         match introduce(&mut core, now, faulty, members) {
@@ -200,9 +211,11 @@ fn one_member_introduces_at_most_1024_unheard_members() {
             }
         }
     }
+
     assert!(refused > 100);
     assert_eq!(core.foca.num_members(), 1 + UNHEARD_MEMBERS_MAX);
     assert_eq!(roster(&mut core, now).members.len(), 2 + UNHEARD_MEMBERS_MAX);
+
     // Other members can still introduce nodes, and members that were heard no longer count against the faulty one.
     introduce(&mut core, now, identity(2, 1), &[identity(3, 1)]).unwrap();
     for heard in &made_up[..32] {
@@ -217,14 +230,17 @@ fn one_member_introduces_at_most_1024_unheard_members() {
 fn cluster_has_at_most_4096_members() {
     let now = Instant::now();
     let mut core = balancer(now);
+
     for introducer in 1..=6_u32 {
         for first in (0..1024).step_by(32) {
             let members: Vec<Identity> = (first..first + 32).map(|at| identity(introducer * 10_000 + at, 1)).collect();
             let _ = introduce(&mut core, now, identity(introducer, 1), &members);
         }
     }
+
     let members = core.foca.iter_membership_state().len();
     assert!((MEMBERS_MAX - 32..=MEMBERS_MAX).contains(&members), "{members}");
+
     // The number of records from unknown nodes is limited too.
     let mut dropped = 0;
     for number in 100_000..100_000 + 3 * MEMBERS_MAX as u32 {
@@ -235,6 +251,7 @@ fn cluster_has_at_most_4096_members() {
             other => assert_eq!((other, dropped), (Ok(()), 0)),
         }
     }
+
     assert!(dropped > MEMBERS_MAX, "{dropped}");
     assert!(core.peers.len() <= 2 * MEMBERS_MAX, "{}", core.peers.len());
     assert!(roster(&mut core, now).members.len() <= MEMBERS_MAX + 1);
@@ -249,20 +266,25 @@ fn record_is_accepted_only_from_its_owner_and_if_newer() {
     introduce(&mut core, now, web, &[other]).unwrap();
     let send_record =
         |core: &mut Core, from, record: &Record| receive(core, now, from, Message::Record(&record.encode()));
+
     send_record(&mut core, web, &record_of(web, 2, &offer(1, 1, 1))).unwrap();
     let apps_of_web = |core: &Core| core.peers[&web.node].offer.as_ref().map(|offer| offer.apps.len());
     assert_eq!(apps_of_web(&core), Some(1));
+
     let more = record_of(web, 9, &offer(3, 1, 1));
     assert_eq!(send_record(&mut core, other, &more), Err(Dropped::Invalid), "record of another node");
+
     for too_much in [offer(APPS_MAX + 1, 0, 1), offer(APPS_MAX, 1 + DOMAINS_MAX / APPS_MAX, 1)] {
         let record = record_of(web, 9, &too_much);
-        // `Record::encode` would replace a list of this length by its digest.
+        // Encode the record directly, because `Record::encode` would replace such a long list by its digest.
         let bytes = postcard::to_allocvec(&record).unwrap();
         assert_eq!(receive(&mut core, now, web, Message::Record(&bytes)), Err(Dropped::Invalid));
     }
+
     send_record(&mut core, web, &record_of(web, 1, &offer(2, 1, 1))).unwrap();
     assert_eq!(apps_of_web(&core), Some(1), "an older record was accepted");
     assert_eq!(core.peers[&web.node].record.as_ref().unwrap().states, [AppState::Ready]);
+
     send_record(&mut core, web, &more).unwrap();
     assert_eq!(apps_of_web(&core), Some(3));
 }
@@ -304,16 +326,19 @@ fn balancer_uses_offer_only_after_reply_from_its_address() {
     introduce(&mut core, now, web, &[]).unwrap();
     let record = record_of(web, 2, &offer(1, 1, 1)).encode();
     receive(&mut core, now, web, Message::Record(&record)).unwrap();
+
     let has_offer = |core: &Core| {
         let roster = core.published.roster.clone().unwrap();
         roster.members.iter().any(|member| member.id == web.node && member.offer.is_some())
     };
+
     let mut number = 0;
     for after in (0..5000).step_by(10) {
         let then = now + Duration::from_millis(after);
         core.handle(then, Input::Wake).unwrap();
         // The node does not receive the echo requests, so it can only guess the number.
         receive(&mut core, then, web, Message::EchoReply(after as u32)).unwrap();
+
         let mut requests =
             sent_messages(&mut core).into_iter().filter_map(|(to, message)| match message::decode(&message)?.1 {
                 Message::EchoRequest(number) if to == web.addr => Some(number),
@@ -322,13 +347,14 @@ fn balancer_uses_offer_only_after_reply_from_its_address() {
         number = requests.next_back().unwrap_or(number);
         assert!(!has_offer(&core), "after {after} ms");
     }
+
     let then = now + Duration::from_millis(5000);
     receive(&mut core, then, web, Message::EchoReply(number)).unwrap();
     core.handle(then + Duration::from_millis(30), Input::Wake).unwrap();
     assert!(has_offer(&core));
 }
 
-/// Lets the core receive a reply to its join request that names the address where `by` sees the core.
+/// Lets the core receive a reply to its join request, in which `by` reports that it sees the core at `ip`.
 fn observe(core: &mut Core, now: Instant, by: Identity, ip: [u8; 4]) {
     receive(core, now, by, Message::ObservedAddress((ip, 7377).into())).unwrap();
 }
@@ -336,6 +362,7 @@ fn observe(core: &mut Core, now: Instant, by: Identity, ip: [u8; 4]) {
 /// Creates a balancer with a public and a private address that has just sent join requests to two seeds.
 fn joining_balancer(now: Instant) -> Core {
     let mut core = balancer(now);
+
     let local = [[203, 0, 113, 7], [10, 9, 0, 7]].map(IpAddr::from);
     core.handle(now, Input::LocalAddresses(vec![core.identity().addr.ip()])).unwrap();
     core.handle(now, Input::LocalAddresses(vec![local[0]])).unwrap();
@@ -351,9 +378,10 @@ fn address_of_this_machine_is_taken_again_when_it_returns() {
     let mut core = balancer(now);
     let own = core.identity().addr.ip();
     let [public, private, ipv6] = ["203.0.113.7", "10.9.0.7", "2001:db8::7"].map(|ip| ip.parse::<IpAddr>().unwrap());
+
     for (local, wanted) in [
         (vec![own, ipv6], own),
-        // A lease has expired, and is renewed.
+        // The DHCP lease of the address expires and is renewed, twice.
         (vec![ipv6], ipv6),
         (vec![own, ipv6], own),
         (vec![ipv6], ipv6),
@@ -380,6 +408,7 @@ fn backend_is_not_joined_before_it_knows_its_addresses() {
     core.change_address(now, public);
     core.settings.role = Role::Backend;
     assert!(core.must_choose_first(now, member));
+
     core.handle(now, Input::LocalAddresses(vec![public.ip()])).unwrap();
     assert!(!core.must_choose_first(now, member));
 }
@@ -400,16 +429,19 @@ fn machine_restored_with_its_memory_gets_a_newer_record() {
     let mut core = balancer(now);
     let web = identity(1, 1);
     introduce(&mut core, now, web, &[]).unwrap();
-    // The last record has the same version as one before, but other applications.
+
+    // The last record reuses a version for other applications, so the balancer must acknowledge a higher one.
     for (version, apps, known) in [(9, 1, 9), (5, 1, 9), (10, 1, 10), (10, 1, 10), (10, 2, 11)] {
         let record = record_of(web, version, &offer(apps, 1, 1)).encode();
         receive(&mut core, now, web, Message::Record(&record)).unwrap();
         assert_eq!(acknowledged(&mut core, web), [known]);
     }
-    // The other side.
+
+    // Now the core is the restored machine: a member acknowledges a higher version than the core has.
     let own = core.record.version;
     receive(&mut core, now, web, Message::RecordAck(own + 4)).unwrap();
     assert_eq!(core.record.version, own + 5);
+
     receive(&mut core, now, web, Message::RecordAck(u32::MAX)).unwrap();
     assert_eq!(core.record.version, own + 5, "no node is that far ahead");
 }
@@ -422,6 +454,7 @@ fn late_applications_do_not_replace_newer_ones() {
     introduce(&mut core, now, web, &[]).unwrap();
     let record = record_of(web, 2, &offer(1, 1, 1)).encode();
     receive(&mut core, now, web, Message::Record(&record)).unwrap();
+
     let apps = |core: &Core| core.peers[&web.node].apps.clone();
     let newest = apps(&core);
     core.handle(now, Input::Apps(&encoded(offer(2, 1, 1)))).unwrap();
@@ -441,10 +474,13 @@ fn large_offer_is_taken_by_its_digest_and_only_once() {
     introduce(&mut core, now, web, &[]).unwrap();
     receive(&mut core, now, web, Message::Record(&record_of(web, 2, &large).encode())).unwrap();
     let is_waiting = |core: &Core| core.peers[&web.node].apps_fetch.delay.is_some();
+
     core.handle(now, Input::Apps(&encoded(offer(256, 4, 2)))).unwrap();
     assert!(is_waiting(&core), "applications with another digest were taken");
+
     core.handle(now, Input::Apps(&encoded(large.clone()))).unwrap();
     assert!(!is_waiting(&core));
+
     receive(&mut core, now, web, Message::Record(&record_of(web, 3, &large).encode())).unwrap();
     assert!(!is_waiting(&core), "a new record with the same applications needs a transfer");
 }
@@ -455,11 +491,14 @@ fn seed_that_is_this_node_is_no_problem() {
     let mut core = balancer(now);
     let public = SocketAddr::from(([203, 0, 113, 7], 7377));
     core.handle(now, Input::Seeds(vec![public])).unwrap();
+
     let requests = sent_messages(&mut core);
     let (_, request) = requests.iter().find(|(to, _)| *to == public).unwrap();
     assert_eq!(core.join_report().contacts.len(), 1);
+
     assert!(core.handle(now, Input::Message { from: public, sender: holder(), bytes: request }).is_err());
     assert_eq!(core.join_report().contacts, []);
+
     for seconds in 1..30 {
         core.handle(now + Duration::from_secs(seconds), Input::Wake).unwrap();
         let effects = std::iter::from_fn(|| core.next_effect());
@@ -473,13 +512,15 @@ fn private_address_is_preferred_if_all_members_see_it() {
     let one = identity(1, 1);
     let other = identity(2, 1);
     let mut core = joining_balancer(now);
+
     for by in [one, other] {
         receive(&mut core, now, by, Message::JoinReply).unwrap();
         observe(&mut core, now, by, [10, 9, 0, 7]);
     }
     core.handle(now + Duration::from_millis(310), Input::Wake).unwrap();
     assert_eq!(core.identity().addr, ([10, 9, 0, 7], 7377).into());
-    // Only one of the two members sees the private address.
+
+    // If only one of the two members sees the private address, the public one stays.
     let mut core = joining_balancer(now);
     receive(&mut core, now, other, Message::JoinReply).unwrap();
     receive(&mut core, now, one, Message::JoinReply).unwrap();
@@ -507,10 +548,12 @@ fn earlier_replies_do_not_bring_a_lost_address_back() {
 fn public_address_of_another_machine_is_reported_not_taken() {
     let now = Instant::now();
     let mut core = joining_balancer(now);
+
     for ip in [[198, 51, 100, 1], [127, 0, 0, 1], [169, 254, 1, 1]] {
         observe(&mut core, now, identity(1, 1), ip);
     }
     observe(&mut core, now, identity(2, 1), [198, 51, 100, 1]);
+
     core.handle(now + Duration::from_secs(1), Input::Wake).unwrap();
     assert_eq!(core.identity().addr, ([203, 0, 113, 7], 7377).into());
     let problems = core.join_report().problems;
@@ -527,6 +570,8 @@ fn feedback_fits_a_datagram_and_is_forgotten() {
     let mut members = Roster::clone(&roster(&mut lb, now));
     let backend = members.members.iter_mut().find(|member| member.id == other.node).unwrap();
     backend.offer.clone_from(&lb.peers[&other.node].offer);
+
+    // Build the largest possible feedback.
     let problem = OfferProblem::Refused("shop".parse().unwrap(), "é\n".repeat(1000).into());
     let most = u16::MAX;
     let score = i16::MIN;
@@ -547,27 +592,32 @@ fn feedback_fits_a_datagram_and_is_forgotten() {
         idle: scrimp_report::IdleApps::all_but([]),
         traffic: traffic.clone(),
     };
+
     let feedback = HashMap::from([(other.node, feedback)]);
     sent_messages(&mut lb);
     lb.handle(now, Input::OfferFeedback { roster: Arc::new(members), feedback }).unwrap();
     let [(to, message), ..] = &sent_messages(&mut lb)[..] else { panic!("expected a message") };
     assert!(*to == other.addr && message.len() + seal::OVERHEAD_BYTES <= DATAGRAM_BYTES_MAX, "{}", message.len());
-    // A backend receives the message.
+
+    // A second core plays the backend, and receives the balancer's feedback.
     let mut core = balancer(now);
     introduce(&mut core, now, other, &[]).unwrap();
     let record = Record { role: Role::Balancer, ..record_of(other, 1, &offer(0, 0, 0)) };
     receive(&mut core, now, other, Message::Record(&record.encode())).unwrap();
     receive(&mut core, now, other, message::decode(message).unwrap().1).unwrap();
+
     let [feedback] = &core.feedback().into_values().collect::<Vec<_>>()[..] else { panic!("expected one balancer") };
     let problems = &feedback.problems;
     assert_eq!(feedback.open, Some(u32::MAX));
     assert_eq!(core.traffic()[&other.node].1, traffic);
     assert_eq!(problems.last(), Some(&OfferProblem::More(99)), "{problems:?}");
     assert!(problems[0].to_string().starts_with("refuses application shop: é é é"), "{problems:?}");
+
     let Message::Feedback(body) = message::decode(message).unwrap().1 else { panic!("expected feedback") };
     for garbage in [&body[..body.len() - 1], &[], &[1, 1, 9]] {
         assert_eq!(receive(&mut core, now, other, Message::Feedback(garbage)), Err(Dropped::Invalid));
     }
+
     core.handle(now + Duration::from_secs(21), Input::Wake).unwrap();
     assert!(core.feedback().values().all(|feedback| feedback.problems.is_empty()), "{:?}", core.feedback());
 }
@@ -579,6 +629,7 @@ fn feedback_counts_once_it_is_published() {
     core.handle(now, Input::Offer(offer(1, 1, 1))).unwrap();
     core.schedule_publish(now);
     assert!(!core.is_offer_evaluated());
+
     core.publish(now);
     assert!(core.is_offer_evaluated());
 }
@@ -595,6 +646,7 @@ fn nothing_waits_for_a_replaced_balancer() {
         let record = Record { role: Role::Balancer, ..record_of(run, 1, &offer(0, 0, 0)) };
         receive(&mut core, now, run, Message::Record(&record.encode())).unwrap();
     }
+
     let members = roster(&mut core, now).members.clone();
     assert!(members.iter().all(|member| member.state.is_active()), "a member seems to have left: {members:?}");
     assert_eq!(members.len(), 2);
@@ -632,10 +684,12 @@ fn balancer_without_applications_is_silent_within_2_seconds() {
     introduce(&mut core, start, other, &[]).unwrap();
     let record = Record { role: Role::Balancer, ..record_of(other, 1, &Offer::new(Vec::new())) };
     receive(&mut core, start, other, Message::Record(&record.encode())).unwrap();
+
     let end = start + Duration::from_secs(2);
     while let Some(now) = core.next_deadline().filter(|deadline| *deadline < end) {
         core.handle(now, Input::Wake).unwrap();
     }
+
     let roster = core.published.roster.unwrap();
     let seen = roster.members.iter().find(|member| member.id == other.node).unwrap();
     assert!(seen.reach == Reach::Silent && seen.state.is_active(), "{seen:?}");

@@ -1,4 +1,4 @@
-//! Tests of a single balancer that gets false claims from a backend that was broken into.
+//! Tests of a single balancer that gets forged claims from a compromised backend.
 
 use bytes::BufMut as _;
 use foca::{Codec as _, State};
@@ -15,9 +15,10 @@ const MS: Duration = Duration::from_millis(1);
 /// An invited backend.
 struct Backend {
     id: Identity,
-    /// The source of its datagrams.
+    /// The source address of the backend's datagrams.
     from: SocketAddr,
     sender: Sender,
+    /// The body of the backend's [`Message::Pass`]: the secret of its run, and its pass.
     proof: Vec<u8>,
 }
 
@@ -42,7 +43,7 @@ impl Backend {
         core.handle(now, Input::Message { from: self.from, sender: self.sender, bytes: &bytes }).unwrap();
     }
 
-    /// Says that these members are in this state.
+    /// Sends a gossip packet that claims that these members are in this state.
     fn tell(&self, core: &mut Core, now: Instant, state: State, members: &[Identity]) {
         let mut packet = packet(self.id, foca::Message::Gossip, &[]);
         packet.truncate(packet.len() - 2);
@@ -54,7 +55,7 @@ impl Backend {
         self.send(core, now, Message::Swim(&packet));
     }
 
-    /// Returns its entry in the roster 30 ms after `now`.
+    /// Returns the backend's entry in the balancer's roster 30 ms after `now`.
     fn member(&self, core: &mut Core, now: Instant) -> Member {
         roster(core, now).members.iter().find(|member| member.id == self.id.node).unwrap().clone()
     }
@@ -70,6 +71,7 @@ fn one_node_id_gets_few_entries() {
         let now = Instant::now();
         let mut core = balancer(now);
         let thief = Backend::new(1).join(&mut core, now);
+
         for (first, node, expected) in [(1000, ME, 1), (2000, NodeId(99), 1 + ENTRIES_PER_NODE_MAX)] {
             let lies: Vec<Identity> = (first..first + 200).map(|at| Identity { node, ..identity(at, 1) }).collect();
             for lies in lies.chunks(20) {
@@ -86,6 +88,7 @@ fn entries_of_one_node_id_count_towards_the_limit_of_members() {
     let mut core = balancer(now);
     let faulty = identity(1, 1);
     let lies: Vec<Identity> = (1000..5200).map(|at| Identity { node: faulty.node, ..identity(at, 1) }).collect();
+
     let refused = lies.chunks(32).filter(|lies| introduce(&mut core, now, faulty, lies).is_err()).count();
     assert!(refused > 0 && entries(&core) <= MEMBERS_MAX, "{} entries", entries(&core));
 }
@@ -100,22 +103,27 @@ fn false_members_of_one_pass_crowd_out_nobody() {
             by.tell(core, now, State::Alive, lies);
         }
     };
+
     let thief = Backend::new(1).join(&mut core, now);
     flood(&mut core, &thief, 1000);
     assert_eq!(entries(&core), 1 + HINTS_PER_PASS_MAX);
-    // Another balancer repeats the lies. That makes no room for more.
+
+    // Another balancer repeats the forged members. They must still count as hints, and make no room for more.
     let repeated: Vec<Identity> = (1000..1020).map(|number| identity(number, 1)).collect();
     introduce(&mut core, now, identity(2, 1), &repeated).unwrap();
     flood(&mut core, &thief, 2000);
     assert_eq!(entries(&core), 2 + HINTS_PER_PASS_MAX);
+
     Backend::new(3).join(&mut core, now).tell(&mut core, now, State::Alive, &[identity(4, 1)]);
     assert!(core.listed_identity(identity(4, 1).member_key()).is_some(), "an honest backend cannot name a balancer");
-    // Honest backends pass lies on too.
+
+    // Honest backends pass forged members on too, so the total number of hints has its own limit.
     for number in 10..20 {
         let backend = Backend::new(number).join(&mut core, now);
         flood(&mut core, &backend, 1000 * u32::from(number));
     }
     assert_eq!(entries(&core), 13 + BALANCER_HINTS_MAX);
+
     Backend::new(20).join(&mut core, now);
     introduce(&mut core, now, identity(2, 1), &[identity(5, 1)]).unwrap();
     assert_eq!(entries(&core), 15 + BALANCER_HINTS_MAX, "a real member was kept out");
@@ -141,8 +149,10 @@ fn echo_reply_without_a_request_proves_nothing() {
     let mut core = balancer(now);
     let thief = Backend::new(1).join(&mut core, now);
     thief.send(&mut core, now, Message::Record(&record_of(thief.id, 1, &offer(1, 1, 1)).encode()));
-    // The first request is not sent yet.
+
+    // The balancer has not sent its first echo request yet, so this reply must not verify the address.
     thief.send(&mut core, now, Message::EchoReply(0));
+
     let seen = thief.member(&mut core, now);
     assert!(seen.name.is_some() && seen.offer.is_none() && seen.reach == Reach::Unknown, "{seen:?}");
 }
@@ -155,11 +165,12 @@ fn backend_cannot_claim_the_address_of_its_router() {
     let thief = Backend { from: router, ..Backend::new(1) }.join(&mut core, now);
     let record = Record { other_address: Some(router), ..record_of(thief.id, 1, &offer(1, 1, 1)) };
     thief.send(&mut core, now, Message::Record(&record.encode()));
+
     let seen = thief.member(&mut core, now);
     assert!(seen.name.is_some() && seen.address == router && seen.is_behind_nat, "{seen:?}");
 }
 
-/// A balancer that has just started hears the lie before it hears the victim.
+/// A balancer that has just started gets a forged identity of the victim before it hears the victim itself.
 #[test]
 fn identity_with_the_proved_pass_outranks_a_newer_one() {
     let now = Instant::now();
@@ -170,6 +181,7 @@ fn identity_with_the_proved_pass_outranks_a_newer_one() {
     let lie = Identity { addr: thief.id.addr, epoch: 1000, pass: Some(PassDigest([9; 16])), ..victim.id };
     thief.tell(&mut core, now, State::Suspect, &[lie]);
     let victim = victim.join(&mut core, now);
+
     let seen = victim.member(&mut core, now);
     assert_eq!((seen.address, seen.state), (victim.id.addr, MemberState::Alive));
 }
@@ -186,11 +198,13 @@ fn earlier_lie_does_not_move_a_node_that_has_used_its_key() {
     let victims = [invited.id, holder, other_balancer];
     thief.tell(&mut core, now, State::Alive, &victims.map(|id| Identity { addr: thief.id.addr, epoch: 1000, ..id }));
     roster(&mut core, now);
+
     let now = now + 30 * MS;
     invited.join(&mut core, now);
     for id in [holder, other_balancer] {
         receive(&mut core, now, id, Message::RecordRequest).unwrap();
     }
+
     let roster = roster(&mut core, now);
     let address = |id: Identity| roster.members.iter().find(|member| member.id == id.node).unwrap().address;
     assert_eq!(victims.map(address), victims.map(|id| id.addr));
@@ -206,6 +220,7 @@ fn pass_for_another_run_of_the_balancer_is_only_asked_for_again() {
         while core.next_effect().is_some() {}
         let bytes =
             message::encode(&Stamp { node: old.id.node, to, addr: old.id.addr, version: 1 }, Message::Pass(&old.proof));
+
         core.handle(now, Input::Message { from: old.from, sender: old.sender, bytes: &bytes }).unwrap();
         let Some(Effect::Send { message, .. }) = core.next_effect() else { panic!("no request") };
         assert_eq!(message::decode(&message).unwrap().1, Message::PassRequest);
@@ -218,6 +233,7 @@ fn late_passes_of_other_runs_do_not_evict_the_listed_one() {
     let now = Instant::now();
     let mut core = balancer(now);
     let running = Backend::new(1).join(&mut core, now);
+
     for number in 2..10 {
         let mut old = Backend::new(1);
         let secret = RunSecret([number; 16]);
@@ -225,5 +241,6 @@ fn late_passes_of_other_runs_do_not_evict_the_listed_one() {
         old.proof[..16].copy_from_slice(&secret.0);
         old.send(&mut core, now + MS, Message::Pass(&old.proof));
     }
+
     assert!(core.peers.len() == 4 && core.peers[&running.id.node].trust.sender == Some(running.sender));
 }

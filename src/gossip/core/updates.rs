@@ -1,8 +1,8 @@
 //! Limits what one member can say about another, in a cluster whose backends do not have the cluster key.
 //!
-//! SWIM passes each update on, so any update may come from a stolen backend. It can spread suspicions. It cannot mark a
-//! member as down or replace it while this node hears that member under the member's own key, and it cannot move a
-//! member that has ever used that key. This module does no I/O.
+//! SWIM passes each update on, so any update may come from a compromised backend. Such a backend can spread suspicions.
+//! It cannot mark a member as down or replace it while this node hears that member under the member's own key, and it
+//! cannot change the address of a member that has ever used that key. This module does no I/O.
 
 use std::borrow::Cow;
 use std::time::{Duration, Instant};
@@ -13,17 +13,17 @@ use foca::{Codec as _, State};
 use super::{Codec, Core, Dropped, Identity, Peer, Presence};
 use crate::keyring::Sender;
 
-/// A member's own message outweighs what others say for this long. Balancers hear backends at least once a second, and
-/// no member is marked as down sooner than 2 s after its end.
+/// A member's own message outweighs what others say about it for this long. Balancers hear backends at least once a
+/// second, and no member is marked as down sooner than 2 s after it has died.
 const VERIFIED_FOR: Duration = Duration::from_secs(2);
 
-/// The highest epoch that is believed without proof (the year 3084). A node can exceed it, so a false one cannot lock
-/// the node out.
+/// The highest epoch that is accepted without proof (the year 3084). A node can take a higher one itself, so a forged
+/// epoch cannot lock it out.
 pub(super) const HINTED_EPOCH_MAX: u64 = 1 << 45;
 
 impl Core {
     /// Returns a packet of foca without the updates that this node does not believe. `updates` is the part after the
-    /// header, and `src` the sender. Refuses the packet if its sender would replace another member.
+    /// header, and `src` the sender. Rejects the packet if its sender would replace another member.
     pub(super) fn filter_updates<'a>(
         &mut self,
         now: Instant,
@@ -43,6 +43,7 @@ impl Core {
         if has_mesh && !(self.is_entitled_to_entry(now, src) && self.grant_entry(src, src, &[])) {
             return Err(Dropped::Misaddressed);
         }
+
         let header = &packet[..packet.len() - updates.len()];
         let count = updates.try_get_u16().unwrap_or(0);
         let mut kept = Vec::new();
@@ -62,6 +63,7 @@ impl Core {
                 kept_count += 1;
             }
         }
+
         Ok(if kept_count == count { packet.into() } else { [header, &kept_count.to_be_bytes(), &kept].concat().into() })
     }
 
@@ -81,6 +83,9 @@ impl Core {
         if id == src || id == me {
             return true;
         }
+
+        // Reject another pass or address than the member itself has proved, unless the update only marks that identity
+        // as down.
         let contradicts = |peer: &Peer| {
             peer.trust.invited().is_some_and(|pass| Some(pass) != id.pass)
                 || peer.trust.address().is_some_and(|addr| addr != id.addr)
@@ -93,6 +98,8 @@ impl Core {
         if id.epoch >= HINTED_EPOCH_MAX || is_newer_than_me || !self.may_replace_entry(now, id) {
             return false;
         }
+
+        // The remaining checks protect only balancers, and members that have just sent a message under their own key.
         let Some(peer) = self.peers.get(&id.node) else { return true };
         let is_recently_verified = peer.is_recently_verified(now);
         if !is_recently_verified && !peer.is_balancer() {

@@ -1,4 +1,4 @@
-//! Names the members whose messages this version cannot read. This module does no I/O.
+//! Reports the members whose messages this version of scrimp cannot read. This module does no I/O.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -12,23 +12,26 @@ use scrimp_report::problem::Problem;
 use super::{Core, Peer};
 use crate::record::Head;
 
-/// A node that cannot join sends a datagram more often than this.
+/// Time after which the sender of an unreadable datagram is forgotten. A node that keeps trying to join sends more
+/// often.
 const FORGET_AFTER: Duration = Duration::from_secs(20);
-/// Maximum number of remembered senders.
+
+/// Maximum number of remembered senders of unreadable datagrams.
 const SENDERS_MAX: usize = 64;
 
 /// The senders of datagrams with an unknown first byte, and when they sent the last one.
 ///
-/// Anybody can send such a datagram. So it is no problem in itself, and only explains the silence of a real node.
+/// An attacker can send such a datagram too. So it is not reported by itself, and only explains the silence of a known
+/// node.
 #[derive(Debug, Default)]
 pub(super) struct NewerEnvelopes(BTreeMap<IpAddr, Instant>);
 
-/// The last messages of a member that could not be decoded.
+/// Which of a member's last messages could not be decoded.
 #[derive(Debug, Default)]
 pub(super) struct Unreadable {
     pub(super) record: bool,
     pub(super) feedback: bool,
-    /// The beginning of the last record.
+    /// The first fields of the last record. They give its name and version even if the rest is unreadable.
     pub(super) head: Option<Head>,
 }
 
@@ -49,12 +52,13 @@ impl Core {
         }
     }
 
-    /// Like [`Core::explain_silence`], for a seed.
+    /// Returns why a seed is not heard: a version mismatch if its datagrams are unreadable, or else `outcome`.
     pub(super) fn explain_seed(&self, seed: SocketAddr, outcome: Failure) -> Failure {
         self.explain_silence("that seed", seed.ip(), self.joining.version_of(seed), outcome)
     }
 
-    /// Returns why the node `name` at `ip` is not heard: a mismatch of the versions, or else `firewall`.
+    /// Returns why the node `name` at `ip` is not heard: a version mismatch if its datagrams are unreadable, or else
+    /// `firewall`.
     pub(super) fn explain_silence(
         &self,
         name: &str,
@@ -75,6 +79,7 @@ fn or_mismatch(firewall: Failure, name: &str, version: Option<&Release>) -> Fail
     if version.is_none_or(|version| version.as_str() == VERSION) {
         return firewall;
     }
+
     let other = mismatch(name, version);
 
     let first = firewall.remedy().unwrap_or_default();

@@ -1,4 +1,4 @@
-//! The formats of the gossip against their fixtures, and with the additions of a later version.
+//! Checks the gossip's wire formats against their fixtures, and that they tolerate the additions of a later version.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -47,6 +47,7 @@ fn record() -> Record {
     let apps = [Http, Https, H2c, Tcp, Udp, Tls, H2].into_iter().zip(0..).map(app).collect();
     let workers =
         vec![Worker { name: parse("jobs"), site: Some(parse("shop")), release: Some(parse("v2")), is_failing: true }];
+
     let last = Deploy {
         number: 2,
         apps: vec![parse("shop")],
@@ -56,6 +57,7 @@ fn record() -> Record {
         reason: Some(String::from("it is slow").into()),
     };
     let watched = vec![Takeover { old: parse("8080"), new: parse("8081"), deadline_seconds: 30 }];
+
     Record {
         version: 3,
         scrimp_version: Some(parse("0.9.0")),
@@ -111,9 +113,12 @@ fn format_of_records_and_feedback() {
         Record { apps: Apps::Digest([9; 16]), ..record() }.encode(),
         Record::decode,
     );
+
     let catalog = encode_apps(&record().contained_apps().unwrap());
     check_format("catalog", Growth::Bytes, catalog, |bytes| decode_apps(bytes, &digest_of(bytes)).ok());
+
     check_format("feedback", Growth::Bytes, wire::encode(&(3_u32, feedback())), wire::decode::<Feedback>);
+
     let key = MeshKey::of(&samples::keys(&[1, 2]), &samples::removal("web-3"));
     check_format(
         "mesh",
@@ -131,6 +136,9 @@ fn unknown_variant_in_a_record_spoils_only_its_own_part() {
         change(&mut record);
         record
     };
+
+    // The first change of each pair locates the variant to replace by an unknown one. The second gives the expected
+    // result.
     let cases: [(Change, Change); 6] = [
         (|new| new.role = Role::Backend, |read| read.role = Role::Backend),
         (|new| new.presence = Presence::Leaving, |read| read.presence = Presence::Staying),
@@ -148,11 +156,13 @@ fn unknown_variant_in_a_record_spoils_only_its_own_part() {
             },
         ),
     ];
+
     for (place, result) in cases {
         for bytes in with_unknown_variants(record().encode(), &changed(place).encode()) {
             assert_eq!(Record::decode(&bytes), Some(changed(result)));
         }
     }
+
     for bytes in with_unknown_variants(record().encode(), &changed(|new| new.apps = Apps::Digest([0; 16])).encode()) {
         assert_eq!(
             (Record::decode(&bytes), wire::decode::<Head>(&bytes).unwrap().scrimp_version),
@@ -168,6 +178,7 @@ fn unknown_variant_in_the_feedback_blocks_no_drain() {
     for bytes in with_unknown_variants(wire::encode(&one), &wire::encode(&other)) {
         assert_eq!(wire::decode(&bytes), Some(with_problem(OfferProblem::More(1))));
     }
+
     let [one, none] =
         [TrafficReport::Unseen, TrafficReport::None].map(|traffic| OfferFeedback { traffic, ..feedback() });
     for bytes in with_unknown_variants(wire::encode(&one), &wire::encode(&none)) {
@@ -182,11 +193,13 @@ proptest::proptest! {
         use scrimp_model::pool::{PoolInputs, Pools};
         let mut sent = record();
         first_app(&mut sent).settings_mut().ignored.push(RawField { tag, is_required, value });
+
         let mut apps = Record::decode(&sent.encode()).unwrap().contained_apps().unwrap().apps;
         apps[1].protocol = Protocol::Http;
         apps[1].listen = parse("8001");
         let mut roster = Roster::of_one(parse("10.0.0.2:8080"), Protocol::Http, parse("80"), Reach::Answers);
         roster.members[1].offer = crate::record::build_offer(&apps[..2].to_vec().into(), &[AppState::Ready; 2]);
+
         let pools = Pools::default().next_with(&[], &roster, &PoolInputs::default(), std::time::Instant::now());
         let is_served = |name: &str| pools.routes.iter().any(|route| route.pool.app.as_str() == name && !route.pool.backends.is_empty());
         proptest::prop_assert_eq!(["app-0", "app-1"].map(is_served), [!is_required, true]);
@@ -199,6 +212,7 @@ fn format_of_datagrams() {
     check_format("envelope", Growth::Never, sealed, |bytes| {
         Some(Cipher::new(keyring()).open(&mut bytes.to_vec()).ok()?.message.to_vec())
     });
+
     let stamp = Stamp { node: NodeId(9), to: Tag::of(NodeId(7)), addr: address(), version: 4 };
     let with_body =
         [Message::Swim, Message::ShortSwim, Message::Record, Message::Feedback, Message::Pass, Message::Mesh];
@@ -222,6 +236,7 @@ fn format_of_datagrams() {
         Message::MeshAck(12),
         Message::Index(Topic::Routes, [11; 16]),
     ];
+
     let mut kinds = Vec::new();
     for (sent, growth) in
         with_body.map(|kind| (kind(b"body"), Growth::Never)).into_iter().chain(others.map(|one| (one, Growth::Bytes)))
@@ -232,6 +247,7 @@ fn format_of_datagrams() {
             message::decode(bytes)? == (stamp, sent)
         )));
     }
+
     let mut long = message::encode(&stamp, Message::Swim(&[4; 100]));
     check_format("hop", Growth::Never, message::wrap(Hop::To(NodeId(3)), b"body"), |bytes| {
         Some(message::split_hop(bytes)?.0)
@@ -242,23 +258,26 @@ fn format_of_datagrams() {
     }
 }
 
-/// foca puts the parts of a packet together, so an update of that library can change this format.
+/// foca assembles the parts of a packet, so an update of that library can change this format.
 #[test]
 fn format_of_swim_packets() {
     use rand::SeedableRng as _;
     let [sender, me, third] = [1, 2, 3].map(|at| Identity::new(([10, 0, 0, at], 7377).into(), 5, NodeId(at.into())));
     let third = Identity { pass: Some(backend().pass.digest()), ..third };
+
     let mut packet = Vec::new();
     let header = foca::Header { src: sender, src_incarnation: 1, dst: me, message: foca::Message::Ping(3) };
     Codec.encode_header(&header, &mut packet).unwrap();
     packet.extend([0, 1]);
     Codec.encode_member(&foca::Member::alive(third), &mut packet).unwrap();
+
     let members = check_format("swim", Growth::Never, &packet, |bytes| {
         let mut foca = foca::Foca::new(me, foca::Config::simple(), rand::rngs::StdRng::seed_from_u64(1), Codec);
         foca.handle_data(bytes, &mut foca::AccumulatingRuntime::new()).ok()?;
         Some(foca.iter_members().map(|member| *member.id()).collect::<Vec<_>>())
     });
     assert!(members.contains(&sender) && members.contains(&third));
+
     check_format("swim-short", Growth::Never, codec::shorten(&packet).unwrap(), |bytes| {
         codec::expand(bytes, (sender.addr, sender.node), me).ok()
     });
@@ -273,16 +292,20 @@ fn format_of_requests_and_invitations() {
     ] {
         assert!(check_format(name, growth, request.encode(), |bytes| Some(Request::decode(bytes)? == request)));
     }
+
     check_format("pass", Growth::Never, backend().pass.encode(), Pass::decode);
-    // Other tests compare these vectors with the bytes that this build writes.
+
+    // Only parse the vectors here. `invitations_match_the_vectors` compares them with the bytes that this build writes.
     for (name, text) in [("invitation-once", "one-time invitation"), ("invitation-reusable", "reusable invitation")] {
         check_text(name, Growth::Never, &vector(text), |text| text.parse::<Invitation>().ok());
         let newer = vector(text).replace("scrimp1-", "scrimp9-").parse::<Invitation>();
         assert!(newer.unwrap_err().contains("newer version"));
     }
+
     check_format("join-request", Growth::Never, vector_bytes("request"), |bytes| {
         Some(wire::encode(&joining::Request::decode(bytes)?))
     });
+
     let settings = vec![SharedSetting { key: "lb.hsts".into(), value: SharedValue::Toml("1".into()) }];
     let grant = joining::Grant::Balancer { name: parse("lb-2"), keys: samples::keys(&[1]), settings };
     let welcome = joining::Welcome { cluster: parse("shop"), grant, seeds: Vec::new(), time: 5 };
