@@ -22,9 +22,9 @@ pub async fn run(
     stopping: CancellationToken,
 ) {
     loop {
-        let present = engine.get_and_update();
+        let current = engine.get_and_update();
         let followed = async {
-            if let Some(engine) = present {
+            if let Some(engine) = current {
                 return follow(engine, offering.clone(), reports.clone(), stopping.clone()).await;
             }
             let _ = offering.set_containers(Vec::new());
@@ -48,10 +48,13 @@ async fn follow(
     let (containers, mut read) = watch::channel(Containers::default());
     let offer = async {
         loop {
-            let Containers { all, problem, read_at } = read.get_and_update();
-            let (apps, mut problems) = apps(&all);
+            let Containers { all: containers, problem, read_at } = read.get_and_update();
+            let (apps, mut problems) = apps_of(&containers);
             let backends = apps.len();
-            problems.extend(offering.set_containers(apps).err().map(Failure::from));
+            if let Err(error) = offering.set_containers(apps) {
+                problems.push(Failure::from(error));
+            }
+
             let problem = problem.or_else(|| scrimp_report::list_errors(&problems));
             let report =
                 ListReport { app: None, source: source.clone(), backends, read_at: read_at.map(Into::into), problem };
@@ -64,16 +67,18 @@ async fn follow(
     tokio::join!(scrimp_discovery::follow_containers(engine, containers, stopping), offer);
 }
 
-/// Returns the applications with their published ports, and an error message for each invalid label.
-fn apps(containers: &[Container]) -> (Vec<AppConfig>, Vec<Failure>) {
-    let (mut apps, mut problems) = (Vec::new(), Vec::new());
+/// Returns the applications of the healthy containers with their published ports, and an error for each invalid label.
+fn apps_of(containers: &[Container]) -> (Vec<AppConfig>, Vec<Failure>) {
+    let mut apps = Vec::new();
+    let mut problems = Vec::new();
     for container in containers.iter().filter(|container| container.is_healthy) {
-        let all = match container.apps() {
-            Ok(specs) => specs.map(|spec| app(container, spec)).collect(),
+        let results = match container.apps() {
+            Ok(specs) => specs.map(|spec| parse_app(container, spec)).collect(),
             Err(problem) => vec![Err(problem)],
         };
-        for app in all {
-            match app {
+
+        for result in results {
+            match result {
                 Ok(app) => apps.push(app),
                 Err(problem) => problems.push(problem.context(format!("container {}", container.name))),
             }
@@ -84,10 +89,13 @@ fn apps(containers: &[Container]) -> (Vec<AppConfig>, Vec<Failure>) {
     (apps, problems)
 }
 
-fn app(container: &Container, spec: &str) -> Result<AppConfig, Failure> {
+/// Parses one application of a label, and replaces the container's ports with those published on the host.
+fn parse_app(container: &Container, spec: &str) -> Result<AppConfig, Failure> {
     let mut config = scrimp_config::container_app(spec)?;
     let (address, port) = container.published_port(config.app.port, config.app.protocol.transport())?;
-    (config.address, config.app.port) = (config.address.or(address), port);
+    config.address = config.address.or(address);
+    config.app.port = port;
+
     if let Some(port) = &mut config.health_options.port {
         *port = container.published_port(*port, Transport::Tcp)?.1;
     }

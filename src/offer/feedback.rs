@@ -25,11 +25,12 @@ const FEEDBACK_TIMEOUT: Duration = Duration::from_secs(2);
 const REFUSALS_MAX: usize = 10;
 /// Time between two counts of the open requests of draining backends.
 pub const COUNT_INTERVAL: Duration = Duration::from_millis(100);
-/// Time after which no thread of the proxy chooses a backend from pools that have been replaced.
-const SETTLE: Duration = Duration::from_millis(100);
 
-/// The number of requests and connections that older processes of this balancer still have open, by backend address.
-/// `None` as long as one of them may still send new requests.
+/// Time after a change of the pools by which every proxy thread has stopped choosing backends from the old pools.
+const SETTLE_TIME: Duration = Duration::from_millis(100);
+
+/// The number of requests and connections that older processes of this balancer still have open after an upgrade, by
+/// backend address. `None` as long as an older process may still send new requests.
 pub type OpenInOldProcesses = Option<HashMap<SocketAddr, u32>>;
 
 /// The feedback of this balancer for the backends.
@@ -38,27 +39,35 @@ pub struct Feedback {
     old_workers: Option<CountOldWorkers>,
     /// The offers of the backends that drain, and since when this balancer acts on them.
     in_effect_since: HashMap<NodeId, (Arc<Offer>, Instant)>,
-    elsewhere: watch::Receiver<OpenInOldProcesses>,
+    open_in_old_processes: watch::Receiver<OpenInOldProcesses>,
+    /// The effects of this balancer's problems on backends.
     impacts: watch::Receiver<Arc<Vec<Impact>>>,
-    reports: watch::Receiver<WatchReports>,
+    /// The traffic statistics of watched deploys.
+    watch_reports: watch::Receiver<WatchReports>,
 }
 
 impl Feedback {
     /// Creates the feedback of a balancer about the problems on `board`. `old_workers` is `None` in proxy mode.
     pub fn new(
         old_workers: Option<CountOldWorkers>,
-        elsewhere: watch::Receiver<OpenInOldProcesses>,
-        reports: watch::Receiver<WatchReports>,
+        open_in_old_processes: watch::Receiver<OpenInOldProcesses>,
+        watch_reports: watch::Receiver<WatchReports>,
         board: &Board,
     ) -> Self {
-        Self { old_workers, in_effect_since: HashMap::new(), elsewhere, impacts: board.impacts(), reports }
+        Self {
+            old_workers,
+            in_effect_since: HashMap::new(),
+            open_in_old_processes,
+            impacts: board.impacts(),
+            watch_reports,
+        }
     }
 
     /// Waits until a problem that affects backends appears or ends, or until the judge has a new report.
     pub async fn changed(&mut self) {
         tokio::select! {
             Ok(()) = self.impacts.changed() => {}
-            Ok(()) = self.reports.changed() => {}
+            Ok(()) = self.watch_reports.changed() => {}
             else => std::future::pending().await,
         }
     }
@@ -66,76 +75,121 @@ impl Feedback {
     /// Returns the feedback for each backend. Also returns whether it must be computed again soon, because a backend that
     /// drains still has open requests. The board must already have the problems of `pools`.
     pub fn compute(&mut self, roster: &Roster, pools: &Pools, now: Instant) -> (HashMap<NodeId, OfferFeedback>, bool) {
-        let mut all: HashMap<NodeId, OfferFeedback> = HashMap::new();
-        // These come first, because a backend acts on them and a datagram has little room.
-        for (app, database) in &pools.databases {
-            for offer in &database.waiting {
-                all.entry(offer.node)
-                    .or_default()
-                    .problems
-                    .push(OfferProblem::Waits(app.clone(), offer.behind.clone()));
-            }
-        }
-        for (node, problem) in offer_problems(&self.impacts.get_and_update(), pools) {
-            all.entry(node).or_default().problems.push(problem);
-        }
-        let last = std::mem::take(&mut self.in_effect_since);
-        let mut reports = self.reports.get_and_update();
-        let mut is_waiting = false;
+        let mut by_node = self.problems_by_node(pools);
+        let previous = std::mem::take(&mut self.in_effect_since);
+        let mut watch_reports = self.watch_reports.get_and_update();
+        let mut needs_recount = false;
+
         for member in roster.members.iter().filter(|member| member.state.is_active()) {
             for problem in missing_login_servers(member, pools) {
-                all.entry(member.id).or_default().problems.push(problem);
+                by_node.entry(member.id).or_default().problems.push(problem);
             }
             if !member.deploys.watched.is_empty() {
-                all.entry(member.id).or_default().traffic = match self.old_workers {
-                    None => TrafficReport::Counted(reports.remove(&member.id).unwrap_or_default()),
+                by_node.entry(member.id).or_default().traffic = match self.old_workers {
+                    None => TrafficReport::Counted(watch_reports.remove(&member.id).unwrap_or_default()),
                     Some(_) => TrafficReport::Unseen,
                 };
             }
-            let apps = member.offer.iter().flat_map(|offer| &offer.apps);
-            let draining: Vec<&App> = apps.filter(|(_, state)| state.is_draining()).map(|(app, _)| app).collect();
-            let Some(offer) = member.offer.as_ref().filter(|_| !draining.is_empty()) else { continue };
-            let endpoints = endpoints(member, &draining, pools);
-            let (mut open, mut idle) = (None, IdleApps::default());
-            if endpoints.iter().all(|endpoint| is_in_effect(endpoint, pools)) {
-                let since = last.get(&member.id).filter(|(last, _)| last == offer).map_or(now, |(_, since)| *since);
+
+            let Some(offer) = &member.offer else { continue };
+            let draining: Vec<&App> =
+                offer.apps.iter().filter(|(_, state)| state.is_draining()).map(|(app, _)| app).collect();
+            if draining.is_empty() {
+                continue;
+            }
+
+            // Report a count only once this balancer applies the drain. Until then, it could still send new requests.
+            let feedback = by_node.entry(member.id).or_default();
+            if endpoints(member, &draining, pools).iter().all(|endpoint| is_in_effect(endpoint, pools)) {
+                let since = match previous.get(&member.id) {
+                    Some((previous_offer, since)) if previous_offer == offer => *since,
+                    _ => now,
+                };
                 self.in_effect_since.insert(member.id, (Arc::clone(offer), since));
-                open = self.count_elsewhere(member, &draining, pools).filter(|_| now - since >= SETTLE);
-                open = open.map(|elsewhere| elsewhere + self.count_open(member, &draining, pools, now));
-                if open.is_some_and(|open| open > 0) && self.old_workers.is_none() {
-                    let is_busy = |app: &&&App| {
-                        self.count_elsewhere(member, &[app], pools) != Some(0)
-                            || self.count_open(member, &[app], pools, now) > 0
-                    };
-                    idle = IdleApps::all_but(draining.iter().filter(is_busy).map(|app| &app.name));
+
+                if now - since >= SETTLE_TIME {
+                    self.report_open(feedback, member, &draining, pools, now);
                 }
             }
-            // A backend that still serves can get long requests at any time.
-            is_waiting |= open != Some(0) || offer.apps.iter().any(|(_, state)| *state == AppState::Finishing);
-            let feedback = all.entry(member.id).or_default();
-            (feedback.open, feedback.idle) = (open, idle);
+
+            // A `Finishing` application still serves, so its count can rise again after it has reached zero.
+            let is_finishing = offer.apps.iter().any(|(_, state)| *state == AppState::Finishing);
+            needs_recount |= feedback.open != Some(0) || is_finishing;
         }
-        (all, is_waiting)
+
+        (by_node, needs_recount)
     }
 
-    fn count_elsewhere(&self, member: &Member, apps: &[&App], pools: &Pools) -> Option<u32> {
-        let elsewhere = self.elsewhere.get();
-        let open = elsewhere.as_ref()?;
+    /// Returns feedback with the problems that the pools and the board report for each backend.
+    fn problems_by_node(&mut self, pools: &Pools) -> HashMap<NodeId, OfferFeedback> {
+        let mut by_node: HashMap<NodeId, OfferFeedback> = HashMap::new();
+
+        // Put waiting databases first: the backend must react to them, and a datagram may cut off later problems.
+        for (app, database) in &pools.databases {
+            for offer in &database.waiting {
+                let problem = OfferProblem::Waits(app.clone(), offer.behind.clone());
+                by_node.entry(offer.node).or_default().problems.push(problem);
+            }
+        }
+
+        for (node, problem) in offer_problems(&self.impacts.get_and_update(), pools) {
+            by_node.entry(node).or_default().problems.push(problem);
+        }
+        by_node
+    }
+
+    /// Sets in `feedback` how many requests are open at the `draining` applications of `member`, and which of them are
+    /// already idle. Sets nothing while an older process of this balancer may still send new requests.
+    fn report_open(
+        &self,
+        feedback: &mut OfferFeedback,
+        member: &Member,
+        draining: &[&App],
+        pools: &Pools,
+        now: Instant,
+    ) {
+        let Some(in_old_processes) = self.count_in_old_processes(member, draining, pools) else { return };
+        let open = in_old_processes + self.count_open(member, draining, pools, now);
+        feedback.open = Some(open);
+
+        // Only the built-in proxy can attribute open requests to single applications.
+        let is_proxy_mode = self.old_workers.is_none();
+        if open > 0 && is_proxy_mode {
+            let is_busy = |app: &App| {
+                self.count_in_old_processes(member, &[app], pools) != Some(0)
+                    || self.count_open(member, &[app], pools, now) > 0
+            };
+            feedback.idle = IdleApps::all_but(draining.iter().filter(|app| is_busy(app)).map(|app| &app.name));
+        }
+    }
+
+    /// Counts what older processes of this balancer have open at `apps` of `member`. Returns `None` while one of these
+    /// processes may still send new requests.
+    fn count_in_old_processes(&self, member: &Member, apps: &[&App], pools: &Pools) -> Option<u32> {
+        let open = self.open_in_old_processes.get()?;
         Some(apps.iter().filter_map(|app| open.get(&pools.address_of(member, app))).sum())
     }
 
     fn count_open(&self, member: &Member, apps: &[&App], pools: &Pools, now: Instant) -> u32 {
-        // In generate mode, this process has only the connections of internal applications.
-        let (own, of_workers): (Vec<&App>, Vec<&App>) =
+        // In generate mode, this process relays only internal applications. The requests to all other applications are
+        // invisible to it, so each old worker of nginx or HAProxy counts as one.
+        let (relayed_here, relayed_by_workers): (Vec<&App>, Vec<&App>) =
             apps.iter().partition(|app| app.is_internal() || self.old_workers.is_none());
-        let old_workers = self.old_workers.as_ref().filter(|_| !of_workers.is_empty()).map_or(0, |count| count());
-        let count = |((name, at), load): (&EndpointKey, &Arc<Load>)| {
-            let app = own.iter().find(|app| app.name == *name && pools.address_of(member, app) == *at)?;
-            // UDP flows are not told apart: all get the grace period.
-            let has_flows =
+        let old_workers = match &self.old_workers {
+            Some(count) if !relayed_by_workers.is_empty() => count(),
+            _ => 0,
+        };
+
+        let count = |((name, address), load): (&EndpointKey, &Arc<Load>)| {
+            let app = relayed_here.iter().find(|app| app.name == *name && pools.address_of(member, app) == *address)?;
+
+            // The last backend of a route keeps getting requests, so only its long-lived ones count. UDP flows cannot
+            // be classified that way, so all of them count until the grace period is over.
+            let is_in_udp_grace =
                 |drain: &Drain| app.protocol == Protocol::Udp && now < drain.since + app.settings.drain_grace();
-            let is_serving = load.drain().is_some_and(|drain| drain.is_last && !has_flows(&drain));
-            Some(if is_serving { &load.lasting } else { &load.active }.load(Ordering::SeqCst))
+            let counts_only_lasting = load.drain().is_some_and(|drain| drain.is_last && !is_in_udp_grace(&drain));
+            let counter = if counts_only_lasting { &load.lasting } else { &load.active };
+            Some(counter.load(Ordering::SeqCst))
         };
         old_workers + pools.all_loads().filter_map(count).sum::<u32>()
     }
@@ -167,12 +221,15 @@ fn is_in_effect(endpoint: &Endpoint, pools: &Pools) -> bool {
     let is_last = |drain: Option<Drain>| drain.is_some_and(|drain| drain.is_last);
     let is_serving = is_last(pools.drain_of(endpoint));
     let may_serve = matches!(endpoint.condition.app_state, AppState::Finishing | AppState::Pausing);
-    endpoint.load.is_unready() && is_last(endpoint.load.drain()) == is_serving && (may_serve || !is_serving)
+    let load_matches_pools = endpoint.load.is_unready() && is_last(endpoint.load.drain()) == is_serving;
+
+    load_matches_pools && (may_serve || !is_serving)
 }
 
-/// Counts what this process and older ones have open, for the process that has replaced it.
-pub fn count_all(pools: &Pools, elsewhere: &OpenInOldProcesses) -> OpenInOldProcesses {
-    let mut open = elsewhere.clone()?;
+/// Adds the open requests of this process to those of older processes. After an upgrade, the sum goes to the new
+/// process.
+pub fn count_all(pools: &Pools, in_old_processes: &OpenInOldProcesses) -> OpenInOldProcesses {
+    let mut open = in_old_processes.clone()?;
     for ((_, address), count) in pools.open() {
         *open.entry(*address).or_default() += count;
     }
@@ -182,10 +239,12 @@ pub fn count_all(pools: &Pools, elsewhere: &OpenInOldProcesses) -> OpenInOldProc
 
 /// Returns the problems that each backend is told about.
 fn offer_problems(impacts: &[Impact], pools: &Pools) -> BTreeSet<(NodeId, OfferProblem)> {
-    let mut all = BTreeSet::new();
+    let mut problems = BTreeSet::new();
     for impact in impacts {
         match impact {
-            Impact::Offer(node, problem) => all.extend([(*node, problem.clone())]),
+            Impact::Offer(node, problem) => {
+                problems.insert((*node, problem.clone()));
+            }
             Impact::ClosedPort { port, transport } => {
                 // The reason may change every few seconds, if the program that has the port restarts.
                 let reason = format!("its port {port} is not open there: see `scrimp status` on that machine");
@@ -194,12 +253,12 @@ fn offer_problems(impacts: &[Impact], pools: &Pools) -> BTreeSet<(NodeId, OfferP
                 };
                 for pool in pools.routes.iter().filter(is_for_port).map(|route| &route.pool) {
                     let problem = OfferProblem::Refused(pool.app.clone(), reason.clone().into());
-                    all.extend(pool.all_backends().map(|backend| (backend.node, problem.clone())));
+                    problems.extend(pool.all_backends().map(|backend| (backend.node, problem.clone())));
                 }
             }
         }
     }
-    all
+    problems
 }
 
 /// Waits until the balancers have accepted or refused the newest offer of this backend, at most 2 s. Returns a text

@@ -28,9 +28,11 @@ impl FileServers {
         for config in apps {
             let (Some(files), Some(address)) = (&config.files, address(config)) else { continue };
             let site = Arc::new(site(&config.app, files));
-            let server = match self.servers.get(&address).filter(|_| !servers.contains_key(&address)) {
-                Some((server, _)) => Arc::clone(server),
-                None => Arc::new(Server::start(address, Arc::clone(&site)).map_err(|error| {
+
+            // If two applications have the same address, only the first reuses the server, and the second fails to bind.
+            let server = match self.servers.get(&address) {
+                Some((server, _)) if !servers.contains_key(&address) => Arc::clone(server),
+                _ => Arc::new(Server::start(address, Arc::clone(&site)).map_err(|error| {
                     let name = &config.app.name;
                     format!("application {name} cannot listen at {address} for its files: {error}: use another port, or auto")
                 })?),
@@ -44,16 +46,19 @@ impl FileServers {
     /// [`Self::replace`]. An application with other settings does not: they may protect these files.
     pub fn announce(&self, running: &[AppConfig], next: &[AppConfig]) {
         for old in running {
-            let Some((server, present)) = address(old).and_then(|address| self.servers.get(&address)) else { continue };
-            let same = next.iter().find(|new| App { port: old.app.port, ..new.app.clone() } == old.app);
-            let next = same.and_then(|new| Some(Arc::new(site(&new.app, new.files.as_ref()?))));
-            server.set_site(Arc::new(Site { next, ..Site::clone(present) }));
+            let Some((server, current)) = address(old).and_then(|address| self.servers.get(&address)) else { continue };
+
+            let unchanged = next.iter().find(|new| App { port: old.app.port, ..new.app.clone() } == old.app);
+            let next = unchanged.and_then(|new| Some(Arc::new(site(&new.app, new.files.as_ref()?))));
+            server.set_site(Arc::new(Site { next, ..Site::clone(current) }));
         }
     }
 
     /// Applies the result of [`Self::next`], and stops the servers that it does not have.
     pub fn replace(&mut self, next: Self) {
-        next.servers.values().for_each(|(server, site)| server.set_site(Arc::clone(site)));
+        for (server, site) in next.servers.values() {
+            server.set_site(Arc::clone(site));
+        }
         *self = next;
     }
 
@@ -78,10 +83,12 @@ impl FileServers {
 /// # Errors
 /// The text names the application, the script and the remedy.
 pub fn check_php(apps: &[AppConfig]) -> Result<(), String> {
-    apps.iter().try_for_each(|AppConfig { app, files, .. }| {
-        let checked = files.as_ref().map_or(Ok(()), |files| scrimp_health::check_php(&files.directory, app));
-        checked.map_err(|error| format!("application {}: files: {error}", app.name))
-    })
+    for AppConfig { app, files, .. } in apps {
+        let Some(files) = files else { continue };
+        scrimp_health::check_php(&files.directory, app)
+            .map_err(|error| format!("application {}: files: {error}", app.name))?;
+    }
+    Ok(())
 }
 
 /// Returns the address of an application's file server, or `None` without `files`. The default is loopback, where no
@@ -99,29 +106,34 @@ pub fn check_directories<'a>(apps: impl IntoIterator<Item = &'a AppConfig>) -> R
     for AppConfig { app, files, .. } in apps {
         let Some(FilesConfig { directory, release: Some(_), .. }) = files else { continue };
         directory.join(".").metadata().map_err(|error| {
-            let (name, directory) = (&app.name, directory.display());
+            let name = &app.name;
+            let directory = directory.display();
             format!("application {name}: cannot enter {directory}: {error}. Create it, and let the user scrimp-backend read it")
         })?;
     }
     Ok(())
 }
 
-/// Serves the files of an application at a free port, until the server is dropped. Also returns the application with that
-/// port. Returns `None` without `files`.
-pub(crate) fn trial(config: &AppConfig) -> std::io::Result<Option<(Server, AppConfig)>> {
+/// Serves the files of an application at a free loopback port, until the server is dropped. Returns the server, and a
+/// copy of `config` with that port. Returns `None` without `files`.
+pub(crate) fn start_trial_server(config: &AppConfig) -> std::io::Result<Option<(Server, AppConfig)>> {
     let Some(files) = &config.files else { return Ok(None) };
     let server = Server::start((Ipv4Addr::LOCALHOST, 0).into(), Arc::new(site(&config.app, files)))?;
-    let port = server.socket()?.socket.local_addr()?.as_socket().and_then(|address| Port::new(address.port()));
-    Ok(port
-        .map(|port| (server, AppConfig { app: App { port, ..config.app.clone() }, address: None, ..config.clone() })))
+    let address = server.socket()?.socket.local_addr()?.as_socket();
+    let Some(port) = address.and_then(|address| Port::new(address.port())) else { return Ok(None) };
+
+    let app = App { port, ..config.app.clone() };
+    Ok(Some((server, AppConfig { app, address: None, ..config.clone() })))
 }
 
 fn site(app: &App, files: &FilesConfig) -> Site {
     let prefix = |path: &PathPrefix| path.as_str().trim_end_matches('/').to_owned();
+    let stripped_paths = if app.settings.strip_path { &app.paths[..] } else { &[] };
+
     Site {
         directory: files.directory.clone(),
         fallback: files.fallback.clone(),
-        stripped: app.paths.iter().filter(|_| app.settings.strip_path).map(prefix).collect(),
+        stripped: stripped_paths.iter().map(prefix).collect(),
         settings: Arc::clone(&app.settings),
         next: None,
     }

@@ -22,7 +22,7 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use crate::offering;
+use crate::offering::{self, HealthChecks};
 
 /// How long the first clients wait for the first lists, if their ports are already open.
 const FIRST_READ_TIMEOUT: Duration = Duration::from_secs(1);
@@ -38,9 +38,11 @@ pub async fn run(
 ) {
     let (targets, targets_rx) = watch::channel(Arc::default());
     let (checks, checks_rx) = watch::channel(Arc::default());
+    let health = HealthChecks { targets, reports: checks_rx };
+
     tokio::join!(
         scrimp_health::run(targets_rx, || None, checks, closed.clone()),
-        follow(apps, saved, (checks_rx, targets), backends, reports, closed),
+        follow(apps, saved, health, backends, reports, closed),
     );
 }
 
@@ -64,48 +66,54 @@ pub async fn wait_until_read(mut reports: watch::Receiver<Arc<Vec<ListReport>>>,
     let _ = timeout(FIRST_READ_TIMEOUT, reports.wait_for(are_read)).await;
 }
 
-/// The health of all backends.
-type Checks = Arc<Vec<LocalAppReport>>;
-
+/// Publishes the backends, their health check targets and the reports whenever one of their inputs changes.
 async fn follow(
     mut apps: watch::Receiver<Arc<Vec<AppConfig>>>,
     mut saved: SavedLists,
-    (mut checks, targets): (watch::Receiver<Checks>, watch::Sender<Arc<Vec<Target>>>),
+    mut health: HealthChecks,
     backends: watch::Sender<Arc<Vec<ListedApp>>>,
     reports: watch::Sender<Arc<Vec<ListReport>>>,
     closed: CancellationToken,
 ) {
     let (answers, mut read) = watch::channel(Answers::default());
-    let mut followed: BTreeMap<Source, DropGuard> = BTreeMap::new();
-    let mut earlier = saved.read();
+    let mut readers: BTreeMap<Source, DropGuard> = BTreeMap::new();
+    let mut saved_lines = saved.read();
+
     loop {
         let current = apps.get_and_update();
         let sources: BTreeSet<&Source> = current.iter().flat_map(|app| &app.backends).collect();
-        followed.retain(|source, _| sources.contains(source));
-        answers.send_modify(|all| all.retain(|source, _| sources.contains(source)));
+        readers.retain(|source, _| sources.contains(source));
+        answers.send_modify(|answers| answers.retain(|source, _| sources.contains(source)));
+
         for source in sources {
-            followed.entry(source.clone()).or_insert_with(|| {
-                if let Some(lines) = earlier.remove(&saved_lists::key(source)) {
-                    let answer = Arc::new(Answer { lines, ..Answer::default() });
-                    answers.send_modify(|all| drop(all.insert(source.clone(), answer)));
-                }
-                let stop = CancellationToken::new();
-                tokio::spawn(scrimp_discovery::follow(source.clone(), answers.clone(), stop.clone()));
-                stop.drop_guard()
-            });
+            if readers.contains_key(source) {
+                continue;
+            }
+
+            // Use the list that was saved before the restart, until the source responds.
+            if let Some(lines) = saved_lines.remove(&saved_lists::key(source)) {
+                let answer = Arc::new(Answer { lines, ..Answer::default() });
+                answers.send_modify(|answers| {
+                    answers.insert(source.clone(), answer);
+                });
+            }
+
+            let stop = CancellationToken::new();
+            tokio::spawn(scrimp_discovery::follow(source.clone(), answers.clone(), stop.clone()));
+            readers.insert(source.clone(), stop.drop_guard());
         }
-        let lists = Lists { answers: read.get_and_update(), checks: checks.get_and_update() };
+
+        let lists = Lists { answers: read.get_and_update(), checks: health.reports.get_and_update() };
         saved.keep(&lists.answers);
-        let all: Vec<(ListedApp, Vec<Target>)> = current.iter().map(|app| lists.app(app)).collect();
-        let next: Vec<Target> = all.iter().flat_map(|(_, targets)| targets.clone()).collect();
-        targets.send_if_new(Arc::new(next));
-        let listed: Vec<ListedApp> = all.into_iter().map(|(app, _)| app).collect();
+
+        let (listed, targets): (Vec<ListedApp>, Vec<Vec<Target>>) = current.iter().map(|app| lists.app(app)).unzip();
+        health.targets.send_if_new(Arc::new(targets.into_iter().flatten().collect()));
         backends.send_if_new(Arc::new(listed));
-        let now = lists.reports(&current);
-        reports.send_if_new(Arc::new(now));
+        reports.send_if_new(Arc::new(lists.reports(&current)));
+
         tokio::select! {
             changed = apps.changed() => if changed.is_err() { return },
-            changed = checks.changed() => if changed.is_err() { return },
+            changed = health.reports.changed() => if changed.is_err() { return },
             _ = read.changed() => {}
             () = closed.cancelled() => return,
         }
@@ -115,7 +123,7 @@ async fn follow(
 /// The newest lists and the health of all listed backends.
 struct Lists {
     answers: Answers,
-    checks: Checks,
+    checks: Arc<Vec<LocalAppReport>>,
 }
 
 impl Lists {
@@ -123,17 +131,24 @@ impl Lists {
     fn app(&self, config: &AppConfig) -> (ListedApp, Vec<Target>) {
         let checks: HashMap<(&AppName, Port, Option<IpAddr>), &LocalAppReport> =
             self.checks.iter().map(|check| ((&check.app.name, check.app.port, check.address), check)).collect();
-        let (mut targets, mut backends, mut seen) = (Vec::new(), Vec::new(), BTreeSet::new());
+
+        let mut targets = Vec::new();
+        let mut backends = Vec::new();
+        let mut seen = BTreeSet::new();
         for answer in config.backends.iter().filter_map(|source| self.answers.get(source)) {
             for line in &answer.lines {
                 let port = line.port.unwrap_or(config.app.port);
-                let app = App { port, weight: line.weight.unwrap_or(config.app.weight), ..config.app.clone() };
-                let check = checks.get(&(&app.name, port, Some(line.host))).copied();
-                let is_usable = check.is_some_and(|check| matches!(check.state, AppState::Ready | AppState::Busy));
                 if !seen.insert((line.host, port)) {
                     continue;
                 }
-                if is_usable || !answer.is_empty {
+
+                let app = App { port, weight: line.weight.unwrap_or(config.app.weight), ..config.app.clone() };
+                let check = checks.get(&(&app.name, port, Some(line.host))).copied();
+
+                // While a source returns an empty list, `lines` still has its previous backends. Use only the healthy
+                // ones, but keep checking all of them.
+                let is_healthy = check.is_some_and(|check| matches!(check.state, AppState::Ready | AppState::Busy));
+                if is_healthy || !answer.is_empty {
                     backends.push(ListedBackend { member: member(&app, line.host, check), priority: line.priority });
                 }
                 // While a list is empty, the backends of the last one stay unless they fail. So their checks go on.

@@ -49,13 +49,17 @@ async fn react(
 ) {
     let mut planner = Planner::default();
     loop {
-        let answers = heard.get_and_update();
-        let notices = answers.notices();
-        SOURCE_FAILS.set(answers.error().map(source_problem));
+        let responses = heard.get_and_update();
+        let notices = responses.notices();
+        SOURCE_FAILS.set(responses.error().map(source_problem));
+
         let now = SystemTime::now();
-        let decision = planner.decide(&notices, has_stand_in(&roster.get_and_update()), now, slept());
-        let next =
-            decision.map_or_else(NoticeReport::default, |(notice, reaction)| describe(notice, reaction, role, now));
+        let decision = planner.decide(&notices, has_stand_in(&roster.get_and_update()), now, time_suspended());
+        let next = match decision {
+            Some((notice, reaction)) => describe(notice, reaction, role, now),
+            None => NoticeReport::default(),
+        };
+
         NOTICE.set(next.text.as_ref().map(|text| Problem::new("this machine", text).logged_again_with_text()));
         report.send_if_new(Arc::new(next));
         tokio::select! {
@@ -71,29 +75,35 @@ fn source_problem(error: &Failure) -> Problem {
         .with_remedy("correct that, or set node.notices to off")
 }
 
-/// Returns how long this machine has been suspended since it was started.
-fn slept() -> Duration {
-    let [with_sleep, without] = [ClockId::Boottime, ClockId::Monotonic].map(|clock| {
+/// Returns how long this machine has been suspended since it booted.
+fn time_suspended() -> Duration {
+    let read = |clock| {
         let time = clock_gettime(clock);
         Duration::new(time.tv_sec.unsigned_abs(), u32::try_from(time.tv_nsec).unwrap_or_default())
-    });
-    with_sleep.saturating_sub(without)
+    };
+
+    // Only the boot time clock advances while the machine is suspended.
+    read(ClockId::Boottime).saturating_sub(read(ClockId::Monotonic))
 }
 
 fn describe(notice: &Notice, reaction: Reaction, role: Role, now: SystemTime) -> NoticeReport {
-    let does = match (reaction, role) {
+    let action = match (reaction, role) {
         (Reaction::Drain, Role::Backend) => "draining",
-        (Reaction::Drain, Role::Balancer) => "/readyz says 503, so that clients use another balancer",
+        (Reaction::Drain, Role::Balancer) => "/readyz returns 503, so that clients use another balancer",
         (Reaction::ServeOn, Role::Backend) => "it serves until then, because no other backend could",
         (Reaction::ServeOn, Role::Balancer) => "it serves until then, because no other balancer is there",
         (Reaction::ReduceWeight, Role::Backend) => "its applications get a tenth of their share",
         (Reaction::ReduceWeight, Role::Balancer) => "it serves as before",
         (Reaction::Wait, _) => "it reacts 5 min before",
     };
-    let is_close = notice.at.is_none_or(|at| at.duration_since(now).map_or(true, |left| left <= SEED_REMOVAL));
+
+    // A notice without a time, or with a time in the past, means that the machine can stop at any moment.
+    let remaining = notice.at.and_then(|at| at.duration_since(now).ok());
+    let is_imminent = remaining.is_none_or(|remaining| remaining <= SEED_REMOVAL);
+
     NoticeReport {
-        text: Some(format!("{}: {does}", notice.sentence(now))),
+        text: Some(format!("{}: {action}", notice.sentence(now))),
         reaction: Some(reaction),
-        stops_soon: reaction == Reaction::Drain && is_close,
+        stops_soon: reaction == Reaction::Drain && is_imminent,
     }
 }

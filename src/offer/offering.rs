@@ -48,30 +48,54 @@ pub const REQUESTS_MAX: usize = 1;
 pub struct Offering {
     gossip: Arc<Gossip>,
     apps: watch::Sender<Apps>,
-    /// The applications that are checked: all of `apps`.
-    targets: watch::Sender<Arc<Vec<Target>>>,
-    reports: watch::Receiver<Arc<Vec<LocalAppReport>>>,
-    /// The states that replace those of the health checks.
-    overrides: watch::Sender<Overrides>,
-    /// The part of `overrides` that lasts until `scrimp undrain`.
-    lasting: watch::Sender<Overrides>,
-    /// Keeps `lasting` for the next start.
-    saved_drains: Option<StateFile>,
+    health: HealthChecks,
+    drains: Drains,
     /// The termination notices for this machine.
     notices: watch::Receiver<Arc<NoticeReport>>,
-    /// The applications with the states that are offered.
-    offered: watch::Sender<Arc<Vec<LocalAppReport>>>,
-    /// The addresses of the offered applications on this machine.
-    local_apps: watch::Sender<Arc<LocalApps>>,
-    /// The deploys that the cluster is told about.
+    published: Published,
+    /// The state of this node's deploys, as announced to the cluster.
     deploys: watch::Sender<Deploys>,
     /// This node's own use of its applications. `None` if it serves no clients.
     own_feedback: Option<watch::Receiver<OwnFeedback>>,
-    /// Locked while this node acts on the balancers' choice for a database.
-    election_turn: Arc<Mutex<()>>,
+    /// Held while this node reacts to the election of a database's primary, so that `scrimp undrain` and the
+    /// automatic drain of a standby do not interleave.
+    election_lock: Arc<Mutex<()>>,
 }
 
-/// The applications of this node. While its program is replaced, two programs serve them, at different ports.
+/// The channels to and from the task that runs the health checks.
+#[derive(Debug, Clone)]
+pub(crate) struct HealthChecks {
+    /// The applications to check.
+    pub(crate) targets: watch::Sender<Arc<Vec<Target>>>,
+    /// The latest result for each target.
+    pub(crate) reports: watch::Receiver<Arc<Vec<LocalAppReport>>>,
+}
+
+/// The drains of this node's applications. A drain overrides the state that the health check reports.
+#[derive(Debug, Clone, Default)]
+struct Drains {
+    /// All drains that are in effect, each with its current step.
+    current: watch::Sender<Overrides>,
+    /// The drains that last until `scrimp undrain`.
+    persistent: watch::Sender<Overrides>,
+    /// The state file that keeps the persistent drains across restarts.
+    file: Option<StateFile>,
+}
+
+/// The last published offer, in the forms that other parts of this node read.
+#[derive(Debug, Clone, Default)]
+struct Published {
+    /// The offered applications, with the states that the balancers see.
+    reports: watch::Sender<Arc<Vec<LocalAppReport>>>,
+    /// The local addresses of the offered applications, for the tunnel.
+    local_apps: watch::Sender<Arc<LocalApps>>,
+}
+
+/// Identifies an application by name and port. The name is not enough: during a deploy, two programs serve it.
+type AppKey = (AppName, Port);
+
+/// The applications of this node. While a program is replaced, the old and the new process serve the same applications
+/// at different ports.
 #[derive(Debug, Clone, Default)]
 struct Apps {
     /// The applications of the configuration, with the ports of the running program.
@@ -86,8 +110,8 @@ struct Apps {
     closing: Vec<AppConfig>,
     /// The applications in containers, with the ports at which these are published.
     containers: Vec<AppConfig>,
-    /// Applications that a backend on this machine offers.
-    left_to_backend: Vec<(AppName, Port)>,
+    /// Applications that this balancer does not offer, because a backend on the same machine does.
+    left_to_backend: Vec<AppKey>,
     /// The run of a program at each port.
     runs: BTreeMap<Port, Run>,
     /// The releases that the file servers still have, while `running` names the next ones.
@@ -125,27 +149,49 @@ impl Apps {
     /// Whether this node offers `app`. The health checks may still report applications that are gone.
     fn offers(&self, app: &App) -> bool {
         let offered = [&self.running, &self.old, &self.containers];
-        !is_listed(&self.left_to_backend, app) && offered.iter().any(|apps| has(apps, app))
+        !contains_key(&self.left_to_backend, app) && offered.iter().any(|apps| contains_app(apps, app))
+    }
+
+    /// Prepares for `to` to get the traffic. These are either the applications of a new program, or in a rollback those
+    /// of an old one, which then stop draining.
+    fn prepare_switch(&mut self, to: &[AppConfig]) {
+        self.next.clear();
+        self.old_serves = false;
+        self.old.retain(|old| !contains_app(to, &old.app));
+    }
+
+    /// Returns the health check of `config`, including what is known about the process at its port.
+    fn health_target(&self, config: &AppConfig) -> Target {
+        let mut target = target(config);
+
+        // Any user could take an `auto` port, so the check verifies the user that listens there. At a fixed port it
+        // does so only if this node's programs run as different users, to protect them from each other.
+        let verifies_user = config.program.is_some() && (config.has_auto_port || self.has_several_users);
+        if verifies_user && let Some(run) = self.runs.get(&config.app.port) {
+            target.user = run.user;
+            target.has_exited = run.has_exited && config.has_auto_port;
+        }
+        target
+    }
+
+    /// Fails if an offer of these applications is too large for the balancers.
+    fn check_size(&self) -> Result<(), String> {
+        let entry = |config: &AppConfig| {
+            let is_run_by_scrimp = config.program.is_some() || config.files.is_some();
+            (config.app.with_all_labels(is_run_by_scrimp), AppState::Ready)
+        };
+        Offer::new(self.all().map(entry).collect()).check().map_err(|error| error.to_string())
     }
 }
 
-fn is_listed(list: &[(AppName, Port)], app: &App) -> bool {
-    list.iter().any(|(name, port)| (name, *port) == (&app.name, app.port))
+/// Returns whether `keys` has the name and port of `app`.
+fn contains_key(keys: &[AppKey], app: &App) -> bool {
+    keys.iter().any(|(name, port)| *name == app.name && *port == app.port)
 }
 
-/// Fails if the balancers would refuse an offer of these applications.
-fn check_size(apps: &Apps) -> Result<(), String> {
-    let offer = Offer::new(
-        apps.all()
-            .map(|app| (app.app.with_all_labels(app.program.is_some() || app.files.is_some()), AppState::Ready))
-            .collect(),
-    );
-    offer.check().map_err(|error| error.to_string())
-}
-
-/// Returns whether `apps` has this application at this port.
-fn has(apps: &[AppConfig], app: &App) -> bool {
-    apps.iter().any(|one| one.app.name == app.name && one.app.port == app.port)
+/// Returns whether `configs` has an application with the name and port of `app`.
+fn contains_app(configs: &[AppConfig], app: &App) -> bool {
+    configs.iter().any(|config| config.app.name == app.name && config.app.port == app.port)
 }
 
 /// Runs the health checks until `closed`.
@@ -175,20 +221,17 @@ impl Offering {
         let offering = Self {
             gossip: Arc::clone(gossip),
             apps: watch::Sender::default(),
-            targets: watch::Sender::default(),
-            reports: reports_rx,
-            overrides: watch::Sender::default(),
-            lasting: watch::Sender::default(),
-            saved_drains: None,
+            health: HealthChecks { targets: watch::Sender::default(), reports: reports_rx },
+            drains: Drains::default(),
             notices,
-            offered: watch::Sender::default(),
-            local_apps: watch::Sender::default(),
+            published: Published::default(),
             deploys: watch::Sender::default(),
             own_feedback,
-            election_turn: Arc::default(),
+            election_lock: Arc::default(),
         };
         offering.set_apps(apps);
-        let checks = check_health(offering.targets.subscribe(), gossip.roster.clone(), reports, closed);
+
+        let checks = check_health(offering.health.targets.subscribe(), gossip.roster.clone(), reports, closed);
         (offering, checks)
     }
 
@@ -199,36 +242,31 @@ impl Offering {
 
     /// Replaces the applications. They are offered when their first health check is over.
     pub fn set_apps(&self, apps: Vec<AppConfig>) {
-        self.change_apps(|all| all.running = apps);
+        self.change_apps(|own| own.running = apps);
     }
 
     fn change_apps(&self, change: impl FnOnce(&mut Apps)) {
         self.apps.send_modify(change);
         let apps = self.apps.get();
-        let checked = apps.all().filter(|app| !is_listed(&apps.left_to_backend, &app.app));
-        let target = |app: &AppConfig| {
-            // A fixed port is guarded only against the other programs.
-            let is_its_own = app.program.is_some() && (app.has_auto_port || apps.has_several_users);
-            let run = apps.runs.get(&app.app.port).filter(|_| is_its_own);
-            let Run { user, has_exited, .. } = run.cloned().unwrap_or_default();
-            Target { user, has_exited: has_exited && app.has_auto_port, ..target(app) }
-        };
-        self.targets.send_replace(Arc::new(checked.map(target).collect()));
+        let checked = apps.all().filter(|config| !contains_key(&apps.left_to_backend, &config.app));
+        let targets = checked.map(|config| apps.health_target(config)).collect();
+        self.health.targets.send_replace(Arc::new(targets));
     }
 
     /// Replaces the applications, and offers them as soon as the health checks report them. They do so at once. Those in
     /// `retired` drain until [`Offering::remove_old`].
     pub async fn replace_apps(&self, apps: Vec<AppConfig>, retired: Vec<AppConfig>) {
-        self.change_apps(|all| {
-            all.running = apps;
-            all.old.extend(retired);
+        self.change_apps(|own| {
+            own.running = apps;
+            own.old.extend(retired);
         });
         let apps = self.apps.get();
         let expected: Vec<&AppConfig> = apps.running.iter().filter(|app| apps.offers(&app.app)).collect();
-        let is_new = |reports: &Arc<Vec<LocalAppReport>>| {
+        let are_reported = |reports: &Arc<Vec<LocalAppReport>>| {
             expected.iter().all(|app| reports.iter().any(|report| app.app == report.app))
         };
-        let _ = timeout(PROBE_TIMEOUT, self.reports.clone().wait_for(is_new)).await;
+        let _ = timeout(PROBE_TIMEOUT, self.health.reports.clone().wait_for(are_reported)).await;
+
         self.publish().await;
     }
 
@@ -236,19 +274,22 @@ impl Offering {
     pub async fn defer_to_local_backend(self, closed: CancellationToken) {
         let mut roster = self.gossip.roster.clone();
         loop {
-            let others = offered_by_backends_here(&roster.get_and_update());
-            // A drained database must stay so while that backend restarts.
-            for database in others.iter().filter(|app| app.is_database()) {
+            let backend_apps = offered_by_backends_here(&roster.get_and_update());
+
+            // Copy the backend's drains of databases. This balancer offers them while the backend restarts, and a
+            // drained database must not get connections in that time.
+            for database in backend_apps.iter().filter(|app| app.is_database()) {
                 let state = database.settings.stays_drained.then_some(AppState::Draining);
                 let names = std::slice::from_ref(&database.name);
-                if self.lasting.get().of(&database.name) != state {
-                    let _ = self.set_lasting(names, state);
-                    self.overrides.send_modify(|overrides| overrides.change(names, |_| state));
+                if self.drains.persistent.get().of(&database.name) != state {
+                    let _ = self.set_persistent_drain(names, state);
+                    self.drains.current.send_modify(|overrides| overrides.change(names, |_| state));
                 }
             }
-            let others: Vec<_> = others.into_iter().map(|app| (app.name, app.port)).collect();
-            if self.apps.get().left_to_backend != others {
-                self.change_apps(|all| all.left_to_backend = others);
+
+            let keys: Vec<AppKey> = backend_apps.into_iter().map(|app| (app.name, app.port)).collect();
+            if self.apps.get().left_to_backend != keys {
+                self.change_apps(|own| own.left_to_backend = keys);
                 self.publish().await;
             }
             if !matches!(closed.run_until_cancelled(roster.changed()).await, Some(Ok(()))) {
@@ -260,11 +301,14 @@ impl Offering {
     /// Waits until the first health check of each application has ended.
     pub async fn wait_until_checked(&self) {
         let is_checked = |report: &LocalAppReport| {
-            report.state == AppState::Ready && report.location.is_some() || report.reason.is_some()
+            let has_passed = report.state == AppState::Ready && report.location.is_some();
+            let has_failed = report.reason.is_some();
+            has_passed || has_failed
         };
-        let count = self.targets.get().len();
+
+        let count = self.health.targets.get().len();
         let are_checked = |reports: &Arc<Vec<_>>| reports.iter().filter(|report| is_checked(report)).count() >= count;
-        let _ = timeout(PROBE_TIMEOUT, self.reports.clone().wait_for(are_checked)).await;
+        let _ = timeout(PROBE_TIMEOUT, self.health.reports.clone().wait_for(are_checked)).await;
     }
 
     /// Replaces the applications in containers. They are offered when their first health check is over.
@@ -274,8 +318,8 @@ impl Offering {
     pub fn set_containers(&self, containers: Vec<AppConfig>) -> Result<(), String> {
         let last = self.apps.get();
         if last.containers != containers {
-            check_size(&Apps { containers: containers.clone(), ..last })?;
-            self.change_apps(|all| all.containers = containers);
+            Apps { containers: containers.clone(), ..last }.check_size()?;
+            self.change_apps(|own| own.containers = containers);
         }
         Ok(())
     }
@@ -285,7 +329,7 @@ impl Offering {
     /// # Errors
     /// If the balancers would refuse the offer.
     pub fn check_apps(&self, apps: &[AppConfig]) -> Result<(), String> {
-        check_size(&Apps { running: apps.to_vec(), ..self.apps.get() })
+        Apps { running: apps.to_vec(), ..self.apps.get() }.check_size()
     }
 
     /// Checks the applications of a new program without offering them. `apps` replaces those of an earlier call.
@@ -293,8 +337,8 @@ impl Offering {
     /// # Errors
     /// If the balancers would refuse the offer while the old program drains, because it is too large.
     pub fn check_next(&self, apps: Vec<AppConfig>) -> Result<(), String> {
-        check_size(&Apps { next: apps.clone(), ..self.apps.get() })?;
-        self.change_apps(|all| all.next = apps);
+        Apps { next: apps.clone(), ..self.apps.get() }.check_size()?;
+        self.change_apps(|own| own.next = apps);
         Ok(())
     }
 
@@ -304,36 +348,36 @@ impl Offering {
     /// If that takes longer than `limit`. The text names an application and the reason.
     pub async fn wait_for_next(&self, limit: Duration) -> Result<(), String> {
         let next = self.apps.get().next;
-        let mut reports = self.reports.clone();
-        let is_ready = |report: &LocalAppReport| report.state == AppState::Ready && has(&next, &report.app);
+        let mut reports = self.health.reports.clone();
+
+        let is_ready = |report: &LocalAppReport| report.state == AppState::Ready && contains_app(&next, &report.app);
         let all_ready = |reports: &Arc<Vec<_>>| reports.iter().filter(|report| is_ready(report)).count() == next.len();
         if matches!(timeout(limit, reports.wait_for(all_ready)).await, Ok(Ok(_))) {
             return Ok(());
         }
         let reports = reports.get();
-        let silent = reports.iter().find(|report| has(&next, &report.app) && !is_ready(report));
-        let name = silent.map_or_else(String::new, |report| report.app.name.to_string());
-        let reason =
-            silent.and_then(|report| report.reason.clone()).unwrap_or_else(|| "its health check has not ended".into());
-        Err(format!("{name} does not answer within {limit:?}: {reason}"))
+        let unready = reports.iter().find(|report| contains_app(&next, &report.app) && !is_ready(report));
+        let name = unready.map_or_else(String::new, |report| report.app.name.to_string());
+        let reason = unready.and_then(|report| report.reason.clone());
+        let reason = reason.unwrap_or_else(|| "its health check has not finished".into());
+        Err(format!("{name} does not respond within {limit:?}: {reason}"))
     }
 
     /// Offers the applications at the ports of `to`, and drains them at their current ports. Returns the drained ones,
     /// for [`Offering::remove_old`] or for a rollback.
     pub async fn switch(&self, to: &[AppConfig]) -> Vec<AppConfig> {
         let mut drained = Vec::new();
-        self.change_apps(|all| {
-            all.next.clear();
-            all.old_serves = false;
-            all.old.retain(|app| !has(to, &app.app));
-            // A reload may have changed the applications in the meantime, but not their ports.
+        self.change_apps(|own| {
+            own.prepare_switch(to);
+
+            // Take only the ports from `to`: a reload may have changed the other settings in the meantime.
             for new in to {
-                if let Some(app) = all.running.iter_mut().find(|app| app.app.name == new.app.name) {
+                if let Some(app) = own.running.iter_mut().find(|app| app.app.name == new.app.name) {
                     drained.push(app.clone());
                     app.app.port = new.app.port;
                 }
             }
-            all.old.extend_from_slice(&drained);
+            own.old.extend_from_slice(&drained);
         });
         self.publish().await;
         drained
@@ -342,17 +386,15 @@ impl Offering {
     /// Like [`Offering::switch`], but `to` replaces all applications of `program` with port `auto`, and their settings.
     pub async fn exchange(&self, program: &ProgramName, to: &[AppConfig]) -> Vec<AppConfig> {
         let is_replaced = |old: &mut AppConfig| {
-            old.has_auto_port && old.program.as_ref() == Some(program)
-                || to.iter().any(|new| new.app.name == old.app.name)
+            let has_auto_port_of_program = old.has_auto_port && old.program.as_ref() == Some(program);
+            has_auto_port_of_program || to.iter().any(|new| new.app.name == old.app.name)
         };
         let mut drained = Vec::new();
-        self.change_apps(|all| {
-            all.next.clear();
-            all.old_serves = false;
-            all.old.retain(|app| !has(to, &app.app));
-            drained.extend(all.running.extract_if(.., is_replaced));
-            all.running.extend_from_slice(to);
-            all.old.extend_from_slice(&drained);
+        self.change_apps(|own| {
+            own.prepare_switch(to);
+            drained.extend(own.running.extract_if(.., is_replaced));
+            own.running.extend_from_slice(to);
+            own.old.extend_from_slice(&drained);
         });
         self.publish().await;
         drained
@@ -368,11 +410,12 @@ impl Offering {
 
     /// Waits until a balancer cannot connect to one of `apps`, and returns its report. Ignores the balancers in `cut_off`.
     pub async fn wait_for_unreachable(&self, apps: &[AppConfig], cut_off: &[NodeName]) -> String {
-        let is_one = |problem: &OfferProblem| apps.iter().any(|app| problem.is_unreachable(&app.app));
+        let affects_apps = |problem: &OfferProblem| apps.iter().any(|app| problem.is_unreachable(&app.app));
         let mut join = self.gossip.join.clone();
         loop {
             let report = join.get_and_update();
-            let found = report.offer_problems().find(|(name, problem)| is_one(problem) && !cut_off.contains(name));
+            let found =
+                report.offer_problems().find(|(name, problem)| affects_apps(problem) && !cut_off.contains(name));
             if let Some((balancer, problem)) = found {
                 return format!("balancer {balancer} {problem}");
             }
@@ -384,73 +427,95 @@ impl Offering {
 
     /// Removes the drained applications of an old program from the offer. The balancers close open connections to them.
     pub async fn remove_old(&self, apps: &[AppConfig]) {
-        self.change_apps(|all| {
-            all.old.retain(|app| !has(apps, &app.app));
-            all.closing.retain(|app| !has(apps, &app.app));
+        self.change_apps(|own| {
+            own.old.retain(|app| !contains_app(apps, &app.app));
+            own.closing.retain(|app| !contains_app(apps, &app.app));
         });
         self.publish().await;
     }
 
     /// Returns the applications with the states that are offered.
     pub fn offered(&self) -> watch::Receiver<Arc<Vec<LocalAppReport>>> {
-        self.offered.subscribe()
+        self.published.reports.subscribe()
     }
 
     /// Returns the addresses of the offered applications on this machine, for the tunnel. An application is in there before
     /// balancers hear of it.
     pub fn local_apps(&self) -> watch::Receiver<Arc<LocalApps>> {
-        self.local_apps.subscribe()
+        self.published.local_apps.subscribe()
     }
 
     /// Offers the applications in their current states.
     pub async fn publish(&self) {
         let apps = self.apps.get();
-        let mut reports = Vec::clone(&self.reports.get());
+        let mut reports = Vec::clone(&self.health.reports.get());
         reports.retain(|report| apps.offers(&report.app));
-        let drained = self.drained_ports(&apps, &reports);
-        let reaction = self.notices.get().reaction;
-        let drains = (reaction == Some(Reaction::Drain)).then_some(AppState::Draining);
-        let overrides = self.overrides.get();
-        for report in &mut reports {
-            let Some(state) = overrides.of(&report.app.name).or(drains) else { continue };
-            // An application that is down must not keep serving. Otherwise health does not matter while it is out of rotation.
-            let is_unfit = state == AppState::Finishing && report.state == AppState::Starting;
-            (report.state, report.reason) = (if is_unfit { AppState::Draining } else { state }, None);
-        }
-        if reaction == Some(Reaction::ReduceWeight) {
-            reports.iter_mut().for_each(|report| report.app.weight = report.app.weight.reduced());
-        }
-        for report in reports.iter_mut().filter(|report| is_listed(&drained, &report.app)) {
-            let state = if has(&apps.closing, &report.app) { AppState::Closing } else { AppState::Draining };
-            (report.state, report.reason) = (state, None);
-        }
-        let lasting = self.lasting.get();
-        let file_releases = apps.served_releases.clone().unwrap_or_else(|| apps.file_releases());
-        for LocalAppReport { app, location, has_wrong_status, .. } in &mut reports {
-            let needs_check = apps.has_several_users && app.protocol != Protocol::Udp;
-            app.settings_mut().is_local_only =
-                location.as_ref().is_some_and(|at| at.is_local_only || needs_check && at.user.is_some());
-            app.settings_mut().release = apps
-                .runs
-                .get(&app.port)
-                .and_then(|run| run.release.clone())
-                .or_else(|| file_releases.get(&app.name).cloned());
-            app.settings_mut().stays_drained = lasting.of(&app.name).is_some();
-            app.settings_mut().has_wrong_status = *has_wrong_status;
-            let promotion = apps.promotions.get(&app.name).filter(|_| app.is_internal());
-            app.settings_mut().promotion = promotion.copied().unwrap_or_default();
-        }
-        self.local_apps.send_replace(Arc::new(local_apps(&reports)));
-        note_changes(&mut reports, &self.offered.get(), SystemTime::now());
-        let offer = Offer { workers: apps.workers.into_values().take(WORKERS_MAX).collect(), ..offer_of(&reports) };
-        self.offered.send_replace(Arc::new(reports));
+
+        // Choose the idle side of a deploy first: that depends on the health states, which drains overwrite.
+        let replaced = self.drained_ports(&apps, &reports);
+        self.apply_drains_and_notice(&mut reports);
+        drain_replaced(&mut reports, &replaced, &apps.closing);
+        self.fill_runtime_settings(&mut reports, &apps);
+
+        // Update the tunnel before the gossip, so that it knows every application that a balancer may request.
+        self.published.local_apps.send_replace(Arc::new(local_apps(&reports)));
+
+        set_state_times(&mut reports, &self.published.reports.get(), SystemTime::now());
+        let workers = apps.workers.into_values().take(WORKERS_MAX).collect();
+        let offer = Offer { workers, ..offer_of(&reports) };
+        self.published.reports.send_replace(Arc::new(reports));
         self.gossip.offer(offer).await;
     }
 
-    /// Sets the state of the applications with these names, or leaves it to the health checks, and offers them. No names
-    /// mean all applications, also future ones.
+    /// Overrides the health states in `reports` with the drains, and applies the reaction to a termination notice.
+    fn apply_drains_and_notice(&self, reports: &mut [LocalAppReport]) {
+        let reaction = self.notices.get().reaction;
+        let state_from_notice = (reaction == Some(Reaction::Drain)).then_some(AppState::Draining);
+        let overrides = self.drains.current.get();
+
+        for report in reports {
+            if let Some(state) = overrides.of(&report.app.name).or(state_from_notice) {
+                // A `Finishing` application may still get requests, so skip that step if it fails its health check.
+                let must_not_serve = state == AppState::Finishing && report.state == AppState::Starting;
+                report.state = if must_not_serve { AppState::Draining } else { state };
+                report.reason = None;
+            }
+
+            if reaction == Some(Reaction::ReduceWeight) {
+                report.app.weight = report.app.weight.reduced();
+            }
+        }
+    }
+
+    /// Fills in the application settings that come from the state of this node instead of its configuration.
+    fn fill_runtime_settings(&self, reports: &mut [LocalAppReport], apps: &Apps) {
+        let persistent = self.drains.persistent.get();
+        let file_releases = apps.served_releases.clone().unwrap_or_else(|| apps.file_releases());
+
+        for LocalAppReport { app, location, has_wrong_status, .. } in reports {
+            // Only this node can verify which user listens at a port. If that is needed, balancers must use the tunnel.
+            let verifies_user = apps.has_several_users && app.protocol != Protocol::Udp;
+            let is_local_only =
+                location.as_ref().is_some_and(|at| at.is_local_only || (verifies_user && at.user.is_some()));
+
+            let program_release = apps.runs.get(&app.port).and_then(|run| run.release.clone());
+            let release = program_release.or_else(|| file_releases.get(&app.name).cloned());
+            let stays_drained = persistent.of(&app.name).is_some();
+            let promotion = if app.is_internal() { apps.promotions.get(&app.name).copied() } else { None };
+
+            let settings = app.settings_mut();
+            settings.is_local_only = is_local_only;
+            settings.release = release;
+            settings.stays_drained = stays_drained;
+            settings.has_wrong_status = *has_wrong_status;
+            settings.promotion = promotion.unwrap_or_default();
+        }
+    }
+
+    /// Overrides the state of the applications in `names`, and publishes the offer. `None` leaves the state to the
+    /// health checks. An empty `names` means all applications, including future ones.
     pub async fn set(&self, names: &[AppName], state: Option<AppState>) {
-        self.overrides.send_modify(|overrides| overrides.change(names, |_| state));
+        self.drains.current.send_modify(|overrides| overrides.change(names, |_| state));
         self.publish().await;
     }
 
@@ -462,7 +527,7 @@ impl Offering {
     /// Returns the applications that are drained until `scrimp undrain`, or with `is_drained` false the others. The list is
     /// empty if that holds for all applications, and `None` if it holds for none.
     pub fn select(&self, is_drained: bool) -> Option<Vec<AppName>> {
-        self.overrides.get().select(&self.names(), is_drained)
+        self.drains.current.get().select(&self.names(), is_drained)
     }
 
     /// Returns the names of the applications, sorted.
@@ -474,11 +539,11 @@ impl Offering {
     /// `stopping`.
     pub async fn follow(mut self, stopping: CancellationToken) {
         loop {
-            self.reports.mark_unchanged();
+            self.health.reports.mark_unchanged();
             self.notices.mark_unchanged();
             self.publish().await;
             tokio::select! {
-                changed = self.reports.changed() => if changed.is_err() { return },
+                changed = self.health.reports.changed() => if changed.is_err() { return },
                 changed = self.notices.changed() => if changed.is_err() { return },
                 () = stopping.cancelled() => return,
             }
@@ -492,7 +557,7 @@ impl Offering {
 
     /// Waits until this node's own roster has its applications.
     pub async fn wait_until_offered(&self) {
-        let count = self.targets.get().len();
+        let count = self.health.targets.get().len();
         let offered = |roster: &Roster| roster.this_node()?.offer.as_ref().map(|offer| offer.apps.len());
         let is_offered = |roster: &Arc<Roster>| offered(roster).unwrap_or(0) >= count;
         let _ = timeout(PROBE_TIMEOUT, self.gossip.roster.clone().wait_for(is_offered)).await;
@@ -508,20 +573,29 @@ impl Offering {
         while let Some(request) = stopping.run_until_cancelled(requests.recv()).await {
             // Without an admin address, no request comes.
             let Some(request) = request else { return stopping.cancelled().await };
-            let (offering, restarts, stopping) = (self.clone(), restarts.clone(), stopping.clone());
-            tokio::spawn(async move {
-                if request.action == BackendAction::Restart {
-                    match restarts {
-                        Some(restarts) => drop(restarts.send(request).await),
-                        None => drop(request.answer.send(Err(BackendError::Failed(NO_PROGRAM.to_owned())))),
-                    }
-                    return;
-                }
-                // The change goes on if the client leaves.
-                if let Some(outcome) = stopping.run_until_cancelled(offering.apply(&request)).await {
-                    let _ = request.answer.send(outcome);
-                }
-            });
+
+            tokio::spawn(self.clone().handle_request(request, restarts.clone(), stopping.clone()));
+        }
+    }
+
+    async fn handle_request(
+        self,
+        request: BackendRequest,
+        restarts: Option<mpsc::Sender<BackendRequest>>,
+        stopping: CancellationToken,
+    ) {
+        if request.action == BackendAction::Restart {
+            if let Some(restarts) = restarts {
+                let _ = restarts.send(request).await;
+            } else {
+                let _ = request.answer.send(Err(BackendError::Failed(NO_PROGRAM.to_owned())));
+            }
+            return;
+        }
+
+        // Finish the drain or undrain even if the client disconnects. Only a shutdown cancels it.
+        if let Some(outcome) = stopping.run_until_cancelled(self.apply(&request)).await {
+            let _ = request.answer.send(outcome);
         }
     }
 }
@@ -542,6 +616,15 @@ pub fn target(app: &AppConfig) -> Target {
     }
 }
 
+/// Drains the applications in `replaced`, whose traffic goes to another process during a deploy. Those that are also in
+/// `closing` have reached the deadline of their drain.
+fn drain_replaced(reports: &mut [LocalAppReport], replaced: &[AppKey], closing: &[AppConfig]) {
+    for report in reports.iter_mut().filter(|report| contains_key(replaced, &report.app)) {
+        report.state = if contains_app(closing, &report.app) { AppState::Closing } else { AppState::Draining };
+        report.reason = None;
+    }
+}
+
 fn offer_of(reports: &[LocalAppReport]) -> Offer {
     Offer::new(reports.iter().map(|report| (report.app.clone(), report.state)).collect())
 }
@@ -550,34 +633,34 @@ fn offer_of(reports: &[LocalAppReport]) -> Offer {
 fn local_apps(reports: &[LocalAppReport]) -> LocalApps {
     let entry = |LocalAppReport { app, location, .. }: &LocalAppReport| {
         let location = location.clone()?;
-        Some((
-            (app.name.clone(), app.port),
-            LocalTarget { protocol: app.protocol, location, is_internal: app.is_internal() },
-        ))
+        let target = LocalTarget { protocol: app.protocol, location, is_internal: app.is_internal() };
+        Some(((app.name.clone(), app.port), target))
     };
     reports.iter().filter_map(entry).collect()
 }
 
-/// Sets since when each application has its state. `last` are the applications as they were offered before.
-fn note_changes(reports: &mut [LocalAppReport], last: &[LocalAppReport], now: SystemTime) {
+/// Sets `since` in each report: to `now` if its state differs from that in the previous offer `last`.
+fn set_state_times(reports: &mut [LocalAppReport], last: &[LocalAppReport], now: SystemTime) {
     for report in reports {
-        // While a program is replaced, two of its runs have the same name.
-        let is_same = |last: &&LocalAppReport| {
-            (&last.app.name, last.app.port, last.state.shown())
-                == (&report.app.name, report.app.port, report.state.shown())
+        // Compare the port too: during a deploy, the old and the new process serve applications with the same name.
+        let is_unchanged = |last: &&LocalAppReport| {
+            last.app.name == report.app.name
+                && last.app.port == report.app.port
+                && last.state.shown() == report.state.shown()
         };
-        report.since = last.iter().find(is_same).map_or_else(|| Some(now.into()), |last| last.since);
+        report.since = last.iter().find(is_unchanged).map_or_else(|| Some(now.into()), |last| last.since);
     }
 }
 
 /// Returns the applications that backends on this machine offer.
 fn offered_by_backends_here(roster: &Roster) -> Vec<App> {
-    let here = roster.this_node().map(|me| me.address.ip());
-    let is_beside = |member: &&Member| {
-        member.role == Some(Role::Backend) && member.state.is_active() && Some(member.address.ip()) == here
+    let own_ip = roster.this_node().map(|me| me.address.ip());
+    let is_local_backend = |member: &&Member| {
+        member.role == Some(Role::Backend) && member.state.is_active() && Some(member.address.ip()) == own_ip
     };
-    let offers = roster.members.iter().filter(is_beside).flat_map(|member| &member.offer);
-    let mut all: Vec<_> = offers.flat_map(|offer| &offer.apps).map(|(app, _)| app.clone()).collect();
-    all.sort();
-    all
+
+    let offers = roster.members.iter().filter(is_local_backend).flat_map(|member| &member.offer);
+    let mut apps: Vec<_> = offers.flat_map(|offer| &offer.apps).map(|(app, _)| app.clone()).collect();
+    apps.sort();
+    apps
 }

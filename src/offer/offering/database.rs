@@ -1,5 +1,6 @@
 //! Keeps the second machine of a database drained, so that it never takes over by itself. The balancers choose the first.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use scrimp_model::app::{AppState, Promotion};
@@ -15,24 +16,37 @@ use super::drain::{CONFIRM_TIMEOUT, POLL_INTERVAL};
 /// Timeout for the balancers to agree on a machine. They may first have to find that one of them is dead.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// A database that is not drained on this machine, but gets no connections here.
+struct WaitingDatabase {
+    name: AppName,
+    /// The machine that gets the connections. `None` while the balancers have not elected one.
+    primary: Option<NodeName>,
+}
+
 impl Offering {
-    /// Returns the databases that get no connections here although they are not drained, each with the machine that does.
-    fn waiting(&self) -> Vec<(AppName, Option<NodeName>)> {
-        let (report, lasting) = (self.gossip.join.get(), self.lasting.get());
+    /// Returns the databases that this machine offers but is not the primary of, according to the balancers' latest
+    /// feedback. A database appears once for each balancer that reports it.
+    fn waiting_databases(&self) -> Vec<WaitingDatabase> {
+        let report = self.gossip.join.get();
+        let persistent = self.drains.persistent.get();
         let own = self.own_feedback().unwrap_or_default();
         let problems = report.offer_problems().map(|(_, problem)| problem).chain(&own.problems);
         let waiting = problems.filter_map(|problem| match problem {
-            OfferProblem::Waits(app, primary) if lasting.of(app).is_none() => Some((app.clone(), primary.clone())),
+            OfferProblem::Waits(name, primary) if persistent.of(name).is_none() => {
+                Some(WaitingDatabase { name: name.clone(), primary: primary.clone() })
+            }
             _ => None,
         });
         waiting.collect()
     }
 
-    /// Like [`Self::waiting`], for the newest offer. Returns `None` if a balancer has not answered that.
-    async fn confirmed_waiting(&self) -> Option<Vec<(AppName, Option<NodeName>)>> {
+    /// Like [`Self::waiting_databases`], but first publishes the offer and waits for the feedback on it. Returns `None`
+    /// if a balancer has not responded in time.
+    async fn confirmed_waiting_databases(&self) -> Option<Vec<WaitingDatabase>> {
         self.publish().await;
         self.gossip.wait_for_feedback(CONFIRM_TIMEOUT).await?;
-        self.own_feedback().map(|_| self.waiting())
+        self.own_feedback()?;
+        Some(self.waiting_databases())
     }
 
     /// Whether the health check of a database says which machine is its primary.
@@ -40,12 +54,13 @@ impl Offering {
         self.apps.get().all().any(|app| app.app.name == *name && app.app.settings.has_health_port)
     }
 
-    /// Drains a database until `scrimp undrain`, because the machine `primary` has it.
-    async fn stand_back(&self, name: &AppName, primary: &NodeName) {
+    /// Drains the database `name` until `scrimp undrain`, because the machine `primary` serves it.
+    async fn drain_standby(&self, name: &AppName, primary: &NodeName) {
         let names = std::slice::from_ref(name);
         warn!("{primary} has the database {name}, so it is drained here until `scrimp undrain {name}`");
-        if let Err(error) = self.set_lasting(names, Some(AppState::Draining)) {
-            warn!("the next start forgets that {name} is drained: {error}");
+
+        if let Err(error) = self.set_persistent_drain(names, Some(AppState::Draining)) {
+            warn!("the drain of {name} will not survive a restart: {error}");
         }
         self.set(names, Some(AppState::Draining)).await;
     }
@@ -53,29 +68,38 @@ impl Offering {
     /// Tells the balancers that the next drain of the databases among `names` is final, so that another machine can have them.
     /// Returns the function that takes this back. A restart does that too.
     pub fn give_up_databases(&self, names: &[AppName]) -> impl FnOnce() + use<> {
-        let lasting = self.lasting.clone();
+        let persistent = self.drains.persistent.clone();
         let databases = self.apps().into_iter().filter(|app| app.app.is_database()).map(|app| app.app.name);
         let in_use: Vec<AppName> =
-            databases.filter(|name| names.contains(name) && lasting.get().of(name).is_none()).collect();
-        // An empty list would mean all applications.
-        let set = move |state| in_use.chunks(1).for_each(|name| lasting.send_modify(|all| all.change(name, |_| state)));
+            databases.filter(|name| names.contains(name) && persistent.get().of(name).is_none()).collect();
+
+        // Change one name at a time: if `in_use` is empty, passing it whole would change all applications.
+        let set = move |state| {
+            for name in &in_use {
+                persistent.send_modify(|drains| drains.change(std::slice::from_ref(name), |_| state));
+            }
+        };
         set(Some(AppState::Draining));
         move || set(None)
     }
 
     /// Drains each database that the balancers have on another machine. Never returns.
     pub async fn follow_elections(self) {
-        let (mut join, mut own) = (self.gossip.join.clone(), self.own_feedback.clone());
-        let is_second =
-            |(name, primary): &(AppName, Option<NodeName>)| primary.is_some() && !self.has_health_port(name);
+        let mut join = self.gossip.join.clone();
+        let mut own = self.own_feedback.clone();
+        let needs_drain =
+            |database: &WaitingDatabase| database.primary.is_some() && !self.has_health_port(&database.name);
+
         loop {
-            while self.waiting().iter().any(is_second) {
-                let turn = self.election_turn.lock().await;
-                let waiting = self.confirmed_waiting().await.unwrap_or_default();
-                if let Some((name, Some(primary))) = waiting.into_iter().find(is_second) {
-                    self.stand_back(&name, &primary).await;
+            while self.waiting_databases().iter().any(needs_drain) {
+                // The feedback may refer to an older offer, so confirm it before the drain.
+                let guard = self.election_lock.lock().await;
+                let waiting = self.confirmed_waiting_databases().await.unwrap_or_default();
+                if let Some(WaitingDatabase { name, primary: Some(primary) }) = waiting.into_iter().find(needs_drain) {
+                    self.drain_standby(&name, &primary).await;
                 }
-                drop(turn);
+                drop(guard);
+
                 sleep(POLL_INTERVAL).await;
             }
             tokio::select! {
@@ -95,15 +119,17 @@ impl Offering {
         undrain: impl Future<Output = Result<String, String>>,
     ) -> Result<String, String> {
         let is_named = |name: &AppName| names.is_empty() || names.contains(name);
-        if !self.apps.get().all().any(|app| app.app.is_internal() && is_named(&app.app.name)) {
+        let has_internal_app = self.apps.get().all().any(|app| app.app.is_internal() && is_named(&app.app.name));
+        if !has_internal_app {
             return undrain.await;
         }
-        let _turn = self.election_turn.lock().await;
-        self.apps.send_modify(|all| all.promotions = names.iter().map(|name| (name.clone(), promotion)).collect());
+
+        let _guard = self.election_lock.lock().await;
+        self.apps.send_modify(|own| own.promotions = names.iter().map(|name| (name.clone(), promotion)).collect());
         let mut outcome = undrain.await;
         let deadline = Instant::now() + ELECTION_TIMEOUT;
-        let is_undecided = |(name, primary): &(AppName, Option<NodeName>)| is_named(name) && primary.is_none();
-        while self.confirmed_waiting().await.is_none_or(|waiting| waiting.iter().any(is_undecided)) {
+        let is_undecided = |database: &WaitingDatabase| is_named(&database.name) && database.primary.is_none();
+        while self.confirmed_waiting_databases().await.is_none_or(|waiting| waiting.iter().any(is_undecided)) {
             if Instant::now() >= deadline {
                 outcome =
                     Err("the balancers have not chosen this machine: `scrimp status` on one of them says why".into());
@@ -111,12 +137,13 @@ impl Offering {
             }
             sleep(POLL_INTERVAL).await;
         }
-        let waiting = self.waiting().into_iter().filter(|(name, _)| is_named(name));
-        let lost: std::collections::BTreeMap<_, _> =
-            waiting.filter_map(|(name, primary)| Some((name, primary?))).collect();
+
+        // Drain the databases again whose election this machine has lost.
+        let waiting = self.waiting_databases().into_iter().filter(|database| is_named(&database.name));
+        let lost: BTreeMap<_, _> = waiting.filter_map(|database| Some((database.name, database.primary?))).collect();
         for (name, primary) in lost {
             if !self.has_health_port(&name) {
-                self.stand_back(&name, &primary).await;
+                self.drain_standby(&name, &primary).await;
             }
             let refusal = format!(
                 "{primary} has the database {name}, so it gets no connections here. Run `scrimp drain {name}` there first. \
@@ -124,7 +151,8 @@ impl Offering {
             );
             outcome = if names.is_empty() { outcome.map(|text| format!("{text}\n{refusal}")) } else { Err(refusal) };
         }
-        self.apps.send_modify(|all| all.promotions.clear());
+
+        self.apps.send_modify(|own| own.promotions.clear());
         self.publish().await;
         outcome
     }

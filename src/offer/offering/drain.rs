@@ -58,10 +58,12 @@ impl Schedule {
 impl Offering {
     /// Carries out a request to drain applications or to offer them again.
     pub(super) async fn apply(&self, request: &BackendRequest) -> Result<String, BackendError> {
-        let (names, limit) = (&request.apps[..], request.limit);
+        let names = &request.apps[..];
+        let limit = request.limit;
         self.check_names(names)?;
         let is_balancer = self.gossip.roster.get().this_node().is_some_and(|me| me.role == Some(Role::Balancer));
-        if is_balancer && !self.has_apps() && matches!(request.action, BackendAction::Pause | BackendAction::Drain) {
+        let is_drain = matches!(request.action, BackendAction::Pause | BackendAction::Drain);
+        if is_balancer && is_drain && !self.has_apps() {
             let text = "this balancer offers no application of its own machine: there is nothing to drain";
             return Err(BackendError::Failed(text.to_owned()));
         }
@@ -72,12 +74,12 @@ impl Offering {
                 self.undrain(names, limit).await.map_err(BackendError::Deadline)?
             }
             BackendAction::Drain => {
-                saved = self.set_lasting(names, Some(AppState::Draining));
+                saved = self.set_persistent_drain(names, Some(AppState::Draining));
                 self.drain(names, AppState::Draining, limit).await?
             }
             BackendAction::Undrain => {
                 let undrain = async {
-                    saved = self.set_lasting(names, None);
+                    saved = self.set_persistent_drain(names, None);
                     self.undrain(names, limit).await
                 };
                 let promotion = if request.is_forced { Promotion::Forced } else { Promotion::Asked };
@@ -86,14 +88,14 @@ impl Offering {
         };
         Ok(match saved {
             Ok(()) => text,
-            Err(error) => format!("{text}\nwarning: the next start forgets this: {error}"),
+            Err(error) => format!("{text}\nwarning: this will not survive a restart: {error}"),
         })
     }
 
     /// Continues the drains in `file`, and saves later ones there. Call it before the first offer. A balancer continues only
     /// those of databases. If the file is unreadable, all databases are drained: they may have moved.
     #[must_use]
-    pub fn with_saved_drains(self, file: StateFile) -> Self {
+    pub fn with_saved_drains(mut self, file: StateFile) -> Self {
         let mut saved = Overrides::default();
         let stored = file.load(Overrides::from_text);
         match &stored {
@@ -101,21 +103,25 @@ impl Offering {
             Stored::Read(read) => saved.clone_from(read),
             Stored::Unreadable(_) => saved.change(&[], |_| Some(AppState::Draining)),
         }
-        if self.own_feedback.is_some() || matches!(stored, Stored::Unreadable(_)) {
-            let all = std::mem::take(&mut saved);
+
+        let is_balancer = self.own_feedback.is_some();
+        let keeps_only_databases = is_balancer || matches!(stored, Stored::Unreadable(_));
+        if keeps_only_databases {
+            let unfiltered = std::mem::take(&mut saved);
             for database in self.apps().into_iter().filter(|app| app.app.is_database()) {
-                saved.reset(&[database.app.name], &all);
+                saved.reset(&[database.app.name], &unfiltered);
             }
-            if saved != all {
+            if saved != unfiltered {
                 file.write(&saved.to_text());
             }
         }
         if saved != Overrides::default() {
-            info!("the last `scrimp drain` still holds: `scrimp undrain` ends it");
+            info!("the last `scrimp drain` is still in effect: `scrimp undrain` ends it");
         }
-        self.lasting.send_replace(saved);
-        self.overrides.send_replace(self.lasting.get());
-        Self { saved_drains: Some(file), ..self }
+        self.drains.persistent.send_replace(saved);
+        self.drains.current.send_replace(self.drains.persistent.get());
+        self.drains.file = Some(file);
+        self
     }
 
     /// Checks the new settings of a ready application whose program scrimp does not run, before they replace the old ones.
@@ -124,28 +130,33 @@ impl Offering {
     /// If it would fail its health check.
     pub async fn check_replacement(&self, new: &AppConfig) -> Result<(), String> {
         let name = &new.app.name;
-        let is_ready = self.offered.get().iter().any(|old| old.app.name == *name && old.state == AppState::Ready);
+        let is_ready =
+            self.published.reports.get().iter().any(|old| old.app.name == *name && old.state == AppState::Ready);
         if !is_ready || new.program.is_some() || new.health == Check::None {
             return Ok(());
         }
-        let trial =
-            crate::files::trial(new).map_err(|error| format!("application {name}: cannot try its files: {error}"))?;
+
+        // Static files have no server with the new settings yet, so start a temporary one for the probe.
+        let trial = crate::files::start_trial_server(new)
+            .map_err(|error| format!("application {name}: cannot try its files: {error}"))?;
         let target = target(trial.as_ref().map_or(new, |(_, app)| app));
         let advertised = self.gossip.roster.get().this_node().map(|me| me.address.ip());
-        let answer = scrimp_health::probe(&target, advertised, PROBE_TIMEOUT).await;
-        answer.map(drop).map_err(|reason| format!("application {name} does not answer with its new settings: {reason}"))
+        match scrimp_health::probe(&target, advertised, PROBE_TIMEOUT).await {
+            Ok(_) => Ok(()),
+            Err(reason) => Err(format!("application {name} does not respond with its new settings: {reason}")),
+        }
     }
 
     /// Continues a drain of the process that this one replaces.
     pub async fn continue_drain(&self, names: &[AppName]) {
-        self.lasting.send_modify(|lasting| lasting.change(names, |_| Some(AppState::Draining)));
+        self.drains.persistent.send_modify(|lasting| lasting.change(names, |_| Some(AppState::Draining)));
         self.set(names, Some(AppState::Draining)).await;
     }
 
-    /// Notes which applications are drained until `scrimp undrain`, also for the time after a power failure.
-    /// A machine with a full disk can still be drained, so an error only says that nothing was saved.
-    pub(super) fn set_lasting(&self, names: &[AppName], state: Option<AppState>) -> Result<(), String> {
-        self.lasting.send_modify(|lasting| lasting.change(names, |_| state));
+    /// Sets or clears the persistent drain of `names`, and saves it so that it survives a power failure. An error means
+    /// only that it was not saved: a machine with a full disk can still be drained.
+    pub(super) fn set_persistent_drain(&self, names: &[AppName], state: Option<AppState>) -> Result<(), String> {
+        self.drains.persistent.send_modify(|lasting| lasting.change(names, |_| state));
         self.save_drains()
     }
 
@@ -154,24 +165,32 @@ impl Offering {
     /// # Errors
     /// If the file cannot be written.
     pub fn save_drains(&self) -> Result<(), String> {
-        let (Some(file), lasting) = (&self.saved_drains, self.lasting.get()) else { return Ok(()) };
-        let is_empty = lasting == Overrides::default();
-        let saved = match file.load(Overrides::from_text) {
+        let Some(file) = &self.drains.file else { return Ok(()) };
+        let persistent = self.drains.persistent.get();
+        let is_empty = persistent == Overrides::default();
+
+        let mut result = match file.load(Overrides::from_text) {
             Stored::Missing if is_empty => Ok(()),
-            Stored::Read(saved) if saved == lasting => Ok(()),
-            _ => file.write_durably(&lasting.to_text()),
+            Stored::Read(saved) if saved == persistent => Ok(()),
+            _ => file.write_durably(&persistent.to_text()),
         };
-        let saved = saved.or_else(|error| if is_empty { std::fs::remove_file(file.path()) } else { Err(error) });
-        saved.map_err(|error| format!("cannot write {}: {error}", file.path().display()))
+
+        // A missing file also means that nothing is drained, and removing it works even on a full disk.
+        if result.is_err() && is_empty {
+            result = std::fs::remove_file(file.path());
+        }
+        result.map_err(|error| format!("cannot write {}: {error}", file.path().display()))
     }
 
     fn check_names(&self, names: &[AppName]) -> Result<(), BackendError> {
-        let (present, overrides) = (self.names(), self.overrides.get());
-        let Some(unknown) = names.iter().find(|name| !present.contains(name) && !overrides.knows(name)) else {
+        let known = self.names();
+        let overrides = self.drains.current.get();
+        let Some(unknown) = names.iter().find(|name| !known.contains(name) && !overrides.knows(name)) else {
             return Ok(());
         };
-        let present = if present.is_empty() { "none".to_owned() } else { list(&present) };
-        Err(BackendError::Failed(format!("this node has no application {unknown}: its applications are {present}")))
+
+        let known = if known.is_empty() { "none".to_owned() } else { join_names(&known) };
+        Err(BackendError::Failed(format!("this node has no application {unknown}: its applications are {known}")))
     }
 
     /// Drains the applications with these names, or all without names, and waits until no balancer uses them. `goal` is
@@ -184,25 +203,32 @@ impl Offering {
         info!("draining: the balancers have {limit:?} to finish open requests");
         // Applications that are drained already must not serve again.
         let in_use: Vec<AppName> =
-            self.names().into_iter().filter(|name| self.overrides.get().of(name).is_none()).collect();
+            self.names().into_iter().filter(|name| self.drains.current.get().of(name).is_none()).collect();
+
         let first_step = |state| match state {
             None => Some(AppState::Finishing),
             Some(AppState::Closing) => Some(AppState::Draining),
             state => state,
         };
-        self.overrides.send_modify(|overrides| overrides.change(names, first_step));
-        let mut overrides = self.overrides.subscribe();
+        self.drains.current.send_modify(|overrides| overrides.change(names, first_step));
+
+        let mut overrides = self.drains.current.subscribe();
+        let undrained = async {
+            let _ = overrides.wait_for(|overrides| !overrides.are_drained(names)).await;
+        };
         tokio::select! {
             biased;
-            () = async { drop(overrides.wait_for(|overrides| !overrides.are_drained(names)).await) } => {
+            () = undrained => {
                 let text = "the applications were offered again in the meantime (`scrimp undrain`)";
                 return Err(BackendError::Failed(text.to_owned()));
             }
             drained = self.take_steps(names, &in_use, goal, Schedule::within(limit)) => {
-                drained.map_err(|users| BackendError::Deadline(format!("not drained within {limit:?}: {users}")))?;
+                drained.map_err(|busy| BackendError::Deadline(format!("not drained within {limit:?}: {busy}")))?;
             }
         }
-        let subject = if names.is_empty() { "this node".to_owned() } else { format!("{} of this node", list(names)) };
+
+        let subject =
+            if names.is_empty() { "this node".to_owned() } else { format!("{} of this node", join_names(names)) };
         let text = format!("drained: no balancer uses {subject} any more");
         info!("{text}");
         Ok(text)
@@ -223,7 +249,8 @@ impl Offering {
             self.step(names, |state| if state == AppState::Draining { state } else { goal }).await;
             // Do not step back during a slow reload of nginx: each step would need another reload.
             let _ = self.wait_for_counts(names, schedule.closing, |open| open.is_some()).await;
-            if self.wait_until_unused(names, schedule.closing.min(Instant::now() + PAUSE_MAX)).await.is_ok() {
+            let pause_end = schedule.closing.min(Instant::now() + PAUSE_MAX);
+            if self.wait_until_unused(names, pause_end).await.is_ok() {
                 return Ok(());
             }
             if Instant::now() >= schedule.closing {
@@ -240,7 +267,7 @@ impl Offering {
     /// Changes the state of those of `names` that drain, and offers them.
     async fn step(&self, names: &[AppName], next: impl Fn(AppState) -> AppState) {
         let next = |state: Option<AppState>| state.map(|state| if state.is_draining() { next(state) } else { state });
-        self.overrides.send_modify(|overrides| overrides.change(names, next));
+        self.drains.current.send_modify(|overrides| overrides.change(names, next));
         self.publish().await;
     }
 
@@ -254,7 +281,8 @@ impl Offering {
         if names.is_empty() || self.wait_until_unused(&names, schedule.closing).await.is_ok() {
             return Ok(());
         }
-        self.change_apps(|all| all.closing.extend_from_slice(apps));
+
+        self.change_apps(|own| own.closing.extend_from_slice(apps));
         self.publish().await;
         self.wait_until_unused(&names, schedule.deadline).await
     }
@@ -273,20 +301,22 @@ impl Offering {
         accepts: fn(Option<u32>) -> bool,
     ) -> Result<(), String> {
         loop {
-            let left = deadline.saturating_duration_since(Instant::now());
-            let report = self.gossip.wait_for_feedback(left).await;
+            let remaining = deadline.saturating_duration_since(Instant::now());
+            let report = self.gossip.wait_for_feedback(remaining).await;
             let open_here = self.own_feedback().and_then(|own| own.open);
             let is_done = |report: &JoinReport| {
                 accepts(open_here) && report.feedback.values().all(|feedback| accepts(feedback.open_at(names)))
             };
-            if !self.offered.get().iter().any(|app| app.state.is_draining()) || report.as_ref().is_some_and(is_done) {
+            let is_any_draining = self.published.reports.get().iter().any(|app| app.state.is_draining());
+            if !is_any_draining || report.as_ref().is_some_and(is_done) {
                 return Ok(());
             }
-            if left.is_zero() {
+
+            if remaining.is_zero() {
                 let report = report.unwrap_or_else(|| JoinReport::clone(&self.gossip.join.get()));
-                return Err(users(&report, names, open_here));
+                return Err(describe_busy_balancers(&report, names, open_here));
             }
-            sleep(POLL_INTERVAL.min(left)).await;
+            sleep(POLL_INTERVAL.min(remaining)).await;
         }
     }
 
@@ -297,7 +327,7 @@ impl Offering {
         };
         let (offer, feedback) = own.get()?;
         let is_counted = |report: &LocalAppReport| offer.apps.contains(&(report.app.clone(), report.state));
-        self.offered.get().iter().all(is_counted).then_some(feedback)
+        self.published.reports.get().iter().all(is_counted).then_some(feedback)
     }
 
     /// Waits until the applications with these names are healthy, or all without names, and offers them again. Those
@@ -307,11 +337,14 @@ impl Offering {
     /// If an application is not healthy within `limit`. The other applications are offered all the same.
     pub async fn undrain(&self, names: &[AppName], limit: Duration) -> Result<String, String> {
         let deadline = Instant::now() + limit;
-        let lasting = self.lasting.get();
-        let is_named = |name: &AppName| (names.is_empty() || names.contains(name)) && lasting.of(name).is_none();
+        let persistent = self.drains.persistent.get();
+        let is_named = |name: &AppName| (names.is_empty() || names.contains(name)) && persistent.of(name).is_none();
+
         let failure = self.wait_until_healthy(is_named, deadline).await.err();
         self.resume(names).await;
-        if self.lasting.get().are_drained(names) {
+
+        // A persistent drain or a termination notice keeps the applications drained, so do not report them as offered.
+        if self.drains.persistent.get().are_drained(names) {
             return Ok("the applications stay drained until `scrimp undrain`".to_owned());
         }
         let notice = NoticeReport::clone(&self.notices.get());
@@ -322,11 +355,11 @@ impl Offering {
         let text = if names.is_empty() {
             "the applications are offered again".to_owned()
         } else {
-            format!("offered again: {}", list(names))
+            format!("offered again: {}", join_names(names))
         };
         info!("{text}");
         if let Some(failure) = failure {
-            return Err(format!("{failure}; it is offered as soon as it answers"));
+            return Err(format!("{failure}; it is offered as soon as it responds"));
         }
         let is_starting = |report: &LocalAppReport| report.state == AppState::Starting && is_named(&report.app.name);
         let mut offered = self.offered();
@@ -353,7 +386,7 @@ impl Offering {
             let advertised = self.gossip.roster.get().this_node().map(|me| me.address.ip());
             while let Err(reason) = scrimp_health::probe(target, advertised, PROBE_TIMEOUT).await {
                 if Instant::now() >= deadline {
-                    failure = Some(format!("{} does not answer: {reason}", target.app.name));
+                    failure = Some(format!("{} does not respond: {reason}", target.app.name));
                     break;
                 }
                 sleep(POLL_INTERVAL).await;
@@ -364,7 +397,7 @@ impl Offering {
 
     /// Ends a pause of the applications with these names at once, or of all without names.
     pub async fn resume(&self, names: &[AppName]) {
-        self.overrides.send_modify(|overrides| overrides.reset(names, &self.lasting.get()));
+        self.drains.current.send_modify(|overrides| overrides.reset(names, &self.drains.persistent.get()));
         self.publish().await;
     }
 
@@ -374,20 +407,22 @@ impl Offering {
     }
 }
 
-fn list<'a>(names: impl IntoIterator<Item = &'a AppName>) -> String {
+fn join_names<'a>(names: impl IntoIterator<Item = &'a AppName>) -> String {
     names.into_iter().map(AppName::as_str).collect::<Vec<_>>().join(", ")
 }
 
-/// Lists the balancers that use this node, with their numbers of open requests. `open_here` is the node's own number.
-fn users(report: &JoinReport, names: &[AppName], open_here: Option<u32>) -> String {
+/// Lists the balancers that still use `names`, with their numbers of open requests. `open_here` is the number of this
+/// node itself.
+fn describe_busy_balancers(report: &JoinReport, names: &[AppName], open_here: Option<u32>) -> String {
     let others =
         report.feedback.iter().map(|(balancer, feedback)| (format!("balancer {balancer}"), feedback.open_at(names)));
-    let users = others.chain([("this balancer".to_owned(), open_here)]).filter(|(_, open)| *open != Some(0));
-    let users = users.map(|(balancer, open)| match open {
+    let counts = others.chain([("this balancer".to_owned(), open_here)]);
+
+    let sentences = counts.filter(|(_, open)| *open != Some(0)).map(|(balancer, open)| match open {
         Some(open) => {
             format!("{balancer} still has {open} open (requests, connections or old workers of nginx or HAProxy)")
         }
         None => format!("{balancer} has not confirmed that it sends nothing new"),
     });
-    users.collect::<Vec<_>>().join("; ")
+    sentences.collect::<Vec<_>>().join("; ")
 }

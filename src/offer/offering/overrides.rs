@@ -28,7 +28,9 @@ impl Overrides {
     pub(super) fn change(&mut self, names: &[AppName], next: impl Fn(Option<AppState>) -> Option<AppState>) {
         if names.is_empty() {
             self.all = next(self.all);
-            self.named.values_mut().for_each(|state| *state = next(*state));
+            for state in self.named.values_mut() {
+                *state = next(*state);
+            }
         }
         for name in names {
             self.named.insert(name.clone(), next(self.of(name)));
@@ -48,14 +50,23 @@ impl Overrides {
 
     /// Lists which applications are drained, in lines like `drained web`. After `drained *`, they are like `serving db`.
     pub(super) fn to_text(&self) -> String {
-        let all = self.all.map(|_| "drained *\n".to_owned());
+        let mut text = String::new();
+        if self.all.is_some() {
+            text.push_str("drained *\n");
+        }
+
         let word = if self.all.is_some() { "serving" } else { "drained" };
-        all.into_iter().chain(self.named.keys().map(|name| format!("{word} {name}\n"))).collect::<String>() + "end\n"
+        text.extend(self.named.keys().map(|name| format!("{word} {name}\n")));
+        text + "end\n"
     }
 
     /// Reads the result of [`Overrides::to_text`]. Fails without its line `end`.
     pub(super) fn from_text(text: &str) -> Result<Self, String> {
-        text.lines().find(|line| line.split(' ').next() == Some("end")).ok_or(scrimp_model::wire::DAMAGED)?;
+        let is_complete = text.lines().any(|line| line.split(' ').next() == Some("end"));
+        if !is_complete {
+            return Err(scrimp_model::wire::DAMAGED.into());
+        }
+
         let mut read = Self::default();
         for (name, state) in text.lines().filter_map(parse_line) {
             read.change(name.as_slice(), |_| state);
@@ -71,12 +82,14 @@ impl Overrides {
         }
     }
 
-    /// Returns those of the `present` applications that are drained, or are not. Returns `None` if there is none.
-    pub(super) fn select(&self, present: &BTreeSet<AppName>, wanted: bool) -> Option<Vec<AppName>> {
+    /// Returns the `apps` that are drained, or those that are not if `drained` is false. An empty list means all
+    /// applications, and `None` means that no application matches.
+    pub(super) fn select(&self, apps: &BTreeSet<AppName>, drained: bool) -> Option<Vec<AppName>> {
         if self.named.is_empty() {
-            return (is_drained(self.all) == wanted).then(Vec::new);
+            return (is_drained(self.all) == drained).then(Vec::new);
         }
-        let names: Vec<AppName> = present.iter().filter(|name| is_drained(self.of(name)) == wanted).cloned().collect();
+
+        let names: Vec<AppName> = apps.iter().filter(|name| is_drained(self.of(name)) == drained).cloned().collect();
         (!names.is_empty()).then_some(names)
     }
 }
@@ -105,7 +118,10 @@ mod tests {
             overrides.change(names, |_| state);
             (overrides.select(&present, true), overrides.select(&present, false))
         };
-        let (all, only_db, only_web) = (Some(vec![]), Some(vec![db.clone()]), Some(vec![web.clone()]));
+        let all = Some(vec![]);
+        let only_db = Some(vec![db.clone()]);
+        let only_web = Some(vec![web.clone()]);
+
         assert_eq!(after(std::slice::from_ref(&web), Some(AppState::Draining)), (only_web.clone(), only_db.clone()));
         assert_eq!(after(&[], Some(AppState::Draining)), (all.clone(), None));
         assert_eq!(after(&[web], None), (only_db, only_web));
@@ -116,11 +132,8 @@ mod tests {
     fn format_of_the_drains() {
         use scrimp_model::testing::{Growth, check_text};
         let all = Overrides { all: Some(AppState::Draining), named: [("db".parse().unwrap(), None)].into() };
-        assert_eq!(
-            check_text("state-drained", Growth::Lines, &all.to_text(), |text| Some(
-                Overrides::from_text(text).ok()?.to_text()
-            )),
-            all.to_text()
-        );
+        let round_trip = |text: &str| Some(Overrides::from_text(text).ok()?.to_text());
+
+        assert_eq!(check_text("state-drained", Growth::Lines, &all.to_text(), round_trip), all.to_text());
     }
 }

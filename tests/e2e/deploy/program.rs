@@ -189,7 +189,7 @@ fn failed_restart_changes_nothing() {
     assert!(status == 1 && text.contains(reason), "{status} {text}");
     site.install("exec sleep 60");
     let (status, text) = site.run(&["restart", "--deadline", "3s"]);
-    let reason = "nothing has changed: web does not answer within 3s: cannot connect to 127.0.0.1:";
+    let reason = "nothing has changed: web does not respond within 3s: cannot connect to 127.0.0.1:";
     assert!(status == 1 && text.contains(reason), "{status} {text}");
     assert!(text.contains("listen at the port in the variable PORT"), "{text}");
     assert_eq!(pid(&site.backend), old);

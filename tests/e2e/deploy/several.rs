@@ -190,7 +190,7 @@ fn trouble_and_changes_of_one_program_stay_its_own() {
         backend.expect("reload", status, fragments);
     };
     thread::scope(|scope| {
-        scope.spawn(|| backend.expect("restart hangs --deadline 3s", 1, &["does not answer"]));
+        scope.spawn(|| backend.expect("restart hangs --deadline 3s", 1, &["does not respond"]));
         eventually("the restart waits", || program(&backend, "hangs")["progress"].is_string());
         backend.expect("restart blog", 1, &["another program of this machine is being restarted"]);
         reload(format!("{shop}{blog}{gone}"), 1, &["hangs is being restarted"]);

@@ -20,7 +20,7 @@ sed -i 's/user = "shop"/user = "root"/' scrimp.toml|root
 sed -i 's/^domains = ./&"other.org", /' scrimp.toml|invite --renew web-1 .*other.org
 sed -i 's/files = "static"/files = "."/' scrimp.toml|would get scrimp.toml
 sed -i 's/files = "static"/files = ".."/' scrimp.toml|would get scrimp.toml
-sed -i 's#files = "static"#&\nhealth = "/missing"#' scrimp.toml|shop-static does not answer with its new settings
+sed -i 's#files = "static"#&\nhealth = "/missing"#' scrimp.toml|shop-static does not respond with its new settings
 rm -r static|cannot enter /srv/bad/static
 : > scrimp.toml|is empty
 chown shop manage.py|can change /srv/bad/manage.py
