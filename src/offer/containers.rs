@@ -14,7 +14,8 @@ use tokio_util::sync::CancellationToken;
 
 use crate::offering::Offering;
 
-/// Offers the applications in the containers of `engine` until `stopping`. Notes the state of the engine in `reports`.
+/// Offers the applications in the containers of `engine` until `stopping`, and publishes the state of the discovery in
+/// `reports`. Starts over when a reload changes the engine. `None` turns the discovery off.
 pub async fn run(
     mut engine: watch::Receiver<Option<Engine>>,
     offering: Offering,
@@ -27,10 +28,12 @@ pub async fn run(
             if let Some(engine) = current {
                 return follow(engine, offering.clone(), reports.clone(), stopping.clone()).await;
             }
+
             let _ = offering.set_containers(Vec::new());
             reports.send_replace(Arc::default());
             stopping.cancelled().await;
         };
+
         tokio::select! {
             () = followed => return,
             Ok(()) = engine.changed() => {}
@@ -38,6 +41,7 @@ pub async fn run(
     }
 }
 
+/// Updates the offer and `reports` whenever the containers of `engine` change, until `stopping`.
 async fn follow(
     engine: Engine,
     offering: Offering,
@@ -46,6 +50,7 @@ async fn follow(
 ) {
     let source = engine.to_string();
     let (containers, mut read) = watch::channel(Containers::default());
+
     let offer = async {
         loop {
             let Containers { all: containers, problem, read_at } = read.get_and_update();
@@ -59,11 +64,13 @@ async fn follow(
             let report =
                 ListReport { app: None, source: source.clone(), backends, read_at: read_at.map(Into::into), problem };
             reports.send_replace(Arc::new(vec![report]));
+
             if read.changed().await.is_err() {
                 return;
             }
         }
     };
+
     tokio::join!(scrimp_discovery::follow_containers(engine, containers, stopping), offer);
 }
 
@@ -84,7 +91,8 @@ fn apps_of(containers: &[Container]) -> (Vec<AppConfig>, Vec<Failure>) {
             }
         }
     }
-    // The order of the containers changes when one is started.
+
+    // The engine reorders its containers when one starts. Sort, so that this alone does not change the offer.
     apps.sort_by(|one, other| one.app.cmp(&other.app));
     (apps, problems)
 }
@@ -92,6 +100,7 @@ fn apps_of(containers: &[Container]) -> (Vec<AppConfig>, Vec<Failure>) {
 /// Parses one application of a label, and replaces the container's ports with those published on the host.
 fn parse_app(container: &Container, spec: &str) -> Result<AppConfig, Failure> {
     let mut config = scrimp_config::container_app(spec)?;
+
     let (address, port) = container.published_port(config.app.port, config.app.protocol.transport())?;
     config.address = config.address.or(address);
     config.app.port = port;

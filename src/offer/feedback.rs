@@ -1,5 +1,5 @@
-//! Feedback from balancers to backends: problems with their offers, the number of open requests while they drain, and the
-//! traffic of a deploy that they watch.
+//! Feedback from balancers to backends: problems with their offers, the number of open requests while they drain, and
+//! traffic statistics during a watched deploy.
 
 use std::collections::{BTreeSet, HashMap};
 use std::net::SocketAddr;
@@ -21,8 +21,10 @@ use tokio::sync::watch;
 
 /// Timeout for the balancers to accept or refuse a changed offer.
 const FEEDBACK_TIMEOUT: Duration = Duration::from_secs(2);
-/// Maximum number of refusals in the answer to a reload.
+
+/// Maximum number of refused applications that the response to a reload lists.
 const REFUSALS_MAX: usize = 10;
+
 /// Time between two counts of the open requests of draining backends.
 pub const COUNT_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -35,9 +37,9 @@ pub type OpenInOldProcesses = Option<HashMap<SocketAddr, u32>>;
 
 /// The feedback of this balancer for the backends.
 pub struct Feedback {
-    /// `None` in proxy mode.
+    /// Counts the old workers of nginx or HAProxy in generate mode. `None` in proxy mode.
     old_workers: Option<CountOldWorkers>,
-    /// The offers of the backends that drain, and since when this balancer acts on them.
+    /// For each draining backend, its offer and the time since which this balancer applies that offer.
     in_effect_since: HashMap<NodeId, (Arc<Offer>, Instant)>,
     open_in_old_processes: watch::Receiver<OpenInOldProcesses>,
     /// The effects of this balancer's problems on backends.
@@ -63,7 +65,7 @@ impl Feedback {
         }
     }
 
-    /// Waits until a problem that affects backends appears or ends, or until the judge has a new report.
+    /// Waits until a problem that affects backends appears or is resolved, or a watched deploy has new statistics.
     pub async fn changed(&mut self) {
         tokio::select! {
             Ok(()) = self.impacts.changed() => {}
@@ -72,8 +74,8 @@ impl Feedback {
         }
     }
 
-    /// Returns the feedback for each backend. Also returns whether it must be computed again soon, because a backend that
-    /// drains still has open requests. The board must already have the problems of `pools`.
+    /// Returns the feedback for each backend, and whether it must be computed again soon because a drain is in
+    /// progress. Call it after the problems of `pools` have been put on the board.
     pub fn compute(&mut self, roster: &Roster, pools: &Pools, now: Instant) -> (HashMap<NodeId, OfferFeedback>, bool) {
         let mut by_node = self.problems_by_node(pools);
         let previous = std::mem::take(&mut self.in_effect_since);
@@ -84,6 +86,7 @@ impl Feedback {
             for problem in missing_login_servers(member, pools) {
                 by_node.entry(member.id).or_default().problems.push(problem);
             }
+
             if !member.deploys.watched.is_empty() {
                 by_node.entry(member.id).or_default().traffic = match self.old_workers {
                     None => TrafficReport::Counted(watch_reports.remove(&member.id).unwrap_or_default()),
@@ -170,6 +173,7 @@ impl Feedback {
         Some(apps.iter().filter_map(|app| open.get(&pools.address_of(member, app))).sum())
     }
 
+    /// Counts the requests and connections at `apps` of `member` that their drain must wait for.
     fn count_open(&self, member: &Member, apps: &[&App], pools: &Pools, now: Instant) -> u32 {
         // In generate mode, this process relays only internal applications. The requests to all other applications are
         // invisible to it, so each old worker of nginx or HAProxy counts as one.
@@ -195,7 +199,7 @@ impl Feedback {
     }
 }
 
-/// Returns a problem for each login server that an application of `member` names, and that no application offers.
+/// Returns a problem for each login server that an application of `member` requires, but no backend offers.
 fn missing_login_servers(member: &Member, pools: &Pools) -> BTreeSet<OfferProblem> {
     let mut problems = BTreeSet::new();
     for (app, _) in member.offer.iter().flat_map(|offer| &offer.apps) {
@@ -210,13 +214,13 @@ fn missing_login_servers(member: &Member, pools: &Pools) -> BTreeSet<OfferProble
     problems
 }
 
-/// Returns the endpoints of applications of a member, without those that this balancer refuses.
+/// Returns the endpoints for `apps` of `member`. Applications that this balancer refuses have none.
 fn endpoints<'a>(member: &Member, apps: &[&App], pools: &'a Pools) -> Vec<&'a Endpoint> {
     apps.iter().filter_map(|app| pools.endpoints.get(&(app.name.clone(), pools.address_of(member, app)))).collect()
 }
 
-/// Whether the proxy or the generated file does what this step of a drain demands. Only in the first steps may the last
-/// backend of a route still get requests.
+/// Returns whether the proxy or the generated file already applies the current drain step of `endpoint`. The last
+/// backend of a route may keep getting requests only while it is `Finishing` or `Pausing`.
 fn is_in_effect(endpoint: &Endpoint, pools: &Pools) -> bool {
     let is_last = |drain: Option<Drain>| drain.is_some_and(|drain| drain.is_last);
     let is_serving = is_last(pools.drain_of(endpoint));
@@ -233,11 +237,12 @@ pub fn count_all(pools: &Pools, in_old_processes: &OpenInOldProcesses) -> OpenIn
     for ((_, address), count) in pools.open() {
         *open.entry(*address).or_default() += count;
     }
+
     open.retain(|_, count| *count > 0);
     Some(open)
 }
 
-/// Returns the problems that each backend is told about.
+/// Returns the problems to report to backends, each with the backend that it affects.
 fn offer_problems(impacts: &[Impact], pools: &Pools) -> BTreeSet<(NodeId, OfferProblem)> {
     let mut problems = BTreeSet::new();
     for impact in impacts {
@@ -246,11 +251,13 @@ fn offer_problems(impacts: &[Impact], pools: &Pools) -> BTreeSet<(NodeId, OfferP
                 problems.insert((*node, problem.clone()));
             }
             Impact::ClosedPort { port, transport } => {
-                // The reason may change every few seconds, if the program that has the port restarts.
+                // Leave out why the port is closed. That can change every few seconds if the program that occupies
+                // the port keeps restarting, and the feedback would change each time.
                 let reason = format!("its port {port} is not open there: see `scrimp status` on that machine");
                 let is_for_port = |route: &&Route| {
                     route.listen == *port && route.transport == *transport && route.https != AutoHttps::Copy
                 };
+
                 for pool in pools.routes.iter().filter(is_for_port).map(|route| &route.pool) {
                     let problem = OfferProblem::Refused(pool.app.clone(), reason.clone().into());
                     problems.extend(pool.all_backends().map(|backend| (backend.node, problem.clone())));
@@ -261,13 +268,13 @@ fn offer_problems(impacts: &[Impact], pools: &Pools) -> BTreeSet<(NodeId, OfferP
     problems
 }
 
-/// Waits until the balancers have accepted or refused the newest offer of this backend, at most 2 s. Returns a text
-/// that names the applications that they refuse, to be added to the answer of a reload. It is empty if they refuse
-/// none.
+/// Waits up to 2 s until the balancers have accepted or refused this backend's newest offer. Returns a suffix for the
+/// response to a reload, which lists the refused applications. It is empty if the balancers accept all.
 pub async fn refusals(gossip: &Gossip) -> String {
     let Some(report) = gossip.wait_for_feedback(FEEDBACK_TIMEOUT).await else {
         return "; not all balancers have confirmed it yet: `scrimp status` will show what they refuse".to_owned();
     };
+
     let refused = report.offer_problems().filter(|(_, problem)| {
         matches!(
             problem,

@@ -11,18 +11,18 @@ use scrimp_model::app::App;
 use scrimp_model::name::{PathPrefix, Port};
 use scrimp_sys::inherited::PassedSocket;
 
-/// The file servers of one configuration. A server stops when no configuration has it any more.
+/// The file servers of one configuration. Consecutive configurations share the server at an address, and it stops when
+/// the last of them is dropped.
 #[derive(Debug, Default)]
 pub struct FileServers {
     servers: HashMap<SocketAddr, (Arc<Server>, Arc<Site>)>,
 }
 
 impl FileServers {
-    /// Returns the servers for `apps`, whose ports are chosen. It starts those at new addresses. The others change only
-    /// with [`Self::replace`], so dropping the result undoes everything.
+    /// Returns the servers for `apps`, whose `auto` ports must already be chosen. Starts the servers at new addresses.
+    /// Existing servers change only in [`Self::replace`], so dropping the result undoes everything.
     ///
-    /// # Errors
-    /// If a port cannot be opened. The text names the application and the remedy.
+    /// If a port cannot be opened. The message reports the application, and suggests a fix.
     pub fn next(&self, apps: &[AppConfig]) -> Result<Self, String> {
         let mut servers = HashMap::new();
         for config in apps {
@@ -42,8 +42,9 @@ impl FileServers {
         Ok(Self { servers })
     }
 
-    /// Lets the servers of the `running` applications also send the files that only their `next` directories have, until
-    /// [`Self::replace`]. An application with other settings does not: they may protect these files.
+    /// Lets the servers of the `running` applications also serve files that exist only in their `next` directories,
+    /// until [`Self::replace`]. Skips an application whose settings change, because the new settings may protect these
+    /// files.
     pub fn announce(&self, running: &[AppConfig], next: &[AppConfig]) {
         for old in running {
             let Some((server, current)) = address(old).and_then(|address| self.servers.get(&address)) else { continue };
@@ -62,7 +63,7 @@ impl FileServers {
         *self = next;
     }
 
-    /// Returns copies of the listeners, for the process that replaces this one.
+    /// Duplicates the listening sockets, to pass them to the new process in an upgrade.
     ///
     /// # Errors
     /// If all file descriptors are in use.
@@ -77,11 +78,10 @@ impl FileServers {
     }
 }
 
-/// Fails if an application would serve a directory of PHP scripts. A check and a reload refuse that. A node that starts
-/// serves its other applications all the same.
+/// Fails if an application would serve PHP scripts as static files. `scrimp check` and reloads call this. A starting
+/// node does not, so that it still serves its other applications.
 ///
-/// # Errors
-/// The text names the application, the script and the remedy.
+/// The message reports the application and the script, and suggests a fix.
 pub fn check_php(apps: &[AppConfig]) -> Result<(), String> {
     for AppConfig { app, files, .. } in apps {
         let Some(files) = files else { continue };
@@ -91,17 +91,17 @@ pub fn check_php(apps: &[AppConfig]) -> Result<(), String> {
     Ok(())
 }
 
-/// Returns the address of an application's file server, or `None` without `files`. The default is loopback, where no
-/// client can pass by the balancers' rules.
+/// Returns the address of an application's file server, or `None` without `files`. The default is loopback, so that
+/// clients cannot bypass the balancers' rules.
 pub(crate) fn address(config: &AppConfig) -> Option<SocketAddr> {
     let ip = config.address.unwrap_or_else(|| Ipv4Addr::LOCALHOST.into());
     config.files.is_some().then(|| SocketAddr::new(ip, config.app.port.get()))
 }
 
-/// Checks that this process can enter each directory of a release. Otherwise a deploy would replace good pages by none.
+/// Checks that this process can enter the directory of each application that serves a release of static files.
+/// Otherwise a deploy would replace working pages with errors.
 ///
-/// # Errors
-/// The first application with such a directory, and the remedy.
+/// The message reports the first application whose directory is inaccessible, and suggests a fix.
 pub fn check_directories<'a>(apps: impl IntoIterator<Item = &'a AppConfig>) -> Result<(), String> {
     for AppConfig { app, files, .. } in apps {
         let Some(FilesConfig { directory, release: Some(_), .. }) = files else { continue };
@@ -118,6 +118,7 @@ pub fn check_directories<'a>(apps: impl IntoIterator<Item = &'a AppConfig>) -> R
 /// copy of `config` with that port. Returns `None` without `files`.
 pub(crate) fn start_trial_server(config: &AppConfig) -> std::io::Result<Option<(Server, AppConfig)>> {
     let Some(files) = &config.files else { return Ok(None) };
+
     let server = Server::start((Ipv4Addr::LOCALHOST, 0).into(), Arc::new(site(&config.app, files)))?;
     let address = server.socket()?.socket.local_addr()?.as_socket();
     let Some(port) = address.and_then(|address| Port::new(address.port())) else { return Ok(None) };

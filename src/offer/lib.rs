@@ -1,7 +1,11 @@
 //! Maintains this node's offer: the applications that it advertises to the cluster, with their health and drain state.
 //!
-//! [`offering`] holds the offer. The other modules feed it. On a balancer, [`listed`] makes the offers for backends
-//! that run no scrimp and come from service discovery.
+//! [`offering`] builds the offer, and is the place to start reading. [`containers`] and [`notices`] feed it, and
+//! [`files`] serves applications that consist of static files. The crate `scrimp-supervisor` runs the programs behind
+//! the applications.
+//!
+//! Two modules run on balancers: [`feedback`] responds to the offers of backends, and [`listed`] builds offers for
+//! backends that run no scrimp and come from service discovery.
 
 pub mod containers;
 pub mod feedback;

@@ -24,11 +24,11 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::offering::{self, HealthChecks};
 
-/// How long the first clients wait for the first lists, if their ports are already open.
+/// Timeout for the first read of the backend lists. Clients wait during that time if the ports are already open.
 const FIRST_READ_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Follows the lists of `apps`, which may change, until `closed`. Notes the backends in `backends`, and the state of the lists
-/// in `reports`. Keeps the last good lists in `saved`.
+/// Follows the backend lists of `apps` until `closed`. Publishes the backends with their health in `backends`, and the
+/// state of each list in `reports`. Keeps the last good lists in `saved` for the next start.
 pub async fn run(
     apps: watch::Receiver<Arc<Vec<AppConfig>>>,
     saved: SavedLists,
@@ -46,7 +46,8 @@ pub async fn run(
     );
 }
 
-/// Fails if a list comes from standard input, but this process replaces an older one: the new process gets another input.
+/// Fails if a list comes from standard input, and this process replaces an older one in an upgrade (`is_successor`).
+/// The new process does not inherit the standard input of the old one.
 pub fn check_input(apps: &[AppConfig], is_successor: bool) -> anyhow::Result<()> {
     let reads_input = apps.iter().any(|app| app.backends.contains(&Source::Input));
     anyhow::ensure!(
@@ -80,6 +81,7 @@ async fn follow(
     let mut saved_lines = saved.read();
 
     loop {
+        // Stop reading the sources that the configuration no longer has.
         let current = apps.get_and_update();
         let sources: BTreeSet<&Source> = current.iter().flat_map(|app| &app.backends).collect();
         readers.retain(|source, _| sources.contains(source));
@@ -151,10 +153,10 @@ impl Lists {
                 if is_healthy || !answer.is_empty {
                     backends.push(ListedBackend { member: member(&app, line.host, check), priority: line.priority });
                 }
-                // While a list is empty, the backends of the last one stay unless they fail. So their checks go on.
                 targets.push(Target { app, address: Some(line.host), ..offering::target(config) });
             }
         }
+
         (ListedApp { app: config.app.clone(), backends }, targets)
     }
 
@@ -169,20 +171,24 @@ impl Lists {
                 problem: answer.problem,
             }
         };
+
         apps.iter().flat_map(|app| app.backends.iter().map(move |source| report(app, source))).collect()
     }
 }
 
-/// Returns a backend as a member that offers one application. The health check decides whether it answers.
+/// Represents a listed backend as a cluster member that offers one application. The health `check` takes the place of
+/// the gossip in deciding whether the member is reachable.
 fn member(app: &App, ip: IpAddr, check: Option<&LocalAppReport>) -> Member {
     let mut hasher = DefaultHasher::new();
     (app.name.as_str(), ip, app.port).hash(&mut hasher);
+
     let (reach, state) = match check {
         Some(check) if matches!(check.state, AppState::Ready | AppState::Busy) => (Reach::Answers, check.state),
         Some(check) if check.reason.is_some() => (Reach::Silent, AppState::Ready),
-        // The first check is not over.
+        // The first health check has not finished yet.
         _ => (Reach::Unknown, AppState::Ready),
     };
+
     Member {
         name: ip.to_string().replace(':', "-").parse().ok(),
         role: Some(Role::Backend),

@@ -14,17 +14,19 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tracing::info;
 
-/// Maximum time between two decisions. They also depend on the time.
+/// Maximum time between two decisions. A reaction can become due as time passes, without any new notice.
 const INTERVAL: Duration = Duration::from_secs(1);
+
 /// Time before the machine's termination at which a balancer removes its address from the seed stores.
 const SEED_REMOVAL: Duration = Duration::from_secs(20);
 
-/// The machine is about to stop or pause.
+/// The problem that this machine is about to stop or pause.
 const NOTICE: Kind = Kind::new("stop-notice", Alerting::Never);
-/// The source of notices does not answer.
+
+/// The problem that the source of termination notices does not respond.
 const SOURCE_FAILS: Kind = Kind::new("notice-source", Alerting::Local("termination notices"));
 
-/// Watches a source and reports what to do about its notices, until `closed`.
+/// Watches `source` for termination notices, and publishes this node's reaction in `report`, until `closed`.
 pub async fn run(
     source: Source,
     role: Role,
@@ -33,6 +35,7 @@ pub async fn run(
     closed: CancellationToken,
 ) {
     info!("notices that this machine stops come from {source}");
+
     let (heard, heard_rx) = watch::channel(Heard::default());
     tokio::select! {
         _ = scrimp_spot::watch(&source, &heard) => {}
@@ -41,6 +44,7 @@ pub async fn run(
     }
 }
 
+/// Decides how to react whenever the notices or the members change, and at least once per second.
 async fn react(
     role: Role,
     mut roster: watch::Receiver<Arc<Roster>>,
@@ -62,6 +66,7 @@ async fn react(
 
         NOTICE.set(next.text.as_ref().map(|text| Problem::new("this machine", text).logged_again_with_text()));
         report.send_if_new(Arc::new(next));
+
         tokio::select! {
             changed = heard.changed() => if changed.is_err() { return },
             changed = roster.changed() => if changed.is_err() { return },

@@ -1,10 +1,18 @@
-//! The applications that a node offers to the cluster, and their states. `drain` takes them out of rotation and back.
+//! Builds this node's offer, and passes it to the gossip. This is the start of the path from a backend to a request:
 //!
-//! A user and a termination notice can each drain a backend. It serves again when neither wants that. A plain
-//! `scrimp drain` lasts until `scrimp undrain`.
+//! 1. The configuration, container discovery and the supervisor of programs set the list of applications, for example
+//!    with [`Offering::set_apps`].
+//! 2. Each application becomes a target of the health checks, which report its state and where it listens.
+//! 3. [`Offering::publish`] takes these reports, and overrides the states of applications that drain. It runs after
+//!    each change, mostly from [`Offering::follow`].
+//! 4. The result goes to the tunnel and the status of this node, and as an [`Offer`] to the gossip.
+//! 5. The balancers build their pools from the offer, and send [feedback](crate::feedback). Drains and deploys wait for
+//!    that feedback.
 //!
-//! A balancer can offer applications of its own machine too. If a backend runs on the same machine and offers them, the
-//! balancer leaves them to it.
+//! Both the user and a termination notice can drain a backend. It serves again once neither of them wants it drained. A
+//! plain `scrimp drain` is *persistent*: it survives restarts, and lasts until `scrimp undrain`.
+//!
+//! A balancer can offer applications of its own machine too, except those that a backend on that machine offers.
 
 mod database;
 mod deploy;
@@ -35,15 +43,17 @@ use tokio::sync::{Mutex, mpsc, watch};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
-/// Timeout of one probe.
+/// Timeout of one health probe. Also limits the waits for a first health report.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
-/// The answer to `scrimp restart` without a program.
+
+/// The error message for `scrimp restart` on a node that runs no program.
 pub const NO_PROGRAM: &str = "this node runs no program that it could restart: use `scrimp drain -- COMMAND` with \
     the command that restarts yours, or let scrimp start it, with [program] in its configuration";
+
 /// Capacity of the channel for drain and restart requests.
 pub const REQUESTS_MAX: usize = 1;
 
-/// The applications that this node offers, in the states that the health checks report or in one that is set here.
+/// A handle to this node's offer: its applications, with their health and drain states. Clones share the offer.
 #[derive(Debug, Clone)]
 pub struct Offering {
     gossip: Arc<Gossip>,
@@ -55,7 +65,7 @@ pub struct Offering {
     published: Published,
     /// The state of this node's deploys, as announced to the cluster.
     deploys: watch::Sender<Deploys>,
-    /// This node's own use of its applications. `None` if it serves no clients.
+    /// A balancer's feedback about its own applications. `None` if this node serves no clients.
     own_feedback: Option<watch::Receiver<OwnFeedback>>,
     /// Held while this node reacts to the election of a database's primary, so that `scrimp undrain` and the
     /// automatic drain of a standby do not interleave.
@@ -104,7 +114,7 @@ struct Apps {
     next: Vec<AppConfig>,
     /// The applications at the ports of old programs, which drain.
     old: Vec<AppConfig>,
-    /// Whether the old program of a watch gets the visitors, while a balancer checks the new one.
+    /// Whether the old program of a watched deploy gets the traffic again, while a balancer checks the new program.
     old_serves: bool,
     /// The applications in `old` whose drain has reached its deadline.
     closing: Vec<AppConfig>,
@@ -114,13 +124,13 @@ struct Apps {
     left_to_backend: Vec<AppKey>,
     /// The run of a program at each port.
     runs: BTreeMap<Port, Run>,
-    /// The releases that the file servers still have, while `running` names the next ones.
+    /// During a reload, the releases that the file servers still serve, while `running` already has the next ones.
     served_releases: Option<BTreeMap<AppName, Release>>,
-    /// See [`Offering::note_users`].
+    /// Whether the programs run as different users. See [`Offering::note_users`].
     has_several_users: bool,
     /// The programs without applications.
     workers: BTreeMap<ProgramName, Worker>,
-    /// The applications that a running `scrimp undrain` names.
+    /// The applications for which a `scrimp undrain` in progress requests to become the primary.
     promotions: BTreeMap<AppName, Promotion>,
 }
 
@@ -128,15 +138,16 @@ struct Apps {
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Run {
-    /// The name of its release.
+    /// The name of the release that the program runs.
     pub release: Option<Release>,
-    /// The id of its user.
+    /// The id of the user that the program runs as.
     pub user: Option<u32>,
-    /// Whether it has ended by itself.
+    /// Whether the process has exited on its own.
     pub has_exited: bool,
 }
 
 impl Apps {
+    /// Returns the configured release of each application that serves static files.
     fn file_releases(&self) -> BTreeMap<AppName, Release> {
         let of_files = |own: &AppConfig| Some((own.app.name.clone(), own.files.as_ref()?.release.clone()?));
         self.running.iter().filter_map(of_files).collect()
@@ -201,15 +212,17 @@ async fn check_health(
     reports: watch::Sender<Arc<Vec<LocalAppReport>>>,
     closed: CancellationToken,
 ) {
-    // Without this node's address, the first check would find each application local-only.
+    // Wait for this node's advertised address. Without it, the first check would conclude that every application
+    // listens only on loopback.
     let _ = closed.run_until_cancelled(roster.wait_for(|roster| roster.this_node().is_some())).await;
+
     let advertised = move || roster.get().this_node().map(|me| me.address.ip());
     scrimp_health::run(targets, advertised, reports, closed).await;
 }
 
 impl Offering {
-    /// Returns the offering of `apps`, and the task that runs their health checks until `closed`. `own_feedback` is a
-    /// balancer's own use of them.
+    /// Returns the offering of `apps`, and the task that runs their health checks until `closed`. A balancer passes
+    /// `own_feedback`, so that drains also wait for its own requests to these applications.
     pub fn new(
         gossip: &Arc<Gossip>,
         notices: watch::Receiver<Arc<NoticeReport>>,
@@ -240,26 +253,31 @@ impl Offering {
         self.apps.get().running
     }
 
-    /// Replaces the applications. They are offered when their first health check is over.
+    /// Replaces the applications. They are offered once their first health check has finished.
     pub fn set_apps(&self, apps: Vec<AppConfig>) {
         self.change_apps(|own| own.running = apps);
     }
 
+    /// Applies `change` to the applications, and updates the targets of the health checks.
     fn change_apps(&self, change: impl FnOnce(&mut Apps)) {
         self.apps.send_modify(change);
+
         let apps = self.apps.get();
         let checked = apps.all().filter(|config| !contains_key(&apps.left_to_backend, &config.app));
         let targets = checked.map(|config| apps.health_target(config)).collect();
         self.health.targets.send_replace(Arc::new(targets));
     }
 
-    /// Replaces the applications, and offers them as soon as the health checks report them. They do so at once. Those in
-    /// `retired` drain until [`Offering::remove_old`].
+    /// Replaces the applications and publishes the new offer. The applications in `retired` drain until
+    /// [`Offering::remove_old`].
     pub async fn replace_apps(&self, apps: Vec<AppConfig>, retired: Vec<AppConfig>) {
         self.change_apps(|own| {
             own.running = apps;
             own.old.extend(retired);
         });
+
+        // The offer is built from the health reports, so wait until they list the new applications. That is quick: a
+        // new target is reported before its first probe.
         let apps = self.apps.get();
         let expected: Vec<&AppConfig> = apps.running.iter().filter(|app| apps.offers(&app.app)).collect();
         let are_reported = |reports: &Arc<Vec<LocalAppReport>>| {
@@ -292,13 +310,14 @@ impl Offering {
                 self.change_apps(|own| own.left_to_backend = keys);
                 self.publish().await;
             }
+
             if !matches!(closed.run_until_cancelled(roster.changed()).await, Some(Ok(()))) {
                 return;
             }
         }
     }
 
-    /// Waits until the first health check of each application has ended.
+    /// Waits until the first health check of each application has finished, for at most 2 s.
     pub async fn wait_until_checked(&self) {
         let is_checked = |report: &LocalAppReport| {
             let has_passed = report.state == AppState::Ready && report.location.is_some();
@@ -311,10 +330,9 @@ impl Offering {
         let _ = timeout(PROBE_TIMEOUT, self.health.reports.clone().wait_for(are_checked)).await;
     }
 
-    /// Replaces the applications in containers. They are offered when their first health check is over.
+    /// Replaces the applications in containers. They are offered once their first health check has finished.
     ///
-    /// # Errors
-    /// If the balancers would refuse the offer, because it is too large. Then nothing changes.
+    /// If the offer would be too large for the balancers. Nothing changes in that case.
     pub fn set_containers(&self, containers: Vec<AppConfig>) -> Result<(), String> {
         let last = self.apps.get();
         if last.containers != containers {
@@ -324,18 +342,17 @@ impl Offering {
         Ok(())
     }
 
-    /// Checks the applications of a new configuration, together with those in containers.
+    /// Checks that the applications of a new configuration fit into one offer, together with those in containers.
     ///
-    /// # Errors
-    /// If the balancers would refuse the offer.
+    /// If the offer would be too large for the balancers.
     pub fn check_apps(&self, apps: &[AppConfig]) -> Result<(), String> {
         Apps { running: apps.to_vec(), ..self.apps.get() }.check_size()
     }
 
-    /// Checks the applications of a new program without offering them. `apps` replaces those of an earlier call.
+    /// Starts health checks for the applications of a new program, without offering them. `apps` replaces the
+    /// applications of an earlier call.
     ///
-    /// # Errors
-    /// If the balancers would refuse the offer while the old program drains, because it is too large.
+    /// If an offer with both the old and the new program would be too large for the balancers.
     pub fn check_next(&self, apps: Vec<AppConfig>) -> Result<(), String> {
         Apps { next: apps.clone(), ..self.apps.get() }.check_size()?;
         self.change_apps(|own| own.next = apps);
@@ -344,8 +361,7 @@ impl Offering {
 
     /// Waits until all applications of the new program pass their health checks.
     ///
-    /// # Errors
-    /// If that takes longer than `limit`. The text names an application and the reason.
+    /// If that takes longer than `limit`. The message reports one application that is not ready, and the reason.
     pub async fn wait_for_next(&self, limit: Duration) -> Result<(), String> {
         let next = self.apps.get().next;
         let mut reports = self.health.reports.clone();
@@ -355,6 +371,7 @@ impl Offering {
         if matches!(timeout(limit, reports.wait_for(all_ready)).await, Ok(Ok(_))) {
             return Ok(());
         }
+
         let reports = reports.get();
         let unready = reports.iter().find(|report| contains_app(&next, &report.app) && !is_ready(report));
         let name = unready.map_or_else(String::new, |report| report.app.name.to_string());
@@ -363,8 +380,8 @@ impl Offering {
         Err(format!("{name} does not respond within {limit:?}: {reason}"))
     }
 
-    /// Offers the applications at the ports of `to`, and drains them at their current ports. Returns the drained ones,
-    /// for [`Offering::remove_old`] or for a rollback.
+    /// Moves the applications to the ports that they have in `to`, and drains them at their current ports. Returns the
+    /// applications with their previous ports, for [`Offering::remove_old`] or for a rollback.
     pub async fn switch(&self, to: &[AppConfig]) -> Vec<AppConfig> {
         let mut drained = Vec::new();
         self.change_apps(|own| {
@@ -379,16 +396,19 @@ impl Offering {
             }
             own.old.extend_from_slice(&drained);
         });
+
         self.publish().await;
         drained
     }
 
-    /// Like [`Offering::switch`], but `to` replaces all applications of `program` with port `auto`, and their settings.
+    /// Like [`Offering::switch`], but also changes settings, and adds or removes applications. `to` replaces the
+    /// applications with the same names, and all applications of `program` with port `auto`.
     pub async fn exchange(&self, program: &ProgramName, to: &[AppConfig]) -> Vec<AppConfig> {
         let is_replaced = |old: &mut AppConfig| {
             let has_auto_port_of_program = old.has_auto_port && old.program.as_ref() == Some(program);
             has_auto_port_of_program || to.iter().any(|new| new.app.name == old.app.name)
         };
+
         let mut drained = Vec::new();
         self.change_apps(|own| {
             own.prepare_switch(to);
@@ -396,6 +416,7 @@ impl Offering {
             own.running.extend_from_slice(to);
             own.old.extend_from_slice(&drained);
         });
+
         self.publish().await;
         drained
     }
@@ -408,10 +429,12 @@ impl Offering {
         unreachable.map(|(balancer, _)| balancer.clone()).collect()
     }
 
-    /// Waits until a balancer cannot connect to one of `apps`, and returns its report. Ignores the balancers in `cut_off`.
+    /// Waits until a balancer reports that it cannot connect to one of `apps`, and returns a message about it. Ignores
+    /// the balancers in `cut_off`.
     pub async fn wait_for_unreachable(&self, apps: &[AppConfig], cut_off: &[NodeName]) -> String {
         let affects_apps = |problem: &OfferProblem| apps.iter().any(|app| problem.is_unreachable(&app.app));
         let mut join = self.gossip.join.clone();
+
         loop {
             let report = join.get_and_update();
             let found =
@@ -419,6 +442,7 @@ impl Offering {
             if let Some((balancer, problem)) = found {
                 return format!("balancer {balancer} {problem}");
             }
+
             if join.changed().await.is_err() {
                 return std::future::pending().await;
             }
@@ -434,18 +458,18 @@ impl Offering {
         self.publish().await;
     }
 
-    /// Returns the applications with the states that are offered.
+    /// Subscribes to the offered applications, with the states that the balancers see.
     pub fn offered(&self) -> watch::Receiver<Arc<Vec<LocalAppReport>>> {
         self.published.reports.subscribe()
     }
 
-    /// Returns the addresses of the offered applications on this machine, for the tunnel. An application is in there before
-    /// balancers hear of it.
+    /// Subscribes to the local addresses of the offered applications, for the tunnel. An application appears here
+    /// before the balancers learn of it, so the tunnel is ready for their first connection.
     pub fn local_apps(&self) -> watch::Receiver<Arc<LocalApps>> {
         self.published.local_apps.subscribe()
     }
 
-    /// Offers the applications in their current states.
+    /// Builds the offer from the latest health reports and drains, and sends it to the gossip.
     pub async fn publish(&self) {
         let apps = self.apps.get();
         let mut reports = Vec::clone(&self.health.reports.get());
@@ -524,8 +548,8 @@ impl Offering {
         !self.apps.get().running.is_empty()
     }
 
-    /// Returns the applications that are drained until `scrimp undrain`, or with `is_drained` false the others. The list is
-    /// empty if that holds for all applications, and `None` if it holds for none.
+    /// Returns the applications that are drained, or those that are not if `is_drained` is false. An empty list means
+    /// all applications, and `None` means that no application matches.
     pub fn select(&self, is_drained: bool) -> Option<Vec<AppName>> {
         self.drains.current.get().select(&self.names(), is_drained)
     }
@@ -535,13 +559,13 @@ impl Offering {
         self.apps.get().all().map(|app| app.app.name.clone()).collect()
     }
 
-    /// Offers the applications whenever a health check reports a new state, or a termination notice changes it, until
-    /// `stopping`.
+    /// Publishes the offer, and again whenever a health report or a termination notice changes. Runs until `stopping`.
     pub async fn follow(mut self, stopping: CancellationToken) {
         loop {
             self.health.reports.mark_unchanged();
             self.notices.mark_unchanged();
             self.publish().await;
+
             tokio::select! {
                 changed = self.health.reports.changed() => if changed.is_err() { return },
                 changed = self.notices.changed() => if changed.is_err() { return },
@@ -550,12 +574,13 @@ impl Offering {
         }
     }
 
-    /// Returns the offering of a balancer that has served its last client, so that only others use the applications.
+    /// Returns a handle whose drains wait only for other balancers. A balancer uses it after it has served its last
+    /// client, when it no longer counts its own requests.
     pub fn used_by_others(self) -> Self {
         Self { own_feedback: None, ..self }
     }
 
-    /// Waits until this node's own roster has its applications.
+    /// Waits until this node's own roster lists its applications, for at most 2 s.
     pub async fn wait_until_offered(&self) {
         let count = self.health.targets.get().len();
         let offered = |roster: &Roster| roster.this_node()?.offer.as_ref().map(|offer| offer.apps.len());
@@ -563,7 +588,8 @@ impl Offering {
         let _ = timeout(PROBE_TIMEOUT, self.gossip.roster.clone().wait_for(is_offered)).await;
     }
 
-    /// Answers requests to drain, until `stopping`. Passes on requests to restart a program, except on a balancer.
+    /// Handles the admin API's drain requests until `stopping`, and forwards restart requests to `restarts`. A balancer
+    /// runs no programs and passes `None`, which rejects them.
     pub async fn serve(
         self,
         mut requests: mpsc::Receiver<BackendRequest>,
@@ -571,7 +597,7 @@ impl Offering {
         stopping: CancellationToken,
     ) {
         while let Some(request) = stopping.run_until_cancelled(requests.recv()).await {
-            // Without an admin address, no request comes.
+            // The channel is closed if the node has no admin address. That is no failure, so do not return early.
             let Some(request) = request else { return stopping.cancelled().await };
 
             tokio::spawn(self.clone().handle_request(request, restarts.clone(), stopping.clone()));
@@ -629,7 +655,7 @@ fn offer_of(reports: &[LocalAppReport]) -> Offer {
     Offer::new(reports.iter().map(|report| (report.app.clone(), report.state)).collect())
 }
 
-/// Returns the addresses of the applications that were found.
+/// Returns the local address of each application. Skips those whose health check has not found where they listen.
 fn local_apps(reports: &[LocalAppReport]) -> LocalApps {
     let entry = |LocalAppReport { app, location, .. }: &LocalAppReport| {
         let location = location.clone()?;

@@ -1,4 +1,5 @@
-//! Keeps the second machine of a database drained, so that it never takes over by itself. The balancers choose the first.
+//! Keeps a database drained on this machine while another machine is its primary, so that a standby never takes over by
+//! itself. The balancers elect the primary.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,7 +14,8 @@ use tracing::warn;
 use super::Offering;
 use super::drain::{CONFIRM_TIMEOUT, POLL_INTERVAL};
 
-/// Timeout for the balancers to agree on a machine. They may first have to find that one of them is dead.
+/// Timeout for the balancers to elect a database's primary. It is long because they may first have to detect that a
+/// balancer is down.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A database that is not drained on this machine, but gets no connections here.
@@ -30,6 +32,7 @@ impl Offering {
         let report = self.gossip.join.get();
         let persistent = self.drains.persistent.get();
         let own = self.own_feedback().unwrap_or_default();
+
         let problems = report.offer_problems().map(|(_, problem)| problem).chain(&own.problems);
         let waiting = problems.filter_map(|problem| match problem {
             OfferProblem::Waits(name, primary) if persistent.of(name).is_none() => {
@@ -49,7 +52,8 @@ impl Offering {
         Some(self.waiting_databases())
     }
 
-    /// Whether the health check of a database says which machine is its primary.
+    /// Returns whether the database `name` has a separate health port. Its health check then decides which machine is
+    /// the primary, so a standby needs no drain.
     fn has_health_port(&self, name: &AppName) -> bool {
         self.apps.get().all().any(|app| app.app.name == *name && app.app.settings.has_health_port)
     }
@@ -65,8 +69,8 @@ impl Offering {
         self.set(names, Some(AppState::Draining)).await;
     }
 
-    /// Tells the balancers that the next drain of the databases among `names` is final, so that another machine can have them.
-    /// Returns the function that takes this back. A restart does that too.
+    /// Marks the next drain of the databases in `names` as final, so that the balancers can elect another machine.
+    /// Returns a function that removes the mark. The mark is not saved, so a restart removes it too.
     pub fn give_up_databases(&self, names: &[AppName]) -> impl FnOnce() + use<> {
         let persistent = self.drains.persistent.clone();
         let databases = self.apps().into_iter().filter(|app| app.app.is_database()).map(|app| app.app.name);
@@ -83,7 +87,7 @@ impl Offering {
         move || set(None)
     }
 
-    /// Drains each database that the balancers have on another machine. Never returns.
+    /// Drains each database for which the balancers have elected another machine as the primary. Never returns.
     pub async fn follow_elections(self) {
         let mut join = self.gossip.join.clone();
         let mut own = self.own_feedback.clone();
@@ -102,6 +106,7 @@ impl Offering {
 
                 sleep(POLL_INTERVAL).await;
             }
+
             tokio::select! {
                 Ok(()) = join.changed() => {}
                 Some(()) = async { own.as_mut()?.changed().await.ok() } => {}
@@ -110,8 +115,9 @@ impl Offering {
         }
     }
 
-    /// Runs `undrain`, and waits until the balancers use this machine for the databases among `names`. Without names, a
-    /// database that another machine has only gets a remark.
+    /// Runs `undrain`, and waits until the balancers have elected this machine for the databases in `names`. Fails if
+    /// they elect another machine. An empty `names` means all applications: a lost election then only adds a note to
+    /// the returned message.
     pub(super) async fn promote(
         &self,
         names: &[AppName],
@@ -127,6 +133,8 @@ impl Offering {
         let _guard = self.election_lock.lock().await;
         self.apps.send_modify(|own| own.promotions = names.iter().map(|name| (name.clone(), promotion)).collect());
         let mut outcome = undrain.await;
+
+        // Wait until each database has a primary, whether on this machine or another.
         let deadline = Instant::now() + ELECTION_TIMEOUT;
         let is_undecided = |database: &WaitingDatabase| is_named(&database.name) && database.primary.is_none();
         while self.confirmed_waiting_databases().await.is_none_or(|waiting| waiting.iter().any(is_undecided)) {
@@ -145,6 +153,7 @@ impl Offering {
             if !self.has_health_port(&name) {
                 self.drain_standby(&name, &primary).await;
             }
+
             let refusal = format!(
                 "{primary} has the database {name}, so it gets no connections here. Run `scrimp drain {name}` there first. \
                  If {primary} is lost for good, run `scrimp undrain {name} --force` here"

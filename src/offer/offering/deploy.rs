@@ -1,4 +1,5 @@
-//! Tells the cluster about the deploys of this node, and finds the applications of a program that fail their checks.
+//! The part of the offer that deploys use: announces them to the cluster, tracks the runs of programs, and finds the
+//! applications that fail their health checks.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,13 +18,13 @@ use scrimp_sys::watch::Watched as _;
 use super::{AppKey, Apps, Offering, Run, contains_app};
 
 impl Offering {
-    /// Asks the balancers to compare the two programs of these applications. An empty list ends that, and so does
-    /// [`Offering::end_deploy`].
+    /// Requests that the balancers compare the old and the new program of each `watched` application. An empty list
+    /// stops the comparison, and so does [`Offering::end_deploy`].
     pub async fn watch_traffic(&self, watched: Vec<Takeover>) {
         self.change_deploys(|deploys| deploys.watched = watched).await;
     }
 
-    /// Gives the visitors of the watched applications to the old program, or back to the new one.
+    /// Sends the traffic of the watched applications to the old program if `old_serves`, and otherwise to the new one.
     pub async fn let_old_serve(&self, old_serves: bool) {
         if self.apps.get().old_serves != old_serves {
             self.apps.send_modify(|own| own.old_serves = old_serves);
@@ -47,7 +48,7 @@ impl Offering {
         reports.iter().filter(|report| contains_app(&apps.old, &report.app)).map(side_to_drain).collect()
     }
 
-    /// Returns the results of the health checks, also before they are offered.
+    /// Returns the latest results of the health checks, including those of applications that are not offered yet.
     pub fn checked(&self) -> Arc<Vec<LocalAppReport>> {
         self.health.reports.get()
     }
@@ -57,7 +58,7 @@ impl Offering {
         self.gossip.join.get()
     }
 
-    /// Asks an application of this machine for a page of its smoke test.
+    /// Requests one page of a smoke test from an application on this machine.
     pub async fn smoke_test(&self, app: &AppConfig, test: &SmokeTest, page: &Page) -> Answer {
         let reports = self.health.reports.get();
         let report = reports.iter().find(|report| contains_app(std::slice::from_ref(app), &report.app));
@@ -67,20 +68,20 @@ impl Offering {
         }
     }
 
-    /// Notes whether the programs have several users. A balancer cannot check who answers on the direct path, so it
-    /// then gets their applications only through the tunnel.
+    /// Records whether the programs run as different users. If so, balancers must reach their applications through the
+    /// tunnel, because on a direct connection they cannot verify which user listens at the port.
     pub fn note_users(&self, programs: &[ProgramConfig]) {
         let differ = programs.windows(2).any(|pair| pair[0].process.user != pair[1].process.user);
         self.apps.send_modify(|own| own.has_several_users = differ);
     }
 
-    /// Keeps the present releases of `files` in the offer, until [`Self::publish_file_releases`]. Otherwise a balancer
-    /// could cache an old file as one of the new release.
+    /// Keeps the current releases of static files in the offer, until [`Self::publish_file_releases`]. Otherwise a
+    /// balancer could cache a file of the old release as part of the new one.
     pub fn hold_file_releases(&self) {
         self.apps.send_modify(|own| own.served_releases = Some(own.file_releases()));
     }
 
-    /// Offers the releases of `files` that the servers have now. Returns whether they have changed.
+    /// Offers the releases of static files that the file servers serve now. Returns whether they have changed.
     pub async fn publish_file_releases(&self) -> bool {
         let mut has_changed = false;
         self.apps.send_modify(|own| has_changed = own.served_releases.take() != Some(own.file_releases()));
@@ -88,7 +89,7 @@ impl Offering {
         has_changed
     }
 
-    /// Notes the run that serves `apps`. Its release is named from the next offer on.
+    /// Records the run of the program that serves `apps`. The next offer includes its release.
     pub fn set_run(&self, apps: &[AppConfig], run: &Run) {
         self.change_apps(|own| {
             // Forget the runs at ports that no application has any more.
@@ -99,7 +100,8 @@ impl Offering {
         });
     }
 
-    /// Takes `apps` out of use until their next run. Another user can have their ports from now on.
+    /// Records that the program of `apps` has exited. Applications with port `auto` then count as down until its next
+    /// run, because another user could take their ports.
     pub fn end_run(&self, apps: &[AppConfig]) {
         self.change_apps(|own| {
             for app in apps {
@@ -115,19 +117,21 @@ impl Offering {
         self.apps.get().runs
     }
 
-    /// Takes over the [`Offering::runs`] of the process that this one replaces.
+    /// Restores the [`Offering::runs`] of the previous scrimp process after an upgrade.
     pub fn continue_runs(&self, runs: BTreeMap<Port, Run>) {
         self.change_apps(|own| own.runs = runs);
     }
 
-    /// Makes the end of a deploy an event, here and on all balancers, and gives it its number. Only this node's event has
-    /// `details`. Ends the watch if the deploy `was_watched`.
+    /// Numbers a finished deploy, and logs it as an event on this node and on all balancers. Only this node's event
+    /// includes `details`. If `was_watched`, the balancers also stop comparing the old and the new program.
     pub async fn end_deploy(&self, mut deploy: Deploy, was_watched: bool, details: &str, events: &EventLog) {
         deploy.apps.truncate(DEPLOY_APPS_MAX);
         deploy.number = self.deploys.get().last.map_or(1, |last| last.number.wrapping_add(1));
+
         if let Some(name) = self.gossip.roster.get().this_node().and_then(|me| me.name.as_ref()) {
             changes::deploys::log(name, &deploy, details, events);
         }
+
         self.change_deploys(|deploys| {
             if was_watched {
                 deploys.watched.clear();
@@ -137,7 +141,7 @@ impl Offering {
         .await;
     }
 
-    /// Offers the program `name` as a worker, or with `None` no longer.
+    /// Adds or updates the worker `name` in the offer. `None` removes it.
     pub async fn set_worker(&self, name: &ProgramName, worker: Option<Worker>) {
         if self.apps.get().workers.get(name) == worker.as_ref() {
             return;
@@ -152,7 +156,8 @@ impl Offering {
         self.publish().await;
     }
 
-    /// Tells the balancers whether a floating address does not answer this node.
+    /// Reports to the balancers whether this node gets no response from a floating IP address, although the machine
+    /// that holds the address responds.
     pub async fn set_misses_floating(&self, misses: bool) {
         if self.deploys.get().misses_floating != misses {
             self.change_deploys(|deploys| deploys.misses_floating = misses).await;
@@ -164,8 +169,8 @@ impl Offering {
         self.gossip.set_deploys(self.deploys.get().shortened()).await;
     }
 
-    /// Returns a sentence about one of `apps` that fails its health check. A check that times out does not count: the
-    /// application may be busy.
+    /// Returns a message about one of `apps` that fails its health check, or `None` if none does. A check that times
+    /// out does not count: the application may just be busy.
     pub fn health_failure(&self, apps: &[AppConfig]) -> Option<String> {
         let reports = self.health.reports.get();
         let mut down =
@@ -173,7 +178,7 @@ impl Offering {
         down.find_map(|report| Some(format!("{} fails its health check: {}", report.app.name, report.reason.as_ref()?)))
     }
 
-    /// Waits for an [`Offering::health_failure`].
+    /// Waits until [`Offering::health_failure`] finds a failing application, and returns its message.
     pub async fn wait_for_health_failure(&self, apps: &[AppConfig]) -> String {
         let mut reports = self.health.reports.clone();
         loop {
@@ -181,6 +186,7 @@ impl Offering {
             if let Some(failure) = self.health_failure(apps) {
                 return failure;
             }
+
             if reports.changed().await.is_err() {
                 return std::future::pending().await;
             }

@@ -7,9 +7,9 @@
 //!               └── shortly before the deadline ──► Closing
 //! ```
 //!
-//! While an application is `Finishing`, balancers still use it for routes that have no other backend. In the next step they
-//! hold these requests, so that step must be short. The backend takes the steps, because one balancer cannot know what the
-//! others have open.
+//! While an application is `Finishing`, balancers still use it for routes that have no other backend. In `Draining` or
+//! `Pausing` they hold the requests for such routes, so that step must be short. The backend decides when to take each
+//! step, because one balancer cannot know which requests the other balancers have open.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -30,21 +30,28 @@ use super::{Offering, Overrides, PROBE_TIMEOUT, target};
 
 /// Poll interval for the feedback of the balancers, and for probes of an application.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
 /// Timeout for the balancers to confirm that the applications are offered again.
 pub(super) const CONFIRM_TIMEOUT: Duration = Duration::from_secs(2);
+
 /// How long a drain waits for open requests, after all balancers have stopped using the last backend of a route. Balancers
 /// hold requests for 5 s by default, and generate mode may need 2 s of that for its reload.
 const PAUSE_MAX: Duration = Duration::from_secs(2);
-/// Time before the deadline at which balancers end the TCP connections that are in use. At most half of the whole time.
+
+/// Time before a drain's deadline at which balancers close the TCP connections that are still in use. Short drains use
+/// half of their time limit instead.
 const CLOSING_TIME: Duration = Duration::from_secs(2);
 
-/// An offer of a balancer, and its feedback to itself about that. `None` before its first pools.
+/// A balancer's feedback about its own applications, with the offer that the feedback refers to. `None` until the
+/// balancer has built its first pools.
 pub type OwnFeedback = Option<(Arc<Offer>, OfferFeedback)>;
 
 /// The times of one drain.
 #[derive(Clone, Copy)]
 struct Schedule {
+    /// When the drain stops waiting, and lets the balancers close TCP connections.
     closing: Instant,
+    /// When the drain fails if requests are still open.
     deadline: Instant,
 }
 
@@ -61,12 +68,14 @@ impl Offering {
         let names = &request.apps[..];
         let limit = request.limit;
         self.check_names(names)?;
+
         let is_balancer = self.gossip.roster.get().this_node().is_some_and(|me| me.role == Some(Role::Balancer));
         let is_drain = matches!(request.action, BackendAction::Pause | BackendAction::Drain);
         if is_balancer && is_drain && !self.has_apps() {
             let text = "this balancer offers no application of its own machine: there is nothing to drain";
             return Err(BackendError::Failed(text.to_owned()));
         }
+
         let mut saved = Ok(());
         let text = match request.action {
             BackendAction::Pause => self.drain(names, AppState::Pausing, limit).await?,
@@ -86,14 +95,17 @@ impl Offering {
                 self.promote(names, promotion, undrain).await.map_err(BackendError::Deadline)?
             }
         };
+
         Ok(match saved {
             Ok(()) => text,
             Err(error) => format!("{text}\nwarning: this will not survive a restart: {error}"),
         })
     }
 
-    /// Continues the drains in `file`, and saves later ones there. Call it before the first offer. A balancer continues only
-    /// those of databases. If the file is unreadable, all databases are drained: they may have moved.
+    /// Restores the persistent drains from `file`, and saves later ones there. Call it before the first offer.
+    ///
+    /// A balancer restores only the drains of databases. If the file is unreadable, all databases are drained, because
+    /// another machine may have become their primary.
     #[must_use]
     pub fn with_saved_drains(mut self, file: StateFile) -> Self {
         let mut saved = Overrides::default();
@@ -115,6 +127,7 @@ impl Offering {
                 file.write(&saved.to_text());
             }
         }
+
         if saved != Overrides::default() {
             info!("the last `scrimp drain` is still in effect: `scrimp undrain` ends it");
         }
@@ -124,10 +137,10 @@ impl Offering {
         self
     }
 
-    /// Checks the new settings of a ready application whose program scrimp does not run, before they replace the old ones.
+    /// Runs one health probe with the `new` settings of an application, before they replace settings that work. Skips
+    /// applications that are not ready now, have no health check, or belong to a program that scrimp runs.
     ///
-    /// # Errors
-    /// If it would fail its health check.
+    /// If the probe fails.
     pub async fn check_replacement(&self, new: &AppConfig) -> Result<(), String> {
         let name = &new.app.name;
         let is_ready =
@@ -140,6 +153,7 @@ impl Offering {
         let trial = crate::files::start_trial_server(new)
             .map_err(|error| format!("application {name}: cannot try its files: {error}"))?;
         let target = target(trial.as_ref().map_or(new, |(_, app)| app));
+
         let advertised = self.gossip.roster.get().this_node().map(|me| me.address.ip());
         match scrimp_health::probe(&target, advertised, PROBE_TIMEOUT).await {
             Ok(_) => Ok(()),
@@ -147,7 +161,8 @@ impl Offering {
         }
     }
 
-    /// Continues a drain of the process that this one replaces.
+    /// Keeps `names` drained until `scrimp undrain`, because the previous scrimp process had drained them before an
+    /// upgrade.
     pub async fn continue_drain(&self, names: &[AppName]) {
         self.drains.persistent.send_modify(|lasting| lasting.change(names, |_| Some(AppState::Draining)));
         self.set(names, Some(AppState::Draining)).await;
@@ -160,7 +175,7 @@ impl Offering {
         self.save_drains()
     }
 
-    /// Writes the drains that last, unless the state file has them.
+    /// Writes the persistent drains to the state file, unless it is up to date.
     ///
     /// # Errors
     /// If the file cannot be written.
@@ -182,6 +197,7 @@ impl Offering {
         result.map_err(|error| format!("cannot write {}: {error}", file.path().display()))
     }
 
+    /// Fails if one of `names` is neither an application of this node nor has a drain state of its own.
     fn check_names(&self, names: &[AppName]) -> Result<(), BackendError> {
         let known = self.names();
         let overrides = self.drains.current.get();
@@ -193,15 +209,16 @@ impl Offering {
         Err(BackendError::Failed(format!("this node has no application {unknown}: its applications are {known}")))
     }
 
-    /// Drains the applications with these names, or all without names, and waits until no balancer uses them. `goal` is
-    /// their state then: `Draining` or `Pausing`. Balancers that are down are ignored.
+    /// Drains the applications in `names`, or all if it is empty, and waits until no balancer uses them. `goal` is
+    /// their final state: `Draining` or `Pausing`. Balancers that are down are ignored.
     ///
     /// # Errors
-    /// If the drain is taken back. If it takes longer than `limit`, the text names the
-    /// balancers that still use the applications. These stay drained.
+    /// If the applications are undrained in the meantime, or the drain takes longer than `limit`. After a timeout the
+    /// applications stay drained, and the message lists the balancers that still use them.
     pub async fn drain(&self, names: &[AppName], goal: AppState, limit: Duration) -> Result<String, BackendError> {
         info!("draining: the balancers have {limit:?} to finish open requests");
-        // Applications that are drained already must not serve again.
+
+        // Remember which applications serve now. Only these may step back to `Finishing`, in which they get requests.
         let in_use: Vec<AppName> =
             self.names().into_iter().filter(|name| self.drains.current.get().of(name).is_none()).collect();
 
@@ -234,7 +251,8 @@ impl Offering {
         Ok(text)
     }
 
-    /// Takes the steps of a drain. Of `names`, only those in `in_use` may go back to `Finishing`.
+    /// Takes `names` through the steps of a drain, up to `goal`. Only the applications in `in_use` may step back to
+    /// `Finishing`.
     async fn take_steps(
         &self,
         names: &[AppName],
@@ -245,9 +263,12 @@ impl Offering {
         let is_named = |name: &&AppName| names.is_empty() || names.contains(name);
         let in_use: Vec<AppName> = in_use.iter().filter(is_named).cloned().collect();
         self.publish().await;
+
         while self.wait_until_unused(names, schedule.closing).await.is_ok() {
             self.step(names, |state| if state == AppState::Draining { state } else { goal }).await;
-            // Do not step back during a slow reload of nginx: each step would need another reload.
+
+            // Wait until every balancer has applied the step, before the short wait for open requests starts. A slow
+            // reload of nginx would otherwise cause a step back, and each step needs another reload.
             let _ = self.wait_for_counts(names, schedule.closing, |open| open.is_some()).await;
             let pause_end = schedule.closing.min(Instant::now() + PAUSE_MAX);
             if self.wait_until_unused(names, pause_end).await.is_ok() {
@@ -256,15 +277,19 @@ impl Offering {
             if Instant::now() >= schedule.closing {
                 break;
             }
+
+            // Requests are still open, and balancers cannot hold new ones for much longer: serve again, and retry.
+            // Skip an empty list, which would mean all applications.
             if !in_use.is_empty() {
                 self.step(&in_use, |state| if state == goal { AppState::Finishing } else { state }).await;
             }
         }
+
         self.step(names, |_| AppState::Closing).await;
         self.wait_until_unused(names, schedule.deadline).await
     }
 
-    /// Changes the state of those of `names` that drain, and offers them.
+    /// Applies `next` to the state of each application in `names` that is draining, and publishes the offer.
     async fn step(&self, names: &[AppName], next: impl Fn(AppState) -> AppState) {
         let next = |state: Option<AppState>| state.map(|state| if state.is_draining() { next(state) } else { state });
         self.drains.current.send_modify(|overrides| overrides.change(names, next));
@@ -273,8 +298,7 @@ impl Offering {
 
     /// Waits until no balancer uses `apps`, the applications of an old program.
     ///
-    /// # Errors
-    /// If that takes longer than `limit`. The text names the balancers that still use them.
+    /// If that takes longer than `limit`. The message lists the balancers that still use the applications.
     pub async fn drain_old(&self, apps: &[AppConfig], limit: Duration) -> Result<(), String> {
         let schedule = Schedule::within(limit);
         let names: Vec<AppName> = apps.iter().map(|app| app.app.name.clone()).collect();
@@ -287,13 +311,14 @@ impl Offering {
         self.wait_until_unused(&names, schedule.deadline).await
     }
 
-    /// Waits until all balancers report that nothing is open at the draining applications with these names, or at all without
-    /// names. The error names the other balancers.
+    /// Waits until no balancer has anything open at the draining applications in `names`, or at all of them if it is
+    /// empty. At the `deadline`, the error lists the balancers that still do.
     async fn wait_until_unused(&self, names: &[AppName], deadline: Instant) -> Result<(), String> {
         self.wait_for_counts(names, deadline, |open| open == Some(0)).await
     }
 
-    /// Waits until `accepts` is true for each balancer's count. A count is `None` until that balancer acts on this step.
+    /// Waits until `accepts` is true for each balancer's count of open requests to `names`. A count is `None` until the
+    /// balancer has applied the current step of the drain.
     async fn wait_for_counts(
         &self,
         names: &[AppName],
@@ -304,6 +329,7 @@ impl Offering {
             let remaining = deadline.saturating_duration_since(Instant::now());
             let report = self.gossip.wait_for_feedback(remaining).await;
             let open_here = self.own_feedback().and_then(|own| own.open);
+
             let is_done = |report: &JoinReport| {
                 accepts(open_here) && report.feedback.values().all(|feedback| accepts(feedback.open_at(names)))
             };
@@ -320,21 +346,22 @@ impl Offering {
         }
     }
 
-    /// Returns this node's feedback to itself. Returns `None` if that is about an earlier offer.
+    /// Returns this node's feedback about its own applications, or `None` if it does not yet cover the current offer. A
+    /// node that serves no clients reports that nothing is open.
     pub(super) fn own_feedback(&self) -> Option<OfferFeedback> {
         let Some(own) = &self.own_feedback else {
             return Some(OfferFeedback { open: Some(0), ..OfferFeedback::default() });
         };
+
         let (offer, feedback) = own.get()?;
         let is_counted = |report: &LocalAppReport| offer.apps.contains(&(report.app.clone(), report.state));
         self.published.reports.get().iter().all(is_counted).then_some(feedback)
     }
 
-    /// Waits until the applications with these names are healthy, or all without names, and offers them again. Those
-    /// that are drained until `scrimp undrain` stay so.
+    /// Waits until the applications in `names`, or all if it is empty, are healthy, and offers them again. Applications
+    /// with a persistent drain stay drained.
     ///
-    /// # Errors
-    /// If an application is not healthy within `limit`. The other applications are offered all the same.
+    /// If an application is not healthy within `limit`. The other applications are offered anyway.
     pub async fn undrain(&self, names: &[AppName], limit: Duration) -> Result<String, String> {
         let deadline = Instant::now() + limit;
         let persistent = self.drains.persistent.get();
@@ -352,6 +379,7 @@ impl Offering {
             let text = notice.text.unwrap_or_default();
             return Ok(format!("the applications are offered again when the termination notice is withdrawn ({text})"));
         }
+
         let text = if names.is_empty() {
             "the applications are offered again".to_owned()
         } else {
@@ -361,6 +389,8 @@ impl Offering {
         if let Some(failure) = failure {
             return Err(format!("{failure}; it is offered as soon as it responds"));
         }
+
+        // Report success only once the offer shows the applications as healthy, and the balancers have applied it.
         let is_starting = |report: &LocalAppReport| report.state == AppState::Starting && is_named(&report.app.name);
         let mut offered = self.offered();
         let _ = timeout_at(deadline, offered.wait_for(|reports| !reports.iter().any(is_starting))).await;
@@ -368,10 +398,9 @@ impl Offering {
         Ok(text)
     }
 
-    /// Waits until the applications that `is_named` pass their health checks.
+    /// Waits until the applications that `is_named` selects pass their health checks.
     ///
-    /// # Errors
-    /// If one does not at the `deadline`. The text names it.
+    /// If an application still fails at the `deadline`. The message reports which one, and why.
     pub async fn wait_until_healthy(
         &self,
         is_named: impl Fn(&AppName) -> bool,
@@ -380,8 +409,9 @@ impl Offering {
         let apps = self.apps.get();
         let targets = apps.running.iter().chain(&apps.containers).filter(|app| is_named(&app.app.name)).map(target);
         let targets: Vec<_> = targets.filter(|target| target.check != Check::None).collect();
+
+        // Probe now instead of using the last report, which may predate a restart of the application.
         let mut failure = None;
-        // The last health check may have been before a restart of the application.
         for target in &targets {
             let advertised = self.gossip.roster.get().this_node().map(|me| me.address.ip());
             while let Err(reason) = scrimp_health::probe(target, advertised, PROBE_TIMEOUT).await {
@@ -392,16 +422,18 @@ impl Offering {
                 sleep(POLL_INTERVAL).await;
             }
         }
+
         failure.map_or(Ok(()), Err)
     }
 
-    /// Ends a pause of the applications with these names at once, or of all without names.
+    /// Ends the temporary drain of the applications in `names`, or of all if it is empty, without waiting for their
+    /// health checks. Persistent drains stay in effect.
     pub async fn resume(&self, names: &[AppName]) {
         self.drains.current.send_modify(|overrides| overrides.reset(names, &self.drains.persistent.get()));
         self.publish().await;
     }
 
-    /// Waits until all balancers act on the newest offer, for at most 2 s.
+    /// Waits until all balancers have applied the newest offer, for at most 2 s.
     pub async fn wait_until_confirmed(&self) {
         let _ = self.gossip.wait_for_feedback(CONFIRM_TIMEOUT).await;
     }

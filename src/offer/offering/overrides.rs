@@ -1,4 +1,4 @@
-//! The states that a drain gives to applications, instead of those of their health checks. This module does no I/O.
+//! The drain states that override the results of the health checks. This module does no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,7 +7,7 @@ use scrimp_model::name::AppName;
 
 /// A state for all applications, with exceptions by name. `None` leaves the state to the health check.
 ///
-/// In all methods, an empty list of names stands for all applications, also for future ones.
+/// In all methods, an empty list of names means all applications, including future ones.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Overrides {
     all: Option<AppState>,
@@ -19,7 +19,8 @@ impl Overrides {
         self.named.get(name).copied().unwrap_or(self.all)
     }
 
-    /// Whether the application has a state of its own. It may be gone for a moment, as a container that is replaced.
+    /// Returns whether the application is listed by name. That stays true while it is briefly missing from the node,
+    /// for example while its container is replaced.
     pub(super) fn knows(&self, name: &AppName) -> bool {
         self.named.contains_key(name)
     }
@@ -35,6 +36,8 @@ impl Overrides {
         for name in names {
             self.named.insert(name.clone(), next(self.of(name)));
         }
+
+        // Keep only real exceptions, so that equal overrides compare as equal.
         self.named.retain(|_, state| *state != self.all);
     }
 
@@ -48,7 +51,8 @@ impl Overrides {
         }
     }
 
-    /// Lists which applications are drained, in lines like `drained web`. After `drained *`, they are like `serving db`.
+    /// Returns the content of the state file, with lines like `drained web`. If the first line is `drained *`, the
+    /// exceptions follow as lines like `serving db`.
     pub(super) fn to_text(&self) -> String {
         let mut text = String::new();
         if self.all.is_some() {
@@ -60,7 +64,8 @@ impl Overrides {
         text + "end\n"
     }
 
-    /// Reads the result of [`Overrides::to_text`]. Fails without its line `end`.
+    /// Parses the result of [`Overrides::to_text`]. Fails if the line `end` is missing, which means that the file is
+    /// truncated.
     pub(super) fn from_text(text: &str) -> Result<Self, String> {
         let is_complete = text.lines().any(|line| line.split(' ').next() == Some("end"));
         if !is_complete {
@@ -94,7 +99,8 @@ impl Overrides {
     }
 }
 
-/// Returns the application of a line, or `None` for all, and its state. A later version may add words.
+/// Parses a line of the state file into an application (`None` for all) and its state. Ignores extra words and returns
+/// `None` for an unknown line, because a later version may add both.
 fn parse_line(line: &str) -> Option<(Option<AppName>, Option<AppState>)> {
     let [word @ ("drained" | "serving"), name, ..] = Vec::from_iter(line.split(' '))[..] else { return None };
     let name = if name == "*" { None } else { Some(name.parse().ok()?) };
@@ -131,6 +137,7 @@ mod tests {
     #[test]
     fn format_of_the_drains() {
         use scrimp_model::testing::{Growth, check_text};
+
         let all = Overrides { all: Some(AppState::Draining), named: [("db".parse().unwrap(), None)].into() };
         let round_trip = |text: &str| Some(Overrides::from_text(text).ok()?.to_text());
 
