@@ -56,6 +56,12 @@ const SEARCH_BACKOFF: Backoff = Backoff::new(Duration::from_millis(10), Duration
 /// Poll interval for the end of a program before Linux 5.3, which has no `pidfd_open`.
 const STATUS_INTERVAL: Duration = Duration::from_millis(200);
 
+/// A process that a signal has killed gets this exit status plus the number of the signal, as in a shell.
+const SIGNAL_STATUS_BASE: u8 = 128;
+
+/// The exit status of a process that SIGKILL (9) has killed.
+const KILLED_STATUS: u8 = SIGNAL_STATUS_BASE + 9;
+
 /// Why a program could not be started.
 #[derive(Debug, thiserror::Error)]
 #[error("{}", self.failure())]
@@ -97,13 +103,10 @@ type Outcome = Result<serde_json::Value, WireError>;
 enum WireError {
     /// With a description and a remedy.
     Parts(u8, (String, Option<String>)),
-    /// `scrimp init` has advice of its own for this error and the next.
-    Directory {
-        directory: String,
-    },
-    NotFound {
-        program: String,
-    },
+    /// The program's user cannot enter its directory. Kept distinct, because `scrimp init` adds its own advice.
+    Directory { directory: String },
+    /// The program does not exist. Kept distinct, because `scrimp init` adds its own advice.
+    NotFound { program: String },
 }
 
 impl From<WireError> for CommandError {
@@ -149,7 +152,7 @@ impl CommandError {
                 "run `scrimp restart` when the file is complete",
             ),
             Self::LauncherLost => Failure::new(
-                "the process `scrimp launcher`, which starts the programs, has ended or hangs",
+                "the process `scrimp launcher`, which starts the programs, has exited or hangs",
                 "start the backend again",
             ),
             Self::Obstacle(failure) | Self::FromLauncher(_, failure) => failure.clone(),
@@ -179,7 +182,7 @@ impl CommandError {
 
     fn cannot_become(user: &str) -> Self {
         Self::User(format!(
-            "this process cannot start a program as the user {user}: start the backend anew, as root or with \
+            "this process cannot start a program as the user {user}: restart the backend, as root or with \
              `systemctl restart scrimp-backend`"
         ))
     }
@@ -225,7 +228,7 @@ impl Program {
         ports: Vec<(String, Port)>,
         is_next: bool,
     ) -> Result<Self, CommandError> {
-        launcher.ask(&Request::Start { name: name.clone(), is_next, ports }).map(|id| Self::adopt(launcher, id))
+        launcher.request(&Request::Start { name: name.clone(), is_next, ports }).map(|id| Self::adopt(launcher, id))
     }
 
     /// Returns the program that `launcher` has started as the process `id`.
@@ -238,7 +241,7 @@ impl Program {
 
     /// Returns whether the first process has ended. Without the launcher, it counts as ended with status 1.
     pub(crate) fn has_ended(&mut self) -> bool {
-        self.status = self.status.or_else(|| self.launcher.ask(&Request::Status(self.id)).unwrap_or(Some(1)));
+        self.status = self.status.or_else(|| self.launcher.request(&Request::Status(self.id)).unwrap_or(Some(1)));
         self.status.is_some()
     }
 
@@ -249,13 +252,15 @@ impl Program {
 
     /// Returns whether a process of the program has a socket at the port.
     pub(crate) fn has_port(&self, port: Port) -> bool {
-        self.launcher.ask(&Request::HasPort(self.id, port)).unwrap_or(false)
+        self.launcher.request(&Request::HasPort(self.id, port)).unwrap_or(false)
     }
 
     /// Waits until the first process ends. Returns its exit status, or 128 plus the number of the signal that ended it.
     /// Can be cancelled and called again.
     pub(crate) async fn wait(&mut self) -> u8 {
-        if let Some(pidfd) = self.pidfd.as_ref().filter(|_| self.status.is_none()) {
+        if self.status.is_none()
+            && let Some(pidfd) = &self.pidfd
+        {
             tokio::select! {
                 _ = pidfd.readable() => {}
                 () = self.launcher.wait_until_lost() => {}
@@ -280,17 +285,22 @@ impl Program {
     }
 
     async fn terminate(&mut self, limit: Duration, spares_jobs: bool) -> Remaining {
-        let (deadline, mut round) = (Instant::now() + limit, 0);
+        let deadline = Instant::now() + limit;
+        let mut round = 0;
+
         loop {
             // A later group may belong to a command that cleans up.
             let request = Request::Terminate { id: self.id, spares_jobs: spares_jobs || round > 0 };
-            let remaining = self.launcher.ask(&request).unwrap_or(Remaining::None);
+            let remaining = self.launcher.request(&request).unwrap_or(Remaining::None);
             if remaining == Remaining::None || Instant::now() >= deadline {
                 return remaining;
             }
-            match self.status {
-                None => drop(timeout_at(deadline.min(Instant::now() + SEARCH_INTERVAL), self.wait()).await),
-                Some(_) => sleep(SEARCH_BACKOFF.delay(round)).await,
+
+            if self.status.is_none() {
+                let next_search = deadline.min(Instant::now() + SEARCH_INTERVAL);
+                let _ = timeout_at(next_search, self.wait()).await;
+            } else {
+                sleep(SEARCH_BACKOFF.delay(round)).await;
             }
             round += 1;
         }
@@ -300,19 +310,20 @@ impl Program {
     pub(crate) async fn kill(&mut self) -> u8 {
         let killed = async {
             let mut round = 0;
-            while self.launcher.ask(&Request::Kill(self.id)).unwrap_or(false) {
+            while self.launcher.request(&Request::Kill(self.id)).unwrap_or(false) {
                 sleep(SEARCH_BACKOFF.delay(round)).await;
                 round += 1;
             }
             self.wait().await
         };
-        timeout(KILLED_TIMEOUT, killed).await.unwrap_or(128 + 9)
+
+        timeout(KILLED_TIMEOUT, killed).await.unwrap_or(KILLED_STATUS)
     }
 }
 
 impl Drop for Program {
     fn drop(&mut self) {
-        if self.launcher.ask::<()>(&Request::Release(self.id)).is_ok() {
+        if self.launcher.request::<()>(&Request::Release(self.id)).is_ok() {
             self.launcher.programs.lock().remove(&self.id);
         }
     }
@@ -330,7 +341,8 @@ pub fn exit_status(status: ExitStatus) -> u8 {
 }
 
 fn status_number(code: Option<i32>, signal: Option<i32>) -> u8 {
-    code.or_else(|| signal.map(|signal| 128 + signal)).and_then(|number| u8::try_from(number).ok()).unwrap_or(1)
+    let number = code.or_else(|| signal.map(|signal| i32::from(SIGNAL_STATUS_BASE) + signal));
+    number.and_then(|number| u8::try_from(number).ok()).unwrap_or(1)
 }
 
 /// Describes why `user` could not start the program `name` in `directory`.

@@ -23,25 +23,38 @@ impl Account {
         let create = format!("useradd --system --user-group --create-home {name}");
         let user = users::user(name).ok_or_else(|| format!("there is no user {name}: create it with `{create}`"))?;
         let groups = users::groups_of(name);
-        let is_it = |other: &str| users::user(other).is_some_and(|other| other.id == user.id);
-        let reason = if user.id == 0 {
-            "has all rights".to_owned()
-        } else if is_it("scrimp") || is_it("scrimp-backend") {
-            "runs scrimp itself".to_owned()
-        } else if users::group(GROUP).is_some_and(|group| groups.contains(&group)) {
-            format!("is in the group {GROUP}")
-        } else {
-            let home = users::home(name).unwrap_or_else(|| "/".into());
-            return Ok((user.id != geteuid().as_raw()).then(|| Self { name: name.to_owned(), home, user, groups }));
-        };
-        Err(format!(
-            "the user {name} {reason}, so the program could read the key and use the admin socket: name a user of its \
-             own, such as {PROGRAM_USER}"
-        ))
+
+        if let Some(reason) = why_privileged(&user, &groups) {
+            return Err(format!(
+                "the user {name} {reason}, so the program could read the key and use the admin socket: name a user of its \
+                 own, such as {PROGRAM_USER}"
+            ));
+        }
+        if user.id == geteuid().as_raw() {
+            return Ok(None);
+        }
+
+        let home = users::home(name).unwrap_or_else(|| "/".into());
+        Ok(Some(Self { name: name.to_owned(), home, user, groups }))
     }
 
     /// Returns root, for a file that only root can read.
     pub(super) fn root() -> Self {
         Self { name: "root".to_owned(), home: "/".into(), user: User { id: 0, group: 0 }, groups: Vec::new() }
+    }
+}
+
+/// Returns why `user` could access scrimp's key and admin socket, or `None` if it cannot.
+fn why_privileged(user: &User, groups: &[u32]) -> Option<String> {
+    let has_id_of = |name: &str| users::user(name).is_some_and(|other| other.id == user.id);
+
+    if user.id == 0 {
+        Some("has all permissions".to_owned())
+    } else if has_id_of("scrimp") || has_id_of("scrimp-backend") {
+        Some("runs scrimp itself".to_owned())
+    } else if users::group(GROUP).is_some_and(|group| groups.contains(&group)) {
+        Some(format!("is in the group {GROUP}"))
+    } else {
+        None
     }
 }

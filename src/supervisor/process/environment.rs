@@ -45,8 +45,11 @@ pub(super) fn read_text(path: &Path) -> Result<Option<String>, CommandError> {
 
 /// Returns the text of a file, or `None` if a user other than root can change its path.
 pub(super) fn read_protected_text(path: &Path) -> Result<Option<String>, CommandError> {
-    let read = || changeable_part(path, Untrusted::AllButRoot)?.is_none().then(|| read_regular(path)).transpose();
-    read().map_err(|error| unreadable(path, &error))
+    let fail = |error| unreadable(path, &error);
+    if changeable_part(path, Untrusted::AllButRoot).map_err(fail)?.is_some() {
+        return Ok(None);
+    }
+    read_regular(path).map(Some).map_err(fail)
 }
 
 fn unreadable(path: &Path, error: &io::Error) -> CommandError {
@@ -75,7 +78,9 @@ pub fn parse(text: &str) -> Result<Vec<(String, String)>, usize> {
 
 fn variable(line: &str) -> Option<(String, String)> {
     let (name, value) = line.strip_prefix("export ").unwrap_or(line).split_once('=')?;
-    let (name, value) = (name.trim(), value.trim());
+    let name = name.trim();
+    let value = value.trim();
+
     let value = match value.chars().next() {
         Some(quote @ ('"' | '\'')) => value[1..].strip_suffix(quote)?,
         _ => value,

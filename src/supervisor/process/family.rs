@@ -34,7 +34,9 @@ impl Family {
     /// Marks the process that `spawn` starts. No other thread may start one meanwhile. If a hard limit forbids the mark,
     /// only the first process group is found.
     pub(super) fn begin<E>(spawn: impl FnOnce() -> Result<Child, E>) -> Result<Self, E> {
-        let (before, mark) = (getrlimit(Resource::Locks), fastrand::u64(1 << 32..1 << 62));
+        let before = getrlimit(Resource::Locks);
+        let mark = fastrand::u64(1 << 32..1 << 62);
+
         let _ = setrlimit(Resource::Locks, Rlimit { current: Some(mark), ..before });
         let child = spawn();
         let _ = setrlimit(Resource::Locks, before);
@@ -50,11 +52,12 @@ impl Family {
     /// job is left to its parent.
     pub(super) fn terminate(self, mut terminated: BTreeSet<u32>, spares_jobs: bool) -> (BTreeSet<u32>, Remaining) {
         let groups = self.groups();
-        for (group, _) in groups.iter().filter(|(_, is_job)| !(spares_jobs && **is_job)) {
-            if terminated.insert(*group) {
-                send_signal(*group, Signal::TERM);
-                // A suspended program handles SIGTERM only after it is resumed.
-                send_signal(*group, Signal::CONT);
+        for (&group, &is_job) in &groups {
+            let is_spared = spares_jobs && is_job;
+            if !is_spared && terminated.insert(group) {
+                send_signal(group, Signal::TERM);
+                // Resume the group too: a suspended process does not handle SIGTERM.
+                send_signal(group, Signal::CONT);
             }
         }
         terminated.retain(|group| groups.contains_key(group));
@@ -70,17 +73,21 @@ impl Family {
     pub(super) fn kill(self) -> bool {
         send_signal(self.first, Signal::KILL);
         let groups = self.groups();
-        groups.keys().for_each(|group| send_signal(*group, Signal::KILL));
+        for group in groups.keys() {
+            send_signal(*group, Signal::KILL);
+        }
         !groups.is_empty()
     }
 
     /// Call this with the permissions of the program's user.
     fn members(self) -> impl Iterator<Item = (Process, Stat)> {
-        let first = self.first;
-        let all = procfs::processes().filter_map(|process| process.stat().map(|stat| (process, stat)));
-        // Another user can copy the mark. Only a program of root can have processes of other users.
+        let processes = procfs::processes().filter_map(|process| process.stat().map(|stat| (process, stat)));
+        let related = processes
+            .filter(move |(process, stat)| stat.group == self.first || process.lock_limit() == Some(self.mark));
+
+        // Ignore processes of other users, which could have copied the mark. The exception is a program that runs as
+        // root, because it can start processes as any user.
         let user = geteuid();
-        let related = all.filter(move |(process, stat)| stat.group == first || process.lock_limit() == Some(self.mark));
         related.filter(move |(process, _)| user.is_root() || process.user() == Some(user.as_raw()))
     }
 
@@ -89,8 +96,8 @@ impl Family {
         let members: BTreeMap<u32, Stat> = self.members().map(|(process, stat)| (process.id(), stat)).collect();
         let mut groups = BTreeMap::new();
         for stat in members.values() {
-            *groups.entry(stat.group).or_default() |=
-                members.get(&stat.parent).is_some_and(|parent| parent.group != stat.group);
+            let is_job = members.get(&stat.parent).is_some_and(|parent| parent.group != stat.group);
+            *groups.entry(stat.group).or_default() |= is_job;
         }
         groups
     }
@@ -111,7 +118,9 @@ fn send_signal(group: u32, signal: Signal) {
 
 /// Kills the process groups of programs whose launcher is lost, as far as this process may. Returns whether a process is left.
 pub(crate) fn kill_orphans(groups: &[u32]) -> bool {
-    groups.iter().for_each(|group| send_signal(*group, Signal::KILL));
+    for group in groups {
+        send_signal(*group, Signal::KILL);
+    }
     procfs::processes().filter_map(|process| process.stat()).any(|stat| groups.contains(&stat.group))
 }
 
@@ -121,8 +130,8 @@ pub(super) struct OomScore(Option<(File, i32)>);
 impl OomScore {
     pub(super) fn open() -> Self {
         let open = || {
-            let (mut file, mut text) =
-                (File::options().read(true).write(true).open("/proc/self/oom_score_adj").ok()?, String::new());
+            let mut file = File::options().read(true).write(true).open("/proc/self/oom_score_adj").ok()?;
+            let mut text = String::new();
             file.read_to_string(&mut text).ok()?;
             Some((file, text.trim().parse().ok()?))
         };
@@ -132,7 +141,10 @@ impl OomScore {
     /// Makes the kernel kill the process that `spawn` starts before scrimp, when memory runs out.
     pub(super) fn raised<T>(&self, spawn: impl FnOnce() -> T) -> T {
         let Some((file, own)) = &self.0 else { return spawn() };
-        let set = |value: i32| drop(file.write_at(value.to_string().as_bytes(), 0));
+        let set = |value: i32| {
+            let _ = file.write_at(value.to_string().as_bytes(), 0);
+        };
+
         set(OOM_SCORE_MAX.min(own + OOM_SCORE_STEP));
         let child = spawn();
         set(*own);

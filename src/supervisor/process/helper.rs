@@ -54,7 +54,8 @@ pub(super) enum Task {
     Kill(Family),
 }
 
-type Order = (Account, Task);
+/// The input of a helper: the user to change to, and the task to do as that user.
+type HelperRequest = (Account, Task);
 
 impl Task {
     /// Whether the helper needs the user as its real one. Otherwise no program can send it a signal, and so escape its stop.
@@ -82,9 +83,9 @@ impl Task {
     pub(super) fn run<T: DeserializeOwned>(self, account: Option<&Account>) -> Result<T, CommandError> {
         let value = match account {
             Some(account) => {
-                let (child, result) = ask(account, &self, [Stdio::null(), Stdio::null()])?;
-                dismiss(child, account, &self);
-                result.unwrap_or_else(|| Err(failed(io::Error::other("it was killed"))))?
+                let (child, reply) = spawn_helper(account, &self, [Stdio::null(), Stdio::null()])?;
+                kill_helper(child, account, &self);
+                reply.unwrap_or_else(|| Err(failed(io::Error::other("it was killed"))))?
             }
             None => users::run_unprivileged(|| self.perform()).map_err(failed)??,
         };
@@ -106,36 +107,38 @@ pub(super) fn start(
         return spawned.and_then(|child| child).map_err(|error| spec.explain(error));
     };
     let task = Task::Start(spec.clone(), ports.to_vec());
-    match ask(account, &task, streams.map(Stdio::from))? {
-        (child, Some(Err(error))) => {
-            dismiss(child, account, &task);
-            Err(error)
-        }
-        (child, _) => Ok(child),
+    let (child, reply) = spawn_helper(account, &task, streams.map(Stdio::from))?;
+    if let Some(Err(error)) = reply {
+        kill_helper(child, account, &task);
+        return Err(error);
     }
+    Ok(child)
 }
 
 /// `None` if the helper has closed its socket without a result.
 type Reply = Option<Result<Value, CommandError>>;
 
-fn ask(account: &Account, task: &Task, [output, errors]: [Stdio; 2]) -> Result<(Child, Reply), CommandError> {
-    let order = serde_json::to_vec(&(account, task)).map_err(failed)?;
+/// Starts a helper for `task`, and waits for its reply. The caller must reap the returned process.
+fn spawn_helper(account: &Account, task: &Task, [output, errors]: [Stdio; 2]) -> Result<(Child, Reply), CommandError> {
+    let request = serde_json::to_vec(&(account, task)).map_err(failed)?;
     let (socket, other) = UnixStream::pair().map_err(failed)?;
     let mut command = Command::new("/proc/self/exe");
     command.arg0("scrimp").arg("helper").env_clear().stdin(OwnedFd::from(other)).stdout(output).stderr(errors);
     let child = command.spawn().map_err(failed)?;
     // The command has a copy of the helper's end of the socket.
     drop(command);
-    let reply = match exchange(socket, &order, &child) {
+
+    let reply = match exchange(socket, &request, &child) {
         Ok(bytes) => serde_json::from_slice::<Outcome>(&bytes).ok().map(|outcome| outcome.map_err(CommandError::from)),
         Err(error) => Some(Err(failed(error))),
     };
     Ok((child, reply))
 }
 
-fn exchange(mut socket: UnixStream, order: &[u8], child: &Child) -> io::Result<Vec<u8>> {
+/// Sends `request` to the helper `child`, and reads its reply until EOF. Fails if the helper is suspended or too slow.
+fn exchange(mut socket: UnixStream, request: &[u8], child: &Child) -> io::Result<Vec<u8>> {
     let deadline = Instant::now() + TIMEOUT;
-    socket.write_all(order)?;
+    socket.write_all(request)?;
     socket.shutdown(Shutdown::Write)?;
     socket.set_read_timeout(Some(CHECK_INTERVAL))?;
     let mut bytes = Vec::new();
@@ -154,8 +157,9 @@ fn exchange(mut socket: UnixStream, order: &[u8], child: &Child) -> io::Result<V
     }
 }
 
-/// Ends a helper, and reaps it in the background: it may hang in the kernel.
-fn dismiss(mut child: Child, account: &Account, task: &Task) {
+/// Kills a helper, and reaps it on a background thread, because it may hang in the kernel.
+fn kill_helper(mut child: Child, account: &Account, task: &Task) {
+    // This process may not signal a helper that has changed its real user. A second helper kills it as that user.
     if child.kill().is_err() && task.needs_real_user() {
         let _ = Task::Kill(Family::of_group(child.id())).run::<bool>(Some(account));
     }
@@ -172,8 +176,9 @@ fn failed(error: impl Into<io::Error>) -> CommandError {
 /// If it was not started by scrimp.
 pub fn serve() -> io::Result<()> {
     let mut socket = UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
-    let (account, task): Order = serde_json::from_reader(io::BufReader::new(&socket))?;
-    // In a session of its own, a program cannot join the process group of the launcher or of another program.
+    let (account, task): HelperRequest = serde_json::from_reader(io::BufReader::new(&socket))?;
+
+    // Start a new session, so that the program cannot join the process group of the launcher or of another program.
     setsid()?;
     let changed = users::change_to(&account.user, &account.groups, task.needs_real_user());
     let result = changed.map_err(|_| CommandError::cannot_become(&account.name)).and_then(|()| task.perform());

@@ -48,9 +48,12 @@ use super::{CommandError, Outcome, watched};
 const PACKET_BYTES: usize = 96 * 1024;
 /// Room for the sockets in one packet. Each `[[use]]` has at most two.
 const CONTROL_BYTES: usize = rustix::cmsg_space!(ScmRights(2 * USES_MAX));
-/// Timeout for an answer. It takes milliseconds, unless a file system hangs. The node waits meanwhile.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(20);
-/// Timeout for the end of a program's output. A program that still runs keeps the pipe open.
+
+/// Timeout for the launcher's response, during which the node blocks. A response takes milliseconds, unless a file
+/// system hangs.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// Timeout for a program's output pipe to close. It is needed because a program that still runs keeps the pipe open.
 const OUTPUT_TIMEOUT: Duration = Duration::from_millis(300);
 const OUTPUT_INTERVAL: Duration = Duration::from_millis(10);
 
@@ -99,8 +102,8 @@ pub(super) enum Remaining {
     Spared,
 }
 
-/// The number of the request, and its result.
-type Answer = (u64, Outcome);
+/// A response of the launcher: the id of the request, and its result.
+type Response = (u64, Outcome);
 
 /// The node's connection to its launcher. When it closes, the launcher kills its programs and ends.
 #[derive(Debug)]
@@ -122,7 +125,9 @@ impl Launcher {
     /// # Errors
     /// If the launcher cannot start, or the capabilities stay.
     pub fn separate_privileges() -> Result<Option<Arc<Self>>, CommandError> {
-        let launcher = (users::can_change_user() && !geteuid().is_root()).then(Self::start).transpose()?;
+        let needs_launcher_now = users::can_change_user() && !geteuid().is_root();
+        let launcher = if needs_launcher_now { Some(Self::start()?) } else { None };
+
         users::drop_capabilities().map_err(|error| CommandError::Other("the backend".to_owned(), error))?;
         Ok(launcher)
     }
@@ -155,17 +160,22 @@ impl Launcher {
     fn connect(socket: OwnedFd) -> io::Result<Arc<Self>> {
         // Otherwise each process of the same user can read this one's environment and memory. This also ends core dumps.
         set_dumpable_behavior(DumpableBehavior::NotDumpable)?;
-        set_socket_timeout(&socket, Timeout::Recv, Some(ANSWER_TIMEOUT))?;
-        let (copy, lost) = (watched(socket.try_clone()?)?, CancellationToken::new());
-        let ended = lost.clone();
-        let watcher = tokio::spawn(async move {
-            while let Ok(mut event) = copy.readable().await
-                && !event.ready().is_read_closed()
-            {
-                event.clear_ready();
-            }
-            ended.cancel();
-        });
+        set_socket_timeout(&socket, Timeout::Recv, Some(RESPONSE_TIMEOUT))?;
+
+        let lost = CancellationToken::new();
+        let watcher = {
+            let socket = watched(socket.try_clone()?)?;
+            let lost = lost.clone();
+            tokio::spawn(async move {
+                while let Ok(mut event) = socket.readable().await
+                    && !event.ready().is_read_closed()
+                {
+                    event.clear_ready();
+                }
+                lost.cancel();
+            })
+        };
+
         Ok(Arc::new(Self {
             socket: Mutex::new(Some(socket)),
             lost,
@@ -194,7 +204,7 @@ impl Launcher {
     }
 
     pub(crate) fn version(&self) -> Option<String> {
-        self.ask(&Request::Version).ok()
+        self.request(&Request::Version).ok()
     }
 
     /// Checks that a program could start, and reads its variables. Its earlier settings stay in use until
@@ -203,27 +213,27 @@ impl Launcher {
     /// # Errors
     /// The first obstacle, with its remedy.
     pub fn read(&self, program: &ProgramConfig) -> Result<bool, CommandError> {
-        self.ask(&Request::Read(program.name.clone(), program.process.clone()))
+        self.request(&Request::Read(program.name.clone(), program.process.clone()))
     }
 
     /// Whether the last [`Launcher::read`] has found the settings that are in use.
     pub(crate) fn is_unchanged(&self, name: &ProgramName) -> bool {
-        self.ask(&Request::IsUnchanged(name.clone())).unwrap_or(false)
+        self.request(&Request::IsUnchanged(name.clone())).unwrap_or(false)
     }
 
     /// Uses the settings from [`Launcher::read`] for all further starts.
     pub(crate) fn keep(&self, name: &ProgramName) {
-        let _ = self.ask::<()>(&Request::Keep(name.clone()));
+        let _ = self.request::<()>(&Request::Keep(name.clone()));
     }
 
     /// Returns the release that a start runs. With `is_next`, it is that of the last [`Launcher::read`].
     pub(crate) fn release(&self, program: &ProgramConfig, is_next: bool) -> Option<Release> {
         let request = Request::DirectoryName { name: program.name.clone(), is_next };
-        program.release.clone().or_else(|| self.ask::<Option<String>>(&request).ok()??.parse().ok())
+        program.release.clone().or_else(|| self.request::<Option<String>>(&request).ok()??.parse().ok())
     }
 
     pub(crate) fn forget(&self, name: &ProgramName) {
-        let _ = self.ask::<()>(&Request::Forget(name.clone()));
+        let _ = self.request::<()>(&Request::Forget(name.clone()));
     }
 
     /// Returns the last lines of the program that the last restart has started. Waits for at most 300 ms until all its
@@ -231,7 +241,7 @@ impl Launcher {
     pub(crate) async fn last_lines(&self, name: &ProgramName) -> Vec<String> {
         let deadline = Instant::now() + OUTPUT_TIMEOUT;
         loop {
-            let (is_open, lines): (bool, _) = self.ask(&Request::Output(name.clone())).unwrap_or_default();
+            let (is_open, lines): (bool, _) = self.request(&Request::Output(name.clone())).unwrap_or_default();
             if !is_open || Instant::now() >= deadline {
                 return lines;
             }
@@ -241,31 +251,52 @@ impl Launcher {
 
     /// Makes the launcher keep the ports of `[[use]]` until it has killed the programs, in case this process dies.
     pub fn hold(&self, sockets: &[BorrowedFd<'_>]) {
-        let _ = self.ask_with::<()>(&Request::Hold, sockets);
+        let _ = self.request_with::<()>(&Request::Hold, sockets);
     }
 
-    pub(super) fn ask<T: DeserializeOwned>(&self, request: &Request) -> Result<T, CommandError> {
-        self.ask_with(request, &[])
+    pub(super) fn request<T: DeserializeOwned>(&self, request: &Request) -> Result<T, CommandError> {
+        self.request_with(request, &[])
     }
 
-    fn ask_with<T: DeserializeOwned>(&self, request: &Request, sockets: &[BorrowedFd<'_>]) -> Result<T, CommandError> {
-        let number = fastrand::u64(..);
-        let packet = serde_json::to_vec(&(number, request)).ok().filter(|packet| packet.len() <= PACKET_BYTES);
+    /// Sends `request` with `sockets` attached, and blocks until the response arrives. Without a valid response, the
+    /// launcher counts as lost from then on.
+    fn request_with<T: DeserializeOwned>(
+        &self,
+        request: &Request,
+        sockets: &[BorrowedFd<'_>],
+    ) -> Result<T, CommandError> {
+        let id = fastrand::u64(..);
+        let packet = serde_json::to_vec(&(id, request)).ok().filter(|packet| packet.len() <= PACKET_BYTES);
         let packet = packet.ok_or_else(|| CommandError::Config("the command is too long: use a script".to_owned()))?;
         let socket = self.socket.lock();
-        let exchange = |socket: &OwnedFd| {
-            send(socket, &packet, sockets).ok()?;
-            // A new node that has failed to take over may have left an answer behind.
-            let mut answers = std::iter::from_fn(|| serde_json::from_slice::<Answer>(&receive(socket)?.0).ok());
-            match answers.find(|(of, _)| *of == number)?.1 {
-                Ok(value) => serde_json::from_value(value).ok().map(Ok),
-                Err(error) => Some(Err(error.into())),
-            }
+        if let Some(socket) = socket.as_ref()
+            && !self.lost.is_cancelled()
+            && send(socket, &packet, sockets).is_ok()
+            && let Some(result) = receive_result(socket, id)
+        {
+            return result;
+        }
+
+        self.lost.cancel();
+        Err(CommandError::LauncherLost)
+    }
+}
+
+/// Receives the result of the request `id`. Returns `None` after a timeout, a closed connection or an invalid response.
+fn receive_result<T: DeserializeOwned>(socket: &OwnedFd, id: u64) -> Option<Result<T, CommandError>> {
+    loop {
+        let (packet, _) = receive(socket)?;
+        let (response_id, outcome): Response = serde_json::from_slice(&packet).ok()?;
+
+        // Skip responses to other requests. A new process may have left one behind in an upgrade that failed.
+        if response_id != id {
+            continue;
+        }
+
+        return match outcome {
+            Ok(value) => serde_json::from_value(value).ok().map(Ok),
+            Err(error) => Some(Err(error.into())),
         };
-        socket.as_ref().filter(|_| !self.lost.is_cancelled()).and_then(exchange).unwrap_or_else(|| {
-            self.lost.cancel();
-            Err(CommandError::LauncherLost)
-        })
     }
 }
 
@@ -298,7 +329,9 @@ mod tests {
     #[test]
     fn format_of_the_launcher() {
         use scrimp_model::testing::{add_fixture, check_json};
-        let (name, port) = (|| "shop".parse::<ProgramName>().unwrap(), Port::new(8080).unwrap());
+
+        let name = || "shop".parse::<ProgramName>().unwrap();
+        let port = Port::new(8080).unwrap();
         let process = ProcessConfig {
             command: vec!["serve".into()],
             directory: Some("/srv".into()),
@@ -327,10 +360,10 @@ mod tests {
             CommandError::Directory("no".into()),
             CommandError::NotFound("serve".into()),
         ];
-        let answers: [Answer; 3] = errors.map(|error| (1, Err(error.into())));
-        let all = serde_json::to_vec(&(requests, answers, [Remaining::None, Remaining::Terminated, Remaining::Spared]))
-            .unwrap();
-        add_fixture("launcher.json", &all);
-        check_json::<(Vec<Request>, Vec<Answer>, Vec<Remaining>)>("launcher.json");
+        let responses: [Response; 3] = errors.map(|error| (1, Err(error.into())));
+        let remaining = [Remaining::None, Remaining::Terminated, Remaining::Spared];
+
+        add_fixture("launcher.json", &serde_json::to_vec(&(requests, responses, remaining)).unwrap());
+        check_json::<(Vec<Request>, Vec<Response>, Vec<Remaining>)>("launcher.json");
     }
 }

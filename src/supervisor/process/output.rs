@@ -35,18 +35,22 @@ impl Output {
     /// Returns the standard output and the standard error for the program `name`. With `is_captured`, both lead through
     /// this value, except an output that is a terminal. On a pipe, most programs would hold their lines back.
     pub(super) fn streams(&self, name: &str, is_captured: bool) -> io::Result<[OwnedFd; 2]> {
-        let is_same = identity(io::stdout()) == identity(io::stderr());
-        // A copy of the descriptor needs no lock that the log also takes.
-        let mut errors = match log::is_journal().then(|| journal_stream(name)) {
-            Some(Ok(stream)) => stream,
-            _ => io::stderr().as_fd().try_clone_to_owned()?,
+        let have_same_destination = identity(io::stdout()) == identity(io::stderr());
+
+        // Write to a duplicate of the file descriptor instead of `io::stderr()`, whose lock the log also needs.
+        let mut errors = if log::is_journal()
+            && let Ok(stream) = journal_stream(name)
+        {
+            stream
+        } else {
+            io::stderr().as_fd().try_clone_to_owned()?
         };
         if is_captured {
             errors = self.pipe_to(errors)?.into();
         }
         let mut output = io::stdout().as_fd().try_clone_to_owned()?;
-        if is_same && !output.is_terminal() {
-            // With one stream for both, the lines keep their order.
+        if have_same_destination && !output.is_terminal() {
+            // Share one stream between standard output and standard error, so that their lines keep their order.
             output = errors.try_clone()?;
         } else if is_captured && !output.is_terminal() {
             output = self.pipe_to(output)?.into();
@@ -81,7 +85,7 @@ impl Output {
                 Ok(0) | Err(_) => return,
                 Ok(count) => {
                     self.keep(&buffer[..count]);
-                    pass_on(&buffer[..count], to);
+                    forward(&buffer[..count], to);
                 }
             }
         }
@@ -125,8 +129,8 @@ fn identity(file: impl AsFd) -> Option<(u64, u64)> {
     fstat(file).ok().map(|stat| (stat.st_dev, stat.st_ino))
 }
 
-/// Writes `bytes`, or drops them if that is not possible. A full disk must not stop the program.
-fn pass_on(mut bytes: &[u8], mut to: &File) {
+/// Writes `bytes`, and discards them on an error: a full disk must not stop the program.
+fn forward(mut bytes: &[u8], mut to: &File) {
     while !bytes.is_empty() {
         match to.write(bytes) {
             Ok(count @ 1..) => bytes = &bytes[count..],

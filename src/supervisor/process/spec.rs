@@ -98,8 +98,10 @@ impl ProcessSpec {
             variables.extend([("HOME".into(), home.into()), ("USER".into(), name.into())]);
             variables.push(("LOGNAME".into(), name.into()));
         }
-        let of_site = || config.site_variables.iter().find(|file| !matches!(file.try_exists(), Ok(false)));
-        if let Some(file) = config.environment_file.as_ref().or_else(of_site) {
+
+        // Use the first of the site's files that may exist, so that an inaccessible file is reported and not skipped.
+        let site_file = || config.site_variables.iter().find(|file| !matches!(file.try_exists(), Ok(false)));
+        if let Some(file) = config.environment_file.as_ref().or_else(site_file) {
             let read = environment::read(file, account.as_ref())?;
             variables.extend(read.into_iter().map(|(name, value)| (name.into(), value.into())));
         }
@@ -110,8 +112,11 @@ impl ProcessSpec {
 
     /// Returns the command. Call this with the permissions of the program's user.
     pub(super) fn command(&self, ports: &[(String, Port)]) -> Result<Command, CommandError> {
-        let (executable, directory) = (self.config.executable(), self.directory()?);
-        // An absolute path through the link must lead to the same release.
+        let executable = self.config.executable();
+        let directory = self.directory()?;
+
+        // If the executable's path starts with the configured directory, which may be a link, use the pinned release
+        // for it too. Otherwise the executable could come from another release than the working directory.
         let in_release =
             || Some(directory.as_ref()?.join(executable.strip_prefix(self.config.directory.as_ref()?).ok()?));
         let mut command = Command::new(in_release().as_deref().unwrap_or(executable));
@@ -139,9 +144,10 @@ impl ProcessSpec {
     pub(super) fn directory(&self) -> Result<Option<PathBuf>, CommandError> {
         let release = self.release.as_ref().map(Path::new).filter(|release| release.exists());
         let Some(directory) = release.or(self.config.directory.as_deref()) else { return Ok(None) };
-        // The dot needs a directory, and the permission to enter it.
-        let real = access(directory.join("."), Access::EXEC_OK).map_err(io::Error::from);
-        real.and_then(|()| directory.canonicalize()).map(Some).map_err(|error| {
+
+        // Appending "." makes the check fail unless the path is a directory that this user may enter.
+        let can_enter = access(directory.join("."), Access::EXEC_OK).map_err(io::Error::from);
+        can_enter.and_then(|()| directory.canonicalize()).map(Some).map_err(|error| {
             let shown = directory.display();
             CommandError::Directory(match error.kind() {
                 io::ErrorKind::PermissionDenied => format!(

@@ -74,7 +74,7 @@ journalctl -u scrimp-backend | grep 'shop is in /srv/shop/1'
 # A wrong [program] changes nothing.
 cp $config /tmp/right
 wrong() { sed "$1" /tmp/right > $config; refused "nothing has changed: .*$2"; }
-wrong 's/user = "shop"/user = "root"/' 'the user root has all rights'
+wrong 's/user = "shop"/user = "root"/' 'the user root has all permissions'
 wrong 's/user = "shop"/user = "scrimp"/' 'runs scrimp itself'
 useradd --groups scrimp alice
 wrong 's/user = "shop"/user = "alice"/' 'is in the group scrimp'

@@ -24,7 +24,7 @@ use scrimp_sys::program::inherited_variables;
 use serde_json::{Value, json};
 use tokio::signal::unix::{SignalKind, signal};
 
-use super::{Answer, Remaining, Request, receive, send};
+use super::{Remaining, Request, Response, receive, send};
 use crate::process::account::Account;
 use crate::process::family::{Family, OomScore};
 use crate::process::helper::{self, Task};
@@ -36,10 +36,12 @@ use crate::process::{CommandError, status_number};
 const RUNS_MAX: usize = 16;
 /// Maximum number of names. Removed programs count until they have ended.
 const NAMES_MAX: usize = 2 * PROGRAMS_MAX;
-/// How long to wait for the last answer after the node has ended. A start takes milliseconds, unless it hangs.
-const LAST_ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Maximum number of searches for the processes of a program at the end. They may fork meanwhile.
+/// Timeout for the request in progress after the node has exited. It may be starting a program that must be killed too.
+const LAST_REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Maximum number of attempts to kill the programs when the launcher exits. One may not be enough, because a process
+/// can fork between being found and being killed.
 const KILLS_MAX: usize = 20;
 
 /// Reads the programs in the configuration: see [`scrimp_config::processes`].
@@ -64,20 +66,25 @@ pub fn serve(read: ReadProcesses) -> io::Result<()> {
     let kinds = [SignalKind::terminate(), SignalKind::interrupt(), SignalKind::hangup()];
     let kinds = kinds.into_iter().chain([SignalKind::user_defined1(), SignalKind::user_defined2()]);
     let _ignored = kinds.map(signal).collect::<io::Result<Vec<_>>>()?;
-    let (server, requests) = (Server::new(read, oom_score), socket.try_clone()?);
+
+    // Keep a reference to the held sockets, so that they close only after the programs have been killed.
+    let server = Server::new(read, oom_score);
     let runs = server.runs.clone();
     let _ports = Arc::clone(&server.ports);
-    // An answer can hang, so another thread gives them. This one only waits until the connection closes.
-    let (done, answered) = mpsc::channel();
+
+    // A request can block, so a second thread handles them. This thread only waits for the connection to close.
+    let requests = socket.try_clone()?;
+    let (done, finished) = mpsc::channel();
     thread::Builder::new().spawn(move || {
         server.run(&requests);
         let _ = done.send(());
     })?;
     let _ = retry_on_intr(|| poll(&mut [PollFd::new(&socket, PollFlags::RDHUP)], None));
-    let _ = answered.recv_timeout(LAST_ANSWER_TIMEOUT);
-    let mut left: Vec<Run> = runs.lock().values().cloned().collect();
+    let _ = finished.recv_timeout(LAST_REQUEST_TIMEOUT);
+
+    let mut alive: Vec<Run> = runs.lock().values().cloned().collect();
     for _ in 0..KILLS_MAX {
-        left.retain(Run::kill);
+        alive.retain(Run::kill);
     }
     Ok(())
 }
@@ -85,7 +92,7 @@ pub fn serve(read: ReadProcesses) -> io::Result<()> {
 struct Server {
     read: ReadProcesses,
     oom_score: OomScore,
-    programs: BTreeMap<ProgramName, Known>,
+    programs: BTreeMap<ProgramName, ProgramEntry>,
     runs: Runs,
     /// The released programs that may still have a process.
     dying: Vec<Run>,
@@ -95,7 +102,8 @@ struct Server {
 
 /// The settings of a program.
 #[derive(Default)]
-struct Known {
+struct ProgramEntry {
+    /// The settings in use.
     current: Option<ProcessSpec>,
     /// The settings that a restart is trying.
     next: Option<ProcessSpec>,
@@ -103,7 +111,14 @@ struct Known {
     output: Output,
 }
 
-/// The runs by process id. Do nothing that can hang while the table is locked.
+impl ProgramEntry {
+    /// Returns the settings that a restart is trying if `is_next`, and otherwise those in use.
+    fn spec(&self, is_next: bool) -> Option<&ProcessSpec> {
+        if is_next { self.next.as_ref() } else { self.current.as_ref() }
+    }
+}
+
+/// The runs by process id. Never block while holding the lock: the main thread needs it to kill the programs.
 type Runs = Arc<Mutex<BTreeMap<u32, Run>>>;
 
 /// A program that was not released yet. It is not reaped before, so no other process can get the id of its group.
@@ -121,8 +136,8 @@ impl Run {
     fn status(&self, options: WaitIdOptions) -> Option<u8> {
         let first = Pid::from_raw(self.family.first.cast_signed())?;
         let options = options | WaitIdOptions::EXITED | WaitIdOptions::NOHANG;
-        let ended = retry_on_intr(|| waitid(WaitId::Pid(first), options)).ok()??;
-        Some(status_number(ended.exit_status(), ended.terminating_signal()))
+        let exit = retry_on_intr(|| waitid(WaitId::Pid(first), options)).ok()??;
+        Some(status_number(exit.exit_status(), exit.terminating_signal()))
     }
 
     fn terminate(&mut self, spares_jobs: bool) -> Remaining {
@@ -157,7 +172,7 @@ impl Server {
 
     fn run(mut self, socket: &OwnedFd) {
         while let Some((packet, sockets)) = receive(socket)
-            && let Ok((number, request)) = serde_json::from_slice(&packet)
+            && let Ok((id, request)) = serde_json::from_slice(&packet)
         {
             // A kill fails while no process can start. So it is repeated before anything else.
             self.reap();
@@ -165,13 +180,11 @@ impl Server {
             if matches!(request, Some(Request::Hold)) {
                 *self.ports.lock() = sockets;
             }
-            let answer: Answer = match request.and_then(|request| self.answer(request)) {
-                Some(result) => (number, result.map_err(Into::into)),
-                None => {
-                    (number, Err(CommandError::FromLauncher(1, "the launcher has refused a request".into()).into()))
-                }
-            };
-            if send(socket, &serde_json::to_vec(&answer).unwrap_or_default(), &[]).is_err() {
+
+            let refused = || Err(CommandError::FromLauncher(1, "the launcher has refused a request".into()));
+            let result = request.and_then(|request| self.handle(request)).unwrap_or_else(refused);
+            let response: Response = (id, result.map_err(Into::into));
+            if send(socket, &serde_json::to_vec(&response).unwrap_or_default(), &[]).is_err() {
                 break;
             }
         }
@@ -183,41 +196,46 @@ impl Server {
         self.dying.retain(|run| run.kill() || run.status(WaitIdOptions::empty()).is_none());
     }
 
-    /// Returns `None` for a request that is not allowed.
-    fn answer(&mut self, request: Request) -> Option<Result<Value, CommandError>> {
-        Some(Ok(match request {
+    /// Executes one request. Returns `None` if it is not allowed, or refers to an unknown program.
+    fn handle(&mut self, request: Request) -> Option<Result<Value, CommandError>> {
+        let value = match request {
             Request::Hold => Value::Null,
             Request::Version => json!(env!("CARGO_PKG_VERSION")),
             Request::Read(name, config) => {
                 let has_room = self.programs.contains_key(&name) || self.programs.len() < NAMES_MAX;
-                return has_room.then(|| self.read(name, config).map(Value::from));
+                if !has_room {
+                    return None;
+                }
+                return Some(self.read(name, config).map(Value::from));
             }
             Request::Keep(name) => {
                 let program = self.programs.get_mut(&name)?;
                 program.current = Some(program.next.take()?);
                 Value::Null
             }
-            Request::IsUnchanged(name) => self.programs.get(&name).map(|known| json!(known.current == known.next))?,
-            Request::Forget(name) => self.programs.remove(&name).map(|_| Value::Null)?,
+            Request::IsUnchanged(name) => {
+                let program = self.programs.get(&name)?;
+                json!(program.current == program.next)
+            }
+            Request::Forget(name) => {
+                self.programs.remove(&name)?;
+                Value::Null
+            }
+
             Request::Start { name, is_next, ports } => {
-                // The node can set no other variable, such as `LD_PRELOAD`.
-                let is_port =
-                    |(name, _): &(String, Port)| name == "PORT" || name.starts_with("PORT_") && !name.contains('=');
-                let (own, all) = {
-                    let runs = self.runs.lock();
-                    (runs.values().filter(|run| run.name == name).count(), runs.len())
-                };
-                let is_allowed = ports.iter().all(is_port) && own < RUNS_MAX && all < RUNS_MAX * NAMES_MAX;
-                return is_allowed.then(|| self.start(name, is_next, &ports).map(Value::from));
+                if !self.may_start(&name, &ports) {
+                    return None;
+                }
+                return Some(self.start(name, is_next, &ports).map(Value::from));
             }
             Request::DirectoryName { name, is_next } => {
-                let program = self.programs.get(&name)?;
-                let spec = if is_next { &program.next } else { &program.current }.as_ref()?;
+                let spec = self.programs.get(&name)?.spec(is_next)?;
                 let directory: Option<OsString> = Task::Directory(spec.clone()).run(spec.account.as_ref()).ok()?;
                 json!(directory.as_ref().and_then(|directory| Path::new(directory).file_name()?.to_str()))
             }
             Request::Output(name) => {
-                self.programs.get(&name).map(|known| json!((known.output.is_open(), known.output.last_lines())))?
+                let output = &self.programs.get(&name)?.output;
+                json!((output.is_open(), output.last_lines()))
             }
             Request::Status(id) => json!(self.find(id)?.status(WaitIdOptions::NOWAIT)),
             Request::HasPort(id, port) => {
@@ -239,20 +257,38 @@ impl Server {
                 self.runs.lock().remove(&id);
                 Value::Null
             }
-        }))
+        };
+        Some(Ok(value))
     }
 
-    /// Returns whether the program has another user.
+    /// Returns whether the node may start another run of the program `name`, with the variables in `ports`.
+    fn may_start(&self, name: &ProgramName, ports: &[(String, Port)]) -> bool {
+        // Allow only port variables. With others, such as `LD_PRELOAD`, the node could run its own code as the user.
+        let is_port_variable =
+            |(name, _): &(String, Port)| name == "PORT" || (name.starts_with("PORT_") && !name.contains('='));
+
+        let runs = self.runs.lock();
+        let runs_of_program = runs.values().filter(|run| run.name == *name).count();
+        let has_room = runs_of_program < RUNS_MAX && runs.len() < RUNS_MAX * NAMES_MAX;
+
+        has_room && ports.iter().all(is_port_variable)
+    }
+
+    /// Checks `config`, and stores it as the next settings of the program `name`. Returns whether the program runs as
+    /// another user.
     fn read(&mut self, name: ProgramName, config: ProcessConfig) -> Result<bool, CommandError> {
         let account = Account::choose(config.user.as_deref()).map_err(CommandError::User)?;
         let has_account = account.is_some();
         // With its own user, the node could start anything itself.
         if has_account {
-            let all = (self.read)().map_err(|config_errors| CommandError::Config(config_errors.to_string()))?;
-            let is_it = |written: &&WrittenProcess| {
-                written.process == config && written.name.iter().all(|written| *written == name)
+            let processes = (self.read)().map_err(|config_errors| CommandError::Config(config_errors.to_string()))?;
+            let is_requested = |written: &&WrittenProcess| {
+                written.process == config && written.name.as_ref().is_none_or(|written| *written == name)
             };
-            all.iter().find(is_it).ok_or(CommandError::Edited)?.file.as_deref().map_or(Ok(()), check_protected)?;
+            let written = processes.iter().find(is_requested).ok_or(CommandError::Edited)?;
+            if let Some(file) = &written.file {
+                check_protected(file)?;
+            }
         }
         let spec = ProcessSpec::new(config, account, inherited_variables())?;
         self.programs.entry(name).or_default().next = Some(spec);
@@ -261,7 +297,8 @@ impl Server {
 
     fn start(&mut self, name: ProgramName, is_next: bool, ports: &[(String, Port)]) -> Result<u32, CommandError> {
         let program = self.programs.get_mut(&name).ok_or(CommandError::Empty)?;
-        let spec = if is_next { &program.next } else { &program.current }.as_ref().ok_or(CommandError::Empty)?;
+        let spec = program.spec(is_next).ok_or(CommandError::Empty)?;
+
         let output = Output::default();
         let streams = output.streams(name.as_str(), is_next).map_err(|error| spec.explain(error))?;
         let family = self.oom_score.raised(|| Family::begin(|| helper::start(spec, ports, streams)))?;
@@ -303,11 +340,12 @@ mod tests {
             is_next: true,
             ports: vec![(variable.to_owned(), port)],
         };
-        assert!(server.answer(start("PORT_WEB")).is_some());
+
+        assert!(server.handle(start("PORT_WEB")).is_some());
         let others = [Request::Kill(1), Request::Terminate { id: 1, spares_jobs: false }, Request::HasPort(1, port)];
         for request in [start("LD_PRELOAD"), start("PORT_A=b")].into_iter().chain(others) {
             let shown = format!("{request:?}");
-            assert!(server.answer(request).is_none(), "{shown}");
+            assert!(server.handle(request).is_none(), "{shown}");
         }
     }
 
@@ -319,7 +357,7 @@ mod tests {
             let name: ProgramName = name.parse().unwrap();
             let config = ProcessConfig { command: vec!["true".into()], ..ProcessConfig::default() };
             server.programs.entry(name.clone()).or_default().current = ProcessSpec::new(config, None, Vec::new()).ok();
-            server.answer(Request::Start { name, is_next: false, ports: Vec::new() }).is_some_and(|id| id.is_ok())
+            server.handle(Request::Start { name, is_next: false, ports: Vec::new() }).is_some_and(|id| id.is_ok())
         };
         assert_eq!((0..=RUNS_MAX).filter(|_| start("a")).count(), RUNS_MAX);
         assert!(start("b"));
