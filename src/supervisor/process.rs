@@ -1,7 +1,7 @@
 //! Starts and stops the processes of a backend's programs, through the launcher.
 //!
-//! A program runs in its own process group, outside of the node's session. So Ctrl-C on a terminal reaches only scrimp, which
-//! drains before it stops the program. A stop concerns all its processes: see `family`.
+//! A program runs in its own process group, outside the node's session. So Ctrl-C on a terminal reaches only scrimp,
+//! which drains before it stops the program. Stopping a program stops all its descendants: see the module `family`.
 //!
 //! A program gets none of scrimp's own variables, and cannot read them or scrimp's memory in `/proc`. If it has a user
 //! of its own, it can neither read the key file nor use the admin socket. Its standard input is empty.
@@ -43,17 +43,22 @@ use tokio::io::unix::AsyncFd;
 use tokio::process::Command;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-/// How errors call the user of this process.
+/// How error messages refer to the user of this process.
 const OWN_USER: &str = "the user that scrimp runs as";
-/// How long to wait for a program to end after SIGKILL. It ends at once unless it hangs in the kernel.
+
+/// Timeout for a program to exit after SIGKILL. It exits at once unless it hangs in the kernel.
 const KILLED_TIMEOUT: Duration = Duration::from_secs(5);
-/// Time from SIGTERM to SIGKILL for a job whose parent has not ended within `stop-timeout`.
+
+/// Time from SIGTERM to SIGKILL for a worker's child processes, if the worker has not exited within `stop-timeout`.
 const JOB_TIMEOUT: Duration = Duration::from_secs(5);
-/// Pause between two searches for the processes of a program that stops, while its first one runs.
+
+/// Interval between searches for the processes of a stopping program, while its main process still runs.
 const SEARCH_INTERVAL: Duration = Duration::from_secs(2);
-/// The pauses after that one has ended.
+
+/// Backoff between searches for the remaining processes of a program, after its main process has exited or was killed.
 const SEARCH_BACKOFF: Backoff = Backoff::new(Duration::from_millis(10), Duration::from_millis(500));
-/// Poll interval for the end of a program before Linux 5.3, which has no `pidfd_open`.
+
+/// Poll interval for the exit of a program on kernels before Linux 5.3, which have no `pidfd_open`.
 const STATUS_INTERVAL: Duration = Duration::from_millis(200);
 
 /// A process that a signal has killed gets this exit status plus the number of the signal, as in a shell.
@@ -72,36 +77,36 @@ pub enum CommandError {
     NotFound(String),
     /// The program is a script whose interpreter does not exist.
     NoInterpreter(String),
-    /// The program's user, which the second field describes, may not execute it.
+    /// The program's user may not execute it. The fields are the program and a description of that user.
     NotAllowed(String, String),
     /// The configuration has errors.
     Config(String),
-    /// See [`Shared::obstacle`](crate::program::Shared::obstacle).
+    /// No program may start now. See [`Shared::obstacle`](crate::program::Shared::obstacle).
     Obstacle(Failure),
-    /// The node and the launcher have read different settings.
+    /// The configuration file has changed between the reads of the node and the launcher.
     Edited,
-    /// The program's user cannot be used.
+    /// The user in `program.user` does not exist, is not allowed, or this process cannot change to it.
     User(String),
     /// The program's user cannot enter its directory.
     Directory(String),
     /// The environment file cannot be read, or is malformed.
     Variables(String),
-    /// One of the other errors, as the launcher reports it: exit status and text.
+    /// An error that the launcher or a helper has reported, with its exit status and description.
     FromLauncher(u8, Failure),
-    /// The launcher has ended, or does not answer.
+    /// The launcher has exited, or does not respond.
     LauncherLost,
     /// Any other error.
     Other(String, io::Error),
 }
 
-/// A result on its way to another process.
+/// The result of a request to the launcher or a helper, in the form that is sent as JSON.
 type Outcome = Result<serde_json::Value, WireError>;
 
-/// A [`CommandError`] in JSON. The numbers are exit statuses.
+/// A [`CommandError`] in the form that is sent as JSON.
 #[derive(Serialize, Deserialize)]
 #[serde(untagged)]
 enum WireError {
-    /// With a description and a remedy.
+    /// Any error without a variant of its own: the exit status, the description and an optional hint.
     Parts(u8, (String, Option<String>)),
     /// The program's user cannot enter its directory. Kept distinct, because `scrimp init` adds its own advice.
     Directory { directory: String },
@@ -130,7 +135,7 @@ impl From<CommandError> for WireError {
 }
 
 impl CommandError {
-    /// Returns the description with its remedy.
+    /// Returns the description of the error, with a hint on how to fix it.
     #[must_use]
     pub fn failure(&self) -> Failure {
         match self {
@@ -164,15 +169,16 @@ impl CommandError {
         }
     }
 
-    /// Returns scrimp's exit status for this error. As in a shell, it is 127 if the program does not exist and 126 if
-    /// it cannot be started. A command line without a program is wrong usage: 2. A wrong setting is 78.
+    /// Returns scrimp's exit status for this error. As in a shell, it is 127 if the program does not exist, and 126 if
+    /// it cannot be started. A usage error is 2, and an invalid setting is 78.
     #[must_use]
     pub fn exit_status(&self) -> u8 {
         match self {
             Self::Empty => 2,
             Self::NotFound(_) => 127,
             Self::NoInterpreter(_) | Self::NotAllowed(..) | Self::Other(..) => 126,
-            // A deploy or a mount can bring these files, so a supervisor should try again.
+            // Not 78, which would stop a service manager from retrying: a deploy or a mount may still create these
+            // files.
             Self::Directory(_) | Self::Variables(_) => 126,
             Self::Config(_) | Self::User(_) => EXIT_CONFIG,
             Self::FromLauncher(status, _) => *status,
@@ -188,7 +194,8 @@ impl CommandError {
     }
 }
 
-/// Runs a program in the foreground, with the terminal, until it ends. Returns its exit status, or 128 plus a signal.
+/// Runs a program in the foreground, attached to the terminal, until it exits. Returns its exit status, or 128 plus the
+/// number of the signal that killed it.
 ///
 /// # Errors
 /// If `words` is empty, or the program cannot be started.
@@ -203,7 +210,9 @@ pub async fn run(words: &[OsString]) -> Result<u8, CommandError> {
 fn with_huge_pages<T>(spawn: impl FnOnce() -> T) -> T {
     let were_disabled = transparent_huge_pages_are_disabled().unwrap_or(false);
     let _ = disable_transparent_huge_pages(false);
+
     let child = spawn();
+
     let _ = disable_transparent_huge_pages(were_disabled);
     child
 }
@@ -212,16 +221,17 @@ fn with_huge_pages<T>(spawn: impl FnOnce() -> T) -> T {
 #[derive(Debug)]
 pub(crate) struct Program {
     launcher: Arc<Launcher>,
-    /// The id of its first process. It stays reserved until this is dropped.
+    /// The id of the main process. The launcher reaps it only when this value is dropped, so the id cannot be reused.
     id: u32,
-    /// Readable when the first process has ended.
+    /// Becomes readable when the main process exits. `None` if the kernel has no `pidfd_open`.
     pidfd: Option<AsyncFd<OwnedFd>>,
+    /// The exit status of the main process, once it is known.
     status: Option<u8>,
 }
 
 impl Program {
-    /// Starts a program with the variables in `ports`. With `is_next`, it has the settings from [`Launcher::read`], and
-    /// the end of its output is kept.
+    /// Starts a program with the environment variables in `ports`. With `is_next`, it gets the settings from the last
+    /// [`Launcher::read`] instead of those in use, and the launcher keeps its last output.
     pub(crate) fn start(
         launcher: &Arc<Launcher>,
         name: &ProgramName,
@@ -231,21 +241,22 @@ impl Program {
         launcher.request(&Request::Start { name: name.clone(), is_next, ports }).map(|id| Self::adopt(launcher, id))
     }
 
-    /// Returns the program that `launcher` has started as the process `id`.
+    /// Takes ownership of the process `id`, which `launcher` has already started.
     pub(crate) fn adopt(launcher: &Arc<Launcher>, id: u32) -> Self {
         launcher.programs.lock().insert(id);
+
         let pidfd = Pid::from_raw(id.cast_signed()).and_then(|id| pidfd_open(id, PidfdFlags::empty()).ok());
         let pidfd = pidfd.and_then(|pidfd| watched(pidfd).ok());
         Self { launcher: Arc::clone(launcher), id, pidfd, status: None }
     }
 
-    /// Returns whether the first process has ended. Without the launcher, it counts as ended with status 1.
+    /// Returns whether the main process has exited. If the launcher is lost, it counts as exited with status 1.
     pub(crate) fn has_ended(&mut self) -> bool {
         self.status = self.status.or_else(|| self.launcher.request(&Request::Status(self.id)).unwrap_or(Some(1)));
         self.status.is_some()
     }
 
-    /// Returns the process id, or `None` if the program is known to have ended.
+    /// Returns the process id, or `None` if the program is known to have exited.
     pub(crate) fn id(&self) -> Option<u32> {
         self.status.is_none().then_some(self.id)
     }
@@ -255,8 +266,8 @@ impl Program {
         self.launcher.request(&Request::HasPort(self.id, port)).unwrap_or(false)
     }
 
-    /// Waits until the first process ends. Returns its exit status, or 128 plus the number of the signal that ended it.
-    /// Can be cancelled and called again.
+    /// Waits until the main process exits. Returns its exit status, or 128 plus the number of the signal that killed
+    /// it. This is cancellation safe.
     pub(crate) async fn wait(&mut self) -> u8 {
         if self.status.is_none()
             && let Some(pidfd) = &self.pidfd
@@ -266,6 +277,7 @@ impl Program {
                 () = self.launcher.wait_until_lost() => {}
             }
         }
+
         while !self.has_ended() {
             sleep(STATUS_INTERVAL).await;
         }
@@ -275,8 +287,8 @@ impl Program {
     /// Sends SIGTERM to all processes, and SIGKILL to those that still run after `limit`. Returns the same status as
     /// [`Program::wait`]. If this is cancelled and called again, no process gets SIGTERM twice.
     ///
-    /// A job is a child in a process group of its own. With `spares_jobs`, it gets SIGTERM only when its parent has ended:
-    /// a worker such as RQ waits for its job, which that signal would kill.
+    /// A *job* is a child in a process group of its own. With `spares_jobs`, a job gets SIGTERM only after its parent
+    /// has exited. A worker such as RQ waits for its job to finish, and the signal would kill that job.
     pub(crate) async fn stop(&mut self, limit: Duration, spares_jobs: bool) -> u8 {
         if self.terminate(limit, spares_jobs).await == Remaining::Spared {
             self.terminate(JOB_TIMEOUT, false).await;
@@ -284,12 +296,13 @@ impl Program {
         self.kill().await
     }
 
+    /// Sends SIGTERM to the program's processes, and waits up to `limit` for them to exit. Returns what is left.
     async fn terminate(&mut self, limit: Duration, spares_jobs: bool) -> Remaining {
         let deadline = Instant::now() + limit;
         let mut round = 0;
 
         loop {
-            // A later group may belong to a command that cleans up.
+            // Always spare jobs after the first round: a new child may be a cleanup command that SIGTERM has triggered.
             let request = Request::Terminate { id: self.id, spares_jobs: spares_jobs || round > 0 };
             let remaining = self.launcher.request(&request).unwrap_or(Remaining::None);
             if remaining == Remaining::None || Instant::now() >= deadline {
@@ -306,7 +319,7 @@ impl Program {
         }
     }
 
-    /// Kills all processes, and waits until they have ended. Returns the same status as [`Program::wait`].
+    /// Kills all processes, and waits up to 5 s for them to exit. Returns the same status as [`Program::wait`].
     pub(crate) async fn kill(&mut self) -> u8 {
         let killed = async {
             let mut round = 0;
@@ -329,12 +342,13 @@ impl Drop for Program {
     }
 }
 
+/// Registers a file descriptor with tokio, to wait until it is readable.
 #[expect(deprecated, reason = "its successor is unsafe, for types that do not own their descriptor; this one does")]
 fn watched(descriptor: OwnedFd) -> io::Result<AsyncFd<OwnedFd>> {
     AsyncFd::with_interest(descriptor, Interest::READABLE)
 }
 
-/// Returns the exit status of a process, or 128 plus the number of the signal that ended it.
+/// Returns the exit status of a process, or 128 plus the number of the signal that killed it.
 #[must_use]
 pub fn exit_status(status: ExitStatus) -> u8 {
     status_number(status.code(), status.signal())
@@ -349,6 +363,8 @@ fn status_number(code: Option<i32>, signal: Option<i32>) -> u8 {
 fn explain(name: &Path, directory: &Path, user: &str, error: io::Error) -> CommandError {
     let shown = name.display().to_string();
     let exists = || name.components().count() > 1 && directory.join(name).exists();
+
+    // The kernel also reports "not found" for an existing script whose interpreter is missing.
     match error.kind() {
         io::ErrorKind::NotFound if exists() => CommandError::NoInterpreter(shown),
         io::ErrorKind::NotFound => CommandError::NotFound(shown),
@@ -366,7 +382,8 @@ mod tests {
 
     use super::*;
 
-    /// Hold this lock to start a process. Tests are threads of one process, and `Family::begin` changes a limit of all.
+    /// Returns a lock that each test must hold while it starts a process. Tests are threads of one process, and
+    /// `Family::begin` temporarily changes a resource limit of the whole process.
     pub(super) fn lock_spawning() -> MutexGuard<'static, ()> {
         static SPAWNING: Mutex<()> = Mutex::new(());
         SPAWNING.lock()
@@ -378,7 +395,9 @@ mod tests {
         let file = |name: &str, mode| {
             let path = directory.path().join(name);
             let _lock = lock_spawning();
-            // If this process wrote the file, a child that another test has just forked could keep it open (ETXTBSY).
+
+            // Let a shell write the file. If this process had it open for writing, a child that another test has just
+            // forked could keep it open, and executing it would fail with ETXTBSY.
             let write = "echo '#!/no/such/interpreter' > \"$0\"";
             assert!(std::process::Command::new("sh").args(["-c", write]).arg(&path).status().unwrap().success());
             fs::set_permissions(&path, fs::Permissions::from_mode(mode)).unwrap();
@@ -390,12 +409,16 @@ mod tests {
                 .map_or_else(|error| error, |spec| spec.explain(io::ErrorKind::NotFound.into()));
             (error.exit_status(), error.to_string())
         };
+
         let (status, text) = error("no-such-program-here".into());
         assert!(status == 127 && text.contains("no-such-program-here") && text.contains("PATH"), "{status} {text}");
+
         let (status, text) = error(file("script", 0o755));
         assert!(status == 126 && text.contains("#!"), "{status} {text}");
+
         let (status, text) = error(file("plain", 0o644));
         assert!(status == 126 && text.contains("chmod"), "{status} {text}");
+
         assert_eq!(run(&[]).await.unwrap_err().exit_status(), 2);
     }
 }

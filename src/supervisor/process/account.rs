@@ -1,4 +1,4 @@
-//! Chooses the user of the program, and refuses users that could get at scrimp's key or admin socket.
+//! Chooses the user of a program, and rejects users that could access scrimp's key or admin socket.
 
 use std::path::PathBuf;
 
@@ -6,7 +6,7 @@ use rustix::process::geteuid;
 use scrimp_sys::users::{self, GROUP, PROGRAM_USER, User};
 use serde::{Deserialize, Serialize};
 
-/// A user other than that of this process.
+/// A user to run a program as, other than the user of this process.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Account {
     pub(super) name: String,
@@ -20,6 +20,7 @@ impl Account {
     pub(super) fn choose(name: Option<&str>) -> Result<Option<Self>, String> {
         let default = || (users::can_change_user() && users::user(PROGRAM_USER).is_some()).then_some(PROGRAM_USER);
         let Some(name) = name.or_else(default) else { return Ok(None) };
+
         let create = format!("useradd --system --user-group --create-home {name}");
         let user = users::user(name).ok_or_else(|| format!("there is no user {name}: create it with `{create}`"))?;
         let groups = users::groups_of(name);
@@ -38,7 +39,7 @@ impl Account {
         Ok(Some(Self { name: name.to_owned(), home, user, groups }))
     }
 
-    /// Returns root, for a file that only root can read.
+    /// Returns the account of root, to read a file that only root can read.
     pub(super) fn root() -> Self {
         Self { name: "root".to_owned(), home: "/".into(), user: User { id: 0, group: 0 }, groups: Vec::new() }
     }

@@ -1,7 +1,7 @@
 //! Reads the file in `program.environment-file`.
 //!
-//! The file may be readable by root alone. The program's user could then put a link to another secret in its place, so
-//! such a file is read only if nobody but root can change its path.
+//! The file is read as the program's user if possible, and otherwise as root. The program's user could abuse the latter
+//! by replacing the file with a link to another secret. So root reads it only if no other user can change its path.
 
 use std::fs::File;
 use std::io::{self, Read as _};
@@ -14,16 +14,18 @@ use super::CommandError;
 use super::account::Account;
 use super::helper::Task;
 
-/// Maximum size of the file. Linux takes no single variable that is longer (`MAX_ARG_STRLEN`).
+/// Maximum size of an environment file. This is also Linux's limit for a single variable (`MAX_ARG_STRLEN`).
 pub const BYTES_MAX: u64 = 128 * 1024;
 
-/// Returns the variables in a file, for a program of this user. No error shows the content.
+/// Returns the variables in an environment file, for a program that runs as `account`. Errors never quote the content,
+/// because it may be secret.
 pub(super) fn read(path: &Path, account: Option<&Account>) -> Result<Vec<(String, String)>, CommandError> {
     let shown = path.display();
     let mut text: Option<String> = Task::ReadText(path.to_owned()).run(account)?;
     if text.is_none() && account.is_some() {
         text = Task::ReadProtectedText(path.to_owned()).run(Some(&Account::root()))?;
     }
+
     let text = text.ok_or_else(|| match account {
         Some(Account { name, .. }) => CommandError::Variables(format!(
             "the user {name} cannot read {shown}: make it readable for that user, or give it to root and move it \
@@ -31,11 +33,12 @@ pub(super) fn read(path: &Path, account: Option<&Account>) -> Result<Vec<(String
         )),
         None => unreadable(path, &rustix::io::Errno::ACCESS.into()),
     })?;
+
     let malformed = |line| format!("{shown}:{line}: expected NAME=value, with any quotes closed on the same line");
     parse(&text).map_err(malformed).map_err(CommandError::Variables)
 }
 
-/// Returns the text of a file, or `None` if this process may not read it.
+/// Returns the content of a file, or `None` if this process lacks the permission to read it.
 pub(super) fn read_text(path: &Path) -> Result<Option<String>, CommandError> {
     match read_regular(path) {
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => Ok(None),
@@ -43,7 +46,7 @@ pub(super) fn read_text(path: &Path) -> Result<Option<String>, CommandError> {
     }
 }
 
-/// Returns the text of a file, or `None` if a user other than root can change its path.
+/// Returns the content of a file, or `None` if a user other than root can change its path.
 pub(super) fn read_protected_text(path: &Path) -> Result<Option<String>, CommandError> {
     let fail = |error| unreadable(path, &error);
     if changeable_part(path, Untrusted::AllButRoot).map_err(fail)?.is_some() {
@@ -57,9 +60,10 @@ fn unreadable(path: &Path, error: &io::Error) -> CommandError {
 }
 
 fn read_regular(path: &Path) -> io::Result<String> {
-    // Opening a named pipe would block.
+    // Open without blocking: a named pipe would otherwise wait for a writer.
     let flags = OFlags::RDONLY | OFlags::NONBLOCK | OFlags::NOCTTY | OFlags::CLOEXEC;
     let file = File::from(rustix::fs::open(path, flags, Mode::empty())?);
+
     let metadata = file.metadata()?;
     if !metadata.is_file() || metadata.len() > BYTES_MAX {
         return Err(io::Error::other("it is not a regular file of at most 128 KiB"));
@@ -70,12 +74,13 @@ fn read_regular(path: &Path) -> io::Result<String> {
 /// Parses `NAME=value` lines.
 ///
 /// # Errors
-/// The number of the first wrong line.
+/// The number of the first invalid line, counted from 1.
 pub fn parse(text: &str) -> Result<Vec<(String, String)>, usize> {
     let lines = text.lines().map(str::trim).zip(1..).filter(|(line, _)| !line.is_empty() && !line.starts_with('#'));
     lines.map(|(line, number)| variable(line).ok_or(number)).collect()
 }
 
+/// Parses one line `NAME=value`, with an optional `export` and quotes. Returns `None` if it is invalid.
 fn variable(line: &str) -> Option<(String, String)> {
     let (name, value) = line.strip_prefix("export ").unwrap_or(line).split_once('=')?;
     let name = name.trim();
@@ -85,6 +90,7 @@ fn variable(line: &str) -> Option<(String, String)> {
         Some(quote @ ('"' | '\'')) => value[1..].strip_suffix(quote)?,
         _ => value,
     };
+
     let is_name =
         name.starts_with(|c: char| !c.is_ascii_digit()) && name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_');
     (is_name && !value.contains('\0')).then(|| (name.to_owned(), value.to_owned()))
@@ -99,6 +105,7 @@ mod tests {
         let read = parse("# note\n\nA=b=c #d\r\nexport B=\"x $y\"\n C = ' z'\nD=\n").unwrap();
         let read: Vec<_> = read.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect();
         assert_eq!(read, [("A", "b=c #d"), ("B", "x $y"), ("C", " z"), ("D", "")]);
+
         for wrong in ["A", "=b", "1A=b", "A B=c", "A=\"b", "A='", "A=\0"] {
             assert_eq!(parse(&format!("X=1\n{wrong}")), Err(2), "{wrong}");
         }

@@ -1,9 +1,11 @@
-//! Finds all processes of one run of a program, also those that have left its process group or lost their parent.
+//! Finds all processes of one run of a program, even those that have left its process group or lost their parent.
 //!
-//! Each run gets a random number as its soft limit `RLIMIT_LOCKS`. Linux has not enforced that limit since 2.4.25
-//! (getrlimit(2)), all descendants inherit it, and `/proc/PID/limits` shows it. A cgroup would need systemd's delegation,
-//! and a subreaper one more process for each run. A program that changes the limit on purpose can hide a process. Under
-//! systemd, that process ends with the service.
+//! Each run is marked with a random number as its soft limit `RLIMIT_LOCKS`. Linux has not enforced that limit since
+//! 2.4.25 (getrlimit(2)), all descendants inherit it, and `/proc/PID/limits` shows it. The alternatives cost more: a
+//! cgroup needs delegation from systemd, and a subreaper needs one more process for each run.
+//!
+//! A program can hide a process by changing the limit on purpose. Under systemd, that process is still killed when the
+//! service stops.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -18,21 +20,25 @@ use serde::{Deserialize, Serialize};
 
 use super::Remaining;
 
-/// How much a program's `oom_score_adj` is above scrimp's. The kernel then counts 20 % of all memory on top of its own.
+/// How much higher a program's `oom_score_adj` is than scrimp's. The OOM killer then treats the program as if it used
+/// an additional 20 % of all memory.
 const OOM_SCORE_STEP: i32 = 200;
+
+/// The highest `oom_score_adj` that the kernel accepts.
 const OOM_SCORE_MAX: i32 = 1000;
 
-/// The processes of one run.
+/// Identifies the processes of one run of a program: its main process and all descendants.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub(super) struct Family {
-    /// The process that was started, and so the id of its group.
+    /// The id of the main process, which is also the id of its process group.
     pub(super) first: u32,
+    /// The value of `RLIMIT_LOCKS` that all processes of the run inherit.
     mark: u64,
 }
 
 impl Family {
-    /// Marks the process that `spawn` starts. No other thread may start one meanwhile. If a hard limit forbids the mark,
-    /// only the first process group is found.
+    /// Marks the process that `spawn` starts. No other thread may start a process meanwhile, or it would get the mark
+    /// too. If a hard limit prevents the mark, the family consists of the main process group only.
     pub(super) fn begin<E>(spawn: impl FnOnce() -> Result<Child, E>) -> Result<Self, E> {
         let before = getrlimit(Resource::Locks);
         let mark = fastrand::u64(1 << 32..1 << 62);
@@ -40,16 +46,17 @@ impl Family {
         let _ = setrlimit(Resource::Locks, Rlimit { current: Some(mark), ..before });
         let child = spawn();
         let _ = setrlimit(Resource::Locks, before);
+
         Ok(Self { first: child?.id(), mark })
     }
 
-    /// Returns the processes of one group.
+    /// Returns a family that consists of the process group `first` only.
     pub(super) fn of_group(first: u32) -> Self {
         Self { first, mark: u64::MAX }
     }
 
-    /// Sends SIGTERM to the groups that are not in `terminated`, and returns all signalled groups. With `spares_jobs`, a
-    /// job is left to its parent.
+    /// Sends SIGTERM to the process groups that are not yet in `terminated`. With `spares_jobs`, skips groups whose
+    /// parent still runs. Returns the remaining groups that have received SIGTERM, and what is left of the family.
     pub(super) fn terminate(self, mut terminated: BTreeSet<u32>, spares_jobs: bool) -> (BTreeSet<u32>, Remaining) {
         let groups = self.groups();
         for (&group, &is_job) in &groups {
@@ -60,6 +67,7 @@ impl Family {
                 send_signal(group, Signal::CONT);
             }
         }
+
         terminated.retain(|group| groups.contains_key(group));
         let remaining = match groups.len() {
             0 => Remaining::None,
@@ -69,9 +77,10 @@ impl Family {
         (terminated, remaining)
     }
 
-    /// Sends SIGKILL to all processes, and returns whether there was one.
+    /// Sends SIGKILL to all processes, and returns whether there were any.
     pub(super) fn kill(self) -> bool {
         send_signal(self.first, Signal::KILL);
+
         let groups = self.groups();
         for group in groups.keys() {
             send_signal(*group, Signal::KILL);
@@ -79,7 +88,7 @@ impl Family {
         !groups.is_empty()
     }
 
-    /// Call this with the permissions of the program's user.
+    /// Returns the running processes of the family. Call this with the permissions of the program's user.
     fn members(self) -> impl Iterator<Item = (Process, Stat)> {
         let processes = procfs::processes().filter_map(|process| process.stat().map(|stat| (process, stat)));
         let related = processes
@@ -91,9 +100,11 @@ impl Family {
         related.filter(move |(process, _)| user.is_root() || process.user() == Some(user.as_raw()))
     }
 
-    /// Returns the process groups, each with whether it is a job: one of its processes has its parent in another of them.
+    /// Returns the family's process groups, each with whether it is a job. A group is a job if the parent of one of its
+    /// processes is in another group of the family.
     fn groups(self) -> BTreeMap<u32, bool> {
         let members: BTreeMap<u32, Stat> = self.members().map(|(process, stat)| (process.id(), stat)).collect();
+
         let mut groups = BTreeMap::new();
         for stat in members.values() {
             let is_job = members.get(&stat.parent).is_some_and(|parent| parent.group != stat.group);
@@ -102,7 +113,7 @@ impl Family {
         groups
     }
 
-    /// Returns whether a process has a socket at the port.
+    /// Returns whether a process of the family has a socket at `port`.
     pub(super) fn has_socket(self, port: Port) -> bool {
         let sockets = procfs::sockets_at(port.get()).unwrap_or_default();
         self.members().any(|(process, _)| process.has_any(&sockets))
@@ -110,13 +121,14 @@ impl Family {
 }
 
 fn send_signal(group: u32, signal: Signal) {
-    // The id 1 would mean all processes.
+    // Never signal group 1: that would be `kill(-1)`, which signals all processes.
     if let Some(group) = Pid::from_raw(group.cast_signed()).filter(|group| !group.is_init()) {
         let _ = kill_process_group(group, signal);
     }
 }
 
-/// Kills the process groups of programs whose launcher is lost, as far as this process may. Returns whether a process is left.
+/// Kills the process groups of programs whose launcher is lost. Returns whether a process is left, for example because
+/// this process lacks the permission to kill it.
 pub(crate) fn kill_orphans(groups: &[u32]) -> bool {
     for group in groups {
         send_signal(*group, Signal::KILL);
@@ -124,7 +136,7 @@ pub(crate) fn kill_orphans(groups: &[u32]) -> bool {
     procfs::processes().filter_map(|process| process.stat()).any(|stat| groups.contains(&stat.group))
 }
 
-/// The `oom_score_adj` of this process, with its value. `None` if it cannot be changed.
+/// The open file `oom_score_adj` of this process, with its original value. `None` if the file is not writable.
 pub(super) struct OomScore(Option<(File, i32)>);
 
 impl OomScore {
@@ -138,7 +150,8 @@ impl OomScore {
         Self(open())
     }
 
-    /// Makes the kernel kill the process that `spawn` starts before scrimp, when memory runs out.
+    /// Runs `spawn` with a raised OOM score, which the new process inherits. When memory runs out, the kernel then
+    /// kills that process before scrimp.
     pub(super) fn raised<T>(&self, spawn: impl FnOnce() -> T) -> T {
         let Some((file, own)) = &self.0 else { return spawn() };
         let set = |value: i32| {
@@ -179,15 +192,18 @@ mod tests {
         let _lock = lock_spawning();
         let listener = TcpListener::bind((address, 0)).unwrap();
         let port = Port::new(listener.local_addr().unwrap().port()).unwrap();
-        // The orphan has the listener as its standard error, and ends with its input.
+
+        // The orphan holds the listener as its standard error, and exits when its standard input closes.
         let (input, writer) = std::io::pipe().unwrap();
         let mut command = Command::new("setsid");
         command.args(["env", "-i", "cat"]).process_group(0).stdout(Stdio::null());
         let family = Family::begin(|| command.stdin(input).stderr(OwnedFd::from(listener)).spawn()).unwrap();
+
         let first = family.first;
         until("only the orphan is left", || family.groups().keys().map(|group| *group == first).eq([false]));
         assert!(family.has_socket(port));
         assert!(!Family { mark: 1, ..family }.has_socket(port), "another program has the socket");
+
         drop(writer);
         until("all have ended", || family.groups().is_empty());
     }

@@ -1,10 +1,10 @@
 //! Does one task with the permissions of a program's user, in a child process: `scrimp helper`.
 //!
-//! A user can kill or suspend a whole process through one thread that has its id. So no thread of the launcher changes its
-//! user. A program that attacks a helper only makes its own task fail.
+//! If one thread of a process takes on a user's id, that user can kill or suspend the whole process. So no thread of
+//! the launcher changes its user. A program that attacks a helper only makes its own task fail.
 //!
-//! The helper reads an [`Order`] from the socket at its standard input, and writes the result there, both as JSON. It is the
-//! same binary as its parent, also after an upgrade.
+//! The helper reads a [`HelperRequest`] from the socket at its standard input, and writes the result there, both as
+//! JSON. The format may change freely: the helper is the same binary as its parent, even after an upgrade.
 
 use std::collections::BTreeSet;
 use std::io::{self, ErrorKind, Read as _, Write as _};
@@ -28,9 +28,11 @@ use super::family::Family;
 use super::spec::ProcessSpec;
 use super::{CommandError, Outcome, environment, with_huge_pages};
 
-/// Timeout of a task. It takes milliseconds, unless a file system hangs. The node waits twice as long for the launcher.
+/// Timeout of a task, which takes milliseconds unless a file system hangs. It is half of the node's timeout for the
+/// launcher, so a hanging task does not make the launcher count as lost.
 const TIMEOUT: Duration = Duration::from_secs(10);
-/// Interval of the checks whether a program has suspended the helper.
+
+/// Interval at which the launcher checks whether a program has suspended the helper.
 const CHECK_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Work that needs the permissions of a program's user.
@@ -44,7 +46,7 @@ pub(super) enum Task {
     Verify(ProcessSpec),
     /// See [`ProcessSpec::directory`].
     Directory(ProcessSpec),
-    /// Replaces the helper by the program, with these ports. Only a failure has a result.
+    /// Replaces the helper with the program, which gets these port variables. Only a failure sends a result.
     Start(ProcessSpec, Vec<(String, Port)>),
     /// See [`Family::has_socket`].
     HasSocket(Family, Port),
@@ -58,7 +60,8 @@ pub(super) enum Task {
 type HelperRequest = (Account, Task);
 
 impl Task {
-    /// Whether the helper needs the user as its real one. Otherwise no program can send it a signal, and so escape its stop.
+    /// Returns whether the helper must change its real user id too, and not only the effective one. The other tasks
+    /// keep the real id, so that a program cannot signal the helper to avoid being stopped.
     fn needs_real_user(&self) -> bool {
         matches!(self, Self::Verify(_) | Self::Directory(_) | Self::Start(..))
     }
@@ -79,7 +82,8 @@ impl Task {
         })
     }
 
-    /// Does the task as `account`. Without one, a thread of this process does it.
+    /// Runs the task in a helper process as `account`. Without an account, runs it on an unprivileged thread of this
+    /// process.
     pub(super) fn run<T: DeserializeOwned>(self, account: Option<&Account>) -> Result<T, CommandError> {
         let value = match account {
             Some(account) => {
@@ -106,6 +110,8 @@ pub(super) fn start(
         let spawned = users::run_unprivileged(|| with_huge_pages(|| command.spawn()));
         return spawned.and_then(|child| child).map_err(|error| spec.explain(error));
     };
+
+    // The helper becomes the program. That closes its socket without a reply, which means success here.
     let task = Task::Start(spec.clone(), ports.to_vec());
     let (child, reply) = spawn_helper(account, &task, streams.map(Stdio::from))?;
     if let Some(Err(error)) = reply {
@@ -115,17 +121,19 @@ pub(super) fn start(
     Ok(child)
 }
 
-/// `None` if the helper has closed its socket without a result.
+/// The result of a helper's task. `None` if the helper has closed its socket without sending one.
 type Reply = Option<Result<Value, CommandError>>;
 
 /// Starts a helper for `task`, and waits for its reply. The caller must reap the returned process.
 fn spawn_helper(account: &Account, task: &Task, [output, errors]: [Stdio; 2]) -> Result<(Child, Reply), CommandError> {
     let request = serde_json::to_vec(&(account, task)).map_err(failed)?;
     let (socket, other) = UnixStream::pair().map_err(failed)?;
+
     let mut command = Command::new("/proc/self/exe");
     command.arg0("scrimp").arg("helper").env_clear().stdin(OwnedFd::from(other)).stdout(output).stderr(errors);
     let child = command.spawn().map_err(failed)?;
-    // The command has a copy of the helper's end of the socket.
+
+    // The command still holds the helper's end of the socket. Close it, or reading the reply would never reach EOF.
     drop(command);
 
     let reply = match exchange(socket, &request, &child) {
@@ -140,6 +148,7 @@ fn exchange(mut socket: UnixStream, request: &[u8], child: &Child) -> io::Result
     let deadline = Instant::now() + TIMEOUT;
     socket.write_all(request)?;
     socket.shutdown(Shutdown::Write)?;
+
     socket.set_read_timeout(Some(CHECK_INTERVAL))?;
     let mut bytes = Vec::new();
     loop {
@@ -147,6 +156,7 @@ fn exchange(mut socket: UnixStream, request: &[u8], child: &Child) -> io::Result
             Err(error) if error.kind() == ErrorKind::WouldBlock => {}
             outcome => return outcome.map(|_| bytes),
         }
+
         let signalled = WaitIdOptions::STOPPED | WaitIdOptions::CONTINUED | WaitIdOptions::NOHANG;
         if let Ok(Some(_)) = waitid(WaitId::Pid(Pid::from_child(child)), signalled) {
             return Err(io::Error::other("a process of that user has suspended it"));
@@ -163,6 +173,7 @@ fn kill_helper(mut child: Child, account: &Account, task: &Task) {
     if child.kill().is_err() && task.needs_real_user() {
         let _ = Task::Kill(Family::of_group(child.id())).run::<bool>(Some(account));
     }
+
     let _ = std::thread::Builder::new().spawn(move || child.wait());
 }
 
@@ -180,8 +191,10 @@ pub fn serve() -> io::Result<()> {
 
     // Start a new session, so that the program cannot join the process group of the launcher or of another program.
     setsid()?;
+
     let changed = users::change_to(&account.user, &account.groups, task.needs_real_user());
     let result = changed.map_err(|_| CommandError::cannot_become(&account.name)).and_then(|()| task.perform());
+
     let outcome: Outcome = result.map_err(Into::into);
     socket.write_all(&serde_json::to_vec(&outcome)?)
 }

@@ -1,15 +1,18 @@
-//! Starts the programs in another process, `scrimp launcher`. That separates privileges as in sshd, and lets the programs
-//! outlive an upgrade of the node.
+//! Starts the programs from a separate process, `scrimp launcher`. That separates privileges as in sshd, and lets the
+//! programs survive an upgrade of the node.
 //!
-//! The node talks to the network, so it must not be able to change users. It starts the launcher with its own arguments,
-//! and then drops its capabilities. It can only send a [`Request`], as JSON in one packet of a socket pair. Before the
-//! launcher acts for another user, it finds the same settings in the configuration files itself.
+//! The node talks to the network, so it must not be able to change users. It starts the launcher with its own
+//! arguments, and then drops its capabilities. From then on it can only send a [`Request`], as JSON in one packet on a
+//! socket pair. Before the launcher acts as another user, it verifies the requested settings against the configuration
+//! files.
 //!
-//! After an upgrade, a newer node speaks to this launcher. So requests may be added, but not changed. This
-//! launcher ignores a new setting of a program. A version that adds one must ask for the launcher's version first.
+//! The launcher keeps running through an upgrade, so a newer node may talk to an older launcher. Requests may therefore
+//! be added, but not changed. An older launcher ignores program settings that it does not know, so a version that adds
+//! a setting must check the launcher's version first.
 //!
-//! A [helper](super::helper) does all work for another user. If the launcher hangs all the same, the node ends after 20 s.
-//! The launcher waits for the end of the node on a thread that gives no answers.
+//! The launcher leaves all work as another user to a [helper](super::helper) process. If the launcher hangs anyway, the
+//! node exits after 20 s. The launcher detects the node's exit on a thread that handles no requests, so that works even
+//! while a request hangs.
 
 mod server;
 
@@ -46,7 +49,8 @@ use super::{CommandError, Outcome, watched};
 
 /// Maximum size of a packet. A command of 16 KiB fits, and so do the variables of 256 applications.
 const PACKET_BYTES: usize = 96 * 1024;
-/// Room for the sockets in one packet. Each `[[use]]` has at most two.
+
+/// Size of the control buffer for the sockets in one packet. Each `[[use]]` has at most two sockets.
 const CONTROL_BYTES: usize = rustix::cmsg_space!(ScmRights(2 * USES_MAX));
 
 /// Timeout for the launcher's response, during which the node blocks. A response takes milliseconds, unless a file
@@ -55,75 +59,79 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Timeout for a program's output pipe to close. It is needed because a program that still runs keeps the pipe open.
 const OUTPUT_TIMEOUT: Duration = Duration::from_millis(300);
+
+/// Poll interval while waiting for a program's output pipe to close.
 const OUTPUT_INTERVAL: Duration = Duration::from_millis(10);
 
-/// A request of the node. A `u32` is the process id of a program that the launcher has started.
+/// A request from the node to the launcher. Each `u32` is the process id of a program that the launcher has started.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum Request {
-    /// Answers with the launcher's version.
+    /// Returns the launcher's version.
     Version,
-    /// Checks the settings of a program, and reads its variables. Answers whether it has a user of its own.
+    /// Checks the settings of a program, and reads its variables. Returns whether it runs as a user of its own.
     Read(ProgramName, ProcessConfig),
-    /// Makes the settings of the last `Read` the ones in use.
+    /// Uses the settings of the last `Read` for all further starts of the program.
     Keep(ProgramName),
     /// Forgets the settings of a program.
     Forget(ProgramName),
-    /// Starts a program, and answers with its process id. With `is_next`, it has the settings of the last `Read`, and
-    /// the end of its output is kept.
+    /// Starts a program, and returns its process id. With `is_next`, it gets the settings of the last `Read` instead of
+    /// those in use, and the launcher keeps its last output.
     Start { name: ProgramName, is_next: bool, ports: Vec<(String, Port)> },
-    /// Answers with the last part of the directory that `Start` uses, or `None`.
+    /// Returns the last component of the working directory that `Start` would use, or `None` if there is none.
     DirectoryName { name: ProgramName, is_next: bool },
-    /// Answers with the output that is kept: whether more can come, and its last lines.
+    /// Returns whether the program can still write output, and the last lines that the launcher has kept.
     Output(ProgramName),
-    /// Answers with the exit status, or `None`.
+    /// Returns the exit status of the program, or `None` while it runs.
     Status(u32),
-    /// Answers whether a process of the program has a socket at the port.
+    /// Returns whether a process of the program has a socket at the port.
     HasPort(u32, Port),
-    /// Sends SIGTERM to the process groups of the program that have not got it, and answers with a [`Remaining`]. With
-    /// `spares_jobs`, a group whose parent still runs is left to that parent.
+    /// Sends SIGTERM to each process group of the program that has not received it yet, and returns a [`Remaining`].
+    /// With `spares_jobs`, it skips groups whose parent still runs.
     Terminate { id: u32, spares_jobs: bool },
-    /// Sends SIGKILL to all processes of the program, and answers whether there was one.
+    /// Sends SIGKILL to all processes of the program, and returns whether there were any.
     Kill(u32),
     /// Kills the program, and forgets it.
     Release(u32),
-    /// Keeps the sockets that come with the packet open, in place of the earlier ones.
+    /// Keeps the sockets that are attached to the packet open, and closes those of the previous `Hold`.
     Hold,
-    /// Answers whether the last `Read` has found the settings, the release and the variables that are in use.
+    /// Returns whether the last `Read` has found the same settings, release and variables as those in use.
     IsUnchanged(ProgramName),
 }
 
-/// The processes that are left of a program.
+/// The processes that are left of a program after a [`Request::Terminate`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Remaining {
+    /// All processes have exited.
     None,
-    /// All of them have got SIGTERM.
+    /// Some processes still run, and all of them have received SIGTERM.
     Terminated,
-    /// Some have not got it.
+    /// Some processes still run that have not received SIGTERM.
     Spared,
 }
 
 /// A response of the launcher: the id of the request, and its result.
 type Response = (u64, Outcome);
 
-/// The node's connection to its launcher. When it closes, the launcher kills its programs and ends.
+/// The node's connection to its launcher. When the connection closes, the launcher kills its programs and exits.
 #[derive(Debug)]
 pub struct Launcher {
-    /// `None` after another node has taken over.
+    /// `None` after an upgrade has handed the connection to the new process.
     socket: Mutex<Option<OwnedFd>>,
-    /// Cancelled when the launcher has ended or does not answer.
+    /// Cancelled when the launcher has exited or does not respond.
     lost: CancellationToken,
-    /// The task that notices its end. It has a copy of the socket.
+    /// The task that detects the launcher's exit. It holds a duplicate of the socket.
     watcher: AbortHandle,
-    /// The process ids of the programs that it has not released.
+    /// The process ids of the programs that have not been released yet, to kill them if the launcher is lost.
     pub(crate) programs: Mutex<BTreeSet<u32>>,
 }
 
 impl Launcher {
-    /// Starts the launcher if this process has the right to change users and is not root. Then drops that right. Must be
-    /// called in a tokio runtime, and before a thread starts: each thread has its own capabilities.
+    /// Starts the launcher if this process is not root but has the capability to change users, and returns it. Then
+    /// drops all capabilities. Must be called in a tokio runtime, and before any thread starts, because each thread has
+    /// its own capabilities.
     ///
     /// # Errors
-    /// If the launcher cannot start, or the capabilities stay.
+    /// If the launcher cannot start, or the capabilities cannot be dropped.
     pub fn separate_privileges() -> Result<Option<Arc<Self>>, CommandError> {
         let needs_launcher_now = users::can_change_user() && !geteuid().is_root();
         let launcher = if needs_launcher_now { Some(Self::start()?) } else { None };
@@ -132,24 +140,27 @@ impl Launcher {
         Ok(launcher)
     }
 
-    /// Starts a launcher with the rights of this process, which must be `scrimp backend`.
+    /// Starts a launcher with the privileges and the arguments of this process, which must be `scrimp backend`.
     ///
     /// # Errors
     /// If it cannot be started.
     pub fn start() -> Result<Arc<Self>, CommandError> {
         let start = || {
             let (socket, other) = socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None)?;
-            // The kernel marks the path of a binary that an upgrade has replaced.
+
+            // If an upgrade has replaced the binary, the kernel appends " (deleted)" to its path. Start the new binary
+            // then.
             let path = std::env::current_exe()?;
             let replaced = path.to_str().and_then(|path| path.strip_suffix(" (deleted)"));
             let mut command = replaced.map_or_else(|| Command::new(&path), Command::new);
+
             command.arg("launcher").args(std::env::args_os().skip(2)).stdin(other).stdout(Stdio::inherit()).spawn()?;
             Self::connect(socket)
         };
         start().map_err(|error| CommandError::Other("the launcher".to_owned(), error))
     }
 
-    /// Returns the launcher of the process that this one replaces, if that has one.
+    /// Returns the launcher that the previous scrimp process has handed over in an upgrade, or `None` if there is none.
     ///
     /// # Errors
     /// If its socket cannot be used.
@@ -158,7 +169,8 @@ impl Launcher {
     }
 
     fn connect(socket: OwnedFd) -> io::Result<Arc<Self>> {
-        // Otherwise each process of the same user can read this one's environment and memory. This also ends core dumps.
+        // Keep programs that run as the same user from reading this process's environment and memory. As a side effect,
+        // this disables core dumps.
         set_dumpable_behavior(DumpableBehavior::NotDumpable)?;
         set_socket_timeout(&socket, Timeout::Recv, Some(RESPONSE_TIMEOUT))?;
 
@@ -184,7 +196,7 @@ impl Launcher {
         }))
     }
 
-    /// Returns a copy of the connection, for the process that replaces this one.
+    /// Duplicates the connection, to pass it to the new process in an upgrade. Returns `None` after the handover.
     ///
     /// # Errors
     /// If all file descriptors are in use.
@@ -192,13 +204,14 @@ impl Launcher {
         self.socket.lock().as_ref().map(|socket| PassedSocket::copy(socket, false)).transpose()
     }
 
-    /// Leaves the launcher and all programs to the process that has replaced this one.
+    /// Closes this end of the connection after an upgrade. The new process has a duplicate, so the programs keep
+    /// running.
     pub(crate) fn disconnect(&self) {
         self.watcher.abort();
         self.socket.lock().take();
     }
 
-    /// Waits until no program can be started or stopped any more.
+    /// Waits until the launcher has exited or stopped responding. No program can be started or stopped after that.
     pub(crate) async fn wait_until_lost(&self) {
         self.lost.cancelled().await;
     }
@@ -207,16 +220,16 @@ impl Launcher {
         self.request(&Request::Version).ok()
     }
 
-    /// Checks that a program could start, and reads its variables. Its earlier settings stay in use until
-    /// `keep`. Returns whether it has another user than this process.
+    /// Checks that a program could start, and reads its variables. Its earlier settings stay in use until `keep`.
+    /// Returns whether it runs as a different user than this process.
     ///
     /// # Errors
-    /// The first obstacle, with its remedy.
+    /// The first reason why the program could not start.
     pub fn read(&self, program: &ProgramConfig) -> Result<bool, CommandError> {
         self.request(&Request::Read(program.name.clone(), program.process.clone()))
     }
 
-    /// Whether the last [`Launcher::read`] has found the settings that are in use.
+    /// Returns whether the last [`Launcher::read`] has found the same settings as those in use.
     pub(crate) fn is_unchanged(&self, name: &ProgramName) -> bool {
         self.request(&Request::IsUnchanged(name.clone())).unwrap_or(false)
     }
@@ -226,7 +239,8 @@ impl Launcher {
         let _ = self.request::<()>(&Request::Keep(name.clone()));
     }
 
-    /// Returns the release that a start runs. With `is_next`, it is that of the last [`Launcher::read`].
+    /// Returns the release that the program would run: the configured one, or else the name of its directory. With
+    /// `is_next`, it uses the directory from the last [`Launcher::read`].
     pub(crate) fn release(&self, program: &ProgramConfig, is_next: bool) -> Option<Release> {
         let request = Request::DirectoryName { name: program.name.clone(), is_next };
         program.release.clone().or_else(|| self.request::<Option<String>>(&request).ok()??.parse().ok())
@@ -236,8 +250,8 @@ impl Launcher {
         let _ = self.request::<()>(&Request::Forget(name.clone()));
     }
 
-    /// Returns the last lines of the program that the last restart has started. Waits for at most 300 ms until all its
-    /// output is passed on.
+    /// Returns the last output lines of the process that the last restart has started. Waits up to 300 ms for the
+    /// launcher to forward all its output.
     pub(crate) async fn last_lines(&self, name: &ProgramName) -> Vec<String> {
         let deadline = Instant::now() + OUTPUT_TIMEOUT;
         loop {
@@ -249,7 +263,8 @@ impl Launcher {
         }
     }
 
-    /// Makes the launcher keep the ports of `[[use]]` until it has killed the programs, in case this process dies.
+    /// Makes the launcher keep the listening sockets of `[[use]]` open until it has killed the programs. If this
+    /// process dies, no other user can then take these ports while the programs still run.
     pub fn hold(&self, sockets: &[BorrowedFd<'_>]) {
         let _ = self.request_with::<()>(&Request::Hold, sockets);
     }
@@ -268,6 +283,7 @@ impl Launcher {
         let id = fastrand::u64(..);
         let packet = serde_json::to_vec(&(id, request)).ok().filter(|packet| packet.len() <= PACKET_BYTES);
         let packet = packet.ok_or_else(|| CommandError::Config("the command is too long: use a script".to_owned()))?;
+
         let socket = self.socket.lock();
         if let Some(socket) = socket.as_ref()
             && !self.lost.is_cancelled()
@@ -307,14 +323,16 @@ fn send(socket: &OwnedFd, packet: &[u8], sockets: &[BorrowedFd<'_>]) -> io::Resu
     Ok(retry_on_intr(|| sendmsg(socket, &[IoSlice::new(packet)], &mut control, SendFlags::NOSIGNAL))?)
 }
 
-/// Receives a packet with its sockets. Returns `None` at the end of the connection, and after any error.
+/// Receives a packet and its attached sockets. Returns `None` if the connection is closed, and after any error.
 fn receive(socket: &OwnedFd) -> Option<(Vec<u8>, Vec<OwnedFd>)> {
     let mut space = [MaybeUninit::uninit(); CONTROL_BYTES];
     let mut control = RecvAncillaryBuffer::new(&mut space);
     let mut packet = vec![0; PACKET_BYTES];
+
     let read = || recvmsg(socket, &mut [IoSliceMut::new(&mut packet)], &mut control, RecvFlags::CMSG_CLOEXEC);
     let length = retry_on_intr(read).ok()?.bytes;
     packet.truncate(length);
+
     let sockets = match control.drain().next() {
         Some(RecvAncillaryMessage::ScmRights(sockets)) => sockets.collect(),
         _ => Vec::new(),

@@ -1,7 +1,8 @@
-//! Leads the output of a program to scrimp's own, or under its own name to the journal, and keeps its end for the report
-//! about a failed restart.
+//! Forwards a program's output to scrimp's own output, or to the journal under the program's name. Keeps the last lines
+//! for the message about a failed restart.
 //!
-//! Threads copy it, so a reader that hangs blocks the program, as it would without scrimp, and does not block the launcher.
+//! Separate threads copy the output. So a consumer that stops reading blocks the program, as it would without scrimp,
+//! but not the launcher.
 
 use std::collections::VecDeque;
 use std::fs::File;
@@ -15,25 +16,30 @@ use rustix::event::{PollFd, PollFlags, poll};
 use rustix::fs::{Mode, OFlags, fstat, open};
 use scrimp_report::log;
 
-/// The socket at which journald takes the output of services.
+/// The socket at which journald accepts the output of services.
 const JOURNAL: &str = "/run/systemd/journal/stdout";
-/// Number of bytes that are kept.
+
+/// Number of bytes that are kept from the end of a program's output.
 const BYTES_MAX: usize = 4096;
-/// Number of lines that are shown.
+
+/// Maximum number of output lines in the message about a failed restart.
 const LINES_MAX: usize = 20;
-/// The default capacity of a pipe on Linux. A read of this size splits no write of the program.
+
+/// Size of the copy buffer: the default capacity of a pipe on Linux. One read can then empty the pipe, and does not
+/// split a write of the program.
 const PIPE_BYTES: usize = 64 * 1024;
 
-/// The end of the output of a program.
+/// The most recent output of a program.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Output {
-    /// Each thread that still copies has a reference.
+    /// The last bytes. Each copying thread holds a reference, so the reference count shows whether one still runs.
     tail: Arc<Mutex<VecDeque<u8>>>,
 }
 
 impl Output {
-    /// Returns the standard output and the standard error for the program `name`. With `is_captured`, both lead through
-    /// this value, except an output that is a terminal. On a pipe, most programs would hold their lines back.
+    /// Returns the standard output and the standard error for the program `name`. With `is_captured`, both go through
+    /// pipes, and this value keeps their last lines. Standard output is not captured if it is a terminal, because most
+    /// programs would start to buffer their lines on a pipe.
     pub(super) fn streams(&self, name: &str, is_captured: bool) -> io::Result<[OwnedFd; 2]> {
         let have_same_destination = identity(io::stdout()) == identity(io::stderr());
 
@@ -48,6 +54,7 @@ impl Output {
         if is_captured {
             errors = self.pipe_to(errors)?.into();
         }
+
         let mut output = io::stdout().as_fd().try_clone_to_owned()?;
         if have_same_destination && !output.is_terminal() {
             // Share one stream between standard output and standard error, so that their lines keep their order.
@@ -55,23 +62,28 @@ impl Output {
         } else if is_captured && !output.is_terminal() {
             output = self.pipe_to(output)?.into();
         }
+
         Ok([self.write_only(output)?, self.write_only(errors)?])
     }
 
-    /// Returns a descriptor for the same stream. If that is a terminal, the program cannot read from it what is typed there.
+    /// If `stream` is a terminal, reopens it as write-only, so that the program cannot read what is typed there.
+    /// Returns any other stream unchanged.
     fn write_only(&self, stream: OwnedFd) -> io::Result<OwnedFd> {
         if !stream.is_terminal() {
             return Ok(stream);
         }
+
         let path = format!("/proc/self/fd/{}", stream.as_raw_fd());
-        // After `su`, the terminal belongs to another user and cannot be opened.
+        // Fall back to a pipe if the terminal cannot be opened: after `su`, it belongs to another user.
         open(path, OFlags::WRONLY | OFlags::NOCTTY | OFlags::CLOEXEC, Mode::empty())
             .or_else(|_| self.pipe_to(stream).map(OwnedFd::from))
     }
 
+    /// Returns a pipe, and starts a thread that copies from it to `destination` and keeps the last output.
     fn pipe_to(&self, destination: OwnedFd) -> io::Result<PipeWriter> {
         let destination = File::from(destination);
         let (reader, writer) = io::pipe()?;
+
         let output = self.clone();
         std::thread::Builder::new().name("output".to_owned()).spawn(move || output.copy(reader, &destination))?;
         Ok(writer)
@@ -98,7 +110,7 @@ impl Output {
         tail.drain(..excess);
     }
 
-    /// Returns whether a process may still write.
+    /// Returns whether a process still has one of the pipes open, so that more output may follow.
     pub(super) fn is_open(&self) -> bool {
         Arc::strong_count(&self.tail) > 1
     }
@@ -108,6 +120,7 @@ impl Output {
         let mut tail = self.tail.lock();
         let text = String::from_utf8_lossy(tail.make_contiguous());
         let lines = text.trim_end().lines().rev().take(LINES_MAX);
+
         let mut lines: Vec<String> = lines.map(|line| log::escape(&line.replace('\t', "    "))).collect();
         lines.reverse();
         lines
@@ -119,7 +132,9 @@ impl Output {
 fn journal_stream(name: &str) -> io::Result<OwnedFd> {
     let mut stream = UnixStream::connect(JOURNAL)?;
     stream.shutdown(std::net::Shutdown::Read)?;
-    // Identifier, unit, priority (info), whether a line may begin with its own priority, and three kinds of forwarding.
+
+    // Send the header that journald expects, one field per line: identifier, unit, priority (6 is info), whether a line
+    // may begin with its own priority, and whether to forward to syslog, kmsg and the console.
     stream.write_all(format!("{name}\n\n6\n1\n0\n0\n0\n").as_bytes())?;
     Ok(stream.into())
 }
@@ -135,7 +150,7 @@ fn forward(mut bytes: &[u8], mut to: &File) {
         match to.write(bytes) {
             Ok(count @ 1..) => bytes = &bytes[count..],
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-            // Another program that shares the descriptor can make it non-blocking.
+            // Wait until the file is writable. Another process that shares it may have made it non-blocking.
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
                 let _ = poll(&mut [PollFd::new(to, PollFlags::OUT)], None);
             }
@@ -152,11 +167,13 @@ mod tests {
     fn last_lines_are_bounded_and_escaped() {
         let output = Output::default();
         assert_eq!(output.last_lines(), [""; 0]);
+
         (0..10_000).for_each(|number| output.keep(format!("line {number}\r\n").as_bytes()));
         output.keep(b"\x1b[2J\ra\tb\xff\xc2\x9b\n\n");
         let lines = output.last_lines();
         assert_eq!((lines.len(), &*lines[0]), (LINES_MAX, "line 9981"));
         assert_eq!(lines[LINES_MAX - 1], "\\u{1b}[2J\\ra    b\u{fffd}\\u{9b}");
+
         output.keep(&[b'x'; PIPE_BYTES]);
         assert_eq!(output.last_lines(), ["x".repeat(BYTES_MAX)]);
     }

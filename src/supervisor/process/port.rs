@@ -6,9 +6,10 @@ use std::ops::RangeInclusive;
 
 use scrimp_model::name::Port;
 
-/// The ports from which [`free_port`] chooses. The kernel's ephemeral ports begin at 32768 by default. Below that,
-/// nothing takes a port by chance before the program opens it.
+/// The ports from which [`free_port`] chooses. They are below the kernel's ephemeral range, which begins at 32768 by
+/// default, so no outgoing connection takes a chosen port before the program opens it.
 const FREE_PORTS: RangeInclusive<u16> = 20_000..=32_767;
+
 /// Number of random ports to try.
 const TRIES: usize = 1000;
 
@@ -22,7 +23,7 @@ pub fn free_port(reserved: &[Port]) -> Option<Port> {
 /// Returns whether no program on this machine uses the port, for TCP or UDP.
 #[must_use]
 pub fn is_free(port: Port) -> bool {
-    // An error such as "no IPv6" does not mean that the port is in use.
+    // Count only "address in use". Other errors, such as missing IPv6 support, do not mean that the port is taken.
     let is_taken = |bound: io::Result<()>| bound.is_err_and(|error| error.kind() == io::ErrorKind::AddrInUse);
     [IpAddr::from(Ipv4Addr::UNSPECIFIED), Ipv6Addr::UNSPECIFIED.into()].into_iter().all(|ip| {
         let address = (ip, port.get());
@@ -49,20 +50,24 @@ mod tests {
 
     fn check_taken_port(address: &str) {
         let port = free_port(&[]).unwrap();
+
         let mut listener = None;
         until("the TCP port opens", || {
             listener = TcpListener::bind((address, port.get())).ok();
             listener.is_some()
         });
         assert!(!is_free(port), "TCP");
+
         drop(listener);
         until("the TCP port is free again", || is_free(port));
+
         let mut socket = None;
         until("the UDP port opens", || {
             socket = UdpSocket::bind((address, port.get())).ok();
             socket.is_some()
         });
         assert!(!is_free(port), "UDP");
+
         drop(socket);
         until("the UDP port is free again", || is_free(port));
     }

@@ -18,51 +18,60 @@ use super::account::Account;
 use super::helper::Task;
 use super::{CommandError, environment, explain};
 
-/// The program's `PATH` if it inherits none. A service of systemd has the same: see systemd.exec(5).
+/// The program's `PATH` if it inherits none. It equals the default for systemd services: see systemd.exec(5).
 const DEFAULT_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
 /// Checks that a program can start: its user, its directory, its command and its variables. Starts nothing. `inherited`
 /// has the variables that the program would get from its backend.
 ///
 /// # Errors
-/// The first obstacle, with its remedy. For a program of another user, this process must be able to change users.
+/// The first reason why the program could not start. Checking a program of another user also fails if this process
+/// cannot change users.
 pub fn check(config: &ProcessConfig, inherited: Vec<(OsString, OsString)>) -> Result<(), CommandError> {
     let account = Account::choose(config.user.as_deref()).map_err(CommandError::User)?;
     ProcessSpec::new(config.clone(), account, inherited).map(drop)
 }
 
-/// Replaces this process by a program, in a new session. It keeps the standard streams, and gets SIGTERM when its parent
-/// dies.
+/// Replaces this process with a program, in a new session. The program keeps the standard streams, and gets SIGTERM
+/// when its parent dies.
 ///
 /// # Errors
 /// Like [`check`].
 pub fn become_program(config: ProcessConfig, inherited: Vec<(OsString, OsString)>) -> Result<Infallible, CommandError> {
     let account = Account::choose(config.user.as_deref()).map_err(CommandError::User)?;
     let spec = ProcessSpec::new(config, account, inherited)?;
+
     setsid().map_err(|error| spec.explain(error.into()))?;
-    // This fails unless the input is a terminal that no other session has.
+    // Make standard input the controlling terminal. Ignore a failure: it may be no terminal, or belong to another
+    // session.
     let _ = rustix::process::ioctl_tiocsctty(io::stdin());
+
     if let Some(Account { name, user, groups, .. }) = &spec.account {
         users::change_to(user, groups, true).map_err(|_| CommandError::cannot_become(name))?;
     }
-    // A change of the user resets this.
+
+    // Set this after changing the user, because that change clears the parent death signal.
     set_parent_process_death_signal(Some(Signal::TERM)).map_err(|error| spec.explain(error.into()))?;
+
     let mut command = spec.command(&[])?;
     Err(spec.explain(super::with_huge_pages(|| command.stdin(Stdio::inherit()).exec())))
 }
 
-/// Looks for a program as `execvp` does: from `directory`, and for a name without a slash in the directories of `path`.
+/// Searches for a program as `execvp` does: relative to `directory`, and in the directories of `path` if `name` has no
+/// slash.
 ///
 /// # Errors
 /// `PermissionDenied` if this thread may not execute it, and otherwise `NotFound`.
 pub fn find_program(name: &Path, directory: &Path, path: &OsStr) -> io::Result<PathBuf> {
     let has_slash = name.as_os_str().as_encoded_bytes().contains(&b'/');
     let places: Vec<PathBuf> = if has_slash { vec![PathBuf::new()] } else { std::env::split_paths(path).collect() };
+
     let mut kind = io::ErrorKind::NotFound;
     for file in places.iter().map(|place| directory.join(place).join(name)) {
         match access(&file, Access::EXEC_OK) {
             Ok(()) if file.is_file() => return Ok(file),
-            // A closed directory in `PATH` says nothing about the program.
+            // Report a permission error only for the program itself. An inaccessible directory in `PATH` does not show
+            // that the program is there.
             Err(rustix::io::Errno::ACCESS) if has_slash || file.exists() => kind = io::ErrorKind::PermissionDenied,
             _ => {}
         }
@@ -70,19 +79,21 @@ pub fn find_program(name: &Path, directory: &Path, path: &OsStr) -> io::Result<P
     Err(kind.into())
 }
 
-/// The checked settings of a program, with the variables and the release that it had at that time.
+/// The checked settings of a program, with the variables and the release that were read during the check.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct ProcessSpec {
     config: ProcessConfig,
-    /// The directory without links. With it, a start after a crash does not run a release that a deploy has refused.
+    /// The working directory with all links resolved. Pinning it keeps a restart after a crash from following a link to
+    /// a release that a deploy has rejected.
     release: Option<OsString>,
     /// `None` for the user of this process.
     pub(super) account: Option<Account>,
-    /// The environment without the ports. Of two variables with the same name, the later one counts.
+    /// The environment, without the port variables. If a name occurs twice, the later value wins.
     variables: Vec<(OsString, OsString)>,
 }
 
 impl ProcessSpec {
+    /// Collects the program's environment, and checks that `account` can enter its directory and execute it.
     pub(super) fn new(
         config: ProcessConfig,
         account: Option<Account>,
@@ -90,10 +101,13 @@ impl ProcessSpec {
     ) -> Result<Self, CommandError> {
         let mut variables = vec![(OsString::from("PATH"), OsString::from(DEFAULT_PATH))];
         variables.extend(inherited);
+
         if let Some(Account { name, home, .. }) = &account {
             if !users::can_change_user() {
                 return Err(CommandError::cannot_become(name));
             }
+
+            // Drop or replace the variables that describe the user of this process.
             variables.retain(|(name, _)| !name.as_encoded_bytes().starts_with(b"XDG_"));
             variables.extend([("HOME".into(), home.into()), ("USER".into(), name.into())]);
             variables.push(("LOGNAME".into(), name.into()));
@@ -105,12 +119,13 @@ impl ProcessSpec {
             let read = environment::read(file, account.as_ref())?;
             variables.extend(read.into_iter().map(|(name, value)| (name.into(), value.into())));
         }
+
         let spec = Self { config, release: None, account, variables };
         let release = Task::Verify(spec.clone()).run(spec.account.as_ref())?;
         Ok(Self { release, ..spec })
     }
 
-    /// Returns the command. Call this with the permissions of the program's user.
+    /// Builds the command, with `ports` as additional variables. Call this with the permissions of the program's user.
     pub(super) fn command(&self, ports: &[(String, Port)]) -> Result<Command, CommandError> {
         let executable = self.config.executable();
         let directory = self.directory()?;
@@ -120,6 +135,7 @@ impl ProcessSpec {
         let in_release =
             || Some(directory.as_ref()?.join(executable.strip_prefix(self.config.directory.as_ref()?).ok()?));
         let mut command = Command::new(in_release().as_deref().unwrap_or(executable));
+
         command.args(self.config.command.iter().skip(1)).env_clear();
         command.envs(self.variables.iter().cloned()).envs(ports.iter().map(|(name, port)| (name, port.to_string())));
         if let Some(directory) = directory {
@@ -129,7 +145,7 @@ impl ProcessSpec {
         Ok(command)
     }
 
-    /// Describes an error of the start.
+    /// Turns an I/O error from starting the program into an error for the user.
     pub(super) fn explain(&self, error: io::Error) -> CommandError {
         let directory = self.config.directory.clone().unwrap_or_default();
         explain(self.config.executable(), &directory, &self.user(), error)
@@ -139,8 +155,9 @@ impl ProcessSpec {
         self.account.as_ref().map_or_else(|| super::OWN_USER.to_owned(), |account| format!("the user {}", account.name))
     }
 
-    /// Returns the working directory without links, so that a running program stays in its release. Follows the
-    /// links again only if that release was deleted. Call this with the permissions of the program's user.
+    /// Returns the working directory with all links resolved, so that a running program stays in its release. Resolves
+    /// the configured path again only if the pinned release was deleted. `None` means that no directory is configured.
+    /// Call this with the permissions of the program's user.
     pub(super) fn directory(&self) -> Result<Option<PathBuf>, CommandError> {
         let release = self.release.as_ref().map(Path::new).filter(|release| release.exists());
         let Some(directory) = release.or(self.config.directory.as_deref()) else { return Ok(None) };
@@ -160,11 +177,12 @@ impl ProcessSpec {
         })
     }
 
-    /// Checks that this thread can enter the directory and execute the program. Returns that directory.
+    /// Checks that this thread can enter the working directory and execute the program. Returns the resolved directory.
     pub(super) fn verify(&self) -> Result<Option<PathBuf>, CommandError> {
         let name = self.config.executable();
         let directory = self.directory()?;
         let path = self.variables.iter().rfind(|(name, _)| name == "PATH").map(|(_, path)| path.as_os_str());
+
         let found = find_program(name, &directory.clone().unwrap_or_default(), path.unwrap_or_default());
         found.map(|_| directory).map_err(|error| match error.kind() {
             io::ErrorKind::NotFound => CommandError::NotFound(name.display().to_string()),
@@ -191,6 +209,7 @@ mod tests {
             let _ = fs::remove_file(&link);
             symlink(release, &link).unwrap();
         };
+
         install(&first);
         let config = ProcessConfig {
             command: vec![link.join("run").into()],
@@ -203,8 +222,10 @@ mod tests {
             assert_eq!(command.get_current_dir(), Some(release));
             assert_eq!(command.get_program(), release.join("run"));
         };
+
         install(&second);
         assert_starts(&first);
+
         fs::remove_dir_all(&first).unwrap();
         assert_starts(&second);
     }

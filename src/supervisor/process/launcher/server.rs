@@ -1,4 +1,4 @@
-//! The launcher's process. It may be able to change users, and does not trust the node.
+//! The main loop of `scrimp launcher`. This process may be privileged to change users, so it does not trust the node.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
@@ -32,9 +32,11 @@ use crate::process::output::Output;
 use crate::process::spec::ProcessSpec;
 use crate::process::{CommandError, status_number};
 
-/// Maximum number of runs of one program. Each restart adds one, until the old one has finished its requests.
+/// Maximum number of simultaneous runs of one program. After each restart, the old run stays until it has finished its
+/// requests.
 const RUNS_MAX: usize = 16;
-/// Maximum number of names. Removed programs count until they have ended.
+
+/// Maximum number of programs whose settings the launcher keeps. Removed programs count until they have exited.
 const NAMES_MAX: usize = 2 * PROGRAMS_MAX;
 
 /// Timeout for the request in progress after the node has exited. It may be starting a program that must be killed too.
@@ -47,22 +49,26 @@ const KILLS_MAX: usize = 20;
 /// Reads the programs in the configuration: see [`scrimp_config::processes`].
 pub type ReadProcesses = Box<dyn Fn() -> Result<Vec<WrittenProcess>, ConfigErrors> + Send>;
 
-/// Answers the requests on standard input until the node ends, and then kills the remaining programs. Must be called in
-/// a tokio runtime, and blocks it.
+/// Handles the node's requests on standard input until the node exits, and then kills the remaining programs. Must be
+/// called in a tokio runtime, and blocks it.
 ///
 /// # Errors
 /// If this process was not started by a backend.
 pub fn serve(read: ReadProcesses) -> io::Result<()> {
     let socket = io::stdin().as_fd().try_clone_to_owned()?;
     rustix::net::sockopt::socket_type(&socket)?;
-    // The next step makes root the owner of this process's files in `/proc`.
+
+    // Open the file first: once this process is not dumpable, its files in `/proc` belong to root.
     let oom_score = OomScore::open();
     set_dumpable_behavior(DumpableBehavior::NotDumpable)?;
-    // Without a controlling terminal, the program cannot type into that of root.
+
+    // Give up the controlling terminal, so that a program cannot inject input into a terminal of root.
     setsid()?;
-    // A program with the same user may have suspended this process.
+
+    // A program with the same user can suspend this process. Resume when the node dies, to kill the programs anyway.
     set_parent_process_death_signal(Some(Signal::CONT))?;
-    // `pkill scrimp` must leave it to the node to stop the programs.
+
+    // Ignore these signals, so that `pkill scrimp` reaches only the node, which stops the programs gracefully.
     let kinds = [SignalKind::terminate(), SignalKind::interrupt(), SignalKind::hangup()];
     let kinds = kinds.into_iter().chain([SignalKind::user_defined1(), SignalKind::user_defined2()]);
     let _ignored = kinds.map(signal).collect::<io::Result<Vec<_>>>()?;
@@ -94,20 +100,20 @@ struct Server {
     oom_score: OomScore,
     programs: BTreeMap<ProgramName, ProgramEntry>,
     runs: Runs,
-    /// The released programs that may still have a process.
+    /// The released runs that may still have a process to kill or to reap.
     dying: Vec<Run>,
-    /// The sockets of the last [`Request::Hold`]. They close after the programs were killed.
+    /// The sockets of the last [`Request::Hold`]. They stay open until the programs have been killed.
     ports: Arc<Mutex<Vec<OwnedFd>>>,
 }
 
-/// The settings of a program.
+/// The settings and the output that the launcher keeps for one program.
 #[derive(Default)]
 struct ProgramEntry {
     /// The settings in use.
     current: Option<ProcessSpec>,
     /// The settings that a restart is trying.
     next: Option<ProcessSpec>,
-    /// The output of its last restart.
+    /// The last output of the process that the latest restart has started.
     output: Output,
 }
 
@@ -121,18 +127,19 @@ impl ProgramEntry {
 /// The runs by process id. Never block while holding the lock: the main thread needs it to kill the programs.
 type Runs = Arc<Mutex<BTreeMap<u32, Run>>>;
 
-/// A program that was not released yet. It is not reaped before, so no other process can get the id of its group.
+/// A started program that the node has not released yet. Its main process is not reaped until then, so that the id of
+/// its process group cannot be reused.
 #[derive(Clone)]
 struct Run {
     name: ProgramName,
     family: Family,
     account: Option<Account>,
-    /// The process groups that have got SIGTERM.
+    /// The process groups that have already received SIGTERM.
     terminated: BTreeSet<u32>,
 }
 
 impl Run {
-    /// Returns the exit status of the first process. With `NOWAIT`, its id stays reserved.
+    /// Returns the exit status of the main process, or `None` while it runs. Reaps it, unless `options` has `NOWAIT`.
     fn status(&self, options: WaitIdOptions) -> Option<u8> {
         let first = Pid::from_raw(self.family.first.cast_signed())?;
         let options = options | WaitIdOptions::EXITED | WaitIdOptions::NOHANG;
@@ -147,7 +154,7 @@ impl Run {
         remaining
     }
 
-    /// Returns whether there was a process.
+    /// Sends SIGKILL to all processes of the run. Returns `true` if there were any, or if the attempt has failed.
     fn kill(&self) -> bool {
         Task::Kill(self.family).run(self.account.as_ref()).unwrap_or(true)
     }
@@ -165,17 +172,20 @@ impl Server {
         }
     }
 
-    /// Returns a copy, so that the lock is not held while the run is used.
+    /// Returns a clone of the run `id`, so that the caller does not hold the lock while it uses the run.
     fn find(&self, id: u32) -> Option<Run> {
         self.runs.lock().get(&id).cloned()
     }
 
+    /// Handles requests until the connection closes or a packet is malformed.
     fn run(mut self, socket: &OwnedFd) {
         while let Some((packet, sockets)) = receive(socket)
             && let Ok((id, request)) = serde_json::from_slice(&packet)
         {
-            // A kill fails while no process can start. So it is repeated before anything else.
+            // Killing needs a helper process or a thread, and fails while none can start. So retry the kills of
+            // released programs before each request.
             self.reap();
+
             let request = serde_json::from_value(request).ok();
             if matches!(request, Some(Request::Hold)) {
                 *self.ports.lock() = sockets;
@@ -188,10 +198,11 @@ impl Server {
                 break;
             }
         }
+
         let _ = shutdown(socket, Shutdown::Both);
     }
 
-    /// Kills what is left of the released programs, and forgets those that have ended.
+    /// Kills the remaining processes of the released programs, and forgets the programs that have fully exited.
     fn reap(&mut self) {
         self.dying.retain(|run| run.kill() || run.status(WaitIdOptions::empty()).is_none());
     }
@@ -201,6 +212,7 @@ impl Server {
         let value = match request {
             Request::Hold => Value::Null,
             Request::Version => json!(env!("CARGO_PKG_VERSION")),
+
             Request::Read(name, config) => {
                 let has_room = self.programs.contains_key(&name) || self.programs.len() < NAMES_MAX;
                 if !has_room {
@@ -237,6 +249,7 @@ impl Server {
                 let output = &self.programs.get(&name)?.output;
                 json!((output.is_open(), output.last_lines()))
             }
+
             Request::Status(id) => json!(self.find(id)?.status(WaitIdOptions::NOWAIT)),
             Request::HasPort(id, port) => {
                 let run = self.find(id)?;
@@ -249,7 +262,7 @@ impl Server {
                 json!(remaining)
             }
             Request::Kill(id) => json!(self.find(id)?.kill()),
-            // If the program went on, the node could start any number of them.
+            // Releasing also kills the program. Otherwise a compromised node could bypass the limit on runs.
             Request::Release(id) => {
                 let run = self.find(id)?;
                 self.dying.push(run);
@@ -278,8 +291,10 @@ impl Server {
     /// another user.
     fn read(&mut self, name: ProgramName, config: ProcessConfig) -> Result<bool, CommandError> {
         let account = Account::choose(config.user.as_deref()).map_err(CommandError::User)?;
+
+        // Run a command as another user only if a protected configuration file has it. A command for the node's own
+        // user needs no check, because the node could start it without the launcher.
         let has_account = account.is_some();
-        // With its own user, the node could start anything itself.
         if has_account {
             let processes = (self.read)().map_err(|config_errors| CommandError::Config(config_errors.to_string()))?;
             let is_requested = |written: &&WrittenProcess| {
@@ -290,6 +305,7 @@ impl Server {
                 check_protected(file)?;
             }
         }
+
         let spec = ProcessSpec::new(config, account, inherited_variables())?;
         self.programs.entry(name).or_default().next = Some(spec);
         Ok(has_account)
@@ -302,6 +318,7 @@ impl Server {
         let output = Output::default();
         let streams = output.streams(name.as_str(), is_next).map_err(|error| spec.explain(error))?;
         let family = self.oom_score.raised(|| Family::begin(|| helper::start(spec, ports, streams)))?;
+
         let id = family.first;
         self.runs.lock().insert(id, Run { name, family, account: spec.account.clone(), terminated: BTreeSet::new() });
         if is_next {
@@ -311,14 +328,16 @@ impl Server {
     }
 }
 
-/// Fails if the node, which has the user and the groups of this process, can change the configuration file. A node that
-/// runs as root has nothing to gain.
+/// Fails if the node, which has the same user and groups as this process, could change the configuration `file`. Skips
+/// the check for root, which could not gain any privileges that way.
 fn check_protected(file: &Path) -> Result<(), CommandError> {
     if geteuid().is_root() {
         return Ok(());
     }
+
     let fail = |error| CommandError::Config(format!("cannot check the permissions of {}: {error}", file.display()));
     let Some(part) = changeable_part(file, Untrusted::ThisUser).map_err(fail)? else { return Ok(()) };
+
     let shown = part.display();
     Err(CommandError::Config(format!(
         "scrimp's own user can change {shown}, and so could run any command as another user: run `chown -h root {shown}` \
@@ -359,6 +378,7 @@ mod tests {
             server.programs.entry(name.clone()).or_default().current = ProcessSpec::new(config, None, Vec::new()).ok();
             server.handle(Request::Start { name, is_next: false, ports: Vec::new() }).is_some_and(|id| id.is_ok())
         };
+
         assert_eq!((0..=RUNS_MAX).filter(|_| start("a")).count(), RUNS_MAX);
         assert!(start("b"));
     }
