@@ -5,6 +5,7 @@
 mod restart;
 mod smoke;
 
+use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
@@ -15,6 +16,8 @@ use scrimp_model::app::AppState;
 use scrimp_model::backoff::Backoff;
 use scrimp_model::name::{Port, ProgramName, Release};
 use scrimp_model::worker::Worker;
+use scrimp_offer::DRAIN_TIMEOUT;
+use scrimp_offer::offering::{Offering, Run};
 use scrimp_report::events::EventLog;
 use scrimp_report::requests::BackendAnswer;
 use scrimp_report::{ProgramReport, ProgramState};
@@ -28,8 +31,6 @@ use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
 use crate::process::{self, CommandError, Launcher, Program};
-use scrimp_offer::DRAIN_TIMEOUT;
-use scrimp_offer::offering::{Offering, Run};
 
 /// Backoff before a program that has exited is started again.
 const RESTART_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
@@ -77,12 +78,12 @@ pub(crate) struct ProgramSupervisor {
     pub(crate) report: watch::Sender<ProgramReport>,
     /// The old program while the new one is on trial.
     previous: Option<Program>,
-    /// The old programs, which end when no balancer uses them any more.
-    old: JoinSet<()>,
-    /// Each restart in progress and each of the `old` tasks has a receiver.
+    /// The tasks that stop replaced processes once no balancer uses them any more.
+    retiring: JoinSet<()>,
+    /// Has receivers while the supervisor is busy: each restart in progress and each `retiring` task holds one.
     pub(crate) busy: watch::Sender<()>,
-    /// Cancelled when the old programs must end at once.
-    end_old: CancellationToken,
+    /// Cancelled to stop the replaced processes without waiting for the balancers.
+    stop_retiring: CancellationToken,
 }
 
 /// A program of a site, as a deploy wants it to run.
@@ -100,16 +101,16 @@ pub struct Target {
 pub(crate) struct RestartRequest {
     /// With `None`, the program gets its settings from the files, and keeps its applications.
     pub(crate) target: Option<Target>,
-    /// How long to wait for the new program, and then for the balancers.
-    pub(crate) limit: Duration,
-    /// The length of the trial, if it judges the responses.
+    /// How long to wait for the new program to become healthy, and then for the old one to drain.
+    pub(crate) deadline: Duration,
+    /// With `--watch`, the length of the trial, which then also judges the responses.
     pub(crate) watch: Option<Duration>,
-    pub(crate) answer: BackendAnswer,
+    pub(crate) reply: BackendAnswer,
 }
 
-/// Tells a supervisor to end its program.
-pub(crate) enum End {
-    /// The node shuts down, and has drained the program's applications.
+/// Why a supervisor must stop its program.
+pub(crate) enum StopReason {
+    /// The node shuts down, and has already drained the program's applications.
     Shutdown,
     /// The program was removed. Its applications drain now. Those in `kept` are offered again after its end.
     Removed { retired: Vec<AppConfig>, kept: Vec<AppConfig> },
@@ -118,7 +119,9 @@ pub(crate) enum End {
 impl ProgramSupervisor {
     /// Creates the supervisor of a program that does not run yet.
     pub(crate) fn new(shared: Shared, launcher: Arc<Launcher>, config: ProgramConfig, policy: RestartPolicy) -> Self {
-        let (name, command) = (config.name.to_string(), config.process.executable().display().to_string());
+        let name = config.name.to_string();
+        let command = config.process.executable().display().to_string();
+
         Self {
             shared,
             launcher,
@@ -129,9 +132,9 @@ impl ProgramSupervisor {
             due: None,
             report: watch::Sender::new(ProgramReport { name, command, ..ProgramReport::default() }),
             previous: None,
-            old: JoinSet::new(),
+            retiring: JoinSet::new(),
             busy: watch::Sender::default(),
-            end_old: CancellationToken::new(),
+            stop_retiring: CancellationToken::new(),
         }
     }
 
@@ -139,7 +142,9 @@ impl ProgramSupervisor {
     pub(crate) fn take_over(&mut self, report: ProgramReport) {
         self.program = report.pid.map(|id| Program::adopt(&self.launcher, id));
         self.is_checked = self.program.is_some();
-        self.due = Some(Instant::now() + if self.program.is_some() { self.stable_after() } else { Duration::ZERO });
+
+        let delay = if self.program.is_some() { self.stable_after() } else { Duration::ZERO };
+        self.due = Some(Instant::now() + delay);
         self.report.send_replace(report);
     }
 
@@ -147,7 +152,8 @@ impl ProgramSupervisor {
     pub(crate) fn start(&mut self) -> Result<(), CommandError> {
         let config = self.config.get();
         if !self.is_checked {
-            if !self.launcher.read(&config)? {
+            let has_own_user = self.launcher.read(&config)?;
+            if !has_own_user {
                 info!("the program {} has scrimp's user, so it can read this node's key: set its user", config.name);
             }
             self.launcher.keep(&config.name);
@@ -155,17 +161,26 @@ impl ProgramSupervisor {
         }
         self.check_obstacle()?;
         let apps = self.apps();
-        let program = Program::start(&self.launcher, &config.name, variables(&apps), false)?;
-        let (release, runs) = (self.launcher.release(&config, false), self.shared.offering.runs());
-        let last = apps.iter().find_map(|app| runs.get(&app.app.port)?.release.as_ref());
-        if let Some((last, release)) = last.zip(release.as_ref()).filter(|(last, release)| last != release) {
+        let program = Program::start(&self.launcher, &config.name, port_variables(&apps), false)?;
+
+        // The link to the release may have changed since the last run. No deploy has checked the new release, so warn.
+        let release = self.launcher.release(&config, false);
+        let runs = self.shared.offering.runs();
+        if let Some(last) = apps.iter().find_map(|app| runs.get(&app.app.port)?.release.as_ref())
+            && let Some(release) = &release
+            && last != release
+        {
             warn!(
                 "{} starts with the release {release} in place of {last}, without the checks of a deploy",
                 config.name
             );
         }
-        self.report.send_modify(|report| (report.release, report.has_failed_trial) = (release.clone(), false));
-        self.offer_release(&apps, release, &program);
+
+        self.report.send_modify(|report| {
+            report.release.clone_from(&release);
+            report.has_failed_trial = false;
+        });
+        self.record_run(&apps, release, &program);
         self.set_program(program);
         Ok(())
     }
@@ -175,77 +190,97 @@ impl ProgramSupervisor {
     pub(crate) async fn run(
         mut self,
         mut requests: mpsc::Receiver<RestartRequest>,
-        mut end: oneshot::Receiver<End>,
+        mut stop: oneshot::Receiver<StopReason>,
     ) -> u8 {
-        let (name, stopping, mut status) = (self.name(), self.shared.stopping.clone(), 0);
-        // A reload can give the program its first application, or take its last.
+        let stopping = self.shared.stopping.clone();
+        let mut last_status = 0;
+
+        // Wake up when the offer changes: a reload can turn the program into a worker by removing its last
+        // application, or the other way round.
         let mut offered = self.shared.offering.offered();
-        let end = loop {
+
+        let reason = loop {
             self.offer_worker().await;
             tokio::select! {
                 biased;
-                end = &mut end => break end.ok(),
-                exited = exit_status(&mut self.program) => {
-                    self.shared.offering.end_run(&self.apps());
-                    // What the program has left behind may still have its port.
-                    if let Some(mut program) = self.program.take() {
-                        program.kill().await;
-                    }
-                    status = exited;
-                    self.report.send_modify(|report| (report.pid, report.last_exit_status) = (None, Some(status)));
-                    if self.policy.restarts_after(status) && !stopping.is_cancelled() {
-                        self.fail(&format!("exited with {}", describe(status)).into());
-                    } else if !stopping.is_cancelled() {
-                        info!("the program {name} exited with {}, so this node ends: see node.restart", describe(status));
+                reason = &mut stop => break reason.ok(),
+                status = exit_status(&mut self.program) => {
+                    last_status = status;
+                    if self.handle_exit(status).await.is_break() {
                         break None;
                     }
                 }
                 () = sleep_until(self.due), if !stopping.is_cancelled() => self.handle_due(),
                 Some(request) = requests.recv(), if !stopping.is_cancelled() => self.restart(request, &mut requests).await,
-                Some(_) = self.old.join_next() => {}
+                Some(_) = self.retiring.join_next() => {}
                 Ok(()) = offered.changed() => {}
             }
         };
         drop(requests);
-        self.finish(end).await.unwrap_or(status)
+        self.finish(reason).await.unwrap_or(last_status)
     }
 
-    /// Ends the program and the old ones. Returns the exit status of the program, if it still ran.
-    async fn finish(mut self, end: Option<End>) -> Option<u8> {
-        let (name, offering) = (self.name(), self.shared.offering.clone());
-        self.report.send_modify(|report| {
-            (report.state, report.failure, report.progress) = (ProgramState::Stopping, None, None);
-        });
-        // The balancers must miss the worker of a node that stops.
-        if matches!(end, Some(End::Removed { .. })) {
-            offering.set_worker(&name, None).await;
+    /// Cleans up after the program has exited on its own, and schedules its restart. Returns `Break` if the restart
+    /// policy allows none, so that the node must exit.
+    async fn handle_exit(&mut self, status: u8) -> ControlFlow<()> {
+        self.shared.offering.end_run(&self.apps());
+
+        // Kill the remaining child processes: they could keep the port, and block the next start.
+        if let Some(mut program) = self.program.take() {
+            program.kill().await;
         }
-        let mut status = None;
-        let (retired, kept) = match end {
-            Some(End::Removed { retired, kept }) => (retired, Vec::from_iter(kept.into_iter().map(|app| app.app.name))),
-            _ => Default::default(),
+        self.report.send_modify(|report| {
+            report.pid = None;
+            report.last_exit_status = Some(status);
+        });
+
+        // During a shutdown, start nothing and wait for the request to stop.
+        if self.shared.stopping.is_cancelled() {
+            return ControlFlow::Continue(());
+        }
+
+        if self.policy.restarts_after(status) {
+            self.fail(&format!("exited with {}", describe_status(status)).into());
+            ControlFlow::Continue(())
+        } else {
+            let name = self.name();
+            info!("the program {name} exited with {}, so this node exits: see node.restart", describe_status(status));
+            ControlFlow::Break(())
+        }
+    }
+
+    /// Stops the program and all its replaced processes. Returns the exit status of the program, or `None` if it was
+    /// not running.
+    async fn finish(mut self, reason: Option<StopReason>) -> Option<u8> {
+        let name = self.name();
+        let offering = self.shared.offering.clone();
+        self.report.send_modify(|report| {
+            report.state = ProgramState::Stopping;
+            report.failure = None;
+            report.progress = None;
+        });
+
+        // Withdraw a worker only if it was removed. In a shutdown it stays in the offer, so that the balancers notice
+        // that it is missing.
+        let (retired, kept) = match reason {
+            Some(StopReason::Removed { retired, kept }) => {
+                offering.set_worker(&name, None).await;
+                (retired, Vec::from_iter(kept.into_iter().map(|app| app.app.name)))
+            }
+            Some(StopReason::Shutdown) | None => Default::default(),
         };
         if !kept.is_empty()
             && let Err(error) = offering.drain(&kept, AppState::Pausing, DRAIN_TIMEOUT).await
         {
-            warn!("the removed program {name} is told to end: {error}");
+            warn!("stopping the removed program {name} anyway: {error}");
         }
-        if let Err(users) = offering.drain_old(&retired, DRAIN_TIMEOUT).await {
-            warn!("the removed program {name} is told to end after {DRAIN_TIMEOUT:?}, although {users}");
+        if let Err(busy) = offering.drain_old(&retired, DRAIN_TIMEOUT).await {
+            warn!("stopping the removed program {name} after {DRAIN_TIMEOUT:?}, although {busy}");
         }
-        self.end_old.cancel();
-        if let Some(previous) = self.previous.take() {
-            drop(self.retire(previous, Vec::new(), Duration::ZERO));
-        }
-        if let Some(mut program) = self.program.take() {
-            let (limit, is_worker) =
-                (self.config.get().stop_timeout, retired.is_empty() && kept.is_empty() && self.is_worker());
-            if is_worker {
-                info!("waiting up to {limit:?} for the worker {name} to finish its job");
-            }
-            status = Some(program.stop(limit, is_worker).await);
-        }
-        while self.old.join_next().await.is_some() {}
+
+        let has_drained_apps = !retired.is_empty() || !kept.is_empty();
+        let status = self.stop_processes(!has_drained_apps && self.is_worker()).await;
+
         if !retired.is_empty() {
             offering.remove_old(&retired).await;
         }
@@ -258,7 +293,28 @@ impl ProgramSupervisor {
         status
     }
 
-    /// Tells the cluster about the program if it is a worker.
+    /// Stops the current and all replaced processes without waiting for the balancers. Returns the exit status of the
+    /// current process, or `None` if there is none.
+    async fn stop_processes(&mut self, is_worker: bool) -> Option<u8> {
+        self.stop_retiring.cancel();
+        if let Some(previous) = self.previous.take() {
+            drop(self.retire(previous, Vec::new(), Duration::ZERO));
+        }
+
+        let mut status = None;
+        if let Some(mut program) = self.program.take() {
+            let ProgramConfig { name, stop_timeout, .. } = self.config.get();
+            if is_worker {
+                info!("waiting up to {stop_timeout:?} for the worker {name} to finish its job");
+            }
+            status = Some(program.stop(stop_timeout, is_worker).await);
+        }
+
+        while self.retiring.join_next().await.is_some() {}
+        status
+    }
+
+    /// Lists the program in this node's offer if it is a worker that has been started, and removes it otherwise.
     async fn offer_worker(&self) {
         let ProgramReport { release, restarts, pid, failure, .. } = self.report.get();
         let was_started = pid.is_some() || failure.is_some();
@@ -272,7 +328,10 @@ impl ProgramSupervisor {
     }
 
     fn check_obstacle(&self) -> Result<(), CommandError> {
-        (self.shared.obstacle)().map_or(Ok(()), |obstacle| Err(CommandError::Obstacle(obstacle)))
+        match (self.shared.obstacle)() {
+            Some(obstacle) => Err(CommandError::Obstacle(obstacle)),
+            None => Ok(()),
+        }
     }
 
     fn name(&self) -> ProgramName {
@@ -293,19 +352,22 @@ impl ProgramSupervisor {
         if self.is_worker() { WORKER_STABLE_AFTER } else { STABLE_AFTER }
     }
 
-    /// Offers the release of a program that was just started with `apps`. Beside ports `auto`, a fixed
-    /// port may belong to another program.
-    fn offer_release(&self, apps: &[AppConfig], release: Option<Release>, program: &Program) {
-        let has_auto = apps.iter().any(|app| app.has_auto_port);
-        let own = apps.iter().filter(|app| app.has_auto_port || !has_auto);
+    /// Records in the offer that the newly started `program` serves `apps`, with its release and its user.
+    fn record_run(&self, apps: &[AppConfig], release: Option<Release>, program: &Program) {
+        // If the program has `auto` ports, skip its fixed ports: another process may serve these.
+        let has_auto_port = apps.iter().any(|app| app.has_auto_port);
+        let served: Vec<AppConfig> = apps.iter().filter(|app| app.has_auto_port || !has_auto_port).cloned().collect();
+
         let user = program.id().and_then(Process::with_id).and_then(|process| process.user());
-        self.shared.offering.set_run(&own.cloned().collect::<Vec<_>>(), &Run { release, user, has_exited: false });
+        self.shared.offering.set_run(&served, &Run { release, user, has_exited: false });
     }
 
     /// Replaces the program by a new one. Returns the old one.
     fn set_program(&mut self, program: Program) -> Option<Program> {
         self.report.send_modify(|report| {
-            (report.state, report.pid, report.next_start) = (ProgramState::Running, program.id(), None);
+            report.state = ProgramState::Running;
+            report.pid = program.id();
+            report.next_start = None;
         });
         self.program.replace(program)
     }
@@ -314,13 +376,16 @@ impl ProgramSupervisor {
     fn fail(&mut self, failure: &Failure) {
         let now = SystemTime::now();
         self.report.send_modify(|report| {
-            let pause = RESTART_BACKOFF.delay(report.restarts);
-            self.due = Some(Instant::now() + pause);
-            // A `Time` has no fractions of a second. Round up.
-            let next_start = now + pause + Duration::from_millis(999);
+            let delay = RESTART_BACKOFF.delay(report.restarts);
+            self.due = Some(Instant::now() + delay);
+
+            // The report truncates times to whole seconds. Round up, so that it never shows a time before the start.
+            let next_start = now + delay + Duration::from_millis(999);
             report.failure =
                 Some(failure.reword(|failure| format!("program {}: {} {failure}", report.name, report.command)));
-            (report.state, report.pid, report.next_start) = (ProgramState::Waiting, None, Some(next_start.into()));
+            report.state = ProgramState::Waiting;
+            report.pid = None;
+            report.next_start = Some(next_start.into());
         });
         warn!("{}", self.report.get().problem(now).unwrap_or_default());
     }
@@ -349,16 +414,25 @@ impl ProgramSupervisor {
 
     fn forget_failures(&mut self) {
         self.due = None;
-        self.report.send_modify(|report| (report.failure, report.restarts) = (None, 0));
+        self.report.send_modify(|report| {
+            report.failure = None;
+            report.restarts = 0;
+        });
     }
 
     /// Chooses another port for each application whose port now belongs to another program.
     fn replace_taken_ports(&self) {
-        let (old, name) = (self.shared.offering.apps(), Some(self.name()));
-        let keep = |app: &AppConfig| Some(app.app.port).filter(|port| app.program != name || process::is_free(*port));
+        let old = self.shared.offering.apps();
+        let name = Some(self.name());
+        let keep = |app: &AppConfig| {
+            let is_taken = app.program == name && !process::is_free(app.app.port);
+            if is_taken { None } else { Some(app.app.port) }
+        };
         let Ok(new) = choose_ports(old.clone(), keep) else { return };
         for (old, new) in old.iter().zip(&new).filter(|(old, new)| old.app.port != new.app.port) {
-            let (name, taken, port) = (&old.app.name, old.app.port, new.app.port);
+            let name = &old.app.name;
+            let taken = old.app.port;
+            let port = new.app.port;
             warn!("another program has port {taken} of application {name}, which gets port {port} now");
         }
         if old != new {
@@ -375,7 +449,7 @@ async fn exit_status(program: &mut Option<Program>) -> u8 {
     }
 }
 
-fn describe(status: u8) -> String {
+fn describe_status(status: u8) -> String {
     match status {
         // As in a shell.
         129..=159 => format!("status {status} (signal {})", status - 128),
@@ -400,9 +474,9 @@ pub fn choose_ports(
     Ok(apps)
 }
 
-/// Returns the environment variables that tell the program its ports: `PORT` for the first application with port `auto`,
-/// and `PORT_` with the name of the application for each.
-fn variables(apps: &[AppConfig]) -> Vec<(String, Port)> {
+/// Returns the environment variables that pass the `auto` ports to the program: `PORT_NAME` for each application, and
+/// `PORT` for the first one.
+fn port_variables(apps: &[AppConfig]) -> Vec<(String, Port)> {
     let auto = apps.iter().filter(|app| app.has_auto_port);
     let named = auto.clone().map(|app| {
         let name = app.app.name.as_str().to_ascii_uppercase().replace('-', "_");

@@ -14,6 +14,8 @@ use futures_util::stream::FuturesUnordered;
 use scrimp_config::{AppConfig, Config, Form, ProgramConfig, RestartPolicy, check_moves};
 use scrimp_model::app::AppState;
 use scrimp_model::name::{AppName, Port, ProgramName};
+use scrimp_offer::DRAIN_TIMEOUT;
+use scrimp_offer::offering::{NO_PROGRAM, Offering, Run};
 use scrimp_report::requests::{BackendError, BackendRequest};
 use scrimp_report::{ProgramReport, ProgramsReport};
 use scrimp_sys::watch::Watched as _;
@@ -22,9 +24,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tracing::{error, info, warn};
 
 use crate::process::{CommandError, Launcher, kill_orphans};
-use crate::program::{End, ProgramSupervisor, RestartRequest, Shared, Target};
-use scrimp_offer::DRAIN_TIMEOUT;
-use scrimp_offer::offering::{NO_PROGRAM, Offering, Run};
+use crate::program::{ProgramSupervisor, RestartRequest, Shared, StopReason, Target};
 
 /// Number of restarts that can wait for the one of the same program.
 const WAITING_MAX: usize = 8;
@@ -51,8 +51,8 @@ struct Handle {
     busy: watch::Sender<()>,
     requests: mpsc::Sender<RestartRequest>,
     policy: RestartPolicy,
-    /// `None` after the program was told to end.
-    end: Option<oneshot::Sender<End>>,
+    /// `None` once the supervisor has been requested to stop.
+    stop: Option<oneshot::Sender<StopReason>>,
 }
 
 impl Handle {
@@ -60,11 +60,21 @@ impl Handle {
         self.config.get().name
     }
 
-    /// Returns why the program can be neither removed nor handed over now.
+    /// Returns whether the supervisor has not been requested to stop.
+    fn is_active(&self) -> bool {
+        self.stop.is_some()
+    }
+
+    /// Returns why the program can be neither removed nor handed over now, or `None` if it can.
     fn obstacle(&self) -> Option<String> {
-        let state = if self.end.is_none() { "is still stopping" } else { "is being restarted" };
-        let is_busy = self.end.is_none() || !self.busy.is_closed();
-        is_busy.then(|| format!("the program {} {state}: run `scrimp reload` again when that has ended", self.name()))
+        let state = if !self.is_active() {
+            "is still stopping"
+        } else if !self.busy.is_closed() {
+            "is being restarted"
+        } else {
+            return None;
+        };
+        Some(format!("the program {} {state}: run `scrimp reload` again when that has finished", self.name()))
     }
 }
 
@@ -135,7 +145,7 @@ impl Programs {
     /// Returns the settings in use, without those of removed programs.
     #[must_use]
     pub fn configs(&self) -> Vec<ProgramConfig> {
-        self.handles.iter().filter(|handle| handle.end.is_some()).map(|handle| handle.config.get()).collect()
+        self.handles.iter().filter(|handle| handle.is_active()).map(|handle| handle.config.get()).collect()
     }
 
     /// Returns the launcher, if one runs.
@@ -160,10 +170,11 @@ impl Programs {
             info!("the program does not get {}: set its own variables in program.environment-file", names.display());
         }
         for program in &config.programs {
+            let is_single = config.programs.len() == 1 && program.form != Form::List;
             let mut supervisor = self.supervisor(program.clone(), config)?;
             match supervisor.start() {
                 Err(error @ CommandError::Obstacle(_)) => supervisor.fail_to_start(&error),
-                Err(error) if config.programs.len() == 1 && program.form != Form::List => return Err(error),
+                Err(error) if is_single => return Err(error),
                 Err(error) => supervisor.fail_to_start(&error),
                 Ok(()) => {}
             }
@@ -191,12 +202,19 @@ impl Programs {
     }
 
     fn add(&mut self, supervisor: ProgramSupervisor) {
-        let ((requests, restarts), (end, ended)) = (mpsc::channel(WAITING_MAX), oneshot::channel());
-        let (config, report, busy) =
-            (supervisor.config.subscribe(), supervisor.report.subscribe(), supervisor.busy.clone());
-        let handle = Handle { config, report, busy, requests, policy: supervisor.policy, end: Some(end) };
+        let (requests, requests_rx) = mpsc::channel(WAITING_MAX);
+        let (stop, stop_rx) = oneshot::channel();
+        let handle = Handle {
+            config: supervisor.config.subscribe(),
+            report: supervisor.report.subscribe(),
+            busy: supervisor.busy.clone(),
+            requests,
+            policy: supervisor.policy,
+            stop: Some(stop),
+        };
+
         let name = handle.name();
-        self.supervisors.push(Box::pin(async move { (name, supervisor.run(restarts, ended).await) }));
+        self.supervisors.push(Box::pin(async move { (name, supervisor.run(requests_rx, stop_rx).await) }));
         self.handles.push(handle);
         self.publish();
     }
@@ -213,35 +231,45 @@ impl Programs {
     /// If a new program could not start, or an old one is busy. Nothing has changed then.
     pub fn check(&mut self, new: &Config, apps: &[AppConfig]) -> Result<Vec<AppConfig>, String> {
         let is_kept = |name: &ProgramName| new.programs.iter().any(|program| program.name == *name);
-        let mut changing = self.handles.iter().filter(|handle| handle.end.is_some() != is_kept(&handle.name()));
+
+        // A program changes if it is active but removed, or if it is still stopping but added again.
+        let mut changing = self.handles.iter().filter(|handle| handle.is_active() != is_kept(&handle.name()));
         if let Some(obstacle) = changing.find_map(Handle::obstacle) {
             return Err(obstacle);
         }
         for program in self.added(new) {
-            self.check_beside(program, is_kept)?;
-            let checked = self
-                .start_launcher()
-                .and_then(|launcher| launcher.read(program).map(|_| launcher.forget(&program.name)));
-            checked.map_err(|error| self.refusal(&program.name, &error))?;
+            self.check_addition(program, is_kept)?;
+            self.check_settings(program).map_err(|error| self.describe_rejection(&program.name, &error))?;
         }
         let stays =
-            |old: &AppConfig| apps.iter().any(|app| (&app.app.name, app.app.port) == (&old.app.name, old.app.port));
+            |old: &AppConfig| apps.iter().any(|app| app.app.name == old.app.name && app.app.port == old.app.port);
         let is_retired = |old: &AppConfig| old.program.as_ref().is_some_and(|name| !is_kept(name)) && !stays(old);
         Ok(self.shared.offering.apps().into_iter().filter(is_retired).collect())
     }
 
-    /// Checks that a new program can run beside the present ones.
-    fn check_beside(&self, program: &ProgramConfig, is_kept: impl Fn(&ProgramName) -> bool) -> Result<(), String> {
+    /// Lets the launcher check the settings of a new program, without keeping them.
+    fn check_settings(&mut self, program: &ProgramConfig) -> Result<(), CommandError> {
+        let launcher = self.start_launcher()?;
+        launcher.read(program)?;
+        launcher.forget(&program.name);
+        Ok(())
+    }
+
+    /// Checks that a new program can run alongside the current ones. `is_kept` tells which of these the reload keeps.
+    fn check_addition(&self, program: &ProgramConfig, is_kept: impl Fn(&ProgramName) -> bool) -> Result<(), String> {
+        let new = &program.name;
         for handle in &self.handles {
-            let (old, new) = (handle.name(), &program.name);
-            if !is_kept(&old) && handle.config.get().process == program.process {
+            let old = handle.name();
+
+            let is_renamed = !is_kept(&old) && handle.config.get().process == program.process;
+            if is_renamed {
                 return Err(format!(
-                    "the program {old} would run a second time as {new}: keep the name {old}, or add {new} when {old} has ended"
+                    "the program {old} would run a second time as {new}: keep the name {old}, or add {new} when {old} has stopped"
                 ));
             }
             if handle.policy != RestartPolicy::Always && is_kept(&old) {
                 return Err(format!(
-                    "this node ends with {old}, as node.restart said at its start: restart the node to add {new}"
+                    "this node exits with {old}, as node.restart said at its start: restart the node to add {new}"
                 ));
             }
         }
@@ -264,7 +292,8 @@ impl Programs {
     /// Returns a remark about each of them, and about each that has other settings.
     pub fn apply(&mut self, new: &Config, old: &[AppConfig], retired: &[AppConfig]) -> Vec<String> {
         let mut remarks = Vec::new();
-        for handle in self.handles.iter_mut().filter(|handle| handle.end.is_some()) {
+
+        for handle in self.handles.iter_mut().filter(|handle| handle.is_active()) {
             let name = handle.name();
             match new.programs.iter().find(|program| program.name == name) {
                 Some(program) if *program == handle.config.get() => {}
@@ -272,7 +301,9 @@ impl Programs {
                 None => {
                     let own = old.iter().filter(|app| app.program.as_ref() == Some(&name)).cloned();
                     let (retired, kept) = own.partition(|app| retired.contains(app));
-                    handle.end.take().map(|end| end.send(End::Removed { retired, kept }));
+                    if let Some(stop) = handle.stop.take() {
+                        let _ = stop.send(StopReason::Removed { retired, kept });
+                    }
                     remarks.push(format!("stopping the program {name}"));
                 }
             }
@@ -291,9 +322,9 @@ impl Programs {
         remarks
     }
 
-    /// Whether one of the programs that `is_meant` restarts or stops.
-    pub fn is_busy(&self, is_meant: impl Fn(&ProgramConfig) -> bool) -> bool {
-        self.handles.iter().any(|handle| is_meant(&handle.config.get()) && handle.obstacle().is_some())
+    /// Returns whether one of the programs that `is_selected` accepts is restarting or stopping.
+    pub fn is_busy(&self, is_selected: impl Fn(&ProgramConfig) -> bool) -> bool {
+        self.handles.iter().any(|handle| is_selected(&handle.config.get()) && handle.obstacle().is_some())
     }
 
     /// Returns whether a program runs as `target` says. It must not be [busy](Self::is_busy). A rollback leaves a program
@@ -303,27 +334,31 @@ impl Programs {
     /// If the target could not start.
     pub fn runs(&self, Target { config, apps, is_rollback }: &Target) -> Result<bool, String> {
         let name = &config.name;
-        let handle = self.handles.iter().find(|handle| handle.name() == *name);
-        let Some((handle, launcher)) = handle.zip(self.launcher.as_ref()) else { return Ok(false) };
-        let ports = |apps: &[AppConfig]| -> Vec<_> {
+        let Some(handle) = self.handles.iter().find(|handle| handle.name() == *name) else { return Ok(false) };
+        let Some(launcher) = &self.launcher else { return Ok(false) };
+
+        let listeners = |apps: &[AppConfig]| -> Vec<_> {
             let own = apps.iter().filter(|app| app.program.as_ref() == Some(name));
             own.map(|app| (app.app.name.clone(), (!app.has_auto_port).then_some(app.app.port), app.socket.clone()))
                 .collect()
         };
         let report = handle.report.get();
         let is_same = handle.config.get() == *config
-            && ports(apps) == ports(&self.shared.offering.apps())
+            && listeners(apps) == listeners(&self.shared.offering.apps())
             && !report.has_failed_trial;
         if *is_rollback {
             return Ok(is_same);
         }
-        launcher.read(config).map_err(|error| self.refusal(name, &error))?;
-        // One restart follows the exit of a worker whose deploy has failed.
-        Ok(is_same && report.pid.is_some() && report.restarts <= 1 && launcher.is_unchanged(name))
+
+        launcher.read(config).map_err(|error| self.describe_rejection(name, &error))?;
+
+        // Tolerate one restart: after a failed deploy, a worker is restarted once with its last good release.
+        let runs_well = report.pid.is_some() && report.restarts <= 1;
+        Ok(is_same && runs_well && launcher.is_unchanged(name))
     }
 
     /// Describes why the launcher does not accept a program.
-    fn refusal(&self, name: &ProgramName, error: &CommandError) -> String {
+    fn describe_rejection(&self, name: &ProgramName, error: &CommandError) -> String {
         let hint = self.report.get().old_launcher.map(|version| {
             format!(". The launcher of scrimp {version} has read the files: if they are right, restart the backend")
         });
@@ -350,60 +385,76 @@ impl Programs {
                 RestartPolicy::Always,
             ));
         }
-        let (answer, answered) = oneshot::channel();
-        let request = RestartRequest { target: Some(target), limit, watch, answer };
-        let handle = self.handles.iter().find(|handle| handle.name() == name);
-        let sent = handle.and_then(|handle| handle.requests.try_send(request).ok());
-        sent.map(|()| answered).ok_or_else(|| format!("too many restarts of {name} are waiting"))
+
+        let (reply, result) = oneshot::channel();
+        let request = RestartRequest { target: Some(target), deadline: limit, watch, reply };
+        if let Some(handle) = self.handles.iter().find(|handle| handle.name() == name)
+            && handle.requests.try_send(request).is_ok()
+        {
+            return Ok(result);
+        }
+        Err(format!("too many restarts of {name} are waiting"))
     }
 
     /// Runs the supervisors until something concerns the node. This is cancellation safe.
     pub async fn next(&mut self) -> ProgramEvent {
         loop {
-            let mut changes: FuturesUnordered<_> =
+            let mut config_changes: FuturesUnordered<_> =
                 self.handles.iter_mut().map(|handle| handle.config.changed()).collect();
-            let (mut request, mut ended) = (None, None);
+
             tokio::select! {
                 biased;
                 () = wait_until_lost(self.launcher.as_deref()) => {
                     error!("{}", CommandError::LauncherLost);
                     return ProgramEvent::Exit(CommandError::LauncherLost.exit_status());
                 }
-                Some(next) = self.supervisors.next() => ended = Some(next),
-                Some(Ok(())) = changes.next() => return ProgramEvent::Restarted,
-                Some(next) = self.requests.recv() => request = Some(next),
-            }
-            drop(changes);
-            request.into_iter().for_each(|request| self.pass_on(request));
-            if let Some((name, status)) = ended {
-                if self.handles.extract_if(.., |handle| handle.name() == name).any(|handle| handle.end.is_some()) {
-                    return ProgramEvent::Exit(status);
+                Some((name, status)) = self.supervisors.next() => {
+                    drop(config_changes);
+
+                    // A supervisor returns without a stop request only if the node must exit with its program.
+                    let mut finished = self.handles.extract_if(.., |handle| handle.name() == name);
+                    if finished.any(|handle| handle.is_active()) {
+                        return ProgramEvent::Exit(status);
+                    }
+                    drop(finished);
+
+                    info!("the removed program {name} has stopped");
+                    self.publish();
                 }
-                info!("the removed program {name} has ended");
-                self.publish();
+                Some(Ok(())) = config_changes.next() => return ProgramEvent::Restarted,
+                Some(request) = self.requests.recv() => {
+                    drop(config_changes);
+                    self.forward_restart(request);
+                }
             }
         }
     }
 
-    /// Gives a request for a restart to the supervisor of its program.
-    fn pass_on(&self, BackendRequest { program, limit, watch, answer, .. }: BackendRequest) {
-        let request = RestartRequest { target: None, limit, watch, answer };
-        let running: Vec<&Handle> = self.handles.iter().filter(|handle| handle.end.is_some()).collect();
-        let is_meant = |handle: &&&Handle| program.as_ref().map_or(running.len() == 1, |name| *name == handle.name());
-        let (request, text) = match running.iter().find(is_meant) {
-            Some(handle) => match handle.requests.try_send(request) {
-                Ok(()) => return,
-                Err(full) => {
-                    (full.into_inner(), "nothing has changed: too many restarts of this program are waiting".to_owned())
-                }
-            },
-            None if running.is_empty() => (request, NO_PROGRAM.to_owned()),
-            None => {
-                let names: Vec<String> = running.iter().map(|handle| handle.name().to_string()).collect();
-                (request, format!("nothing has changed: name one of this machine's programs: {}", names.join(", ")))
-            }
+    /// Forwards a request of `scrimp restart` to the supervisor of its program, or replies with an error.
+    fn forward_restart(&self, BackendRequest { program, limit, watch, answer: reply, .. }: BackendRequest) {
+        let active: Vec<&Handle> = self.handles.iter().filter(|handle| handle.is_active()).collect();
+        let selected = match (&program, &active[..]) {
+            (Some(name), _) => active.iter().find(|handle| handle.name() == *name),
+            (None, [only]) => Some(only),
+            (None, _) => None,
         };
-        let _ = request.answer.send(Err(BackendError::Failed(text)));
+
+        let Some(handle) = selected else {
+            let text = if active.is_empty() {
+                NO_PROGRAM.to_owned()
+            } else {
+                let names: Vec<String> = active.iter().map(|handle| handle.name().to_string()).collect();
+                format!("nothing has changed: name one of this machine's programs: {}", names.join(", "))
+            };
+            let _ = reply.send(Err(BackendError::Failed(text)));
+            return;
+        };
+
+        let request = RestartRequest { target: None, deadline: limit, watch, reply };
+        if let Err(full) = handle.requests.try_send(request) {
+            let text = "nothing has changed: too many restarts of this program are waiting";
+            let _ = full.into_inner().reply.send(Err(BackendError::Failed(text.to_owned())));
+        }
     }
 
     /// Returns the longest time that a program may take to exit.
@@ -415,30 +466,43 @@ impl Programs {
     /// Drains all applications, and stops each program when its own ones have drained. Returns the exit status of a
     /// single `[program]`, or else 0.
     pub async fn stop(mut self) -> u8 {
-        let (offering, apps) = (&self.shared.offering, self.shared.offering.apps());
+        let offering = &self.shared.offering;
+        let apps = offering.apps();
         let is_single = matches!(&self.handles[..], [only] if only.config.get().form != Form::List);
-        let mut others = offering.names();
-        let drains = self.handles.iter_mut().map(|handle| {
-            let (name, end) = (Some(handle.name()), handle.end.take());
+
+        let mut without_program = offering.names();
+        let mut stops = Vec::new();
+        for handle in &mut self.handles {
+            let name = Some(handle.name());
             let own: Vec<AppName> =
                 apps.iter().filter(|app| app.program == name).map(|app| app.app.name.clone()).collect();
-            others.retain(|app| !own.contains(app));
-            async move {
+            without_program.retain(|app| !own.contains(app));
+
+            let stop = handle.stop.take();
+            stops.push(async move {
                 drain(offering, &own).await;
-                end.map(|end| end.send(End::Shutdown));
-            }
-        });
-        let drains = join_all(drains.collect::<Vec<_>>());
-        let others = Vec::from_iter(others);
-        let (_, (), ended) = tokio::join!(drains, drain(offering, &others), self.supervisors.collect::<Vec<_>>());
-        ended.first().filter(|_| is_single).map_or(0, |(_, status)| *status)
+                if let Some(stop) = stop {
+                    let _ = stop.send(StopReason::Shutdown);
+                }
+            });
+        }
+
+        let without_program = Vec::from_iter(without_program);
+        let (_, (), exits) =
+            tokio::join!(join_all(stops), drain(offering, &without_program), self.supervisors.collect::<Vec<_>>());
+        match exits.first() {
+            Some((_, status)) if is_single => *status,
+            _ => 0,
+        }
     }
 
     /// Kills the programs after the launcher is lost, as far as this process may. With `must_wait`, also waits for the others.
     pub async fn end_orphans(&self, must_wait: bool) {
         let groups = self.launcher.iter().flat_map(|launcher| launcher.programs.lock().clone()).collect::<Vec<_>>();
-        if kill_orphans(&groups) && must_wait {
-            warn!("the ports of [[use]] stay open until these process groups of programs have ended: {groups:?}");
+        let has_survivors = kill_orphans(&groups);
+
+        if has_survivors && must_wait {
+            warn!("the ports of [[use]] stay open until these process groups of programs have exited: {groups:?}");
             while kill_orphans(&groups) {
                 tokio::time::sleep(ORPHAN_INTERVAL).await;
             }
@@ -448,7 +512,7 @@ impl Programs {
     /// Returns the programs and their ports as they are now.
     #[must_use]
     pub fn state(&self) -> Handover {
-        let running = self.handles.iter().filter(|handle| handle.end.is_some());
+        let running = self.handles.iter().filter(|handle| handle.is_active());
         let port = |app: AppConfig| {
             (app.app.name, Served { program: app.program, has_files: app.files.is_some(), port: app.app.port })
         };
@@ -467,7 +531,9 @@ impl Programs {
 
     /// Leaves the programs to the process that has replaced this one.
     pub fn abandon(self) {
-        self.launcher.iter().for_each(|launcher| launcher.disconnect());
+        if let Some(launcher) = &self.launcher {
+            launcher.disconnect();
+        }
     }
 }
 

@@ -14,6 +14,8 @@ use scrimp_judge::deploy::{Watch, WatchState};
 use scrimp_model::app::{AppState, Transport};
 use scrimp_model::deploy::{DEPLOY_APPS_MAX, Deploy, DeployOutcome, OnlyCheck, TRIAL, Takeover};
 use scrimp_model::name::{AppName, NodeName, Release};
+use scrimp_offer::feedback::COUNT_INTERVAL;
+use scrimp_offer::offering::Offering;
 use scrimp_report::ProgramReport;
 use scrimp_report::requests::{BackendAnswer, BackendError};
 use scrimp_sys::watch::Watched as _;
@@ -21,10 +23,10 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{info, warn};
 
-use super::{ProgramSupervisor, RestartRequest, Target, choose_ports, describe, exit_status, smoke, variables};
+use super::{
+    ProgramSupervisor, RestartRequest, Target, choose_ports, describe_status, exit_status, port_variables, smoke,
+};
 use crate::process::{CommandError, Program};
-use scrimp_offer::feedback::COUNT_INTERVAL;
-use scrimp_offer::offering::Offering;
 
 /// Timeout for an unused new program to exit after SIGTERM.
 const UNUSED_TIMEOUT: Duration = Duration::from_secs(5);
@@ -32,22 +34,34 @@ const UNUSED_TIMEOUT: Duration = Duration::from_secs(5);
 const PROGRESS_STEPS: u32 = 10;
 
 const WATCH_NEEDS_AUTO: &str = "nothing has changed: --watch needs port auto for all ports of the program. With a \
-    fixed port, the old program cannot keep running beside the new one. Use port auto, or restart without --watch";
+    fixed port, the old program cannot keep running alongside the new one. Use port auto, or restart without --watch";
 const WATCH_IN_PROGRESS: &str = "nothing has changed: another restart is watching its new program. `scrimp status` \
-    shows its progress: try again when it has ended";
+    shows its progress: try again when it has finished";
 const OTHER_IN_PROGRESS: &str = "nothing has changed: another program of this machine is being restarted. `scrimp \
-    status` shows its progress: try again when it has ended";
+    status` shows its progress: try again when it has finished";
 const SMOKE_TEST: &str = "waiting for the smoke test of the new program";
-const STOPPING: &str = "this node began to shut down before the restart had ended";
+const STOPPING: &str = "this node began to shut down before the restart had finished";
 const FILES_ARE_NEW: &str = "The files are still the new ones: put the old ones back, or a later start may run them.";
+
+/// How a program is replaced.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Strategy {
+    /// The new program starts at other ports while the old one still serves.
+    Overlap,
+    /// The applications are drained while the old program stops and the new one starts at the same ports.
+    InPlace,
+    /// The program has no applications. The old one finishes its job and exits, and then the new one starts.
+    Worker,
+}
 
 /// One restart in progress.
 struct Restart {
-    /// How long to wait for the new program, and then for the balancers.
-    limit: Duration,
-    /// The length of the trial, if it judges the responses.
+    strategy: Strategy,
+    /// How long to wait for the new program to become healthy, and then for the old one to drain.
+    deadline: Duration,
+    /// With `--watch`, the length of the trial, which then also judges the responses.
     watch: Option<Duration>,
-    answer: BackendAnswer,
+    reply: BackendAnswer,
     /// The settings of the new program.
     config: ProgramConfig,
     /// See [`RestartRequest::target`].
@@ -63,6 +77,16 @@ struct Restart {
 }
 
 impl Restart {
+    /// Returns whether `scrimp deploy` has requested this restart, as opposed to `scrimp restart`.
+    fn is_deploy(&self) -> bool {
+        self.target.is_some()
+    }
+
+    /// Returns whether the balancers compare the responses of the old and the new program.
+    fn watches_traffic(&self) -> bool {
+        self.watch.is_some() && self.strategy == Strategy::Overlap
+    }
+
     fn is_rollback(&self) -> bool {
         self.target.as_ref().is_some_and(|target| target.is_rollback)
     }
@@ -73,14 +97,16 @@ impl Restart {
     }
 
     fn exit_text(&self, status: u8) -> String {
-        format!("the new {} exited with {}", self.config.process.executable().display(), describe(status))
+        format!("the new {} exited with {}", self.config.process.executable().display(), describe_status(status))
     }
 
     /// Returns the message about a new program that stays, and notes how well it was checked.
     fn success(&mut self, pid: u32, watched: Option<WatchResult>, apps: &[AppConfig]) -> String {
-        let has_passed = self.remarks.is_empty() && apps.iter().any(|app| app.app.smoke_test().is_some());
-        let check = if has_passed { OnlyCheck::SmokeTest } else { OnlyCheck::HealthCheck };
-        self.only_check = watched.as_ref().is_some_and(|watched| !watched.has_evidence).then_some(check);
+        let has_passed_smoke_test = self.remarks.is_empty() && apps.iter().any(|app| app.app.smoke_test().is_some());
+        let check = if has_passed_smoke_test { OnlyCheck::SmokeTest } else { OnlyCheck::HealthCheck };
+        let saw_no_requests = watched.as_ref().is_some_and(|watched| !watched.has_requests);
+        self.only_check = saw_no_requests.then_some(check);
+
         let check = self.only_check.map(|check| format!(", {}", check.as_str())).unwrap_or_default();
         let notes = self.remarks.drain(..).chain(watched.map(|watched| watched.text));
         notes.fold(format!("restarted: process {pid} serves now{check}"), |text, note| format!("{text}; {note}"))
@@ -91,29 +117,37 @@ impl Restart {
 struct WatchResult {
     /// The figures.
     text: String,
-    has_evidence: bool,
+    /// Whether the watch has seen any request.
+    has_requests: bool,
     /// Whether a request has failed or was late.
     has_incidents: bool,
 }
 
-/// The end of a restart.
-struct Ending {
+/// The result of a restart.
+struct RestartResult {
     outcome: DeployOutcome,
     text: String,
     /// Receives the rest of the text when the old program has ended.
     retired: Option<oneshot::Receiver<String>>,
 }
 
-impl Ending {
+impl RestartResult {
     fn new(outcome: DeployOutcome, text: String) -> Self {
         Self { outcome, text, retired: None }
     }
 
-    fn of(result: Result<String, String>) -> Self {
-        match result {
-            Ok(text) => Self::new(DeployOutcome::Succeeded, text),
-            Err(text) => Self::new(DeployOutcome::Failed, text),
-        }
+    fn succeeded(text: String) -> Self {
+        Self::new(DeployOutcome::Succeeded, text)
+    }
+
+    fn failed(text: String) -> Self {
+        Self::new(DeployOutcome::Failed, text)
+    }
+}
+
+impl From<Result<String, String>> for RestartResult {
+    fn from(result: Result<String, String>) -> Self {
+        result.map_or_else(Self::failed, Self::succeeded)
     }
 }
 
@@ -121,35 +155,49 @@ impl ProgramSupervisor {
     /// Replaces the program by a new one, and answers the request when the old one has ended. Further `requests` wait
     /// for that, but a watch refuses them: after its rollback, they would deploy the same files again.
     pub(super) async fn restart(&mut self, request: RestartRequest, requests: &mut mpsc::Receiver<RestartRequest>) {
-        let RestartRequest { target, limit, watch, answer } = request;
+        let RestartRequest { target, deadline, watch, reply } = request;
+        let is_deploy = target.is_some();
         let new_apps = target.as_ref().map_or_else(|| self.apps(), |target| target.apps.clone());
-        let (is_worker, is_beside) = (self.is_worker() && new_apps.is_empty(), self.can_run_beside(&new_apps));
-        // A deploy watches those programs of its site that can be compared.
-        let watch = watch.filter(|_| target.is_none() || is_worker || is_beside && self.program.is_some());
-        let apps = new_apps.into_iter().filter(|app| app.has_auto_port || !is_beside).map(|app| app.app.name);
-        let apps: Vec<AppName> = apps.chain(is_worker.then(|| self.name().into())).collect();
-        match watch {
-            Some(_) if !is_beside && !is_worker => return refuse(answer, WATCH_NEEDS_AUTO),
-            Some(_) if apps.len() > DEPLOY_APPS_MAX => {
-                let limit = format!("--watch works for at most {DEPLOY_APPS_MAX} applications with port auto");
-                return refuse(answer, &format!("nothing has changed: {limit}. Restart without --watch"));
-            }
-            _ => {}
+        let strategy = self.choose_strategy(&new_apps);
+        let replaced = self.replaced_names(strategy, new_apps);
+
+        // A deploy passes `--watch` to every program of its site, so skip the watch for a program that cannot have one.
+        // `scrimp restart` requests it for this program alone, so it gets an error for a fixed port instead.
+        let can_watch = match strategy {
+            Strategy::Overlap => self.program.is_some(),
+            Strategy::InPlace => false,
+            Strategy::Worker => true,
+        };
+        let watch = if is_deploy && !can_watch { None } else { watch };
+        if watch.is_some()
+            && let Err(message) = check_watch(strategy, &replaced)
+        {
+            return reject(reply, &message);
         }
-        let (_busy, turn) = (self.busy.subscribe(), Arc::clone(&self.shared.turn));
-        let turn = if target.is_some() { Ok(turn.lock_owned().await) } else { turn.try_lock_owned() };
-        let Ok(turn) = turn else { return refuse(answer, OTHER_IN_PROGRESS) };
-        // A worker may take long to exit, and never needs memory for two copies.
-        let _turn = (!is_worker).then_some(turn);
+
+        // Only one program restarts at a time. A deploy waits for its turn, while `scrimp restart` fails at once.
+        let _busy = self.busy.subscribe();
+        let turn = Arc::clone(&self.shared.turn);
+        let turn = if is_deploy { Ok(turn.lock_owned().await) } else { turn.try_lock_owned() };
+        let Ok(turn) = turn else { return reject(reply, OTHER_IN_PROGRESS) };
+
+        // A worker gives up its turn at once: it may take long to exit, and never needs memory for two copies.
+        let _turn = if strategy == Strategy::Worker {
+            drop(turn);
+            None
+        } else {
+            Some(turn)
+        };
+
         let config = match self.read_again(target.as_ref()) {
             Ok(config) => config,
-            Err(error) => return refuse(answer, &unchanged(target.as_ref(), &error.to_string())),
+            Err(error) => return reject(reply, &early_failure(target.as_ref(), &error.to_string())),
         };
-        let old_pid = self.report.get().pid;
         let mut restart = Restart {
-            limit,
+            strategy,
+            deadline,
             watch,
-            answer,
+            reply,
             config,
             target,
             is_started: false,
@@ -157,33 +205,78 @@ impl ProgramSupervisor {
             remarks: Vec::new(),
             only_check: None,
         };
-        let (stopping, is_watched) = (self.shared.stopping.clone(), watch.is_some() && is_beside);
-        let work = async {
-            if is_worker {
-                Ending::of(self.restart_worker(&mut restart).await)
-            } else if is_beside {
-                self.replace(&mut restart).await
-            } else {
-                Ending::of(self.restart_in_place(&mut restart).await)
-            }
+
+        let old_pid = self.report.get().pid;
+        let stopping = self.shared.stopping.clone();
+        let watches_traffic = restart.watches_traffic();
+        let result = tokio::select! {
+            result = self.run_strategy(&mut restart) => result,
+            never = reject_all(requests), if watches_traffic => match never {},
+            () = stopping.cancelled() => RestartResult::failed(STOPPING.to_owned()),
         };
-        let ending = tokio::select! {
-            ending = work => ending,
-            never = refuse_all(requests), if is_watched => match never {},
-            () = stopping.cancelled() => Ending::new(DeployOutcome::Failed, STOPPING.to_owned()),
-        };
-        if ending.outcome == DeployOutcome::Succeeded {
+
+        self.record_result(&restart, &result, replaced, old_pid).await;
+        self.reply(restart, result).await;
+    }
+
+    fn choose_strategy(&self, new_apps: &[AppConfig]) -> Strategy {
+        if self.is_worker() && new_apps.is_empty() {
+            Strategy::Worker
+        } else if self.can_overlap(new_apps) {
+            Strategy::Overlap
+        } else {
+            Strategy::InPlace
+        }
+    }
+
+    /// Returns the names of the applications that a restart replaces. A worker has none, and is listed by its own name.
+    fn replaced_names(&self, strategy: Strategy, new_apps: Vec<AppConfig>) -> Vec<AppName> {
+        match strategy {
+            Strategy::Overlap => new_apps.into_iter().filter(|app| app.has_auto_port).map(|app| app.app.name).collect(),
+            Strategy::InPlace => new_apps.into_iter().map(|app| app.app.name).collect(),
+            Strategy::Worker => vec![self.name().into()],
+        }
+    }
+
+    async fn run_strategy(&mut self, restart: &mut Restart) -> RestartResult {
+        match restart.strategy {
+            Strategy::Overlap => self.restart_with_overlap(restart).await,
+            Strategy::InPlace => self.restart_in_place(restart).await.into(),
+            Strategy::Worker => self.restart_worker(restart).await.into(),
+        }
+    }
+
+    /// Keeps the new settings after a success, updates the program's report, and announces the result for `apps` to the
+    /// cluster. `old_pid` is the process that ran before the restart.
+    async fn record_result(
+        &mut self,
+        restart: &Restart,
+        result: &RestartResult,
+        apps: Vec<AppName>,
+        old_pid: Option<u32>,
+    ) {
+        let has_failed = result.outcome != DeployOutcome::Succeeded;
+        if !has_failed {
             self.keep_settings(restart.config.clone());
         }
-        let (release, only_check) = (restart.release.clone(), restart.only_check);
-        let has_failed = ending.outcome != DeployOutcome::Succeeded;
+
+        // After a rollback or an early failure, the old process still runs, and the report keeps its release.
         if self.report.get().pid != old_pid {
-            self.report.send_modify(|report| (report.release, report.has_failed_trial) = (release.clone(), has_failed));
+            self.report.send_modify(|report| {
+                report.release.clone_from(&restart.release);
+                report.has_failed_trial = has_failed;
+            });
         }
-        let reason = has_failed.then(|| ending.text.clone().into());
-        let deploy = Deploy { number: 0, apps, outcome: ending.outcome, release, only_check, reason };
-        self.shared.offering.end_deploy(deploy, is_watched, &ending.text, &self.shared.events).await;
-        self.answer(restart, ending).await;
+
+        let deploy = Deploy {
+            number: 0,
+            apps,
+            outcome: result.outcome,
+            release: restart.release.clone(),
+            only_check: restart.only_check,
+            reason: has_failed.then(|| result.text.clone().into()),
+        };
+        self.shared.offering.end_deploy(deploy, restart.watches_traffic(), &result.text, &self.shared.events).await;
     }
 
     /// Reads and checks the settings of the program and its environment file. The old ones stay in use.
@@ -192,13 +285,16 @@ impl ProgramSupervisor {
         if let Some(Target { config, .. }) = target {
             return self.launcher.read(config).map(|_| config.clone());
         }
-        let mut all = (self.shared.read)().map_err(|config_errors| CommandError::Config(config_errors.to_string()))?;
-        all.keep_program_name(&[self.config.get()]);
+
+        let mut node_config =
+            (self.shared.read)().map_err(|config_errors| CommandError::Config(config_errors.to_string()))?;
+        node_config.keep_program_name(&[self.config.get()]);
+
         let name = self.name();
-        let missing = || {
-            CommandError::Config(format!("the configuration has no program {name} any more: `scrimp reload` stops it"))
+        let Some(config) = node_config.programs.into_iter().find(|program| program.name == name) else {
+            let message = format!("the configuration has no program {name} any more: `scrimp reload` stops it");
+            return Err(CommandError::Config(message));
         };
-        let config = all.programs.into_iter().find(|program| program.name == name).ok_or_else(missing)?;
         self.launcher.read(&config).map(|_| config)
     }
 
@@ -210,55 +306,72 @@ impl ProgramSupervisor {
         self.config.send_replace(config);
     }
 
-    /// Answers the client: at once after a failure, and otherwise when the old program has ended.
-    async fn answer(&mut self, restart: Restart, Ending { outcome, mut text, retired }: Ending) {
+    /// Replies to the client: at once after a failure, and otherwise once the old program has stopped.
+    async fn reply(&mut self, restart: Restart, RestartResult { outcome, mut text, retired }: RestartResult) {
         self.report.send_modify(|report| report.progress = None);
         if outcome != DeployOutcome::Succeeded {
-            if outcome == DeployOutcome::RolledBack && restart.target.is_none() {
+            if outcome == DeployOutcome::RolledBack && !restart.is_deploy() {
                 text += &format!("\n{FILES_ARE_NEW}");
             }
             if restart.is_started {
-                text += &quote(&self.launcher.last_lines(&restart.config.name).await);
+                text += &quote_output(&self.launcher.last_lines(&restart.config.name).await);
             }
-            return refuse(restart.answer, &text);
+            return reject(restart.reply, &text);
         }
-        let Some(retired) = retired else { return drop(restart.answer.send(Ok(text))) };
+
+        let Some(retired) = retired else {
+            let _ = restart.reply.send(Ok(text));
+            return;
+        };
+
+        // Wait in a task, so that the supervisor can look after the new program in the meantime.
         let progress = "waiting until the old program has finished its requests";
-        show(&self.report, progress);
+        show_progress(&self.report, progress);
         let report = self.report.clone();
-        self.old.spawn(async move {
+        self.retiring.spawn(async move {
             text += &retired.await.unwrap_or_default();
-            // The next restart may have begun.
-            report.send_modify(|report| drop(report.progress.take_if(|shown| shown == progress)));
-            let _ = restart.answer.send(Ok(text));
+
+            // Clear only this progress message: the next restart may already show its own.
+            report.send_modify(|report| {
+                if report.progress.as_deref() == Some(progress) {
+                    report.progress = None;
+                }
+            });
+            let _ = restart.reply.send(Ok(text));
         });
     }
 
-    /// Returns whether a new program can run beside the old one: there is a port `auto`, and the program has none of the
-    /// fixed ports. Those may belong to other programs. A Unix socket counts as the program's: a second run would remove it.
-    fn can_run_beside(&self, new_apps: &[AppConfig]) -> bool {
-        let mut fixed = self.apps().into_iter().filter(|app| !app.has_auto_port);
+    /// Returns whether a new program with `new_apps` can run alongside the old one. It needs a port `auto`, and the old
+    /// program must be no running worker and listen at no fixed address.
+    fn can_overlap(&self, new_apps: &[AppConfig]) -> bool {
+        let has_auto_port = new_apps.iter().any(|app| app.has_auto_port);
         let runs_as_worker = self.is_worker() && self.program.is_some();
-        let has_port = |app: &AppConfig| self.program.as_ref().is_some_and(|program| program.has_port(app.app.port));
-        new_apps.iter().any(|app| app.has_auto_port)
-            && !runs_as_worker
-            && !fixed.any(|app| app.socket.is_some() || has_port(&app))
+
+        // Another process may serve a fixed port, so check who has it. Always count a Unix socket as the program's own,
+        // because a second run would remove it.
+        let mut fixed_apps = self.apps().into_iter().filter(|app| !app.has_auto_port);
+        let is_held_by_program = |app: AppConfig| {
+            app.socket.is_some() || self.program.as_ref().is_some_and(|program| program.has_port(app.app.port))
+        };
+
+        has_auto_port && !runs_as_worker && !fixed_apps.any(is_held_by_program)
     }
 
-    /// Lets a new program at other ports take over. If it fails its trial, rolls back to the old one.
-    async fn replace(&mut self, restart: &mut Restart) -> Ending {
+    /// Starts a new program at other ports, and switches the traffic to it. Rolls back to the old program if the new
+    /// one fails its trial.
+    async fn restart_with_overlap(&mut self, restart: &mut Restart) -> RestartResult {
         let (new, new_apps) = match self.start_next(restart).await {
             Ok(started) => started,
             Err(reason) => {
                 let _ = self.shared.offering.check_next(Vec::new());
-                return Ending::of(Err(unchanged(restart.target.as_ref(), &reason)));
+                return RestartResult::failed(early_failure(restart.target.as_ref(), &reason));
             }
         };
         let new_pid = new.id().unwrap_or_default();
         let cut_off = self.shared.offering.cut_off();
         // The balancers must know the old program before the new one gets its first request.
         if restart.watch.is_some() {
-            self.shared.offering.watch_traffic(takeovers(&self.apps(), &new_apps, restart.limit)).await;
+            self.shared.offering.watch_traffic(takeovers(&self.apps(), &new_apps, restart.deadline)).await;
         }
         let old_apps = self.switch(&new_apps, restart).await;
         self.previous = self.set_program(new);
@@ -266,46 +379,55 @@ impl ProgramSupervisor {
         if let Some(old_pid) = self.previous.as_ref().and_then(Program::id) {
             info!("restart: process {new_pid} takes over from process {old_pid}");
         }
-        let verdict = match restart.watch {
-            None if restart.is_rollback() || self.previous.is_none() && restart.target.is_none() => Ok(None),
-            _ => self.try_program(restart, &new_apps, &cut_off).await,
+
+        // Without an old process, only a deploy can roll back. If nothing can, run the trial only for `--watch`.
+        let can_roll_back = !restart.is_rollback() && (self.previous.is_some() || restart.is_deploy());
+        let verdict = if can_roll_back || restart.watch.is_some() {
+            self.run_trial(restart, &new_apps, &cut_off).await
+        } else {
+            Ok(None)
         };
         let has_lost_old = self.previous.take_if(Program::has_ended).is_some();
-        let mut ending = match (verdict, self.obstacle_to_rollback(&old_apps)) {
+        let mut result = match (verdict, self.obstacle_to_rollback(&old_apps)) {
             (Ok(Some(WatchResult { text, has_incidents: true, .. })), _) if has_lost_old => {
-                Ending::of(Err(format!("the old program has died, so there is no rollback; {text}")))
+                RestartResult::failed(format!("the old program has died, so there is no rollback; {text}"))
             }
-            (Ok(watched), _) => Ending::of(Ok(restart.success(new_pid, watched, &new_apps))),
+            (Ok(watched), _) => RestartResult::succeeded(restart.success(new_pid, watched, &new_apps)),
             (Err(reason), None) => return self.roll_back(&old_apps, restart, &reason).await,
-            // A deploy has a rollback of its own.
-            (Err(reason), _) if restart.target.is_some() => Ending::of(Err(reason)),
-            (Err(reason), Some(obstacle)) => Ending::of(Err(format!("{reason}. There is no rollback: {obstacle}"))),
+            // Do not report a missing rollback: a failed deploy restores the saved programs by itself.
+            (Err(reason), Some(_)) if restart.is_deploy() => RestartResult::failed(reason),
+            (Err(reason), Some(obstacle)) => {
+                RestartResult::failed(format!("{reason}. There is no rollback: {obstacle}"))
+            }
         };
         self.shared.offering.let_old_serve(false).await;
         self.shared.offering.watch_traffic(Vec::new()).await;
         match self.previous.take() {
-            Some(old) => ending.retired = Some(self.retire(old, old_apps, restart.limit)),
+            Some(old) => result.retired = Some(self.retire(old, old_apps, restart.deadline)),
             None => self.shared.offering.remove_old(&old_apps).await,
         }
-        ending
+        result
     }
 
     /// Offers `apps` in place of the program's present ones, and returns those.
     async fn switch(&self, apps: &[AppConfig], restart: &Restart) -> Vec<AppConfig> {
-        match restart.target {
-            Some(_) => self.shared.offering.exchange(&self.name(), apps).await,
-            None => self.shared.offering.switch(apps).await,
+        if restart.is_deploy() {
+            self.shared.offering.exchange(&self.name(), apps).await
+        } else {
+            self.shared.offering.switch(apps).await
         }
     }
 
     /// Returns the applications of this node, with those of the new program at free ports.
     fn apps_after(&self, restart: &Restart) -> Result<Vec<AppConfig>, String> {
-        let (mut all, name) = (self.shared.offering.apps(), Some(self.name()));
+        let name = Some(self.name());
+        let mut apps = self.shared.offering.apps();
         if let Some(target) = &restart.target {
-            all.retain(|app| app.program != name);
-            all.extend_from_slice(&target.apps);
+            apps.retain(|app| app.program != name);
+            apps.extend_from_slice(&target.apps);
         }
-        choose_ports(all, |app| (app.program != name).then_some(app.app.port)).map_err(|error| error.to_string())
+
+        choose_ports(apps, |app| (app.program != name).then_some(app.app.port)).map_err(|error| error.to_string())
     }
 
     /// Returns why the old program, which has `old_apps`, would serve no better than a new one that failed its trial.
@@ -319,35 +441,43 @@ impl ProgramSupervisor {
         self.shared.offering.health_failure(old_apps).map(|failure| format!("in the old program, {failure}"))
     }
 
-    /// Lets the old program take over again, and ends the new one when it has finished its requests.
-    async fn roll_back(&mut self, old_apps: &[AppConfig], restart: &Restart, reason: &str) -> Ending {
+    /// Switches the traffic back to the old program, and stops the new one once it has finished its requests.
+    async fn roll_back(&mut self, old_apps: &[AppConfig], restart: &Restart, reason: &str) -> RestartResult {
         let new_apps = self.switch(old_apps, restart).await;
-        let old = self.previous.take();
-        let old_pid = old.as_ref().and_then(Program::id).unwrap_or_default();
-        if let Some(new) = old.and_then(|old| self.set_program(old)) {
-            drop(self.retire(new, new_apps, restart.limit));
+
+        let old_pid = self.previous.as_ref().and_then(Program::id).unwrap_or_default();
+        if let Some(old) = self.previous.take()
+            && let Some(new) = self.set_program(old)
+        {
+            drop(self.retire(new, new_apps, restart.deadline));
         }
         self.shared.offering.wait_until_confirmed().await;
-        Ending::new(DeployOutcome::RolledBack, format!("process {old_pid} serves again: {reason}"))
+        RestartResult::new(DeployOutcome::RolledBack, format!("process {old_pid} serves again: {reason}"))
     }
 
-    /// Runs the trial of a new program, which has `new_apps`. The balancers in `cut_off` could not connect to the old one
-    /// either. Returns what a `watch` has seen, or as an error why the program cannot stay.
-    async fn try_program(
+    /// Runs the trial of the new program, which serves `new_apps`. Ignores connection failures of the balancers in
+    /// `cut_off`, which could not reach the old program either. Returns the result of the watch, or `None` without
+    /// `--watch`. An error says why the program has failed its trial.
+    async fn run_trial(
         &mut self,
         restart: &mut Restart,
         new_apps: &[AppConfig],
         cut_off: &[NodeName],
     ) -> Result<Option<WatchResult>, String> {
         let length = restart.trial();
-        let goes_on = if restart.target.is_none() { ". The trial goes on if this command is interrupted" } else { "" };
-        show(&self.report, &format!("the new program gets the requests, and is on trial for {length:?}{goes_on}"));
+        let is_deploy = restart.is_deploy();
+        let note = if is_deploy { "" } else { ". The trial goes on if this command is interrupted" };
+        show_progress(
+            &self.report,
+            &format!("the new program gets the requests, and is on trial for {length:?}{note}"),
+        );
+
         let passed = async {
             if restart.watch.is_none() {
                 sleep(TRIAL).await;
                 return Ok(None);
             }
-            watch_responses(&self.shared.offering, &self.report, new_apps, length, restart.limit).await.map(Some)
+            watch_responses(&self.shared.offering, &self.report, new_apps, length, restart.deadline).await.map(Some)
         };
         tokio::select! {
             biased;
@@ -355,7 +485,7 @@ impl ProgramSupervisor {
             report = self.shared.offering.wait_for_unreachable(new_apps, cut_off) => Err(report),
             failure = self.shared.offering.wait_for_health_failure(new_apps) => Err(format!("in the new program, {failure}")),
             verdict = passed => verdict,
-            () = restart.answer.closed(), if restart.target.is_some() => Err("the deploy was interrupted".to_owned()),
+            () = restart.reply.closed(), if is_deploy => Err("the deploy was interrupted".to_owned()),
         }
     }
 
@@ -367,31 +497,46 @@ impl ProgramSupervisor {
         apps: Vec<AppConfig>,
         limit: Duration,
     ) -> oneshot::Receiver<String> {
-        let (offering, end) = (self.shared.offering.clone(), self.end_old.clone());
+        let offering = self.shared.offering.clone();
+        let stop_now = self.stop_retiring.clone();
+        let stop_timeout = self.config.get().stop_timeout;
+        let busy = self.busy.subscribe();
         let (done, retired) = oneshot::channel();
-        let (stop_timeout, busy) = (self.config.get().stop_timeout, self.busy.subscribe());
-        self.old.spawn(async move {
+
+        self.retiring.spawn(async move {
             let pid = program.id().unwrap_or_default();
-            let users = end.run_until_cancelled(offering.drain_old(&apps, limit)).await.and_then(Result::err);
-            let late = users.map(|users| format!("process {pid} was told to end after {limit:?}, although {users}"));
-            late.iter().for_each(|late| warn!("restart: {late}"));
+            let mut suffix = String::new();
+            if let Some(Err(balancers)) = stop_now.run_until_cancelled(offering.drain_old(&apps, limit)).await {
+                let note = format!("process {pid} was stopped after {limit:?}, although {balancers}");
+                warn!("restart: {note}");
+                suffix = format!("; {note}");
+            }
+
             program.stop(stop_timeout, false).await;
             drop(program);
             offering.remove_old(&apps).await;
             drop(busy);
-            let _ = done.send(late.map_or_else(String::new, |late| format!("; {late}")));
+            let _ = done.send(suffix);
         });
         retired
     }
 
     /// Starts a program with these applications, and keeps the end of its output in `restart`.
     fn start_new(&self, apps: &[AppConfig], restart: &mut Restart) -> Result<Program, CommandError> {
-        let program = Program::start(&self.launcher, &restart.config.name, variables(apps), true)?;
-        let (name, pid) = (self.name(), program.id().unwrap_or_default());
+        let program = Program::start(&self.launcher, &restart.config.name, port_variables(apps), true)?;
+
+        let name = self.name();
+        let pid = program.id().unwrap_or_default();
+        let deadline = restart.deadline;
         info!("restart: a new {name} is starting as process {pid}");
-        show(&self.report, &format!("waiting up to {:?} for the new {name} (process {pid}) to answer", restart.limit));
-        (restart.is_started, restart.release) = (true, self.launcher.release(&restart.config, true));
-        self.offer_release(apps, restart.release.clone(), &program);
+        show_progress(
+            &self.report,
+            &format!("waiting up to {deadline:?} for the new {name} (process {pid}) to respond"),
+        );
+
+        restart.is_started = true;
+        restart.release = self.launcher.release(&restart.config, true);
+        self.record_run(apps, restart.release.clone(), &program);
         Ok(program)
     }
 
@@ -403,44 +548,54 @@ impl ProgramSupervisor {
         apps.retain(|app| app.has_auto_port && app.program == name);
         self.shared.offering.check_next(apps.clone())?;
         let mut next = self.start_new(&apps, restart).map_err(|error| error.to_string())?;
-        let (limit, old_apps) = (restart.limit, if self.program.is_some() { self.apps() } else { Vec::new() });
+
+        let deadline = restart.deadline;
+        let old_apps = if self.program.is_some() { self.apps() } else { Vec::new() };
         let tested = if restart.is_rollback() { &[][..] } else { &apps };
-        // Without an old program, a server error has no excuse.
-        let must_pass = restart.target.is_some() && old_apps.is_empty();
+
+        // A failed smoke test is tolerated if the old program fails it too. A deploy without an old program has no such
+        // comparison, so there only a 4xx status is tolerated.
+        let must_pass = restart.is_deploy() && old_apps.is_empty();
         let checked = async {
-            self.shared.offering.wait_for_next(limit).await?;
-            show(&self.report, SMOKE_TEST);
-            let remarks = smoke::compare(&self.shared.offering, tested, &old_apps, limit).await?;
-            match remarks.iter().find(|remark| must_pass && !remark.is_client_error) {
-                Some(remark) => Err(remark.text.clone()),
-                None => Ok(remarks),
+            self.shared.offering.wait_for_next(deadline).await?;
+
+            show_progress(&self.report, SMOKE_TEST);
+            let remarks = smoke::compare(&self.shared.offering, tested, &old_apps, deadline).await?;
+            if must_pass && let Some(remark) = remarks.iter().find(|remark| !remark.is_client_error) {
+                return Err(remark.text.clone());
             }
+            Ok(remarks)
         };
-        let reason = tokio::select! {
-            checked = checked => match checked {
-                Ok(remarks) => {
-                    restart.remarks = remarks.into_iter().map(|remark| remark.text).collect();
-                    return Ok((next, apps));
-                }
-                Err(reason) => reason,
-            },
-            status = next.wait() => restart.exit_text(status),
-            () = restart.answer.closed() => "the client has ended the restart".to_owned(),
+
+        let outcome = tokio::select! {
+            checked = checked => checked,
+            status = next.wait() => Err(restart.exit_text(status)),
+            () = restart.reply.closed() => Err("the client has cancelled the restart".to_owned()),
         };
-        next.stop(UNUSED_TIMEOUT, false).await;
-        Err(reason)
+        match outcome {
+            Ok(remarks) => {
+                restart.remarks = remarks.into_iter().map(|remark| remark.text).collect();
+                Ok((next, apps))
+            }
+            Err(reason) => {
+                next.stop(UNUSED_TIMEOUT, false).await;
+                Err(reason)
+            }
+        }
     }
 
     /// Ends the program, and then starts the new one. Returns its process id.
     async fn stop_and_start(&mut self, restart: &mut Restart) -> Result<u32, String> {
-        let (is_worker, apps) =
-            (self.is_worker(), restart.target.as_ref().map(|_| self.apps_after(restart)).transpose()?);
+        let is_worker = self.is_worker();
+        let deployed_apps = if restart.is_deploy() { Some(self.apps_after(restart)?) } else { None };
+
         if let Some(program) = &mut self.program {
             program.stop(restart.config.stop_timeout, is_worker).await;
         }
         self.program = None;
-        if let Some(mut apps) = apps {
-            // Other programs may have got new ports in the meantime.
+
+        if let Some(mut apps) = deployed_apps {
+            // Read the applications of the other programs again: their ports may have changed while this one stopped.
             let name = Some(self.name());
             apps.retain(|app| app.program == name);
             apps.extend(self.shared.offering.apps().into_iter().filter(|app| app.program != name));
@@ -459,14 +614,15 @@ impl ProgramSupervisor {
     /// Replaces a worker. Only an early exit can show that the new one is broken.
     async fn restart_worker(&mut self, restart: &mut Restart) -> Result<String, String> {
         let ProgramConfig { name, stop_timeout, .. } = restart.config.clone();
-        show(&self.report, &format!("waiting up to {stop_timeout:?} for the worker {name} to finish its job and exit"));
+        let progress = format!("waiting up to {stop_timeout:?} for the worker {name} to finish its job and exit");
+        show_progress(&self.report, &progress);
         let pid = self.stop_and_start(restart).await?;
         let trial = restart.trial();
-        show(&self.report, &format!("the new worker {name} (process {pid}) is on trial for {trial:?}"));
+        show_progress(&self.report, &format!("the new worker {name} (process {pid}) is on trial for {trial:?}"));
         match timeout(trial, exit_status(&mut self.program)).await {
-            Ok(status) if restart.target.is_some() => Err(restart.exit_text(status)),
+            Ok(status) if restart.is_deploy() => Err(restart.exit_text(status)),
             Ok(status) => Err(format!(
-                "{}. The old worker had ended before, so the last good release starts again",
+                "{}. The old worker had already stopped, so the last good release starts again",
                 restart.exit_text(status)
             )),
             Err(_) => Ok(format!("restarted: the worker {name} runs as process {pid}")),
@@ -475,71 +631,111 @@ impl ProgramSupervisor {
 
     /// Ends the program and starts it again at the same ports. Its applications are drained in the meantime.
     async fn restart_in_place(&mut self, restart: &mut Restart) -> Result<String, String> {
-        let (apps, drained) = (self.apps(), self.shared.offering.select(true));
-        let is_in_use =
-            |name: &AppName| drained.as_ref().is_none_or(|names| !names.is_empty() && !names.contains(name));
-        let in_use: Vec<AppName> = apps.iter().map(|app| app.app.name.clone()).filter(is_in_use).collect();
-        let (in_use, limit) = (Some(in_use).filter(|names| !names.is_empty()), restart.limit);
-        show(&self.report, "waiting until the old program has finished its requests and has ended");
-        if let Some(names) = &in_use {
+        let deadline = restart.deadline;
+        let had_apps = !self.is_worker();
+        let paused = self.undrained_names();
+
+        show_progress(&self.report, "waiting until the old program has finished its requests and has exited");
+        if let Some(names) = &paused {
             tokio::select! {
-                drained = self.shared.offering.drain(names, AppState::Pausing, limit) => if let Err(error) = drained { warn!("{error}") },
+                drained = self.shared.offering.drain(names, AppState::Pausing, deadline) => {
+                    if let Err(error) = drained {
+                        warn!("{error}");
+                    }
+                }
                 _ = exit_status(&mut self.program) => {}
             }
         }
         let pid = match self.stop_and_start(restart).await {
             Ok(pid) => pid,
             Err(error) => {
-                if let Some(names) = &in_use {
+                if let Some(names) = &paused {
                     self.shared.offering.resume(names).await;
                 }
                 return Err(error);
             }
         };
-        let (is_new, apps) = (apps.is_empty(), self.apps());
-        let tested = if restart.is_rollback() { &[][..] } else { &apps };
+
+        let apps = self.apps();
         let checked = async {
-            let text = match &in_use {
+            let text = match &paused {
                 Some(names) => {
-                    format!("restarted as process {pid}: {}", self.shared.offering.undrain(names, limit).await?)
+                    format!("restarted as process {pid}: {}", self.shared.offering.undrain(names, deadline).await?)
                 }
-                None if is_new => format!("process {pid} runs now"),
-                None => format!("restarted: process {pid} runs now; it is drained until `scrimp undrain`"),
+                None if had_apps => format!("restarted: process {pid} runs now; it is drained until `scrimp undrain`"),
+                None => format!("process {pid} runs now"),
             };
-            // That includes the applications in maintenance.
-            self.shared
-                .offering
-                .wait_until_healthy(|name| apps.iter().any(|app| app.app.name == *name), Instant::now() + limit)
-                .await?;
-            show(&self.report, SMOKE_TEST);
-            let remarks = smoke::compare(&self.shared.offering, tested, &[], limit).await?;
-            if let Some(smoke::Remark { text, .. }) = remarks.iter().find(|remark| !remark.is_client_error) {
-                let stays = restart
-                    .target
-                    .is_none()
-                    .then_some(". The new program serves all the same, because its port is fixed");
-                return Err(format!("{text}{}", stays.unwrap_or_default()));
-            }
+
+            let remarks = check_in_place(&self.shared.offering, &self.report, &apps, restart).await?;
             Ok(remarks.iter().fold(text, |text, remark| format!("{text}; {}", remark.text)))
         };
-        tokio::select! {
-            checked = checked => checked,
-            status = exit_status(&mut self.program) => {
-                if let Some(names) = &in_use {
-                    self.shared.offering.resume(names).await;
-                }
-                if is_new {
-                    return Err(restart.exit_text(status));
-                }
-                Err(format!("{}. The old one had ended before, because its port is fixed: with port auto, both run \
-                             at the same time, and a failure changes nothing", restart.exit_text(status)))
-            }
+        let status = tokio::select! {
+            checked = checked => return checked,
+            status = exit_status(&mut self.program) => status,
+        };
+
+        // The new program has exited before it passed its checks.
+        if let Some(names) = &paused {
+            self.shared.offering.resume(names).await;
         }
+        let mut text = restart.exit_text(status);
+        if had_apps {
+            text += ". The old one had already stopped, because its port is fixed: with port auto, both run at the \
+                     same time, and a failure changes nothing";
+        }
+        Err(text)
+    }
+
+    /// Returns the names of the program's applications that are not drained. Returns `None` if there are none, because
+    /// an empty list would mean all applications of the node to the [`Offering`].
+    fn undrained_names(&self) -> Option<Vec<AppName>> {
+        let drained = self.shared.offering.select(true);
+        let is_drained =
+            |name: &AppName| drained.as_ref().is_some_and(|names| names.is_empty() || names.contains(name));
+
+        let names: Vec<AppName> =
+            self.apps().into_iter().map(|app| app.app.name).filter(|name| !is_drained(name)).collect();
+        if names.is_empty() { None } else { Some(names) }
     }
 }
 
-/// Judges the responses of `apps` for the time `length`. Returns the figures, or as an error why their program
-/// cannot stay.
+/// Checks that a restart with `strategy` can watch `apps`. The error is the message for the client.
+fn check_watch(strategy: Strategy, apps: &[AppName]) -> Result<(), String> {
+    if strategy == Strategy::InPlace {
+        return Err(WATCH_NEEDS_AUTO.to_owned());
+    }
+    if apps.len() > DEPLOY_APPS_MAX {
+        let limit = format!("--watch works for at most {DEPLOY_APPS_MAX} applications with port auto");
+        return Err(format!("nothing has changed: {limit}. Restart without --watch"));
+    }
+    Ok(())
+}
+
+/// Runs the health checks and smoke tests of `apps` after a restart in place. Returns the smoke tests that fail with a
+/// 4xx status, which is tolerated. Any other failure is an error.
+async fn check_in_place(
+    offering: &Offering,
+    report: &watch::Sender<ProgramReport>,
+    apps: &[AppConfig],
+    restart: &Restart,
+) -> Result<Vec<smoke::Remark>, String> {
+    // Check all of the program's applications, even those that the user keeps drained.
+    let is_own = |name: &AppName| apps.iter().any(|app| app.app.name == *name);
+    offering.wait_until_healthy(is_own, Instant::now() + restart.deadline).await?;
+
+    show_progress(report, SMOKE_TEST);
+    let tested = if restart.is_rollback() { &[] } else { apps };
+    let remarks = smoke::compare(offering, tested, &[], restart.deadline).await?;
+
+    if let Some(smoke::Remark { text, .. }) = remarks.iter().find(|remark| !remark.is_client_error) {
+        let note = if restart.is_deploy() { "" } else { ". The new program serves anyway, because its port is fixed" };
+        return Err(format!("{text}{note}"));
+    }
+    Ok(remarks)
+}
+
+/// Judges the responses of `apps` for the duration `length`, from the balancers' feedback. Returns the statistics if
+/// the new program passes, and otherwise the reason for a rollback.
 async fn watch_responses(
     offering: &Offering,
     report: &watch::Sender<ProgramReport>,
@@ -547,16 +743,21 @@ async fn watch_responses(
     length: Duration,
     deadline: Duration,
 ) -> Result<WatchResult, String> {
-    let (began, step) = (Instant::now(), (length / PROGRESS_STEPS).max(Duration::from_secs(1)));
+    let began = Instant::now();
     let mut watch = Watch::new(apps.iter().map(|app| app.app.clone()), began.into_std() + length, deadline);
-    let mut next_progress = step;
+    let progress_interval = (length / PROGRESS_STEPS).max(Duration::from_secs(1));
+    let mut next_progress = progress_interval;
+
     loop {
         let state = watch.update(&offering.join_report().traffic, Instant::now().into_std());
-        let (failed, late) = (watch.sum(|counts| counts.failed), watch.sum(|counts| counts.late));
-        let (requests, elapsed) = (watch.requests(), began.elapsed());
+        let failed = watch.sum(|counts| counts.failed);
+        let late = watch.sum(|counts| counts.late);
+        let requests = watch.requests();
+        let elapsed = began.elapsed();
+
         let note = match state {
             WatchState::Kept(text) => {
-                return Ok(WatchResult { text, has_evidence: requests > 0, has_incidents: failed + late > 0 });
+                return Ok(WatchResult { text, has_requests: requests > 0, has_incidents: failed + late > 0 });
             }
             WatchState::Undone(reason) => return Err(reason),
             WatchState::OldServes => "; a page is checked, and the old program serves if it can",
@@ -566,8 +767,8 @@ async fn watch_responses(
         offering.let_old_serve(state == WatchState::OldServes).await;
         if elapsed >= next_progress {
             let counts = format!("{failed} of {requests} requests failed, {late} were late");
-            show(report, &format!("watched for {} s of {length:?}: {counts}{note}", elapsed.as_secs()));
-            next_progress += step;
+            show_progress(report, &format!("watched for {} s of {length:?}: {counts}{note}", elapsed.as_secs()));
+            next_progress += progress_interval;
         }
         sleep(COUNT_INTERVAL).await;
     }
@@ -580,33 +781,36 @@ fn takeovers(old_apps: &[AppConfig], new_apps: &[AppConfig], deadline: Duration)
         let old = old_apps.iter().find(|old| old.app.name == new.app.name)?;
         Some(Takeover { old: old.app.port, new: new.app.port, deadline_seconds })
     };
-    let is_seen = |new: &&AppConfig| new.app.protocol.transport() == Transport::Http && !new.app.is_internal();
-    new_apps.iter().filter(is_seen).filter_map(takeover).collect()
+
+    let is_public_http = |new: &&AppConfig| new.app.protocol.transport() == Transport::Http && !new.app.is_internal();
+    new_apps.iter().filter(is_public_http).filter_map(takeover).collect()
 }
 
-/// Shows what the restart waits for, in the status and to its client.
-fn show(report: &watch::Sender<ProgramReport>, progress: &str) {
+/// Shows what the restart is waiting for, in `scrimp status` and to the client that has requested it.
+fn show_progress(report: &watch::Sender<ProgramReport>, progress: &str) {
     report.send_modify(|report| report.progress = Some(progress.to_owned()));
 }
 
-/// Describes a failure before the new program got a request. A deploy may have restarted other programs before.
-fn unchanged(target: Option<&Target>, reason: &str) -> String {
+/// Returns the message for a failure before the new program got a request. Only `scrimp restart` adds that nothing has
+/// changed: a deploy, which has a `target`, may already have restarted other programs.
+fn early_failure(target: Option<&Target>, reason: &str) -> String {
     if target.is_some() { reason.to_owned() } else { format!("nothing has changed: {reason}") }
 }
 
-fn refuse(answer: BackendAnswer, text: &str) {
-    let _ = answer.send(Err(BackendError::Failed(text.to_owned())));
+fn reject(reply: BackendAnswer, text: &str) {
+    let _ = reply.send(Err(BackendError::Failed(text.to_owned())));
 }
 
-async fn refuse_all(requests: &mut mpsc::Receiver<RestartRequest>) -> Infallible {
+/// Rejects every request because a watch is in progress. Never returns.
+async fn reject_all(requests: &mut mpsc::Receiver<RestartRequest>) -> Infallible {
     while let Some(request) = requests.recv().await {
-        refuse(request.answer, WATCH_IN_PROGRESS);
+        reject(request.reply, WATCH_IN_PROGRESS);
     }
     std::future::pending().await
 }
 
-/// Formats the last output of a new program for the end of a message.
-fn quote(lines: &[String]) -> String {
+/// Formats the last output of a new program, to append it to an error message.
+fn quote_output(lines: &[String]) -> String {
     if lines.is_empty() {
         return "\nThe new program has printed nothing.".to_owned();
     }

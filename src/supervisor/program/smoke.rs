@@ -6,11 +6,10 @@ use futures_util::future::try_join_all;
 use scrimp_config::AppConfig;
 use scrimp_judge::deploy::{SmokeStep, SmokeTrial};
 use scrimp_model::smoke::{Answer, Page, SmokeTest};
+use scrimp_offer::offering::Offering;
 use tokio::time::sleep;
 
-use scrimp_offer::offering::Offering;
-
-/// A page that the new program does not serve, and no old program either.
+/// A page whose smoke test the new program fails, while no old program passes it either.
 pub(super) struct Remark {
     /// A sentence that names the page.
     pub(super) text: String,
@@ -28,7 +27,9 @@ pub(super) async fn compare(
     old_apps: &[AppConfig],
     limit: Duration,
 ) -> Result<Vec<Remark>, String> {
-    let (mut remarks, deadline) = (Vec::new(), Instant::now() + limit);
+    let deadline = Instant::now() + limit;
+    let mut remarks = Vec::new();
+
     for (new, test) in new_apps.iter().filter_map(|new| Some((new, new.app.smoke_test()?))) {
         let old = old_apps.iter().find(|old| old.app.name == new.app.name);
         let trials = test.pages.iter().map(|page| try_page(offering, new, old, &test, page, deadline));
@@ -45,25 +46,29 @@ async fn try_page(
     page: &Page,
     deadline: Instant,
 ) -> Result<Option<Remark>, String> {
-    let describe = |answer| format!("the new program fails the smoke test of {}: GET {page} {answer}", new.app.name);
-    let (mut trial, mut asked) = (SmokeTrial::new(deadline), Some(new));
+    let describe =
+        |response| format!("the new program fails the smoke test of {}: GET {page} {response}", new.app.name);
+    let mut trial = SmokeTrial::new(deadline);
+    let mut tested_app = Some(new);
+
     loop {
-        let answer = match asked {
+        let response = match tested_app {
             Some(app) => offering.smoke_test(app, test, page).await,
             None => Answer::NotSent("no old program runs".to_owned()),
         };
-        match trial.answer(answer, Instant::now()) {
-            SmokeStep::Retry(pause) => sleep(pause).await,
-            SmokeStep::AskOld => asked = old,
+
+        match trial.answer(response, Instant::now()) {
+            SmokeStep::Retry(delay) => sleep(delay).await,
+            SmokeStep::AskOld => tested_app = old,
             SmokeStep::Passed => return Ok(None),
-            SmokeStep::NoWorse(answer) => {
-                let is_client_error = matches!(answer, Answer::Status(..500, _));
+            SmokeStep::NoWorse(response) => {
+                let is_client_error = matches!(response, Answer::Status(..500, _));
                 let excuse = if old.is_some() { "the old program fails too" } else { "no old program runs" };
-                return Ok(Some(Remark { text: format!("{}, but {excuse}", describe(answer)), is_client_error }));
+                return Ok(Some(Remark { text: format!("{}, but {excuse}", describe(response)), is_client_error }));
             }
-            SmokeStep::Refused(answer) => {
-                let remedy = "If that change is meant, name another page in `smoke-test`";
-                return Err(format!("{}. The old program passes, and serves on. {remedy}", describe(answer)));
+            SmokeStep::Refused(response) => {
+                let hint = "If that change is intended, set another page in `smoke-test`";
+                return Err(format!("{}. The old program passes, and keeps serving. {hint}", describe(response)));
             }
         }
     }

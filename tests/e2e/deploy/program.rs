@@ -96,7 +96,7 @@ fn node_that_ends_with_its_program_logs_the_reason() {
     let mut backend = cluster.start("backend", "a", "", &["--app", "web:1", "--", "sh", "-c", "kill -9 $$"]);
     assert_eq!(backend.wait_end().code(), Some(137));
     let log = backend.log();
-    assert!(log.contains("the program web exited with status 137 (signal 9), so this node ends"), "{log}");
+    assert!(log.contains("the program web exited with status 137 (signal 9), so this node exits"), "{log}");
 }
 
 #[test]
@@ -247,7 +247,7 @@ fn restart_at_fixed_port(via: Via) {
 
     site.install("exit 3");
     let (status, text) = site.run(&["restart"]);
-    let reason = "the new sh exited with status 3. The old one had ended before, because its port is fixed";
+    let reason = "the new sh exited with status 3. The old one had already stopped, because its port is fixed";
     assert!(status == 1 && text.contains(reason), "{status} {text}");
     assert_eq!(site.backend.wait_end().code(), Some(3));
 }
