@@ -1,7 +1,8 @@
 //! Supervises the user's programs on a backend: starts them, restarts them after a crash, and replaces them in a deploy.
 //!
 //! - [`programs`] holds all programs of the node, and adds and removes them.
-//! - [`program`] supervises one program. It tells the node's offer when the program's applications can take requests.
+//! - [`program`] supervises one program. It updates the node's offer, which the crate `scrimp-offer` maintains, so that
+//!   balancers send requests to the right process.
 //! - [`process`] starts and stops the operating system's processes, as the program's user.
 
 pub mod process;

@@ -1,6 +1,6 @@
 //! Supervises one program of a backend: gives it free ports, restarts it with backoff, and replaces it without downtime.
 //!
-//! A program without applications is a worker. It never runs twice.
+//! A program without applications is a worker. Two copies of a worker never run at the same time.
 
 mod restart;
 mod smoke;
@@ -34,30 +34,36 @@ use crate::process::{self, CommandError, Launcher, Program};
 
 /// Backoff before a program that has exited is started again.
 const RESTART_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
-/// Time after which a program runs well. Its next failure is then followed by the shortest pause again.
+
+/// Uptime after which a restarted program counts as stable, which resets its restart backoff.
 const STABLE_AFTER: Duration = Duration::from_secs(10);
-/// Like [`STABLE_AFTER`] for a worker, which may wait long for its queue before it fails.
+
+/// Uptime after which a restarted worker counts as stable. It is longer than [`STABLE_AFTER`], because a worker may
+/// wait a long time for its queue before it fails.
 const WORKER_STABLE_AFTER: Duration = Duration::from_mins(1);
-/// Number of starts in a row after which a worker keeps exiting.
+
+/// Number of consecutive restarts after which a worker is reported to the cluster as failing.
 const FAILING_RESTARTS: u32 = 3;
 
-/// Reads the configuration again, from the same sources as at the start.
+/// Reads the configuration again, from the same flags, variables and files as when the node started.
 pub type ReadConfig = Arc<dyn Fn() -> Result<Config, ConfigErrors> + Send + Sync>;
 
-/// The parts that the supervisors of a backend share.
+/// The state that the supervisors of all programs of a backend share.
 #[derive(Clone)]
 pub struct Shared {
-    /// The applications of all programs.
+    /// This node's offer, which includes the applications of all programs.
     pub offering: Offering,
-    /// Gets an event for each deploy.
+    /// The log that gets an event for each deploy.
     pub events: Arc<EventLog>,
     /// Reads the settings for a restart.
     pub read: ReadConfig,
-    /// Returns why no program may start now: a `[[use]]` has no listener. Another user could open one, and collect a password.
+    /// Returns why no program may start now, or `None` if programs may start. A program must not start while a
+    /// `[[use]]` has no listener: another user could listen at that port, and capture the program's password.
     pub obstacle: Arc<dyn Fn() -> Option<Failure> + Send + Sync>,
     /// Cancelled when the node shuts down. No program starts after that.
     pub stopping: CancellationToken,
-    /// Locked by the restart in progress. One at a time bounds the memory for programs that run twice.
+    /// Held by the restart in progress. Running one restart at a time limits the memory that is needed while an old and
+    /// a new process overlap.
     pub turn: Arc<Mutex<()>>,
 }
 
@@ -65,18 +71,18 @@ pub struct Shared {
 pub(crate) struct ProgramSupervisor {
     shared: Shared,
     launcher: Arc<Launcher>,
-    /// The settings in use. Each successful restart sends them.
+    /// The settings in use. Each successful restart updates them.
     pub(crate) config: watch::Sender<ProgramConfig>,
     /// Whether the launcher has accepted `config`.
     is_checked: bool,
-    /// When the program is started again after it has exited.
+    /// Decides whether the program is started again after it has exited.
     pub(crate) policy: RestartPolicy,
     /// `None` while the program does not run.
     program: Option<Program>,
-    /// When the program is started again. If it runs: when it counts as stable.
+    /// While the program is down, the time of its next start. While it runs, the time at which it counts as stable.
     due: Option<Instant>,
     pub(crate) report: watch::Sender<ProgramReport>,
-    /// The old program while the new one is on trial.
+    /// The old process during the trial of a new one, kept for a rollback.
     previous: Option<Program>,
     /// The tasks that stop replaced processes once no balancer uses them any more.
     retiring: JoinSet<()>,
@@ -89,17 +95,19 @@ pub(crate) struct ProgramSupervisor {
 /// A program of a site, as a deploy wants it to run.
 #[derive(Debug, Clone)]
 pub struct Target {
-    /// Its settings.
+    /// The settings of the program.
     pub config: ProgramConfig,
-    /// Its applications. Ports `auto` are not chosen yet.
+    /// The applications of the program. Their `auto` ports are not chosen yet.
     pub apps: Vec<AppConfig>,
-    /// Whether it is the saved program. That returns without a smoke test or a trial, as it would after a reboot.
+    /// Whether this restores the program as it was saved before a failed deploy. It then starts without a smoke test or
+    /// a trial, as it would after a reboot.
     pub is_rollback: bool,
 }
 
-/// Tells a supervisor to replace its program.
+/// A request to a supervisor to replace its program.
 pub(crate) struct RestartRequest {
-    /// With `None`, the program gets its settings from the files, and keeps its applications.
+    /// The program that a deploy wants. `None` for `scrimp restart`, which reads the settings from the configuration
+    /// files and keeps the applications.
     pub(crate) target: Option<Target>,
     /// How long to wait for the new program to become healthy, and then for the old one to drain.
     pub(crate) deadline: Duration,
@@ -112,7 +120,8 @@ pub(crate) struct RestartRequest {
 pub(crate) enum StopReason {
     /// The node shuts down, and has already drained the program's applications.
     Shutdown,
-    /// The program was removed. Its applications drain now. Those in `kept` are offered again after its end.
+    /// The program was removed from the configuration, and its applications must drain first. Those in `retired` are
+    /// removed with it. Those in `kept` are offered again after it has exited.
     Removed { retired: Vec<AppConfig>, kept: Vec<AppConfig> },
 }
 
@@ -138,7 +147,7 @@ impl ProgramSupervisor {
         }
     }
 
-    /// Continues where the supervisor in the process before this one has written `report`.
+    /// Continues to supervise the program after an upgrade, from the last `report` of the previous scrimp process.
     pub(crate) fn take_over(&mut self, report: ProgramReport) {
         self.program = report.pid.map(|id| Program::adopt(&self.launcher, id));
         self.is_checked = self.program.is_some();
@@ -160,6 +169,7 @@ impl ProgramSupervisor {
             self.is_checked = true;
         }
         self.check_obstacle()?;
+
         let apps = self.apps();
         let program = Program::start(&self.launcher, &config.name, port_variables(&apps), false)?;
 
@@ -185,8 +195,8 @@ impl ProgramSupervisor {
         Ok(())
     }
 
-    /// Runs the program until it ends for good or `end` says so, and returns its exit status. Replaces it when `requests`
-    /// ask for that.
+    /// Supervises the program until `stop` arrives, or it exits and its policy allows no restart. Replaces it for each
+    /// of the `requests`. Returns its last exit status.
     pub(crate) async fn run(
         mut self,
         mut requests: mpsc::Receiver<RestartRequest>,
@@ -201,6 +211,7 @@ impl ProgramSupervisor {
 
         let reason = loop {
             self.offer_worker().await;
+
             tokio::select! {
                 biased;
                 reason = &mut stop => break reason.ok(),
@@ -216,6 +227,7 @@ impl ProgramSupervisor {
                 Ok(()) = offered.changed() => {}
             }
         };
+
         drop(requests);
         self.finish(reason).await.unwrap_or(last_status)
     }
@@ -269,6 +281,8 @@ impl ProgramSupervisor {
             }
             Some(StopReason::Shutdown) | None => Default::default(),
         };
+
+        // Let the open requests of a removed program finish.
         if !kept.is_empty()
             && let Err(error) = offering.drain(&kept, AppState::Pausing, DRAIN_TIMEOUT).await
         {
@@ -287,7 +301,8 @@ impl ProgramSupervisor {
         if !kept.is_empty() && !self.shared.stopping.is_cancelled() {
             offering.resume(&kept).await;
         }
-        // This waits until the last output is passed on.
+
+        // Only the wait matters here: it lets the launcher forward the program's last output.
         self.launcher.last_lines(&name).await;
         self.launcher.forget(&name);
         status
@@ -324,6 +339,7 @@ impl ProgramSupervisor {
             release,
             is_failing: restarts >= FAILING_RESTARTS,
         };
+
         self.shared.offering.set_worker(&self.name(), (was_started && self.is_worker()).then_some(worker)).await;
     }
 
@@ -362,7 +378,7 @@ impl ProgramSupervisor {
         self.shared.offering.set_run(&served, &Run { release, user, has_exited: false });
     }
 
-    /// Replaces the program by a new one. Returns the old one.
+    /// Makes `program` the current process, and returns the previous one.
     fn set_program(&mut self, program: Program) -> Option<Program> {
         self.report.send_modify(|report| {
             report.state = ProgramState::Running;
@@ -372,7 +388,8 @@ impl ProgramSupervisor {
         self.program.replace(program)
     }
 
-    /// Logs a failure, and schedules the restart. `failure` continues a sentence that begins with the program.
+    /// Logs a failure, and schedules the restart with backoff. The message is the program's name and command followed
+    /// by `failure`, such as "exited with status 1".
     fn fail(&mut self, failure: &Failure) {
         let now = SystemTime::now();
         self.report.send_modify(|report| {
@@ -387,22 +404,25 @@ impl ProgramSupervisor {
             report.pid = None;
             report.next_start = Some(next_start.into());
         });
+
         warn!("{}", self.report.get().problem(now).unwrap_or_default());
     }
 
-    /// Logs that the program cannot start, and schedules the next try.
+    /// Logs that the program cannot start, and schedules a retry.
     pub(crate) fn fail_to_start(&mut self, error: &CommandError) {
         self.fail(&error.failure().context("does not run"));
     }
 
-    /// Restarts the program. If it already runs, it now counts as stable.
+    /// Handles the timer `due`: restarts a program that is down, or resets the backoff of one that has kept running.
     fn handle_due(&mut self) {
         if self.program.is_some() {
             self.forget_failures();
             return;
         }
+
         self.report.send_modify(|report| report.restarts = report.restarts.saturating_add(1));
         self.replace_taken_ports();
+
         match self.start() {
             Ok(()) => {
                 info!("started {} again", self.name());
@@ -420,7 +440,7 @@ impl ProgramSupervisor {
         });
     }
 
-    /// Chooses another port for each application whose port now belongs to another program.
+    /// Chooses a new `auto` port for each application whose port another process has taken while the program was down.
     fn replace_taken_ports(&self) {
         let old = self.shared.offering.apps();
         let name = Some(self.name());
@@ -429,12 +449,14 @@ impl ProgramSupervisor {
             if is_taken { None } else { Some(app.app.port) }
         };
         let Ok(new) = choose_ports(old.clone(), keep) else { return };
+
         for (old, new) in old.iter().zip(&new).filter(|(old, new)| old.app.port != new.app.port) {
             let name = &old.app.name;
             let taken = old.app.port;
             let port = new.app.port;
             warn!("another program has port {taken} of application {name}, which gets port {port} now");
         }
+
         if old != new {
             self.shared.offering.set_apps(new);
         }
@@ -451,7 +473,7 @@ async fn exit_status(program: &mut Option<Program>) -> u8 {
 
 fn describe_status(status: u8) -> String {
     match status {
-        // As in a shell.
+        // As in a shell, a status of 128 + N means that signal N has killed the process.
         129..=159 => format!("status {status} (signal {})", status - 128),
         _ => format!("status {status}"),
     }
@@ -482,6 +504,7 @@ fn port_variables(apps: &[AppConfig]) -> Vec<(String, Port)> {
         let name = app.app.name.as_str().to_ascii_uppercase().replace('-', "_");
         (format!("PORT_{name}"), app.app.port)
     });
+
     let first = auto.clone().next().map(|app| ("PORT".to_owned(), app.app.port));
     first.into_iter().chain(named).collect()
 }

@@ -26,18 +26,19 @@ use tracing::{error, info, warn};
 use crate::process::{CommandError, Launcher, kill_orphans};
 use crate::program::{ProgramSupervisor, RestartRequest, Shared, StopReason, Target};
 
-/// Number of restarts that can wait for the one of the same program.
+/// Maximum number of queued restart requests for one program.
 const WAITING_MAX: usize = 8;
-/// Interval of the searches for programs whose launcher is lost.
+
+/// Poll interval while waiting for the programs of a lost launcher to exit.
 const ORPHAN_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The programs of a backend. Dropping this kills them.
 pub struct Programs {
     shared: Shared,
-    /// `None` until a program needs it.
+    /// `None` until the first program needs a launcher.
     launcher: Option<Arc<Launcher>>,
     handles: Vec<Handle>,
-    /// Each returns the name and the exit status of its program.
+    /// The running supervisors. Each future returns the name and the exit status of its program.
     supervisors: FuturesUnordered<BoxFuture<'static, (ProgramName, u8)>>,
     requests: mpsc::Receiver<BackendRequest>,
     report: watch::Sender<ProgramsReport>,
@@ -47,7 +48,7 @@ pub struct Programs {
 struct Handle {
     config: watch::Receiver<ProgramConfig>,
     report: watch::Receiver<ProgramReport>,
-    /// See [`ProgramSupervisor::busy`].
+    /// Has receivers while the program is being restarted. See [`ProgramSupervisor::busy`].
     busy: watch::Sender<()>,
     requests: mpsc::Sender<RestartRequest>,
     policy: RestartPolicy,
@@ -78,25 +79,26 @@ impl Handle {
     }
 }
 
-/// An event of the programs that concerns the node.
+/// An event of the programs that the node must react to.
 pub enum ProgramEvent {
     /// A restart has applied the settings of a program.
     Restarted,
-    /// The node must exit with this status: its only program has ended for good, or the launcher is lost.
+    /// The node must exit with this status: its only program has exited and is not restarted, or the launcher is lost.
     Exit(u8),
 }
 
-/// The state of the programs, for the process that replaces this one. A later version must be able to read it.
+/// The state of the programs, which an upgrade passes to the new scrimp process. Later versions must be able to read
+/// it.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Handover {
     programs: Vec<(ProgramConfig, ProgramReport)>,
     apps: BTreeMap<AppName, Served>,
-    /// See [`Offering::runs`].
+    /// The run of a program at each port. See [`Offering::runs`].
     pub runs: BTreeMap<Port, Run>,
 }
 
-/// How an application is served.
+/// The port of an application, and whether a program or a file server listens there.
 #[derive(Serialize, Deserialize)]
 struct Served {
     program: Option<ProgramName>,
@@ -105,7 +107,8 @@ struct Served {
 }
 
 impl Handover {
-    /// Continues the running programs and their ports in `new`. Returns its applications, all with ports.
+    /// Matches the running programs with the configuration `new`, and returns its applications. Those that are already
+    /// served keep their `auto` ports, and the others get free ones.
     ///
     /// # Errors
     /// If `new` moves an application to another running program, or no port is free.
@@ -113,7 +116,9 @@ impl Handover {
         let running: Vec<ProgramConfig> = self.programs.iter().map(|(config, _)| config.clone()).collect();
         new.keep_program_name(&running);
         check_moves(&running, |app| self.apps.get(app)?.program.clone(), new)?;
-        // Neither another program nor a file server can take over a port that is in use.
+
+        // Keep a port only if the same program or file server still serves the application. The port is in use, so a
+        // different one could not open it.
         let keep = |app: &AppConfig| {
             let Served { program, has_files, port } = self.apps.get(&app.app.name)?;
             (*program == app.program && *has_files == app.files.is_some()).then_some(*port)
@@ -123,7 +128,7 @@ impl Handover {
 }
 
 impl Programs {
-    /// Creates the list, still empty. `requests` are those of `scrimp restart`.
+    /// Creates an empty set of programs. `requests` delivers the requests of `scrimp restart`.
     #[must_use]
     pub fn new(shared: Shared, launcher: Option<Arc<Launcher>>, requests: mpsc::Receiver<BackendRequest>) -> Self {
         Self {
@@ -136,7 +141,7 @@ impl Programs {
         }
     }
 
-    /// Returns the states of the programs.
+    /// Subscribes to the states of the programs.
     #[must_use]
     pub fn report(&self) -> watch::Receiver<ProgramsReport> {
         self.report.subscribe()
@@ -154,21 +159,23 @@ impl Programs {
         self.launcher.as_deref()
     }
 
+    /// Returns the launcher, and starts it first if none runs yet.
     fn start_launcher(&mut self) -> Result<Arc<Launcher>, CommandError> {
         let launcher = self.launcher.clone().map_or_else(Launcher::start, Ok)?;
         Ok(Arc::clone(self.launcher.insert(launcher)))
     }
 
-    /// Starts the programs of `config` at the start of the node. One that cannot start is tried again later.
+    /// Starts the programs of `config` when the node starts. A program that cannot start is retried with backoff.
     ///
     /// # Errors
-    /// If there is only `[program]`, and it cannot start.
+    /// If the configuration has a single `[program]`, and that cannot start.
     pub fn start(&mut self, config: &Config) -> Result<(), CommandError> {
         let private = scrimp_sys::program::private_variables();
         if !private.is_empty() && !config.programs.is_empty() {
             let names = private.join(OsStr::new(", "));
             info!("the program does not get {}: set its own variables in program.environment-file", names.display());
         }
+
         for program in &config.programs {
             let is_single = config.programs.len() == 1 && program.form != Form::List;
             let mut supervisor = self.supervisor(program.clone(), config)?;
@@ -180,19 +187,22 @@ impl Programs {
             }
             self.add(supervisor);
         }
+
         Ok(())
     }
 
-    /// Takes over the programs of the process that this one has replaced. Then starts and stops those that `config` has
-    /// added and removed.
+    /// Takes over the programs of the previous scrimp process after an upgrade. Then starts the programs that `config`
+    /// adds, and stops those that it removes.
     pub fn take_over(&mut self, handover: Handover, config: &Config) {
         let version = self.launcher.as_ref().and_then(|launcher| launcher.version());
         self.report.send_modify(|report| report.old_launcher = version);
+
         for (program, report) in handover.programs {
             let Ok(mut supervisor) = self.supervisor(program, config) else { continue };
             supervisor.take_over(report);
             self.add(supervisor);
         }
+
         self.apply(config, &[], &[]);
     }
 
@@ -224,11 +234,11 @@ impl Programs {
             .send_modify(|report| report.programs = self.handles.iter().map(|handle| handle.report.clone()).collect());
     }
 
-    /// Checks that a reload can add and remove the programs of `new`. Returns the applications that go with removed
-    /// programs. `apps` are the new applications.
+    /// Checks that a reload can add and remove programs as `new` requires. `apps` are the applications of `new`.
+    /// Returns the current applications that disappear together with a removed program.
     ///
     /// # Errors
-    /// If a new program could not start, or an old one is busy. Nothing has changed then.
+    /// If an added program could not start, or a program to add or remove is busy. Nothing has changed in that case.
     pub fn check(&mut self, new: &Config, apps: &[AppConfig]) -> Result<Vec<AppConfig>, String> {
         let is_kept = |name: &ProgramName| new.programs.iter().any(|program| program.name == *name);
 
@@ -237,10 +247,12 @@ impl Programs {
         if let Some(obstacle) = changing.find_map(Handle::obstacle) {
             return Err(obstacle);
         }
+
         for program in self.added(new) {
             self.check_addition(program, is_kept)?;
             self.check_settings(program).map_err(|error| self.describe_rejection(&program.name, &error))?;
         }
+
         let stays =
             |old: &AppConfig| apps.iter().any(|app| app.app.name == old.app.name && app.app.port == old.app.port);
         let is_retired = |old: &AppConfig| old.program.as_ref().is_some_and(|name| !is_kept(name)) && !stays(old);
@@ -267,6 +279,7 @@ impl Programs {
                     "the program {old} would run a second time as {new}: keep the name {old}, or add {new} when {old} has stopped"
                 ));
             }
+
             if handle.policy != RestartPolicy::Always && is_kept(&old) {
                 return Err(format!(
                     "this node exits with {old}, as node.restart said at its start: restart the node to add {new}"
@@ -276,7 +289,7 @@ impl Programs {
         Ok(())
     }
 
-    /// Returns whether `new` has the same programs by name.
+    /// Returns whether the programs in `new` have exactly the names of the current programs.
     #[must_use]
     pub fn has_names_of(&self, new: &Config) -> bool {
         self.added(new).is_empty() && self.configs().len() == new.programs.len()
@@ -286,10 +299,10 @@ impl Programs {
         new.programs.iter().filter(|program| self.handles.iter().all(|handle| handle.name() != program.name)).collect()
     }
 
-    /// Starts the programs that `new` adds, and stops those that it removes, when their applications have drained.
-    /// `old` are the applications until now, and `retired` those of them that end.
+    /// Starts the programs that `new` adds. Stops those that it removes, once their applications have drained. `old`
+    /// are the applications before the reload, and `retired` is the part of them that disappears.
     ///
-    /// Returns a remark about each of them, and about each that has other settings.
+    /// Returns a message for each program that was started, is stopping, or has changed settings.
     pub fn apply(&mut self, new: &Config, old: &[AppConfig], retired: &[AppConfig]) -> Vec<String> {
         let mut remarks = Vec::new();
 
@@ -308,6 +321,7 @@ impl Programs {
                 }
             }
         }
+
         for program in self.added(new) {
             let started = self.supervisor(program.clone(), new).and_then(|mut supervisor| {
                 let started = supervisor.start().inspect_err(|error| supervisor.fail_to_start(error));
@@ -319,6 +333,7 @@ impl Programs {
                 Err(error) => format!("the program {} does not run: {error}", program.name),
             });
         }
+
         remarks
     }
 
@@ -327,8 +342,8 @@ impl Programs {
         self.handles.iter().any(|handle| is_selected(&handle.config.get()) && handle.obstacle().is_some())
     }
 
-    /// Returns whether a program runs as `target` says. It must not be [busy](Self::is_busy). A rollback leaves a program
-    /// alone that its deploy has not touched.
+    /// Returns whether a program already runs as the target describes, so that a deploy can skip its restart. The
+    /// program must not be [busy](Self::is_busy).
     ///
     /// # Errors
     /// If the target could not start.
@@ -346,6 +361,8 @@ impl Programs {
         let is_same = handle.config.get() == *config
             && listeners(apps) == listeners(&self.shared.offering.apps())
             && !report.has_failed_trial;
+
+        // A rollback leaves a program alone if the failed deploy has not touched it, even if it is down.
         if *is_rollback {
             return Ok(is_same);
         }
@@ -365,7 +382,8 @@ impl Programs {
         format!("program {name}: {error}{}", hint.unwrap_or_default())
     }
 
-    /// Begins to start or to replace a program. The receiver gets the result. Dropping it ends the trial.
+    /// Requests that the program of `target` is started or replaced, and returns a receiver for the result. Dropping
+    /// the receiver aborts the trial. `limit` bounds the waits for the new program and for the drain of the old one.
     ///
     /// # Errors
     /// If the launcher cannot start, or too many restarts are waiting.
@@ -396,7 +414,7 @@ impl Programs {
         Err(format!("too many restarts of {name} are waiting"))
     }
 
-    /// Runs the supervisors until something concerns the node. This is cancellation safe.
+    /// Runs the supervisors until there is an event for the node. This is cancellation safe.
     pub async fn next(&mut self) -> ProgramEvent {
         loop {
             let mut config_changes: FuturesUnordered<_> =
@@ -463,8 +481,8 @@ impl Programs {
         self.handles.iter().map(|handle| handle.config.get().stop_timeout).max().unwrap_or_default()
     }
 
-    /// Drains all applications, and stops each program when its own ones have drained. Returns the exit status of a
-    /// single `[program]`, or else 0.
+    /// Drains all applications, and stops each program as soon as its own applications have drained. Returns the exit
+    /// status of the program if the node has a single `[program]`, and otherwise 0.
     pub async fn stop(mut self) -> u8 {
         let offering = &self.shared.offering;
         let apps = offering.apps();
@@ -496,7 +514,8 @@ impl Programs {
         }
     }
 
-    /// Kills the programs after the launcher is lost, as far as this process may. With `must_wait`, also waits for the others.
+    /// Kills the programs after the launcher is lost. This process may lack the permission to kill those of other
+    /// users. With `must_wait`, it waits until they have exited too.
     pub async fn end_orphans(&self, must_wait: bool) {
         let groups = self.launcher.iter().flat_map(|launcher| launcher.programs.lock().clone()).collect::<Vec<_>>();
         let has_survivors = kill_orphans(&groups);
@@ -509,13 +528,14 @@ impl Programs {
         }
     }
 
-    /// Returns the programs and their ports as they are now.
+    /// Returns the current programs and their ports, for the new process in an upgrade.
     #[must_use]
     pub fn state(&self) -> Handover {
         let running = self.handles.iter().filter(|handle| handle.is_active());
         let port = |app: AppConfig| {
             (app.app.name, Served { program: app.program, has_files: app.files.is_some(), port: app.app.port })
         };
+
         Handover {
             programs: running.map(|handle| (handle.config.get(), handle.report.get())).collect(),
             apps: self.shared.offering.apps().into_iter().map(port).collect(),
@@ -523,13 +543,13 @@ impl Programs {
         }
     }
 
-    /// Returns why another process cannot take over now.
+    /// Returns why an upgrade cannot hand over the programs now, or `None` if it can.
     #[must_use]
     pub fn obstacle_to_upgrade(&self) -> Option<String> {
         self.handles.iter().find_map(Handle::obstacle)
     }
 
-    /// Leaves the programs to the process that has replaced this one.
+    /// Leaves the programs running for the new scrimp process after an upgrade, instead of killing them.
     pub fn abandon(self) {
         if let Some(launcher) = &self.launcher {
             launcher.disconnect();
@@ -537,6 +557,7 @@ impl Programs {
     }
 }
 
+/// Drains the applications in `names`, and logs a failure. Does nothing if `names` is empty.
 async fn drain(offering: &Offering, names: &[AppName]) {
     if !names.is_empty()
         && let Err(error) = offering.drain(names, AppState::Draining, DRAIN_TIMEOUT).await

@@ -1,9 +1,14 @@
 //! `scrimp restart` and `scrimp deploy`: replaces a program of a backend without downtime.
 //!
-//! A new program starts beside the old one if they can have different ports. When it passes its health checks and
-//! smoke tests, the balancers get its ports, and its trial begins. If it fails in that time, the old program takes
-//! over again. Otherwise the old one ends when its last request has ended. With `--watch`, the trial also judges the
-//! responses.
+//! If the old and the new program can use different ports, they overlap:
+//!
+//! 1. The new program starts alongside the old one, and must pass its health checks and smoke tests.
+//! 2. The balancers switch to its ports, and its *trial* begins. With `--watch`, the trial also judges the responses.
+//! 3. If it fails during the trial, the old program takes over again. Otherwise the old one is stopped after its last
+//!    request.
+//!
+//! A worker or a program with a fixed port cannot overlap, so it is stopped before the new one starts. See
+//! [`Strategy`].
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -28,9 +33,10 @@ use super::{
 };
 use crate::process::{CommandError, Program};
 
-/// Timeout for an unused new program to exit after SIGTERM.
+/// Time from SIGTERM to SIGKILL for a new program that has failed its checks, and so has served no client.
 const UNUSED_TIMEOUT: Duration = Duration::from_secs(5);
-/// Number of times that a watch shows its figures, at most once a second.
+
+/// Number of progress messages during a watch. A short watch has fewer: at most one per second.
 const PROGRESS_STEPS: u32 = 10;
 
 const WATCH_NEEDS_AUTO: &str = "nothing has changed: --watch needs port auto for all ports of the program. With a \
@@ -64,15 +70,15 @@ struct Restart {
     reply: BackendAnswer,
     /// The settings of the new program.
     config: ProgramConfig,
-    /// See [`RestartRequest::target`].
+    /// The program that a deploy wants. `None` for `scrimp restart`.
     target: Option<Target>,
     /// Whether a new program was started.
     is_started: bool,
     /// The release of the new program.
     release: Option<Release>,
-    /// The smoke tests that the new program fails, although the deploy goes on.
+    /// Messages about smoke tests that the new program fails, but that do not stop the deploy.
     remarks: Vec<String>,
-    /// See [`Deploy::only_check`].
+    /// The only check that the new program has passed, if its watch saw no requests. See [`Deploy::only_check`].
     only_check: Option<OnlyCheck>,
 }
 
@@ -100,7 +106,7 @@ impl Restart {
         format!("the new {} exited with {}", self.config.process.executable().display(), describe_status(status))
     }
 
-    /// Returns the message about a new program that stays, and notes how well it was checked.
+    /// Returns the message for a successful restart. Sets `only_check` if a watch has seen no requests.
     fn success(&mut self, pid: u32, watched: Option<WatchResult>, apps: &[AppConfig]) -> String {
         let has_passed_smoke_test = self.remarks.is_empty() && apps.iter().any(|app| app.app.smoke_test().is_some());
         let check = if has_passed_smoke_test { OnlyCheck::SmokeTest } else { OnlyCheck::HealthCheck };
@@ -115,7 +121,7 @@ impl Restart {
 
 /// The result of a watch that the new program has passed.
 struct WatchResult {
-    /// The figures.
+    /// A summary of the request statistics.
     text: String,
     /// Whether the watch has seen any request.
     has_requests: bool,
@@ -126,8 +132,9 @@ struct WatchResult {
 /// The result of a restart.
 struct RestartResult {
     outcome: DeployOutcome,
+    /// The message for the client.
     text: String,
-    /// Receives the rest of the text when the old program has ended.
+    /// Receives a suffix for `text` once the old program has stopped. `None` if no old program is left to wait for.
     retired: Option<oneshot::Receiver<String>>,
 }
 
@@ -152,8 +159,10 @@ impl From<Result<String, String>> for RestartResult {
 }
 
 impl ProgramSupervisor {
-    /// Replaces the program by a new one, and answers the request when the old one has ended. Further `requests` wait
-    /// for that, but a watch refuses them: after its rollback, they would deploy the same files again.
+    /// Replaces the program with a new one, and replies to `request` once the old one has stopped.
+    ///
+    /// Further `requests` normally wait in their queue. During a watch they are rejected: if it ends in a rollback,
+    /// they would deploy the same broken files again.
     pub(super) async fn restart(&mut self, request: RestartRequest, requests: &mut mpsc::Receiver<RestartRequest>) {
         let RestartRequest { target, deadline, watch, reply } = request;
         let is_deploy = target.is_some();
@@ -279,7 +288,8 @@ impl ProgramSupervisor {
         self.shared.offering.end_deploy(deploy, restart.watches_traffic(), &result.text, &self.shared.events).await;
     }
 
-    /// Reads and checks the settings of the program and its environment file. The old ones stay in use.
+    /// Reads and checks the new settings of the program, from `target` or else from the configuration files, and its
+    /// environment file. The old settings stay in use.
     fn read_again(&self, target: Option<&Target>) -> Result<ProgramConfig, CommandError> {
         self.check_obstacle()?;
         if let Some(Target { config, .. }) = target {
@@ -309,6 +319,7 @@ impl ProgramSupervisor {
     /// Replies to the client: at once after a failure, and otherwise once the old program has stopped.
     async fn reply(&mut self, restart: Restart, RestartResult { outcome, mut text, retired }: RestartResult) {
         self.report.send_modify(|report| report.progress = None);
+
         if outcome != DeployOutcome::Succeeded {
             if outcome == DeployOutcome::RolledBack && !restart.is_deploy() {
                 text += &format!("\n{FILES_ARE_NEW}");
@@ -369,10 +380,13 @@ impl ProgramSupervisor {
         };
         let new_pid = new.id().unwrap_or_default();
         let cut_off = self.shared.offering.cut_off();
-        // The balancers must know the old program before the new one gets its first request.
+
+        // Announce the watch before the switch: the balancers must know which program to compare the new one with
+        // before it gets its first request.
         if restart.watch.is_some() {
             self.shared.offering.watch_traffic(takeovers(&self.apps(), &new_apps, restart.deadline)).await;
         }
+
         let old_apps = self.switch(&new_apps, restart).await;
         self.previous = self.set_program(new);
         self.forget_failures();
@@ -387,6 +401,7 @@ impl ProgramSupervisor {
         } else {
             Ok(None)
         };
+
         let has_lost_old = self.previous.take_if(Program::has_ended).is_some();
         let mut result = match (verdict, self.obstacle_to_rollback(&old_apps)) {
             (Ok(Some(WatchResult { text, has_incidents: true, .. })), _) if has_lost_old => {
@@ -400,6 +415,8 @@ impl ProgramSupervisor {
                 RestartResult::failed(format!("{reason}. There is no rollback: {obstacle}"))
             }
         };
+
+        // The new program stays, even if it has failed. Stop the watch, and retire the old program.
         self.shared.offering.let_old_serve(false).await;
         self.shared.offering.watch_traffic(Vec::new()).await;
         match self.previous.take() {
@@ -409,7 +426,7 @@ impl ProgramSupervisor {
         result
     }
 
-    /// Offers `apps` in place of the program's present ones, and returns those.
+    /// Offers `apps` in place of the program's current applications. Returns the replaced ones, which now drain.
     async fn switch(&self, apps: &[AppConfig], restart: &Restart) -> Vec<AppConfig> {
         if restart.is_deploy() {
             self.shared.offering.exchange(&self.name(), apps).await
@@ -418,7 +435,7 @@ impl ProgramSupervisor {
         }
     }
 
-    /// Returns the applications of this node, with those of the new program at free ports.
+    /// Returns all applications of this node as they will be after the restart, with new `auto` ports for this program.
     fn apps_after(&self, restart: &Restart) -> Result<Vec<AppConfig>, String> {
         let name = Some(self.name());
         let mut apps = self.shared.offering.apps();
@@ -430,14 +447,17 @@ impl ProgramSupervisor {
         choose_ports(apps, |app| (app.program != name).then_some(app.app.port)).map_err(|error| error.to_string())
     }
 
-    /// Returns why the old program, which has `old_apps`, would serve no better than a new one that failed its trial.
+    /// Returns why a rollback to the old program, which serves `old_apps`, would not help. `None` allows the rollback.
     fn obstacle_to_rollback(&mut self, old_apps: &[AppConfig]) -> Option<String> {
         if self.previous.is_none() {
             return Some("the old program does not run".to_owned());
         }
+
+        // If the new program has exited, even an unhealthy old program is better than none.
         if self.program.as_mut().is_none_or(Program::has_ended) {
             return None;
         }
+
         self.shared.offering.health_failure(old_apps).map(|failure| format!("in the old program, {failure}"))
     }
 
@@ -451,6 +471,7 @@ impl ProgramSupervisor {
         {
             drop(self.retire(new, new_apps, restart.deadline));
         }
+
         self.shared.offering.wait_until_confirmed().await;
         RestartResult::new(DeployOutcome::RolledBack, format!("process {old_pid} serves again: {reason}"))
     }
@@ -479,6 +500,7 @@ impl ProgramSupervisor {
             }
             watch_responses(&self.shared.offering, &self.report, new_apps, length, restart.deadline).await.map(Some)
         };
+
         tokio::select! {
             biased;
             status = exit_status(&mut self.program) => Err(restart.exit_text(status)),
@@ -489,8 +511,9 @@ impl ProgramSupervisor {
         }
     }
 
-    /// Ends a program when no balancer uses it any more, or after `limit`. `apps` are its drained applications. The
-    /// receiver then gets a remark about the balancers that still used it, or an empty text.
+    /// Stops `program` in the background, once no balancer uses its draining `apps` any more, or after `limit`. The
+    /// returned channel then gets a suffix for the reply: a note about the balancers that still used it, or an empty
+    /// string.
     pub(super) fn retire(
         &mut self,
         mut program: Program,
@@ -515,13 +538,16 @@ impl ProgramSupervisor {
             program.stop(stop_timeout, false).await;
             drop(program);
             offering.remove_old(&apps).await;
+
+            // Stop being busy before the reply, so that the client's next command is not rejected.
             drop(busy);
             let _ = done.send(suffix);
         });
         retired
     }
 
-    /// Starts a program with these applications, and keeps the end of its output in `restart`.
+    /// Starts a process with the new settings at the ports of `apps`, and records it in `restart` and in the offer. The
+    /// launcher keeps its last output for error messages.
     fn start_new(&self, apps: &[AppConfig], restart: &mut Restart) -> Result<Program, CommandError> {
         let program = Program::start(&self.launcher, &restart.config.name, port_variables(apps), true)?;
 
@@ -540,8 +566,8 @@ impl ProgramSupervisor {
         Ok(program)
     }
 
-    /// Starts a new program beside the running one, and waits until it passes its checks. Returns it with its
-    /// applications. Stops it if the client leaves before.
+    /// Starts a new program alongside the running one, and waits until it passes its checks. Returns it with its
+    /// applications. Stops it again if it fails them, or if the client disconnects first.
     async fn start_next(&self, restart: &mut Restart) -> Result<(Program, Vec<AppConfig>), String> {
         let name = Some(self.name());
         let mut apps = self.apps_after(restart)?;
@@ -584,7 +610,7 @@ impl ProgramSupervisor {
         }
     }
 
-    /// Ends the program, and then starts the new one. Returns its process id.
+    /// Stops the old program, and then starts the new one. Returns the new process id.
     async fn stop_and_start(&mut self, restart: &mut Restart) -> Result<u32, String> {
         let is_worker = self.is_worker();
         let deployed_apps = if restart.is_deploy() { Some(self.apps_after(restart)?) } else { None };
@@ -601,6 +627,7 @@ impl ProgramSupervisor {
             apps.extend(self.shared.offering.apps().into_iter().filter(|app| app.program != name));
             self.shared.offering.replace_apps(apps, Vec::new()).await;
         }
+
         let program = self
             .start_new(&self.apps(), restart)
             .inspect_err(|error| self.fail_to_start(error))
@@ -611,12 +638,13 @@ impl ProgramSupervisor {
         Ok(pid)
     }
 
-    /// Replaces a worker. Only an early exit can show that the new one is broken.
+    /// Replaces a worker. A worker has no health check, so the new one fails only if it exits during its trial.
     async fn restart_worker(&mut self, restart: &mut Restart) -> Result<String, String> {
         let ProgramConfig { name, stop_timeout, .. } = restart.config.clone();
         let progress = format!("waiting up to {stop_timeout:?} for the worker {name} to finish its job and exit");
         show_progress(&self.report, &progress);
         let pid = self.stop_and_start(restart).await?;
+
         let trial = restart.trial();
         show_progress(&self.report, &format!("the new worker {name} (process {pid}) is on trial for {trial:?}"));
         match timeout(trial, exit_status(&mut self.program)).await {
@@ -629,7 +657,7 @@ impl ProgramSupervisor {
         }
     }
 
-    /// Ends the program and starts it again at the same ports. Its applications are drained in the meantime.
+    /// Stops the program and starts it again at the same ports. Its applications are drained in the meantime.
     async fn restart_in_place(&mut self, restart: &mut Restart) -> Result<String, String> {
         let deadline = restart.deadline;
         let had_apps = !self.is_worker();
@@ -646,6 +674,7 @@ impl ProgramSupervisor {
                 _ = exit_status(&mut self.program) => {}
             }
         }
+
         let pid = match self.stop_and_start(restart).await {
             Ok(pid) => pid,
             Err(error) => {
@@ -765,6 +794,7 @@ async fn watch_responses(
             WatchState::Watching => "",
         };
         offering.let_old_serve(state == WatchState::OldServes).await;
+
         if elapsed >= next_progress {
             let counts = format!("{failed} of {requests} requests failed, {late} were late");
             show_progress(report, &format!("watched for {} s of {length:?}: {counts}{note}", elapsed.as_secs()));
@@ -774,7 +804,7 @@ async fn watch_responses(
     }
 }
 
-/// Pairs the ports of the HTTP applications with the same name.
+/// Pairs the old and the new port of each public HTTP application. Balancers can compare the responses of only these.
 fn takeovers(old_apps: &[AppConfig], new_apps: &[AppConfig], deadline: Duration) -> Vec<Takeover> {
     let deadline_seconds = deadline.as_secs().max(1).try_into().unwrap_or(u16::MAX);
     let takeover = |new: &AppConfig| {

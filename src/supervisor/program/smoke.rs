@@ -1,4 +1,4 @@
-//! Sends the smoke tests of a new program. [`SmokeTrial`] decides.
+//! Sends the requests for the smoke tests of a new program. [`SmokeTrial`] judges the responses.
 
 use std::time::{Duration, Instant};
 
@@ -11,16 +11,17 @@ use tokio::time::sleep;
 
 /// A page whose smoke test the new program fails, while no old program passes it either.
 pub(super) struct Remark {
-    /// A sentence that names the page.
+    /// A message that reports the page and its response.
     pub(super) text: String,
-    /// Whether its status is 4xx, as for the `/` of many APIs.
+    /// Whether the status is 4xx. That is often harmless: many APIs respond so at `/`.
     pub(super) is_client_error: bool,
 }
 
-/// Tests `new_apps`, which may take the time `limit` to start. `old_apps` are those of the old program, if one runs.
+/// Runs the smoke tests of `new_apps`, with retries for up to `limit` while the program starts. A page that fails is
+/// compared with `old_apps`, which is empty if no old program runs. Returns the pages that fail in both.
 ///
 /// # Errors
-/// If the old program answers a page better. The text names it.
+/// If the old program passes a page that the new one fails. The message reports that page.
 pub(super) async fn compare(
     offering: &Offering,
     new_apps: &[AppConfig],
@@ -35,9 +36,12 @@ pub(super) async fn compare(
         let trials = test.pages.iter().map(|page| try_page(offering, new, old, &test, page, deadline));
         remarks.extend(try_join_all(trials).await?.into_iter().flatten());
     }
+
     Ok(remarks)
 }
 
+/// Tests one page at the `new` application, and at the `old` one if that fails. Returns `None` if the page passes, a
+/// remark if both fail, and an error if only the new one fails.
 async fn try_page(
     offering: &Offering,
     new: &AppConfig,
