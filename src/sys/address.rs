@@ -12,7 +12,7 @@ use aws_smithy_http_client::tls::rustls_provider::CryptoMode;
 use aws_smithy_http_client::tls::{Provider, TlsContext, TrustStore};
 
 use crate::http_client;
-use crate::local_address::source_for;
+use crate::local_address::{DISCARD_PORT, source_for};
 
 /// How a node chooses the address at which others reach it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -62,9 +62,13 @@ impl Ec2Metadata {
 
     /// Returns the id of this instance, such as `i-0abc`. Returns `None` if the service does not tell it within 4 s.
     pub async fn instance_id(&self) -> Option<String> {
-        let client = metadata_client(self).ok().filter(|_| !self.is_disabled)?;
-        let answer = client.get("/latest/meta-data/instance-id").await.ok()?;
-        let id = answer.as_ref().trim();
+        if self.is_disabled {
+            return None;
+        }
+
+        let response = metadata_client(self).ok()?.get("/latest/meta-data/instance-id").await.ok()?;
+        let id = response.as_ref().trim();
+
         let is_id =
             |rest: &str| (1..=32).contains(&rest.len()) && rest.bytes().all(|byte| byte.is_ascii_alphanumeric());
         id.strip_prefix("i-").is_some_and(is_id).then(|| id.to_owned())
@@ -99,8 +103,12 @@ pub async fn resolve_with(
     floating: &[IpAddr],
     metadata: &Ec2Metadata,
 ) -> Result<(SocketAddr, String), AddressError> {
-    let own =
-        || local_addresses().map(|all| Vec::from_iter(all.into_iter().filter(|local| !floating.contains(&local.ip))));
+    let own = || {
+        let mut addresses = local_addresses()?;
+        addresses.retain(|local| !floating.contains(&local.ip));
+        Ok::<_, AddressError>(addresses)
+    };
+
     let (ip, why) = match advertise {
         Advertise::Auto => automatic(bind, floating)?,
         Advertise::Ip(ip) => (*ip, "it is configured".to_owned()),
@@ -143,8 +151,8 @@ impl FromStr for Advertise {
         if let Some(name) = text.strip_prefix("interface:") {
             // Linux allows at most 15 bytes, without slashes and white space.
             let is_name = (1..=15).contains(&name.len()) && name.bytes().all(|b| b.is_ascii_graphic() && b != b'/');
-            let remedy = "write interface:NAME with a name that `ip link` shows, like interface:eth0";
-            return if is_name { Ok(Self::Interface(name.to_owned())) } else { refuse(remedy.to_owned()) };
+            let hint = "write interface:NAME with a name that `ip link` shows, like interface:eth0";
+            return if is_name { Ok(Self::Interface(name.to_owned())) } else { refuse(hint.to_owned()) };
         }
         let (ip, advertise) = if let Ok(ip) = text.trim_matches(['[', ']']).parse::<IpAddr>() {
             (ip, Self::Ip(ip))
@@ -192,8 +200,8 @@ fn check(ip: IpAddr) -> Result<(), String> {
 
 /// Returns whether a socket that is bound to `bind` receives packets for `ip`. `[::]` receives IPv4 and IPv6.
 fn receives(bind: SocketAddr, ip: IpAddr) -> bool {
-    let is_kind = if bind.is_ipv4() { ip.is_ipv4() } else { bind.ip().is_unspecified() || ip.is_ipv6() };
-    is_kind && (bind.ip().is_unspecified() || bind.ip() == ip)
+    let has_family = if bind.is_ipv4() { ip.is_ipv4() } else { bind.ip().is_unspecified() || ip.is_ipv6() };
+    has_family && (bind.ip().is_unspecified() || bind.ip() == ip)
 }
 
 /// Addresses that are reserved for documentation. No machine has them, so the default routes lead to them.
@@ -220,12 +228,13 @@ fn automatic(bind: SocketAddr, floating: &[IpAddr]) -> Result<(IpAddr, String), 
 /// If the kernel reports an error.
 pub fn reachable_addresses(bind: SocketAddr, floating: &[IpAddr]) -> Result<Vec<IpAddr>, AddressError> {
     let local = local_addresses()?;
-    // Port 9 is the discard service, in case a packet is ever sent.
-    let on_route = UNUSED_ADDRESSES.into_iter().filter_map(|ip| source_for(SocketAddr::new(ip, 9)).ok());
-    let on_route: Vec<IpAddr> = on_route.collect();
+
+    // The route lookup needs a port, but sends nothing. Use that of the discard service to be safe.
+    let default_sources =
+        UNUSED_ADDRESSES.into_iter().filter_map(|ip| source_for(SocketAddr::new(ip, DISCARD_PORT)).ok());
     let others = local.iter().filter(|address| !is_bridge(&address.interface)).map(|address| address.ip);
     let mut found: Vec<IpAddr> = Vec::new();
-    for ip in on_route.iter().copied().chain(others) {
+    for ip in default_sources.chain(others) {
         let is_reachable = receives(bind, ip) && check(ip).is_ok() && !ip.is_loopback() && !is_link_local(ip);
         if is_reachable && !floating.contains(&ip) && !found.contains(&ip) {
             found.push(ip);
@@ -241,9 +250,9 @@ pub fn reachable_addresses(bind: SocketAddr, floating: &[IpAddr]) -> Result<Vec<
 /// If the kernel reports an error.
 pub fn public_addresses(floating: &[IpAddr]) -> Result<Vec<IpAddr>, AddressError> {
     let unstable = crate::procfs::unstable_ipv6_addresses();
-    let mut all = reachable_addresses((Ipv6Addr::UNSPECIFIED, 0).into(), floating)?;
-    all.retain(|ip| !is_private(*ip) && !unstable.iter().any(|unstable| ip == unstable));
-    Ok(all)
+    let mut addresses = reachable_addresses((Ipv6Addr::UNSPECIFIED, 0).into(), floating)?;
+    addresses.retain(|ip| !is_private(*ip) && !unstable.iter().any(|unstable| ip == unstable));
+    Ok(addresses)
 }
 
 fn is_bridge(interface: &str) -> bool {
@@ -324,17 +333,16 @@ async fn from_metadata(bind: SocketAddr, metadata: &Ec2Metadata) -> Result<(IpAd
     let client = metadata_client(metadata).map_err(refuse)?;
     let mut known = Vec::new();
     for path in ["/latest/meta-data/local-ipv4", "/latest/meta-data/ipv6"] {
-        let answer = match client.get(path).await {
-            Ok(answer) => answer,
-            // The instance has no address of this kind.
-            Err(imds::client::error::ImdsError::ErrorResponse(answer))
-                if answer.response().status().as_u16() == 404 =>
-            {
+        let response = match client.get(path).await {
+            Ok(response) => response,
+            // Status 404 means that the instance has no address of this family, so try the next family.
+            Err(imds::client::error::ImdsError::ErrorResponse(error)) if error.response().status().as_u16() == 404 => {
                 continue;
             }
             Err(error) => return Err(refuse(no_metadata(&error))),
         };
-        let text = answer.as_ref().trim();
+
+        let text = response.as_ref().trim();
         let ip: IpAddr = text.parse().map_err(|_| {
             refuse(format!(
                 "the instance metadata service returned {:?} for {path}, which is not an address",
@@ -356,7 +364,7 @@ async fn from_metadata(bind: SocketAddr, metadata: &Ec2Metadata) -> Result<(IpAd
 fn no_metadata(error: &imds::client::error::ImdsError) -> String {
     let cause = http_client::root_cause(error);
     format!(
-        "the instance metadata service did not answer ({cause}); is this an EC2 instance, and is the service on (for \
+        "the instance metadata service did not respond ({cause}); is this an EC2 instance, and is the service on (for \
          containers with a hop limit of 2)?"
     )
 }
@@ -378,10 +386,13 @@ fn metadata_client(metadata: &Ec2Metadata) -> Result<imds::Client, String> {
     let Some(endpoint) = &metadata.endpoint else {
         return Ok(builder.build());
     };
-    let builder = builder.endpoint(endpoint).ok().filter(|_| endpoint.starts_with("http://"));
-    builder.map(imds::client::Builder::build).ok_or_else(|| {
-        format!("AWS_EC2_METADATA_SERVICE_ENDPOINT={:?} is not an address like http://HOST:PORT", shortened(endpoint))
-    })
+    match builder.endpoint(endpoint) {
+        Ok(builder) if endpoint.starts_with("http://") => Ok(builder.build()),
+        _ => Err(format!(
+            "AWS_EC2_METADATA_SERVICE_ENDPOINT={:?} is not an address like http://HOST:PORT",
+            shortened(endpoint)
+        )),
+    }
 }
 
 #[cfg(test)]

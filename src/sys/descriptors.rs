@@ -7,10 +7,12 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 /// Raises the file descriptor limit as far as the system allows, and returns it. Programs that start later inherit it.
 pub fn raise_limit() -> u64 {
-    let now = getrlimit(Resource::Nofile);
-    let most = Rlimit { current: now.maximum, maximum: now.maximum };
-    let limit = if now.current != now.maximum && setrlimit(Resource::Nofile, most).is_ok() { most } else { now };
-    limit.current.unwrap_or(u64::MAX)
+    let limit = getrlimit(Resource::Nofile);
+    let raised = Rlimit { current: limit.maximum, maximum: limit.maximum };
+
+    let is_raised = limit.current != limit.maximum && setrlimit(Resource::Nofile, raised).is_ok();
+    let soft_limit = if is_raised { raised.current } else { limit.current };
+    soft_limit.unwrap_or(u64::MAX)
 }
 
 /// Closes all file descriptors except standard input, output and error. Call this before this process opens a file.

@@ -82,7 +82,8 @@ async fn newest_texts(name: &str, server: Option<SocketAddr>, zone_port: u16) ->
     }
     let (_, hosts) = zone::closest_zone(&settings, &name).await.unwrap_or_default();
     for host in hosts.iter().take(ZONE_SERVERS_MAX) {
-        let Some(ip) = lookup_host((host.as_str(), zone_port)).await.ok().and_then(|mut all| all.next()) else {
+        let Some(ip) = lookup_host((host.as_str(), zone_port)).await.ok().and_then(|mut addresses| addresses.next())
+        else {
             continue;
         };
         if let Ok(records) = Settings::of_server(ip).lookup(&name, RecordType::TXT).await {
@@ -138,7 +139,7 @@ impl Settings {
         let name = Name::from_ascii(name).map_err(|error| format!("the name is not valid: {error}"))?;
         let mut failure = None;
         for name in self.full_names(name) {
-            match self.ask_servers(&name, kind).await {
+            match self.query_servers(&name, kind).await {
                 Ok(records) if records.answers.is_empty() => {}
                 Ok(records) => return Ok(records),
                 Err(error) => failure = failure.or(Some(error)),
@@ -158,14 +159,14 @@ impl Settings {
         names
     }
 
-    /// Asks one server after another. The resolver has one timeout for all its servers, so with a silent first server
-    /// it would never reach the second one.
-    async fn ask_servers(&self, name: &Name, kind: RecordType) -> Result<Records, String> {
+    /// Queries one server after another, each with its own timeout. hickory has one timeout for all its servers, so it
+    /// would never reach the second server if the first does not respond.
+    async fn query_servers(&self, name: &Name, kind: RecordType) -> Result<Records, String> {
         let attempts = self.options.attempts.saturating_mul(self.servers.len()).clamp(1, ATTEMPTS_MAX);
         let limit = self.options.timeout.clamp(ATTEMPT_TIMEOUT_MIN, ATTEMPT_TIMEOUT_MAX);
         let mut problem = String::new();
         for server in self.servers.iter().cycle().take(attempts) {
-            problem = match timeout(limit, self.ask(*server, name.clone(), kind)).await {
+            problem = match timeout(limit, self.query(*server, name.clone(), kind)).await {
                 Ok(Ok(records)) => return Ok(records),
                 Ok(Err(error)) => format!("DNS server {server}: {error}"),
                 Err(_) => format!("DNS server {server}: no answer within {limit:?}"),
@@ -174,8 +175,8 @@ impl Settings {
         Err(problem)
     }
 
-    /// Asks one server, with a new resolver: its cache is empty.
-    async fn ask(&self, server: SocketAddr, name: Name, kind: RecordType) -> Result<Records, NetError> {
+    /// Queries one server. Uses a new resolver, so that no answer comes from a cache.
+    async fn query(&self, server: SocketAddr, name: Name, kind: RecordType) -> Result<Records, NetError> {
         let mut name_server = NameServerConfig::udp_and_tcp(server.ip());
         for connection in &mut name_server.connections {
             connection.port = server.port();
@@ -292,7 +293,9 @@ mod tests {
     /// Starts a DNS server that has these records and no others. It runs until the test ends.
     async fn server(records: &[(&'static str, RData<'static>)]) -> SocketAddr {
         let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
-        let (address, records) = (socket.local_addr().unwrap(), records.to_vec());
+        let address = socket.local_addr().unwrap();
+        let records = records.to_vec();
+
         tokio::spawn(async move {
             let mut bytes = [0; 512];
             loop {
@@ -317,7 +320,8 @@ mod tests {
     #[tokio::test]
     async fn only_a_server_of_the_zone_can_lack_a_text() {
         let name = |text| Name::new(text).unwrap();
-        let (mname, rname) = (name("ns.zone.test"), name("admin.zone.test"));
+        let mname = name("ns.zone.test");
+        let rname = name("admin.zone.test");
         let start = SOA { mname, rname, serial: 1, refresh: 1, retry: 1, expire: 1, minimum: 1 };
         let primary = server(&[
             ("zone.test", RData::SOA(start)),

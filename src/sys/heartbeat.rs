@@ -8,7 +8,7 @@ use tokio::runtime::{Handle, RuntimeMetrics};
 use tokio::time::sleep;
 
 /// Interval between heartbeats.
-const PAUSE: Duration = Duration::from_secs(5);
+const INTERVAL: Duration = Duration::from_secs(5);
 
 /// The threads that have a heartbeat.
 static THREADS: Mutex<Vec<Thread>> = Mutex::new(Vec::new());
@@ -32,12 +32,14 @@ impl Drop for Guard {
 /// Gives the calling thread a heartbeat. Run this as a task of a runtime that has only this thread: it beats for as long as
 /// the runtime runs tasks.
 pub async fn beat() {
-    let (me, name) = (thread::current().id(), thread::current().name().unwrap_or_default().to_owned());
-    THREADS.lock().push(Thread { id: me, name, last_beat: Instant::now(), runtime: Handle::current().metrics() });
-    let _guard = Guard(me);
+    let id = thread::current().id();
+    let name = thread::current().name().unwrap_or_default().to_owned();
+    THREADS.lock().push(Thread { id, name, last_beat: Instant::now(), runtime: Handle::current().metrics() });
+    let _guard = Guard(id);
+
     loop {
-        sleep(PAUSE).await;
-        if let Some(thread) = THREADS.lock().iter_mut().find(|thread| thread.id == me) {
+        sleep(INTERVAL).await;
+        if let Some(thread) = THREADS.lock().iter_mut().find(|thread| thread.id == id) {
             thread.last_beat = Instant::now();
         }
     }
@@ -53,13 +55,11 @@ pub fn hanging_thread(limit: Duration) -> Option<String> {
 #[must_use]
 pub fn task_count() -> usize {
     let own = Handle::try_current().map_or(0, |runtime| runtime.metrics().num_alive_tasks());
-    let me = thread::current().id();
-    own + THREADS
-        .lock()
-        .iter()
-        .filter(|thread| thread.id != me)
-        .map(|thread| thread.runtime.num_alive_tasks())
-        .sum::<usize>()
+
+    let own_id = thread::current().id();
+    let threads = THREADS.lock();
+    let others = threads.iter().filter(|thread| thread.id != own_id);
+    own + others.map(|thread| thread.runtime.num_alive_tasks()).sum::<usize>()
 }
 
 #[cfg(test)]

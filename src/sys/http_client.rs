@@ -165,9 +165,9 @@ impl Client {
         for _ in 0..=REDIRECTS_MAX {
             let response = self.exchange_with_retry(&Method::GET, &url, &headers, &Bytes::new()).await?;
             let is_redirect = matches!(response.status().as_u16(), 301..=303 | 307 | 308);
-            let next = match response.headers().get(LOCATION).filter(|_| is_redirect) {
-                Some(location) => redirect_target(&url, &String::from_utf8_lossy(location.as_bytes()))?,
-                None => return Ok((response, url)),
+            let next = match response.headers().get(LOCATION) {
+                Some(location) if is_redirect => redirect_target(&url, &String::from_utf8_lossy(location.as_bytes()))?,
+                _ => return Ok((response, url)),
             };
             check_redirect(&url, &next).await?;
             url = next;
@@ -251,8 +251,12 @@ pub async fn check_connection(url: &Url, trust: &Trust, timeout: Duration) -> Re
 
 /// Refuses a redirect to a cloud's metadata service, and one from another machine to this one (SSRF).
 async fn check_redirect(from: &Url, to: &Url) -> Result<(), ExchangeError> {
-    let Some(host) = to.host_str().filter(|_| to.host() != from.host()) else { return Ok(()) };
-    // A name without an address may still have one for a forward proxy.
+    if to.host() == from.host() {
+        return Ok(());
+    }
+    let Some(host) = to.host_str() else { return Ok(()) };
+
+    // Allow a name that does not resolve here: a forward proxy may still be able to resolve it.
     let Ok(addresses) = lookup_host(format!("{host}:0")).await else { return Ok(()) };
     let own = OwnAddresses::read();
     for ip in addresses.map(|address| address.ip()) {
@@ -276,10 +280,10 @@ fn redirect_target(from: &Url, location: &str) -> Result<Url, ExchangeError> {
     }
     let is_upgrade = to.host() == from.host() && to.scheme() == "https" && (from.port(), to.port()) == (None, None);
     let is_same_server = to.origin() == from.origin() || is_upgrade;
-    let (user, password) = if is_same_server { (from.username(), from.password()) } else { ("", None) };
-    // Both fail only for a URL without a host.
-    let _ = to.set_username(user);
-    let _ = to.set_password(password);
+
+    // Replace any credentials in `location`. Ignore errors: they occur only for a URL without a host.
+    let _ = to.set_username(if is_same_server { from.username() } else { "" });
+    let _ = to.set_password(if is_same_server { from.password() } else { None });
     Ok(to)
 }
 

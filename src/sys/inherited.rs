@@ -80,20 +80,20 @@ pub fn add(given: Vec<OwnedFd>, is_kept: bool) -> io::Result<()> {
 #[must_use]
 pub fn take(kind: Type, address: &SockAddr) -> Option<PassedSocket> {
     let mut sockets = SOCKETS.lock();
-    let at = sockets.iter().position(|one| one.is_at(kind, address))?;
+    let at = sockets.iter().position(|passed| passed.is_at(kind, address))?;
     Some(sockets.remove(at))
 }
 
 /// Takes the socket of the type `SOCK_SEQPACKET`, if there is one. Only the connection to a backend's launcher has it.
 #[must_use]
 pub fn take_packet_socket() -> Option<OwnedFd> {
-    SOCKETS.lock().extract_if(.., |one| one.has_type(Type::SEQPACKET)).next().map(|one| one.socket.into())
+    SOCKETS.lock().extract_if(.., |passed| passed.has_type(Type::SEQPACKET)).next().map(|passed| passed.socket.into())
 }
 
 /// Returns whether [`take`] would return a socket.
 #[must_use]
 pub fn has(kind: Type, address: &SockAddr) -> bool {
-    SOCKETS.lock().iter().any(|one| one.is_at(kind, address))
+    SOCKETS.lock().iter().any(|passed| passed.is_at(kind, address))
 }
 
 /// Returns copies of the sockets that no part of this process has taken.
@@ -101,36 +101,36 @@ pub fn has(kind: Type, address: &SockAddr) -> bool {
 /// # Errors
 /// If all file descriptors are in use.
 pub fn copy_unused() -> io::Result<Vec<PassedSocket>> {
-    SOCKETS.lock().iter().map(|one| PassedSocket::copy(&one.socket, one.is_kept)).collect()
+    SOCKETS.lock().iter().map(|passed| PassedSocket::copy(&passed.socket, passed.is_kept)).collect()
 }
 
 /// Closes the sockets of the process before this one that no part has taken. Those that systemd keeps open stay.
 pub fn close_unused() {
-    SOCKETS.lock().retain(|one| one.is_kept);
+    SOCKETS.lock().retain(|passed| passed.is_kept);
 }
 
 /// Returns how many sockets of the process before this one no part has taken.
 #[must_use]
 pub fn count_unused() -> usize {
-    SOCKETS.lock().iter().filter(|one| !one.is_kept).count()
+    SOCKETS.lock().iter().filter(|passed| !passed.is_kept).count()
 }
 
 /// Returns the TCP addresses that systemd has opened and that no part of this process has taken.
 #[must_use]
 pub fn unused_ports() -> Vec<SocketAddr> {
     let sockets = SOCKETS.lock();
-    let kept = sockets.iter().filter(|one| one.is_kept && one.has_type(Type::STREAM));
-    kept.filter_map(|one| one.socket.local_addr().ok()?.as_socket()).collect()
+    let kept = sockets.iter().filter(|passed| passed.is_kept && passed.has_type(Type::STREAM));
+    kept.filter_map(|passed| passed.socket.local_addr().ok()?.as_socket()).collect()
 }
 
 /// Returns the IPv6 addresses at which a socket from systemd that no part has taken would also receive IPv4.
 #[must_use]
 pub fn dual_stack() -> Vec<SocketAddr> {
-    let address = |one: &PassedSocket| one.socket.local_addr().ok()?.as_socket();
-    let is_dual = |one: &&PassedSocket| {
-        one.is_kept
-            && address(one).is_some_and(|at| at.is_ipv6() && at.ip().is_unspecified())
-            && one.socket.only_v6().is_ok_and(|only| !only)
+    let address = |passed: &PassedSocket| passed.socket.local_addr().ok()?.as_socket();
+    let is_dual = |passed: &&PassedSocket| {
+        passed.is_kept
+            && address(passed).is_some_and(|at| at.is_ipv6() && at.ip().is_unspecified())
+            && passed.socket.only_v6().is_ok_and(|only| !only)
     };
     SOCKETS.lock().iter().filter(is_dual).filter_map(address).collect()
 }
@@ -178,7 +178,7 @@ pub fn own(numbers: &[RawFd]) -> io::Result<Vec<OwnedFd>> {
 /// If that process has closed the connection.
 pub fn send(to: &UnixStream, sockets: &[PassedSocket]) -> io::Result<()> {
     for (label, is_kept) in [(KEPT, true), (PASSED, false)] {
-        let numbers = sockets.iter().filter(|one| one.is_kept == is_kept).map(|one| one.socket.as_raw_fd());
+        let numbers = sockets.iter().filter(|passed| passed.is_kept == is_kept).map(|passed| passed.socket.as_raw_fd());
         for batch in numbers.collect::<Vec<_>>().chunks(BATCH_MAX) {
             send_batch(to, label, batch)?;
         }
@@ -200,16 +200,17 @@ pub fn receive_all(from: &UnixStream) -> io::Result<()> {
 }
 
 fn send_batch(to: &UnixStream, label: u8, batch: &[RawFd]) -> io::Result<()> {
-    let (bytes, rights) = ([label], [ControlMessage::ScmRights(batch)]);
-    let rights = if batch.is_empty() { &[][..] } else { &rights[..] };
-    sendmsg::<()>(to.as_raw_fd(), &[IoSlice::new(&bytes)], rights, MsgFlags::MSG_NOSIGNAL, None)?;
+    let control = [ControlMessage::ScmRights(batch)];
+    let control = if batch.is_empty() { &[][..] } else { &control[..] };
+    sendmsg::<()>(to.as_raw_fd(), &[IoSlice::new(&[label])], control, MsgFlags::MSG_NOSIGNAL, None)?;
     Ok(())
 }
 
 /// Receives one byte and the file descriptors that came with it, if any.
 fn receive(from: &UnixStream) -> io::Result<(u8, Vec<OwnedFd>)> {
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(BATCH_MAX))];
-    let (mut control, mut label) = (RecvAncillaryBuffer::new(&mut space), [0]);
+    let mut control = RecvAncillaryBuffer::new(&mut space);
+    let mut label = [0];
     let message = recvmsg(from, &mut [IoSliceMut::new(&mut label)], &mut control, RecvFlags::CMSG_CLOEXEC)?;
     if message.bytes == 0 {
         return Err(io::ErrorKind::UnexpectedEof.into());
@@ -217,11 +218,12 @@ fn receive(from: &UnixStream) -> io::Result<(u8, Vec<OwnedFd>)> {
     if message.flags.contains(ReturnFlags::CTRUNC) {
         return Err(io::Error::other("the limit of open files is too low (LimitNOFILE=, ulimit -n)"));
     }
-    let rights = control.drain().filter_map(|part| match part {
+
+    let descriptors = control.drain().filter_map(|part| match part {
         RecvAncillaryMessage::ScmRights(descriptors) => Some(descriptors),
         _ => None,
     });
-    Ok((label[0], rights.flatten().collect()))
+    Ok((label[0], descriptors.flatten().collect()))
 }
 
 /// Held by tests that use the inherited sockets, which all threads share. A running proxy takes the unused ones.
@@ -238,9 +240,12 @@ mod tests {
     #[test]
     fn sockets_are_found_by_type_and_address() {
         let _sockets = TEST_LOCK.blocking_lock();
-        // No other test uses this address, so the TCP port stays free.
-        let (tcp, udp) = (TcpListener::bind("127.0.0.73:0").unwrap(), UdpSocket::bind("127.0.0.1:0").unwrap());
-        let (tcp_at, udp_at) = (tcp.local_addr().unwrap(), udp.local_addr().unwrap());
+
+        // Use an address of its own, so that no other test takes the TCP port after it is closed.
+        let tcp = TcpListener::bind("127.0.0.73:0").unwrap();
+        let udp = UdpSocket::bind("127.0.0.1:0").unwrap();
+        let tcp_at = tcp.local_addr().unwrap();
+        let udp_at = udp.local_addr().unwrap();
         add(own(&[tcp.into_raw_fd(), udp.into_raw_fd()]).unwrap(), true).unwrap();
         assert!(take(Type::DGRAM, &tcp_at.into()).is_none());
         assert_eq!(unused_ports(), [tcp_at]);
@@ -253,7 +258,7 @@ mod tests {
         // Another process gets copies of the same sockets.
         let (here, there) = UnixStream::pair().unwrap();
         let all: Vec<TcpListener> = (0..2 * BATCH_MAX + 1).map(|_| TcpListener::bind("127.0.0.1:0").unwrap()).collect();
-        let copies = all.iter().zip(0..).map(|(one, at)| PassedSocket::copy(one, at == 7).unwrap());
+        let copies = all.iter().zip(0..).map(|(passed, at)| PassedSocket::copy(passed, at == 7).unwrap());
         send(&here, &copies.collect::<Vec<_>>()).unwrap();
         receive_all(&there).unwrap();
         assert_eq!(count_unused(), 2 * BATCH_MAX);

@@ -7,6 +7,9 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use scrimp_model::pool::plain;
 use scrimp_model::tunnel::alias_port;
 
+/// The port of the discard service (RFC 863). Route lookups use it where they need some port.
+pub(crate) const DISCARD_PORT: u16 = 9;
+
 /// Returns the local address from which this machine sends to `target`. This sends nothing: connecting a UDP socket
 /// only looks into the kernel's routing table.
 ///
@@ -22,8 +25,8 @@ pub fn source_for(target: SocketAddr) -> io::Result<IpAddr> {
 /// Returns whether an address belongs to this machine. The kernel then uses it as the source of packets to itself.
 #[must_use]
 pub fn is_local(ip: IpAddr) -> bool {
-    // Packets to 127.0.0.2 and the like come from 127.0.0.1.
-    ip.is_loopback() || source_for(SocketAddr::new(ip, 9)).is_ok_and(|source| source == ip)
+    // Check loopback separately: packets to addresses such as 127.0.0.2 have the source 127.0.0.1.
+    ip.is_loopback() || source_for(SocketAddr::new(ip, DISCARD_PORT)).is_ok_and(|source| source == ip)
 }
 
 /// Whether this process may open ports below 1024.
@@ -68,7 +71,7 @@ pub fn is_public(address: IpAddr) -> bool {
     match address {
         IpAddr::V4(ip) => {
             let [a, b, ..] = ip.octets();
-            let is_shared = a == 100 && (64..128).contains(&b);
+            let is_carrier_nat = a == 100 && (64..128).contains(&b);
             !(ip.is_private()
                 || ip.is_loopback()
                 || ip.is_link_local()
@@ -76,7 +79,7 @@ pub fn is_public(address: IpAddr) -> bool {
                 || ip.is_documentation()
                 || ip.is_broadcast()
                 || ip.is_multicast()
-                || is_shared
+                || is_carrier_nat
                 || a == 0)
         }
         // All public addresses are in 2000::/3 so far.

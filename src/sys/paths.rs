@@ -39,6 +39,9 @@ const LINKS_MAX: usize = 40;
 /// The names of this process's own descriptors. Only the kernel can follow these links.
 const DESCRIPTORS: [&str; 5] = ["/dev/stdin", "/dev/stdout", "/dev/stderr", "/dev/fd", "/proc/self/fd"];
 
+/// The permission bits that let the group or all users write.
+const WRITABLE_BY_OTHERS: u32 = 0o022;
+
 /// The reason why a path is opened.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Purpose {
@@ -102,12 +105,18 @@ pub fn append(path: &Path, mode: u32) -> io::Result<File> {
     if is_descriptor(path) {
         return Ok(rustix::fs::open(path, flags, Mode::empty())?.into());
     }
-    match (Resolved::new(path, Purpose::Write), path.parent().zip(path.file_name())) {
-        (Err(error), Some((parent, name))) if error.kind() == ErrorKind::NotFound => {
-            let (parent, flags) = (Resolved::new(parent, Purpose::Write)?, flags | OFlags::CREATE | OFlags::EXCL);
+
+    match Resolved::new(path, Purpose::Write) {
+        Ok(resolved) => resolved.open(flags),
+        Err(error) if error.kind() == ErrorKind::NotFound => {
+            let Some((parent, name)) = path.parent().zip(path.file_name()) else { return Err(error) };
+            let parent = Resolved::new(parent, Purpose::Write)?;
+
+            // `EXCL` keeps the kernel from following a link that another user may have put there.
+            let flags = flags | OFlags::CREATE | OFlags::EXCL;
             Ok(openat(&parent.last.file, name, flags, Mode::from_raw_mode(mode))?.into())
         }
-        (resolved, _) => resolved?.open(flags),
+        Err(error) => Err(error),
     }
 }
 
@@ -120,28 +129,37 @@ fn is_descriptor(path: &Path) -> bool {
 /// # Errors
 /// A [refusal](is_refusal), with the first directory that another user can change.
 pub fn check_listen(path: &Path, user: u32) -> io::Result<()> {
-    let is_open = |&(at, directory): &(usize, &Path)| {
-        let Ok(Resolved { last, .. }) = Resolved::new(directory, Purpose::Read) else { return false };
-        let is_foreign = |metadata: &Metadata| Maker::owner(metadata).is_some_and(|owner| owner != Maker::User(user));
-        // In a sticky directory such as /tmp, another user cannot replace an entry, but can create the socket first.
-        let is_shared = |part: &Part| {
-            let mode = part.metadata.mode();
-            mode & 0o022 != 0 && (mode & Mode::SVTX.bits() == 0 || at == 1 && part.is(&last.metadata))
-        };
-        directory.symlink_metadata().is_ok_and(|name| is_foreign(&name))
-            || last.ancestors().any(|part| is_foreign(&part.metadata) || is_shared(part))
-    };
-    match path.ancestors().enumerate().skip(1).find(is_open) {
-        Some((_, directory)) => Err(refuse(Failure::new(
-            format!("another user can change {}, and so could collect passwords there", directory.display()),
-            "use a directory that only scrimp's user can write to: see internal.md",
-        ))),
-        None => Ok(()),
+    for (depth, directory) in path.ancestors().enumerate().skip(1) {
+        let holds_socket = depth == 1;
+        if others_can_change(directory, user, holds_socket) {
+            return Err(refuse(Failure::new(
+                format!("another user can change {}, and so could collect passwords there", directory.display()),
+                "use a directory that only scrimp's user can write to: see internal.md",
+            )));
+        }
     }
+    Ok(())
 }
 
-/// Listens at a Unix socket that all users may connect to, if they can enter its directory. Replaces a socket at which no
-/// process listens.
+/// Returns whether a user other than root, scrimp's user and `user` can change `directory` or the way to it.
+/// `holds_socket` says that the socket is directly in `directory`. A directory that cannot be resolved passes.
+fn others_can_change(directory: &Path, user: u32, holds_socket: bool) -> bool {
+    let Ok(Resolved { last, .. }) = Resolved::new(directory, Purpose::Read) else { return false };
+    let is_foreign = |metadata: &Metadata| Maker::owner(metadata).is_some_and(|owner| owner != Maker::User(user));
+
+    // In a sticky directory such as /tmp, another user cannot replace an entry, but can create the socket first. So
+    // the sticky bit protects only the directories above the socket's own.
+    let is_shared = |part: &Part| {
+        let is_socket_directory = holds_socket && part.is(&last.metadata);
+        part.is_writable_by_others() && (!part.is_sticky() || is_socket_directory)
+    };
+
+    directory.symlink_metadata().is_ok_and(|entry| is_foreign(&entry))
+        || last.ancestors().any(|part| is_foreign(&part.metadata) || is_shared(part))
+}
+
+/// Listens at a Unix socket that all users may connect to, if they can enter its directory. Replaces a stale socket, at
+/// which no process listens.
 ///
 /// # Errors
 /// Those of the system, or a [refusal](is_refusal). The kind is `AddrInUse` if a process listens there, or another kind of file is there.
@@ -149,19 +167,21 @@ pub fn listen(path: &Path) -> io::Result<UnixListener> {
     check_listen(path, geteuid().as_raw())?;
     let (directory, name) = path.parent().zip(path.file_name()).ok_or(ErrorKind::InvalidInput)?;
     let directory = Resolved::new(directory, Purpose::Read)?;
-    let find = || Part::open(Some(&directory.last), name).ok().filter(|part| part.metadata.file_type().is_socket());
-    let stable = |part: &Part| PathBuf::from(format!("/proc/self/fd/{}", part.file.as_raw_fd()));
+
+    let find_socket =
+        || Part::open(Some(&directory.last), name).ok().filter(|part| part.metadata.file_type().is_socket());
     let is_stale = |part: Part| {
         let socket = Socket::new(Domain::UNIX, Type::STREAM.nonblocking(), None);
-        let connected = socket.and_then(|socket| socket.connect(&SockAddr::unix(stable(&part))?));
+        let connected = socket.and_then(|socket| socket.connect(&SockAddr::unix(part.stable_path())?));
         connected.is_err_and(|error| error.kind() == ErrorKind::ConnectionRefused)
     };
-    if find().is_some_and(is_stale) {
+    if find_socket().is_some_and(is_stale) {
         std::fs::remove_file(directory.stable_path().join(name))?;
     }
     // With this name, the next process finds the socket among those that it inherits.
     let listener = UnixListener::bind(path)?;
-    std::fs::set_permissions(stable(&find().ok_or(ErrorKind::NotFound)?), Permissions::from_mode(0o666))?;
+    let socket = find_socket().ok_or(ErrorKind::NotFound)?;
+    std::fs::set_permissions(socket.stable_path(), Permissions::from_mode(0o666))?;
     Ok(listener)
 }
 
@@ -174,12 +194,16 @@ pub(crate) async fn connect(path: &Path) -> io::Result<UnixStream> {
     let directory = Resolved { purpose: Purpose::Write, ..Resolved::new(directory, Purpose::Read)? };
     let socket = directory.clone().walk(name.as_ref())?;
     let stream = UnixStream::connect(socket.stable_path()).await?;
-    let (peer, real) = (stream.peer_cred()?, socket.path());
-    if let Some((link, _)) = socket.link.as_ref().filter(|(_, maker)| *maker != Maker::User(peer.uid())) {
+    let peer = stream.peer_cred()?;
+    let real = socket.path();
+
+    if let Some(link) = &socket.link
+        && link.maker != Maker::User(peer.uid())
+    {
         return Err(refuse(Failure::new(
             format!(
                 "the link {} leads to {}, a socket of another user ({})",
-                link.display(),
+                link.path.display(),
                 real.display(),
                 users::name_of(peer.uid())
             ),
@@ -192,7 +216,10 @@ pub(crate) async fn connect(path: &Path) -> io::Result<UnixStream> {
             "name that of the application",
         )));
     }
-    if socket.link.is_none() && !socket.last.ancestors().any(|part| part.is(directory.metadata())) {
+
+    // The root user of a container can create a link that looks trusted. Follow it only within its directory.
+    let stays_in_directory = socket.last.ancestors().any(|part| part.is(directory.metadata()));
+    if socket.link.is_none() && !stays_in_directory {
         return Err(refuse(Failure::new(
             format!("the link {} leads to {}, outside of its directory", path.display(), real.display()),
             "if that is the application, name the socket without the link",
@@ -259,18 +286,44 @@ impl Part {
         names.into_iter().rev().collect()
     }
 
+    /// Returns a path that leads to this part for as long as it is open, even if it is renamed or replaced.
+    fn stable_path(&self) -> PathBuf {
+        format!("/proc/self/fd/{}", self.file.as_raw_fd()).into()
+    }
+
+    /// Returns whether `other` describes the same file.
     fn is(&self, other: &Metadata) -> bool {
         (self.metadata.dev(), self.metadata.ino()) == (other.dev(), other.ino())
     }
 
-    /// Returns the less trusted user who can replace the entries of this directory, or of the nearest one above it.
-    fn holder(&self) -> Option<Maker> {
-        self.ancestors().find_map(|Self { metadata, .. }| {
-            // In a sticky directory such as /tmp, only the owner of an entry can replace it.
-            let is_shared = metadata.mode() & 0o022 != 0 && metadata.mode() & Mode::SVTX.bits() == 0;
-            Maker::owner(metadata).or_else(|| is_shared.then_some(Maker::Anyone))
+    fn is_writable_by_others(&self) -> bool {
+        self.metadata.mode() & WRITABLE_BY_OTHERS != 0
+    }
+
+    fn is_sticky(&self) -> bool {
+        self.metadata.mode() & Mode::SVTX.bits() != 0
+    }
+
+    /// Returns the untrusted user who can replace entries in this directory, or else in the nearest directory above it
+    /// that has such a user. `None` means that only trusted users control the path.
+    fn controller(&self) -> Option<Maker> {
+        self.ancestors().find_map(|part| {
+            // A sticky directory such as /tmp does not count as shared: only the owner of an entry can replace it.
+            let is_shared = part.is_writable_by_others() && !part.is_sticky();
+            Maker::owner(&part.metadata).or_else(|| is_shared.then_some(Maker::Anyone))
         })
     }
+}
+
+/// The first untrusted link in a path. The rest of the path must be accessible to the user who may have created it.
+#[derive(Debug, Clone)]
+struct UntrustedLink {
+    path: Arc<Path>,
+    /// The user whose permissions apply after the link. Becomes `Anyone` if a link of a second user follows.
+    maker: Maker,
+    /// The directory that contains the link. The administrator has configured it, so the link's target may pass
+    /// through it and its parents even if they are not accessible to `maker`.
+    directory: Arc<Part>,
 }
 
 /// A file or directory whose path has passed the checks.
@@ -278,12 +331,9 @@ impl Part {
 pub struct Resolved {
     purpose: Purpose,
     last: Arc<Part>,
-    /// The first link that limits the rest of the path, and the user whose rights apply from there on.
-    link: Option<(Arc<Path>, Maker)>,
-    /// The directory of that link. It and those above it need no check.
-    named: Option<Arc<Part>>,
-    /// The directory that the path must not leave.
-    floor: Option<Arc<Part>>,
+    link: Option<UntrustedLink>,
+    /// The directory that the path must not leave. Set by [`Resolved::below`].
+    base: Option<Arc<Part>>,
 }
 
 impl Resolved {
@@ -293,7 +343,7 @@ impl Resolved {
     /// Those of the system, or a [refusal](is_refusal).
     pub fn new(path: &Path, purpose: Purpose) -> io::Result<Self> {
         let start = Arc::new(Part::open(None, OsStr::new(if path.is_absolute() { "/" } else { "." }))?);
-        Self { purpose, last: start, link: None, named: None, floor: None }.walk(path.strip_prefix("/").unwrap_or(path))
+        Self { purpose, last: start, link: None, base: None }.walk(path.strip_prefix("/").unwrap_or(path))
     }
 
     /// Resolves a relative path in this directory.
@@ -301,7 +351,7 @@ impl Resolved {
     /// # Errors
     /// As for [`Resolved::new`]. A link that is absolute or leaves the directory is a [refusal](is_refusal).
     pub fn below(&self, path: &Path) -> io::Result<Self> {
-        Self { floor: Some(Arc::clone(&self.last)), ..self.clone() }.walk(path)
+        Self { base: Some(Arc::clone(&self.last)), ..self.clone() }.walk(path)
     }
 
     /// Returns the metadata.
@@ -319,7 +369,7 @@ impl Resolved {
     /// Returns a path that leads here while this value exists, whatever other users change.
     #[must_use]
     pub fn stable_path(&self) -> PathBuf {
-        format!("/proc/self/fd/{}", self.last.file.as_raw_fd()).into()
+        self.last.stable_path()
     }
 
     /// Opens a regular file for reading.
@@ -334,7 +384,9 @@ impl Resolved {
     }
 
     fn open(&self, flags: OFlags) -> io::Result<File> {
-        if self.metadata().file_type().is_fifo() && (self.link.is_some() || self.last.holder().is_some()) {
+        let is_untrusted_pipe =
+            self.metadata().file_type().is_fifo() && (self.link.is_some() || self.last.controller().is_some());
+        if is_untrusted_pipe {
             let path = self.path();
             return Err(refuse(Failure::new(
                 format!("{} is a named pipe that another user controls", path.display()),
@@ -345,16 +397,21 @@ impl Resolved {
     }
 
     fn walk(mut self, path: &Path) -> io::Result<Self> {
-        let (mut rest, mut links) = (path.to_owned(), 0);
+        let mut rest = path.to_owned();
+        let mut links_followed = 0;
+
         loop {
-            let mut names = rest.components();
-            let Some(name) = names.next() else { return self.check_last(path).map(|()| self) };
-            let mut next = names.as_path().to_owned();
-            let is_at_floor = self.floor.as_ref().is_some_and(|floor| Arc::ptr_eq(floor, &self.last));
-            match name {
+            let mut components = rest.components();
+            let Some(component) = components.next() else { break };
+            let mut next = components.as_path().to_owned();
+
+            let is_at_base = self.base.as_ref().is_some_and(|base| Arc::ptr_eq(base, &self.last));
+            match component {
                 Component::CurDir | Component::Prefix(_) => {}
-                Component::RootDir if self.floor.is_none() => self.last = Arc::new(Part::open(None, name.as_os_str())?),
-                Component::ParentDir if !is_at_floor => self.go_up()?,
+                Component::RootDir if self.base.is_none() => {
+                    self.last = Arc::new(Part::open(None, component.as_os_str())?);
+                }
+                Component::ParentDir if !is_at_base => self.go_up()?,
                 Component::RootDir | Component::ParentDir => {
                     return Err(refuse(Failure::new(
                         format!("{} is behind a link that is absolute or leaves the directory", path.display()),
@@ -363,13 +420,15 @@ impl Resolved {
                 }
                 Component::Normal(name) => {
                     let part = Part::open(Some(&self.last), name)?;
-                    // A hard link is the work of the user that can write to its directory.
-                    if part.metadata.is_symlink() || !part.metadata.is_dir() && part.metadata.nlink() > 1 {
+
+                    // Treat a hard link like a symbolic one: any user who can write to the directory may have made it.
+                    let is_hard_link = !part.metadata.is_dir() && part.metadata.nlink() > 1;
+                    if part.metadata.is_symlink() || is_hard_link {
                         self.note_link(&part);
                     }
                     if part.metadata.is_symlink() {
-                        links += 1;
-                        next = Self::target(&part, links)?.join(next);
+                        links_followed += 1;
+                        next = Self::read_link(&part, links_followed)?.join(next);
                     } else {
                         self.check(&part, if part.metadata.is_dir() { Mode::XOTH } else { self.needed() })?;
                         self.last = Arc::new(part);
@@ -378,9 +437,13 @@ impl Resolved {
             }
             rest = next;
         }
+
+        self.check_last(path)?;
+        Ok(self)
     }
 
-    fn target(link: &Part, count: usize) -> io::Result<PathBuf> {
+    /// Returns the target of `link`. Fails with `ELOOP` if `count`, the number of links so far, is too high.
+    fn read_link(link: &Part, count: usize) -> io::Result<PathBuf> {
         if count > LINKS_MAX {
             return Err(Errno::LOOP.into());
         }
@@ -400,13 +463,19 @@ impl Resolved {
 
     /// Limits the rest of the path to the rights of the user who can have made `link`.
     fn note_link(&mut self, link: &Part) {
-        let owner = Maker::owner(&link.metadata).filter(|_| link.metadata.is_symlink());
-        let maker = owner.or_else(|| self.last.holder());
+        // The owner of a hard link is that of its target, and says nothing about who created the link.
+        let owner = if link.metadata.is_symlink() { Maker::owner(&link.metadata) } else { None };
+        let maker = owner.or_else(|| self.last.controller());
+
         match (&mut self.link, maker) {
-            (Some((_, first)), Some(maker)) if *first != maker => *first = Maker::Anyone,
+            (Some(first), Some(maker)) if first.maker != maker => first.maker = Maker::Anyone,
+            // For published files, even a trusted link restricts the path, because a release can contain any link.
             (None, _) if maker.is_some() || self.purpose == Purpose::Publish => {
-                self.link = Some((link.path().into(), maker.unwrap_or(Maker::Anyone)));
-                self.named = Some(Arc::clone(&self.last));
+                self.link = Some(UntrustedLink {
+                    path: link.path().into(),
+                    maker: maker.unwrap_or(Maker::Anyone),
+                    directory: Arc::clone(&self.last),
+                });
             }
             _ => {}
         }
@@ -439,29 +508,30 @@ impl Resolved {
 
     /// Checks that the user whose rights apply has the permission `needed` for `part`.
     fn check(&self, part: &Part, needed: Mode) -> io::Result<()> {
-        let is_for_visitors = self.purpose == Purpose::Publish && (self.floor.is_some() || !part.metadata.is_dir());
+        let is_published = self.purpose == Purpose::Publish && (self.base.is_some() || !part.metadata.is_dir());
         let user = match &self.link {
-            Some((_, maker)) => Some(*maker),
-            // The administrator has named this file, and no other user can have put it there.
-            None if self.floor.is_none() && self.last.holder().is_none() => return Ok(()),
-            None if is_for_visitors => self.floor.as_ref().unwrap_or(&self.last).holder(),
+            Some(link) => Some(link.maker),
+            // Allow any file that the administrator has configured, if no other user can have put it there.
+            None if self.base.is_none() && self.last.controller().is_none() => return Ok(()),
+            None if is_published => self.base.as_ref().unwrap_or(&self.last).controller(),
             None => return Ok(()),
         };
-        let mut named = self.named.iter().flat_map(|named| named.ancestors());
-        if part.metadata.mode() & needed.bits() != 0
-            || user == Some(Maker::User(part.metadata.uid()))
-            || needed == Mode::XOTH && named.any(|named| named.is(&part.metadata))
+
+        let is_open_to_all = part.metadata.mode() & needed.bits() != 0;
+        let belongs_to_user = user == Some(Maker::User(part.metadata.uid()));
+        let contains_link = |link: &UntrustedLink| link.directory.ancestors().any(|above| above.is(&part.metadata));
+        if is_open_to_all || belongs_to_user || (needed == Mode::XOTH && self.link.as_ref().is_some_and(contains_link))
         {
             return Ok(());
         }
         let path = part.path();
         let path = path.display();
-        Err(refuse(match self.link.as_ref().filter(|_| !is_for_visitors) {
-            Some((link, _)) => Failure::new(
-                format!("the link {} leads to {path}, which is closed to other users", link.display()),
+        Err(refuse(match &self.link {
+            Some(link) if !is_published => Failure::new(
+                format!("the link {} leads to {path}, which is closed to other users", link.path.display()),
                 "remove the link, or name the path without it",
             ),
-            None => Failure::new(format!("{path} is closed to other users"), "if it is not secret, run `chmod o+rX`"),
+            _ => Failure::new(format!("{path} is closed to other users"), "if it is not secret, run `chmod o+rX`"),
         }))
     }
 }
@@ -539,7 +609,9 @@ mod tests {
     #[test]
     fn link_in_a_shared_directory_leads_to_no_secret() {
         let top = tree();
-        let (key, log) = (top.path().join("to-etc/key"), top.path().join("to-etc/log"));
+        let key = top.path().join("to-etc/key");
+        let log = top.path().join("to-etc/log");
+
         assert_eq!(read(&key, 100).unwrap(), b"etc/key");
         assert_eq!(read(&key, 6).unwrap_err().kind(), ErrorKind::FileTooLarge);
         append(&log, 0o600).and_then(|_| append(&log, 0o600)).unwrap();

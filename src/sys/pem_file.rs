@@ -35,15 +35,18 @@ pub fn no_certificate(path: &Path) -> String {
 /// The file cannot be read, or it holds no unencrypted private key.
 pub fn read_key(path: &Path) -> Result<PrivateKeyDer<'static>, Failure> {
     let pem = read(path, "key")?;
-    let key = certificate::read_key(&pem).ok_or_else(|| {
-        let shown = path.display();
-        if pem.windows(9).any(|window| window == b"ENCRYPTED") {
-            format!("the key in {shown} is locked with a password: openssl pkey -in {shown} -out NEW_FILE removes it")
-        } else {
-            format!("{shown} holds no private key in PEM form: give the path of the certificate's key (privkey.pem)")
-        }
-    });
-    Ok(key?)
+    if let Some(key) = certificate::read_key(&pem) {
+        return Ok(key);
+    }
+
+    let shown = path.display();
+    let is_encrypted = pem.windows(9).any(|window| window == b"ENCRYPTED");
+    let message = if is_encrypted {
+        format!("the key in {shown} is locked with a password: openssl pkey -in {shown} -out NEW_FILE removes it")
+    } else {
+        format!("{shown} holds no private key in PEM form: give the path of the certificate's key (privkey.pem)")
+    };
+    Err(message.into())
 }
 
 fn read(path: &Path, what: &str) -> Result<Vec<u8>, Failure> {

@@ -28,7 +28,9 @@ pub enum Untrusted {
 /// right to the group.
 #[must_use]
 pub fn is_writable_by_others(metadata: &Metadata) -> bool {
-    metadata.mode() & 0o002 != 0 || metadata.mode() & 0o020 != 0 && metadata.gid() != 0
+    let is_world_writable = metadata.mode() & 0o002 != 0;
+    let is_group_writable = metadata.mode() & 0o020 != 0;
+    is_world_writable || (is_group_writable && metadata.gid() != 0)
 }
 
 impl Untrusted {
@@ -41,11 +43,12 @@ impl Untrusted {
                 metadata.uid() == geteuid().as_raw() || is_writable
             }
             Self::Others => {
-                metadata.uid() != 0 || !is_sticky && !metadata.is_symlink() && is_writable_by_others(metadata)
+                let is_writable = !is_sticky && !metadata.is_symlink() && is_writable_by_others(metadata);
+                metadata.uid() != 0 || is_writable
             }
             Self::AllButRoot => {
                 let is_shared = !is_sticky && metadata.is_dir() && metadata.mode() & 0o022 != 0;
-                let is_link = metadata.is_symlink() || metadata.is_file() && metadata.nlink() > 1;
+                let is_link = metadata.is_symlink() || (metadata.is_file() && metadata.nlink() > 1);
                 metadata.uid() != 0 || is_shared || is_link
             }
         }
@@ -58,7 +61,9 @@ impl Untrusted {
 /// # Errors
 /// If a part does not exist or is closed to this thread, or the links form a loop.
 pub fn changeable_part(path: &Path, untrusted: Untrusted) -> io::Result<Option<PathBuf>> {
-    let (mut part, mut rest) = (PathBuf::new(), std::path::absolute(path)?);
+    let mut part = PathBuf::new();
+    let mut rest = std::path::absolute(path)?;
+
     for _ in 0..PARTS_MAX {
         let mut names = rest.components();
         let Some(name) = names.next() else { return Ok(None) };

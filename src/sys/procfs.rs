@@ -55,7 +55,8 @@ fn unstable_address(line: &str) -> Option<Ipv6Addr> {
     const UNSTABLE: u32 = 0x01 | 0x08 | 0x20 | 0x40;
     let mut words = line.split_whitespace();
     let address = u128::from_str_radix(words.next()?, 16).ok()?;
-    (u32::from_str_radix(words.nth(3)?, 16).ok()? & UNSTABLE != 0).then(|| address.into())
+    let flags = u32::from_str_radix(words.nth(3)?, 16).ok()?;
+    (flags & UNSTABLE != 0).then(|| address.into())
 }
 
 /// Returns the UDP sockets at `port` that are not connected. Servers have such sockets.
@@ -81,9 +82,12 @@ pub fn sockets_at(port: u16) -> io::Result<Vec<Socket>> {
 /// # Errors
 /// If `/proc` cannot be read.
 pub fn connected_socket(protocol: &str, own: SocketAddr, peer: SocketAddr) -> io::Result<Option<Socket>> {
-    let is = |one: SocketAddr, other: SocketAddr| one.ip().to_canonical() == other.ip() && one.port() == other.port();
+    let equals = |listed: SocketAddr, wanted: SocketAddr| {
+        listed.ip().to_canonical() == wanted.ip() && listed.port() == wanted.port()
+    };
+
     let mut entries = entries_at(protocol, own.port())?;
-    Ok(entries.find(|entry| is(entry.local_address, own) && is(entry.remote_address, peer)).map(Socket::from))
+    Ok(entries.find(|entry| equals(entry.local_address, own) && equals(entry.remote_address, peer)).map(Socket::from))
 }
 
 /// Returns the lines of the IPv4 table and of the IPv6 table of `protocol`, without their headings.
@@ -230,8 +234,12 @@ impl Process {
     #[must_use]
     pub fn stat(&self) -> Option<Stat> {
         let stat = self.0.stat().ok().filter(|stat| stat.state != 'Z')?;
-        let (parent, group) = (stat.ppid.cast_unsigned(), stat.pgrp.cast_unsigned());
-        Some(Stat { name: stat.comm, parent, group, started: stat.starttime })
+        Some(Stat {
+            name: stat.comm,
+            parent: stat.ppid.cast_unsigned(),
+            group: stat.pgrp.cast_unsigned(),
+            started: stat.starttime,
+        })
     }
 
     /// Returns the words of the command line. A process may have replaced them by a title, as nginx does.

@@ -12,6 +12,26 @@ use tokio::process::{Child, Command};
 /// How long to keep reading after a program has exited, in case one of its child processes still has the pipes open.
 const OUTPUT_GRACE: Duration = Duration::from_millis(500);
 
+/// The variables that systemd sets for the service of scrimp itself: see systemd.exec(5).
+const SYSTEMD_VARIABLES: [&str; 16] = [
+    "CACHE_DIRECTORY",
+    "CONFIGURATION_DIRECTORY",
+    "CREDENTIALS_DIRECTORY",
+    "INVOCATION_ID",
+    "JOURNAL_STREAM",
+    "LISTEN_FDNAMES",
+    "LISTEN_FDS",
+    "LISTEN_PID",
+    "LOGS_DIRECTORY",
+    "MEMORY_PRESSURE_WATCH",
+    "NOTIFY_SOCKET",
+    "RUNTIME_DIRECTORY",
+    "STATE_DIRECTORY",
+    "SYSTEMD_EXEC_PID",
+    "WATCHDOG_PID",
+    "WATCHDOG_USEC",
+];
+
 /// Returns the names of scrimp's own variables in the environment: its settings (`SCRIMP_…`), and its credentials for a
 /// seed store (`AWS_…`). The user's programs must not get them.
 #[must_use]
@@ -26,26 +46,8 @@ pub fn private_variables() -> Vec<OsString> {
 #[must_use]
 #[expect(clippy::disallowed_methods, reason = "it filters the environment of other programs")]
 pub fn inherited_variables() -> Vec<(OsString, OsString)> {
-    const OF_SYSTEMD: [&str; 16] = [
-        "CACHE_DIRECTORY",
-        "CONFIGURATION_DIRECTORY",
-        "CREDENTIALS_DIRECTORY",
-        "INVOCATION_ID",
-        "JOURNAL_STREAM",
-        "LISTEN_FDNAMES",
-        "LISTEN_FDS",
-        "LISTEN_PID",
-        "LOGS_DIRECTORY",
-        "MEMORY_PRESSURE_WATCH",
-        "NOTIFY_SOCKET",
-        "RUNTIME_DIRECTORY",
-        "STATE_DIRECTORY",
-        "SYSTEMD_EXEC_PID",
-        "WATCHDOG_PID",
-        "WATCHDOG_USEC",
-    ];
     let private = private_variables();
-    let is_for_scrimp = |name: &OsString| private.contains(name) || OF_SYSTEMD.iter().any(|known| name == known);
+    let is_for_scrimp = |name: &OsString| private.contains(name) || SYSTEMD_VARIABLES.iter().any(|known| name == known);
     std::env::vars_os().filter(|(name, _)| !is_for_scrimp(name)).collect()
 }
 
@@ -85,11 +87,17 @@ impl Drop for GroupLeader {
 
 /// Reads the output until the program ends.
 async fn finish(child: &mut Child, kept_bytes: usize) -> io::Result<Output> {
-    let (mut stdout, mut stderr) = (Vec::new(), Vec::new());
-    let (errors, output) = (child.stderr.take(), child.stdout.take());
+    let stdout_pipe = child.stdout.take();
+    let stderr_pipe = child.stderr.take();
+    let mut stdout = Vec::new();
+    let mut stderr = Vec::new();
+
     let status = {
         let mut read = std::pin::pin!(async {
-            tokio::join!(read_some(errors, &mut stderr, kept_bytes), read_some(output, &mut stdout, kept_bytes));
+            tokio::join!(
+                read_some(stderr_pipe, &mut stderr, kept_bytes),
+                read_some(stdout_pipe, &mut stdout, kept_bytes)
+            );
         });
         tokio::select! {
             status = child.wait() => {

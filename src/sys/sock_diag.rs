@@ -23,12 +23,14 @@ use tracing::warn;
 use crate::procfs;
 use crate::time::processor_time;
 
-/// Shortest time between two questions.
-const PAUSE_MIN: Duration = Duration::from_millis(200);
-/// Questions take at most a twentieth of the processor: one of 20 ms is followed by a pause of 400 ms.
-const PAUSE_FACTOR: u32 = 20;
+/// Minimum time between two queries for the traffic of all connections.
+const INTERVAL_MIN: Duration = Duration::from_millis(200);
 
-/// The connections of this machine to one address.
+/// Ratio of the delay after a traffic query to its CPU time. A query of 20 ms is followed by a delay of 400 ms, so the
+/// queries use at most 5 % of a core.
+const DELAY_FACTOR: u32 = 20;
+
+/// A summary of the activity on this machine's connections to one remote address.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Traffic {
     /// When the data was sent that has waited longest for an answer. `None` if no connection waits.
@@ -67,20 +69,20 @@ impl KernelSockets {
         }
         let processor_time_before = processor_time();
         let addresses = addresses.map(plain).collect();
-        match ask(&addresses, began) {
+        match query_traffic(&addresses, began) {
             Ok(traffic) => self.traffic = traffic,
             Err(error) if !self.has_failed => {
                 self.has_failed = true;
                 warn!(
-                    "the kernel does not tell which connections wait for an answer: {error}: applications of TCP and of \
-                     nginx that accept connections but answer nothing stay in use"
+                    "the kernel does not report which connections wait for a response: {error}: applications of TCP and of \
+                     nginx that accept connections but never respond stay in use"
                 );
             }
             Err(_) => {}
         }
         // The time that other threads take on a busy machine does not count.
         let took = processor_time().saturating_sub(processor_time_before);
-        self.next_at = Some(Instant::now() + (took * PAUSE_FACTOR).max(PAUSE_MIN));
+        self.next_at = Some(Instant::now() + (took * DELAY_FACTOR).max(INTERVAL_MIN));
     }
 }
 
@@ -88,26 +90,34 @@ impl KernelSockets {
 const NETLINK_SOCK_DIAG: i32 = 4;
 /// `INET_DIAG_NOCOOKIE` of `linux/inet_diag.h`: addresses and ports alone select the socket.
 const NO_COOKIE: [u8; 8] = [0xff; 8];
-/// The kernel sends at most this much at once.
-const ANSWER_BYTES_MAX: usize = 32 * 1024;
 
-/// Returns the traffic to each address that has open connections.
-fn ask(addresses: &HashSet<SocketAddr>, now: Instant) -> io::Result<HashMap<SocketAddr, Traffic>> {
-    let mut traffic = HashMap::new();
+/// Size of the receive buffer. The kernel puts at most this many bytes into one netlink datagram.
+const RESPONSE_BYTES_MAX: usize = 32 * 1024;
+
+/// Returns the traffic to each of `addresses` that has open connections.
+fn query_traffic(addresses: &HashSet<SocketAddr>, now: Instant) -> io::Result<HashMap<SocketAddr, Traffic>> {
+    // The kernel can filter by only one port. With several ports, request all connections (port 0), and filter below.
     let ports: HashSet<u16> = addresses.iter().map(SocketAddr::port).collect();
-    // The kernel can select one port. 0 stands for all.
-    let port = ports.iter().next().copied().filter(|_| ports.len() == 1).unwrap_or(0);
-    for (family, is_needed) in
-        [(AF_INET, addresses.iter().any(SocketAddr::is_ipv4)), (AF_INET6, addresses.iter().any(SocketAddr::is_ipv6))]
-    {
-        if is_needed {
-            list(&request(family, port), |socket| {
-                let connection = Connection::read(socket).filter(|connection| addresses.contains(&connection.to));
-                if let Some(connection) = connection {
-                    connection.add_to(traffic.entry(connection.to).or_default(), now);
-                }
-            })?;
+    let port = match ports.iter().next() {
+        Some(port) if ports.len() == 1 => *port,
+        _ => 0,
+    };
+
+    let has_ipv4 = addresses.iter().any(SocketAddr::is_ipv4);
+    let has_ipv6 = addresses.iter().any(SocketAddr::is_ipv6);
+    let mut traffic = HashMap::new();
+    for (family, is_needed) in [(AF_INET, has_ipv4), (AF_INET6, has_ipv6)] {
+        if !is_needed {
+            continue;
         }
+
+        list(&request(family, port), |socket| {
+            if let Some(connection) = Connection::read(socket)
+                && addresses.contains(&connection.to)
+            {
+                connection.add_to(traffic.entry(connection.to).or_default(), now);
+            }
+        })?;
     }
     Ok(traffic)
 }
@@ -167,12 +177,21 @@ pub fn tcp_listeners(port: u16) -> io::Result<Vec<procfs::Socket>> {
     }
     let mut sockets = Vec::new();
     for family in [AF_INET, AF_INET6] {
-        let socket_id = SocketId { source_port: port, ..SocketId::new_v4() };
-        let (extensions, states) = (ExtensionFlags::empty(), StateFlags::LISTEN);
-        let request = InetRequest { family, protocol: IPPROTO_TCP, extensions, states, socket_id };
+        let request = InetRequest {
+            family,
+            protocol: IPPROTO_TCP,
+            extensions: ExtensionFlags::empty(),
+            states: StateFlags::LISTEN,
+            socket_id: SocketId { source_port: port, ..SocketId::new_v4() },
+        };
+
         list(&encode(request, NLM_F_DUMP), |socket| {
-            let (inode, user) = (socket.header.inode.into(), socket.header.uid);
-            sockets.push(procfs::Socket { address: address(socket, Side::Own), inode, user });
+            let header = &socket.header;
+            sockets.push(procfs::Socket {
+                address: address(socket, Side::Own),
+                inode: header.inode.into(),
+                user: header.uid,
+            });
         })?;
     }
     Ok(sockets)
@@ -202,12 +221,13 @@ pub fn user_of_client(protocol: IpProtocol, client: SocketAddr, server: SocketAd
         IpProtocol::Udp => (IPPROTO_UDP, server, client),
     };
     let mut user = None;
-    let asked = find(number, source, destination, |socket| {
-        // Without the connection, the kernel names a socket that listens at the port.
-        let is_it = (address(socket, Side::Own), address(socket, Side::Remote)) == (client, server);
-        user = (is_it && socket.header.inode != 0).then_some(socket.header.uid);
+    let result = find(number, source, destination, |socket| {
+        // Compare the addresses: if the connection does not exist, the kernel returns a listener at the port instead.
+        let is_requested = address(socket, Side::Own) == client && address(socket, Side::Remote) == server;
+        let is_open = socket.header.inode != 0;
+        user = (is_requested && is_open).then_some(socket.header.uid);
     });
-    asked.ok().and(user)
+    result.ok().and(user)
 }
 
 /// Whether the kernel has the module `tcp_diag` or `udp_diag`. Its absence gives the same error as a socket that is gone, so
@@ -231,7 +251,8 @@ fn find(protocol: u8, own: SocketAddr, peer: SocketAddr, found: impl FnMut(&Inet
 
 /// Returns the request for the one socket with these addresses.
 fn request_for_one(protocol: u8, own: SocketAddr, peer: SocketAddr, extensions: ExtensionFlags) -> Vec<u8> {
-    let (own, peer) = (plain(own), plain(peer));
+    let own = plain(own);
+    let peer = plain(peer);
     let socket_id = SocketId {
         source_address: own.ip(),
         source_port: own.port(),
@@ -251,7 +272,8 @@ fn list(request: &[u8], mut found: impl FnMut(&InetResponse)) -> io::Result<()> 
     // The kernel answers before `send` and `read` return.
     socket.set_nonblocking(true)?;
     socket.send(request)?;
-    let mut buffer = vec![0; ANSWER_BYTES_MAX];
+
+    let mut buffer = vec![0; RESPONSE_BYTES_MAX];
     loop {
         let length = (&socket).read(&mut buffer)?;
         let mut rest = buffer.get(..length).unwrap_or_default();
@@ -281,8 +303,14 @@ enum Side {
 fn request(family: u8, port: u16) -> Vec<u8> {
     // The addresses are all zeros, which is the same for both families.
     let socket_id = SocketId { destination_port: port, ..SocketId::new_v4() };
-    let (extensions, states) = (ExtensionFlags::INFO, StateFlags::ESTABLISHED);
-    encode(InetRequest { family, protocol: IPPROTO_TCP, extensions, states, socket_id }, NLM_F_DUMP)
+    let request = InetRequest {
+        family,
+        protocol: IPPROTO_TCP,
+        extensions: ExtensionFlags::INFO,
+        states: StateFlags::ESTABLISHED,
+        socket_id,
+    };
+    encode(request, NLM_F_DUMP)
 }
 
 fn encode(request: InetRequest, flags: u16) -> Vec<u8> {
@@ -317,9 +345,10 @@ fn split_message(bytes: &[u8]) -> io::Result<(NetlinkPayload<SockDiagMessage>, &
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Connection {
     to: SocketAddr,
-    /// Times since data was last sent and received.
-    sent: Duration,
-    received: Duration,
+    /// Time since data was last sent.
+    since_sent: Duration,
+    /// Time since data was last received.
+    since_received: Duration,
     has_received: bool,
 }
 
@@ -332,22 +361,25 @@ impl Connection {
         })?;
         Some(Self {
             to: address(socket, Side::Remote),
-            sent: Duration::from_millis(info.last_data_sent.into()),
-            received: Duration::from_millis(info.last_data_recv.into()),
+            since_sent: Duration::from_millis(info.last_data_sent.into()),
+            since_received: Duration::from_millis(info.last_data_recv.into()),
             has_received: info.bytes_received > 0,
         })
     }
 
     /// Whether the last data has no answer. A new connection without any data also waits: some servers speak first.
     fn is_waiting(&self) -> bool {
-        !self.has_received || self.sent < self.received
+        !self.has_received || self.since_sent < self.since_received
     }
 
     fn add_to(&self, traffic: &mut Traffic, now: Instant) {
         if self.has_received {
-            traffic.heard = traffic.heard.max(now.checked_sub(self.received));
+            traffic.heard = traffic.heard.max(now.checked_sub(self.since_received));
         }
-        if let Some(sent) = now.checked_sub(self.sent).filter(|_| self.is_waiting()) {
+
+        if self.is_waiting()
+            && let Some(sent) = now.checked_sub(self.since_sent)
+        {
             traffic.newest_wait = traffic.newest_wait.max(Some(sent));
             traffic.oldest_wait = Some(traffic.oldest_wait.map_or(sent, |oldest| oldest.min(sent)));
         }
@@ -375,7 +407,7 @@ mod tests {
     fn check_waiting_connections(ip: &str) {
         let listener = TcpListener::bind((ip, 0)).unwrap();
         let address = listener.local_addr().unwrap();
-        let traffic = || ask(&HashSet::from([address]), Instant::now()).unwrap().remove(&address);
+        let traffic = || query_traffic(&HashSet::from([address]), Instant::now()).unwrap().remove(&address);
         assert_eq!(traffic(), None, "{ip}");
         let mut client = TcpStream::connect(address).unwrap();
         let mut server = listener.accept().unwrap().0;

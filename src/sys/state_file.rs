@@ -58,9 +58,11 @@ impl StateDirectory {
     #[must_use]
     pub fn unreadable_files(&self) -> Vec<(PathBuf, PathBuf)> {
         let paths = fs::read_dir(&self.path).into_iter().flatten().flatten().map(|entry| entry.path());
-        let copies = paths.filter(|path| path.extension().is_some_and(|extension| extension == UNREADABLE));
-        let all = copies.map(|copy| (copy.with_extension("").with_extension(""), copy));
-        all.filter(|(file, _)| file.file_stem().is_some_and(|stem| *stem == *self.prefix)).collect()
+        let backups = paths.filter(|path| path.extension().is_some_and(|extension| extension == UNREADABLE));
+
+        // Strip `.INODE.unreadable` to get the original path.
+        let pairs = backups.map(|backup| (backup.with_extension("").with_extension(""), backup));
+        pairs.filter(|(file, _)| file.file_stem().is_some_and(|stem| *stem == *self.prefix)).collect()
     }
 
     /// Creates the directory if it does not exist.
@@ -93,7 +95,7 @@ impl StateFile {
         let stored = self.peek(parse);
         // A hard link needs no disk space, and no write changes a file in place.
         if let Stored::Unreadable(reason) = &stored
-            && let Ok(copy) = self.copy_path()
+            && let Ok(copy) = self.backup_path()
             && fs::hard_link(&self.0, &copy).is_ok()
         {
             tracing::warn!("cannot read {}: {reason}. Its bytes are kept in {}", self.0.display(), copy.display());
@@ -107,11 +109,14 @@ impl StateFile {
         let is_whole = |line: &&str| line.ends_with('\n') && !line.contains(['\0', char::REPLACEMENT_CHARACTER]);
         let stored = self.load(|text| {
             let is_good = text.split_inclusive('\n').all(|line| is_whole(&line)) && text.lines().any(is_known);
-            (is_good || text.is_empty()).then(|| text.to_owned()).ok_or_else(|| DAMAGED.to_owned())
+            if is_good || text.is_empty() { Ok(text.to_owned()) } else { Err(DAMAGED.to_owned()) }
         });
-        stored.content().unwrap_or_else(|| {
-            String::from_utf8_lossy(&self.bytes().unwrap_or_default()).split_inclusive('\n').filter(is_whole).collect()
-        })
+        if let Some(text) = stored.content() {
+            return text;
+        }
+
+        let bytes = self.bytes().unwrap_or_default();
+        String::from_utf8_lossy(&bytes).split_inclusive('\n').filter(is_whole).collect()
     }
 
     /// Like [`StateFile::load`], but changes nothing.
@@ -124,14 +129,17 @@ impl StateFile {
     }
 
     fn bytes(&self) -> io::Result<Vec<u8>> {
-        // Opening a named pipe would block.
-        self.0.metadata()?.is_file().then_some(()).ok_or(ErrorKind::NotFound)?;
+        // Treat anything but a regular file as missing: opening a named pipe would block.
+        if !self.0.metadata()?.is_file() {
+            return Err(ErrorKind::NotFound.into());
+        }
+
         let mut bytes = Vec::new();
         File::open(&self.0)?.take(BYTES_MAX).read_to_end(&mut bytes)?;
         Ok(bytes)
     }
 
-    fn copy_path(&self) -> io::Result<PathBuf> {
+    fn backup_path(&self) -> io::Result<PathBuf> {
         Ok(self.0.with_added_extension(format!("{}.{UNREADABLE}", self.0.metadata()?.ino())))
     }
 
@@ -152,8 +160,10 @@ impl StateFile {
 
     /// Creates the directory. Moves a file away that this user may not read, because the kernel refuses a link to that.
     fn prepare_write(&self) -> io::Result<()> {
-        if self.0.is_file() && File::open(&self.0).is_err_and(|error| error.kind() == ErrorKind::PermissionDenied) {
-            fs::rename(&self.0, self.copy_path()?)?;
+        let is_inaccessible =
+            self.0.is_file() && File::open(&self.0).is_err_and(|error| error.kind() == ErrorKind::PermissionDenied);
+        if is_inaccessible {
+            fs::rename(&self.0, self.backup_path()?)?;
         }
         self.0.parent().map_or(Ok(()), create_directory)
     }
@@ -214,7 +224,8 @@ mod tests {
     #[test]
     fn atomic_write_replaces_a_symlink_and_sets_the_mode() {
         let directory = tempfile::tempdir().unwrap();
-        let (path, other) = (directory.path().join("file"), directory.path().join("other"));
+        let path = directory.path().join("file");
+        let other = directory.path().join("other");
         fs::write(&other, "other").unwrap();
         std::os::unix::fs::symlink(&other, &path).unwrap();
         write_atomic(&path, b"new", 0o660).unwrap();

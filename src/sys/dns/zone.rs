@@ -41,14 +41,14 @@ impl Zone {
         let primary = servers.first().copied();
         for source in primary.map(Some).into_iter().chain([None]) {
             let settings = Settings::new(source).await;
-            if let Ok(Some((name, hosts))) = timeout(STEP_TIMEOUT, closest_zone(&settings, &name)).await {
-                let mut lookups = JoinSet::new();
-                for host in hosts.into_iter().take(HOSTS_MAX) {
-                    lookups.spawn(timeout(STEP_TIMEOUT, addresses(host, source)));
-                }
-                servers.extend(lookups.join_all().await.into_iter().flatten().flatten());
-                return Self { name, servers };
+            let Ok(Some((zone, hosts))) = timeout(STEP_TIMEOUT, closest_zone(&settings, &name)).await else { continue };
+
+            let mut lookups = JoinSet::new();
+            for host in hosts.into_iter().take(HOSTS_MAX) {
+                lookups.spawn(timeout(STEP_TIMEOUT, addresses(host, source)));
             }
+            servers.extend(lookups.join_all().await.into_iter().flatten().flatten());
+            return Self { name: zone, servers };
         }
         Self { name, servers }
     }
@@ -63,8 +63,10 @@ impl Zone {
         if texts(&records).iter().any(|found| found == text) {
             return Some(true);
         }
-        let start = settings.lookup(&self.name, RecordType::SOA).await.ok()?;
-        start.answers.iter().any(|record| record.record_type() == RecordType::SOA).then_some(false)
+
+        // A missing record counts only if the server is authoritative, which its SOA record for the zone shows.
+        let soa = settings.lookup(&self.name, RecordType::SOA).await.ok()?;
+        soa.answers.iter().any(|record| record.record_type() == RecordType::SOA).then_some(false)
     }
 }
 
