@@ -60,7 +60,8 @@ impl Ec2Metadata {
         Self { endpoint, is_disabled: disabled.eq_ignore_ascii_case("true") }
     }
 
-    /// Returns the id of this instance, such as `i-0abc`. Returns `None` if the service does not tell it within 4 s.
+    /// Returns the id of this instance, such as `i-0abc`. Returns `None` if the metadata service is disabled, or
+    /// returns no valid id within 4 s.
     pub async fn instance_id(&self) -> Option<String> {
         if self.is_disabled {
             return None;
@@ -80,8 +81,8 @@ impl Ec2Metadata {
 #[error("{0}")]
 pub struct AddressError(String);
 
-/// Returns the address to advertise, and a text that explains the choice. `bind` is the bound address of the gossip.
-/// A `floating` address is never chosen from an interface, because it may lead to another machine.
+/// Returns the address to advertise, and a phrase that explains the choice. `bind` is the address that the gossip is
+/// bound to. A `floating` address is never chosen from an interface, because it can move to another machine.
 ///
 /// # Errors
 /// If no address is found, or if other nodes could not use the configured one.
@@ -93,7 +94,7 @@ pub async fn resolve(
     resolve_with(advertise, bind, floating, &Ec2Metadata::from_env()).await
 }
 
-/// Like [`resolve`], with another instance metadata service.
+/// Like [`resolve`], but with explicit settings for the EC2 instance metadata service.
 ///
 /// # Errors
 /// Like [`resolve`].
@@ -117,6 +118,7 @@ pub async fn resolve_with(
         Advertise::Ipv6 => public_ipv6(bind, &own()?)?,
         Advertise::Ec2 => from_metadata(bind, metadata).await?,
     };
+
     let port = if let Advertise::Addr(address) = advertise { address.port() } else { bind.port() };
     check(ip).map_err(AddressError)?;
     Ok((SocketAddr::new(ip, port), why))
@@ -129,6 +131,7 @@ pub async fn resolve_with(
 pub fn local_addresses() -> Result<Vec<LocalAddress>, AddressError> {
     let interfaces = if_addrs::get_if_addrs()
         .map_err(|error| AddressError(format!("this machine's addresses cannot be read: {error}")))?;
+
     let mut addresses: Vec<LocalAddress> = interfaces
         .into_iter()
         .map(|interface| LocalAddress { ip: interface.ip(), interface: interface.name })
@@ -142,18 +145,21 @@ impl FromStr for Advertise {
 
     fn from_str(text: &str) -> Result<Self, AddressError> {
         let refuse = |problem: String| Err(AddressError(format!("advertise {:?}: {problem}", shortened(text))));
+
         match text {
             "auto" => return Ok(Self::Auto),
             "ipv6" => return Ok(Self::Ipv6),
             "ec2" => return Ok(Self::Ec2),
             _ => {}
         }
+
         if let Some(name) = text.strip_prefix("interface:") {
-            // Linux allows at most 15 bytes, without slashes and white space.
+            // Linux allows interface names of at most 15 bytes, without slashes or white space.
             let is_name = (1..=15).contains(&name.len()) && name.bytes().all(|b| b.is_ascii_graphic() && b != b'/');
             let hint = "write interface:NAME with a name that `ip link` shows, like interface:eth0";
             return if is_name { Ok(Self::Interface(name.to_owned())) } else { refuse(hint.to_owned()) };
         }
+
         let (ip, advertise) = if let Ok(ip) = text.trim_matches(['[', ']']).parse::<IpAddr>() {
             (ip, Self::Ip(ip))
         } else if let Ok(address) = text.parse::<SocketAddr>() {
@@ -161,6 +167,7 @@ impl FromStr for Advertise {
         } else {
             return refuse("write auto, an IP address, IP:PORT, interface:NAME, ipv6 or ec2".to_owned());
         };
+
         match check(ip) {
             Err(problem) => refuse(problem),
             Ok(()) if matches!(advertise, Self::Addr(address) if address.port() == 0) => {
@@ -184,6 +191,7 @@ impl fmt::Display for Advertise {
     }
 }
 
+/// Prepares a value for an error message: removes credentials, and keeps at most 80 characters.
 fn shortened(text: &str) -> String {
     scrimp_model::redact::url(text).chars().take(80).collect()
 }
@@ -204,25 +212,31 @@ fn receives(bind: SocketAddr, ip: IpAddr) -> bool {
     has_family && (bind.ip().is_unspecified() || bind.ip() == ip)
 }
 
-/// Addresses that are reserved for documentation. No machine has them, so the default routes lead to them.
+/// An IPv4 and an IPv6 address that are reserved for documentation. No real network has them, so a route lookup for
+/// them finds the default routes.
 const UNUSED_ADDRESSES: [IpAddr; 2] =
     [IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1)), IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1))];
 
-/// Returns the first address for `auto`. The gossip may replace it when other members see this node at another one.
+/// Returns the initial address for `advertise = "auto"`, and why it was chosen. The gossip may replace it later, if
+/// other members see this node at a different address.
 fn automatic(bind: SocketAddr, floating: &[IpAddr]) -> Result<(IpAddr, String), AddressError> {
     if !bind.ip().is_unspecified() {
         return Ok((bind.ip(), "the gossip is bound to it".to_owned()));
     }
+
     if let Some(ip) = reachable_addresses(bind, floating)?.first() {
         return Ok((*ip, "this machine uses it to reach others".to_owned()));
     }
+
     let loopback = if bind.is_ipv4() { Ipv4Addr::LOCALHOST.into() } else { Ipv6Addr::LOCALHOST.into() };
     Ok((loopback, "this machine has no other address yet".to_owned()))
 }
 
-/// Returns this machine's addresses at which others may reach a socket that is bound to `bind`. The source addresses of
-/// the default routes come first. Addresses of bridges to this machine's own containers are left out: many machines
-/// have the same ones, and other machines cannot reach them. So are the `floating` addresses.
+/// Returns this machine's addresses at which other machines may reach a socket that is bound to `bind`. The source
+/// addresses of the default routes come first.
+///
+/// Omits `floating` addresses, and the addresses of bridges to this machine's containers: many machines have the same
+/// bridge addresses, and other machines cannot reach them.
 ///
 /// # Errors
 /// If the kernel reports an error.
@@ -233,6 +247,7 @@ pub fn reachable_addresses(bind: SocketAddr, floating: &[IpAddr]) -> Result<Vec<
     let default_sources =
         UNUSED_ADDRESSES.into_iter().filter_map(|ip| source_for(SocketAddr::new(ip, DISCARD_PORT)).ok());
     let others = local.iter().filter(|address| !is_bridge(&address.interface)).map(|address| address.ip);
+
     let mut found: Vec<IpAddr> = Vec::new();
     for ip in default_sources.chain(others) {
         let is_reachable = receives(bind, ip) && check(ip).is_ok() && !ip.is_loopback() && !is_link_local(ip);
@@ -259,8 +274,10 @@ fn is_bridge(interface: &str) -> bool {
     Path::new("/sys/class/net").join(interface).join("bridge").exists()
 }
 
+/// Returns the address for `advertise = "interface:NAME"`, and why it was chosen. Prefers IPv4.
 fn of_interface(name: &str, bind: SocketAddr, local: &[LocalAddress]) -> Result<(IpAddr, String), AddressError> {
     let own: Vec<IpAddr> = local.iter().filter(|address| address.interface == name).map(|address| address.ip).collect();
+
     if own.is_empty() {
         let mut names: Vec<&str> = local.iter().map(|address| address.interface.as_str()).collect();
         names.dedup();
@@ -269,6 +286,7 @@ fn of_interface(name: &str, bind: SocketAddr, local: &[LocalAddress]) -> Result<
             names.join(", ")
         )));
     }
+
     let best = own.iter().copied().filter(|ip| receives(bind, *ip) && !is_link_local(*ip)).min();
     best.map(|ip| (ip, format!("interface {name} has it"))).ok_or_else(|| {
         let all: Vec<String> = own.iter().map(ToString::to_string).collect();
@@ -281,17 +299,20 @@ fn of_interface(name: &str, bind: SocketAddr, local: &[LocalAddress]) -> Result<
     })
 }
 
+/// Returns the address for `advertise = "ipv6"`, and why it was chosen. Falls back to a private address.
 fn public_ipv6(bind: SocketAddr, local: &[LocalAddress]) -> Result<(IpAddr, String), AddressError> {
     let reachable = local.iter().filter(|address| {
         matches!(address.ip, IpAddr::V6(ip) if !ip.is_loopback() && !ip.is_multicast()) && !is_link_local(address.ip)
     });
     let is_private = |address: &LocalAddress| matches!(address.ip, IpAddr::V6(ip) if ip.is_unique_local());
+
     let Some(best) = reachable.min_by_key(|address| (is_private(address), address.ip)) else {
         return Err(AddressError(
             "advertise \"ipv6\": this machine has no IPv6 address that others could reach; give it one, or write auto"
                 .to_owned(),
         ));
     };
+
     if !receives(bind, best.ip) {
         return Err(AddressError(format!(
             "advertise \"ipv6\": the gossip is bound to {bind} and cannot be reached at {}; bind to \"[::]:{}\"",
@@ -321,8 +342,8 @@ pub fn is_private(ip: IpAddr) -> bool {
     }
 }
 
-/// Asks the instance metadata service for the private IPv4 address of the instance, or for its IPv6 address if it has
-/// no IPv4 address. Uses IMDSv2, which requires a token.
+/// Requests the instance's private IPv4 address from the EC2 metadata service. Falls back to its IPv6 address if it has
+/// no IPv4 address that `bind` receives. Uses IMDSv2, which requires a token.
 async fn from_metadata(bind: SocketAddr, metadata: &Ec2Metadata) -> Result<(IpAddr, String), AddressError> {
     let refuse = |problem: String| AddressError(format!("advertise \"ec2\": {problem}; or write auto"));
     if metadata.is_disabled {
@@ -331,6 +352,7 @@ async fn from_metadata(bind: SocketAddr, metadata: &Ec2Metadata) -> Result<(IpAd
         ));
     }
     let client = metadata_client(metadata).map_err(refuse)?;
+
     let mut known = Vec::new();
     for path in ["/latest/meta-data/local-ipv4", "/latest/meta-data/ipv6"] {
         let response = match client.get(path).await {
@@ -349,11 +371,13 @@ async fn from_metadata(bind: SocketAddr, metadata: &Ec2Metadata) -> Result<(IpAd
                 shortened(text)
             ))
         })?;
+
         if receives(bind, ip) {
             return Ok((ip, "the instance metadata service returned it".to_owned()));
         }
         known.push(ip.to_string());
     }
+
     let known = if known.is_empty() { "no address".to_owned() } else { known.join(", ") };
     Err(refuse(format!(
         "the instance has {known}, and the gossip is bound to {bind}; bind to \"[::]:{}\"",
@@ -370,19 +394,21 @@ fn no_metadata(error: &imds::client::error::ImdsError) -> String {
 }
 
 fn metadata_client(metadata: &Ec2Metadata) -> Result<imds::Client, String> {
-    // The service does not use TLS, so do not load certificates.
+    // Use an empty trust store instead of loading the system's certificates: the metadata service does not use TLS.
     let trust =
         TlsContext::builder().with_trust_store(TrustStore::empty()).build().map_err(|error| error.to_string())?;
     let http = aws_smithy_http_client::Builder::new()
         .tls_provider(Provider::Rustls(CryptoMode::AwsLc))
         .tls_context(trust)
         .build_https();
+
     let builder = imds::Client::builder()
         .configure(&ProviderConfig::without_region().with_http_client(http))
         .max_attempts(2)
         .connect_timeout(Duration::from_secs(1))
         .read_timeout(Duration::from_secs(1))
         .operation_timeout(Duration::from_secs(4));
+
     let Some(endpoint) = &metadata.endpoint else {
         return Ok(builder.build());
     };
@@ -443,6 +469,7 @@ mod tests {
         let auto = async |bind: &str| resolve(&Advertise::Auto, bind.parse().unwrap(), &[]).await.unwrap();
         let (address, why) = auto("127.0.0.9:5").await;
         assert_eq!((address.to_string().as_str(), why.as_str()), ("127.0.0.9:5", "the gossip is bound to it"));
+
         let (address, why) = auto("0.0.0.0:5").await;
         assert!(address.is_ipv4() && !address.ip().is_unspecified() && address.port() == 5, "{address} {why}");
     }
@@ -476,6 +503,7 @@ mod tests {
             let (address, _) = resolve(&text.parse().unwrap(), ANY_V4, &[]).await.unwrap();
             assert_eq!(address.to_string(), expected);
         }
+
         let everywhere = Advertise::Ip(Ipv4Addr::UNSPECIFIED.into());
         assert!(resolve(&everywhere, ANY_V4, &[]).await.is_err());
     }
@@ -484,6 +512,7 @@ mod tests {
     fn an_interface_gives_an_address_that_the_socket_receives() {
         let local = local(&[("eth0", "fe80::1"), ("eth0", "2001:db8::2"), ("eth0", "10.0.0.2"), ("wg0", "fd00::3")]);
         let pick = |name: &str, bind| of_interface(name, bind, &local).map(|(ip, _)| ip.to_string());
+
         assert_eq!(pick("eth0", ANY_V4).unwrap(), "10.0.0.2");
         assert_eq!(pick("eth0", ANY_V6).unwrap(), "10.0.0.2");
         assert_eq!(pick("eth0", "[2001:db8::2]:1".parse().unwrap()).unwrap(), "2001:db8::2");
@@ -496,6 +525,7 @@ mod tests {
     fn ipv6_prefers_a_public_address() {
         let pick = |all: &[(&str, &str)], bind| public_ipv6(bind, &local(all)).map(|(ip, _)| ip.to_string());
         let many = [("lo", "::1"), ("eth0", "10.0.0.2"), ("eth0", "fe80::1"), ("eth0", "fd00::3"), ("eth0", "2a01::4")];
+
         assert_eq!(pick(&many, ANY_V6).unwrap(), "2a01::4");
         assert_eq!(pick(&many[..4], ANY_V6).unwrap(), "fd00::3");
         assert!(pick(&many[..3], ANY_V6).unwrap_err().to_string().contains("no IPv6 address"));

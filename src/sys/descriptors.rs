@@ -22,8 +22,9 @@ pub fn raise_limit() -> u64 {
 pub fn close_inherited() -> io::Result<()> {
     let entries = fs::read_dir("/proc/self/fd")?;
     let numbers: Vec<RawFd> = entries.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok()).collect();
+
     for number in numbers.into_iter().filter(|number| *number > 2) {
-        // One of them was that of the directory, and is closed already.
+        // Ignore errors: the list includes the file descriptor that was used to read it, which is already closed.
         let _ = nix::unistd::close(number);
     }
     Ok(())

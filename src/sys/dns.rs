@@ -1,4 +1,5 @@
-//! Asks DNS servers for the SRV or TXT records of a name. Nothing is cached, and each query reads `/etc/resolv.conf` again.
+//! Queries DNS servers for the SRV or TXT records of a name. Nothing is cached, and each query rereads
+//! `/etc/resolv.conf`.
 
 mod zone;
 
@@ -17,16 +18,20 @@ use tokio::time::timeout;
 pub use zone::Zone;
 
 const RESOLV_CONF: &str = "/etc/resolv.conf";
+
 /// The port of DNS servers.
 pub const DNS_PORT: u16 = 53;
-/// Maximum number of attempts, at one server after another. The C library asks at most 3 servers too.
+
+/// Maximum number of attempts for one query, each at the next server. The C library also uses at most 3 servers.
 const ATTEMPTS_MAX: usize = 3;
-/// Longest timeout of an attempt. All together take less than the 5 s that service discovery allows for a read.
+
+/// Maximum timeout of one attempt. It keeps all 3 attempts within the 5 s that service discovery allows for a read.
 const ATTEMPT_TIMEOUT_MAX: Duration = Duration::from_millis(1500);
-/// Shortest timeout of an attempt, as in the C library.
+
+/// Minimum timeout of one attempt, as in the C library.
 const ATTEMPT_TIMEOUT_MIN: Duration = Duration::from_secs(1);
 
-/// Maximum number of a zone's own servers that are asked.
+/// Maximum number of authoritative servers to query for a TXT record that the resolver does not know.
 const ZONE_SERVERS_MAX: usize = 2;
 
 /// The SRV records of a name.
@@ -34,9 +39,9 @@ const ZONE_SERVERS_MAX: usize = 2;
 pub struct Services {
     /// The targets of the records.
     pub targets: Vec<Target>,
-    /// Whether the name says that the service is not available: its only target is the root (RFC 2782).
+    /// Whether the records declare the service unavailable: their only target is the root `.` (RFC 2782).
     pub is_unavailable: bool,
-    /// How long the answer is valid. `None` if it has no records.
+    /// The lowest TTL of the records. `None` if there are no records.
     pub ttl: Option<Duration>,
 }
 
@@ -45,30 +50,30 @@ pub struct Services {
 pub struct Target {
     /// Targets with a lower priority are used first.
     pub priority: u16,
-    /// The share of the target among those with its priority.
+    /// The target's share of the traffic among the targets with the same priority.
     pub weight: u16,
     /// The port of the service.
     pub port: u16,
     /// The name of the machine.
     pub host: String,
-    /// The addresses of `host`, if the server sent them too.
+    /// The addresses of `host`, if the server has included them in the additional section.
     pub ips: Vec<IpAddr>,
 }
 
-/// Asks `server`, or the servers of this machine, for the SRV records of `name`. With the servers of this machine,
-/// `search` and `options ndots` apply, unless the name ends with a dot.
+/// Queries `server` for the SRV records of `name`. With `None`, it uses the servers in `/etc/resolv.conf`, and applies
+/// `search` and `options ndots` unless the name ends with a dot.
 ///
 /// # Errors
-/// No server has answered, or the last one could not say whether the records exist.
+/// If every attempt times out or fails. A name without records is no error.
 pub async fn srv_records(name: &str, server: Option<SocketAddr>) -> Result<Services, String> {
     Ok(services(&Settings::new(server).await.lookup(name, RecordType::SRV).await?))
 }
 
-/// Asks the servers of this machine for the TXT records of `name`. If they know none, asks the servers of the name's zone
-/// too, because a server may remember for hours that there was no record.
+/// Queries this machine's resolvers for the TXT records of `name`. If they return none, queries the zone's
+/// authoritative servers too, because a resolver may cache a negative answer for hours.
 ///
 /// # Errors
-/// No server has answered, or the last one could not say whether the records exist.
+/// If every attempt at the resolvers times out or fails. A name without records is no error.
 pub async fn txt_records(name: &str) -> Result<Vec<String>, String> {
     newest_texts(name, None, DNS_PORT).await
 }
@@ -80,6 +85,7 @@ async fn newest_texts(name: &str, server: Option<SocketAddr>, zone_port: u16) ->
     if !found.is_empty() {
         return Ok(found);
     }
+
     let (_, hosts) = zone::closest_zone(&settings, &name).await.unwrap_or_default();
     for host in hosts.iter().take(ZONE_SERVERS_MAX) {
         let Some(ip) = lookup_host((host.as_str(), zone_port)).await.ok().and_then(|mut addresses| addresses.next())
@@ -93,14 +99,14 @@ async fn newest_texts(name: &str, server: Option<SocketAddr>, zone_port: u16) ->
     Ok(found)
 }
 
-/// The sections of a DNS response. Both are empty if the name has no such records.
+/// The answer section and the additional section of a DNS response. Both are empty if the name has no such records.
 #[derive(Debug, Default)]
 struct Records {
     answers: Vec<Record>,
     additionals: Vec<Record>,
 }
 
-/// The servers to ask, the search domains and the options.
+/// The resolver configuration: the servers to query, the search domains and the options.
 struct Settings {
     servers: Vec<SocketAddr>,
     search: Vec<Name>,
@@ -120,11 +126,12 @@ impl Settings {
         Self { servers: vec![server], search: Vec::new(), options: ResolverOpts::default() }
     }
 
-    /// Reads a `resolv.conf`. If it names no server, the one on this machine is asked.
+    /// Parses a `resolv.conf`. If it is invalid or lists no server, queries go to localhost.
     fn parse(resolv_conf: &[u8]) -> Self {
         let Ok((config, options)) = parse_resolv_conf(resolv_conf) else {
             return Self::of_server((Ipv4Addr::LOCALHOST, DNS_PORT).into());
         };
+
         let (domain, search, servers) = config.into_parts();
         Self {
             servers: servers.iter().map(|server| SocketAddr::new(server.ip, DNS_PORT)).collect(),
@@ -133,10 +140,11 @@ impl Settings {
         }
     }
 
-    /// Returns the records of the first of [`Settings::full_names`] that has any. If none has, returns the first
-    /// failure. The resolver's own search forgets that, and reports that the name has no records.
+    /// Tries each of [`Settings::full_names`], and returns the first records that it finds. If it finds none and a
+    /// query has failed, returns the first failure. hickory's own search would report "no records" in that case.
     async fn lookup(&self, name: &str, kind: RecordType) -> Result<Records, String> {
         let name = Name::from_ascii(name).map_err(|error| format!("the name is not valid: {error}"))?;
+
         let mut failure = None;
         for name in self.full_names(name) {
             match self.query_servers(&name, kind).await {
@@ -145,14 +153,16 @@ impl Settings {
                 Err(error) => failure = failure.or(Some(error)),
             }
         }
+
         failure.map_or_else(|| Ok(Records::default()), Err)
     }
 
-    /// Returns the names to try, in the order of resolv.conf(5): a name with at least `ndots` dots comes before its
-    /// forms with search domains, and any other name after them.
+    /// Returns the names to try, in the order of resolv.conf(5). A name with at least `ndots` dots is tried as it is
+    /// first, and then with each search domain. Any other name is tried as it is last.
     fn full_names(&self, mut name: Name) -> Vec<Name> {
         let search = if name.is_fqdn() { &[] } else { self.search.as_slice() };
         let mut names: Vec<Name> = search.iter().filter_map(|domain| name.clone().append_domain(domain).ok()).collect();
+
         let position = if name.iter().count() > self.options.ndots { 0 } else { names.len() };
         name.set_fqdn(true);
         names.insert(position, name);
@@ -164,6 +174,7 @@ impl Settings {
     async fn query_servers(&self, name: &Name, kind: RecordType) -> Result<Records, String> {
         let attempts = self.options.attempts.saturating_mul(self.servers.len()).clamp(1, ATTEMPTS_MAX);
         let limit = self.options.timeout.clamp(ATTEMPT_TIMEOUT_MIN, ATTEMPT_TIMEOUT_MAX);
+
         let mut problem = String::new();
         for server in self.servers.iter().cycle().take(attempts) {
             problem = match timeout(limit, self.query(*server, name.clone(), kind)).await {
@@ -182,13 +193,15 @@ impl Settings {
             connection.port = server.port();
         }
         let config = ResolverConfig::from_parts(None, Vec::new(), vec![name_server]);
+
         let mut options = ResolverOpts::default();
         options.attempts = 0;
         options.cache_size = 0;
         options.recursion_desired = self.options.recursion_desired;
         options.use_hosts_file = ResolveHosts::Never;
-        // A port of the resolver's own choice could be that of a UDP application.
+        // Let the kernel choose the source port. A port that hickory picks could be needed by a UDP application.
         options.os_port_selection = true;
+
         let resolver = Resolver::builder_with_config(config, TokioRuntimeProvider::default());
         match resolver.with_options(options).build()?.lookup(name, kind).await {
             Ok(found) => Ok(Records { answers: found.answers().to_vec(), additionals: found.additionals().to_vec() }),
@@ -212,7 +225,7 @@ fn texts(records: &Records) -> Vec<String> {
     records.answers.iter().filter_map(text).collect()
 }
 
-/// Returns the names of a zone's servers.
+/// Returns the host names in the NS records.
 fn name_servers(records: &Records) -> Vec<String> {
     let host = |record: &Record| match &record.data {
         RData::NS(server) => Some(host_name(&server.0)),
@@ -226,6 +239,7 @@ fn services(records: &Records) -> Services {
         let of_host = records.additionals.iter().filter(|record| record.name == *host);
         of_host.filter_map(|record| record.data.ip_addr()).collect()
     };
+
     let mut answer = Services::default();
     let mut ttl = None;
     for record in &records.answers {
@@ -243,6 +257,7 @@ fn services(records: &Records) -> Services {
             ips: ips(&srv.target),
         });
     }
+
     answer.is_unavailable &= answer.targets.is_empty();
     answer.ttl = ttl.map(|seconds| Duration::from_secs(seconds.into()));
     answer
@@ -273,8 +288,10 @@ mod tests {
             let settings = Settings { servers: servers.to_vec(), ..Settings::parse(text.as_bytes()) };
             services(&settings.lookup(name, RecordType::SRV).await.unwrap()).targets[0].port
         };
+
         assert_eq!(port("", "_web._tcp", &[server]).await, 1);
         assert_eq!(port("ndots:5", "_web._tcp", &[server]).await, 2);
+
         let silent = UdpSocket::bind("127.0.0.1:0").await.unwrap();
         assert_eq!(port("ndots:5", "_web._tcp.", &[silent.local_addr().unwrap(), server]).await, 1);
     }
@@ -305,12 +322,14 @@ mod tests {
                 if question.qname == Name::new(FAILING).unwrap() {
                     *packet.rcode_mut() = simple_dns::RCODE::ServerFailure;
                 }
+
                 for (name, data) in &records {
                     if question.qname == Name::new(name).unwrap() && question.qtype == data.type_code().into() {
                         let name = Name::new(name).unwrap();
                         packet.answers.push(ResourceRecord::new(name, CLASS::IN, 9, data.clone()));
                     }
                 }
+
                 socket.send_to(&packet.build_bytes_vec().unwrap(), client).await.unwrap();
             }
         });
@@ -330,6 +349,7 @@ mod tests {
             ("_x.a.zone.test", RData::TXT(TXT::new().with_string("new").unwrap())),
         ])
         .await;
+
         let zone = Zone::find("_x.a.zone.test", Some(&primary.to_string())).await;
         assert_eq!(zone.servers, [primary, "127.0.0.9:53".parse().unwrap()].into());
         assert_eq!(zone.has_text(primary, "_x.a.zone.test", "new").await, Some(true));
@@ -344,6 +364,7 @@ mod tests {
         let host = RData::NS(NS(Name::new("localhost").unwrap()));
         let resolver = server(&[("zone.test", host), ("_y.zone.test", text("known"))]).await;
         let texts = |name: &'static str| newest_texts(name, Some(resolver), zone.port());
+
         assert_eq!(texts("_y.zone.test").await.unwrap(), ["known"]);
         assert_eq!(texts("_x.a.zone.test").await.unwrap(), ["new"]);
         assert!(texts("_z.zone.test").await.unwrap().is_empty() && texts("_x.other.test").await.unwrap().is_empty());

@@ -1,4 +1,5 @@
-//! Thread heartbeats, with which the watchdog detects a thread that hangs. The same list of threads counts their tasks.
+//! Thread heartbeats, with which the watchdog detects a thread that hangs. The registered threads also report their
+//! numbers of async tasks.
 
 use std::thread::{self, ThreadId};
 use std::time::{Duration, Instant};
@@ -29,8 +30,8 @@ impl Drop for Guard {
     }
 }
 
-/// Gives the calling thread a heartbeat. Run this as a task of a runtime that has only this thread: it beats for as long as
-/// the runtime runs tasks.
+/// Gives the calling thread a heartbeat. Spawn this on a single-threaded runtime: the heartbeat then stops if that
+/// runtime no longer runs its tasks.
 pub async fn beat() {
     let id = thread::current().id();
     let name = thread::current().name().unwrap_or_default().to_owned();
@@ -80,6 +81,7 @@ mod tests {
             });
         };
         let thread = thread::Builder::new().name("stuck".to_owned()).spawn(body).unwrap();
+
         let is_found = || hanging_thread(Duration::from_millis(50)).as_deref() == Some("stuck");
         let began = Instant::now();
         while !is_found() {
@@ -87,6 +89,7 @@ mod tests {
             thread::sleep(Duration::from_millis(10));
         }
         assert_eq!(hanging_thread(Duration::from_secs(3600)), None);
+
         drop(hang);
         thread.join().unwrap();
         assert!(!is_found());

@@ -1,6 +1,6 @@
 //! The HTTP client for all requests of scrimp itself. Proxied requests do not pass through it.
 //!
-//! - [`Client`] sends requests to a URL. It keeps connections open, verifies certificates and knows forward proxies.
+//! - [`Client`] sends requests to a URL. It pools connections, verifies certificates and supports forward proxies.
 //! - [`send`] probes one given address, on a connection that the caller has opened.
 //!
 //! Both return a [`Body`], which is read with a size limit. No error contains a URL, because URLs may contain secrets.
@@ -27,13 +27,16 @@ use url::{Host, Url};
 use crate::local_address::OwnAddresses;
 use crate::tls_client::Trust;
 
-/// Maximum size of the response head of a probe, as in the proxy. A smoke test asks for real pages.
+/// Maximum size of the response head of a probe. It equals the proxy's limit, because smoke tests request real pages.
 const HEAD_BYTES_MAX: usize = 64 * 1024;
+
 /// Maximum number of headers in the response to a probe.
 const HEADERS_MAX: usize = 1000;
+
 /// Maximum number of redirects in a row, as in Go's `net/http`.
 const REDIRECTS_MAX: usize = 10;
-/// Maximum number of idle connections to one server: one for reads and one for a watch.
+
+/// Maximum number of idle connections to one server: one for normal requests, and one for a long-running watch request.
 const IDLE_CONNECTIONS_MAX: usize = 2;
 
 /// How a [`Client`] reaches its servers.
@@ -51,14 +54,15 @@ pub enum Route {
 /// An HTTP/1.1 client. Its clones share one connection pool.
 #[derive(Debug, Clone)]
 pub struct Client {
-    /// The pool for the route, or the reason why it could not be built.
+    /// The connection pool for the client's route, or the reason why it could not be built.
     routed: Result<reqwest::Client, ExchangeError>,
-    /// The pool for this machine. A proxy would take a loopback address for its own.
+    /// The connection pool for servers on this machine. It bypasses forward proxies, because a proxy would resolve a
+    /// loopback address to its own machine.
     loopback: Result<reqwest::Client, ExchangeError>,
     timeout: Option<Duration>,
 }
 
-/// The body of a response, which may still be arriving. Dropping it before its end closes the connection.
+/// The body of a response, which may still be arriving. Dropping it before it is complete closes the connection.
 #[derive(Debug)]
 pub struct Body {
     frames: BoxBody<Bytes, ExchangeError>,
@@ -75,7 +79,7 @@ pub enum ExchangeError {
     /// The name lookup, the connection, the proxy or the TLS handshake failed. Nothing was sent.
     #[error("cannot connect: {0}")]
     Connect(String),
-    /// The connection ended early, or the response is not HTTP.
+    /// The connection was closed early, or the response is not HTTP.
     #[error("{0}")]
     Connection(String),
     /// The response was not complete within the client's timeout.
@@ -117,12 +121,13 @@ impl Client {
             let builder = reqwest::Client::builder()
                 .tls_backend_preconfigured(tls.clone()?)
                 .user_agent("scrimp")
-                // Another crate turns these features of reqwest on.
+                // Turn HTTP/2 and decompression off explicitly: another dependency enables these features of reqwest.
                 .http1_only()
                 .no_gzip()
                 .no_deflate()
                 .redirect(Policy::none())
                 .pool_max_idle_per_host(IDLE_CONNECTIONS_MAX);
+
             let builder = match route {
                 Route::Environment => builder,
                 Route::Direct => builder.no_proxy(),
@@ -130,6 +135,7 @@ impl Client {
             };
             builder.build().map_err(|error| ExchangeError::new(error, None))
         };
+
         let routed = pool(route);
         let loopback = if matches!(route, Route::Environment) { pool(&Route::Direct) } else { routed.clone() };
         Self { routed, loopback, timeout }
@@ -144,8 +150,8 @@ impl Client {
         self.exchange(request.method(), &url_of(request)?, request.headers(), request.body()).await
     }
 
-    /// Like [`Client::send`], for a request that changes nothing. Retries once if the connection ends without a
-    /// response: a server may close an idle connection just when it is used again (RFC 9112, 9.3.1).
+    /// Like [`Client::send`], for an idempotent request. Retries once if the connection closes without a response: a
+    /// server may close an idle connection just when it is reused (RFC 9112, 9.3.1).
     ///
     /// # Errors
     /// If no response head arrives. An error status is no error.
@@ -154,7 +160,7 @@ impl Client {
     }
 
     /// Sends `GET` like [`Client::send_idempotent`], and follows up to 10 redirects. `USER:PASSWORD@` in the URL is
-    /// sent as basic authentication, and only to the URL's own server. Also returns the URL that has answered.
+    /// sent as basic authentication, and only to the URL's own server. Returns the response and the final URL.
     ///
     /// # Errors
     /// If no response head arrives, or after more than 10 redirects. Also after a redirect from HTTPS to HTTP, to a
@@ -162,6 +168,7 @@ impl Client {
     pub async fn get(&self, url: &Url, accept: &'static str) -> Result<(Response<Body>, Url), ExchangeError> {
         let headers = HeaderMap::from_iter([(ACCEPT, HeaderValue::from_static(accept))]);
         let mut url = url.clone();
+
         for _ in 0..=REDIRECTS_MAX {
             let response = self.exchange_with_retry(&Method::GET, &url, &headers, &Bytes::new()).await?;
             let is_redirect = matches!(response.status().as_u16(), 301..=303 | 307 | 308);
@@ -169,6 +176,7 @@ impl Client {
                 Some(location) if is_redirect => redirect_target(&url, &String::from_utf8_lossy(location.as_bytes()))?,
                 _ => return Ok((response, url)),
             };
+
             check_redirect(&url, &next).await?;
             url = next;
         }
@@ -202,6 +210,7 @@ impl Client {
         if let Some(timeout) = timeout {
             request = request.timeout(timeout);
         }
+
         let failed = move |error| ExchangeError::new(error, timeout);
         let response = Response::<reqwest::Body>::from(request.send().await.map_err(failed)?);
         Ok(response.map(|body| Body { frames: body.map_err(failed).boxed(), _connection: None }))
@@ -213,7 +222,7 @@ fn url_of(request: &Request<Bytes>) -> Result<Url, ExchangeError> {
     url.map_err(|error| ExchangeError::Invalid(format!("the URL is not valid: {error}")))
 }
 
-/// Whether a URL names `localhost` or an address of this machine.
+/// Returns whether the host of a URL is `localhost` or an address of this machine.
 #[must_use]
 pub fn is_on_this_machine(url: &Url) -> bool {
     match url.host() {
@@ -230,18 +239,22 @@ pub fn is_on_this_machine(url: &Url) -> bool {
 /// # Errors
 /// If the name lookup, the connection, the proxy or the TLS handshake fails.
 pub async fn check_connection(url: &Url, trust: &Trust, timeout: Duration) -> Result<(), ExchangeError> {
-    /// reqwest cannot connect without a request. So its connector reports this error in place of the connection.
+    /// The error that replaces a successful connection. reqwest cannot connect without sending a request, so the
+    /// connector aborts with this error as soon as it has connected.
     #[derive(Debug, thiserror::Error)]
     #[error("connected")]
     struct Connected;
+
     fn close<C>(connection: Result<C, BoxError>) -> Result<C, BoxError> {
         connection.and_then(|_| Err(Connected.into()))
     }
+
     let builder = reqwest::Client::builder()
         .tls_backend_preconfigured(trust.config().map_err(ExchangeError::Invalid)?)
         .timeout(timeout)
         .connector_layer(MapResultLayer::new(close));
     let builder = if is_on_this_machine(url) { builder.no_proxy() } else { builder };
+
     let failed = |error| ExchangeError::new(error, Some(timeout));
     match builder.build().map_err(failed)?.head(url.clone()).send().await {
         Err(error) if innermost(&error).is::<Connected>() => Ok(()),
@@ -249,7 +262,7 @@ pub async fn check_connection(url: &Url, trust: &Trust, timeout: Duration) -> Re
     }
 }
 
-/// Refuses a redirect to a cloud's metadata service, and one from another machine to this one (SSRF).
+/// Rejects a redirect to a cloud's metadata service, or from another machine to this one, to prevent SSRF.
 async fn check_redirect(from: &Url, to: &Url) -> Result<(), ExchangeError> {
     if to.host() == from.host() {
         return Ok(());
@@ -258,6 +271,7 @@ async fn check_redirect(from: &Url, to: &Url) -> Result<(), ExchangeError> {
 
     // Allow a name that does not resolve here: a forward proxy may still be able to resolve it.
     let Ok(addresses) = lookup_host(format!("{host}:0")).await else { return Ok(()) };
+
     let own = OwnAddresses::read();
     for ip in addresses.map(|address| address.ip()) {
         if forbidden(ip).is_some() {
@@ -270,14 +284,15 @@ async fn check_redirect(from: &Url, to: &Url) -> Result<(), ExchangeError> {
     Ok(())
 }
 
-/// Returns the URL that a `Location` header leads to. It has the credentials of `from` only if it names the same
-/// origin, or the same host after a step from port 80 to HTTPS on port 443.
+/// Returns the URL that a `Location` header leads to. It keeps the credentials of `from` only for the same origin, or
+/// for an upgrade of the same host from HTTP to HTTPS at the default ports.
 fn redirect_target(from: &Url, location: &str) -> Result<Url, ExchangeError> {
     let to = from.join(location).ok().filter(|to| matches!(to.scheme(), "http" | "https"));
     let mut to = to.ok_or(ExchangeError::Redirect("to an invalid URL"))?;
     if from.scheme() == "https" && to.scheme() == "http" {
         return Err(ExchangeError::Redirect("from HTTPS to HTTP"));
     }
+
     let is_upgrade = to.host() == from.host() && to.scheme() == "https" && (from.port(), to.port()) == (None, None);
     let is_same_server = to.origin() == from.origin() || is_upgrade;
 
@@ -291,7 +306,7 @@ fn redirect_target(from: &Url, location: &str) -> Result<Url, ExchangeError> {
 /// header. There is no timeout.
 ///
 /// # Errors
-/// If the connection ends before the head has arrived, or if the response is not HTTP.
+/// If the connection closes before the head has arrived, or if the response is not HTTP.
 pub async fn send<S>(stream: S, request: Request<Full<Bytes>>) -> Result<Response<Body>, ExchangeError>
 where
     S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
@@ -301,23 +316,25 @@ where
         .max_headers(HEADERS_MAX)
         .handshake(TokioIo::new(stream))
         .await?;
+
     let connection = AbortOnDropHandle::new(tokio::spawn(async {
-        // The request or the body reports the error.
+        // Ignore a connection error here: the caller gets it from the request or from reading the body.
         let _ = connection.await;
     }));
+
     let response = sender.send_request(request).await?;
     Ok(response
         .map(|incoming| Body { frames: incoming.map_err(ExchangeError::from).boxed(), _connection: Some(connection) }))
 }
 
 impl Body {
-    /// Returns the next part of the body, or `None` at its end. For bodies that never end.
+    /// Returns the next chunk of the body, or `None` at its end. Use this for streams that never end.
     ///
     /// # Errors
-    /// If the connection ends before the body.
+    /// If the connection closes before the body is complete.
     pub async fn chunk(&mut self) -> Result<Option<Bytes>, ExchangeError> {
         while let Some(frame) = self.frames.frame().await.transpose()? {
-            // Other frames are trailers.
+            // Skip trailers, which are the only frames without data.
             if let Ok(data) = frame.into_data() {
                 return Ok(Some(data));
             }
@@ -328,7 +345,7 @@ impl Body {
     /// Reads the whole body.
     ///
     /// # Errors
-    /// If the connection ends before the body, or if the body is longer than `bytes_max`.
+    /// If the connection closes before the body is complete, or if the body is longer than `bytes_max`.
     pub async fn read(mut self, bytes_max: usize) -> Result<Bytes, ExchangeError> {
         let mut bytes = Vec::new();
         while let Some(chunk) = self.chunk().await? {
@@ -341,7 +358,7 @@ impl Body {
     }
 }
 
-/// Returns the message of the innermost error, which is the most exact one: "connection reset by peer" instead of
+/// Returns the message of the innermost error, which is the most specific one: "connection reset by peer" instead of
 /// "error reading a body from connection".
 pub fn root_cause(error: &dyn std::error::Error) -> String {
     error.source().map_or_else(|| error.to_string(), |source| innermost(source).to_string())
@@ -379,7 +396,7 @@ mod tests {
         assert!(target("http://a.test/", "file:///etc/passwd").is_err());
     }
 
-    /// Starts a server that sends one of these responses on each connection, and then closes it.
+    /// Starts a server that sends the next of `responses` on each connection, and then closes that connection.
     async fn server(responses: Vec<&'static str>) -> Url {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("http://u:secret@{}/?token=secret", listener.local_addr().unwrap());
@@ -402,11 +419,13 @@ mod tests {
             let client = Client::new(&Route::Direct, &Trust::default(), timeout);
             client.get(&server(responses).await, "*/*").await?.0.into_body().read(bytes_max).await
         };
+
         assert_eq!(get(vec!["", MOVED, OK], 3, None).await.unwrap(), "abc");
         let closed = get(vec!["", "", OK], 3, None).await.unwrap_err();
         assert!(matches!(&closed, ExchangeError::Connection(text) if !text.contains("secret")), "{closed}");
         assert_eq!(get(vec![OK], 2, None).await, Err(ExchangeError::TooLong(2)));
         assert_eq!(get(vec![MOVED; 11], 3, None).await, Err(ExchangeError::Redirect("more than 10 times")));
+
         let timeout = Duration::from_millis(50);
         assert_eq!(get(vec![], 3, Some(timeout)).await, Err(ExchangeError::Timeout(timeout)));
     }

@@ -1,4 +1,4 @@
-//! Classifies IP addresses as local to this machine or as public. Asks only the kernel's routing table, and sends no
+//! Classifies IP addresses as local to this machine or as public. Uses only the kernel's routing table, and sends no
 //! packet.
 
 use std::io;
@@ -22,14 +22,15 @@ pub fn source_for(target: SocketAddr) -> io::Result<IpAddr> {
     Ok(socket.local_addr()?.ip())
 }
 
-/// Returns whether an address belongs to this machine. The kernel then uses it as the source of packets to itself.
+/// Returns whether an address belongs to this machine. It does if the kernel would use it as the source of packets to
+/// that same address.
 #[must_use]
 pub fn is_local(ip: IpAddr) -> bool {
     // Check loopback separately: packets to addresses such as 127.0.0.2 have the source 127.0.0.1.
     ip.is_loopback() || source_for(SocketAddr::new(ip, DISCARD_PORT)).is_ok_and(|source| source == ip)
 }
 
-/// Whether this process may open ports below 1024.
+/// Returns whether this process may open ports below 1024.
 #[must_use]
 pub fn has_low_ports() -> bool {
     let bound = UdpSocket::bind((Ipv4Addr::LOCALHOST, alias_port(true)));
@@ -49,15 +50,18 @@ impl OwnAddresses {
         Self { interfaces: if_addrs::get_if_addrs().unwrap_or_default().iter().map(if_addrs::Interface::ip).collect() }
     }
 
-    /// Whether an address leads to this machine, in any spelling.
+    /// Returns whether a connection to `ip` would reach this machine. That includes the IPv4-mapped form of its
+    /// addresses, and the unspecified address.
     #[must_use]
     pub fn contains(&self, ip: IpAddr) -> bool {
         let ip = plain(ip);
-        // `is_local` misses the second address of a subnet: packets to it come from the first one.
+        // Check the interfaces too. `is_local` misses a second address in the same subnet, because packets to it have
+        // the first address as their source.
         ip.is_loopback() || ip.is_unspecified() || self.interfaces.contains(&ip) || is_local(ip)
     }
 
-    /// Whether a host, as a URL has it, is `localhost` or an address of this machine. Other names are not resolved.
+    /// Returns whether the host part of a URL is `localhost` or an address of this machine. Other names are not
+    /// resolved.
     #[must_use]
     pub fn is_host(&self, host: &str) -> bool {
         host.eq_ignore_ascii_case("localhost")
@@ -65,7 +69,7 @@ impl OwnAddresses {
     }
 }
 
-/// Whether machines on the internet can reach an address.
+/// Returns whether machines on the internet can reach an address.
 #[must_use]
 pub fn is_public(address: IpAddr) -> bool {
     match address {
@@ -82,7 +86,8 @@ pub fn is_public(address: IpAddr) -> bool {
                 || is_carrier_nat
                 || a == 0)
         }
-        // All public addresses are in 2000::/3 so far.
+        // So far, all public IPv6 addresses are in 2000::/3. Exclude 2001:db8::/32, which is reserved for
+        // documentation.
         IpAddr::V6(ip) => ip.segments()[0] & 0xe000 == 0x2000 && ip.segments()[..2] != [0x2001, 0xdb8],
     }
 }

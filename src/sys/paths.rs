@@ -1,18 +1,22 @@
-//! Opens the paths in a configuration without lending scrimp's rights to another user (the confused deputy problem).
+//! Opens the paths in a configuration without lending scrimp's permissions to another user (the confused deputy
+//! problem).
 //!
 //! A user who can change a part of a path can put a symbolic link there, for example to the cluster key. So this module
-//! resolves a path itself, one name at a time, and keeps each directory open: nothing can change between check and use.
+//! resolves a path itself, one component at a time, and keeps each directory open. Nothing can then change between the
+//! check and the use. The rules are:
 //!
-//! - **Behind another user's link, each name must belong to that user, or be open to all.** A link belongs to its owner.
-//!   One of root or of scrimp's user belongs to the owner of its directory, who could have moved it there.
-//! - **A file for visitors must be readable by all**, or belong to the user who owns its directory. So must all that is
-//!   behind any link, because a release can contain one.
-//! - **A socket behind another user's link must be that user's**, and no socket may be that of a node.
-//! - **The name of a socket must not be root's link out of its directory**: the root of a container can make such a link.
+//! - **After another user's link, each component must belong to that user, or be accessible to all users.** A link
+//!   counts as its owner's. If root or scrimp's user owns it, it counts as a link of the user who controls its
+//!   directory, because that user could have moved it there.
+//! - **A file that is served to clients must be readable by all users**, or belong to the user who owns its directory.
+//!   This also applies to everything after any link, even root's, because a release can contain links.
+//! - **A socket behind another user's link must belong to that user**, and no socket may belong to a scrimp node.
+//! - **A socket's file name must not be a link of root that leaves its directory**, because the root user of a
+//!   container can create such a link.
 //! - **A named pipe must be in a place that only root controls**, because opening it blocks.
 //!
-//! The directories before the first link may be closed: the administrator has named them. Other code must not open a path
-//! by itself. `tests/parts/invariants.rs` lists the exceptions.
+//! The directories before the first link need not be accessible to other users: the administrator has configured them.
+//! Other code must not open a path by itself. `tests/parts/invariants.rs` lists the exceptions.
 
 use std::ffi::{OsStr, OsString};
 use std::fs::{File, Metadata, Permissions};
@@ -36,7 +40,8 @@ use crate::users;
 
 /// Maximum number of links in one path, as in the kernel: see `path_resolution(7)`.
 const LINKS_MAX: usize = 40;
-/// The names of this process's own descriptors. Only the kernel can follow these links.
+
+/// The paths that refer to this process's own file descriptors. They are magic links that only the kernel can follow.
 const DESCRIPTORS: [&str; 5] = ["/dev/stdin", "/dev/stdout", "/dev/stderr", "/dev/fd", "/proc/self/fd"];
 
 /// The permission bits that let the group or all users write.
@@ -45,15 +50,16 @@ const WRITABLE_BY_OTHERS: u32 = 0o022;
 /// The reason why a path is opened.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Purpose {
-    /// scrimp reads it for its own use.
+    /// scrimp reads the file for its own use.
     Read,
-    /// scrimp writes to it, or creates files in it.
+    /// scrimp writes to the file, or creates files in the directory.
     Write,
-    /// Visitors get its content.
+    /// scrimp serves the content to clients.
     Publish,
 }
 
-/// Whether `error` is a refusal of this module, and no error of the system. It has a [`Failure`] with the remedy inside.
+/// Returns whether `error` means that a path breaks a rule of this module, as opposed to an error of the operating
+/// system. Such a refusal wraps a [`Failure`] with a hint.
 #[must_use]
 pub fn is_refusal(error: &io::Error) -> bool {
     error.get_ref().is_some_and(<dyn std::error::Error + Send + Sync>::is::<Failure>)
@@ -66,7 +72,7 @@ fn refuse(failure: Failure) -> io::Error {
 /// Opens a file for reading.
 ///
 /// # Errors
-/// Those of the system, or a [refusal](is_refusal).
+/// An error of the operating system, or a [refusal](is_refusal) if the path is unsafe.
 pub fn open(path: &Path) -> io::Result<File> {
     if is_descriptor(path) {
         return File::open(path);
@@ -87,7 +93,7 @@ pub fn read(path: &Path, bytes_max: u64) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// Like [`read`], on a thread that may block.
+/// Like [`read`], but on tokio's pool of blocking threads.
 ///
 /// # Errors
 /// As for [`read`].
@@ -96,10 +102,10 @@ pub async fn read_async(path: &Path, bytes_max: u64) -> io::Result<Vec<u8>> {
     tokio::task::spawn_blocking(move || read(&path, bytes_max)).await?
 }
 
-/// Opens a file for appending. A missing one is created with the permissions `mode`.
+/// Opens a file for appending. Creates it with the permissions `mode` if it does not exist.
 ///
 /// # Errors
-/// Those of the system, or a [refusal](is_refusal).
+/// An error of the operating system, or a [refusal](is_refusal) if the path is unsafe.
 pub fn append(path: &Path, mode: u32) -> io::Result<File> {
     let flags = OFlags::WRONLY | OFlags::APPEND | OFlags::CLOEXEC;
     if is_descriptor(path) {
@@ -127,7 +133,7 @@ fn is_descriptor(path: &Path) -> bool {
 /// Checks that only root and `user` can put a socket at `path`. A directory that does not exist yet passes.
 ///
 /// # Errors
-/// A [refusal](is_refusal), with the first directory that another user can change.
+/// A [refusal](is_refusal) that reports the innermost directory that another user can change.
 pub fn check_listen(path: &Path, user: u32) -> io::Result<()> {
     for (depth, directory) in path.ancestors().enumerate().skip(1) {
         let holds_socket = depth == 1;
@@ -162,7 +168,8 @@ fn others_can_change(directory: &Path, user: u32, holds_socket: bool) -> bool {
 /// which no process listens.
 ///
 /// # Errors
-/// Those of the system, or a [refusal](is_refusal). The kind is `AddrInUse` if a process listens there, or another kind of file is there.
+/// An error of the operating system, or a [refusal](is_refusal) if the path is unsafe. The kind is `AddrInUse` if a
+/// process listens at the path, or another kind of file is there.
 pub fn listen(path: &Path) -> io::Result<UnixListener> {
     check_listen(path, geteuid().as_raw())?;
     let (directory, name) = path.parent().zip(path.file_name()).ok_or(ErrorKind::InvalidInput)?;
@@ -178,7 +185,9 @@ pub fn listen(path: &Path) -> io::Result<UnixListener> {
     if find_socket().is_some_and(is_stale) {
         std::fs::remove_file(directory.stable_path().join(name))?;
     }
-    // With this name, the next process finds the socket among those that it inherits.
+
+    // Bind to the configured path instead of the stable one. After an upgrade, the new process finds the inherited
+    // socket by that address.
     let listener = UnixListener::bind(path)?;
     let socket = find_socket().ok_or(ErrorKind::NotFound)?;
     std::fs::set_permissions(socket.stable_path(), Permissions::from_mode(0o666))?;
@@ -188,11 +197,13 @@ pub fn listen(path: &Path) -> io::Result<UnixListener> {
 /// Connects to the Unix socket of an application, and checks its peer (`SO_PEERCRED`) before any byte is sent.
 ///
 /// # Errors
-/// Those of the system, or a [refusal](is_refusal). The kind is `WouldBlock` while the listen queue is full.
+/// An error of the operating system, or a [refusal](is_refusal) if the path or the peer is unsafe. The kind is
+/// `WouldBlock` while the listen queue is full.
 pub(crate) async fn connect(path: &Path) -> io::Result<UnixStream> {
     let (directory, name) = path.parent().zip(path.file_name()).ok_or(ErrorKind::InvalidInput)?;
     let directory = Resolved { purpose: Purpose::Write, ..Resolved::new(directory, Purpose::Read)? };
     let socket = directory.clone().walk(name.as_ref())?;
+
     let stream = UnixStream::connect(socket.stable_path()).await?;
     let peer = stream.peer_cred()?;
     let real = socket.path();
@@ -210,6 +221,7 @@ pub(crate) async fn connect(path: &Path) -> io::Result<UnixStream> {
             "if that is the application, name the socket without the link",
         )));
     }
+
     if peer.pid().is_some_and(|id| is_node(id.cast_unsigned())) {
         return Err(refuse(Failure::new(
             format!("{} is a socket of scrimp itself", real.display()),
@@ -225,10 +237,12 @@ pub(crate) async fn connect(path: &Path) -> io::Result<UnixStream> {
             "if that is the application, name the socket without the link",
         )));
     }
+
     Ok(stream)
 }
 
-/// Whether a process runs `scrimp lb` or `scrimp backend`, under the same file name as this one.
+/// Returns whether the process `id` runs `scrimp lb` or `scrimp backend`, from a binary with the same file name as this
+/// process.
 fn is_node(id: u32) -> bool {
     let own = PathBuf::from(std::env::args_os().next().unwrap_or_default());
     match Process::with_id(id).map(|process| process.command_line()).as_deref() {
@@ -239,7 +253,7 @@ fn is_node(id: u32) -> bool {
     }
 }
 
-/// The less trusted user who can have made a link.
+/// The untrusted user who may have created a link. Root and the user of this process are trusted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Maker {
     User(u32),
@@ -248,16 +262,16 @@ enum Maker {
 }
 
 impl Maker {
-    /// Returns the owner of a file, unless that is root or the user of this process.
+    /// Returns the owner of a file, or `None` if that is root or the user of this process.
     fn owner(metadata: &Metadata) -> Option<Self> {
-        // In a user namespace, the files of the real root have another id.
+        // Also trust the owner of `/`: in a user namespace, the files of the real root have an id other than 0.
         static TRUSTED: LazyLock<[u32; 3]> =
             LazyLock::new(|| [0, geteuid().as_raw(), Path::new("/").metadata().map_or(0, |root| root.uid())]);
         (!TRUSTED.contains(&metadata.uid())).then(|| Self::User(metadata.uid()))
     }
 }
 
-/// An open name in a path. Its descriptor only refers to it (`O_PATH`).
+/// One opened component of a path. Its file descriptor (`O_PATH`) pins the file, but allows no reading or writing.
 #[derive(Debug)]
 struct Part {
     name: OsString,
@@ -330,6 +344,7 @@ struct UntrustedLink {
 #[derive(Debug, Clone)]
 pub struct Resolved {
     purpose: Purpose,
+    /// The last component of the path, which links to the directories above it.
     last: Arc<Part>,
     link: Option<UntrustedLink>,
     /// The directory that the path must not leave. Set by [`Resolved::below`].
@@ -337,10 +352,10 @@ pub struct Resolved {
 }
 
 impl Resolved {
-    /// Resolves a path. It blocks while the disk works.
+    /// Resolves and checks a path. Blocks on file system I/O.
     ///
     /// # Errors
-    /// Those of the system, or a [refusal](is_refusal).
+    /// An error of the operating system, or a [refusal](is_refusal) if the path is unsafe.
     pub fn new(path: &Path, purpose: Purpose) -> io::Result<Self> {
         let start = Arc::new(Part::open(None, OsStr::new(if path.is_absolute() { "/" } else { "." }))?);
         Self { purpose, last: start, link: None, base: None }.walk(path.strip_prefix("/").unwrap_or(path))
@@ -366,7 +381,8 @@ impl Resolved {
         self.last.path()
     }
 
-    /// Returns a path that leads here while this value exists, whatever other users change.
+    /// Returns a path below `/proc/self/fd` that leads to this file while this value exists, even if other users change
+    /// the original path.
     #[must_use]
     pub fn stable_path(&self) -> PathBuf {
         self.last.stable_path()
@@ -393,9 +409,11 @@ impl Resolved {
                 "put a file there",
             )));
         }
+
         Ok(rustix::fs::open(self.stable_path(), flags | OFlags::NOCTTY | OFlags::CLOEXEC, Mode::empty())?.into())
     }
 
+    /// Resolves the relative `path` from the current position, and checks each component.
     fn walk(mut self, path: &Path) -> io::Result<Self> {
         let mut rest = path.to_owned();
         let mut links_followed = 0;
@@ -426,6 +444,7 @@ impl Resolved {
                     if part.metadata.is_symlink() || is_hard_link {
                         self.note_link(&part);
                     }
+
                     if part.metadata.is_symlink() {
                         links_followed += 1;
                         next = Self::read_link(&part, links_followed)?.join(next);
@@ -461,7 +480,7 @@ impl Resolved {
         Ok(())
     }
 
-    /// Limits the rest of the path to the rights of the user who can have made `link`.
+    /// Restricts the rest of the path to the permissions of the user who may have created `link`.
     fn note_link(&mut self, link: &Part) {
         // The owner of a hard link is that of its target, and says nothing about who created the link.
         let owner = if link.metadata.is_symlink() { Maker::owner(&link.metadata) } else { None };
@@ -481,20 +500,23 @@ impl Resolved {
         }
     }
 
-    /// Returns the permission that the purpose needs.
+    /// Returns the permission bit for other users that a file needs for this purpose: read or write.
     fn needed(&self) -> Mode {
         if self.purpose == Purpose::Write { Mode::WOTH } else { Mode::ROTH }
     }
 
-    /// Checks a directory at the end of a path, in which scrimp may create files.
+    /// Runs the checks that apply only to the last component of `path`.
     fn check_last(&self, path: &Path) -> io::Result<()> {
-        // The files of /proc/self are readable by all, but show this process.
+        // Never publish a file in /proc. Those in /proc/self are readable by all users, but would expose this process.
+        // Their size is 0, so all other files skip the system call.
         if self.purpose == Purpose::Publish && self.metadata().len() == 0 && self.is_in_proc()? {
             return Err(refuse(Failure::new(
                 format!("{} leads into /proc", path.display()),
                 "name a file of the site",
             )));
         }
+
+        // scrimp may create files in a directory that it opens for writing, so that needs the write permission too.
         if self.purpose == Purpose::Write && self.metadata().is_dir() {
             self.check(&self.last, Mode::WOTH)
         } else {
@@ -506,7 +528,8 @@ impl Resolved {
         Ok(fstatfs(&self.last.file)?.f_type == PROC_SUPER_MAGIC)
     }
 
-    /// Checks that the user whose rights apply has the permission `needed` for `part`.
+    /// Checks that `part` grants the permission `needed` to all users, or belongs to the untrusted user who controls
+    /// the path. Passes if no such restriction applies.
     fn check(&self, part: &Part, needed: Mode) -> io::Result<()> {
         let is_published = self.purpose == Purpose::Publish && (self.base.is_some() || !part.metadata.is_dir());
         let user = match &self.link {
@@ -524,6 +547,7 @@ impl Resolved {
         {
             return Ok(());
         }
+
         let path = part.path();
         let path = path.display();
         Err(refuse(match &self.link {
@@ -543,20 +567,24 @@ mod tests {
 
     use super::*;
 
-    /// Creates a closed directory with a site, a release behind `current`, and secrets.
+    /// Creates a directory that only its owner may enter. It has a release `v1` behind the link `current`, some secret
+    /// files, and links to them.
     fn tree() -> tempfile::TempDir {
         let top = tempfile::tempdir().unwrap();
         let at = |name: &str| top.path().join(name);
+
         for (name, mode) in [("", 0o700), ("v1", 0o755), ("v1/closed", 0o750), ("etc", 0o755), ("state", 0o750)] {
             fs::create_dir_all(at(name)).unwrap();
             fs::set_permissions(at(name), Permissions::from_mode(mode)).unwrap();
         }
+
         for (name, mode) in
             [("v1/a", 0o644), ("v1/own", 0o600), ("v1/closed/a", 0o644), ("etc/key", 0o640), ("state/a", 0o644)]
         {
             fs::write(at(name), name).unwrap();
             fs::set_permissions(at(name), Permissions::from_mode(mode)).unwrap();
         }
+
         let links = [("current", at("v1")), ("to-etc", "etc".into()), ("to-state", "v1/../state".into())];
         let inner = [("v1/b", "a".into()), ("v1/up", "../v1/a".into()), ("v1/abs", at("v1/a")), ("v1/x", "x".into())];
         for (name, target) in links.into_iter().chain(inner).chain([("proc", "/proc/self".into())]) {
@@ -572,14 +600,17 @@ mod tests {
             let found = Resolved::new(&top.path().join(directory), Purpose::Publish)?.below(name.as_ref())?;
             io::read_to_string(found.open_regular()?)
         };
+
         for (directory, name, content) in [("current", "a", "v1/a"), ("v1", "b", "v1/a"), ("state", "a", "state/a")] {
             assert_eq!(publish(directory, name).unwrap(), content);
         }
+
         let closed = [("to-etc", "key"), ("etc", "key"), ("to-state", "a"), ("v1", "own"), ("v1", "closed/a")];
         for (directory, name) in closed.into_iter().chain([("v1", "up"), ("v1", "abs"), ("proc", "maps")]) {
             let error = publish(directory, name).unwrap_err();
             assert!(is_refusal(&error), "{directory} {name}: {error}");
         }
+
         assert_eq!(publish("v1", "x").unwrap_err().raw_os_error(), Some(Errno::LOOP.raw_os_error()));
         assert_eq!(publish("v1", "none").unwrap_err().kind(), ErrorKind::NotFound);
     }
@@ -590,6 +621,7 @@ mod tests {
         let at = |name: &str| top.path().join(name);
         let _sockets = ["etc/engine", "v1/blue"].map(|name| UnixListener::bind(at(name)).unwrap());
         symlink("blue", at("v1/web")).and_then(|()| symlink("../etc/engine", at("v1/out"))).unwrap();
+
         connect(&at("current/web")).await.unwrap();
         assert!(is_refusal(&connect(&at("current/out")).await.unwrap_err()));
     }
@@ -599,9 +631,11 @@ mod tests {
         let top = tree();
         let pipe = top.path().join("pipe");
         rustix::fs::mkfifoat(CWD, &pipe, Mode::RWXU).unwrap();
-        // With both ends open, a missing check fails the test and does not block it.
+
+        // Keep both ends of the pipe open. If the check is missing, the test then fails instead of blocking.
         let _ends = File::options().read(true).write(true).open(&pipe).unwrap();
         open(&pipe).unwrap();
+
         fs::set_permissions(top.path(), Permissions::from_mode(0o770)).unwrap();
         assert!([open(&pipe), append(&pipe, 0o600)].iter().all(|opened| opened.as_ref().is_err_and(is_refusal)));
     }
@@ -615,6 +649,7 @@ mod tests {
         assert_eq!(read(&key, 100).unwrap(), b"etc/key");
         assert_eq!(read(&key, 6).unwrap_err().kind(), ErrorKind::FileTooLarge);
         append(&log, 0o600).and_then(|_| append(&log, 0o600)).unwrap();
+
         fs::set_permissions(top.path(), Permissions::from_mode(0o770)).unwrap();
         assert_eq!(read(&top.path().join("current/a"), 100).unwrap(), b"v1/a");
         for outcome in [open(&key), append(&log, 0o600), append(&log.with_file_name("new"), 0o600)] {

@@ -1,7 +1,7 @@
-//! Connects to a program of this machine, and checks who answers before any byte is sent.
+//! Connects to a program on this machine, and verifies the user at the other end before any byte is sent.
 //!
-//! A local address proves nothing: while a server restarts, each user can open its port. Root may listen for a program, as
-//! Docker does.
+//! A local address proves nothing: while a server restarts, any user can open its port. Root is always accepted,
+//! because it may listen on behalf of a program, as Docker does.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -24,10 +24,11 @@ pub trait Stream: AsyncRead + AsyncWrite + AsFd + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + AsFd + Send + Unpin> Stream for T {}
 
-/// Connects to a program. A TCP connection comes from `source`, if that is given.
+/// Connects to the program at `location`. A TCP connection is bound to the local address `source`, if that is given.
 ///
 /// # Errors
-/// If the connection fails, or another user answers. The kind is `WouldBlock` while the queue of a Unix socket is full.
+/// If the connection fails, or an unexpected user listens there. The kind is `WouldBlock` while the listen queue of a
+/// Unix socket is full.
 pub async fn connect(location: &Location, source: Option<SocketAddr>) -> io::Result<Box<dyn Stream>> {
     match &location.address {
         LocalAddress::Unix(path) => Ok(Box::new(paths::connect(path).await?)),
@@ -44,44 +45,52 @@ pub async fn connect(location: &Location, source: Option<SocketAddr>) -> io::Res
 async fn connect_tcp(address: SocketAddr, source: Option<SocketAddr>) -> io::Result<TcpStream> {
     let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
     if let Some(source) = source {
-        // Without this option, each closed connection would block a port for a minute.
+        // Let `connect` choose the source port instead of `bind`. Otherwise each closed connection would block a port
+        // for a minute, in TIME_WAIT.
         let _ = setsockopt(&socket, sockopt::IpBindAddressNoPort, &true);
         socket.bind(source)?;
     }
+
     let tcp = socket.connect(address).await?;
-    // If the port is closed, a socket can connect to itself.
+    // Reject a TCP self-connect: if nothing listens at a local port, the kernel can connect the socket to itself.
     if tcp.local_addr()? == address {
         return Err(io::ErrorKind::ConnectionRefused.into());
     }
+
     let _ = tcp.set_nodelay(true);
     let _ = SockRef::from(&tcp).set_out_of_band_inline(true);
     Ok(tcp)
 }
 
-/// A connection has no user until it is accepted, and it ends with its listener before that. So the listener is read first.
+/// Checks that the server's end of `tcp` belongs to the user `expected`, or to root.
 fn check_peer(tcp: &TcpStream, server: SocketAddr, expected: u32) -> io::Result<()> {
+    // The server's end has no user until it is accepted, so the listener's user stands in for it. Read the listener
+    // first: if the connection still waits afterwards, that listener has not been replaced, or it would have been reset.
     let listener = sock_diag::user_of_listener(server);
     if listener == Some(0) {
         return Ok(());
     }
+
     let accepted = sock_diag::user_of_client(IpProtocol::Tcp, server, tcp.local_addr()?);
     let user = accepted.or(listener).ok_or(io::ErrorKind::ConnectionRefused)?;
     check_user(user, expected, server.port()).map_err(io::Error::other)
 }
 
-/// Checks the `user` of a socket at the port of a program.
+/// Checks that `user`, the owner of a socket at a program's `port`, is allowed to listen there.
 ///
 /// # Errors
-/// If it is neither root nor the `expected` one.
+/// If `user` is neither root nor the `expected` user.
 pub fn check_user(user: u32, expected: u32, port: u16) -> Result<(), Failure> {
     if user == expected || user == 0 {
         return Ok(());
     }
+
     let text = format!("the user {} has taken port {port}, which belongs to the program", users::name_of(user));
     Err(Failure::new(text, "run `scrimp restart`, and look for an intruder with that user"))
 }
 
-/// Returns the user of the one of `listeners` that receives at `ip`. The kernel prefers an exact address, and then IPv4.
+/// Returns the user of the socket in `listeners` that would receive a connection to `ip`, or `None` if none would. Like
+/// the kernel, it prefers an exact address to a wildcard, and then IPv4 to IPv6.
 #[must_use]
 pub fn user_at(listeners: &[Socket], ip: IpAddr) -> Option<u32> {
     let receivers = listeners.iter().filter(|socket| receives(socket.address.ip(), ip));

@@ -1,4 +1,4 @@
-//! Reads certificates and private keys from PEM files. Every error names the file and says what to do.
+//! Reads certificates and private keys from PEM files. Every error reports the file, and suggests a fix.
 
 use std::io::ErrorKind;
 use std::path::Path;
@@ -56,6 +56,7 @@ fn read(path: &Path, what: &str) -> Result<Vec<u8>, Failure> {
             let mib = FILE_BYTES_MAX >> 20;
             return format!("the {what} {shown} is longer than {mib} MiB: give the path of a PEM file").into();
         }
+
         let failure = Failure::of(&error).context(format!("cannot read the {what} {shown}"));
         match error.kind() {
             ErrorKind::NotFound => failure.with_remedy("correct lb.certificate, or put the file there"),

@@ -9,7 +9,7 @@ use rustix::fs::{Access, Mode, access};
 use rustix::io::Errno;
 use rustix::process::geteuid;
 
-/// Maximum number of parts to visit. This ends a loop of links. A path of `PATH_MAX` bytes has at most this many.
+/// Maximum number of path components to visit, which stops a loop of links. A path of `PATH_MAX` bytes has no more.
 const PARTS_MAX: usize = 2048;
 
 /// The users that must not be able to change a path.
@@ -17,15 +17,15 @@ const PARTS_MAX: usize = 2048;
 pub enum Untrusted {
     /// The user of this thread, with its groups. It must not be able to replace the file or write to it.
     ThisUser,
-    /// All users but root. They must not be able to put another file in its place. Any symbolic or hard link counts as
-    /// their work.
+    /// All users but root. They must not be able to put another file at the path. Any symbolic or hard link counts as
+    /// unsafe, because one of them may have created it.
     AllButRoot,
     /// All users but root and its group. They must not be able to replace the file or write to it. Root's links are safe.
     Others,
 }
 
-/// Whether the mode of a file or directory lets all users write, or another group than root's. `git archive` gives that
-/// right to the group.
+/// Returns whether a file or directory is writable by all users, or by a group other than root's. Root's group is
+/// exempt because `git archive` makes files group-writable.
 #[must_use]
 pub fn is_writable_by_others(metadata: &Metadata) -> bool {
     let is_world_writable = metadata.mode() & 0o002 != 0;
@@ -35,8 +35,9 @@ pub fn is_writable_by_others(metadata: &Metadata) -> bool {
 
 impl Untrusted {
     fn can_change(self, part: &Path, metadata: &Metadata) -> bool {
-        // In a sticky directory such as /tmp, only the owner of an entry can replace it.
+        // Write permission on a sticky directory such as /tmp is harmless: only the owner of an entry can replace it.
         let is_sticky = metadata.is_dir() && Mode::from_raw_mode(metadata.mode()).contains(Mode::SVTX);
+
         match self {
             Self::ThisUser => {
                 let is_writable = !is_sticky && !metadata.is_symlink() && access(part, Access::WRITE_OK).is_ok();
@@ -55,11 +56,12 @@ impl Untrusted {
     }
 }
 
-/// Returns the first directory, link or file on a path that `untrusted` can change, or `None` if the path is safe. Goes
-/// down from `/` and follows links as the kernel does, so no part can change after it was checked.
+/// Returns the first directory, link or file on a path that `untrusted` can change, or `None` if the path is safe. It
+/// starts at `/` and follows links as the kernel does. Each part is reached only through safe parts, so it cannot be
+/// replaced after its check.
 ///
 /// # Errors
-/// If a part does not exist or is closed to this thread, or the links form a loop.
+/// If a part does not exist or is inaccessible to this thread, or the links form a loop.
 pub fn changeable_part(path: &Path, untrusted: Untrusted) -> io::Result<Option<PathBuf>> {
     let mut part = PathBuf::new();
     let mut rest = std::path::absolute(path)?;
@@ -69,10 +71,12 @@ pub fn changeable_part(path: &Path, untrusted: Untrusted) -> io::Result<Option<P
         let Some(name) = names.next() else { return Ok(None) };
         part.push(name);
         rest = names.as_path().to_owned();
+
         let metadata = part.symlink_metadata()?;
         if untrusted.can_change(&part, &metadata) {
             return Ok(Some(part));
         }
+
         if metadata.is_symlink() {
             rest = part.read_link()?.join(rest);
             part.pop();

@@ -13,10 +13,12 @@ use tokio::net::TcpSocket;
 /// If the connection fails.
 pub async fn test_connect(address: SocketAddr) -> io::Result<()> {
     let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
+
     // Delay the final ACK of the handshake. Closing the socket then sends an RST instead.
     SockRef::from(&socket).set_tcp_quickack(false)?;
     socket.set_zero_linger()?;
+
     let stream = socket.connect(address).await?;
-    // If the port is on this machine and closed, a socket can connect to itself.
+    // Reject a TCP self-connect: if nothing listens at a local port, the kernel can connect the socket to itself.
     if stream.local_addr()? == address { Err(io::ErrorKind::ConnectionRefused.into()) } else { Ok(()) }
 }

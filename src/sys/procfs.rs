@@ -32,8 +32,8 @@ impl From<TcpNetEntry> for Socket {
     }
 }
 
-/// Returns the TCP sockets that listen on `port`. The kernel lists listening sockets first, so this stops at the first
-/// connection, however many there are.
+/// Returns the TCP sockets that listen on `port`. The kernel lists listening sockets first, so this stops reading at
+/// the first connection, and stays fast even with many connections.
 ///
 /// # Errors
 /// If `/proc` cannot be read.
@@ -42,17 +42,19 @@ pub fn tcp_listeners(port: u16) -> io::Result<Vec<Socket>> {
     Ok(entries.filter(|entry| entry.local_address.port() == port).map(Socket::from).collect())
 }
 
-/// Returns the IPv6 addresses of this machine that are unfit for DNS records: temporary (RFC 8981), deprecated, or not
-/// proven to be unique.
+/// Returns the IPv6 addresses of this machine that are unsuitable for DNS records: temporary (RFC 8981), deprecated, or
+/// without a successful duplicate address detection.
 #[must_use]
 pub fn unstable_ipv6_addresses() -> Vec<Ipv6Addr> {
     fs::read_to_string("/proc/net/if_inet6").unwrap_or_default().lines().filter_map(unstable_address).collect()
 }
 
-/// Parses a line with address, interface, prefix length, scope and flags, all hexadecimal.
+/// Parses a line of `/proc/net/if_inet6`, and returns its address if that is unstable. The columns are address,
+/// interface, prefix length, scope and flags, all hexadecimal.
 fn unstable_address(line: &str) -> Option<Ipv6Addr> {
     /// `IFA_F_TEMPORARY`, `IFA_F_DADFAILED`, `IFA_F_DEPRECATED` and `IFA_F_TENTATIVE` in `linux/if_addr.h`.
     const UNSTABLE: u32 = 0x01 | 0x08 | 0x20 | 0x40;
+
     let mut words = line.split_whitespace();
     let address = u128::from_str_radix(words.next()?, 16).ok()?;
     let flags = u32::from_str_radix(words.nth(3)?, 16).ok()?;
@@ -67,8 +69,8 @@ pub fn udp_listeners(port: u16) -> io::Result<Vec<Socket>> {
     Ok(entries_at("udp", port)?.filter(|entry| entry.state == TcpState::Close).map(Socket::from).collect())
 }
 
-/// Returns all TCP and UDP sockets with the local port `port`, including connections. Reads a line for each socket of the
-/// machine.
+/// Returns all TCP and UDP sockets with the local port `port`, including connections. This is slow on a busy machine,
+/// because it reads one line for each of its sockets.
 ///
 /// # Errors
 /// If `/proc` cannot be read.
@@ -76,8 +78,8 @@ pub fn sockets_at(port: u16) -> io::Result<Vec<Socket>> {
     Ok(entries_at("tcp", port)?.chain(entries_at("udp", port)?).map(Socket::from).collect())
 }
 
-/// Returns the socket at `own` that is connected to `peer`. `protocol` is `tcp` or `udp`. Reads a line for each socket of the
-/// machine.
+/// Returns the socket at `own` that is connected to `peer`, or `None` if there is none. `protocol` is `tcp` or `udp`.
+/// This is slow on a busy machine, because it reads one line for each of its sockets.
 ///
 /// # Errors
 /// If `/proc` cannot be read.
@@ -93,7 +95,7 @@ pub fn connected_socket(protocol: &str, own: SocketAddr, peer: SocketAddr) -> io
 /// Returns the lines of the IPv4 table and of the IPv6 table of `protocol`, without their headings.
 fn tables(protocol: &str) -> io::Result<impl Iterator<Item = impl Iterator<Item = String>>> {
     let ipv4 = File::open(format!("/proc/self/net/{protocol}"))?;
-    // A machine without IPv6 does not have this file.
+    // Ignore a missing IPv6 table: a machine without IPv6 does not have the file.
     let ipv6 = File::open(format!("/proc/self/net/{protocol}6")).ok();
     Ok([ipv4].into_iter().chain(ipv6).map(|file| BufReader::new(file).lines().skip(1).map_while(Result::ok)))
 }
@@ -104,7 +106,7 @@ fn listening(lines: impl Iterator<Item = String>) -> impl Iterator<Item = TcpNet
 }
 
 fn entries_at(protocol: &str, port: u16) -> io::Result<impl Iterator<Item = TcpNetEntry>> {
-    // Searching a line for the port is cheaper than parsing it.
+    // Search each line for the port as text first, which is cheaper than parsing it.
     let text = format!(":{port:04X} ");
     let lines = tables(protocol)?.flatten().filter(move |line| line.contains(&text));
     Ok(lines.filter_map(|line| parse(&line)).filter(move |entry| entry.local_address.port() == port))
@@ -112,7 +114,7 @@ fn entries_at(protocol: &str, port: u16) -> io::Result<impl Iterator<Item = TcpN
 
 /// Parses a line of a table. The tables for UDP have the same columns and states as those for TCP.
 fn parse(line: &str) -> Option<TcpNetEntry> {
-    // The parser takes a whole table, and skips its first line.
+    // Prepend an empty heading: the parser expects a whole table, and skips its first line.
     let table = format!("\n{line}");
     TcpNetEntries::from_buf_read(table.as_bytes(), procfs::current_system_info()).ok()?.0.pop()
 }
@@ -128,7 +130,8 @@ pub fn ephemeral_ports() -> Option<RangeInclusive<u16>> {
 /// Returns the number of open file descriptors of this process. `None` if `/proc` cannot be read.
 #[must_use]
 pub fn open_descriptors() -> Option<usize> {
-    // `procfs` counts too many before Linux 6.2. One descriptor is for reading the directory.
+    // Count the entries directly, because the crate `procfs` counts too many before Linux 6.2. Subtract the file
+    // descriptor that reads the directory.
     Some(fs::read_dir("/proc/self/fd").ok()?.count().saturating_sub(1))
 }
 
@@ -155,21 +158,24 @@ fn cgroup_memory_limit(groups: &[ProcessCGroup], mounts: &[MountInfo]) -> Option
             }
             _ => return None,
         };
-        // A container may have mounted only its own part of the hierarchy.
+
+        // Make the path relative to the mount's root: a container may have mounted only its own part of the hierarchy.
         let path = Path::new(&group.pathname).strip_prefix(&mount.root).ok()?;
         let files = path.ancestors().flat_map(|path| files.iter().map(move |file| path.join(file)));
-        // A file without a limit contains `max`.
+
+        // Skip files that contain no number: without a limit, a file contains `max`.
         files.filter_map(|file| fs::read_to_string(mount.mount_point.join(file)).ok()?.trim().parse().ok()).min()
     };
+
     mounts.iter().filter_map(limit_in).min()
 }
 
-/// Returns all processes that this one may see. Each item holds a file descriptor, so do not collect them.
+/// Returns all processes that are visible to this process. Each item holds a file descriptor, so do not collect them.
 pub fn processes() -> impl Iterator<Item = Process> {
     procfs::process::all_processes().into_iter().flatten().flatten().map(Process)
 }
 
-/// The process that has a socket. It is displayed as `nginx (process 12)`.
+/// The process that has a socket open. It is displayed as `nginx (process 12)`.
 #[derive(Debug)]
 pub struct SocketOwner {
     /// The name of the program.
@@ -194,7 +200,8 @@ impl std::fmt::Display for SocketOwner {
     }
 }
 
-/// A process. Each method reads `/proc` again, and returns an empty result if the process has ended or may not be read.
+/// A process. Each method reads `/proc` again, and returns an empty result if the process has exited or is
+/// inaccessible.
 #[derive(Debug)]
 pub struct Process(procfs::process::Process);
 
@@ -207,7 +214,7 @@ pub struct Stat {
     pub parent: u32,
     /// The id of the process group.
     pub group: u32,
-    /// Clock ticks from the start of the machine to that of the process.
+    /// The start time of the process, in clock ticks since the machine booted.
     pub started: u64,
 }
 
@@ -230,7 +237,8 @@ impl Process {
         self.0.pid.cast_unsigned()
     }
 
-    /// Returns the main facts. `None` also for a zombie: it has ended, and only waits to be reaped by its parent.
+    /// Reads `/proc/PID/stat`. Returns `None` if the process has exited, even if it is still a zombie that waits to be
+    /// reaped.
     #[must_use]
     pub fn stat(&self) -> Option<Stat> {
         let stat = self.0.stat().ok().filter(|stat| stat.state != 'Z')?;
@@ -291,9 +299,11 @@ impl Process {
         if sockets.is_empty() {
             return false;
         }
+
         let names: HashSet<PathBuf> =
             sockets.iter().map(|socket| format!("socket:[{}]", socket.inode).into()).collect();
-        // This is one system call for each descriptor. `procfs` makes four.
+
+        // Read the links directly, which takes one system call per file descriptor. The crate `procfs` makes four.
         let mut descriptors = fs::read_dir(format!("/proc/{}/fd", self.id())).into_iter().flatten().flatten();
         descriptors.any(|entry| fs::read_link(entry.path()).is_ok_and(|target| names.contains(&target)))
     }
@@ -321,15 +331,18 @@ mod tests {
         };
         fs::create_dir_all(directory.path().join("slice/unit")).unwrap();
         let version_2 = || limit(0, "/slice/unit", "/", "cgroup2 cgroup2 rw");
+
         write("slice/unit/memory.max", "max\n");
         assert_eq!(version_2(), None);
         write("slice/memory.max", "900\n");
         assert_eq!(version_2(), Some(900));
         write("slice/unit/memory.high", "800\n");
         assert_eq!(version_2(), Some(800));
+
         write("memory.limit_in_bytes", "700\n");
         assert_eq!(limit(4, "/docker/abc", "/docker/abc", "cgroup cgroup rw,memory"), Some(700));
         assert_eq!(limit(4, "/docker/abc", "/docker/abc", "cgroup cgroup rw,cpu"), None);
+
         assert!(memory_limit().is_some_and(|bytes| bytes > 1 << 20));
     }
 
@@ -349,6 +362,7 @@ mod tests {
             assert_eq!(read(LISTENER), Some(("127.0.0.1:8080".parse().unwrap(), TcpState::Listen, 4711)));
             assert_eq!(read(v6), Some(("[::1]:80".parse().unwrap(), TcpState::Listen, 4712)));
         }
+
         for line in ["", "  sl  local_address rem_address   st", "0: x:y z 0A 0 0 0 0 0 1", "0: 01:50 0 0A 0 0 0 0 0 1"]
         {
             assert_eq!(read(line), None, "{line}");
@@ -365,17 +379,19 @@ mod tests {
 
     #[test]
     fn connection_is_a_socket_but_no_listener() {
-        // No other test uses this address, so the port tells the sockets apart.
+        // Use an address of its own, so that no socket of another test has the same address and port.
         let listener = TcpListener::bind("127.0.0.72:0").unwrap();
         let address = listener.local_addr().unwrap();
         let _connection = (TcpStream::connect(address).unwrap(), listener.accept().unwrap());
+
         let inodes = |sockets: Vec<Socket>| -> HashSet<u64> {
             sockets.iter().filter(|socket| socket.address == address).map(|socket| socket.inode).collect()
         };
+
         let listeners = tcp_listeners(address.port()).unwrap();
         assert!(Process::current().unwrap().has_any(&listeners));
         assert_eq!(inodes(listeners).len(), 1);
-        // The kernel may skip a line while other sockets close.
+        // Retry, because the kernel may skip a line of its table while other sockets close.
         until("both sockets are listed", || inodes(sockets_at(address.port()).unwrap()).len() == 2);
     }
 
@@ -384,12 +400,14 @@ mod tests {
         let script = "trap '' USR1; read line";
         let mut child = Command::new("sh").args(["-c", script]).current_dir("/").stdin(Stdio::piped()).spawn().unwrap();
         let process = processes().find(|process| process.id() == child.id()).unwrap();
+
         until("the shell ignores USR1", || process.ignores_signal(rustix::process::Signal::USR1.as_raw()));
         assert!(!process.ignores_signal(rustix::process::Signal::USR2.as_raw()));
         assert_eq!(process.command_line(), ["sh", "-c", script]);
         assert_eq!(process.working_directory(), Some("/".into()));
         assert_eq!(process.stat().unwrap().parent, std::process::id());
         assert!(process.resident_bytes().unwrap() > 4096);
+
         child.kill().unwrap();
         until("the zombie counts as ended", || process.stat().is_none());
         child.wait().unwrap();

@@ -51,28 +51,31 @@ pub fn inherited_variables() -> Vec<(OsString, OsString)> {
     std::env::vars_os().filter(|(name, _)| !is_for_scrimp(name)).collect()
 }
 
-/// Runs a command without input, and keeps the first `kept_bytes` of each of its two outputs. Returns `None` if it has
-/// not ended within `limit`. It is then killed with its child processes, and so it is if the future is dropped.
+/// Runs a command without input, and keeps the first `kept_bytes` of its standard output and of its standard error.
+/// Returns `None` if it has not exited within `limit`. After that timeout, or if the future is dropped, the command is
+/// killed with its child processes.
 ///
 /// # Errors
 /// If the program cannot be started.
 pub async fn capture(command: &mut Command, limit: Duration, kept_bytes: usize) -> io::Result<Option<Output>> {
     command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut leader = GroupLeader(command.process_group(0).kill_on_drop(true).spawn()?);
+
     if let Ok(output) = tokio::time::timeout(limit, finish(&mut leader.0, kept_bytes)).await {
         return output.map(Some);
     }
+
     leader.kill_group();
     let _ = leader.0.wait().await;
     Ok(None)
 }
 
-/// A process with a process group of its own. If it is dropped before it has ended, the group is killed.
+/// A process with a process group of its own. Dropping it before it has exited kills the whole group.
 struct GroupLeader(Child);
 
 impl GroupLeader {
     fn kill_group(&self) {
-        // A process that was waited for has no id.
+        // Do nothing if the process has already been reaped: it then has no id, and its old one may have been reused.
         if let Some(group) = self.0.id().and_then(|id| i32::try_from(id).ok()).and_then(Pid::from_raw) {
             let _ = kill_process_group(group, Signal::KILL);
         }
@@ -85,7 +88,7 @@ impl Drop for GroupLeader {
     }
 }
 
-/// Reads the output until the program ends.
+/// Waits for the program to exit, and collects its output.
 async fn finish(child: &mut Child, kept_bytes: usize) -> io::Result<Output> {
     let stdout_pipe = child.stdout.take();
     let stderr_pipe = child.stderr.take();
@@ -99,6 +102,7 @@ async fn finish(child: &mut Child, kept_bytes: usize) -> io::Result<Output> {
                 read_some(stdout_pipe, &mut stdout, kept_bytes)
             );
         });
+
         tokio::select! {
             status = child.wait() => {
                 let _ = tokio::time::timeout(OUTPUT_GRACE, read).await;
@@ -107,12 +111,14 @@ async fn finish(child: &mut Child, kept_bytes: usize) -> io::Result<Output> {
             () = &mut read => child.wait().await?,
         }
     };
+
     Ok(Output { status, stdout, stderr })
 }
 
 /// Reads a pipe to its end, but keeps only the first `bytes_max` bytes.
 async fn read_some(pipe: Option<impl AsyncRead + Unpin>, kept: &mut Vec<u8>, bytes_max: usize) {
     let Some(mut pipe) = pipe else { return };
+
     let mut chunk = [0; 4096];
     while let Ok(length @ 1..) = pipe.read(&mut chunk).await {
         let free = bytes_max.saturating_sub(kept.len());
@@ -120,7 +126,7 @@ async fn read_some(pipe: Option<impl AsyncRead + Unpin>, kept: &mut Vec<u8>, byt
     }
 }
 
-/// Joins the lines of a text with `; ` and replaces control characters by spaces.
+/// Turns a program's output into one line: joins its lines with `; `, and replaces control characters with spaces.
 #[must_use]
 pub fn one_line(bytes: &[u8]) -> String {
     let text = String::from_utf8_lossy(bytes);

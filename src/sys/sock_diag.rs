@@ -1,8 +1,9 @@
-//! Asks the kernel about the TCP connections of this machine: their users, send queues and unanswered requests.
+//! Queries the kernel about this machine's TCP connections: their users, their send queues, and whether they wait for a
+//! response.
 //!
-//! nginx does not tell scrimp about its requests, and the proxy does not understand the protocols of TCP applications.
-//! But for each connection, the kernel knows when data was last sent and received. The program `ss` asks in the same way:
-//! see sock_diag(7).
+//! nginx does not report its requests to scrimp, and the proxy does not understand the protocols of TCP applications.
+//! But for each connection, the kernel knows when data was last sent and received. The program `ss` uses the same
+//! interface: see sock_diag(7).
 
 use std::collections::{HashMap, HashSet};
 use std::io::{self, Read as _};
@@ -33,19 +34,22 @@ const DELAY_FACTOR: u32 = 20;
 /// A summary of the activity on this machine's connections to one remote address.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Traffic {
-    /// When the data was sent that has waited longest for an answer. `None` if no connection waits.
+    /// The earliest time at which a connection last sent data and has had no response since. `None` if no connection
+    /// waits.
     pub oldest_wait: Option<Instant>,
-    /// When the newest data was sent that waits for an answer.
+    /// The latest time at which a connection sent data and has had no response since. `None` if no connection waits.
     pub newest_wait: Option<Instant>,
-    /// When data last came from the address.
+    /// When data last arrived from the address. `None` if no open connection has received any.
     pub heard: Option<Instant>,
 }
 
-/// The connections to some addresses, as the kernel last described them.
+/// The traffic to a set of addresses, cached from the last query of the kernel.
 #[derive(Debug, Default)]
 pub struct KernelSockets {
     traffic: HashMap<SocketAddr, Traffic>,
+    /// The earliest time for the next query.
     next_at: Option<Instant>,
+    /// Whether a query has failed, so that the warning is logged only once.
     has_failed: bool,
 }
 
@@ -61,12 +65,13 @@ impl KernelSockets {
         self.traffic.insert(address, traffic);
     }
 
-    /// Asks the kernel about the connections to these addresses, unless it was asked just before.
+    /// Queries the kernel for the connections to `addresses`. Does nothing if the last query was too recent.
     pub fn update(&mut self, addresses: impl Iterator<Item = SocketAddr>) {
         let began = Instant::now();
         if self.next_at.is_some_and(|next_at| began < next_at) {
             return;
         }
+
         let processor_time_before = processor_time();
         let addresses = addresses.map(plain).collect();
         match query_traffic(&addresses, began) {
@@ -80,7 +85,8 @@ impl KernelSockets {
             }
             Err(_) => {}
         }
-        // The time that other threads take on a busy machine does not count.
+
+        // Measure CPU time instead of elapsed time, so that other threads on a busy machine do not lengthen the delay.
         let took = processor_time().saturating_sub(processor_time_before);
         self.next_at = Some(Instant::now() + (took * DELAY_FACTOR).max(INTERVAL_MIN));
     }
@@ -88,6 +94,7 @@ impl KernelSockets {
 
 /// The netlink protocol of sock_diag(7), from `linux/netlink.h`.
 const NETLINK_SOCK_DIAG: i32 = 4;
+
 /// `INET_DIAG_NOCOOKIE` of `linux/inet_diag.h`: addresses and ports alone select the socket.
 const NO_COOKIE: [u8; 8] = [0xff; 8];
 
@@ -125,7 +132,7 @@ fn query_traffic(addresses: &HashSet<SocketAddr>, now: Instant) -> io::Result<Ha
 /// Returns how many bytes were written to a TCP connection that its peer has not acknowledged yet. `ss` calls this `Send-Q`.
 ///
 /// # Errors
-/// If the connection has ended, or the kernel refuses the request.
+/// If the connection is closed, or the kernel rejects the query.
 pub fn send_queue(own: SocketAddr, peer: SocketAddr) -> io::Result<usize> {
     let mut bytes = 0;
     find(IPPROTO_TCP, own, peer, |socket| bytes = socket.header.send_queue as usize)?;
@@ -137,19 +144,20 @@ pub fn send_queue(own: SocketAddr, peer: SocketAddr) -> io::Result<usize> {
 pub struct Unacknowledged {
     /// How often in a row the retransmission timer has expired.
     pub retransmissions: u8,
-    /// The present retransmission timeout. It has doubled each time, so it is about as long as all earlier ones together.
+    /// The current retransmission timeout. It doubles with each retransmission, so it is about as long as all earlier
+    /// ones together.
     pub timeout: Duration,
-    /// Time since data was last sent or sent again.
+    /// Time since data was last sent or retransmitted.
     pub since_sent: Duration,
     /// Time since the peer last acknowledged anything.
     pub since_ack: Duration,
 }
 
-/// Returns the state of the data that a TCP connection has sent, or `None` if the peer has acknowledged all of it. Data that
-/// waits because the peer does not read was not sent.
+/// Returns the state of the data that a TCP connection has sent, or `None` if the peer has acknowledged all of it. Data
+/// that waits in the send queue because the peer does not read has not been sent, and does not count.
 ///
 /// # Errors
-/// If the connection has ended, or the kernel refuses the request.
+/// If the connection is closed, or the kernel rejects the query.
 pub fn unacknowledged(own: SocketAddr, peer: SocketAddr) -> io::Result<Option<Unacknowledged>> {
     let mut found = None;
     list(&request_for_one(IPPROTO_TCP, own, peer, ExtensionFlags::INFO), |socket| {
@@ -166,8 +174,8 @@ pub fn unacknowledged(own: SocketAddr, peer: SocketAddr) -> io::Result<Option<Un
     Ok(found)
 }
 
-/// Returns the TCP sockets that listen on `port`. `/proc` serves only without the module `tcp_diag`, because each read of it
-/// walks the kernel's whole hash table of connections.
+/// Returns the TCP sockets that listen on `port`. Falls back to `/proc` only if the kernel lacks the module `tcp_diag`,
+/// because each read there walks the kernel's whole hash table of connections.
 ///
 /// # Errors
 /// If the sockets cannot be read.
@@ -175,6 +183,7 @@ pub fn tcp_listeners(port: u16) -> io::Result<Vec<procfs::Socket>> {
     if !can_find(IpProtocol::Tcp) {
         return procfs::tcp_listeners(port);
     }
+
     let mut sockets = Vec::new();
     for family in [AF_INET, AF_INET6] {
         let request = InetRequest {
@@ -200,14 +209,16 @@ pub fn tcp_listeners(port: u16) -> io::Result<Vec<procfs::Socket>> {
 /// Returns the user of the TCP socket that accepts connections to `address`, or `None` if there is none.
 #[must_use]
 pub fn user_of_listener(address: SocketAddr) -> Option<u32> {
+    // Look up a connection from port 0. None exists, so the kernel returns the listener that would accept it.
     let mut user = None;
-    // No connection comes from port 0, so the kernel names the listener. It skips one that is bound to an interface.
     let _ = find(IPPROTO_TCP, address, SocketAddr::new(address.ip(), 0), |socket| user = Some(socket.header.uid));
+
+    // That lookup misses a listener that is bound to an interface, so fall back to the list of all listeners.
     user.or_else(|| crate::peer::user_at(&tcp_listeners(address.port()).ok()?, address.ip()))
 }
 
-/// Returns the user of the socket at `client`, which is on this machine and connected to `server`. Returns `None` if there
-/// is no such socket, or if its process has closed it: the kernel then names root.
+/// Returns the user of the socket at `client`, which is on this machine and connected to `server`. Returns `None` if
+/// there is no such socket, or if no process has it open: the kernel would wrongly report root in that case.
 #[must_use]
 pub fn user_of_client(protocol: IpProtocol, client: SocketAddr, server: SocketAddr) -> Option<u32> {
     if !can_find(protocol) {
@@ -215,11 +226,14 @@ pub fn user_of_client(protocol: IpProtocol, client: SocketAddr, server: SocketAd
         let socket = procfs::connected_socket(table, client, server).ok()??;
         return (socket.inode != 0).then_some(socket.user);
     }
-    // For UDP, the kernel reads the addresses as those of a datagram that the socket receives.
+
+    // Swap the addresses for UDP: the kernel treats them as source and destination of a datagram that the socket
+    // receives.
     let (number, source, destination) = match protocol {
         IpProtocol::Tcp => (IPPROTO_TCP, client, server),
         IpProtocol::Udp => (IPPROTO_UDP, server, client),
     };
+
     let mut user = None;
     let result = find(number, source, destination, |socket| {
         // Compare the addresses: if the connection does not exist, the kernel returns a listener at the port instead.
@@ -230,17 +244,21 @@ pub fn user_of_client(protocol: IpProtocol, client: SocketAddr, server: SocketAd
     result.ok().and(user)
 }
 
-/// Whether the kernel has the module `tcp_diag` or `udp_diag`. Its absence gives the same error as a socket that is gone, so
-/// this asks once for a socket that exists. Reading `/proc` for each socket that is gone would let any user stall the node.
+/// Returns whether the kernel has the module `tcp_diag` or `udp_diag` for `protocol`.
+///
+/// A missing module causes the same error as a closed socket, so this tests once with a socket that is known to exist.
+/// Falling back to `/proc` after each such error instead would let any user stall the node with closed sockets.
 fn can_find(protocol: IpProtocol) -> bool {
     fn finds(protocol: u8, own: io::Result<SocketAddr>) -> bool {
         own.and_then(|own| find(protocol, own, own, |_| {})).is_ok()
     }
+
     const ANY_PORT: (Ipv4Addr, u16) = (Ipv4Addr::LOCALHOST, 0);
     static TCP: LazyLock<bool> =
         LazyLock::new(|| TcpListener::bind(ANY_PORT).is_ok_and(|socket| finds(IPPROTO_TCP, socket.local_addr())));
     static UDP: LazyLock<bool> =
         LazyLock::new(|| UdpSocket::bind(ANY_PORT).is_ok_and(|socket| finds(IPPROTO_UDP, socket.local_addr())));
+
     if protocol == IpProtocol::Tcp { *TCP } else { *UDP }
 }
 
@@ -261,15 +279,17 @@ fn request_for_one(protocol: u8, own: SocketAddr, peer: SocketAddr, extensions: 
         interface_id: 0,
         cookie: NO_COOKIE,
     };
+
     let family = if own.is_ipv4() { AF_INET } else { AF_INET6 };
     encode(InetRequest { family, protocol, extensions, states: StateFlags::all(), socket_id }, NLM_F_ACK)
 }
 
-/// Sends a request, and calls `found` for each socket in the answer.
+/// Sends a netlink request, and calls `found` for each socket in the response.
 fn list(request: &[u8], mut found: impl FnMut(&InetResponse)) -> io::Result<()> {
     let socket =
         Socket::new(Domain::from(i32::from(AF_NETLINK)), Type::DGRAM, Some(Protocol::from(NETLINK_SOCK_DIAG)))?;
-    // The kernel answers before `send` and `read` return.
+    // Never block: the kernel produces the response during the `send` and `read` calls, so there is nothing to wait
+    // for.
     socket.set_nonblocking(true)?;
     socket.send(request)?;
 
@@ -301,7 +321,7 @@ enum Side {
 
 /// Returns the request for all TCP connections to this remote port, or to any port for 0.
 fn request(family: u8, port: u16) -> Vec<u8> {
-    // The addresses are all zeros, which is the same for both families.
+    // Use the IPv4 wildcard for both families: it is encoded as all zeros, like that of IPv6.
     let socket_id = SocketId { destination_port: port, ..SocketId::new_v4() };
     let request = InetRequest {
         family,
@@ -317,6 +337,7 @@ fn encode(request: InetRequest, flags: u16) -> Vec<u8> {
     let mut message = NetlinkMessage::from(SockDiagMessage::InetRequest(request));
     message.header.flags = NLM_F_REQUEST | flags;
     message.finalize();
+
     let mut bytes = vec![0; message.buffer_len()];
     message.serialize(&mut bytes);
     bytes
@@ -353,12 +374,13 @@ struct Connection {
 }
 
 impl Connection {
-    /// Reads a socket of an answer. Returns `None` if it has no `struct tcp_info`.
+    /// Parses one socket of a netlink response. Returns `None` if it has no `struct tcp_info`.
     fn read(socket: &InetResponse) -> Option<Self> {
         let info = socket.nlas.iter().find_map(|attribute| match attribute {
             Nla::TcpInfo(info) => Some(info),
             _ => None,
         })?;
+
         Some(Self {
             to: address(socket, Side::Remote),
             since_sent: Duration::from_millis(info.last_data_sent.into()),
@@ -367,7 +389,8 @@ impl Connection {
         })
     }
 
-    /// Whether the last data has no answer. A new connection without any data also waits: some servers speak first.
+    /// Returns whether the data that was sent last has had no response. A connection that has never received anything
+    /// counts as waiting even if it has sent nothing, because some servers speak first.
     fn is_waiting(&self) -> bool {
         !self.has_received || self.since_sent < self.since_received
     }
@@ -409,20 +432,24 @@ mod tests {
         let address = listener.local_addr().unwrap();
         let traffic = || query_traffic(&HashSet::from([address]), Instant::now()).unwrap().remove(&address);
         assert_eq!(traffic(), None, "{ip}");
+
         let mut client = TcpStream::connect(address).unwrap();
         let mut server = listener.accept().unwrap().0;
         let before = Instant::now();
         client.write_all(b"question").unwrap();
         let asked = traffic().unwrap();
         assert!(asked.oldest_wait.is_some() && asked.heard.is_none(), "{asked:?}");
+
         std::thread::sleep(Duration::from_millis(50));
         server.write_all(b"answer").unwrap();
         client.read_exact(&mut [0; 6]).unwrap();
         let asking = Instant::now();
         let answered = traffic().unwrap();
-        // The kernel tells ages, so a time is too early by as much as the query takes.
+        // Correct for the duration of the query: the kernel reports ages, so the computed times are too early by up to
+        // that.
         let heard = answered.heard.map(|heard| heard + asking.elapsed());
         assert!(answered.oldest_wait.is_none() && heard > Some(before), "{answered:?}");
+
         std::thread::sleep(Duration::from_millis(50));
         client.write_all(b"question").unwrap();
         let again = traffic().unwrap();
@@ -447,6 +474,7 @@ mod tests {
         let (mut server, peer) = listener.accept().unwrap();
         let own = server.local_addr().unwrap();
         assert_eq!(send_queue(own, peer).unwrap(), 0, "{listen}");
+
         server.set_nonblocking(true).unwrap();
         let written: usize = std::iter::from_fn(|| server.write(&vec![0; 64 << 10]).ok()).sum();
         let queued = send_queue(own, peer).unwrap();

@@ -13,22 +13,23 @@ const BYTES_MAX: u64 = 16 * 1024 * 1024;
 /// Permissions of a state file. Other users have no access.
 const FILE_MODE: u32 = 0o640;
 
-/// The copy of an unreadable file is named `FILE.INODE.unreadable`.
+/// The extension of the backup that is kept of an unreadable file, which is named `FILE.INODE.unreadable`.
 const UNREADABLE: &str = "unreadable";
 
-/// A document in a file or a store. One that cannot be read is not the same as none.
+/// The result of reading a document from a file or a store. It distinguishes an unreadable document from a missing one.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Stored<T> {
-    /// There is none.
+    /// The document does not exist.
     Missing,
-    /// Its content.
+    /// The parsed content of the document.
     Read(T),
-    /// It exists, but cannot be used. The reason is like "it is damaged".
+    /// The document exists, but cannot be used. The string is the reason, such as "it is damaged".
     Unreadable(String),
 }
 
 impl<T> Stored<T> {
-    /// Returns the content. Use this only where the node can learn it again.
+    /// Returns the content, and treats an unreadable document like a missing one. Use this only for state that the node
+    /// can learn again.
     pub fn content(self) -> Option<T> {
         match self {
             Self::Read(content) => Some(content),
@@ -37,13 +38,13 @@ impl<T> Stored<T> {
     }
 }
 
-/// Where a node keeps state for its next start, also after a reboot. Several nodes can share the directory. It is
-/// created at the first write.
+/// The directory in which a node keeps state across restarts and reboots. Several nodes can share it. It is created at
+/// the first write.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StateDirectory {
     /// The directory.
     pub path: PathBuf,
-    /// The beginning of this node's file names, such as `default.backend`. No other node of the machine has it.
+    /// The prefix of this node's file names, such as `default.backend`. It is unique among the nodes of a machine.
     pub prefix: String,
 }
 
@@ -54,7 +55,7 @@ impl StateDirectory {
         StateFile(self.path.join(format!("{}.{kind}", self.prefix)))
     }
 
-    /// Returns the files of this node that were unreadable, each with the copy that has its bytes.
+    /// Returns the files of this node that were found unreadable, each with the path of its backup.
     #[must_use]
     pub fn unreadable_files(&self) -> Vec<(PathBuf, PathBuf)> {
         let paths = fs::read_dir(&self.path).into_iter().flatten().flatten().map(|entry| entry.path());
@@ -89,11 +90,13 @@ impl StateFile {
         &self.0
     }
 
-    /// Reads and parses the first 16 MiB of the file. The bytes of an unreadable one are kept: see
+    /// Reads and parses the first 16 MiB of the file. Keeps a backup of an unreadable file: see
     /// [`StateDirectory::unreadable_files`].
     pub fn load<T>(&self, parse: impl FnOnce(&str) -> Result<T, String>) -> Stored<T> {
         let stored = self.peek(parse);
-        // A hard link needs no disk space, and no write changes a file in place.
+
+        // Back up the file with a hard link, which works even on a full disk. Later writes cannot change the backup,
+        // because they replace the file instead of modifying it.
         if let Stored::Unreadable(reason) = &stored
             && let Ok(copy) = self.backup_path()
             && fs::hard_link(&self.0, &copy).is_ok()
@@ -103,8 +106,8 @@ impl StateFile {
         stored
     }
 
-    /// Like [`StateFile::load`], for a file of lines. A later version may add lines, so it is enough if one `is_known`.
-    /// Returns the whole lines, also those of a damaged file.
+    /// Like [`StateFile::load`], for a file of lines. A later version may add new kinds of lines, so the file is valid
+    /// if `is_known` accepts at least one. Returns all complete lines, even from a damaged file.
     pub fn load_lines(&self, is_known: impl Fn(&str) -> bool) -> String {
         let is_whole = |line: &&str| line.ends_with('\n') && !line.contains(['\0', char::REPLACEMENT_CHARACTER]);
         let stored = self.load(|text| {
@@ -119,7 +122,7 @@ impl StateFile {
         String::from_utf8_lossy(&bytes).split_inclusive('\n').filter(is_whole).collect()
     }
 
-    /// Like [`StateFile::load`], but changes nothing.
+    /// Like [`StateFile::load`], but creates no backup of an unreadable file.
     pub fn peek<T>(&self, parse: impl FnOnce(&str) -> Result<T, String>) -> Stored<T> {
         match self.bytes().and_then(|bytes| String::from_utf8(bytes).map_err(io::Error::other)) {
             Ok(text) => parse(&text).map_or_else(Stored::Unreadable, Stored::Read),
@@ -158,13 +161,15 @@ impl StateFile {
         write_atomic(&self.0, text.as_bytes(), FILE_MODE)
     }
 
-    /// Creates the directory. Moves a file away that this user may not read, because the kernel refuses a link to that.
+    /// Creates the directory. If this user may not read the current file, renames it to its backup path first, because
+    /// the kernel refuses a hard link to such a file.
     fn prepare_write(&self) -> io::Result<()> {
         let is_inaccessible =
             self.0.is_file() && File::open(&self.0).is_err_and(|error| error.kind() == ErrorKind::PermissionDenied);
         if is_inaccessible {
             fs::rename(&self.0, self.backup_path()?)?;
         }
+
         self.0.parent().map_or(Ok(()), create_directory)
     }
 }
@@ -180,17 +185,21 @@ pub fn write_atomic(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
         file.write_all(bytes)?;
         file.sync_all()
     })?;
+
+    // Sync the directory too, so that the rename survives a power failure.
     let directory = path.parent().filter(|directory| !directory.as_os_str().is_empty());
     File::open(directory.unwrap_or_else(|| Path::new(".")))?.sync_all()
 }
 
-/// Creates a hidden temporary file beside `path`, lets `fill` write it, and renames it to `path`.
+/// Creates a hidden temporary file next to `path`, lets `fill` write it, and renames it to `path`.
 fn replace(path: &Path, mode: u32, fill: impl FnOnce(&mut File) -> io::Result<()>) -> io::Result<()> {
     let name = path.file_name().ok_or(ErrorKind::InvalidInput)?.to_string_lossy();
-    // The name is random, so that two processes never write into one file.
+    // Use a random name, so that two processes never write to the same temporary file.
     let temporary = path.with_file_name(format!(".{name}.{:016x}.tmp", rand::random::<u64>()));
-    // `create_new` follows no symbolic link of another user.
+
+    // Use `create_new`, which does not follow a symbolic link that another user may have put there.
     let mut file = OpenOptions::new().write(true).create_new(true).mode(mode).open(&temporary)?;
+
     let result = fill(&mut file).and_then(|()| fs::rename(&temporary, path));
     if result.is_err() {
         let _ = fs::remove_file(&temporary);
@@ -209,11 +218,14 @@ mod tests {
         let file = state.file("numbers");
         let load = || file.load_lines(|line| line.parse::<u8>().is_ok());
         assert_eq!(load(), "");
+
         for (bytes, whole) in [(&b"\xff\n7\n"[..], "7\n"), (b"1\n2", "1\n"), (b"1\n\0\0\n", "1\n"), (b"x\n", "x\n")] {
             file.write("1\nnew\n");
             assert_eq!((load(), state.unreadable_files()), ("1\nnew\n".into(), Vec::new()));
+
             fs::write(file.path(), bytes).unwrap();
             assert_eq!([load(), load()], [whole; 2]);
+
             file.write("2\n");
             let [(original, copy)] = state.unreadable_files().try_into().unwrap();
             assert_eq!((&*original, &*fs::read(&copy).unwrap()), (file.path(), bytes));
@@ -228,7 +240,9 @@ mod tests {
         let other = directory.path().join("other");
         fs::write(&other, "other").unwrap();
         std::os::unix::fs::symlink(&other, &path).unwrap();
+
         write_atomic(&path, b"new", 0o660).unwrap();
+
         assert_eq!([&path, &other].map(|file| fs::read_to_string(file).unwrap()), ["new", "other"]);
         assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o660);
     }
@@ -238,6 +252,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("directory");
         fs::create_dir(&path).unwrap();
+
         assert!(write_atomic(&path, b"new", 0o600).is_err());
         assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 1);
     }

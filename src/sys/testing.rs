@@ -6,8 +6,8 @@ use crate::procfs::Process;
 
 /// Blocks until `condition` holds. Fails after 20 s.
 ///
-/// A test needs this to see that a dropped socket is closed. When another test starts a program, the child process
-/// has copies of all sockets until it calls `exec`.
+/// A test needs this, for example, to see that a dropped socket is closed. If another test is starting a program, the
+/// child process holds duplicates of all sockets until it calls `exec`.
 #[track_caller]
 pub fn until(what: &str, mut condition: impl FnMut() -> bool) {
     let start = Instant::now();
@@ -17,7 +17,7 @@ pub fn until(what: &str, mut condition: impl FnMut() -> bool) {
     }
 }
 
-/// Returns whether a process has ended. A zombie has ended too: it only waits to be reaped by its new parent.
+/// Returns whether a process has exited. A zombie counts as exited: it only waits to be reaped by its new parent.
 pub fn has_ended(process: i32) -> bool {
     Process::with_id(process.cast_unsigned()).and_then(|process| process.stat()).is_none()
 }

@@ -1,4 +1,4 @@
-//! Time helpers: RFC 3339 timestamps for reports, parsing of HTTP dates, and sleeping until an optional deadline.
+//! Time helpers: RFC 3339 timestamps for reports, CPU time and throttling, and sleeping until an optional deadline.
 
 use std::fmt;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -15,7 +15,7 @@ pub async fn sleep_until(deadline: Option<impl Into<Instant>>) {
     }
 }
 
-/// A time. In JSON it has the format of RFC 3339, without fractions of a second.
+/// A timestamp with a precision of one second. In JSON it has the format of RFC 3339.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct Time(SystemTime);
@@ -30,7 +30,8 @@ impl Time {
 
 impl From<SystemTime> for Time {
     fn from(time: SystemTime) -> Self {
-        // RFC 3339 ends with the year 9999. A clock that is so wrong must not cause an error.
+        // Clamp to the end of the year 9999, the last time that RFC 3339 can express, so that a wrong clock causes no
+        // error.
         const LAST: Duration = Duration::from_secs(253_402_300_799);
         let seconds = time.duration_since(UNIX_EPOCH).unwrap_or_default().min(LAST).as_secs();
         Self(UNIX_EPOCH + Duration::from_secs(seconds))
@@ -56,14 +57,14 @@ impl fmt::Display for Time {
     }
 }
 
-/// Returns how long this thread has run on a processor.
+/// Returns the CPU time that the calling thread has used.
 #[must_use]
 pub fn processor_time() -> Duration {
     clock_gettime(ClockId::ThreadCPUTime).try_into().unwrap_or_default()
 }
 
-/// Keeps a loop to a fifth of a processor. Its last round took the processor time `cost`, and ended at `ended`. The pause is at
-/// most `limit`, and a round of up to 5 ms has none.
+/// Throttles a loop to 20 % of a core. Its last iteration used the CPU time `cost` and finished at `ended`, so this
+/// sleeps until four times `cost` after that, but at most `limit`. An iteration of up to 5 ms causes no delay.
 pub async fn rest(cost: Duration, ended: std::time::Instant, limit: Duration) {
     if cost > Duration::from_millis(5) {
         sleep_until(Some(ended + limit.min(cost * 4))).await;

@@ -1,5 +1,5 @@
-//! The client side of TLS. [`Trust`] verifies servers. [`connect`] does not: it is for balancers whose answer itself proves
-//! that they belong to this cluster, and for applications of this machine.
+//! The client side of TLS. [`Trust`] verifies the server's certificate. [`connect`] does not: use it only for
+//! applications on this machine, and for balancers whose response itself proves that they belong to this cluster.
 
 use std::sync::Arc;
 
@@ -15,8 +15,8 @@ use tokio_rustls::rustls::{
     ClientConfig, DigitallySignedStruct, Error, InconsistentKeys, RootCertStore, SignatureScheme,
 };
 
-/// The CAs that a client trusts, and the certificate with which it authenticates. The default trusts no server, and is for
-/// clients that speak no TLS.
+/// The CAs that a client trusts, and the certificate with which it authenticates. The default trusts no server, and is
+/// meant for clients that do not use TLS.
 #[derive(Clone, PartialEq, Eq, Default)]
 pub struct Trust {
     /// The CAs that may sign a server's certificate.
@@ -33,7 +33,7 @@ impl Trust {
         Self { roots: rustls_native_certs::load_native_certs().certs, identity: None }
     }
 
-    /// Does the handshake with `host`, a name or an IP address, and verifies its certificate.
+    /// Performs the TLS handshake with `host`, a name or an IP address, and verifies its certificate.
     ///
     /// # Errors
     /// The host or the client certificate is not valid, or the handshake fails.
@@ -48,19 +48,21 @@ impl Trust {
             .with_safe_default_protocol_versions()
             .map_err(|error| error.to_string())?
             .with_root_certificates(roots);
+
         let Some((chain, key)) = self.identity.as_deref() else { return Ok(builder.with_no_client_auth()) };
         let unusable = |error| format!("cannot use the client certificate: {error}");
         let key = default_provider().key_provider.load_private_key(key.clone_key()).map_err(unusable)?;
         let pair = CertifiedKey::new(chain.clone(), key);
+
         match pair.keys_match() {
             Err(error @ Error::InconsistentKeys(InconsistentKeys::KeyMismatch)) => Err(unusable(error)),
-            // rustls cannot read a certificate of X.509 version 1, but the server may accept it.
+            // Ignore other errors: rustls cannot parse an X.509 version 1 certificate, but the server may accept it.
             _ => Ok(builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(pair)))),
         }
     }
 }
 
-/// Does the handshake as a client, with `host` as SNI. It accepts every certificate.
+/// Performs the TLS handshake as a client, with `host` as SNI. Accepts any certificate without verification.
 ///
 /// # Errors
 /// The host is neither a name nor an address, or the handshake fails.
@@ -68,7 +70,7 @@ pub async fn connect<S: AsyncRead + AsyncWrite + Unpin>(tcp: S, host: &str) -> R
     connect_with_alpn(tcp, host, None).await
 }
 
-/// Like [`connect`], and offers an application protocol such as `h2`.
+/// Like [`connect`], but also offers an application protocol such as `h2` through ALPN.
 ///
 /// # Errors
 /// As for [`connect`].

@@ -55,23 +55,28 @@ pub fn can_change_user() -> bool {
     capabilities(None).is_ok_and(|sets| sets.effective.contains(CapabilitySet::SETUID | CapabilitySet::SETGID))
 }
 
-/// Gives this thread the user and the groups, and no capabilities. With `is_real`, that user can send signals to the whole
-/// process from then on. Without, only the effective id changes, which lets the thread send signals as that user.
+/// Changes this thread's user and groups, and drops its capabilities.
+///
+/// With `is_real`, the real user id changes too, so that user can send signals to the whole process from then on.
+/// Otherwise only the effective id changes: the thread can signal that user's processes, but not the other way round.
 ///
 /// # Errors
 /// If this thread cannot change users.
 pub fn change_to(user: &User, groups: &[u32], is_real: bool) -> io::Result<()> {
     set_thread_groups(&groups.iter().map(|id| process::Gid::from_raw(*id)).collect::<Vec<_>>())?;
     set_thread_gid(process::Gid::from_raw(user.group))?;
+
     let effective = Uid::from_raw(user.id);
     let real = if is_real { effective } else { process::getuid() };
     set_thread_res_uid(real, effective, real)?;
-    // A change of the user resets this. That user must not attach a debugger to this thread.
+
+    // Keep the new user from attaching a debugger to this thread. Set this last, because changing the user resets it.
     process::set_dumpable_behavior(DumpableBehavior::NotDumpable)?;
     clear_capabilities()
 }
 
-/// Runs `work` on a thread of this user. The user can kill the process meanwhile, so this is only for commands.
+/// Runs `work` on a thread that has changed to `user`. That user can kill the whole process meanwhile, so use this only
+/// in CLI commands, and never in a node.
 ///
 /// # Errors
 /// If this thread cannot change users.
@@ -82,7 +87,7 @@ pub fn run_as<T: Send>(user: &User, groups: &[u32], work: impl FnOnce() -> T + S
 /// Runs `work` on a thread that has called [`drop_capabilities`].
 ///
 /// # Errors
-/// If the kernel refuses.
+/// If the thread cannot start, or the kernel refuses to drop its capabilities.
 pub fn run_unprivileged<T: Send>(work: impl FnOnce() -> T + Send) -> io::Result<T> {
     on_thread(|| drop_capabilities().map(|()| work()))
 }
@@ -96,18 +101,19 @@ fn on_thread<T: Send>(run: impl FnOnce() -> io::Result<T> + Send) -> io::Result<
     })
 }
 
-/// Drops all capabilities of this thread and of the threads and processes that it starts. Root keeps them: it would get
-/// them back with any program that it runs.
+/// Drops all capabilities of this thread, and so of the threads and processes that it starts later. Does nothing for
+/// root, which would regain them by executing any program.
 ///
 /// # Errors
-/// If the kernel refuses.
+/// If the kernel refuses to drop the capabilities.
 pub fn drop_capabilities() -> io::Result<()> {
-    // A filter for system calls may forbid `capset`.
+    // Skip the call if there is nothing to drop: a seccomp filter may forbid `capset`.
     let has_none = capabilities(None).is_ok_and(|sets| sets.permitted.is_empty());
     if has_none || process::geteuid().is_root() { Ok(()) } else { clear_capabilities() }
 }
 
-/// Clears the sets of this thread. The kernel then clears its ambient set too.
+/// Clears the effective, permitted and inheritable capabilities of this thread. The kernel then clears the ambient set
+/// too.
 fn clear_capabilities() -> io::Result<()> {
     let none = CapabilitySet::empty();
     Ok(set_capabilities(None, CapabilitySets { effective: none, permitted: none, inheritable: none })?)
@@ -126,8 +132,8 @@ pub fn groups_of(name: &str) -> Vec<u32> {
     list().into_iter().flatten().map(Gid::as_raw).collect()
 }
 
-/// Gives a file to the group `scrimp`, with these permissions. Does nothing if the group does not exist or this process may
-/// not do that.
+/// Changes the group of a file to `scrimp`, and its permissions to `mode`. Does nothing if the group does not exist, or
+/// this process may not change the file's group.
 pub fn share_with_group(path: &Path, mode: u32) {
     if group(GROUP).is_some_and(|group| chown(path, None, Some(group)).is_ok()) {
         let _ = fs::set_permissions(path, Permissions::from_mode(mode));

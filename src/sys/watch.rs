@@ -1,4 +1,5 @@
-//! Reads tokio `watch` channels without holding their locks, which prevents deadlocks, and sends only news.
+//! Helpers for tokio's `watch` channels: reading without holding the lock, which prevents deadlocks, and sending only
+//! changed values.
 
 use tokio::sync::watch::{Receiver, Sender};
 
@@ -10,7 +11,7 @@ pub trait Watched<T> {
     /// Returns the newest value.
     fn get(&self) -> T;
 
-    /// Returns the newest value. On a receiver, `changed` then waits for the next one.
+    /// Returns the newest value. A receiver also marks it as seen, so that `changed` waits for the next one.
     fn get_and_update(&mut self) -> T {
         self.get()
     }
@@ -34,7 +35,7 @@ impl<T: Clone> Watched<T> for Sender<T> {
     }
 }
 
-/// A `watch` sender that wakes its receivers only for news.
+/// A `watch` sender that wakes its receivers only if the value has changed.
 pub trait SendIfNew<T> {
     /// Sends `value`, unless it equals the last one.
     fn send_if_new(&self, value: T);
@@ -67,6 +68,7 @@ mod tests {
         let (sender, receiver) = watch::channel(1);
         sender.send_if_new(1);
         assert!(!receiver.has_changed().unwrap());
+
         sender.send_if_new(2);
         assert_eq!((receiver.has_changed().unwrap(), receiver.get()), (true, 2));
     }
@@ -75,6 +77,7 @@ mod tests {
     fn thread_may_read_twice_in_one_statement_while_another_sends() {
         let (sender, receiver) = watch::channel(0_u32);
         let (done, is_done) = mpsc::channel();
+
         thread::spawn(move || (1..=300_000).for_each(|next| _ = sender.send_replace(next)));
         thread::spawn(move || {
             while receiver.has_changed().is_ok() {
@@ -82,6 +85,7 @@ mod tests {
             }
             done.send(())
         });
+
         is_done.recv_timeout(Duration::from_secs(30)).expect("the two threads wait for each other");
     }
 }

@@ -1,4 +1,4 @@
-//! Finds the authoritative name servers of a name, and asks each of them directly.
+//! Finds the authoritative name servers of a name, and queries each of them directly.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -11,10 +11,12 @@ use tokio::time::timeout;
 
 use super::{DNS_PORT, Settings, host_name, name_servers, texts};
 
-/// Timeout for each step of [`Zone::find`]. It has at most 4 steps.
+/// Timeout for each of the at most 4 lookup steps of [`Zone::find`].
 const STEP_TIMEOUT: Duration = Duration::from_secs(3);
+
 /// Maximum number of NS records that are used. Large providers have 4 to 6.
 const HOSTS_MAX: usize = 8;
+
 /// Maximum number of addresses that are used for one name server.
 const ADDRESSES_MAX: usize = 4;
 
@@ -28,8 +30,8 @@ pub struct Zone {
 }
 
 impl Zone {
-    /// Finds the zone of `name`, within 12 s. `primary` is `HOST:PORT` of a server of the zone. It counts as a name
-    /// server, and is asked for the others before this machine's resolver is.
+    /// Finds the zone of `name` and its name servers, within 12 s. `primary` is `HOST:PORT` of a known server of the
+    /// zone. It counts as a name server, and is queried for the NS records before this machine's resolver.
     pub async fn find(name: &str, primary: Option<&str>) -> Self {
         let name = format!("{}.", name.trim_end_matches('.'));
         let mut servers = BTreeSet::new();
@@ -38,6 +40,8 @@ impl Zone {
         {
             servers.extend(addresses.take(ADDRESSES_MAX));
         }
+
+        // Query the primary if there is one, and then this machine's resolver (`None`).
         let primary = servers.first().copied();
         for source in primary.map(Some).into_iter().chain([None]) {
             let settings = Settings::new(source).await;
@@ -50,15 +54,18 @@ impl Zone {
             servers.extend(lookups.join_all().await.into_iter().flatten().flatten());
             return Self { name: zone, servers };
         }
+
         Self { name, servers }
     }
 
-    /// Returns whether `server` has a TXT record of `name` with `text`. Returns `None` if it does not answer within 3 s,
-    /// or does not serve this zone.
+    /// Returns whether `server` has a TXT record of `name` with `text`. Returns `None` if it does not respond within 3
+    /// s, or does not serve this zone.
     pub async fn has_text(&self, server: SocketAddr, name: &str, text: &str) -> Option<bool> {
         let mut settings = Settings::of_server(server);
-        // A resolver at this address would remember that the record is missing.
+        // Disable recursion. If the server is a recursive resolver, it would otherwise cache that the record is
+        // missing.
         settings.options.recursion_desired = false;
+
         let records = settings.lookup(name, RecordType::TXT).await.ok()?;
         if texts(&records).iter().any(|found| found == text) {
             return Some(true);
@@ -70,14 +77,15 @@ impl Zone {
     }
 }
 
-/// Returns the closest zone that has `name`, below the top level, and the names of its servers. `name` and the zone have
-/// a final dot.
+/// Returns the innermost zone that contains `name`, with the host names of its servers. Returns `None` if there is none
+/// below the top-level domain. Both `name` and the returned zone end with a dot.
 pub(super) async fn closest_zone(settings: &Settings, name: &str) -> Option<(String, Vec<String>)> {
     let mut zone = name;
     while let Some((_, parent)) = zone.split_once('.').filter(|(_, parent)| !parent.is_empty()) {
         let mut records = settings.lookup(zone, RecordType::NS).await.unwrap_or_default();
-        // A CNAME record leads to the servers of another zone.
+        // Ignore NS records of other names: if `zone` is a CNAME, the answer has the servers of its target.
         records.answers.retain(|record| host_name(&record.name).eq_ignore_ascii_case(zone.trim_end_matches('.')));
+
         let hosts = name_servers(&records);
         if !hosts.is_empty() {
             return Some((zone.to_owned(), hosts));
@@ -87,7 +95,8 @@ pub(super) async fn closest_zone(settings: &Settings, name: &str) -> Option<(Str
     None
 }
 
-/// Returns the addresses of a name server: those that `source` has, or else those that this machine finds.
+/// Returns the addresses of the name server `host`. Queries the server `source` first, and falls back to this machine's
+/// resolver.
 async fn addresses(host: String, source: Option<SocketAddr>) -> Vec<SocketAddr> {
     let mut found = Vec::new();
     if let Some(source) = source {
@@ -97,6 +106,7 @@ async fn addresses(host: String, source: Option<SocketAddr>) -> Vec<SocketAddr> 
             found.extend(ips.map(|ip| SocketAddr::new(ip, DNS_PORT)));
         }
     }
+
     if found.is_empty() {
         found.extend(lookup_host((host.as_str(), DNS_PORT)).await.into_iter().flatten());
     }
