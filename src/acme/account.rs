@@ -65,13 +65,14 @@ pub(super) async fn open(
         let account = Account::builder_with_http(http).create_from_key(key, directory.to_owned()).await;
         return account.map(|(account, _)| account);
     }
-    let urls = client.get(directory).await.ok_or_else(|| broken("cannot read the directory of the CA"))?;
-    let registry = Registry { client, urls };
-    let id = match registry.find(keys).await? {
+
+    let urls = client.get(directory).await.ok_or_else(|| protocol_error("cannot read the directory of the CA"))?;
+    let api = AccountApi { client, urls };
+    let id = match api.find(keys).await? {
         Some(id) => id,
-        None => match registry.move_from(old, keys).await? {
+        None => match api.move_from(old, keys).await? {
             Some(id) => id,
-            None => registry.create(keys, binding).await?,
+            None => api.create(keys, binding).await?,
         },
     };
     Account::builder_with_http(http).from_parts(id, keys.account(), directory.to_owned()).await
@@ -85,8 +86,11 @@ pub(super) async fn revoke(client: Client, directory: &str, certificate: &Manage
     let urls = client.get(directory).await.ok_or("cannot read the directory of the CA")?;
     let leaf = certificate.chain.first().ok_or("its chain is empty")?;
     let payload = json!({ "certificate": BASE64_URL_SAFE_NO_PAD.encode(leaf), "reason": KEY_COMPROMISE });
-    let (registry, signer) = (Registry { client, urls }, json!({ "jwk": jwk(&certificate.key) }));
-    let Err(error) = registry.post("revokeCert", &certificate.key, &signer, &payload).await else { return Ok(()) };
+
+    let api = AccountApi { client, urls };
+    let signer = json!({ "jwk": jwk(&certificate.key) });
+    let Err(error) = api.post("revokeCert", &certificate.key, &signer, &payload).await else { return Ok(()) };
+
     match refused(&error) {
         Some(refused) if refused.kind == "alreadyRevoked" => Ok(()),
         // The CA's message may be long or hold control characters.
@@ -96,15 +100,15 @@ pub(super) async fn revoke(client: Client, directory: &str, certificate: &Manage
 }
 
 /// A client for the account endpoints of one CA.
-struct Registry {
+struct AccountApi {
     client: Client,
     /// The CA's ACME directory.
     urls: Value,
 }
 
-impl Registry {
+impl AccountApi {
     fn url(&self, name: &str) -> Result<&str, Error> {
-        self.urls[name].as_str().ok_or_else(|| broken("the directory of the CA is incomplete"))
+        self.urls[name].as_str().ok_or_else(|| protocol_error("the directory of the CA is incomplete"))
     }
 
     /// Returns the URL of the account that has this key.
@@ -117,21 +121,22 @@ impl Registry {
     }
 
     async fn create(&self, keys: &Keys, binding: Option<&Binding>) -> Result<String, Error> {
-        let mut wanted = json!({ "termsOfServiceAgreed": true });
+        let mut payload = json!({ "termsOfServiceAgreed": true });
         if let Some(binding) = binding {
             let header = json!({ "alg": "HS256", "kid": binding.id, "url": self.url("newAccount")? });
             let key = hmac::Key::new(hmac::HMAC_SHA256, &binding.key);
             let sign = |text: &[u8]| Ok(hmac::sign(&key, text).as_ref().to_vec());
-            wanted["externalAccountBinding"] = signed(&header, &jwk(&keys.account()), sign)?;
+            payload["externalAccountBinding"] = signed(&header, &jwk(&keys.account()), sign)?;
         }
-        self.register(keys, &wanted).await
+
+        self.register(keys, &payload).await
     }
 
     async fn register(&self, keys: &Keys, payload: &Value) -> Result<String, Error> {
         let key = keys.account();
         let headers = self.post("newAccount", &key, &json!({ "jwk": jwk(&key) }), payload).await?;
         let id = headers.get(LOCATION).and_then(|id| id.to_str().ok());
-        id.map(str::to_owned).ok_or_else(|| broken("the CA does not name the account"))
+        id.map(str::to_owned).ok_or_else(|| protocol_error("the CA returned no account URL"))
     }
 
     /// Moves the account of an old key to the new one (key rollover, RFC 8555, 7.3.5). Returns `None` if no old key has
@@ -139,9 +144,11 @@ impl Registry {
     async fn move_from(&self, old: &[Arc<Keys>], new: &Keys) -> Result<Option<String>, Error> {
         for keys in old {
             let Some(id) = self.find(keys).await? else { continue };
-            let (old_key, new_key) = (keys.account(), new.account());
+
+            let old_key = keys.account();
+            let new_key = new.account();
             let header = json!({ "alg": "ES256", "jwk": jwk(&new_key), "url": self.url("keyChange")? });
-            let change = signed(&header, &json!({ "account": id, "oldKey": jwk(&old_key) }), with(&new_key))?;
+            let change = signed(&header, &json!({ "account": id, "oldKey": jwk(&old_key) }), signer_for(&new_key))?;
             if let Err(error) = self.post("keyChange", &old_key, &json!({ "kid": id }), &change).await {
                 // Another balancer may have been faster.
                 return self.find(new).await?.ok_or(error).map(Some);
@@ -162,32 +169,38 @@ impl Registry {
     ) -> Result<HeaderMap, Error> {
         let url = self.url(name)?;
         for _ in 0..NONCES_MAX {
-            let ask = Request::head(self.url("newNonce")?).header(USER_AGENT, "scrimp").body(BodyWrapper::default())?;
-            let answer = self.client.request(ask).await?;
-            let nonce = answer.parts.headers.get("replay-nonce").and_then(|nonce| nonce.to_str().ok());
-            let nonce = nonce.ok_or_else(|| broken("the CA gives no nonce"))?;
+            let request =
+                Request::head(self.url("newNonce")?).header(USER_AGENT, "scrimp").body(BodyWrapper::default())?;
+            let response = self.client.request(request).await?;
+            let nonce = response.parts.headers.get("replay-nonce").and_then(|nonce| nonce.to_str().ok());
+            let nonce = nonce.ok_or_else(|| protocol_error("the CA gives no nonce"))?;
+
             let mut header = json!({ "alg": "ES256", "url": url, "nonce": nonce });
             for (field, value) in signer.as_object().into_iter().flatten() {
                 header[field] = value.clone();
             }
-            let body = signed(&header, payload, with(key))?.to_string();
+
+            let body = signed(&header, payload, signer_for(key))?.to_string();
             let request = Request::post(url).header(USER_AGENT, "scrimp").header(CONTENT_TYPE, "application/jose+json");
-            let answer = self.client.request(request.body(BodyWrapper::from(body.into_bytes()))?).await?;
-            // `Client` has already turned every error response except `badNonce` into an `Err`.
-            if answer.parts.status != StatusCode::BAD_REQUEST {
-                return Ok(answer.parts.headers);
+            let response = self.client.request(request.body(BodyWrapper::from(body.into_bytes()))?).await?;
+
+            // Status 400 can only mean `badNonce`, which is retried: `Client` turns all other error responses into an
+            // `Err`.
+            if response.parts.status != StatusCode::BAD_REQUEST {
+                return Ok(response.parts.headers);
             }
         }
-        Err(broken("the CA accepts no nonce"))
+
+        Err(protocol_error("the CA accepts no nonce"))
     }
 }
 
-fn broken(what: &'static str) -> Error {
+fn protocol_error(what: &'static str) -> Error {
     Error::Other(what.into())
 }
 
-/// Returns a function that signs with a key.
-fn with(key: &PrivatePkcs8KeyDer<'_>) -> impl Fn(&[u8]) -> Result<Vec<u8>, Error> {
+/// Returns a function that signs bytes with `key` (ES256).
+fn signer_for(key: &PrivatePkcs8KeyDer<'_>) -> impl Fn(&[u8]) -> Result<Vec<u8>, Error> {
     let pair = EcdsaKeyPair::from_pkcs8(&ECDSA_P256_SHA256_FIXED_SIGNING, key.secret_pkcs8_der());
     move |text| {
         let pair = pair.as_ref().map_err(|_| Error::Crypto)?;

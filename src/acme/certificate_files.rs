@@ -41,8 +41,10 @@ pub struct Snapshot {
 impl Snapshot {
     /// Reads the files. Call it before the proxy or the generator loads them, so that no change is missed.
     pub async fn take(certificates: &[Certificate], backend_tls: &BackendTls) -> Self {
-        let files = certificates.iter().flat_map(|one| [&one.chain, &one.key]).chain(&backend_tls.ca);
-        Self::read(files.cloned().collect(), certificates.iter().map(|one| one.chain.clone()).collect()).await
+        let files =
+            certificates.iter().flat_map(|certificate| [&certificate.chain, &certificate.key]).chain(&backend_tls.ca);
+        let chains = certificates.iter().map(|certificate| certificate.chain.clone());
+        Self::read(files.cloned().collect(), chains.collect()).await
     }
 
     /// Reads the same files again.
@@ -107,19 +109,24 @@ impl Watcher {
         let mut last = tried.stamps.clone();
         loop {
             tokio::time::sleep(POLL_INTERVAL).await;
-            let present = self.loaded.take_again().await;
-            self.publish(&present);
+            let current = self.loaded.take_again().await;
+            self.publish(&current);
+
+            let is_stable = current.stamps == last;
+            let has_changed = current.stamps != tried.stamps;
             let is_retry_due = self.refused.as_ref().is_some_and(|(_, retry_at)| *retry_at <= Instant::now());
-            if present.stamps == last && (present.stamps != tried.stamps || is_retry_due) {
-                return present;
+            if is_stable && (has_changed || is_retry_due) {
+                return current;
             }
-            last = present.stamps;
+            last = current.stamps;
         }
     }
 
     /// Records that the files are in use.
     pub fn set_loaded(&mut self, files: Snapshot) {
-        (self.loaded, self.refused) = (files, None);
+        self.loaded = files;
+        self.refused = None;
+
         CERTIFICATE_CHANGE.clear();
         self.publish(&self.loaded);
     }
@@ -132,17 +139,21 @@ impl Watcher {
         CERTIFICATE_CHANGE.set([problem.logged_again_with_text()]);
     }
 
-    /// Publishes the reports and problems. The text of a certificate that expires soon changes daily, so it is logged daily.
-    fn publish(&self, present: &Snapshot) {
-        let (now, unknown) = (SystemTime::now(), Chain::new());
-        let pairs = self.loaded.chains.iter().zip(&present.chains);
-        let reports = pairs.map(|((file, loaded), (_, present))| {
+    /// Publishes the reports and problems. The message about a certificate that expires soon changes daily, so it is
+    /// logged daily.
+    fn publish(&self, current: &Snapshot) {
+        let now = SystemTime::now();
+        let unknown = Chain::new();
+
+        let pairs = self.loaded.chains.iter().zip(&current.chains);
+        let reports = pairs.map(|((file, loaded), (_, on_disk))| {
             if self.is_generating {
-                // nginx may load the file at any time, and as root. This process may lack the permission.
-                let present = present.as_ref().unwrap_or(&unknown);
-                report(file, present, Ok(present), now)
+                // Report the chain on disk, because nginx may load it at any time. An unreadable file is no problem:
+                // nginx reads it as root, while this process may lack the permission.
+                let on_disk = on_disk.as_ref().unwrap_or(&unknown);
+                report(file, on_disk, Ok(on_disk), now)
             } else {
-                report(file, loaded.as_ref().unwrap_or(&unknown), present.as_ref(), now)
+                report(file, loaded.as_ref().unwrap_or(&unknown), on_disk.as_ref(), now)
             }
         });
         let reports: Vec<CertificateReport> = reports.collect();
@@ -193,12 +204,15 @@ mod tests {
 
     #[test]
     fn certificate_is_a_problem_from_14_days_before_its_end() {
-        let (file, error) = (Path::new("/shop.pem"), "cannot read it".to_owned());
+        let file = Path::new("/shop.pem");
+        let error = "cannot read it".to_owned();
         let problem = |loaded: &Chain, chain: Result<&Chain, &String>, after: u32| {
             let report = report(file, loaded, chain, SystemTime::now() + DAY * after);
             Some(report.problem? + &report.remedy.map(|remedy| format!(": {remedy}")).unwrap_or_default())
         };
-        let (long, short) = (chain(60), chain(13));
+        let long = chain(60);
+        let short = chain(13);
+
         assert_eq!(problem(&long, Ok(&long), 0), None);
         assert_eq!(problem(&long, Ok(&short), 0), None, "the new file may still be loaded");
         assert_eq!(problem(&long, Err(&error), 0), Some(error.clone()));

@@ -17,7 +17,7 @@ use super::keys::{Keys, public_key_of};
 
 /// An expired certificate is evicted once any certificate's `notBefore` is 30 days past its `notAfter`. The rule reads
 /// no clock, so a wrong clock evicts nothing, and all balancers evict the same certificates.
-const KEPT_AFTER_END: Duration = Duration::from_secs(30 * 24 * 3600);
+const KEPT_AFTER_EXPIRY: Duration = Duration::from_secs(30 * 24 * 3600);
 
 /// Number of deleted cluster keys that are remembered for the account.
 const DELETED_KEYS_MAX: usize = 4;
@@ -95,7 +95,7 @@ pub(super) struct Chains {
     /// The keys that were deleted while this process ran, the newest first. They prove nothing. But the account may still
     /// have one of them, and with it a thief could get certificates.
     deleted_keys: Vec<Arc<Keys>>,
-    all: BTreeMap<CertificateName, Held>,
+    current: BTreeMap<CertificateName, Held>,
     /// The certificates that a newer one has replaced, and that may still be valid. A change of the key revokes them.
     replaced: BTreeMap<DocumentDigest, Held>,
     /// The certificates that this process has revoked. A store may still have them.
@@ -128,8 +128,11 @@ impl Held {
     /// between the configured CA and another one, the dates decide only if the lifetimes do not overlap. Between two CAs,
     /// an expired certificate always loses to a valid one. Only this rule reads the clock, which may be wrong.
     fn is_better_than(&self, other: &Self, now: SystemTime) -> bool {
-        let (mine, theirs) = (&self.managed, &other.managed);
-        let (is_valid, is_other_valid) = (now <= mine.not_after, now <= theirs.not_after);
+        let mine = &self.managed;
+        let theirs = &other.managed;
+
+        let is_valid = now <= mine.not_after;
+        let is_other_valid = now <= theirs.not_after;
         if self.other_ca != other.other_ca && is_valid != is_other_valid {
             return is_valid;
         }
@@ -144,7 +147,7 @@ impl Held {
 
 impl fmt::Debug for Chains {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_set().entries(self.all.keys()).finish()
+        f.debug_set().entries(self.current.keys()).finish()
     }
 }
 
@@ -155,7 +158,7 @@ impl Chains {
 
     /// Replaces the keys. Existing certificates stay in use.
     pub(super) fn set_keys(&mut self, keys: Vec<Arc<Keys>>) {
-        for held in self.all.values_mut().chain(self.replaced.values_mut()) {
+        for held in self.current.values_mut().chain(self.replaced.values_mut()) {
             let issued: Option<Issued> = wire::decode(&held.document);
             held.is_old = !issued.is_some_and(|issued| keys.first().is_some_and(|keys| issued.is_from(keys)));
         }
@@ -171,7 +174,9 @@ impl Chains {
     /// # Errors
     /// If the certificate is not for its name, does not have the derived key, or does not come from this cluster.
     pub(super) fn add(&mut self, issued: &Issued, now: SystemTime) -> Result<bool, ChainError> {
-        let at = self.keys.iter().position(|keys| issued.is_from(keys)).ok_or(ChainError::Unproven)?;
+        let position = self.keys.iter().position(|keys| issued.is_from(keys)).ok_or(ChainError::Unproven)?;
+        let keys = &self.keys[position];
+
         let Issued { name, authority, order, chain, .. } = issued;
         let chain = certificate::read_chain(chain.as_bytes()).ok_or(ChainError::Unreadable)?;
         let leaf = chain.first().ok_or(ChainError::Unreadable)?;
@@ -183,13 +188,15 @@ impl Chains {
         if !is_for_name {
             return Err(ChainError::OtherName);
         }
-        let key = self.keys[at].certificate(order);
+
+        let key = keys.certificate(order);
         if !certificate::has_public_key(leaf, &public_key_of(&key)) {
             return Err(ChainError::OtherKey);
         }
-        let newest = self.all.values().map(|held| held.managed.not_before).max();
-        let is_over = newest.is_some_and(|newest| newest > not_after + KEPT_AFTER_END);
-        if is_over {
+
+        let newest = self.current.values().map(|held| held.managed.not_before).max();
+        let is_long_expired = newest.is_some_and(|newest| newest > not_after + KEPT_AFTER_EXPIRY);
+        if is_long_expired {
             return Ok(false);
         }
         let document = wire::encode(issued);
@@ -198,18 +205,22 @@ impl Chains {
         }
         let managed = ManagedCertificate { name: name.clone(), chain, key, not_before, not_after };
         let held = Held {
-            is_old: at > 0,
-            other_ca: (authority != self.keys[at].authority()).then(|| authority.clone()),
+            is_old: position > 0,
+            other_ca: (authority != keys.authority()).then(|| authority.clone()),
             digest: digest_of(&document),
             document: document.into(),
             managed: Arc::new(managed),
         };
-        if self.all.get(name).is_some_and(|last| !held.is_better_than(last, now)) {
+
+        if self.current.get(name).is_some_and(|last| !held.is_better_than(last, now)) {
             self.retire(held);
             return Ok(false);
         }
-        self.all.insert(name.clone(), held).into_iter().for_each(|last| self.retire(last));
-        self.all.retain(|_, held| not_before <= held.managed.not_after + KEPT_AFTER_END);
+
+        if let Some(previous) = self.current.insert(name.clone(), held) {
+            self.retire(previous);
+        }
+        self.current.retain(|_, held| not_before <= held.managed.not_after + KEPT_AFTER_EXPIRY);
         self.replaced.retain(|_, held| not_before <= held.managed.not_after);
         Ok(true)
     }
@@ -217,14 +228,14 @@ impl Chains {
     /// Keeps a certificate that is not in use, unless it is revoked or has expired before its successor began.
     fn retire(&mut self, old: Held) {
         let is_successor = |new: &Held| new.digest != old.digest && new.managed.not_before <= old.managed.not_after;
-        if self.all.get(&old.managed.name).is_some_and(is_successor) && !self.revoked.contains(&old.digest) {
+        if self.current.get(&old.managed.name).is_some_and(is_successor) && !self.revoked.contains(&old.digest) {
             self.replaced.insert(old.digest, old);
         }
     }
 
     /// Returns the certificates from an old key whose name now has one from the new key.
     pub(super) fn to_revoke(&self) -> impl Iterator<Item = (DocumentDigest, &Arc<ManagedCertificate>)> {
-        let is_due = |old: &&Held| old.is_old && self.all.get(&old.managed.name).is_some_and(|new| !new.is_old);
+        let is_due = |old: &&Held| old.is_old && self.current.get(&old.managed.name).is_some_and(|new| !new.is_old);
         self.replaced.values().filter(is_due).map(|old| (old.digest, &old.managed))
     }
 
@@ -236,12 +247,12 @@ impl Chains {
 
     /// Whether the certificate in use for a name comes from an old key.
     pub(super) fn has_old_key(&self, name: &CertificateName) -> bool {
-        self.all.get(name).is_some_and(|held| held.is_old)
+        self.current.get(name).is_some_and(|held| held.is_old)
     }
 
     /// Whether the certificate in use for a name comes from another CA than the configured one.
     pub(super) fn has_other_ca(&self, name: &CertificateName) -> bool {
-        self.all.get(name).is_some_and(|held| held.other_ca.is_some())
+        self.current.get(name).is_some_and(|held| held.other_ca.is_some())
     }
 
     /// Returns the directory of the CA that has issued a replaced certificate. `None` if it is the configured one.
@@ -266,39 +277,44 @@ impl Chains {
 
     /// Returns all certificates with their keys, sorted by name.
     pub(super) fn certificates(&self) -> Vec<Arc<ManagedCertificate>> {
-        self.all.values().map(|held| Arc::clone(&held.managed)).collect()
+        self.current.values().map(|held| Arc::clone(&held.managed)).collect()
     }
 
     /// Returns each name with `notBefore`, `notAfter`, and whether it fits the configuration.
     pub(super) fn dates(&self) -> impl Iterator<Item = (&CertificateName, SystemTime, SystemTime, Fit)> {
-        self.all.iter().map(|(name, held)| (name, held.managed.not_before, held.managed.not_after, held.fit()))
+        self.current.iter().map(|(name, held)| (name, held.managed.not_before, held.managed.not_after, held.fit()))
     }
 
     /// Returns a digest that changes with the certificates.
     pub(super) fn digest(&self) -> DocumentDigest {
-        digest_of(&self.all.values().chain(self.replaced.values()).flat_map(|held| held.digest).collect::<Vec<u8>>())
+        digest_of(
+            &self.current.values().chain(self.replaced.values()).flat_map(|held| held.digest).collect::<Vec<u8>>(),
+        )
     }
 
     /// Returns the leaf certificate of a name.
     pub(super) fn leaf(&self, name: &CertificateName) -> Option<CertificateDer<'static>> {
-        self.all.get(name)?.managed.chain.first().cloned()
+        self.current.get(name)?.managed.chain.first().cloned()
     }
 
     /// Serializes the certificates as JSON for a certificate store, with the replaced ones as far as they fit.
     pub(super) fn object(&self) -> Vec<u8> {
-        // The JSON is a little longer than the documents.
-        let mut bytes: usize = self.all.values().map(|held| held.document.len()).sum();
+        // Fill only 3/4 of the size limit, because the JSON is a little longer than the binary documents that are
+        // counted.
+        let mut bytes: usize = self.current.values().map(|held| held.document.len()).sum();
         let replaced = self.replaced.values().take_while(|held| {
             bytes += held.document.len();
             bytes < COLLECTED_BYTES_MAX / 4 * 3
         });
-        let certificates = self.all.values().chain(replaced).filter_map(|held| wire::decode(&held.document)).collect();
+
+        let certificates =
+            self.current.values().chain(replaced).filter_map(|held| wire::decode(&held.document)).collect();
         serde_json::to_vec(&Object { version: 1, certificates }).unwrap_or_default()
     }
 
     /// Returns a certificate's `notBefore`, and the digest and bytes of the document that other balancers fetch.
     pub(super) fn document(&self, name: &CertificateName) -> Option<(SystemTime, DocumentDigest, &Arc<[u8]>)> {
-        self.all.get(name).map(|held| (held.managed.not_before, held.digest, &held.document))
+        self.current.get(name).map(|held| (held.managed.not_before, held.digest, &held.document))
     }
 }
 
@@ -340,7 +356,8 @@ mod tests {
     #[test]
     fn certificate_of_the_configured_ca_wins_unless_it_is_long_over() {
         const STAGING: &str = "https://staging.example/directory";
-        let (own, other) = (keys(1), Keys::new(&ClusterKey([1; 32]), &"test".parse().unwrap(), STAGING));
+        let own = keys(1);
+        let other = Keys::new(&ClusterKey([1; 32]), &"test".parse().unwrap(), STAGING);
         let mut chains = Chains::new(vec![Arc::clone(&own)]);
         let staged = issue(&other, "a.de", "a.de", 100);
         let relabelled = Issued { authority: own.authority().to_owned(), ..staged.clone() };
@@ -360,7 +377,9 @@ mod tests {
     #[test]
     fn expired_certificate_of_the_configured_ca_loses_to_a_valid_one() {
         let other = Keys::new(&ClusterKey([1; 32]), &"test".parse().unwrap(), "https://other.example/directory");
-        let (expired, valid) = (issue(&keys(1), "a.de", "a.de", 0), issue(&other, "a.de", "a.de", 50));
+        let expired = issue(&keys(1), "a.de", "a.de", 0);
+        let valid = issue(&other, "a.de", "a.de", 50);
+
         for order in [[&expired, &valid], [&valid, &expired]] {
             let mut chains = Chains::new(vec![keys(1)]);
             assert!(order.into_iter().all(|issued| chains.add(issued, start() + days(100)).is_ok()));
@@ -414,7 +433,8 @@ mod tests {
 
     #[test]
     fn certificate_with_an_old_key_is_used_and_marked() {
-        let (old, new) = (keys(1), keys(2));
+        let old = keys(1);
+        let new = keys(2);
         let mut chains = Chains::new(vec![Arc::clone(&old)]);
         assert_eq!(chains.add(&issue(&old, "a.de", "a.de", 1), start()), Ok(true));
         chains.set_keys(vec![Arc::clone(&new), Arc::clone(&old)]);
@@ -429,7 +449,8 @@ mod tests {
 
     #[test]
     fn all_valid_certificates_of_an_old_key_are_revoked_once_even_after_a_restart() {
-        let (old, new) = (keys(1), keys(2));
+        let old = keys(1);
+        let new = keys(2);
         let mut chains = Chains::new(vec![Arc::clone(&old)]);
         let issued = [0, 60, 120].map(|day| issue(&old, "a.de", "a.de", day));
         issued.iter().for_each(|issued| assert_eq!(chains.add(issued, start()), Ok(true)));

@@ -41,7 +41,11 @@ impl Client {
     pub(super) async fn get(&self, url: &str) -> Option<serde_json::Value> {
         let request = Request::get(url).body(BodyWrapper::default()).ok()?;
         let response = self.exchange(request).await.ok()?;
-        response.status().is_success().then(|| serde_json::from_slice(response.body()).ok())?
+        if !response.status().is_success() {
+            return None;
+        }
+
+        serde_json::from_slice(response.body()).ok()
     }
 
     async fn exchange(
@@ -59,7 +63,8 @@ impl Client {
 
 /// Returns the `Date` header of a response, or the local time if it has none.
 fn ca_date(headers: &HeaderMap) -> CaDate {
-    let (instant, clock) = (Instant::now(), SystemTime::now());
+    let instant = Instant::now();
+    let clock = SystemTime::now();
     let date = headers.get(DATE).and_then(|date| parse_http_date(date.to_str().ok()?).ok());
     CaDate { date: date.unwrap_or(clock), instant, clock }
 }
@@ -101,7 +106,9 @@ impl HttpClient for Client {
     ) -> Pin<Box<dyn Future<Output = Result<BytesResponse, Error>> + Send>> {
         let client = self.clone();
         Box::pin(async move {
-            check(client.exchange(request).await.map_err(|error| Error::Other(Box::new(RequestFailed(error))))?)
+            let response =
+                client.exchange(request).await.map_err(|error| Error::Other(Box::new(RequestFailed(error))))?;
+            check(response)
         })
     }
 }

@@ -51,7 +51,8 @@ mod tests {
     #[test]
     fn date_comes_from_the_authority_until_the_clock_jumps() {
         let day = Duration::from_secs(24 * 3600);
-        let (start, wrong) = (Instant::now(), SystemTime::UNIX_EPOCH + day);
+        let start = Instant::now();
+        let wrong = SystemTime::UNIX_EPOCH + day;
         let date = SystemTime::UNIX_EPOCH + 20_000 * day;
         let ca_date = Some(CaDate { date, instant: start, clock: wrong });
         let at = |passed: Duration, clock: SystemTime| {

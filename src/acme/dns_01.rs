@@ -33,9 +33,11 @@ use crate::order::OrderError;
 const ORDER_CALLS: u32 = 8;
 /// How long it is remembered whether the token has the zone of a domain.
 const ZONE_LIFETIME: Duration = Duration::from_secs(600);
-/// Minimum pause of [`Dns01::is_known_zone`] after the provider has failed.
-const ZONE_PAUSE: Duration = Duration::from_secs(60);
-/// Time for removing values when the process stops. The next process removes the rest.
+
+/// Minimum time for which [`Dns01::is_known_zone`] makes no lookup after the provider has failed.
+const ZONE_BACKOFF: Duration = Duration::from_secs(60);
+
+/// Timeout for removing TXT values when the process stops. The next process removes the rest.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The DNS provider of one version of the settings.
@@ -108,15 +110,21 @@ impl Dns01 {
         let has_changed = old.as_ref().map(|old| &old.settings) != settings.as_ref();
         if has_changed {
             *self.provider.lock() = settings.map(|settings| {
-                let dns = Dns::new(settings.clone());
-                let (zones, paused_until) = (Mutex::default(), Mutex::default());
-                Arc::new(Provider { settings, dns, zones, paused_until, replaced: CancellationToken::new() })
+                Arc::new(Provider {
+                    dns: Dns::new(settings.clone()),
+                    settings,
+                    zones: Mutex::default(),
+                    paused_until: Mutex::default(),
+                    replaced: CancellationToken::new(),
+                })
             });
-            old.inspect(|old| old.replaced.cancel());
-        } else if let Some(same) = old {
-            // The file may have a new token.
-            same.zones.lock().clear();
-            *same.paused_until.lock() = None;
+            if let Some(old) = old {
+                old.replaced.cancel();
+            }
+        } else if let Some(provider) = old {
+            // The token file may have a new API token even if the settings are equal, so forget the cached lookups.
+            provider.zones.lock().clear();
+            *provider.paused_until.lock() = None;
         }
         self.ledger.lock().recheck_now(Instant::now());
         self.wake.notify_one();
@@ -136,11 +144,13 @@ impl Dns01 {
         if let Some((has_zone, _)) = known {
             return Ok(has_zone);
         }
-        let ask = async {
+
+        let lookup = async {
             self.wait_for_turn(1).await;
             provider.dns.zone(domain).await
         };
-        let has_zone = provider.run(ask).await?.is_some();
+        let has_zone = provider.run(lookup).await?.is_some();
+
         provider.zones.lock().insert(domain.clone(), (has_zone, Instant::now() + ZONE_LIFETIME));
         Ok(has_zone)
     }
@@ -152,9 +162,12 @@ impl Dns01 {
             return false;
         }
         self.has_zone(domain).await.unwrap_or_else(|error| {
-            let (now, pause) = (Instant::now(), error.retry_after.unwrap_or_default().max(ZONE_PAUSE));
-            let last = provider.paused_until.lock().replace(now + pause);
-            if last.is_none_or(|until| until + ZONE_LIFETIME < now) {
+            let now = Instant::now();
+            let backoff = error.retry_after.unwrap_or_default().max(ZONE_BACKOFF);
+            let last = provider.paused_until.lock().replace(now + backoff);
+
+            let is_new_outage = last.is_none_or(|until| until + ZONE_LIFETIME < now);
+            if is_new_outage {
                 warn!("cannot find the DNS zone of {domain}: {}", error.reason);
             }
             false
@@ -177,8 +190,13 @@ impl Dns01 {
             self.wait_for_turn(ORDER_CALLS).await;
             let sweeping = self.sweeping.lock().await;
             self.ledger.lock().claim(domain, Arc::clone(&provider), Instant::now());
-            let (shared, provider) = (Arc::clone(&self), Arc::clone(&provider));
-            let claim = Claim { shared, provider, domain: domain.clone(), nonce: fastrand::u32(..), published: None };
+            let claim = Claim {
+                shared: Arc::clone(&self),
+                provider: Arc::clone(&provider),
+                domain: domain.clone(),
+                nonce: fastrand::u32(..),
+                published: None,
+            };
             self.save();
             drop(sweeping);
             claim.add_mark("").await?;
@@ -212,9 +230,12 @@ impl Dns01 {
                 self.save();
                 continue;
             };
-            // A reload may have replaced a token that no longer works.
-            let successor = self.provider().filter(|_| error.kind == ErrorKind::Refused);
-            if self.ledger.lock().failed(&domain, successor, Instant::now()) == 1 {
+
+            // If the provider rejects the old API token, retry with the current settings: a reload may have replaced
+            // it.
+            let successor = if error.kind == ErrorKind::Refused { self.provider() } else { None };
+            let failures = self.ledger.lock().failed(&domain, successor, Instant::now());
+            if failures == 1 {
                 warn!("cannot clean up the {}, and will retry: {error}", RecordSet::Challenges(domain));
             }
             self.save();
@@ -309,16 +330,17 @@ mod tests {
 
     use super::*;
     use crate::choose_validation;
-    use crate::finding::{Answer, DomainCheck, History};
+    use crate::finding::{DomainCheck, History, ProbeResult};
 
     #[tokio::test]
     async fn failing_provider_leaves_the_finding_of_a_domain() {
         let state = StateDirectory { path: "/nonexistent".into(), prefix: "test".to_owned() };
         let dns_01 = Dns01::new(&"test".parse().unwrap(), state.file("challenges"));
         let provider = DnsProvider::Hosted(&Service::ALL[0], TokenFile("/nonexistent/token".into()));
-        dns_01.set_settings(Some(DnsSettings { provider, ttl: ZONE_PAUSE }));
-        let answers = vec![([203, 0, 113, 1].into(), Answer::Other(404))];
-        let finding = DomainCheck { answers, ..DomainCheck::default() };
+        dns_01.set_settings(Some(DnsSettings { provider, ttl: ZONE_BACKOFF }));
+
+        let probes = vec![([203, 0, 113, 1].into(), ProbeResult::Other(404))];
+        let finding = DomainCheck { probes, ..DomainCheck::default() };
         let history = History { is_failure_lasting: true, is_provider_usable: true };
         for (name, expected) in [("shop.de", Some(&finding)), ("*.shop.de", None)] {
             let chosen = choose_validation(&name.parse().unwrap(), &dns_01, ready(finding.clone()), history).await;

@@ -20,7 +20,7 @@ use tokio::net::{TcpStream, lookup_host};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use super::finding::{Answer, DomainCheck};
+use super::finding::{DomainCheck, ProbeResult};
 use super::redirects::TlsCheck;
 use crate::dns_record::Record;
 use crate::reason::Reason;
@@ -71,41 +71,50 @@ pub(super) async fn check_domain(
     };
     let mut tasks = JoinSet::new();
     for address in addresses {
-        let (host, thumbprint) = (host.clone(), thumbprint.to_owned());
-        tasks.spawn(async move {
-            if needs_public && !is_public(address) {
-                return (address, Answer::Private);
-            }
-            let over_http = timeout(RESPONSE_TIMEOUT, probe_over_http(&host, address, &thumbprint));
-            let late = |_| Err(format!("no answer within {} s", RESPONSE_TIMEOUT.as_secs()));
-            let (answer, over_tls) = match over_http.await.unwrap_or_else(late) {
-                // The CA follows redirects, as a proxy in front may send them.
-                Ok(Answer::Other(status @ 300..400)) => (Answer::Other(status), Answer::Ours),
-                Ok(answer) => return (address, answer),
-                // If port 80 is closed, the CA can use TLS-ALPN-01.
-                Err(reason) => (Answer::Unreachable(reason), Answer::OursOverTls),
-            };
-            match timeout(RESPONSE_TIMEOUT, probe_over_tls(&host, address, &thumbprint)).await {
-                Ok(Ok(Answer::Ours)) => (address, over_tls),
-                _ => (address, answer),
-            }
-        });
+        let host = host.clone();
+        let thumbprint = thumbprint.to_owned();
+        tasks.spawn(async move { (address, probe_address(&host, address, &thumbprint, needs_public).await) });
     }
-    let mut answers = tasks.join_all().await;
-    answers.sort_by_key(|(address, _)| *address);
+
+    let mut probes = tasks.join_all().await;
+    probes.sort_by_key(|(address, _)| *address);
+
     let lacks_record = match record {
         Some(record) => !has_record(record).await,
         None => false,
     };
-    DomainCheck { answers, lacks_record, ..DomainCheck::default() }
+
+    DomainCheck { probes, lacks_record, ..DomainCheck::default() }
 }
 
-async fn probe_over_http(host: &str, address: IpAddr, thumbprint: &str) -> Result<Answer, String> {
+/// Probes one address on port 80. If that port is closed or redirects, probes port 443 too.
+async fn probe_address(host: &str, address: IpAddr, thumbprint: &str, needs_public: bool) -> ProbeResult {
+    if needs_public && !is_public(address) {
+        return ProbeResult::Private;
+    }
+
+    let over_http = timeout(RESPONSE_TIMEOUT, probe_over_http(host, address, thumbprint));
+    let timed_out = |_| Err(format!("no answer within {} s", RESPONSE_TIMEOUT.as_secs()));
+    let (if_tls_works, otherwise) = match over_http.await.unwrap_or_else(timed_out) {
+        // A proxy in front of the balancers may redirect to HTTPS. The CA follows the redirect, so HTTP-01 still works.
+        Ok(ProbeResult::Other(status @ 300..400)) => (ProbeResult::Ours, ProbeResult::Other(status)),
+        Ok(result) => return result,
+        // If port 80 is closed, the CA can use TLS-ALPN-01.
+        Err(reason) => (ProbeResult::OursOverTls, ProbeResult::Unreachable(reason)),
+    };
+
+    match timeout(RESPONSE_TIMEOUT, probe_over_tls(host, address, thumbprint)).await {
+        Ok(Ok(ProbeResult::Ours)) => if_tls_works,
+        _ => otherwise,
+    }
+}
+
+async fn probe_over_http(host: &str, address: IpAddr, thumbprint: &str) -> Result<ProbeResult, String> {
     let stream = TcpStream::connect((address, CHALLENGE_PORT)).await.map_err(|error| error.to_string())?;
     probe(stream, host, thumbprint).await
 }
 
-async fn probe_over_tls(host: &str, address: IpAddr, thumbprint: &str) -> Result<Answer, String> {
+async fn probe_over_tls(host: &str, address: IpAddr, thumbprint: &str) -> Result<ProbeResult, String> {
     let stream = TcpStream::connect((address, HTTPS_PORT.get())).await.map_err(|error| error.to_string())?;
     probe(tls_client::connect(stream, host).await?, host, thumbprint).await
 }
@@ -115,7 +124,7 @@ async fn probe(
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
     host: &str,
     thumbprint: &str,
-) -> Result<Answer, String> {
+) -> Result<ProbeResult, String> {
     let token = format!("{}{:016x}", Managed::CHECK_TOKEN, fastrand::u64(..));
     let host = if host.contains(':') { format!("[{host}]") } else { host.to_owned() };
     let request = Request::get(format!("/.well-known/acme-challenge/{token}"))
@@ -129,7 +138,7 @@ async fn probe(
     let body = response.into_body().read(BODY_BYTES_MAX).await.unwrap_or_default();
     let expected = format!("{token}.{thumbprint}");
     let is_ours = status == 200 && body.trim_ascii() == expected.as_bytes();
-    Ok(if is_ours { Answer::Ours } else { Answer::Other(status) })
+    Ok(if is_ours { ProbeResult::Ours } else { ProbeResult::Other(status) })
 }
 
 /// Checks whether each address of a name serves this certificate on port 443. If `needs_public`, private addresses
@@ -143,38 +152,49 @@ pub(super) async fn check_tls(
     let Ok(addresses) = resolve(&host).await else { return TlsCheck::Unreachable };
     let mut tasks = JoinSet::new();
     for address in addresses {
-        let (host, certificate) = (host.clone(), certificate.clone());
-        tasks.spawn(async move {
-            if needs_public && !is_public(address) {
-                return TlsCheck::Uncertain(format!("{host} points to {address} here, which is not on the internet"));
-            }
-            match timeout(RESPONSE_TIMEOUT, leaf_at(&host, address))
-                .await
-                .unwrap_or_else(|_| Err("no answer".to_owned()))
-            {
-                Ok(leaf) if leaf != certificate => TlsCheck::Uncertain(format!(
-                    "{address} shows another certificate, perhaps that of a CDN, which can redirect by itself"
-                )),
-                Ok(_) => TlsCheck::Secure,
-                Err(error) if answers(address).await => {
-                    let text = format!("{host} at {address} does not answer on port 443 ({error})");
-                    TlsCheck::Closed(Reason::new(text).with_remedy("open the port, or remove the address from the DNS"))
-                }
-                Err(_) => TlsCheck::Unreachable,
-            }
-        });
+        let host = host.clone();
+        let certificate = certificate.clone();
+        tasks.spawn(async move { check_tls_at(&host, address, &certificate, needs_public).await });
     }
-    let all = tasks.join_all().await;
-    // An address that is down fails HTTP and HTTPS alike, so it does not speak against a redirect.
+    let results = tasks.join_all().await;
+
+    // The worst result counts. But an address that is down fails HTTP and HTTPS alike, so it does not prevent a
+    // redirect.
     let rank = |result: &TlsCheck| match result {
         TlsCheck::Unreachable => 0,
         TlsCheck::Secure => 1,
         TlsCheck::Uncertain(_) => 2,
         TlsCheck::Closed(_) => 3,
     };
-    all.into_iter().max_by_key(rank).unwrap_or(TlsCheck::Unreachable)
+    results.into_iter().max_by_key(rank).unwrap_or(TlsCheck::Unreachable)
 }
 
+/// Checks whether one address serves `certificate` on port 443.
+async fn check_tls_at(
+    host: &str,
+    address: IpAddr,
+    certificate: &CertificateDer<'static>,
+    needs_public: bool,
+) -> TlsCheck {
+    if needs_public && !is_public(address) {
+        return TlsCheck::Uncertain(format!("{host} points to {address} here, which is not on the internet"));
+    }
+
+    let leaf = timeout(RESPONSE_TIMEOUT, leaf_at(host, address)).await;
+    match leaf.unwrap_or_else(|_| Err("no answer".to_owned())) {
+        Ok(leaf) if leaf != *certificate => TlsCheck::Uncertain(format!(
+            "{address} shows another certificate, perhaps that of a CDN, which can redirect by itself"
+        )),
+        Ok(_) => TlsCheck::Secure,
+        Err(error) if is_port_80_open(address).await => {
+            let text = format!("{host} at {address} does not answer on port 443 ({error})");
+            TlsCheck::Closed(Reason::new(text).with_remedy("open the port, or remove the address from the DNS"))
+        }
+        Err(_) => TlsCheck::Unreachable,
+    }
+}
+
+/// Returns the leaf certificate that `address` serves for `host` on port 443.
 async fn leaf_at(host: &str, address: IpAddr) -> Result<CertificateDer<'static>, String> {
     let stream = TcpStream::connect((address, HTTPS_PORT.get())).await.map_err(|error| error.to_string())?;
     let stream = tls_client::connect(stream, host).await?;
@@ -183,6 +203,6 @@ async fn leaf_at(host: &str, address: IpAddr) -> Result<CertificateDer<'static>,
 }
 
 /// Whether port 80 accepts connections.
-async fn answers(address: IpAddr) -> bool {
+async fn is_port_80_open(address: IpAddr) -> bool {
     matches!(timeout(RESPONSE_TIMEOUT, TcpStream::connect((address, CHALLENGE_PORT))).await, Ok(Ok(_)))
 }

@@ -53,8 +53,8 @@ pub(super) type Others = BTreeMap<NodeId, (DocumentDigest, Arc<Index>)>;
 /// The digests of this balancer's open challenges: all of TLS-ALPN-01, and those of HTTP-01 for `lb.https.pass-challenges`.
 pub(super) type Challenges = BTreeMap<CertificateName, [u8; 32]>;
 
-/// Whether all other balancers answer the challenge with this digest.
-pub(super) fn is_answered(others: &Others, digest: &[u8; 32]) -> bool {
+/// Whether all other balancers have confirmed that they can respond to the challenge with this digest.
+pub(super) fn is_confirmed_by_all(others: &Others, digest: &[u8; 32]) -> bool {
     others.values().all(|(_, index)| index.answered.contains(digest))
 }
 
@@ -100,18 +100,24 @@ impl Inbox {
     pub fn read(&self, index: &[u8]) -> Result<(Index, Vec<DocumentDigest>), String> {
         let index: Index = wire::decode(index).ok_or("the index is malformed")?;
         let chains = self.chains.get();
-        // Within the same second, a certificate with the new key is the newer one. The dates of another CA say nothing.
-        let is_newer = |name: &CertificateName, not_before: u64, digest: DocumentDigest| {
-            chains.document(name).is_none_or(|(mine, held, _)| {
-                let is_later = (seconds(mine), !chains.has_old_key(name)) < (not_before, true);
-                held != digest && (is_later || chains.has_other_ca(name))
-            })
+
+        let is_wanted = |name: &CertificateName, not_before: u64, digest: DocumentDigest| {
+            let Some((own_not_before, own_digest, _)) = chains.document(name) else { return true };
+            // Dates have whole seconds. On a tie, fetch the certificate if ours has the old key: it may have the new
+            // one.
+            let is_later = (seconds(own_not_before), !chains.has_old_key(name)) < (not_before, true);
+            // If ours is from another CA, fetch any different certificate: the dates of two CAs cannot be compared.
+            own_digest != digest && (is_later || chains.has_other_ca(name))
         };
-        let wanted = index.entries.iter().filter_map(|entry| Some((&entry.name, entry.certificate?)));
-        let wanted = wanted
-            .filter(|(name, (not_before, digest))| is_newer(name, *not_before, *digest))
-            .map(|(_, (_, digest))| digest);
-        let wanted = wanted.collect();
+
+        let mut wanted = Vec::new();
+        for entry in &index.entries {
+            if let Some((not_before, digest)) = entry.certificate
+                && is_wanted(&entry.name, not_before, digest)
+            {
+                wanted.push(digest);
+            }
+        }
         Ok((index, wanted))
     }
 
@@ -178,7 +184,9 @@ impl Inbox {
 
     /// Records the index of another balancer, after its certificates were added.
     pub fn note(&self, node: NodeId, digest: DocumentDigest, index: Index) {
-        self.others.send_modify(|others| drop(Arc::make_mut(others).insert(node, (digest, Arc::new(index)))));
+        self.others.send_modify(|others| {
+            Arc::make_mut(others).insert(node, (digest, Arc::new(index)));
+        });
     }
 }
 

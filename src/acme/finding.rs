@@ -11,8 +11,8 @@ use crate::reason::Reason;
 /// The result of probing each address of a name.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct DomainCheck {
-    /// The answers, sorted by address.
-    pub(super) answers: Vec<(IpAddr, Answer)>,
+    /// The result of the probe of each address, sorted by address.
+    pub(super) probes: Vec<(IpAddr, ProbeResult)>,
     /// Why the name could not be resolved.
     pub(super) dns_error: Option<String>,
     /// Whether the TXT record that a wildcard needs is missing.
@@ -32,8 +32,8 @@ pub(super) struct History {
 
 /// The answer at one address.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Answer {
-    /// A balancer of this cluster has answered.
+pub(super) enum ProbeResult {
+    /// A balancer of this cluster has responded.
     Ours,
     /// A balancer of this cluster has answered over TLS, but not on port 80.
     OursOverTls,
@@ -49,24 +49,24 @@ impl DomainCheck {
     /// Whether the CA can validate the name: it reaches a balancer of this cluster, and finds the record for a
     /// wildcard. An unreachable address does not prevent that, because the CA may choose another one.
     pub(super) fn is_ready(&self) -> bool {
-        let is_wrong = |answer: &Answer| matches!(answer, Answer::Other(_) | Answer::Private);
-        self.uses_dns_01
-            || !self.lacks_record && self.reaches_us() && !self.answers.iter().any(|(_, answer)| is_wrong(answer))
+        let is_wrong = |result: &ProbeResult| matches!(result, ProbeResult::Other(_) | ProbeResult::Private);
+        let points_here = self.reaches_us() && !self.probes.iter().any(|(_, result)| is_wrong(result));
+        self.uses_dns_01 || (points_here && !self.lacks_record)
     }
 
     /// Whether any address is part of the internet, or the name needs none.
     pub(super) fn is_public(&self) -> bool {
-        self.uses_dns_01 || self.answers.iter().any(|(_, answer)| *answer != Answer::Private)
+        self.uses_dns_01 || self.probes.iter().any(|(_, result)| *result != ProbeResult::Private)
     }
 
     /// Whether a balancer of this cluster has answered at any address.
     pub(super) fn reaches_us(&self) -> bool {
-        self.answers.iter().any(|(_, answer)| matches!(answer, Answer::Ours | Answer::OursOverTls))
+        self.probes.iter().any(|(_, result)| matches!(result, ProbeResult::Ours | ProbeResult::OursOverTls))
     }
 
     /// Whether the order must use TLS-ALPN-01, because port 80 is closed.
     pub(super) fn needs_tls(&self) -> bool {
-        self.answers.iter().any(|(_, answer)| *answer == Answer::OursOverTls)
+        self.probes.iter().any(|(_, result)| *result == ProbeResult::OursOverTls)
     }
 
     /// Whether port 80 cannot validate the name, so that `dns-01` should. If the provider fails, TLS-ALPN-01 gets a turn.
@@ -76,17 +76,17 @@ impl DomainCheck {
 
     /// Returns the addresses of the name.
     pub(super) fn addresses(&self) -> Vec<IpAddr> {
-        self.answers.iter().map(|(address, _)| *address).collect()
+        self.probes.iter().map(|(address, _)| *address).collect()
     }
 
     /// Whether an address does not answer.
     pub(super) fn has_unreachable(&self) -> bool {
-        self.answers.iter().any(|(_, answer)| matches!(answer, Answer::Unreachable(_)))
+        self.probes.iter().any(|(_, result)| matches!(result, ProbeResult::Unreachable(_)))
     }
 
     /// Whether an address answers, but not as a balancer of this cluster.
     pub(super) fn has_other(&self) -> bool {
-        self.answers.iter().any(|(_, answer)| matches!(answer, Answer::Other(_)))
+        self.probes.iter().any(|(_, result)| matches!(result, ProbeResult::Other(_)))
     }
 
     /// Describes the first address that does not point to this cluster, or the lack of addresses.
@@ -95,12 +95,13 @@ impl DomainCheck {
             let text = format!("{name} has no address in the DNS ({error})");
             return Some(Reason::new(text).with_remedy("add a record that points to the balancers"));
         }
-        let wrong = self.answers.iter().find_map(|(address, answer)| wrong(name, *address, answer));
-        wrong.or_else(|| self.answers.iter().find_map(|(address, answer)| self.unreachable(name, *address, answer)))
+
+        let wrong = self.probes.iter().find_map(|(address, result)| wrong(name, *address, result));
+        wrong.or_else(|| self.probes.iter().find_map(|(address, result)| self.unreachable(name, *address, result)))
     }
 
-    fn unreachable(&self, name: &CertificateName, address: IpAddr, answer: &Answer) -> Option<Reason> {
-        let Answer::Unreachable(error) = answer else { return None };
+    fn unreachable(&self, name: &CertificateName, address: IpAddr, result: &ProbeResult) -> Option<Reason> {
+        let ProbeResult::Unreachable(error) = result else { return None };
         Some(if self.reaches_us() {
             Reason::new(format!("{address} is in the DNS of {name} but does not answer on port 80 ({error})"))
                 .with_remedy("open the port, or remove the address from the DNS")
@@ -113,23 +114,23 @@ impl DomainCheck {
     }
 }
 
-/// Describes an address where something else than a balancer of this cluster answers.
-fn wrong(name: &CertificateName, address: IpAddr, answer: &Answer) -> Option<Reason> {
+/// Describes an address that is private or belongs to another server. Returns `None` for any other probe result.
+fn wrong(name: &CertificateName, address: IpAddr, result: &ProbeResult) -> Option<Reason> {
     let points = format!("{name} points to {address}");
-    Some(match answer {
-        Answer::Other(status @ 300..400) => {
+    Some(match result {
+        ProbeResult::Other(status @ 300..400) => {
             Reason::new(format!("{points}, which redirects ACME challenges away from the balancers (status {status})"))
                 .with_remedy("let it pass /.well-known/acme-challenge/ on to port 80 of the balancers")
         }
-        Answer::Other(status) => {
+        ProbeResult::Other(status) => {
             Reason::new(format!("{points}, which is not a balancer of this cluster (status {status})"))
                 .with_remedy("change the DNS")
         }
-        Answer::Private if address.is_loopback() => {
+        ProbeResult::Private if address.is_loopback() => {
             Reason::new(format!("{points} on this machine")).with_remedy("remove it from /etc/hosts")
         }
-        Answer::Private => Reason::new(format!("{points}, which is not reachable from the internet")),
-        Answer::Ours | Answer::OursOverTls | Answer::Unreachable(_) => return None,
+        ProbeResult::Private => Reason::new(format!("{points}, which is not reachable from the internet")),
+        ProbeResult::Ours | ProbeResult::OursOverTls | ProbeResult::Unreachable(_) => return None,
     })
 }
 
@@ -137,33 +138,38 @@ fn wrong(name: &CertificateName, address: IpAddr, answer: &Answer) -> Option<Rea
 mod tests {
     use super::*;
 
-    fn finding(answers: &[Answer]) -> DomainCheck {
+    fn finding(probes: &[ProbeResult]) -> DomainCheck {
         let address = |at: usize| IpAddr::from([203, 0, 113, u8::try_from(at).unwrap()]);
-        let answers = answers.iter().enumerate().map(|(at, answer)| (address(at), answer.clone())).collect();
-        DomainCheck { answers, ..DomainCheck::default() }
+        let probes = probes.iter().enumerate().map(|(at, result)| (address(at), result.clone())).collect();
+        DomainCheck { probes, ..DomainCheck::default() }
     }
 
     #[test]
     fn one_wrong_address_prevents_orders_but_an_unreachable_one_does_not() {
-        let unreachable = || Answer::Unreachable("no answer".to_owned());
+        let unreachable = || ProbeResult::Unreachable("no answer".to_owned());
         let name = "shop.de".parse().unwrap();
-        assert!(finding(&[Answer::Ours]).is_ready());
-        assert_eq!(finding(&[Answer::Ours]).problem(&name), None);
-        assert!(finding(&[Answer::OursOverTls]).is_ready() && finding(&[Answer::OursOverTls]).needs_tls());
+
+        assert!(finding(&[ProbeResult::Ours]).is_ready());
+        assert_eq!(finding(&[ProbeResult::Ours]).problem(&name), None);
+        assert!(finding(&[ProbeResult::OursOverTls]).is_ready() && finding(&[ProbeResult::OursOverTls]).needs_tls());
         assert!(!finding(&[]).is_ready() && !finding(&[unreachable()]).is_ready());
-        let mixed = finding(&[Answer::Ours, unreachable()]);
+
+        let mixed = finding(&[ProbeResult::Ours, unreachable()]);
         assert!(
             mixed.is_ready()
                 && mixed.problem(&name).unwrap().to_string().contains("203.0.113.1 is in the DNS of shop.de")
         );
-        let wrong = finding(&[unreachable(), Answer::Ours, Answer::Other(404)]);
+
+        let wrong = finding(&[unreachable(), ProbeResult::Ours, ProbeResult::Other(404)]);
         assert!(
             !wrong.is_ready()
                 && wrong.problem(&name).unwrap().to_string().contains("203.0.113.2, which is not a balancer")
         );
-        assert!(!finding(&[Answer::Ours, Answer::Private]).is_ready());
+
+        assert!(!finding(&[ProbeResult::Ours, ProbeResult::Private]).is_ready());
         assert!(finding(&[unreachable()]).problem(&name).unwrap().to_string().contains("both ports"));
-        let redirected = finding(&[Answer::Other(301)]);
+
+        let redirected = finding(&[ProbeResult::Other(301)]);
         assert!(
             !redirected.is_ready()
                 && redirected.problem(&name).unwrap().to_string().contains("redirects ACME challenges")

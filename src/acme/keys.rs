@@ -57,7 +57,8 @@ impl fmt::Debug for Keys {
 
 impl Keys {
     pub(super) fn new(secret: &ClusterKey, cluster: &ClusterName, directory: &str) -> Self {
-        let (scope, authority) = (format!("{cluster} {directory}"), redact::url(directory));
+        let scope = format!("{cluster} {directory}");
+        let authority = redact::url(directory);
         let mut keys = Self { secret: secret.clone(), scope, authority, thumbprint: "".into() };
         // The members are in the order of RFC 7638.
         let digest = digest(&SHA256, jwk(&keys.account()).to_string().as_bytes());

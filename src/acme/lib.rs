@@ -214,8 +214,11 @@ impl Https {
 
     /// Starts the tasks that the schedule asks for, and publishes their results.
     async fn manage(&self, mut sources: Sources, tasks: &mut JoinSet<Done>) {
-        let (mut core, mut rotation) = (Core::default(), Rotation::default());
-        let (mut redirects, mut had_conflict) = (Redirects::default(), false);
+        let mut core = Core::default();
+        let mut rotation = Rotation::default();
+        let mut redirects = Redirects::default();
+        let mut had_conflict = false;
+
         let mut chains = self.chains.subscribe();
         chains.mark_changed();
         let mut others = self.others.subscribe();
@@ -235,9 +238,13 @@ impl Https {
             had_conflict = has_conflict;
             core.set_no_https(has_conflict);
             core.set_balancers(&sources.roster.get_and_update(), others.get_and_update(), now);
-            let (files, addresses) = (sources.files.get_and_update(), sources.addresses.get_and_update());
+            let files = sources.files.get_and_update();
+            let addresses = sources.addresses.get_and_update();
             core.set_names(names::wanted(&pools, &files, &addresses, self.authority.is_public()), now);
-            if rotation.update(&self.chains.get(), &self.others.get(), core.has_all_indexes(now), now) {
+
+            let keys_now_agree =
+                rotation.update(&self.chains.get(), &self.others.get(), core.has_all_indexes(now), now);
+            if keys_now_agree {
                 core.restart_all_domain_checks(now);
             }
             let is_allowed = may_order.get_and_update() && !rotation.delays_orders(now.instant);
@@ -262,10 +269,12 @@ impl Https {
             // Each round looks at all names, and one key can offer a thousand. The results of their checks gather meanwhile.
             rest(processor_time().saturating_sub(began), Instant::now(), UPDATE_INTERVAL).await;
             tokio::select! {
-                Some(done) = tasks.join_next() => {
+                Some(first) = tasks.join_next() => {
                     let more = std::iter::from_fn(|| tasks.try_join_next());
-                    let all: Vec<Done> = std::iter::once(done).chain(more).filter_map(Result::ok).collect();
-                    all.into_iter().for_each(|done| self.finish(&mut core, &mut redirects, &mut rotation, done));
+                    let batch: Vec<Done> = std::iter::once(first).chain(more).filter_map(Result::ok).collect();
+                    for done in batch {
+                        self.finish(&mut core, &mut redirects, &mut rotation, done);
+                    }
                 }
                 changed = sources.pools.changed() => if changed.is_err() { return },
                 changed = sources.files.changed() => if changed.is_err() { return },
@@ -295,7 +304,8 @@ impl Https {
                 let is_public = self.authority.is_public();
                 // Just after a change of the key, `managed` still has the old thumbprint, and so does nginx.
                 let thumbprint = self.chains.get().keys().map(|keys| keys.thumbprint().to_owned()).unwrap_or_default();
-                let (record, dns_01) = (core.missing_record(&name), Arc::clone(&self.dns_01));
+                let record = core.missing_record(&name);
+                let dns_01 = Arc::clone(&self.dns_01);
                 let history = core.history(&name, self.now());
                 tasks.spawn(async move {
                     let over_http = domain_check::check_domain(&name, &thumbprint, is_public, record.as_ref());
@@ -305,19 +315,24 @@ impl Https {
             }
             Action::FetchRenewalInfo(name) => {
                 let Some(session) = self.session() else { return };
-                let held = self.chains.get().leaf(&name);
+                let leaf = self.chains.get().leaf(&name);
+
                 tasks.spawn(async move {
-                    let window = session.renewal_window(held.as_ref()).await;
+                    let window = session.renewal_window(leaf.as_ref()).await;
                     Done::RenewalInfo(name, window)
                 });
             }
             Action::Order(name) => {
                 *session = session.take().or_else(|| self.open_session());
                 let Some(session) = session.clone() else { return };
-                let (chains, over_tls) = (self.chains.get(), core.needs_tls(&name));
-                let replaced = chains.leaf(&name).filter(|_| !chains.has_other_ca(&name));
+
+                let chains = self.chains.get();
+                let over_tls = core.needs_tls(&name);
+                // An order can only replace a certificate that the same CA has issued.
+                let replaced = if chains.has_other_ca(&name) { None } else { chains.leaf(&name) };
                 let unfinished = core.unfinished(&name);
-                let provider = self.dns_01.provider().filter(|_| core.uses_dns_01(&name));
+                let provider = if core.uses_dns_01(&name) { self.dns_01.provider() } else { None };
+
                 tasks.spawn(async move {
                     let result = session.order(&name, replaced.as_ref(), over_tls, provider, unfinished).await;
                     Done::Ordered(name, result)
@@ -392,32 +407,7 @@ impl Https {
             Done::DomainChecked(name, Ok(finding)) => core.record_domain_check(&name, finding, now),
             Done::DomainChecked(name, Err(error)) => core.failed(&name, error, now),
             Done::RenewalInfo(name, window) => core.record_renewal_info(&name, window, now),
-            Done::Ordered(name, Ok(issued)) => {
-                let is_first = self.chains.get().leaf(&name).is_none();
-                let mut added = Ok(false);
-                self.chains.send_if_modified(|chains| {
-                    added = Arc::make_mut(chains).add(&issued, now.clock);
-                    added == Ok(true)
-                });
-                match added {
-                    Ok(_) => {
-                        self.counters.issued.inc();
-                        let text = format!("{name} has a new certificate");
-                        info!("{text}");
-                        // Each balancer adds renewals to its events when it begins to use them.
-                        if is_first {
-                            scrimp_report::problem::board().events().add(SystemTime::now(), false, None, &text);
-                        }
-                    }
-                    Err(error) => {
-                        warn!("{name} has no certificate: {error}");
-                        core.failed(&name, OrderError::new(error.to_string()), now);
-                        return;
-                    }
-                }
-                core.ordered(&name, now);
-                core.set_certificates(self.chains.get().dates(), now);
-            }
+            Done::Ordered(name, Ok(issued)) => self.add_issued(core, &name, &issued, now),
             Done::Ordered(name, Err(error)) if error.manual_step.is_some() => {
                 info!("{name} gets no certificate yet: {}", error.reason);
                 core.failed(&name, error, now);
@@ -430,10 +420,38 @@ impl Https {
         }
     }
 
+    /// Puts a newly issued certificate to use. If the certificate is rejected, its order counts as failed.
+    fn add_issued(&self, core: &mut Core, name: &CertificateName, issued: &Issued, now: Now) {
+        let is_first = self.chains.get().leaf(name).is_none();
+        let mut added = Ok(false);
+        self.chains.send_if_modified(|chains| {
+            added = Arc::make_mut(chains).add(issued, now.clock);
+            added == Ok(true)
+        });
+        if let Err(error) = added {
+            warn!("{name} has no certificate: {error}");
+            core.failed(name, OrderError::new(error.to_string()), now);
+            return;
+        }
+
+        self.counters.issued.inc();
+        let text = format!("{name} has a new certificate");
+        info!("{text}");
+
+        // A renewal needs no event here: each balancer adds one when it starts to serve the renewed certificate.
+        if is_first {
+            scrimp_report::problem::board().events().add(SystemTime::now(), false, None, &text);
+        }
+
+        core.ordered(name, now);
+        core.set_certificates(self.chains.get().dates(), now);
+    }
+
     /// Publishes the certificates, and the names that wait for one. Port 80 may redirect the names in `everywhere`.
     fn publish(&self, core: &Core, everywhere: Vec<CertificateName>, challenges: &Challenges) {
         let chains = self.chains.get();
-        let (certificates, pending) = (chains.certificates(), core.pending());
+        let certificates = chains.certificates();
+        let pending = core.pending();
         let own = challenges.iter().map(|(name, digest)| (name, *digest));
         let open: Vec<_> =
             own.chain(core.challenges_of_others()).map(|(name, digest)| (name.clone(), digest)).collect();
@@ -452,13 +470,15 @@ impl Https {
     }
 
     fn publish_report(&self, core: &Core, redirects: &Redirects, rotation: &Rotation, sources: &Sources) {
-        let (pools, files, needs_public) = (sources.pools.get(), sources.files.get(), self.authority.is_public());
+        let pools = sources.pools.get();
+        let files = sources.files.get();
+        let needs_public = self.authority.is_public();
         let mut report =
             core.report(self.now(), |name| names::why_unwanted(&name.to_string(), &pools, &files, needs_public));
         rotation.explain(&mut report, &sources.roster.get(), Instant::now());
         match https_port::conflict(&pools) {
-            Some(conflict) => report.iter_mut().for_each(|one| https_port::explain(&conflict, one)),
-            None => report.iter_mut().for_each(|one| redirects.explain(one)),
+            Some(conflict) => report.iter_mut().for_each(|entry| https_port::explain(&conflict, entry)),
+            None => report.iter_mut().for_each(|entry| redirects.explain(entry)),
         }
         report.extend(names::left_out(&pools, &files, &report, needs_public));
         self.report.send_if_modified(|old| {
@@ -485,8 +505,13 @@ async fn choose_validation(
         return Ok(if dns_01.has_zone(domain).await? { by_dns } else { over_http.await });
     }
     let finding = over_http.await;
-    let Some(domain) = name.domain().filter(|_| finding.needs_dns_01(history)) else { return Ok(finding) };
-    Ok(if dns_01.is_known_zone(domain).await { by_dns } else { finding })
+    if let Some(domain) = name.domain()
+        && finding.needs_dns_01(history)
+        && dns_01.is_known_zone(domain).await
+    {
+        return Ok(by_dns);
+    }
+    Ok(finding)
 }
 
 /// Sets the problems of the certificates. If a renewal is overdue, each new text is logged.

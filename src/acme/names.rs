@@ -65,8 +65,12 @@ pub(super) fn wanted(pools: &Pools, files: &[CertificateReport], addresses: &[Ip
         route.domain.is_none() && route.transport == Transport::Http && route.listen.get() == CHALLENGE_PORT
     };
     let backend = pools.routes.iter().filter(is_web).find_map(|route| route.pool.backends.first());
-    // With a certificate in a file, such an application is usually for all of its names.
-    if let Some(backend) = backend.filter(|_| files.is_empty()) {
+
+    // Skip the addresses if there are certificate files: an application without a domain then usually serves the names
+    // in those files.
+    if files.is_empty()
+        && let Some(backend) = backend
+    {
         let accepted = addresses.iter().filter(|ip| !needs_public || is_on_internet(**ip));
         names.extend(accepted.map(|ip| (CertificateName::Address(*ip), Claimant::of(backend))));
     }

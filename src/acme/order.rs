@@ -19,7 +19,7 @@ use tokio::time::{sleep, timeout};
 use super::account::{self, Binding};
 use super::chains::Issued;
 use super::client::{Client, Refused, describe, refused};
-use super::exchange::{Challenges, Others, is_answered};
+use super::exchange::{Challenges, Others, is_confirmed_by_all};
 use super::keys::Keys;
 use crate::dns_01::{Claim, Dns01, Provider};
 use crate::dns_record::Record;
@@ -40,8 +40,9 @@ const HANDOVER_TIME: Duration = Duration::from_millis(500);
 /// The challenge type for wildcards outside of the zones of `[lb.dns]`. It needs only one permanent TXT record.
 const DNS_PERSIST_01: &str = "dns-persist-01";
 /// Retry delay if the CA does not issue this kind of certificate.
-const REFUSED_PAUSE: Duration = Duration::from_secs(24 * 3600);
-/// The profile of Let's Encrypt for certificates that are valid for 160 hours.
+const UNSUPPORTED_RETRY_DELAY: Duration = Duration::from_secs(24 * 3600);
+
+/// The Let's Encrypt profile for certificates that are valid for 160 hours.
 const SHORT_LIVED: &str = "shortlived";
 /// Maximum number of retries for each step of an order, after network or CA errors.
 const ERRORS_MAX: u32 = 16;
@@ -78,8 +79,9 @@ pub(super) enum ManualStep {
 struct Progress {
     /// The URL of the order, if it may still lead to a certificate.
     order: Option<String>,
-    /// Whether the CA has accepted it, or has shown its state.
-    is_answered: bool,
+    /// Whether the CA has accepted the order or returned its state. From then on, a failure is not treated as an
+    /// outage.
+    is_accepted: bool,
     /// The claim on the TXT records, while an order with `dns-01` needs them.
     claim: Option<Claim>,
 }
@@ -107,7 +109,7 @@ impl OrderError {
                 let error =
                     Self::new("the CA does not offer dns-persist-01, and no token has the zone of this wildcard");
                 let remedy = "set [lb.dns] with a token for the zone, or add [[lb.certificate]]";
-                Self { retry_after: Some(REFUSED_PAUSE), ..error.with_remedy(remedy) }
+                Self { retry_after: Some(UNSUPPORTED_RETRY_DELAY), ..error.with_remedy(remedy) }
             }
         };
         Self { manual_step: Some(manual_step), ..error }
@@ -134,12 +136,15 @@ pub(super) struct Session {
 
 impl Session {
     /// Fetches the suggested renewal window (ARI, RFC 9773). Returns `None` if the CA offers none or the request fails.
-    pub(super) async fn renewal_window(&self, held: Option<&CertificateDer<'_>>) -> Option<Window> {
-        let id = identifier(held?);
-        // Fetch the directory even without an ID: its `Date` header gives the CA's time.
+    pub(super) async fn renewal_window(&self, leaf: Option<&CertificateDer<'_>>) -> Option<Window> {
+        let id = identifier(leaf?);
+
+        // Fetch the ACME directory even if the certificate has no ARI identifier: the `Date` header gives the CA's
+        // time.
         let directory = self.client.get(&self.directory).await?;
-        let answer = self.client.get(&format!("{}/{}", directory["renewalInfo"].as_str()?, id?)).await?;
-        let time = |key: &str| humantime::parse_rfc3339_weak(answer["suggestedWindow"][key].as_str()?).ok();
+        let info = self.client.get(&format!("{}/{}", directory["renewalInfo"].as_str()?, id?)).await?;
+
+        let time = |key: &str| humantime::parse_rfc3339_weak(info["suggestedWindow"][key].as_str()?).ok();
         Some((time("start")?, time("end")?))
     }
 
@@ -157,9 +162,10 @@ impl Session {
         if name.to_string().contains('_') {
             let error = OrderError::new("CAs issue none for a name with an underscore")
                 .with_remedy("use another name, or add a wildcard in [[lb.certificate]]");
-            return Err(OrderError { retry_after: Some(REFUSED_PAUSE), ..error });
+            return Err(OrderError { retry_after: Some(UNSUPPORTED_RETRY_DELAY), ..error });
         }
-        let mut progress = Progress { order: unfinished, is_answered: false, claim: None };
+
+        let mut progress = Progress { order: unfinished, is_accepted: false, claim: None };
         if let Some((provider, domain)) = provider.zip(name.domain()) {
             let claim = Arc::clone(&self.dns_01).claim(provider, domain).await;
             progress.claim = Some(claim.map_err(|error| OrderError { unfinished: progress.order.clone(), ..error })?);
@@ -167,11 +173,13 @@ impl Session {
         let issue = self.issue(name, replaced.and_then(identifier), over_tls, &mut progress);
         let result = timeout(ORDER_TIMEOUT, issue).await;
         self.challenges.send_if_modified(|challenges| challenges.remove(name).is_some());
-        let late =
+
+        let timed_out =
             || OrderError { is_outage: true, ..OrderError::new("the CA did not finish the order within 5 minutes") };
-        result.unwrap_or_else(|_| Err(late())).map_err(|error| OrderError {
-            // An order that has begun may count against the CA's rate limits.
-            is_outage: error.is_outage && !progress.is_answered,
+        result.unwrap_or_else(|_| Err(timed_out())).map_err(|error| OrderError {
+            // An order that the CA has accepted may count against its rate limits, so it gets the backoff of a failed
+            // order.
+            is_outage: error.is_outage && !progress.is_accepted,
             unfinished: progress.order,
             ..error
         })
@@ -201,11 +209,14 @@ impl Session {
             None => begin(account, name, replaces, &mut retries).await?,
         };
         let url = order.url().to_owned();
-        (progress.order, progress.is_answered) = (Some(url.clone()), true);
+        progress.order = Some(url.clone());
+        progress.is_accepted = true;
         let result = self.finish(&mut order, name, account, over_tls, progress.claim.take()).await;
-        // The challenges of an order never change, so only a new order may offer `dns-persist-01`.
-        let lacks_check = result.as_ref().is_err_and(|error| error.manual_step == Some(ManualStep::SetProvider));
-        if lacks_check || order.state().status == OrderStatus::Invalid {
+
+        // Do not resume an order that lacks `dns-persist-01`: its challenges never change, so only a new order can
+        // offer it.
+        let lacks_challenge = result.as_ref().is_err_and(|error| error.manual_step == Some(ManualStep::SetProvider));
+        if lacks_challenge || order.state().status == OrderStatus::Invalid {
             progress.order = None;
         }
         Ok(Issued::new(&self.keys, name.clone(), url, result?))
@@ -225,38 +236,27 @@ impl Session {
         over_tls: bool,
         mut claim: Option<Claim>,
     ) -> Result<String, OrderError> {
-        let (mut has_answered, mut pause, mut retries) = (false, BACKOFF_INITIAL, StepRetries::default());
+        let mut is_validating = false;
+        let mut poll_interval = BACKOFF_INITIAL;
+        let mut retries = StepRetries::default();
+
         loop {
             let step = match order.state().status {
-                OrderStatus::Pending if !has_answered => {
-                    has_answered = true;
-                    match (&mut claim, name.wildcard_parent()) {
-                        (Some(claim), _) => match dns_01_value(order).await {
-                            Ok(Some(value)) => {
-                                claim.publish(value).await?;
-                                answer(order, ChallengeType::Dns01).await
-                            }
-                            other => other.map(drop),
-                        },
-                        (None, Some(domain)) => {
-                            self.check_record(order, domain, account.id()).await?;
-                            answer(order, ChallengeType::Unknown(DNS_PERSIST_01.to_owned())).await
-                        }
-                        (None, None) if over_tls => self.announce(order, name, ChallengeType::TlsAlpn01).await,
-                        (None, None) if self.is_passed(name) => self.announce(order, name, ChallengeType::Http01).await,
-                        (None, None) => answer(order, ChallengeType::Http01).await,
-                    }
+                OrderStatus::Pending if !is_validating => {
+                    is_validating = true;
+                    self.start_validation(order, name, account, over_tls, claim.as_mut()).await?
                 }
                 OrderStatus::Pending | OrderStatus::Processing => {
-                    sleep(pause).await;
-                    pause = (pause + pause / 2).min(BACKOFF_MAX);
+                    sleep(poll_interval).await;
+                    poll_interval = (poll_interval + poll_interval / 2).min(BACKOFF_MAX);
                     order.refresh().await.map(drop)
                 }
                 OrderStatus::Ready => {
                     // The TXT value goes before the certificate comes. If this balancer dies and leaves the value, the
                     // name still needs an order, which finds it.
                     claim = None;
-                    pause = BACKOFF_INITIAL;
+
+                    poll_interval = BACKOFF_INITIAL;
                     let request = self.request(order.url(), name)?;
                     order.finalize_csr(&request).await
                 }
@@ -272,13 +272,41 @@ impl Session {
             }
             while let Some(last) = error {
                 retries.back_off(last).await?;
-                has_answered = false;
+                is_validating = false;
                 error = order.refresh().await.err();
             }
         }
     }
 
-    /// Whether the balancers pass unknown tokens for this name to its application.
+    /// Sets up the challenge that suits the name, and asks the CA to validate it. The outer error fails the order. The
+    /// inner error comes from a request to the CA, and may be retried.
+    async fn start_validation(
+        &self,
+        order: &mut Order,
+        name: &CertificateName,
+        account: &Account,
+        over_tls: bool,
+        claim: Option<&mut Claim>,
+    ) -> Result<Result<(), Error>, OrderError> {
+        Ok(match (claim, name.wildcard_parent()) {
+            (Some(claim), _) => match dns_01_value(order).await {
+                Ok(Some(value)) => {
+                    claim.publish(value).await?;
+                    set_challenges_ready(order, ChallengeType::Dns01).await
+                }
+                other => other.map(drop),
+            },
+            (None, Some(domain)) => {
+                self.check_record(order, domain, account.id()).await?;
+                set_challenges_ready(order, ChallengeType::Unknown(DNS_PERSIST_01.to_owned())).await
+            }
+            (None, None) if over_tls => self.announce(order, name, ChallengeType::TlsAlpn01).await,
+            (None, None) if self.is_passed(name) => self.announce(order, name, ChallengeType::Http01).await,
+            (None, None) => set_challenges_ready(order, ChallengeType::Http01).await,
+        })
+    }
+
+    /// Whether the balancers forward HTTP-01 requests with unknown tokens to the application of this name.
     fn is_passed(&self, name: &CertificateName) -> bool {
         matches!(name, CertificateName::Host(host) if self.passed.iter().any(|domain| domain.covers(host)))
     }
@@ -294,11 +322,12 @@ impl Session {
                 challenges.insert(name.clone(), digest);
             });
             let mut others = self.others.clone();
-            let confirmed = async { others.wait_for(|others| is_answered(others, &digest)).await.is_ok() };
+            let confirmed = async { others.wait_for(|others| is_confirmed_by_all(others, &digest)).await.is_ok() };
             let _ = timeout(SPREAD_TIMEOUT, confirmed).await;
             sleep(HANDOVER_TIME).await;
         }
-        answer(order, kind).await
+
+        set_challenges_ready(order, kind).await
     }
 
     /// Checks that the TXT record for a wildcard exists before the CA looks for it: failed validations are
@@ -326,9 +355,9 @@ impl Session {
     fn request(&self, order: &str, name: &CertificateName) -> Result<Vec<u8>, OrderError> {
         let build = || {
             let key = KeyPair::try_from(&self.keys.certificate(order))?;
-            let mut wanted = CertificateParams::new([name.to_string()])?;
-            wanted.distinguished_name = DistinguishedName::new();
-            wanted.serialize_request(&key).map(|request| request.der().to_vec())
+            let mut params = CertificateParams::new([name.to_string()])?;
+            params.distinguished_name = DistinguishedName::new();
+            params.serialize_request(&key).map(|request| request.der().to_vec())
         };
         build().map_err(|error: rcgen::Error| OrderError::new(format!("cannot build the request: {error}")))
     }
@@ -357,17 +386,18 @@ async fn begin(
     // Let's Encrypt issues certificates for IP addresses only if they live for six days.
     let is_short = address.is_some() && account.profiles().any(|profile| profile.name == SHORT_LIVED);
     loop {
-        let mut wanted = NewOrder::new(&identifiers);
+        let mut new_order = NewOrder::new(&identifiers);
         if is_short {
-            wanted = wanted.profile(SHORT_LIVED);
+            new_order = new_order.profile(SHORT_LIVED);
         }
         // A renewal does not count against the CA's rate limits.
         if let Some(replaces) = &replaces {
-            wanted = wanted.replaces(replaces.clone());
+            new_order = new_order.replaces(replaces.clone());
         }
-        match account.new_order(&wanted).await {
+
+        match account.new_order(&new_order).await {
             Ok(order) => return Ok(order),
-            Err(error) if replaces.is_some() && is_about_renewal(&error) => replaces = None,
+            Err(error) if replaces.is_some() && may_be_caused_by_replaces(&error) => replaces = None,
             Err(error) => retries.back_off(error).await?,
         }
     }
@@ -386,8 +416,9 @@ async fn dns_01_value(order: &mut Order) -> Result<Option<String>, Error> {
     Ok(None)
 }
 
-/// Tells the CA that the challenges are ready for validation. Every balancer can answer them already.
-async fn answer(order: &mut Order, kind: ChallengeType) -> Result<(), Error> {
+/// Asks the CA to validate the order's pending challenges of this `kind`. Every balancer must already be able to
+/// respond to them.
+async fn set_challenges_ready(order: &mut Order, kind: ChallengeType) -> Result<(), Error> {
     let mut authorizations = order.authorizations();
     while let Some(authorization) = authorizations.next().await {
         let mut authorization = authorization?;
@@ -423,8 +454,8 @@ fn identifier(certificate: &CertificateDer<'_>) -> Option<CertificateIdentifier<
     Some(CertificateIdentifier::new(Der::from(key), Der::from(serial)).into_owned())
 }
 
-/// Whether the CA may accept the order without its `replaces` field.
-fn is_about_renewal(error: &Error) -> bool {
+/// Whether `error` may be caused by the `replaces` field of a new order, so that a retry without the field can succeed.
+fn may_be_caused_by_replaces(error: &Error) -> bool {
     match refused(error) {
         Some(refused) => matches!(refused.status.as_u16(), 400 | 403 | 404 | 409),
         None => match error {
@@ -459,20 +490,22 @@ impl StepRetries {
         let refused = refused(&error);
         let retry_after = refused.and_then(|refused| refused.retry_after);
         self.errors += 1;
-        if self.errors > ERRORS_MAX || refused.is_some_and(is_final) {
+
+        if self.errors > ERRORS_MAX || refused.is_some_and(is_permanent) {
             let is_outage = refused.is_none_or(|refused| refused.status.is_server_error());
             let reason = format!("the CA fails: {error}");
             return Err(OrderError { retry_after, is_outage, ..OrderError::new(reason) });
         }
-        let pause = Backoff::new(BACKOFF_INITIAL, BACKOFF_MAX).delay(self.errors);
-        sleep(pause.max(retry_after.unwrap_or_default())).await;
+
+        let backoff = Backoff::new(BACKOFF_INITIAL, BACKOFF_MAX).delay(self.errors);
+        sleep(backoff.max(retry_after.unwrap_or_default())).await;
         Ok(())
     }
 }
 
 /// Whether an immediate retry is pointless. The state of an order can change between two requests, so errors about it
 /// are transient.
-fn is_final(refused: &Refused) -> bool {
+fn is_permanent(refused: &Refused) -> bool {
     let is_about_state = matches!(refused.kind.as_str(), "orderNotReady" | "malformed");
     match refused.retry_after {
         Some(wait) => wait > RETRY_AFTER_MAX,

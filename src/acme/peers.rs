@@ -22,16 +22,18 @@ impl Reader for Inbox {
     /// Also forgets the balancers that are not in `announced`.
     fn outdated(&self, announced: &Indexes) -> Vec<(NodeId, DocumentDigest)> {
         self.others.send_if_modified(|others| {
-            let is_gone = others.keys().any(|node| !announced.contains_key(node));
-            if is_gone {
+            let has_departed = others.keys().any(|node| !announced.contains_key(node));
+            if has_departed {
                 Arc::make_mut(others).retain(|node, _| announced.contains_key(node));
             }
-            is_gone
+            has_departed
         });
-        let (others, keys) = (self.others.get(), self.key_tags());
-        let held = |node: &NodeId| others.get(node).map(|(digest, _)| *digest);
-        let all = announced.iter().map(|(node, digest)| (*node, *digest));
-        all.filter(|(node, new)| held(node) != Some(read_with(*new, &keys))).collect()
+
+        let others = self.others.get();
+        let keys = self.key_tags();
+        let known_digest = |node: &NodeId| others.get(node).map(|(digest, _)| *digest);
+        let announced = announced.iter().map(|(node, digest)| (*node, *digest));
+        announced.filter(|(node, new)| known_digest(node) != Some(read_with(*new, &keys))).collect()
     }
 
     /// Fetches the certificates that are missing here, and then records the index.
@@ -40,7 +42,8 @@ impl Reader for Inbox {
         let digest = read_with(digest_of(bytes), &self.key_tags());
         let (index, wanted) = self.read(bytes)?;
         for wanted in wanted {
-            if let Err(error) = self.add(&gossip.fetch(node, Self::TOPIC, Some(wanted)).await?) {
+            let document = gossip.fetch(node, Self::TOPIC, Some(wanted)).await?;
+            if let Err(error) = self.add(&document) {
                 warn!("cannot use a certificate of another balancer: {error}");
             }
         }

@@ -74,7 +74,8 @@ mod tests {
 
     #[test]
     fn backend_that_comes_later_need_not_wait() {
-        let (mut quota, start) = (Quota::default(), Instant::now());
+        let mut quota = Quota::default();
+        let start = Instant::now();
         let mut fill = |backend: u64| {
             let names = (0..1000).map(|number| format!("a{number}.b{backend}.de").parse().unwrap());
             for name in names {

@@ -100,13 +100,19 @@ impl Redirects {
         let Some(check) = self.names.get_mut(name) else { return };
         check.is_running = false;
         if result == TlsCheck::Secure {
-            (check.result, check.failures, check.next_at) = (result, 0, now + RECHECK.max(RECHECK_PER_NAME * count));
+            check.result = result;
+            check.failures = 0;
+            check.next_at = now + RECHECK.max(RECHECK_PER_NAME * count);
             return;
         }
-        let shortest = if check.result == TlsCheck::Secure { CONFIRM_DELAY } else { Duration::ZERO };
-        check.next_at = now + CHECK_BACKOFF.delay(check.failures).max(shortest);
+
+        let is_redirecting = check.result == TlsCheck::Secure;
+        let min_delay = if is_redirecting { CONFIRM_DELAY } else { Duration::ZERO };
+        check.next_at = now + CHECK_BACKOFF.delay(check.failures).max(min_delay);
         check.failures += 1;
-        if result != TlsCheck::Unreachable && (check.result != TlsCheck::Secure || check.failures >= FAILURES_MIN) {
+
+        let is_confirmed = !is_redirecting || check.failures >= FAILURES_MIN;
+        if is_confirmed && result != TlsCheck::Unreachable {
             check.result = result;
         }
     }
@@ -151,10 +157,13 @@ mod tests {
 
     #[test]
     fn redirect_ends_within_a_minute_after_the_dns_leads_to_a_cdn() {
-        let (mut redirects, start) = (Redirects::default(), Instant::now());
+        let mut redirects = Redirects::default();
+        let start = Instant::now();
         redirects.set_names(vec![name()], |_| true, start);
         redirects.checked(&name(), TlsCheck::Secure, start);
-        let (first, mut now) = (redirects.due().unwrap(), start);
+
+        let first = redirects.due().unwrap();
+        let mut now = start;
         while !redirects.filter(vec![name()]).is_empty() {
             now = redirects.due().unwrap();
             redirects.checked(&name(), TlsCheck::Uncertain("a CDN".to_owned()), now);
@@ -165,7 +174,8 @@ mod tests {
 
     #[test]
     fn slow_checks_reach_every_name() {
-        let (mut redirects, mut now) = (Redirects::default(), Instant::now());
+        let mut redirects = Redirects::default();
+        let mut now = Instant::now();
         let names: Vec<CertificateName> = (0..40).map(|number| format!("a{number}.de").parse().unwrap()).collect();
         redirects.set_names(names.clone(), |_| true, now);
         for _ in 0..names.len() / CHECKS_MAX {
@@ -178,7 +188,8 @@ mod tests {
 
     #[test]
     fn port_80_redirects_only_after_port_443_has_answered() {
-        let (mut redirects, mut now) = (Redirects::default(), Instant::now());
+        let mut redirects = Redirects::default();
+        let mut now = Instant::now();
         let redirected = |redirects: &Redirects| redirects.filter(vec![name()]).len();
         redirects.set_names(vec![name()], |_| true, now);
         let mut check = |redirects: &mut Redirects, result| {

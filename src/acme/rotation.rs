@@ -80,8 +80,12 @@ impl Rotation {
 
     /// Returns the certificate to revoke now. [`Rotation::finish`] must follow.
     pub(super) fn next_revocation(&mut self, now: Instant) -> Option<(DocumentDigest, Arc<ManagedCertificate>)> {
-        let mut due = self.revocations.iter().filter(|(_, one)| one.at.is_some_and(|at| at <= now));
-        let (digest, revocation) = due.next().filter(|_| !self.is_busy)?;
+        if self.is_busy {
+            return None;
+        }
+
+        let (digest, revocation) =
+            self.revocations.iter().find(|(_, revocation)| revocation.at.is_some_and(|at| at <= now))?;
         self.is_busy = true;
         Some((*digest, Arc::clone(&revocation.certificate)))
     }
@@ -91,14 +95,17 @@ impl Rotation {
         self.is_busy = false;
         if let Some(revocation) = self.revocations.get_mut(&digest) {
             revocation.at = Some(now + RETRY.delay(revocation.failures));
-            (revocation.failures, revocation.error) = (revocation.failures.saturating_add(1), error);
+            revocation.failures = revocation.failures.saturating_add(1);
+            revocation.error = error;
         }
     }
 
     /// Returns when a revocation is due, or the wait of the orders ends.
     pub(super) fn due(&self, now: Instant) -> Option<Instant> {
         let orders = self.other_key.map(|(_, since)| since + ORDER_DELAY_MAX).filter(|end| now < *end);
-        self.revocations.values().filter_map(|one| one.at).filter(|_| !self.is_busy).chain(orders).min()
+        let next_revocation =
+            if self.is_busy { None } else { self.revocations.values().filter_map(|revocation| revocation.at).min() };
+        next_revocation.into_iter().chain(orders).min()
     }
 
     /// Adds to the reports what the change of the key waits for.
@@ -111,7 +118,8 @@ impl Rotation {
             )
         });
         let revocations: BTreeMap<String, &Revocation> =
-            self.revocations.values().map(|one| (one.certificate.name.to_string(), one)).collect();
+            self.revocations.values().map(|revocation| (revocation.certificate.name.to_string(), revocation)).collect();
+
         for report in reports {
             let name = report.names.join(", ");
             if let Some(revocation) = revocations.get(&name) {
@@ -121,7 +129,8 @@ impl Rotation {
                     None => report.set_problem(text, Some(KEEP_OLD_KEY.to_owned())),
                 }
                 report.needs_old_key = true;
-            } else if let Some(reason) = other_key.as_ref().filter(|_| self.delays_orders(now))
+            } else if let Some(reason) = &other_key
+                && self.delays_orders(now)
                 && (report.needs_old_key || report.state.why_missing().is_some())
             {
                 reason.set_cause_of(&format!("{name} gets no new certificate yet"), report);

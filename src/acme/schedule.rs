@@ -60,8 +60,9 @@ const RETRIES: [Duration; 4] = [minutes(1), minutes(10), minutes(100), minutes(2
 const RETRY_OFTEN: Duration = minutes(60);
 /// Time after a certificate's expiry in which failed orders are still retried every [`RETRY_OFTEN`]. Let's Encrypt
 /// blocks names that fail for months.
-const RETRY_AFTER_END: Duration = minutes(30 * 24 * 60);
-/// Backoff of the orders for all names while the CA does not answer.
+const RETRY_AFTER_EXPIRY: Duration = minutes(30 * 24 * 60);
+
+/// Backoff of the orders for all names while the CA does not respond.
 const OUTAGE_BACKOFF: Backoff = Backoff::new(minutes(1), minutes(60));
 /// Backoff of a name while the DNS provider fails.
 const PROVIDER_BACKOFF: Backoff = Backoff::new(Duration::from_secs(2), minutes(5));
@@ -102,7 +103,7 @@ pub(super) enum Action {
 /// The backoff while the CA is unavailable. It applies to all names.
 #[derive(Debug, Clone, Copy)]
 struct Outage {
-    pause: Duration,
+    delay: Duration,
     retry_at: Instant,
 }
 
@@ -141,14 +142,17 @@ impl Core {
     /// Restarts the domain checks of all names without a certificate.
     pub(super) fn restart_domain_checks(&mut self, now: Now) {
         for state in self.names.values_mut().filter(|state| state.held.is_none()) {
-            (state.is_ready, state.checks, state.check_at) = (false, 0, now.instant);
+            state.is_ready = false;
+            state.restart_checks(now);
         }
     }
 
     /// Repeats at once the domain checks that have failed. Another balancer has begun to give the right answer, or the DNS
     /// has a new address.
     pub(super) fn restart_all_domain_checks(&mut self, now: Now) {
-        self.names.values_mut().for_each(|state| (state.checks, state.check_at) = (0, now.instant));
+        for state in self.names.values_mut() {
+            state.restart_checks(now);
+        }
     }
 
     /// Repeats at once the domain checks of the wildcards and the other names that need `[lb.dns]`, after a reload. If that
@@ -158,9 +162,13 @@ impl Core {
             name.wildcard_parent().is_some() || state.uses_dns_01() || state.provider_failure.is_some()
         };
         for (_, state) in self.names.iter_mut().filter(|(name, state)| needs_provider(name, state)) {
-            (state.is_ready, state.checks, state.check_at) = (false, 0, now.instant);
-            state.provider_failure.iter_mut().for_each(|failure| failure.retries = 0);
-            if let Some(failure) = state.failure.as_mut().filter(|_| has_changed) {
+            state.is_ready = false;
+            state.restart_checks(now);
+
+            if let Some(failure) = &mut state.provider_failure {
+                failure.retries = 0;
+            }
+            if has_changed && let Some(failure) = &mut state.failure {
                 failure.retry_at = now.instant;
             }
         }
@@ -187,8 +195,11 @@ impl Core {
         let suspects: BTreeSet<NodeId> = suspects.map(|member| member.id).collect();
         let since = |node: NodeId| self.balancers.get(&node).copied().unwrap_or(now.instant);
         let balancers: BTreeMap<NodeId, Instant> = active.map(|node| (node, since(node))).collect();
-        let is_same = self.me == roster.me && *self.others == *others;
-        (self.me, self.balancers, self.others) = (roster.me, balancers, others);
+        let is_unchanged = self.me == roster.me && *self.others == *others;
+        self.me = roster.me;
+        self.balancers = balancers;
+        self.others = others;
+
         let is_owner = |balancer: &(&NodeId, &Instant)| {
             let node = balancer.0;
             self.index_deadline(*balancer).is_none_or(|end| now.instant < end)
@@ -196,7 +207,7 @@ impl Core {
                 && !self.no_https(*node)
         };
         let owners: Vec<NodeId> = self.balancers.iter().filter(is_owner).map(|(node, _)| *node).collect();
-        if !is_same || self.owners != owners {
+        if !is_unchanged || self.owners != owners {
             self.owners = owners;
             self.share_names(|_| true, now);
         }
@@ -210,19 +221,22 @@ impl Core {
         for (name, state) in self.names.iter_mut().filter(|(_, state)| is_affected(state)) {
             state.turn = state.turn(now);
             let owner = owner(name, &self.owners, state.turn);
-            state.is_mine = owner.is_none_or(|it| it == self.me) && !claimed.contains(name);
+            state.is_mine = owner.is_none_or(|owner| owner == self.me) && !claimed.contains(name);
         }
     }
 
     /// Returns this balancer's index for the other balancers.
     pub(super) fn index(&self) -> Index {
-        let entry = |(name, state): (&CertificateName, &Name)| Entry {
-            name: name.clone(),
-            certificate: None,
-            challenge: None,
-            is_ordering: state.task == Some(Task::Order),
-            is_public: state.is_public(),
-            problem: state.reason(name).filter(|_| state.is_mine && state.backend.is_some()),
+        let entry = |(name, state): (&CertificateName, &Name)| {
+            let is_responsible = state.is_mine && state.backend.is_some();
+            Entry {
+                name: name.clone(),
+                certificate: None,
+                challenge: None,
+                is_ordering: state.task == Some(Task::Order),
+                is_public: state.is_public(),
+                problem: if is_responsible { state.reason(name) } else { None },
+            }
         };
         let answered = self.challenges_of_others().map(|(_, digest)| digest).take(ANSWERED_MAX).collect();
         Index { entries: self.names.iter().map(entry).collect(), no_https: self.no_https, key: None, answered }
@@ -235,7 +249,7 @@ impl Core {
         }
         self.names.retain(|_, state| state.is_needed(now));
         for (name, backend) in offered {
-            let is_mine = owner(&name, &self.owners, 0).is_none_or(|it| it == self.me);
+            let is_mine = owner(&name, &self.owners, 0).is_none_or(|owner| owner == self.me);
             self.names.insert(name, Name::new(Some(backend), is_mine, now.instant));
         }
         for entry in entries(&self.others).filter(|entry| entry.is_public) {
@@ -256,30 +270,34 @@ impl Core {
         for (name, not_before, not_after, fit) in certificates {
             removed.remove(name);
             let dates = Dates::new(name, not_before, not_after, fit);
-            let is_mine = owner(name, &self.owners, 0).is_none_or(|it| it == self.me);
+            let is_mine = owner(name, &self.owners, 0).is_none_or(|owner| owner == self.me);
             let state = self.names.entry(name.clone()).or_insert_with(|| Name::new(None, is_mine, now.instant));
-            if state.held != Some(dates) {
-                // Another balancer has ordered it.
-                if state.is_limited() && now.clock < not_before + BACKDATE_MAX + quota::PERIOD {
-                    self.quota.add(name, state.backend.unwrap_or(Claimant(0)), now.instant);
-                }
-                (state.held, state.suggested, state.ari_at) = (Some(dates), None, now.instant + ARI_FIRST_DELAY);
-                (state.checks, state.is_ready, state.failure, state.provider_failure) = (0, false, None, None);
-                state.failing_since = None;
+            if state.held == Some(dates) {
+                continue;
             }
+
+            // Count a recent certificate against the quota, because another balancer may have ordered it.
+            if state.is_limited() && now.clock < not_before + BACKDATE_MAX + quota::PERIOD {
+                self.quota.add(name, state.backend.unwrap_or(Claimant(0)), now.instant);
+            }
+            state.set_certificate(dates, now);
         }
         self.names.retain(|name, state| {
-            state.held = state.held.filter(|_| !removed.contains(name));
+            if removed.contains(name) {
+                state.held = None;
+            }
             state.is_needed(now)
         });
     }
 
     /// Returns the tasks to start now.
     pub(super) fn start(&mut self, now: Now) -> Vec<Action> {
-        let mut actions = Vec::new();
         if self.names.values().any(|state| state.turn(now) != state.turn) {
             self.share_names(|state| state.turn(now) != state.turn, now);
         }
+
+        let mut actions = Vec::new();
+
         while let Some(name) = self.next_domain_check(now) {
             actions.push(Action::CheckDomain(name));
         }
@@ -297,12 +315,16 @@ impl Core {
     /// Picks the next domain check: the longest waiting name of the backend with the fewest checks in progress.
     fn next_domain_check(&mut self, now: Now) -> Option<CertificateName> {
         let checking: Vec<Claimant> = self.in_progress(Task::CheckDomain).collect();
+        if checking.len() >= DOMAIN_CHECKS_MAX {
+            return None;
+        }
+
         let candidates =
             self.names.iter().filter(|(_, state)| state.check_due(now).is_some_and(|at| at <= now.instant));
         let rank =
             |state: &Name| (checking.iter().filter(|node| state.backend == Some(**node)).count(), state.check_at);
-        let (name, _) =
-            candidates.min_by_key(|(_, state)| rank(state)).filter(|_| checking.len() < DOMAIN_CHECKS_MAX)?;
+        let (name, _) = candidates.min_by_key(|(_, state)| rank(state))?;
+
         let name = name.clone();
         self.names.get_mut(&name)?.task = Some(Task::CheckDomain);
         Some(name)
@@ -311,10 +333,13 @@ impl Core {
     /// Picks the certificate for the next ARI request. Only one request runs at a time.
     fn next_ari_request(&mut self, now: Now) -> Option<CertificateName> {
         let is_fetching = self.in_progress(Task::FetchRenewalInfo).next().is_some();
+        if is_fetching {
+            return None;
+        }
+
         let date_at = self.date_due(now);
         let is_due = |state: &Name| state.ari_due(date_at, now).is_some_and(|at| at <= now.instant);
-        let mut due = self.names.iter_mut().filter(|(_, state)| is_due(state));
-        let (name, state) = due.next().filter(|_| !is_fetching)?;
+        let (name, state) = self.names.iter_mut().find(|(_, state)| is_due(state))?;
         state.task = Some(Task::FetchRenewalInfo);
         Some(name.clone())
     }
@@ -322,16 +347,26 @@ impl Core {
     /// Returns when to retry the request for the CA's time. `None` if the time is known, or was not requested yet: the
     /// first ARI request then follows soon.
     fn date_due(&self, now: Now) -> Option<Instant> {
-        self.date_requested.filter(|_| !now.is_from_ca).map(|(at, pause)| at + pause)
+        if now.is_from_ca {
+            return None;
+        }
+        self.date_requested.map(|(at, delay)| at + delay)
     }
 
     /// Records the result of an ARI request. The renewal moves into the suggested window, but at the latest to the
     /// start of the last tenth of the lifetime.
     pub(super) fn record_renewal_info(&mut self, name: &CertificateName, window: Option<Window>, now: Now) {
-        let last = self.date_requested.filter(|_| !now.is_from_ca).map(|(_, pause)| DATE_BACKOFF.after(pause));
-        self.date_requested = Some((now.instant, last.unwrap_or(DATE_BACKOFF.initial)));
+        // The request has also tried to get the CA's time. Back off further if that is still unknown.
+        let date_delay = match self.date_requested {
+            Some((_, last_delay)) if !now.is_from_ca => DATE_BACKOFF.after(last_delay),
+            _ => DATE_BACKOFF.initial,
+        };
+        self.date_requested = Some((now.instant, date_delay));
+
         let Some(state) = self.names.get_mut(name) else { return };
-        (state.task, state.ari_at) = (None, now.instant + ARI_INTERVAL);
+        state.task = None;
+        state.ari_at = now.instant + ARI_INTERVAL;
+
         if let (Some((start, end)), Some(held)) = (window, state.held) {
             let length = end.duration_since(start).unwrap_or_default();
             let latest = held.not_after - held.lifetime / 10;
@@ -344,20 +379,25 @@ impl Core {
         if self.in_progress(Task::Order).count() >= ORDERS_MAX {
             return None;
         }
-        // Renewals come first.
-        let limited = |state: &Name| state.backend.filter(|_| state.is_limited());
-        let candidates = self.names.iter().filter(|(_, state)| state.is_waiting());
-        // `example.com` and `*.example.com` have the same TXT records, which only one order can claim.
+
+        // `example.com` and `*.example.com` share their TXT records, so only one of them can be ordered with `dns-01`
+        // at a time.
         let writing = self.names.iter().filter(|(_, state)| state.task == Some(Task::Order) && state.uses_dns_01());
         let claimed: Vec<_> = writing.map(|(name, _)| name.domain()).collect();
+
+        // A regular renewal is charged to no backend. `None` sorts first, so renewals go before new names.
+        let charged_backend = |state: &Name| if state.is_limited() { state.backend } else { None };
+        let candidates = self.names.iter().filter(|(_, state)| state.is_waiting());
         let (name, _) = candidates
             .filter(|(name, state)| !state.uses_dns_01() || !claimed.contains(&name.domain()))
-            .filter(|(_, state)| limited(state).is_none_or(|backend| self.quota.allows(backend)))
-            .min_by_key(|(_, state)| limited(state).map(|backend| self.quota.count(backend)))?;
+            .filter(|(_, state)| charged_backend(state).is_none_or(|backend| self.quota.allows(backend)))
+            .min_by_key(|(_, state)| charged_backend(state).map(|backend| self.quota.count(backend)))?;
+
         let name = name.clone();
         let state = self.names.get_mut(&name)?;
-        (state.task, state.is_ready) = (Some(Task::Order), false);
-        if let Some(backend) = limited(state) {
+        state.task = Some(Task::Order);
+        state.is_ready = false;
+        if let Some(backend) = charged_backend(state) {
             self.quota.add(&name, backend, now.instant);
         }
         Some(name)
@@ -395,15 +435,19 @@ impl Core {
         let checks =
             self.names.values().filter_map(|state| state.check_due(now)).filter(|at| !is_full || *at > now.instant);
         // A waiting name may be held back by the quota, which frees up as time passes.
-        let is_full = self.may_order && self.names.values().any(Name::is_waiting);
-        let quota = is_full.then(|| now.instant + BACKOFF_MAX);
-        let silent = self.balancers.iter().filter_map(|balancer| self.index_deadline(balancer));
-        let silence = silent.filter(|end| *end > now.instant);
+        let has_waiting = self.may_order && self.names.values().any(Name::is_waiting);
+        let quota = has_waiting.then(|| now.instant + BACKOFF_MAX);
+
+        let index_deadlines = self.balancers.iter().filter_map(|balancer| self.index_deadline(balancer));
+        let index_deadlines = index_deadlines.filter(|deadline| *deadline > now.instant);
+
         let is_fetching = self.in_progress(Task::FetchRenewalInfo).next().is_some();
         let date_at = self.date_due(now);
-        let ari_requests = self.names.values().filter_map(|state| state.ari_due(date_at, now)).filter(|_| !is_fetching);
+        let ari_request =
+            if is_fetching { None } else { self.names.values().filter_map(|state| state.ari_due(date_at, now)).min() };
+
         let turn = (!self.names.is_empty()).then(|| now.instant + TURN);
-        checks.chain(quota).chain(silence).chain(ari_requests).chain(turn).min()
+        checks.chain(quota).chain(index_deadlines).chain(ari_request).chain(turn).min()
     }
 
     /// Whether the order for a name must use TLS-ALPN-01.
@@ -445,27 +489,42 @@ impl Core {
     pub(super) fn record_domain_check(&mut self, name: &CertificateName, finding: DomainCheck, now: Now) {
         let outage = self.outage.filter(|outage| now.instant < outage.retry_at);
         let Some(state) = self.names.get_mut(name) else { return };
-        let longest =
+
+        let backoff_max =
             if state.is_limited() || finding.has_unreachable() { BACKOFF_MAX } else { BACKOFF_MAX_WITH_CERTIFICATE };
-        let pause = Backoff::new(BACKOFF_INITIAL, longest).delay(state.checks);
-        // While the CA does not answer, a name that points here needs no more checks.
-        let again_at = outage.filter(|_| finding.is_ready()).map_or(now.instant + pause, |outage| outage.retry_at);
-        (state.task, state.checks, state.check_at) = (None, state.checks + 1, again_at);
-        // With dns-01, no manual step is needed.
-        state.failure.take_if(|failure| finding.uses_dns_01 && failure.manual_step.is_some());
-        let may_order = state.failure.as_ref().is_none_or(|failure| {
+        state.check_at = match outage {
+            // A name that points to this cluster cannot be ordered during an outage of the CA, so check it only
+            // afterwards.
+            Some(outage) if finding.is_ready() => outage.retry_at,
+            _ => now.instant + Backoff::new(BACKOFF_INITIAL, backoff_max).delay(state.checks),
+        };
+        state.checks += 1;
+        state.task = None;
+
+        // `dns-01` needs no manual step, so forget a failure that waits for one.
+        if finding.uses_dns_01 {
+            state.failure.take_if(|failure| failure.manual_step.is_some());
+        }
+
+        let may_retry = state.failure.as_ref().is_none_or(|failure| {
             let has_changed = failure.addresses != finding.addresses();
             now.instant >= failure.retry_at || has_changed && now.instant >= failure.at + RETRY_AFTER_CHANGE
         });
         let is_early = finding.has_unreachable() && now.instant < state.since + PORT_WAIT;
         let is_wanted = !is_early && state.until_renewal(now).is_none_or(|wait| wait.is_zero());
-        state.is_ready = is_wanted && finding.is_ready() && may_order && outage.is_none() && state.backend.is_some();
+        state.is_ready = is_wanted && finding.is_ready() && may_retry && outage.is_none() && state.backend.is_some();
+
         if !finding.uses_dns_01 {
             let since = state.failing_since.unwrap_or(now.instant);
             state.failing_since = (is_wanted && !finding.is_ready()).then_some(since);
         }
-        // If an order follows, that shows whether the provider works again.
-        state.provider_failure.take_if(|_| !state.is_ready);
+
+        // Keep a failure of the DNS provider only if an order follows: the order shows whether the provider works
+        // again.
+        if !state.is_ready {
+            state.provider_failure = None;
+        }
+
         state.was_public |= finding.is_public();
         state.finding = Some(finding);
     }
@@ -476,7 +535,11 @@ impl Core {
         if let Some(state) = self.names.get_mut(name) {
             let interval = state.held.map_or(ISSUE_INTERVAL, |held| ISSUE_INTERVAL.min(held.lifetime / 10));
             state.free_at = Some(state.free_at.map_or(now.instant, |last| (last + interval).max(now.instant)));
-            (state.task, state.failure, state.provider_failure, state.checks) = (None, None, None, 0);
+
+            state.task = None;
+            state.failure = None;
+            state.provider_failure = None;
+            state.checks = 0;
         }
     }
 
@@ -489,23 +552,29 @@ impl Core {
         if error.is_of_provider {
             return state.provider_failed(error, now);
         }
-        // After another balancer has failed, this one tries less often from the start: the CA counts all failures.
-        let others = usize::try_from(state.turn).unwrap_or(usize::MAX).min(2);
-        let last = state.failure.as_ref().map_or(others, |last| last.count);
-        let finding = state.finding.as_ref();
-        // An outage is not the name's fault. A record that is missing is looked up in the DNS before the next order.
-        let (count, pause) = if error.is_outage || matches!(error.manual_step, Some(ManualStep::AddRecord(_))) {
-            (last, Duration::ZERO)
-        } else {
-            let pause = RETRIES[last.min(RETRIES.len() - 1)].min(state.backoff_max(now));
-            (last + 1, pause.max(error.retry_after.unwrap_or_default()))
-        };
-        (state.task, state.provider_failure) = (None, None);
+
+        // If other balancers have already failed in their turns, start with a longer backoff: the CA counts the
+        // failures of all balancers together.
+        let failed_turns = usize::try_from(state.turn).unwrap_or(usize::MAX).min(2);
+        let mut count = state.failure.as_ref().map_or(failed_turns, |last| last.count);
+
+        // Two failures cause no backoff. An outage is not the name's fault. And a missing TXT record causes no further
+        // order until the domain check has found it in the DNS.
+        let lacks_record = matches!(error.manual_step, Some(ManualStep::AddRecord(_)));
+        let mut delay = Duration::ZERO;
+        if !error.is_outage && !lacks_record {
+            let backoff = RETRIES[count.min(RETRIES.len() - 1)].min(state.backoff_max(now));
+            delay = backoff.max(error.retry_after.unwrap_or_default());
+            count += 1;
+        }
+
+        state.task = None;
+        state.provider_failure = None;
         state.failure = Some(Failure {
             count,
             at: now.instant,
-            retry_at: now.instant + pause,
-            addresses: finding.map(DomainCheck::addresses).unwrap_or_default(),
+            retry_at: now.instant + delay,
+            addresses: state.finding.as_ref().map(DomainCheck::addresses).unwrap_or_default(),
             reason: error.reason,
             unfinished: error.unfinished,
             manual_step: error.manual_step,
@@ -517,10 +586,13 @@ impl Core {
         if !error.is_outage {
             self.outage = None;
         } else if self.outage.is_none_or(|outage| now.instant >= outage.retry_at) {
-            let pause = self.outage.map_or(OUTAGE_BACKOFF.initial, |outage| OUTAGE_BACKOFF.after(outage.pause));
-            let retry_at = now.instant + pause.max(error.retry_after.unwrap_or_default());
-            self.outage = Some(Outage { pause, retry_at });
-            self.names.values_mut().for_each(|state| state.is_ready = false);
+            let delay = self.outage.map_or(OUTAGE_BACKOFF.initial, |outage| OUTAGE_BACKOFF.after(outage.delay));
+            let retry_at = now.instant + delay.max(error.retry_after.unwrap_or_default());
+            self.outage = Some(Outage { delay, retry_at });
+
+            for state in self.names.values_mut() {
+                state.is_ready = false;
+            }
         }
     }
 
@@ -555,16 +627,16 @@ impl Core {
         now: Now,
         why_unwanted: impl Fn(&CertificateName) -> &'static str,
     ) -> Vec<CertificateReport> {
-        let elsewhere = entries(&self.others);
-        let elsewhere: BTreeMap<&CertificateName, &Reason> =
-            elsewhere.filter_map(|entry| Some((&entry.name, entry.problem.as_ref()?))).collect();
-        // Leave out the IP addresses of other balancers, and expired certificates of names that are gone.
+        let peer_problems: BTreeMap<&CertificateName, &Reason> =
+            entries(&self.others).filter_map(|entry| Some((&entry.name, entry.problem.as_ref()?))).collect();
+
+        // Leave out the IP addresses of other balancers, and expired certificates of names that are no longer offered.
         let is_known = |(name, state): &(&CertificateName, &Name)| {
             let is_valid = state.held.is_some_and(|held| now.clock <= held.not_after);
             state.backend.is_some() || is_valid && name.address().is_none()
         };
         let names = self.names.iter().filter(is_known);
-        names.map(|(name, state)| state.report(name, elsewhere.get(name).copied(), &why_unwanted, now)).collect()
+        names.map(|(name, state)| state.report(name, peer_problems.get(name).copied(), &why_unwanted, now)).collect()
     }
 }
 

@@ -22,18 +22,25 @@ pub async fn watch(
     events: Arc<EventLog>,
     closed: CancellationToken,
 ) {
-    let mut known = ends(&managed.get(), &files.get());
+    let mut known = expiries(&managed.get(), &files.get());
     loop {
-        let (hosts, ends) = {
-            let (managed, files) = (managed.get_and_update(), files.get_and_update());
-            (secure_hosts(&managed, &files), ends(&managed, &files))
+        let (hosts, current) = {
+            let managed = managed.get_and_update();
+            let files = files.get_and_update();
+            (secure_hosts(&managed, &files), expiries(&managed, &files))
         };
-        // The first certificate of a name is not news: at each start, it comes from a store or from another balancer.
-        for (name, end) in ends.iter().filter(|(name, end)| known.get(*name).is_some_and(|known| known != *end)) {
-            let text = format!("{name} has a new certificate, valid until {:.10}", end.to_string());
-            events.add(SystemTime::now(), false, None, &text);
+
+        // Only a renewal is an event. The first certificate of a name is not: at each start, one arrives from a store
+        // or from another balancer.
+        for (name, expiry) in &current {
+            let is_renewed = known.get(name).is_some_and(|known| known != expiry);
+            if is_renewed {
+                let text = format!("{name} has a new certificate, valid until {:.10}", expiry.to_string());
+                events.add(SystemTime::now(), false, None, &text);
+            }
         }
-        known = ends;
+        known = current;
+
         published.send_if_new(hosts);
         tokio::select! {
             // A channel without a sender disables its branch.
@@ -46,13 +53,16 @@ pub async fn watch(
 
 fn secure_hosts(managed: &Managed, files: &[CertificateReport]) -> SecureHosts {
     let mut hosts = SecureHosts::default();
-    for name in managed.certificates.iter().map(|one| &one.name).chain(&managed.pending) {
+    for name in managed.certificates.iter().map(|certificate| &certificate.name).chain(&managed.pending) {
         match name {
-            CertificateName::Host(name) => drop(hosts.names.insert(name.to_string())),
+            CertificateName::Host(name) => {
+                hosts.names.insert(name.to_string());
+            }
             CertificateName::Address(_) => hosts.has_address = true,
         }
     }
-    hosts.issued.extend(managed.certificates.iter().map(|one| one.name.clone()));
+
+    hosts.issued.extend(managed.certificates.iter().map(|certificate| certificate.name.clone()));
     hosts.in_files.extend(files.iter().flat_map(|file| file.names.iter().cloned()));
     hosts.names.extend(hosts.in_files.iter().cloned());
     hosts.everywhere.extend(managed.everywhere.iter().map(ToString::to_string));
@@ -60,8 +70,9 @@ fn secure_hosts(managed: &Managed, files: &[CertificateReport]) -> SecureHosts {
 }
 
 /// Returns the expiry of each certificate, by its first name.
-fn ends(managed: &Managed, files: &[CertificateReport]) -> BTreeMap<String, Time> {
-    let managed = managed.certificates.iter().map(|one| (one.name.to_string(), one.not_after.into()));
+fn expiries(managed: &Managed, files: &[CertificateReport]) -> BTreeMap<String, Time> {
+    let managed =
+        managed.certificates.iter().map(|certificate| (certificate.name.to_string(), certificate.not_after.into()));
     let files = files.iter().filter_map(|file| Some((file.names.first()?.clone(), file.expires?)));
     managed.chain(files).collect()
 }

@@ -19,7 +19,7 @@ use tokio::sync::watch;
 use super::chains::{Chains, Issued};
 use super::clock::{CaDate, Now};
 use super::exchange::{Challenges, Inbox, Others, documents};
-use super::finding::{Answer, DomainCheck};
+use super::finding::{DomainCheck, ProbeResult};
 use super::keys::KeySource;
 use super::names::Names;
 use super::order::OrderError;
@@ -103,8 +103,8 @@ impl Balancer {
     }
 
     fn clock(&self, now: Moment) -> SystemTime {
-        let shifted = |error: u64, is_ahead| if is_ahead { now.date + secs(error) } else { now.date - secs(error) };
-        shifted(self.error.unsigned_abs(), self.error > 0)
+        let offset = secs(self.error.unsigned_abs());
+        if self.error > 0 { now.date + offset } else { now.date - offset }
     }
 
     fn now(&self, now: Moment) -> Now {
@@ -176,11 +176,13 @@ impl World {
 
     /// Runs the decisions of one balancer until none is left.
     fn work(&mut self, at: usize) {
-        let (now, count) = (self.now, self.balancers.len());
+        let now = self.now;
+        let count = self.balancers.len();
         let one = &mut self.balancers[at];
         let mut has_changed = one.due.is_none();
         if has_changed {
-            let (time, others) = (one.now(now), one.inbox.others.get());
+            let time = one.now(now);
+            let others = one.inbox.others.get();
             one.core.set_balancers(&roster(one.id, count), others, time);
             one.core.set_names(self.names.clone(), time);
             one.core.set_may_order(true);
@@ -206,20 +208,21 @@ impl World {
     }
 
     fn finish(&mut self, at: usize, action: Action) {
-        let (now, is_reachable) = (self.now, self.is_reachable);
-        let is_answered = self.is_authority_up && self.balancers[at].error.unsigned_abs() < TLS_TOLERANCE.as_secs();
-        if is_answered && !matches!(action, Action::CheckDomain(_)) {
+        let now = self.now;
+        let is_reachable = self.is_reachable;
+        let is_ca_reachable = self.is_authority_up && self.balancers[at].error.unsigned_abs() < TLS_TOLERANCE.as_secs();
+        if is_ca_reachable && !matches!(action, Action::CheckDomain(_)) {
             self.balancers[at].hear(now);
         }
         let time = self.balancers[at].now(now);
         let core = &mut self.balancers[at].core;
         match action {
             Action::CheckDomain(name) => {
-                let answers = vec![(IpAddr::from([203, 0, 113, 1]), Answer::Ours)];
-                core.record_domain_check(&name, DomainCheck { answers, ..DomainCheck::default() }, time);
+                let probes = vec![(IpAddr::from([203, 0, 113, 1]), ProbeResult::Ours)];
+                core.record_domain_check(&name, DomainCheck { probes, ..DomainCheck::default() }, time);
             }
             Action::FetchRenewalInfo(name) => core.record_renewal_info(&name, None, time),
-            Action::Order(name) if !is_answered => {
+            Action::Order(name) if !is_ca_reachable => {
                 core.failed(&name, OrderError { is_outage: true, ..OrderError::new("no answer") }, time);
             }
             Action::Order(name) if !is_reachable => {
@@ -268,7 +271,8 @@ impl World {
             }
             let chains = one.inbox.chains.get();
             if !Arc::ptr_eq(&chains, &one.written) {
-                (one.disk, one.written) = (chains.object(), chains);
+                one.disk = chains.object();
+                one.written = chains;
             }
             if self.is_store_up {
                 self.store.insert(one.id, one.disk.clone());
@@ -306,9 +310,12 @@ impl World {
     fn restart(&mut self, at: usize) {
         let old = &self.balancers[at];
         let mut new = Balancer::new(old.id.0);
-        (new.error, new.disk) = (old.error, old.disk.clone());
-        let stored = self.store.values().filter(|_| self.is_store_up);
-        for object in stored.chain([&old.disk]).filter(|object| !object.is_empty()) {
+        new.error = old.error;
+        new.disk = old.disk.clone();
+
+        let mut objects: Vec<&Vec<u8>> = if self.is_store_up { self.store.values().collect() } else { Vec::new() };
+        objects.push(&old.disk);
+        for object in objects.into_iter().filter(|object| !object.is_empty()) {
             let _ = new.inbox.restore(object);
         }
         self.balancers[at] = new;
@@ -328,7 +335,10 @@ impl World {
         match self.random.u16(..1000) {
             0..4 => self.is_authority_up = false,
             4..6 => self.is_reachable = false,
-            6..26 => (self.is_authority_up, self.is_reachable) = (true, true),
+            6..26 => {
+                self.is_authority_up = true;
+                self.is_reachable = true;
+            }
             26..30 => self.is_store_up = !self.is_store_up,
             30..34 => {
                 let days = self.random.i64(-60..60);
@@ -357,7 +367,9 @@ fn year_with_wrong_clocks_and_outages_has_no_avoidable_end() {
             world.disturb();
             world.run(HOUR);
         }
-        let (weekly, failed) = (World::most(&world.issued, 7 * DAY), World::most(&world.refused, HOUR));
+
+        let weekly = World::most(&world.issued, 7 * DAY);
+        let failed = World::most(&world.refused, HOUR);
         let count: usize = world.issued.values().map(Vec::len).sum();
         println!("{lifetime:?}: {count} certificates, at most {weekly} a week for a name, {failed} failures an hour");
         assert_eq!(world.expired.first(), None, "{} times", world.expired.len());
@@ -373,7 +385,9 @@ fn month_without_authority_and_store_harms_nobody() {
         // The outage begins at the worst moment: just before the renewals.
         world.run(if lifetime < 10 * DAY { lifetime * 48 / 100 } else { lifetime * 65 / 100 });
         assert_eq!(world.issued.values().map(Vec::len).sum::<usize>(), world.names.len());
-        (world.is_authority_up, world.is_store_up) = (false, false);
+
+        world.is_authority_up = false;
+        world.is_store_up = false;
         for at in 0..3 {
             world.run(outage / 4);
             world.restart(at);
@@ -383,7 +397,9 @@ fn month_without_authority_and_store_harms_nobody() {
             let ends: Vec<SystemTime> = one.inbox.chains.get().dates().map(|(_, _, until, _)| until).collect();
             assert!(ends.len() == world.names.len() && ends.iter().all(|end| *end > world.now.date), "{ends:?}");
         }
-        (world.is_authority_up, world.is_store_up) = (true, true);
+
+        world.is_authority_up = true;
+        world.is_store_up = true;
         world.run(GRACE);
         assert_eq!(world.issued.values().map(Vec::len).sum::<usize>(), 2 * world.names.len(), "all are renewed");
     }

@@ -106,18 +106,24 @@ impl<P: Clone> Ledger<P> {
     /// Records that an order begins to write at `provider`. If the ledger is full, evicts the domain that has failed most.
     pub(super) fn claim(&mut self, domain: &Hostname, provider: P, now: Instant) {
         let state = self.domains.entry(domain.clone()).or_insert_with(|| Domain::new(now));
-        (state.provider, state.sweep_at, state.is_dirty) = (Some(provider), None, true);
-        let idle = self.domains.iter().filter(|(_, state)| state.sweep_at.is_some());
-        let worst = idle.max_by_key(|(_, state)| state.failures).map(|(domain, _)| domain.clone());
-        if let Some(worst) = worst.filter(|_| self.domains.len() > DOMAINS_MAX) {
-            self.domains.remove(&worst);
+        state.provider = Some(provider);
+        state.sweep_at = None;
+        state.is_dirty = true;
+
+        if self.domains.len() > DOMAINS_MAX {
+            let idle = self.domains.iter().filter(|(_, state)| state.sweep_at.is_some());
+            let worst = idle.max_by_key(|(_, state)| state.failures).map(|(domain, _)| domain.clone());
+            if let Some(worst) = worst {
+                self.domains.remove(&worst);
+            }
         }
     }
 
     /// Records that the order needs its values no more.
     pub(super) fn release(&mut self, domain: &Hostname, now: Instant) {
         if let Some(state) = self.domains.get_mut(domain) {
-            (state.sweep_at, state.settles_at) = (Some(now), now + SETTLE_TIME);
+            state.sweep_at = Some(now);
+            state.settles_at = now + SETTLE_TIME;
         }
     }
 
@@ -147,9 +153,13 @@ impl<P: Clone> Ledger<P> {
         let marks: Vec<(&String, (u64, &str))> =
             values.iter().filter_map(|text| Some((text, parse_mark(&self.prefix, text)?))).collect();
         state.others.retain(|mark, _| values.contains(mark));
-        let (mut stale, mut needed) = (Vec::new(), BTreeSet::new());
+
+        let mut stale = Vec::new();
+        let mut needed = BTreeSet::new();
         for (mark, (writer, value)) in marks {
-            if writer == self.writer || *state.others.entry(mark.clone()).or_insert(now + MARK_LIFETIME) <= now {
+            let is_stale =
+                writer == self.writer || *state.others.entry(mark.clone()).or_insert(now + MARK_LIFETIME) <= now;
+            if is_stale {
                 stale.push((mark, value));
             } else if !value.is_empty() {
                 needed.insert(value);
@@ -158,16 +168,20 @@ impl<P: Clone> Ledger<P> {
         // The balancers share an account, so a CA may give two of them the same challenge. Then both marks stay with the
         // value: if each balancer removed its own mark, the value would have none.
         stale.retain(|(_, value)| !needed.contains(value));
-        let named: BTreeSet<&str> = stale.iter().map(|(_, value)| *value).collect();
-        let named = values.iter().filter(|value| named.contains(value.as_str()));
-        named.chain(stale.iter().map(|(mark, _)| *mark)).cloned().collect()
+
+        let marked: BTreeSet<&str> = stale.iter().map(|(_, value)| *value).collect();
+        let stale_values = values.iter().filter(|value| marked.contains(value.as_str()));
+        stale_values.chain(stale.iter().map(|(mark, _)| *mark)).cloned().collect()
     }
 
     /// Records that a sweep, which read the record set at `read_at`, has succeeded.
     pub(super) fn swept(&mut self, domain: &Hostname, read_at: Instant) {
         let Some(state) = self.domains.get_mut(domain) else { return };
         let next = state.others.values().copied().chain([state.settles_at]).filter(|at| *at > read_at).min();
-        (state.sweep_at, state.is_dirty, state.failures) = (next, false, 0);
+        state.sweep_at = next;
+        state.is_dirty = false;
+        state.failures = 0;
+
         if next.is_none() {
             self.domains.remove(domain);
         }
@@ -225,7 +239,8 @@ mod tests {
 
     #[test]
     fn own_values_go_after_the_order_and_foreign_ones_stay() {
-        let (now, mut set) = (Instant::now(), foreign());
+        let now = Instant::now();
+        let mut set = foreign();
         let mut one = ledger("", 1, now);
         order(&mut one, &mut set, "a", now);
         assert_eq!(one.next_sweep(), None, "the order needs its value");
@@ -240,7 +255,8 @@ mod tests {
 
     #[test]
     fn next_process_removes_the_values_at_once() {
-        let (now, mut set) = (Instant::now(), foreign());
+        let now = Instant::now();
+        let mut set = foreign();
         let mut killed = ledger("", 1, now);
         order(&mut killed, &mut set, "a", now);
         sweep(&mut ledger(&format!("damaged line\n{}", killed.text()), 2, now), &mut set, now);
@@ -250,8 +266,10 @@ mod tests {
     #[test]
     fn values_of_another_balancer_stay_as_long_as_its_order_can_take() {
         for value in ["a", "b"] {
-            let (now, mut set) = (Instant::now(), foreign());
-            let (mut dead, mut other) = (ledger("", 1, now), ledger("", 2, now));
+            let now = Instant::now();
+            let mut set = foreign();
+            let mut dead = ledger("", 1, now);
+            let mut other = ledger("", 2, now);
             order(&mut dead, &mut set, "a", now);
             let before = set.clone();
             order(&mut other, &mut set, value, now);
@@ -265,7 +283,8 @@ mod tests {
 
     #[test]
     fn shared_value_keeps_a_mark_if_two_balancers_sweep_at_once() {
-        let (now, mut set) = (Instant::now(), foreign());
+        let now = Instant::now();
+        let mut set = foreign();
         let mut both = [1, 2].map(|writer| ledger("", writer, now));
         both.iter_mut().for_each(|one| order(one, &mut set, "a", now));
         let read = set.clone();
@@ -288,7 +307,9 @@ mod tests {
             one.release(&domain, now);
         }
         assert_eq!(one.dirty().len(), DOMAINS_MAX);
-        let (mut one, mut last) = (ledger("1 example.com", 1, now), now);
+
+        let mut one = ledger("1 example.com", 1, now);
+        let mut last = now;
         while let Some((at, domain, _)) = one.next_sweep() {
             one.failed(&domain, None, at);
             last = at;

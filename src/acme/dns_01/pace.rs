@@ -36,7 +36,8 @@ mod tests {
     #[test]
     fn burst_is_free_and_further_calls_wait() {
         let start = Instant::now();
-        let (mut pace, mut now) = (Pace::new(start), start);
+        let mut pace = Pace::new(start);
+        let mut now = start;
         assert_eq!(pace.reserve(BURST, now), Duration::ZERO);
         (0..600).for_each(|_| now += pace.reserve(1, now));
         assert_eq!(now - start, Duration::from_secs(3600));

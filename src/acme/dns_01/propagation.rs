@@ -23,28 +23,35 @@ const QUERY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration
 pub(super) async fn wait(name: &str, value: &str, primary: Option<&str>) -> Result<(), SocketAddr> {
     let start = Instant::now();
     let zone = Zone::find(name, primary).await;
-    let (mut open, mut lagging, mut pause) = (zone.servers.clone(), BTreeSet::new(), QUERY_BACKOFF.initial);
+    let mut unconfirmed = zone.servers.clone();
+    let mut lagging = BTreeSet::new();
+    let mut delay = QUERY_BACKOFF.initial;
+
     loop {
         let mut queries = JoinSet::new();
-        for server in open.iter().copied() {
-            let (zone, name, value) = (zone.clone(), name.to_owned(), value.to_owned());
+        for server in unconfirmed.iter().copied() {
+            let zone = zone.clone();
+            let name = name.to_owned();
+            let value = value.to_owned();
             queries.spawn(async move { (server, zone.has_text(server, &name, &value).await) });
         }
         for (server, has_value) in queries.join_all().await {
             if has_value == Some(true) {
-                open.remove(&server);
+                unconfirmed.remove(&server);
                 lagging.remove(&server);
             } else if has_value == Some(false) {
                 lagging.insert(server);
             }
         }
-        let is_confirmed = open.len() < zone.servers.len();
-        let wait_max = if is_confirmed { WAIT_FOR_SOME } else { WAIT_FOR_ALL };
+
+        let some_confirmed = unconfirmed.len() < zone.servers.len();
+        let all_confirmed = some_confirmed && unconfirmed.is_empty();
+        let wait_max = if some_confirmed { WAIT_FOR_SOME } else { WAIT_FOR_ALL };
         match lagging.first() {
             Some(server) if start.elapsed() >= PROPAGATION_TIMEOUT => return Err(*server),
-            None if is_confirmed && open.is_empty() || start.elapsed() >= wait_max => return Ok(()),
-            _ => sleep(pause).await,
+            None if all_confirmed || start.elapsed() >= wait_max => return Ok(()),
+            _ => sleep(delay).await,
         }
-        pause = QUERY_BACKOFF.after(pause);
+        delay = QUERY_BACKOFF.after(delay);
     }
 }

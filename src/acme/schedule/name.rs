@@ -9,7 +9,7 @@ use aws_lc_rs::digest::{SHA256, digest};
 use scrimp_model::certificate::CertificateName;
 use scrimp_report::{CertificateReport, CertificateState};
 
-use super::{ARI_FIRST_DELAY, CLOCK_INTERVAL, PROVIDER_BACKOFF, RETRY_AFTER_END, RETRY_OFTEN, TURN, minutes};
+use super::{ARI_FIRST_DELAY, CLOCK_INTERVAL, PROVIDER_BACKOFF, RETRY_AFTER_EXPIRY, RETRY_OFTEN, TURN, minutes};
 use crate::chains::Fit;
 use crate::clock::Now;
 use crate::finding::{DomainCheck, History};
@@ -155,15 +155,35 @@ impl Name {
         self.backend.is_some() || self.task.is_some() || self.held.is_some() || must_wait
     }
 
-    /// Records a failure of the DNS provider, and delays the next domain check. The backoff of failed orders stays as it
-    /// is, because it protects the CA's limits.
+    /// Resets the backoff of the domain checks, so that the next one is due at once.
+    pub(super) fn restart_checks(&mut self, now: Now) {
+        self.checks = 0;
+        self.check_at = now.instant;
+    }
+
+    /// Records a new certificate, and forgets the checks and failures that came before it.
+    pub(super) fn set_certificate(&mut self, dates: Dates, now: Now) {
+        self.held = Some(dates);
+        self.suggested = None;
+        self.ari_at = now.instant + ARI_FIRST_DELAY;
+
+        self.checks = 0;
+        self.is_ready = false;
+        self.failure = None;
+        self.provider_failure = None;
+        self.failing_since = None;
+    }
+
+    /// Records a failure of the DNS provider, and delays the next domain check. The separate backoff of failed orders
+    /// is left unchanged, because it protects the CA's rate limits.
     pub(super) fn provider_failed(&mut self, error: OrderError, now: Now) {
         let last = self.provider_failure.take();
         let retries = last.as_ref().map_or(0, |last| last.retries.saturating_add(1));
-        let pause = PROVIDER_BACKOFF.delay(retries).max(error.retry_after.unwrap_or_default());
+        let delay = PROVIDER_BACKOFF.delay(retries).max(error.retry_after.unwrap_or_default());
         let unfinished = error.unfinished.or_else(|| last?.unfinished);
         self.provider_failure = Some(ProviderFailure { retries, reason: error.reason, unfinished });
-        (self.task, self.check_at) = (None, now.instant + pause);
+        self.task = None;
+        self.check_at = now.instant + delay;
     }
 
     /// Returns how many balancers have had their turn to get a certificate. The CA may not answer one of them, or its
@@ -191,17 +211,25 @@ impl Name {
 
     /// Returns when the certificate should be renewed.
     pub(super) fn renew_at(&self) -> Option<SystemTime> {
-        // The CA does not know that the configuration has changed.
-        self.held.map(|held| self.suggested.filter(|_| held.fit == Fit::Current).unwrap_or(held.renew_at))
+        let held = self.held?;
+        match self.suggested {
+            Some(suggested) if held.fit == Fit::Current => Some(suggested),
+            // Ignore the CA's suggestion after a change of the cluster key or the CA, which it cannot know about.
+            _ => Some(held.renew_at),
+        }
     }
 
     /// Returns the time until the certificate is renewed, or `None` if there is none.
     pub(super) fn until_renewal(&self, now: Now) -> Option<Duration> {
         let wait = self.renew_at()?.duration_since(now.clock).unwrap_or_default();
         let fit = self.held?.fit;
-        // A key that may be stolen must not wait.
-        let free_at = self.free_at.filter(|_| fit != Fit::OldKey);
-        let until_free = free_at.map(|at| at.saturating_duration_since(now.instant)).unwrap_or_default();
+
+        // A certificate from an old cluster key skips the rate limit, because that key may be stolen.
+        let until_free = match self.free_at {
+            Some(free_at) if fit != Fit::OldKey => free_at.saturating_duration_since(now.instant),
+            _ => Duration::ZERO,
+        };
+
         Some(match fit {
             // The reason to replace it does not depend on any clock.
             Fit::OtherCa => until_free,
@@ -215,8 +243,8 @@ impl Name {
         let has_unreachable = self.finding.as_ref().is_some_and(DomainCheck::has_unreachable);
         match self.held.map(|held| held.not_after.duration_since(now.clock)) {
             _ if has_unreachable => RETRY_OFTEN,
-            Some(Ok(left)) => (left / 4).max(RETRY_OFTEN),
-            Some(Err(over)) if over.duration() < RETRY_AFTER_END => RETRY_OFTEN,
+            Some(Ok(remaining)) => (remaining / 4).max(RETRY_OFTEN),
+            Some(Err(expired)) if expired.duration() < RETRY_AFTER_EXPIRY => RETRY_OFTEN,
             Some(Err(_)) | None => Duration::MAX,
         }
     }
@@ -224,9 +252,12 @@ impl Name {
     /// Returns when the next ARI request is due, at the latest at `date_at`. `None` if there is no certificate, or if
     /// this balancer need not ask.
     pub(super) fn ari_due(&self, date_at: Option<Instant>, now: Now) -> Option<Instant> {
-        let is_due = self.backend.is_some() && self.task.is_none() && self.held.is_some() && !self.is_ready;
-        // Without the CA's time, this balancer does not know when its turn comes.
-        (is_due && (self.is_mine || !now.is_from_ca)).then(|| date_at.map_or(self.ari_at, |at| at.min(self.ari_at)))
+        let can_request = self.backend.is_some() && self.task.is_none() && self.held.is_some() && !self.is_ready;
+        // A balancer that does not own the name still needs the CA's time from the response, to know when its turn
+        // comes.
+        let is_needed = self.is_mine || !now.is_from_ca;
+
+        (can_request && is_needed).then(|| date_at.map_or(self.ari_at, |at| at.min(self.ari_at)))
     }
 
     /// Returns when the next domain check is due. `None` if another task or another balancer comes first.
@@ -268,28 +299,39 @@ impl Name {
 
     /// Returns the reason why the certificate is missing or could not be renewed.
     pub(super) fn reason(&self, name: &CertificateName) -> Option<Reason> {
-        let reason = self.provider_failure.as_ref().map(|failure| &failure.reason);
-        let reason = reason.or_else(|| Some(&self.failure.as_ref()?.reason)).cloned();
-        let finding = self.finding.as_ref().filter(|last| !last.has_other() || self.checks >= CHECKS_BEFORE_REPORT);
-        reason.or_else(|| finding?.problem(name))
+        if let Some(failure) = &self.provider_failure {
+            return Some(failure.reason.clone());
+        }
+        if let Some(failure) = &self.failure {
+            return Some(failure.reason.clone());
+        }
+
+        let finding = self.finding.as_ref()?;
+        let is_too_early = finding.has_other() && self.checks < CHECKS_BEFORE_REPORT;
+        if is_too_early { None } else { finding.problem(name) }
     }
 
     /// Describes the certificate. `elsewhere` is the problem of the balancer that orders it.
     pub(super) fn report(
         &self,
         name: &CertificateName,
-        elsewhere: Option<&Reason>,
+        peer_problem: Option<&Reason>,
         why_unwanted: impl Fn(&CertificateName) -> &'static str,
         now: Now,
     ) -> CertificateReport {
-        let reason = elsewhere.filter(|_| !self.is_mine).cloned().or_else(|| self.reason(name));
+        let reason = match peer_problem {
+            Some(reason) if !self.is_mine => Some(reason.clone()),
+            _ => self.reason(name),
+        };
         let expires = self.held.map(|held| held.not_after.into());
         let mut report = CertificateReport { names: vec![name.to_string()], expires, ..CertificateReport::default() };
         match self.held {
             None => {
                 let reason = reason.map_or_else(|| "it is being ordered".to_owned(), |reason| reason.to_string());
                 report.state = CertificateState::Waiting { reason };
-                if let Some(own) = self.reason(name).filter(|_| self.has_failed()) {
+                if self.has_failed()
+                    && let Some(own) = self.reason(name)
+                {
                     own.set_cause_of(&format!("{name} has no certificate"), &mut report);
                 }
             }
@@ -306,8 +348,10 @@ impl Name {
     /// serve it, or if a wildcard needs a manual step.
     fn has_failed(&self) -> bool {
         let is_partly_here = || self.finding.as_ref().is_some_and(DomainCheck::reaches_us);
-        self.failure.as_ref().map_or_else(is_partly_here, |failure| failure.manual_step.is_none())
-            || self.is_mine && self.provider_failure.is_some()
+        let has_order_failed =
+            self.failure.as_ref().map_or_else(is_partly_here, |failure| failure.manual_step.is_none());
+        let has_provider_failed = self.is_mine && self.provider_failure.is_some();
+        has_order_failed || has_provider_failed
     }
 
     /// Adds the time and the problem of the renewal to a report. `reason` says why it has failed so far.
@@ -323,7 +367,10 @@ impl Name {
         report.state = CertificateState::Held { renews: renew_at.into() };
         report.needs_old_key = held.fit == Fit::OldKey;
         let subject = format!("the certificate of {name}");
-        if held.fit == Fit::OldKey && now.clock <= held.not_after {
+        let is_valid = now.clock <= held.not_after;
+        let is_overdue = now.clock > renew_at + held.lifetime / 10;
+
+        if held.fit == Fit::OldKey && is_valid {
             let text = format!("{subject} needs the old key");
             match reason {
                 Some(reason) => {
@@ -331,14 +378,14 @@ impl Name {
                 }
                 None => report.set_problem(text, Some(KEEP_OLD_KEY.to_owned())),
             }
-        } else if held.fit == Fit::OtherCa && now.clock <= held.not_after {
+        } else if held.fit == Fit::OtherCa && is_valid {
             let text = format!("{subject} is from another CA than lb.https.authority, and is not replaced yet");
             match reason {
                 Some(reason) => reason.set_cause_of(&text, report),
                 None => report.set_problem(text, None),
             }
-        } else if now.clock > renew_at + held.lifetime / 10 {
-            let verb = if now.clock > held.not_after { "expired" } else { "expires" };
+        } else if is_overdue {
+            let verb = if is_valid { "expires" } else { "expired" };
             let end = humantime::format_rfc3339_seconds(held.not_after);
             let text = format!("{subject} {verb} on {end} and could not be renewed");
             match reason {

@@ -5,8 +5,8 @@ use scrimp_model::member::{Member, MemberState};
 use scrimp_report::CertificateState;
 
 use super::*;
-use crate::exchange::{Entry, is_answered};
-use crate::finding::Answer;
+use crate::exchange::{Entry, is_confirmed_by_all};
+use crate::finding::ProbeResult;
 
 const DAY: Duration = minutes(24 * 60);
 
@@ -117,11 +117,14 @@ impl World {
         match action {
             Action::FetchRenewalInfo(name) => self.core.record_renewal_info(&name, self.window, self.now),
             Action::CheckDomain(name) => {
-                let answer = if self.points_here { Answer::Ours } else { Answer::Other(404) };
+                let result = if self.points_here { ProbeResult::Ours } else { ProbeResult::Other(404) };
                 let lacks_record = self.manual_step.is_some() && self.core.missing_record(&name).is_some();
-                let mut answers = vec![(self.address, answer)];
-                answers.extend(self.closed_address.map(|address| (address, Answer::Unreachable("refused".to_owned()))));
-                let mut finding = DomainCheck { answers, lacks_record, ..DomainCheck::default() };
+                let mut probes = vec![(self.address, result)];
+                if let Some(address) = self.closed_address {
+                    probes.push((address, ProbeResult::Unreachable("refused".to_owned())));
+                }
+                let mut finding = DomainCheck { probes, lacks_record, ..DomainCheck::default() };
+
                 let history = self.core.history(&name, self.now);
                 if self.has_zone && (name.wildcard_parent().is_some() || finding.needs_dns_01(history)) {
                     finding = DomainCheck { uses_dns_01: true, ..DomainCheck::default() };
@@ -132,7 +135,9 @@ impl World {
                 self.orders.push((self.now.instant, name.clone()));
                 if let Some(error) = self.provider_error.clone() {
                     self.core.failed(&name, error, self.now);
-                } else if let Some(manual_step) = self.manual_step.clone().filter(|_| !self.core.uses_dns_01(&name)) {
+                } else if let Some(manual_step) = self.manual_step.clone()
+                    && !self.core.uses_dns_01(&name)
+                {
                     self.core.failed(&name, OrderError::waits_for(manual_step), self.now);
                 } else if self.is_authority_up {
                     self.issued += 1;
@@ -237,8 +242,11 @@ fn authority_is_asked_daily_whether_it_can_check_wildcards() {
 
 #[test]
 fn name_in_a_zone_uses_dns_01_after_port_80_has_failed_for_3_s() {
-    let (mut world, shop) = (World::new(&offers(&["shop.de"])), name("shop.de"));
-    (world.has_zone, world.points_here) = (true, false);
+    let mut world = World::new(&offers(&["shop.de"]));
+    let shop = name("shop.de");
+    world.has_zone = true;
+    world.points_here = false;
+
     world.run(Duration::from_secs(3));
     assert_eq!(world.issued, 0);
     world.run(Duration::from_secs(1));
@@ -253,8 +261,10 @@ fn name_in_a_zone_uses_dns_01_after_port_80_has_failed_for_3_s() {
 #[test]
 fn valid_certificate_waits_for_dns_01_longer_than_a_wrong_one() {
     for (fit, wait) in [(Fit::Current, 60), (Fit::OtherCa, 2), (Fit::OldKey, 2)] {
-        let (mut world, shop) = (World::new(&offers(&["shop.de"])), name("shop.de"));
-        (world.has_zone, world.points_here) = (true, false);
+        let mut world = World::new(&offers(&["shop.de"]));
+        let shop = name("shop.de");
+        world.has_zone = true;
+        world.points_here = false;
         let held = (&shop, world.now.clock - 80 * DAY, world.now.clock + 10 * DAY, fit);
         world.core.set_certificates(std::iter::once(held), world.now);
         world.run(minutes(wait - 1));
@@ -266,8 +276,9 @@ fn valid_certificate_waits_for_dns_01_longer_than_a_wrong_one() {
 
 #[test]
 fn port_443_validates_if_port_80_is_closed_and_the_provider_fails() {
-    let (mut world, shop) = (World::new(&offers(&["shop.de"])), name("shop.de"));
-    let finding = DomainCheck { answers: vec![(world.address, Answer::OursOverTls)], ..DomainCheck::default() };
+    let mut world = World::new(&offers(&["shop.de"]));
+    let shop = name("shop.de");
+    let finding = DomainCheck { probes: vec![(world.address, ProbeResult::OursOverTls)], ..DomainCheck::default() };
     assert!(finding.needs_dns_01(world.core.history(&shop, world.now)));
     world.core.failed(&shop, OrderError::of_provider("it is read-only".to_owned(), None), world.now);
     assert!(!finding.needs_dns_01(world.core.history(&shop, world.now)));
@@ -290,10 +301,13 @@ fn name_and_its_wildcard_use_their_txt_records_in_turn() {
 
 #[test]
 fn failure_of_the_provider_is_a_problem_and_has_its_own_backoff() {
-    let (mut world, wildcard) = (World::new(&offers(&["*.shop.de"])), name("*.shop.de"));
+    let mut world = World::new(&offers(&["*.shop.de"]));
+    let wildcard = name("*.shop.de");
     let error = |retry_after| OrderError::of_provider("it is read-only".to_owned(), retry_after);
     let problem = |world: &World| world.report()[0].problem.clone();
-    (world.has_zone, world.provider_error) = (true, Some(OrderError { unfinished: Some("url".into()), ..error(None) }));
+
+    world.has_zone = true;
+    world.provider_error = Some(OrderError { unfinished: Some("url".into()), ..error(None) });
     world.run(minutes(30));
     assert_eq!(world.orders.len(), 13, "after 2 s, 4 s and so on, then every 5 min");
     assert_eq!(problem(&world).unwrap(), "*.shop.de has no certificate: it is read-only");
@@ -315,7 +329,9 @@ fn failure_of_the_provider_is_a_problem_and_has_its_own_backoff() {
 #[test]
 fn only_a_changed_provider_ends_the_backoff_of_a_refused_wildcard() {
     let mut world = World::new(&offers(&["*.shop.de"]));
-    (world.has_zone, world.is_authority_up) = (true, false);
+    world.has_zone = true;
+    world.is_authority_up = false;
+
     for (has_changed, orders) in [(false, 1), (false, 1), (true, 2)] {
         world.core.retry_dns_01(has_changed, world.now);
         world.run(Duration::from_secs(1));
@@ -398,7 +414,8 @@ fn orders_of_other_balancers_count_for_the_limit() {
 fn silent_authority_gets_few_requests_and_delays_no_name_for_long() {
     let names: Names = (0..100).map(|number| (name(&format!("a{number}.de")), Claimant(1))).collect();
     let mut world = World::new(&names);
-    (world.is_authority_up, world.is_outage) = (false, true);
+    world.is_authority_up = false;
+    world.is_outage = true;
     world.run(minutes(6 * 60));
     assert!(world.orders.len() < 12 * ORDERS_MAX, "{} orders", world.orders.len());
     world.is_authority_up = true;
@@ -422,7 +439,8 @@ fn backend_that_comes_and_goes_causes_no_more_orders() {
 
 #[test]
 fn certificate_of_another_ca_is_replaced_at_once() {
-    let (mut world, shop) = (World::new(&offers(&["shop.de"])), name("shop.de"));
+    let mut world = World::new(&offers(&["shop.de"]));
+    let shop = name("shop.de");
     let held = (&shop, world.now.clock - DAY, world.now.clock + 89 * DAY, Fit::OtherCa);
     world.now.is_from_ca = false;
     world.core.set_certificates(std::iter::once(held), world.now);
@@ -437,7 +455,9 @@ fn certificate_of_another_ca_is_replaced_at_once() {
 fn wrong_clock_causes_no_renewal() {
     let mut world = World::new(&offers(&["shop.de"]));
     world.run(minutes(1));
-    (world.now.clock, world.now.is_from_ca) = (world.now.clock + 40 * DAY, false);
+
+    world.now.clock += 40 * DAY;
+    world.now.is_from_ca = false;
     world.run(DAY);
     assert_eq!(world.issued, 1, "the CA must tell the date first");
     world.now.is_from_ca = true;
@@ -455,13 +475,17 @@ fn balancers_share_the_names_and_replace_each_other() {
         world.run(minutes(1));
         world.orders.into_iter().map(|(_, name)| name).collect::<BTreeSet<_>>()
     };
-    let (one, two, three) = (mine(&[1, 2, 3]), mine(&[2, 1, 3]), mine(&[3, 2, 1]));
+
+    let one = mine(&[1, 2, 3]);
+    let two = mine(&[2, 1, 3]);
+    let three = mine(&[3, 2, 1]);
     assert!([&one, &two, &three].iter().all(|part| part.len() > 10));
     assert_eq!((one.len() + two.len() + three.len(), one.union(&two).count()), (100, one.len() + two.len()));
-    let left = mine(&[1, 2]);
-    assert!(left.is_superset(&one) && left.len() > one.len(), "the names of the third one are taken over");
 
-    // An application has port 443 of the second balancer.
+    let after_loss = mine(&[1, 2]);
+    assert!(after_loss.is_superset(&one) && after_loss.len() > one.len(), "the names of the third one are taken over");
+
+    // An application occupies port 443 of the second balancer, so that balancer orders nothing.
     let mut world = World::new(&offers);
     let index = Index { no_https: true, ..Index::default() };
     let others = Arc::new(Others::from([(NodeId(2), ([0; 16], index.into()))]));
@@ -496,7 +520,7 @@ fn index_confirms_the_challenges_of_other_balancers() {
         let index = Index { entries: vec![entry], ..Index::default() };
         let others = Others::from([(NodeId(2), ([0; 16], index.into()))]);
         world.core.set_balancers(&roster(&[1, 2]), Arc::new(others), world.now);
-        is_answered(&Others::from([(NodeId(1), ([0; 16], world.core.index().into()))]), &[7; 32])
+        is_confirmed_by_all(&Others::from([(NodeId(1), ([0; 16], world.core.index().into()))]), &[7; 32])
     };
     assert_eq!([None, Some([8; 32]), Some([7; 32])].map(is_confirmed), [false, false, true]);
 }
