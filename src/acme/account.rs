@@ -45,12 +45,14 @@ impl FromStr for Binding {
         const EXPECTED: &str = "expected two lines: the key ID and the HMAC key, as the CA shows them";
         let mut words = text.split_whitespace();
         let (Some(id), Some(key), None) = (words.next(), words.next(), words.next()) else { return Err(EXPECTED) };
+
         let key = BASE64_URL_SAFE_NO_PAD.decode(key.trim_end_matches('=')).map_err(|_| EXPECTED)?;
         Ok(Self { id: id.to_owned(), key })
     }
 }
 
-/// Opens the account. If it still has one of the `old` keys, it gets the new one and keeps its URL.
+/// Opens the ACME account, and creates it if necessary. An account that still uses one of the `old` keys is rolled over
+/// to `keys`, and keeps its URL.
 pub(super) async fn open(
     client: Client,
     directory: &str,
@@ -75,14 +77,16 @@ pub(super) async fn open(
             None => api.create(keys, binding).await?,
         },
     };
+
     Account::builder_with_http(http).from_parts(id, keys.account(), directory.to_owned()).await
 }
 
-/// Revokes a certificate (RFC 8555, 7.6). The request is signed with the certificate's own key, so it also works if a
-/// thief has taken the account. Succeeds if the certificate was revoked before.
+/// Revokes a certificate (RFC 8555, 7.6). The request is signed with the certificate's own key, so it works even if an
+/// attacker has taken over the account. Succeeds if the certificate is already revoked.
 pub(super) async fn revoke(client: Client, directory: &str, certificate: &ManagedCertificate) -> Result<(), String> {
     /// The reason code `keyCompromise` (RFC 5280, 5.3.1). Browsers distribute such revocations first.
     const KEY_COMPROMISE: u8 = 1;
+
     let urls = client.get(directory).await.ok_or("cannot read the directory of the CA")?;
     let leaf = certificate.chain.first().ok_or("its chain is empty")?;
     let payload = json!({ "certificate": BASE64_URL_SAFE_NO_PAD.encode(leaf), "reason": KEY_COMPROMISE });
@@ -93,7 +97,7 @@ pub(super) async fn revoke(client: Client, directory: &str, certificate: &Manage
 
     match refused(&error) {
         Some(refused) if refused.kind == "alreadyRevoked" => Ok(()),
-        // The CA's message may be long or hold control characters.
+        // `Remark` truncates and sanitizes the CA's message, which may be long or contain control characters.
         Some(refused) => Err(Remark::from(refused.to_string()).to_string()),
         None => Err(format!("the CA does not answer: {error}")),
     }
@@ -111,7 +115,7 @@ impl AccountApi {
         self.urls[name].as_str().ok_or_else(|| protocol_error("the directory of the CA is incomplete"))
     }
 
-    /// Returns the URL of the account that has this key.
+    /// Returns the URL of the account that uses these keys, or `None` if the CA has no such account.
     async fn find(&self, keys: &Keys) -> Result<Option<String>, Error> {
         match self.register(keys, &json!({ "onlyReturnExisting": true })).await {
             Ok(id) => Ok(Some(id)),
@@ -150,16 +154,18 @@ impl AccountApi {
             let header = json!({ "alg": "ES256", "jwk": jwk(&new_key), "url": self.url("keyChange")? });
             let change = signed(&header, &json!({ "account": id, "oldKey": jwk(&old_key) }), signer_for(&new_key))?;
             if let Err(error) = self.post("keyChange", &old_key, &json!({ "kid": id }), &change).await {
-                // Another balancer may have been faster.
+                // The rollover fails if another balancer has done it first, so look for an account with the new key.
                 return self.find(new).await?.ok_or(error).map(Some);
             }
+
             tracing::info!("the account at the CA has the new key");
             return Ok(Some(id));
         }
         Ok(None)
     }
 
-    /// Sends a signed request, and returns the headers of the response. `signer` names the key for the CA.
+    /// Sends a signed request to the endpoint `name` of the CA's directory, and returns the response headers. `signer`
+    /// has the JWS header field (`jwk` or `kid`) that identifies the key.
     async fn post(
         &self,
         name: &str,
@@ -225,6 +231,7 @@ mod tests {
         for text in ["kid-1\nc2VjcmV0\n", "kid-1 c2VjcmV0=="] {
             assert_eq!(text.parse(), Ok(binding.clone()), "{text:?}");
         }
+
         assert!(
             ["", "kid-1", "kid-1 c2VjcmV0 more", "kid-1 c2Vj*"].iter().all(|text| text.parse::<Binding>().is_err())
         );

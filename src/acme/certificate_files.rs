@@ -15,24 +15,30 @@ use scrimp_sys::pem_file::read_chain;
 use scrimp_sys::watch::SendIfNew as _;
 use tokio::sync::watch;
 
-/// Poll interval. A change counts when two polls find the same, because a tool writes chain and key one after the other.
+/// Poll interval. A change counts only when two polls in a row find the same files, because a tool writes the chain and
+/// the key one after the other.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
-/// Time after which refused files are tried again without a change. A new certificate may not have been valid yet.
+
+/// Time after which rejected files are loaded again even if they are unchanged. A new certificate may not have been
+/// valid yet at the first attempt.
 const RETRY: Duration = Duration::from_secs(60);
 
 /// A certificate expires soon or has expired, or its file cannot be read.
 const CERTIFICATE_FILE: Kind = Kind::new("certificate-file", Alerting::Shared("certificate"));
-/// The files of a certificate have changed, but cannot be used. An alert comes when the old one is about to expire.
+
+/// The files of a certificate have changed, but cannot be used. This causes no alert: [`CERTIFICATE_FILE`] alerts when
+/// the old certificate is about to expire.
 const CERTIFICATE_CHANGE: Kind = Kind::new("certificate-change", Alerting::Never);
 
-/// The inode, size and `ctime` of a file behind all links. `ctime` also changes with the permissions.
+/// The inode, size and `ctime` (seconds and nanoseconds) of a file, after following symlinks. `ctime` also changes with
+/// the permissions.
 type Stamp = (u64, u64, i64, i64);
 
 /// The files of `[[lb.certificate]]` and `lb.backend-tls.ca` at one moment.
 #[derive(Debug, Clone, Default)]
 pub struct Snapshot {
-    /// The stamp of each file, or `None` if it is missing. Only stamps show a change, because in generate mode nginx
-    /// alone may have the permission to read the files.
+    /// The stamp of each file, or `None` if it is missing. Changes are detected by the stamps, not by the content,
+    /// because in generate mode only nginx may have permission to read the files.
     stamps: Vec<(PathBuf, Option<Stamp>)>,
     /// The content of each chain's file, or why it cannot be read.
     chains: Vec<(PathBuf, Result<Chain, String>)>,
@@ -47,7 +53,7 @@ impl Snapshot {
         Self::read(files.cloned().collect(), chains.collect()).await
     }
 
-    /// Reads the same files again.
+    /// Takes a new snapshot of the files in this one.
     async fn take_again(&self) -> Self {
         let files = self.stamps.iter().map(|(file, _)| file.clone());
         Self::read(files.collect(), self.chains.iter().map(|(file, _)| file.clone()).collect()).await
@@ -57,10 +63,12 @@ impl Snapshot {
         if files.is_empty() {
             return Self::default();
         }
+
         let stamp = |file: PathBuf| {
             let found = file.metadata().ok();
             (file, found.map(|found| (found.ino(), found.size(), found.ctime(), found.ctime_nsec())))
         };
+
         let read = move || Self {
             stamps: files.into_iter().map(stamp).collect(),
             chains: chains
@@ -68,12 +76,13 @@ impl Snapshot {
                 .map(|file| (file.clone(), read_chain(&file).map_err(|error| error.to_string())))
                 .collect(),
         };
-        // In a thread of its own, because a network file system can block for long.
+
+        // Read on a blocking thread, because a network file system can block for a long time.
         tokio::task::spawn_blocking(read).await.unwrap_or_default()
     }
 }
 
-/// The watcher of the files.
+/// Polls the certificate files, and publishes a report for each certificate.
 #[derive(Debug)]
 pub struct Watcher {
     /// The files whose content is in use.
@@ -86,7 +95,8 @@ pub struct Watcher {
 }
 
 impl Watcher {
-    /// Begins with the files that were `loaded` at the start. `is_generating` says that nginx or HAProxy serves them.
+    /// Creates a watcher for the files that were `loaded` at startup. `is_generating` says that nginx or HAProxy serves
+    /// them.
     #[must_use]
     pub fn new(loaded: Snapshot, is_generating: bool) -> Self {
         let watcher = Self { loaded, refused: None, is_generating, reports: watch::Sender::default() };
@@ -100,13 +110,16 @@ impl Watcher {
         self.reports.subscribe()
     }
 
-    /// Keeps the reports up to date until the files must be loaded again. It may be cancelled.
+    /// Polls the files and keeps the reports up to date. Returns a snapshot when the files must be loaded again. Cancel
+    /// safe.
     pub async fn next_change(&self) -> Snapshot {
         if self.loaded.stamps.is_empty() {
             return std::future::pending().await;
         }
+
         let tried = self.refused.as_ref().map_or(&self.loaded, |(refused, _)| refused);
         let mut last = tried.stamps.clone();
+
         loop {
             tokio::time::sleep(POLL_INTERVAL).await;
             let current = self.loaded.take_again().await;
@@ -134,6 +147,7 @@ impl Watcher {
     /// Records that the files could not be loaded. This is a problem until an attempt succeeds.
     pub fn set_refused(&mut self, files: Snapshot, error: &Failure) {
         self.refused = Some((files, Instant::now() + RETRY));
+
         let text = error.context("certificate files have changed, but the old ones stay in use");
         let problem = Problem::new("lb.certificate", text).with_remedy("correct the files");
         CERTIFICATE_CHANGE.set([problem.logged_again_with_text()]);
@@ -157,6 +171,7 @@ impl Watcher {
             }
         });
         let reports: Vec<CertificateReport> = reports.collect();
+
         CERTIFICATE_FILE
             .set(reports.iter().filter_map(CertificateReport::to_problem).map(Problem::logged_again_with_text));
         self.reports.send_if_new(Arc::new(reports));
@@ -172,10 +187,12 @@ fn report(file: &Path, loaded: &Chain, chain: Result<&Chain, &String>, now: Syst
         expires: validity.map(|(_, until)| until.into()),
         ..CertificateReport::default()
     };
+
     let problem = validity.and_then(|validity| {
         let warning = || Some((certificate::expiry_warning(file, validity.1, now)?, certificate::RENEW));
         certificate::validity_error(file, validity, now).or_else(warning)
     });
+
     match (problem, chain) {
         (Some((text, _)), Ok(chain)) if chain != loaded => {
             report.set_problem(text, Some("run `scrimp reload` to use the new one in its file".to_owned()));
@@ -193,7 +210,7 @@ mod tests {
 
     const DAY: Duration = Duration::from_secs(24 * 3600);
 
-    /// Returns a chain that expires in this many days and a half.
+    /// Returns a chain that expires in `days` days and 12 hours.
     fn chain(days: u32) -> Chain {
         let mut wanted = rcgen::CertificateParams::new(["shop.example".to_owned()]).unwrap();
         wanted.not_before = (SystemTime::now() - DAY).into();
@@ -216,6 +233,7 @@ mod tests {
         assert_eq!(problem(&long, Ok(&long), 0), None);
         assert_eq!(problem(&long, Ok(&short), 0), None, "the new file may still be loaded");
         assert_eq!(problem(&long, Err(&error), 0), Some(error.clone()));
+
         let soon = "the certificate /shop.pem expires in 13 days: ".to_owned();
         assert_eq!(problem(&short, Ok(&short), 0), Some(soon.clone() + "renew it"));
         assert_eq!(problem(&short, Err(&error), 0), Some(soon.clone() + "renew it"));

@@ -19,7 +19,7 @@ use super::keys::{Keys, public_key_of};
 /// no clock, so a wrong clock evicts nothing, and all balancers evict the same certificates.
 const KEPT_AFTER_EXPIRY: Duration = Duration::from_secs(30 * 24 * 3600);
 
-/// Number of deleted cluster keys that are remembered for the account.
+/// Maximum number of deleted cluster keys that are remembered, because the ACME account may still use one of them.
 const DELETED_KEYS_MAX: usize = 4;
 
 /// A certificate without its key, as balancers exchange and store it. All of it is public.
@@ -75,14 +75,15 @@ pub enum ChainError {
     OtherKey,
 }
 
-/// Whether a certificate fits the configuration. One that does not is replaced at once, and serves until then.
+/// Whether a certificate matches the current configuration. One that does not is replaced at once, but is served until
+/// its replacement arrives.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Fit {
-    /// The certificate has the first cluster key and the configured CA.
+    /// The certificate's key is derived from the first cluster key, and it comes from the configured CA.
     Current,
-    /// Its key is derived from a cluster key that is no longer the first one.
+    /// The certificate's key is derived from a cluster key that is no longer the first in the key file.
     OldKey,
-    /// The certificate has the first cluster key, but does not come from the configured CA.
+    /// The certificate's key is derived from the first cluster key, but it does not come from the configured CA.
     OtherCa,
 }
 
@@ -90,15 +91,16 @@ pub(super) enum Fit {
 /// and the best certificate stays (see [`Held::is_better_than`]).
 #[derive(Clone, Default)]
 pub(super) struct Chains {
-    /// The keys in use. The first ones are for new certificates.
+    /// The keys derived from each cluster key in use. The first entry is for new certificates.
     keys: Vec<Arc<Keys>>,
-    /// The keys that were deleted while this process ran, the newest first. They prove nothing. But the account may still
-    /// have one of them, and with it a thief could get certificates.
+    /// The keys that were deleted while this process ran, the newest first. They no longer validate certificates. They
+    /// are kept to roll the ACME account over: it may still use one of them, and an attacker with that key could get
+    /// certificates.
     deleted_keys: Vec<Arc<Keys>>,
     current: BTreeMap<CertificateName, Held>,
     /// The certificates that a newer one has replaced, and that may still be valid. A change of the key revokes them.
     replaced: BTreeMap<DocumentDigest, Held>,
-    /// The certificates that this process has revoked. A store may still have them.
+    /// The certificates that this process has revoked. They are remembered because a store may deliver them again.
     revoked: BTreeSet<DocumentDigest>,
 }
 
@@ -108,9 +110,9 @@ struct Held {
     /// The certificate as other balancers fetch it.
     document: Arc<[u8]>,
     digest: DocumentDigest,
-    /// Whether its key is derived from a secret that is no longer the first one.
+    /// Whether the certificate's key is derived from a cluster key that is no longer the first in the key file.
     is_old: bool,
-    /// The directory of its CA, if that is not the configured one.
+    /// The ACME directory URL of the issuing CA. `None` if the configured CA has issued the certificate.
     other_ca: Option<String>,
     managed: Arc<ManagedCertificate>,
 }
@@ -124,9 +126,13 @@ impl Held {
         }
     }
 
-    /// Whether this certificate takes the place of `other`. The newer one does. But CAs backdate by different times. So
-    /// between the configured CA and another one, the dates decide only if the lifetimes do not overlap. Between two CAs,
-    /// an expired certificate always loses to a valid one. Only this rule reads the clock, which may be wrong.
+    /// Whether this certificate replaces `other`. The first rule that applies decides:
+    ///
+    /// 1. Between two CAs, a valid certificate beats an expired one. Only this rule reads the clock, which may be
+    ///    wrong.
+    /// 2. Between the configured CA and another one, with overlapping lifetimes, the current key and then the
+    ///    configured CA win. The dates cannot be compared, because CAs backdate by different times.
+    /// 3. The newer certificate wins.
     fn is_better_than(&self, other: &Self, now: SystemTime) -> bool {
         let mine = &self.managed;
         let theirs = &other.managed;
@@ -136,11 +142,13 @@ impl Held {
         if self.other_ca != other.other_ca && is_valid != is_other_valid {
             return is_valid;
         }
+
         let overlap = mine.not_before <= theirs.not_after && theirs.not_before <= mine.not_after;
         if overlap && self.other_ca.is_some() != other.other_ca.is_some() {
             return (!self.is_old, self.other_ca.is_none()) > (!other.is_old, other.other_ca.is_none());
         }
-        // Dates have whole seconds. Within the same second, a certificate with the new key is the newer one.
+
+        // Dates have whole seconds. Within the same second, a certificate with the new key counts as the newer one.
         (mine.not_before, !self.is_old) > (theirs.not_before, !other.is_old)
     }
 }
@@ -162,6 +170,7 @@ impl Chains {
             let issued: Option<Issued> = wire::decode(&held.document);
             held.is_old = !issued.is_some_and(|issued| keys.first().is_some_and(|keys| issued.is_from(keys)));
         }
+
         let is_deleted = |old: &&Arc<Keys>| keys.iter().all(|kept| kept.thumbprint() != old.thumbprint());
         let deleted = self.keys.iter().chain(&self.deleted_keys).filter(is_deleted);
         self.deleted_keys = deleted.take(DELETED_KEYS_MAX).cloned().collect();
@@ -181,6 +190,7 @@ impl Chains {
         let chain = certificate::read_chain(chain.as_bytes()).ok_or(ChainError::Unreadable)?;
         let leaf = chain.first().ok_or(ChainError::Unreadable)?;
         let (not_before, not_after) = certificate::validity(leaf).ok_or(ChainError::Unreadable)?;
+
         let is_for_name = match name {
             CertificateName::Host(name) => certificate::dns_names(leaf) == [name.to_string()],
             CertificateName::Address(address) => certificate::is_for_address(leaf, *address),
@@ -199,10 +209,12 @@ impl Chains {
         if is_long_expired {
             return Ok(false);
         }
+
         let document = wire::encode(issued);
         if document.len() > DOCUMENT_BYTES_MAX {
             return Err(ChainError::Unreadable);
         }
+
         let managed = ManagedCertificate { name: name.clone(), chain, key, not_before, not_after };
         let held = Held {
             is_old: position > 0,
@@ -225,7 +237,8 @@ impl Chains {
         Ok(true)
     }
 
-    /// Keeps a certificate that is not in use, unless it is revoked or has expired before its successor began.
+    /// Remembers a certificate that is not in use, so that a change of the cluster key can revoke it. Skips one that is
+    /// already revoked, or that expired before its successor became valid.
     fn retire(&mut self, old: Held) {
         let is_successor = |new: &Held| new.digest != old.digest && new.managed.not_before <= old.managed.not_after;
         if self.current.get(&old.managed.name).is_some_and(is_successor) && !self.revoked.contains(&old.digest) {
@@ -233,7 +246,8 @@ impl Chains {
         }
     }
 
-    /// Returns the certificates from an old key whose name now has one from the new key.
+    /// Returns the certificates to revoke: those from an old cluster key whose name now has a certificate from the new
+    /// key.
     pub(super) fn to_revoke(&self) -> impl Iterator<Item = (DocumentDigest, &Arc<ManagedCertificate>)> {
         let is_due = |old: &&Held| old.is_old && self.current.get(&old.managed.name).is_some_and(|new| !new.is_old);
         self.replaced.values().filter(is_due).map(|old| (old.digest, &old.managed))
@@ -265,12 +279,12 @@ impl Chains {
         self.keys.first()
     }
 
-    /// Returns a text that changes with the keys that prove certificates.
+    /// Returns a fingerprint of the cluster keys in use, which changes whenever they do.
     pub(super) fn key_tags(&self) -> String {
         self.keys.iter().map(|keys| keys.tag()).collect()
     }
 
-    /// Returns the other keys that the account may have.
+    /// Returns the old and the deleted keys. The ACME account may still use one of them.
     pub(super) fn old_keys(&self) -> Vec<Arc<Keys>> {
         self.keys.iter().skip(1).chain(&self.deleted_keys).cloned().collect()
     }
@@ -297,7 +311,8 @@ impl Chains {
         self.current.get(name)?.managed.chain.first().cloned()
     }
 
-    /// Serializes the certificates as JSON for a certificate store, with the replaced ones as far as they fit.
+    /// Serializes the certificates as JSON for a certificate store. Includes the replaced ones up to the store's size
+    /// limit.
     pub(super) fn object(&self) -> Vec<u8> {
         // Fill only 3/4 of the size limit, because the JSON is a little longer than the binary documents that are
         // counted.
@@ -338,12 +353,13 @@ mod tests {
         SystemTime::UNIX_EPOCH + Duration::from_secs(1_767_225_600)
     }
 
-    /// Issues a certificate that begins some days after 2026-01-01, and is valid for 90 days.
+    /// Issues a certificate that is valid for 90 days, starting `day` days after 2026-01-01.
     fn issue(keys: &Keys, name: &str, in_certificate: &str, day: u64) -> Issued {
         let order = format!("https://ca.example/order/{day}");
         let mut wanted = CertificateParams::new([in_certificate.to_owned()]).unwrap();
         wanted.not_before = (start() + days(day)).into();
         wanted.not_after = (start() + days(day + 90)).into();
+
         let key = KeyPair::try_from(&keys.certificate(&order)).unwrap();
         let chain = wanted.self_signed(&key).unwrap().pem();
         Issued::new(keys, name.parse().unwrap(), order, chain)
@@ -361,6 +377,7 @@ mod tests {
         let mut chains = Chains::new(vec![Arc::clone(&own)]);
         let staged = issue(&other, "a.de", "a.de", 100);
         let relabelled = Issued { authority: own.authority().to_owned(), ..staged.clone() };
+
         assert_eq!(chains.add(&relabelled, start()), Err(ChainError::Unproven));
         assert_eq!((chains.add(&staged, start()), fits(&chains)), (Ok(true), vec![Fit::OtherCa]));
         assert_eq!(chains.add(&issue(&own, "a.de", "a.de", 0), start()), Ok(false), "it has expired");
@@ -392,6 +409,7 @@ mod tests {
         let keys = keys(1);
         let mut chains = Chains::new(vec![Arc::clone(&keys)]);
         let [first, second] = [1, 2].map(|day| issue(&keys, "shop.de", "shop.de", day));
+
         assert_eq!(chains.add(&first, start()), Ok(true));
         assert_eq!(chains.add(&first, start()), Ok(false));
         assert_eq!(chains.add(&second, start()), Ok(true));
@@ -405,6 +423,7 @@ mod tests {
         let keys = keys(1);
         let mut chains = Chains::new(vec![Arc::clone(&keys)]);
         let issued = issue(&keys, "shop.de", "shop.de", 0);
+
         assert_eq!(chains.add(&issued, start()), Ok(true));
         assert_eq!(chains.add(&issue(&keys, "b.de", "b.de", 119), start()), Ok(true));
         assert_eq!(chains.certificates().len(), 2, "an expired certificate is better than none");
@@ -418,16 +437,21 @@ mod tests {
         let keys_ = keys(1);
         let mut chains = Chains::new(vec![Arc::clone(&keys_)]);
         let good = issue(&keys_, "shop.de", "shop.de", 1);
+
         assert_eq!(chains.add(&issue(&keys_, "shop.de", "other.de", 1), start()), Err(ChainError::OtherName));
         assert_eq!(chains.add(&issue(&keys(2), "shop.de", "shop.de", 1), start()), Err(ChainError::Unproven));
-        // Every authority can sign a newer certificate for the public key of a present one.
+
+        // Any CA can sign a newer certificate for the public key of an existing one, so a matching key is not enough.
         let forged = Issued { chain: issue(&keys_, "shop.de", "shop.de", 9).chain, ..good.clone() };
         assert_eq!(chains.add(&forged, start()), Err(ChainError::Unproven));
+
         let other = issue(&keys_, "shop.de", "shop.de", 2).chain;
         let other = Issued::new(&keys_, good.name.clone(), good.order.clone(), other);
         assert_eq!(chains.add(&other, start()), Err(ChainError::OtherKey));
+
         let nothing = Issued::new(&keys_, good.name.clone(), good.order.clone(), String::new());
         assert_eq!(chains.add(&nothing, start()), Err(ChainError::Unreadable));
+
         assert_eq!(chains.add(&good, start()), Ok(true));
     }
 
@@ -436,12 +460,14 @@ mod tests {
         let old = keys(1);
         let new = keys(2);
         let mut chains = Chains::new(vec![Arc::clone(&old)]);
+
         assert_eq!(chains.add(&issue(&old, "a.de", "a.de", 1), start()), Ok(true));
         chains.set_keys(vec![Arc::clone(&new), Arc::clone(&old)]);
         assert_eq!(chains.add(&issue(&old, "b.de", "b.de", 1), start()), Ok(true));
         assert_eq!(chains.add(&issue(&new, "c.de", "c.de", 1), start()), Ok(true));
         assert_eq!(fits(&chains), [Fit::OldKey, Fit::OldKey, Fit::Current]);
         assert_eq!(chains.add(&issue(&new, "a.de", "a.de", 1), start()), Ok(true), "both are from the same second");
+
         chains.set_keys(vec![new]);
         assert_eq!(fits(&chains), [Fit::Current, Fit::OldKey, Fit::Current]);
         assert_eq!(chains.certificates().len(), 3, "a certificate stays in use after its key was removed");
@@ -454,6 +480,7 @@ mod tests {
         let mut chains = Chains::new(vec![Arc::clone(&old)]);
         let issued = [0, 60, 120].map(|day| issue(&old, "a.de", "a.de", day));
         issued.iter().for_each(|issued| assert_eq!(chains.add(issued, start()), Ok(true)));
+
         chains.set_keys(vec![Arc::clone(&new), Arc::clone(&old)]);
         assert_eq!(chains.to_revoke().count(), 0, "there is no new certificate yet");
         assert_eq!(chains.add(&issue(&new, "a.de", "a.de", 130), start()), Ok(true));
@@ -481,6 +508,7 @@ mod tests {
             let mut chains = Chains::new(vec![keys(1)]);
             chains.add(issued, start()).ok().map(|_| chains)
         };
+
         check_format("certificate", Growth::Bytes, wire::encode(&issued), |bytes| {
             Some(fits(&with(&wire::decode(bytes)?)?))
         });

@@ -17,10 +17,13 @@ use super::clock::{CaDate, LastCaDate};
 
 /// Timeout for one request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
+
 /// Maximum size of a response. Certificate chains have a few KiB.
 const BODY_BYTES_MAX: usize = 256 * 1024;
+
 /// Upper bound for the CA's `Retry-After`.
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(7 * 24 * 3600);
+
 /// The ACME error type for a rejected nonce (RFC 8555, 6.5). A retry with a new nonce may succeed.
 const BAD_NONCE: &str = "urn:ietf:params:acme:error:badNonce";
 
@@ -32,12 +35,14 @@ pub(super) struct Client {
 }
 
 impl Client {
-    /// Creates a client. It loads the CAs that this machine trusts. `ca_date` takes the date of each response.
+    /// Creates a client that trusts this machine's root certificates. It publishes the `Date` header of each response
+    /// in `ca_date`.
     pub(super) fn new(ca_date: LastCaDate) -> Self {
         Self { http: http_client::Client::new(&Route::Environment, &Trust::system(), Some(REQUEST_TIMEOUT)), ca_date }
     }
 
-    /// Reads a JSON document that needs no signature. Returns `None` if that fails.
+    /// Fetches a JSON document with an unsigned GET request. Returns `None` if the request fails or the body is not
+    /// JSON.
     pub(super) async fn get(&self, url: &str) -> Option<serde_json::Value> {
         let request = Request::get(url).body(BodyWrapper::default()).ok()?;
         let response = self.exchange(request).await.ok()?;
@@ -54,8 +59,10 @@ impl Client {
     ) -> Result<Response<Bytes>, Box<dyn std::error::Error + Send + Sync>> {
         let (parts, body) = request.into_parts();
         let body = body.collect().await?.to_bytes();
+
         let response = self.http.send(&Request::from_parts(parts, body)).await?;
         self.ca_date.send_replace(Some(ca_date(response.headers())));
+
         let (parts, body) = response.into_parts();
         Ok(Response::from_parts(parts, body.read(BODY_BYTES_MAX).await?))
     }
@@ -129,6 +136,7 @@ fn check(response: Response<Bytes>) -> Result<BytesResponse, Error> {
             })));
         }
     }
+
     Ok(response.map(Full::new).into())
 }
 
@@ -138,6 +146,7 @@ pub(super) fn describe(problem: &Problem) -> String {
     problem.detail.clone().into_iter().chain(more).collect::<Vec<_>>().join("; ")
 }
 
+/// Parses `Retry-After`, in seconds or as a date, and caps it at [`RETRY_AFTER_MAX`].
 fn retry_after(headers: &HeaderMap) -> Option<Duration> {
     let text = headers.get(RETRY_AFTER)?.to_str().ok()?.trim();
     let wait = match text.parse() {

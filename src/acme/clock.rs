@@ -5,7 +5,8 @@ use std::time::{Duration, Instant, SystemTime};
 
 use tokio::sync::watch;
 
-/// A change of this machine's clock by more than this is a jump. Smaller changes come from corrections.
+/// Minimum change of the local wall clock that counts as a jump. Smaller changes are taken for ordinary clock
+/// corrections.
 const JUMP_MIN: Duration = Duration::from_secs(300);
 
 /// The current time.
@@ -40,6 +41,7 @@ impl Now {
             let jump = clock.duration_since(expected).unwrap_or_else(|error| error.duration());
             (jump < JUMP_MIN).then(|| ca_date.date + passed)
         });
+
         Self { instant, clock: date.unwrap_or(clock), is_from_ca: date.is_some() }
     }
 }
@@ -59,6 +61,7 @@ mod tests {
             let now = Now::new(start + passed, clock, ca_date);
             (now.clock, now.is_from_ca)
         };
+
         assert_eq!(at(day, wrong + day), (date + day, true));
         assert_eq!(at(day, wrong + day + JUMP_MIN / 2), (date + day, true));
         assert_eq!(at(day, date + day), (date + day, false), "the clock was set");

@@ -1,9 +1,9 @@
 //! The challenge `dns-01` (RFC 8555, 8.4), in the zones of `[lb.dns]`: for wildcards, and for names that port 80 cannot
 //! validate.
 //!
-//! An order takes a [`Claim`] on the TXT records at `_acme-challenge.DOMAIN` before it contacts the CA, and publishes its
-//! value through it. However the order ends, the claim is dropped, and [`Dns01::sweep`] removes the value. `ledger.rs`
-//! decides what may be removed, also after a balancer has died.
+//! An order takes a [`Claim`] on the TXT records at `_acme-challenge.DOMAIN` before it contacts the CA, and publishes
+//! its value through the claim. Whether the order succeeds or not, the claim is dropped, and [`Dns01::sweep`] removes
+//! the value. `ledger.rs` decides what may be removed, even after a balancer has died.
 
 mod ledger;
 mod pace;
@@ -29,9 +29,10 @@ use tracing::warn;
 
 use crate::order::OrderError;
 
-/// Number of the provider's calls for one order: 3 additions, 3 removals and 2 reads.
+/// Number of DNS provider API calls for one order: 3 additions, 3 removals and 2 reads.
 const ORDER_CALLS: u32 = 8;
-/// How long it is remembered whether the token has the zone of a domain.
+
+/// How long the result of a zone lookup is cached: whether the provider's API token covers a domain.
 const ZONE_LIFETIME: Duration = Duration::from_secs(600);
 
 /// Minimum time for which [`Dns01::is_known_zone`] makes no lookup after the provider has failed.
@@ -40,21 +41,22 @@ const ZONE_BACKOFF: Duration = Duration::from_secs(60);
 /// Timeout for removing TXT values when the process stops. The next process removes the rest.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The DNS provider of one version of the settings.
+/// A client for the DNS provider. A reload that changes `[lb.dns]` replaces it.
 #[derive(Debug)]
 pub(super) struct Provider {
     settings: DnsSettings,
     dns: Dns,
-    /// Whether the token has the zone of each domain, and until when that counts. [`Pace`] limits the number of entries.
+    /// The cache of zone lookups: whether the API token covers each domain, and when that entry expires. The rate limit
+    /// of [`Pace`] bounds the number of entries.
     zones: Mutex<BTreeMap<Hostname, (bool, Instant)>>,
-    /// The end of the last pause of [`Dns01::is_known_zone`].
+    /// Until when [`Dns01::is_known_zone`] makes no lookup, because the provider has failed.
     paused_until: Mutex<Option<Instant>>,
     /// Cancelled when a reload has changed the settings.
     replaced: CancellationToken,
 }
 
 impl Provider {
-    /// Runs `work`, unless the settings change first.
+    /// Runs `work`, and converts its error. Cancels it and fails if a reload changes the settings first.
     async fn run<T>(&self, work: impl Future<Output = Result<T, ProviderError>>) -> Result<T, OrderError> {
         match self.replaced.run_until_cancelled(work).await {
             Some(Ok(result)) => Ok(result),
@@ -82,16 +84,17 @@ pub(super) struct Dns01 {
     provider: Mutex<Option<Arc<Provider>>>,
     pace: Mutex<Pace>,
     ledger: Mutex<Ledger<Arc<Provider>>>,
-    /// Keeps the ledger for the next process.
+    /// The state file that passes the ledger on to the next process.
     file: StateFile,
-    /// Held during a sweep, which would take the new values of an order for old ones.
+    /// Held during a sweep, so that no order can claim a domain meanwhile. The sweep would mistake the order's new
+    /// values for stale ones.
     sweeping: tokio::sync::Mutex<()>,
-    /// Tells [`Dns01::sweep`] that a sweep may be due.
+    /// Wakes [`Dns01::sweep`] when a sweep may be due.
     wake: Notify,
 }
 
 impl Dns01 {
-    /// Reads from `file` what the previous process has left to remove.
+    /// Creates the state, and loads from `file` the domains that the previous process has not cleaned up.
     pub(super) fn new(cluster: &ClusterName, file: StateFile) -> Self {
         let saved = file.load_lines(|line| ledger::parse_line(line).is_some());
         Self {
@@ -108,6 +111,7 @@ impl Dns01 {
     pub(super) fn set_settings(&self, settings: Option<DnsSettings>) -> bool {
         let old = self.provider();
         let has_changed = old.as_ref().map(|old| &old.settings) != settings.as_ref();
+
         if has_changed {
             *self.provider.lock() = settings.map(|settings| {
                 Arc::new(Provider {
@@ -126,6 +130,7 @@ impl Dns01 {
             provider.zones.lock().clear();
             *provider.paused_until.lock() = None;
         }
+
         self.ledger.lock().recheck_now(Instant::now());
         self.wake.notify_one();
         has_changed
@@ -136,9 +141,11 @@ impl Dns01 {
         self.provider.lock().clone()
     }
 
-    /// Returns whether there is a token with the zone of `domain`.
+    /// Returns whether the API token of `[lb.dns]` covers the zone of `domain`. An error means that the provider has
+    /// failed.
     pub(super) async fn has_zone(&self, domain: &Hostname) -> Result<bool, OrderError> {
         let Some(provider) = self.provider() else { return Ok(false) };
+
         provider.zones.lock().retain(|_, (_, until)| Instant::now() < *until);
         let known = provider.zones.lock().get(domain).copied();
         if let Some((has_zone, _)) = known {
@@ -155,12 +162,13 @@ impl Dns01 {
         Ok(has_zone)
     }
 
-    /// Like [`Dns01::has_zone`], but returns `false` while the provider fails. The log names each outage once.
+    /// Like [`Dns01::has_zone`], but returns `false` while the provider fails. Each outage is logged once.
     pub(super) async fn is_known_zone(&self, domain: &Hostname) -> bool {
         let Some(provider) = self.provider() else { return false };
         if provider.paused_until.lock().is_some_and(|until| Instant::now() < until) {
             return false;
         }
+
         self.has_zone(domain).await.unwrap_or_else(|error| {
             let now = Instant::now();
             let backoff = error.retry_after.unwrap_or_default().max(ZONE_BACKOFF);
@@ -174,13 +182,14 @@ impl Dns01 {
         })
     }
 
+    /// Waits until the rate limit allows this number of API calls.
     async fn wait_for_turn(&self, calls: u32) {
         let wait = self.pace.lock().reserve(calls, Instant::now());
         sleep(wait).await;
     }
 
-    /// Claims the TXT records of `domain` for an order. It writes a mark without a value, so that a token that cannot
-    /// write shows before the CA counts an order.
+    /// Claims the TXT records of `domain` for an order. Writes an empty ownership mark at once, so that a read-only API
+    /// token is detected before the order counts against the CA's rate limit.
     pub(super) async fn claim(
         self: Arc<Self>,
         provider: Arc<Provider>,
@@ -188,6 +197,7 @@ impl Dns01 {
     ) -> Result<Claim, OrderError> {
         let claim = async {
             self.wait_for_turn(ORDER_CALLS).await;
+
             let sweeping = self.sweeping.lock().await;
             self.ledger.lock().claim(domain, Arc::clone(&provider), Instant::now());
             let claim = Claim {
@@ -199,9 +209,11 @@ impl Dns01 {
             };
             self.save();
             drop(sweeping);
+
             claim.add_mark("").await?;
             Ok(claim)
         };
+
         provider.run(claim).await
     }
 
@@ -210,13 +222,14 @@ impl Dns01 {
         self.file.write(&text);
     }
 
-    /// Removes stale values whenever a sweep is due.
+    /// Removes stale TXT values whenever the ledger says that a sweep is due. Never returns.
     pub(super) async fn sweep(&self) -> Infallible {
         loop {
             let sweeping = self.sweeping.lock().await;
             let next = self.ledger.lock().next_sweep();
             let now = Instant::now();
             let due = next.as_ref().map(|(at, ..)| *at);
+
             let Some((_, domain, provider)) = next.filter(|(at, ..)| *at <= now) else {
                 drop(sweeping);
                 tokio::select! {
@@ -225,6 +238,7 @@ impl Dns01 {
                 }
                 continue;
             };
+
             let Err(error) = self.remove_stale(&domain, provider).await else {
                 self.ledger.lock().swept(&domain, now);
                 self.save();
@@ -240,14 +254,16 @@ impl Dns01 {
             }
             self.save();
             drop(sweeping);
+
             sleep(retry_after(&error).unwrap_or_default().max(CALL_INTERVAL)).await;
         }
     }
 
-    /// Removes this balancer's values before the process stops. Orders and [`Dns01::sweep`] must have ended. The state
-    /// file stays as it is: after an upgrade it belongs to the new process.
+    /// Removes this balancer's TXT values before the process stops. Call it only after all orders and [`Dns01::sweep`]
+    /// have stopped. It does not write the state file, which belongs to the new process after an upgrade.
     pub(super) async fn stop(&self) {
         let dirty = self.ledger.lock().dirty();
+
         let remove = async {
             for (domain, provider) in dirty {
                 let _ = self.remove_stale(&domain, provider).await;
@@ -256,10 +272,12 @@ impl Dns01 {
         let _ = timeout(STOP_TIMEOUT, remove).await;
     }
 
-    /// Sweeps the record set of one domain, at `provider` or else at the current one.
+    /// Removes the stale TXT values of one domain, through `provider`, or through the current provider if that is
+    /// `None`.
     async fn remove_stale(&self, domain: &Hostname, provider: Option<Arc<Provider>>) -> Result<(), ProviderError> {
         let provider = provider.or_else(|| self.provider());
         let provider = provider.ok_or_else(|| ProviderError::new(ErrorKind::Refused, "[lb.dns] is not set"))?;
+
         let set = RecordSet::Challenges(domain.clone());
         let values = provider.dns.list(&set).await?;
         let stale = self.ledger.lock().stale(domain, &values, Instant::now());
@@ -277,7 +295,7 @@ pub(super) struct Claim {
     provider: Arc<Provider>,
     domain: Hostname,
     nonce: u32,
-    /// The value that the name servers have.
+    /// The challenge value that has already reached the name servers, so that a retry does not publish it again.
     published: Option<String>,
 }
 
@@ -287,10 +305,12 @@ impl Claim {
         if self.published.as_ref() == Some(&value) {
             return Ok(());
         }
+
         let set = RecordSet::Challenges(self.domain.clone());
         let publish = async {
             self.add_mark(&value).await?;
             self.provider.dns.add(&set, &value).await?;
+
             let primary = match &self.provider.settings.provider {
                 DnsProvider::Rfc2136(server) => Some(server.endpoint.as_str()),
                 _ => None,
@@ -302,6 +322,7 @@ impl Claim {
                     .with_remedy("check that this provider serves the zone, and that the name has no CNAME record")
             })
         };
+
         self.provider.run(publish).await?;
         self.published = Some(value);
         Ok(())
@@ -342,6 +363,7 @@ mod tests {
         let probes = vec![([203, 0, 113, 1].into(), ProbeResult::Other(404))];
         let finding = DomainCheck { probes, ..DomainCheck::default() };
         let history = History { is_failure_lasting: true, is_provider_usable: true };
+
         for (name, expected) in [("shop.de", Some(&finding)), ("*.shop.de", None)] {
             let chosen = choose_validation(&name.parse().unwrap(), &dns_01, ready(finding.clone()), history).await;
             assert_eq!(chosen.as_ref().ok(), expected, "{name}");

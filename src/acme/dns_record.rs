@@ -1,8 +1,9 @@
-//! The DNS TXT record that authorizes a wildcard certificate outside of the zones of `[lb.dns]`. It names the cluster's
-//! ACME account, so one record is enough for all renewals.
+//! The DNS TXT record that authorizes a wildcard certificate outside of the zones of `[lb.dns]`. It identifies the
+//! cluster's ACME account, so one record is enough for all renewals.
 //!
-//! The challenge is `dns-persist-01` (draft-ietf-acme-dns-persist). Until its second draft, the record had the URL of
-//! the account. Since then it has a hash, which the CA announces by `accountHashPrefix` in its directory.
+//! The challenge is `dns-persist-01` (draft-ietf-acme-dns-persist). Until its second draft, the record contained the
+//! URL of the account. Later drafts use a hash instead, and a CA announces that with `accountHashPrefix` in its
+//! directory.
 
 use std::fmt;
 
@@ -14,7 +15,7 @@ use serde_json::Value;
 /// A `dns-persist-01` TXT record. `Display` prints its name and value for the user to copy.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Record {
-    /// The name behind `*.`.
+    /// The wildcard's domain, without the leading `*.`.
     domain: Hostname,
     /// The CA's issuer domain name, such as `letsencrypt.org`.
     issuer: String,
@@ -24,7 +25,8 @@ pub(super) struct Record {
 
 impl Record {
     /// Computes the record for a domain from the CA's directory, the URL of the account, and the thumbprints of its
-    /// keys, the current one first. Returns `None` if the directory lacks something.
+    /// keys, the current one first. Returns `None` if the directory has no issuer domain name, or a value cannot be
+    /// written in a record.
     pub(super) fn new<'k>(
         domain: &Hostname,
         directory: &Value,
@@ -37,12 +39,14 @@ impl Record {
         let issuer = meta["issuerDomainNames"][0].as_str().or_else(|| meta["caaIdentities"][0].as_str());
         let issuer = issuer.filter(is_word)?.to_owned();
         let account = Some(account).filter(is_word)?;
+
         let accounts = match meta["accountHashPrefix"].as_str() {
             Some(prefix) => {
                 let prefix = Some(prefix).filter(is_word)?;
                 let name = domain.as_str();
-                // Host names have at most 253 bytes.
+                // The length fits into one byte, because host names have at most 253 bytes.
                 let length = u8::try_from(name.len()).ok()?;
+
                 let hash = |thumbprint: &str| {
                     let text = [&[length], name.as_bytes(), thumbprint.as_bytes(), account.as_bytes()].concat();
                     format!("{prefix}sha-256/{}", BASE64_URL_SAFE_NO_PAD.encode(digest(&SHA256, &text)))
@@ -51,6 +55,7 @@ impl Record {
             }
             None => vec![account.to_owned()],
         };
+
         Some(Self { domain: domain.clone(), issuer, accounts })
     }
 
@@ -59,8 +64,8 @@ impl Record {
         format!("_validation-persist.{}", self.domain)
     }
 
-    /// Whether the record is among the TXT records of its name. More spaces, other parameters and `policy=WILDCARD` are
-    /// allowed.
+    /// Whether the record is among `texts`, the TXT values at its DNS name. Extra spaces, unknown parameters and
+    /// `policy=WILDCARD` are accepted.
     pub(super) fn is_in(&self, texts: &[String]) -> bool {
         texts.iter().any(|text| {
             let mut parts = text.split(';').map(str::trim);
@@ -70,6 +75,7 @@ impl Record {
             let value = |wanted: &str| {
                 parameters.iter().find(|(key, _)| key.eq_ignore_ascii_case(wanted)).map_or("", |(_, value)| value)
             };
+
             let is_account = self.accounts.iter().any(|account| account == value("accounturi"));
             is_issuer && is_account && value("policy").eq_ignore_ascii_case("wildcard")
         })
@@ -79,7 +85,7 @@ impl Record {
 impl fmt::Display for Record {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let account = self.accounts.first().map_or("", String::as_str);
-        // Without spaces, so that no line ends within the value.
+        // Print the value without spaces, so that line wrapping cannot split what the user has to copy.
         write!(f, "{} to {};accounturi={account};policy=wildcard", self.name(), self.issuer)
     }
 }
@@ -109,6 +115,7 @@ mod tests {
         let value = format!("authority.example;accounturi={hashed};policy=wildcard");
         let shown = record(&meta, &[THUMBPRINT]).unwrap().to_string();
         assert_eq!(shown, format!("_validation-persist.example.com to {value}"));
+
         let later = record(&meta, &["new", THUMBPRINT]).unwrap();
         assert!(!later.to_string().contains(hashed) && later.is_in(&[value]), "the old record is good after a new key");
     }
@@ -118,11 +125,13 @@ mod tests {
         let record = record(&json!({ "caaIdentities": ["ca.example"] }), &[THUMBPRINT]).unwrap();
         let shown = record.to_string();
         let (_, value) = shown.split_once(" to ").unwrap();
+
         for good in
             [value, "ca.example ; policy = Wildcard; persistUntil=4102444800; accountURI=https://ca.example/acct/123"]
         {
             assert!(record.is_in(&["v=spf1 -all".to_owned(), good.to_owned()]), "{good}");
         }
+
         for bad in [
             "",
             "ca.example",
@@ -132,6 +141,7 @@ mod tests {
         ] {
             assert!(!record.is_in(&[bad.to_owned()]), "{bad}");
         }
+
         assert_eq!(self::record(&json!({ "caaIdentities": ["ca.example;x"] }), &[]), None);
         assert_eq!(self::record(&json!({}), &[]), None);
     }

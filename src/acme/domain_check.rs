@@ -1,6 +1,7 @@
 //! Domain checks: whether a name points to this cluster, and whether port 443 serves its certificate.
 //!
-//! Before an order, each address of the name gets a made-up HTTP-01 challenge, which only this cluster can answer.
+//! Before an order, each address of the name gets a made-up HTTP-01 challenge. Only this cluster knows the correct
+//! response.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -27,13 +28,17 @@ use crate::reason::Reason;
 
 /// The port of HTTP-01 challenges (RFC 8555, 8.3).
 const CHALLENGE_PORT: u16 = 80;
+
 /// Maximum number of addresses that are probed for one name.
 const ADDRESSES_MAX: usize = 16;
+
 /// Timeout for a DNS lookup.
 const DNS_TIMEOUT: Duration = Duration::from_secs(10);
-/// Timeout for the answer of one address.
+
+/// Timeout for the probe of one address.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum size of the body. The right answer is shorter.
+
+/// Maximum size of the response body that a probe reads. The correct response is shorter.
 const BODY_BYTES_MAX: usize = 1024;
 
 /// Returns the host to probe for a name. For a wildcard, any subdomain will do.
@@ -50,7 +55,7 @@ async fn resolve(host: &str) -> Result<BTreeSet<IpAddr>, String> {
     }
 }
 
-/// Whether the TXT record is published. `false` also if the lookup fails.
+/// Whether the TXT record is published. A failed lookup returns `false`.
 pub(super) async fn has_record(record: &Record) -> bool {
     let texts = timeout(DNS_TIMEOUT, txt_records(&record.name())).await;
     texts.is_ok_and(|texts| texts.is_ok_and(|texts| record.is_in(&texts)))
@@ -69,6 +74,7 @@ pub(super) async fn check_domain(
         Ok(addresses) => addresses,
         Err(error) => return DomainCheck { dns_error: Some(error), ..DomainCheck::default() },
     };
+
     let mut tasks = JoinSet::new();
     for address in addresses {
         let host = host.clone();
@@ -119,7 +125,8 @@ async fn probe_over_tls(host: &str, address: IpAddr, thumbprint: &str) -> Result
     probe(tls_client::connect(stream, host).await?, host, thumbprint).await
 }
 
-/// Sends a made-up challenge.
+/// Requests a made-up HTTP-01 challenge on `stream`, and checks whether the response contains this cluster's
+/// `thumbprint`.
 async fn probe(
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
     host: &str,
@@ -133,16 +140,19 @@ async fn probe(
         .header(CONNECTION, "close")
         .body(Full::default())
         .map_err(|error| error.to_string())?;
+
     let response = http_client::send(stream, request).await.map_err(|error| error.to_string())?;
     let status = response.status().as_u16();
     let body = response.into_body().read(BODY_BYTES_MAX).await.unwrap_or_default();
+
     let expected = format!("{token}.{thumbprint}");
     let is_ours = status == 200 && body.trim_ascii() == expected.as_bytes();
     Ok(if is_ours { ProbeResult::Ours } else { ProbeResult::Other(status) })
 }
 
-/// Checks whether each address of a name serves this certificate on port 443. If `needs_public`, private addresses
-/// prove nothing. A check of this machine's own address does not pass its firewall.
+/// Checks whether each address of a name serves this certificate on port 443. With `needs_public`, a private address
+/// gives an uncertain result. A check of this machine's own address bypasses its firewall, so it cannot detect a
+/// blocked port.
 pub(super) async fn check_tls(
     name: &CertificateName,
     certificate: &CertificateDer<'static>,
@@ -150,6 +160,7 @@ pub(super) async fn check_tls(
 ) -> TlsCheck {
     let host = host_of(name);
     let Ok(addresses) = resolve(&host).await else { return TlsCheck::Unreachable };
+
     let mut tasks = JoinSet::new();
     for address in addresses {
         let host = host.clone();

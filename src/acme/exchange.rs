@@ -23,7 +23,7 @@ pub(super) struct Entry {
     pub(super) name: CertificateName,
     /// The balancer's certificate: its `notBefore` in Unix seconds, and the digest of its document.
     pub(super) certificate: Option<(u64, DocumentDigest)>,
-    /// The digest of the balancer's open challenge, if the others must know it: see [`Challenges`].
+    /// The digest of the balancer's open challenge for this name, if the other balancers need it: see [`Challenges`].
     pub(super) challenge: Option<[u8; 32]>,
     /// Whether the balancer is ordering a certificate at the moment.
     pub(super) is_ordering: bool,
@@ -36,18 +36,20 @@ pub(super) struct Entry {
 /// A balancer's list of names and their certificates, which the other balancers fetch.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Index {
-    /// The names that it knows.
+    /// The names that the balancer knows.
     #[serde(with = "wire::parts")]
     pub(super) entries: Vec<Entry>,
-    /// Whether an application has the balancer's port 443. Such a balancer orders no certificates.
+    /// Whether an application occupies the balancer's port 443. Such a balancer orders no certificates.
     pub(super) no_https: bool,
-    /// The [tag](super::keys::Keys::tag) of the key with which it answers challenges.
+    /// The [fingerprint](super::keys::Keys::tag) of the cluster key with which the balancer responds to challenges.
     pub(super) key: Option<String>,
-    /// The digests of the other balancers' challenges that it answers. Their orders wait for this.
+    /// The digests of the other balancers' challenges that this one can respond to. Their orders wait for this
+    /// confirmation.
     pub(super) answered: Vec<[u8; 32]>,
 }
 
-/// The indexes of the other balancers, each with a digest of itself and of the keys with which it was read.
+/// The indexes of the other balancers. Each comes with a digest over the index and the cluster keys with which it was
+/// read.
 pub(super) type Others = BTreeMap<NodeId, (DocumentDigest, Arc<Index>)>;
 
 /// The digests of this balancer's open challenges: all of TLS-ALPN-01, and those of HTTP-01 for `lb.https.pass-challenges`.
@@ -58,7 +60,8 @@ pub(super) fn is_confirmed_by_all(others: &Others, digest: &[u8; 32]) -> bool {
     others.values().all(|(_, index)| index.answered.contains(digest))
 }
 
-/// Encodes what this balancer offers to the others. Names that do not fit into the index are left out.
+/// Encodes the index and the certificates that the other balancers can fetch. Names beyond the size limit of the index
+/// are left out.
 pub(super) fn documents(chains: &Chains, challenges: &Challenges, mut index: Index) -> Documents {
     let mut documents = Documents::default();
     index.key = chains.keys().map(|keys| keys.tag());
@@ -69,15 +72,18 @@ pub(super) fn documents(chains: &Chains, challenges: &Challenges, mut index: Ind
             (seconds(not_before), digest)
         });
     }
+
     let mut bytes = wire::encode(&index);
     while bytes.len() > DOCUMENT_BYTES_MAX {
         index.entries.truncate(index.entries.len() * 9 / 10);
         bytes = wire::encode(&index);
     }
+
     documents.set_index(bytes);
     documents
 }
 
+/// Converts a time to Unix seconds.
 pub(super) fn seconds(time: SystemTime) -> u64 {
     time.duration_since(UNIX_EPOCH).unwrap_or(Duration::ZERO).as_secs()
 }
@@ -96,9 +102,10 @@ impl Inbox {
     /// Parses an index from another balancer, and returns it with the documents that this balancer needs from it.
     ///
     /// # Errors
-    /// If it is malformed.
+    /// If the index is malformed.
     pub fn read(&self, index: &[u8]) -> Result<(Index, Vec<DocumentDigest>), String> {
         let index: Index = wire::decode(index).ok_or("the index is malformed")?;
+
         let chains = self.chains.get();
 
         let is_wanted = |name: &CertificateName, not_before: u64, digest: DocumentDigest| {
@@ -124,9 +131,10 @@ impl Inbox {
     /// Adds a certificate from another balancer, unless the current one is at least as new.
     ///
     /// # Errors
-    /// If this cluster cannot use it.
+    /// If the certificate is malformed, or this cluster cannot use it.
     pub fn add(&self, document: &[u8]) -> Result<(), ChainError> {
         let issued = wire::decode(document).ok_or(ChainError::Unreadable)?;
+
         let mut result = Ok(false);
         self.chains.send_if_modified(|chains| {
             result = Arc::make_mut(chains).add(&issued, SystemTime::now());
@@ -141,10 +149,11 @@ impl Inbox {
     /// If the JSON is damaged or has another version.
     pub fn restore(&self, object: &[u8]) -> Result<usize, String> {
         let Object { certificates, .. } = wire::decode_stored(object, 1)?;
+
         let mut count = 0;
         self.chains.send_if_modified(|chains| {
             let chains = Arc::make_mut(chains);
-            // Certificates that do not fit are from before a change of the key.
+            // Skip rejected certificates silently: they date from before a change of the cluster key.
             count = certificates.iter().filter(|issued| chains.add(issued, SystemTime::now()) == Ok(true)).count();
             count > 0
         });
@@ -163,16 +172,17 @@ impl Inbox {
         self.chains.get().dates().next().is_none()
     }
 
-    /// Replaces the cluster keys. New certificates use the first one. If the keys have changed, the other balancers and the
-    /// stores are read again: they may have certificates that the former keys could not prove.
+    /// Replaces the cluster keys. New certificates use the first one. If the keys have changed, the other balancers and
+    /// the stores are read again: they may have certificates that the former keys could not verify.
     pub fn rekey(&self, secrets: &[ClusterKey]) {
         let keys = self.keys.derive(secrets);
         self.chains.send_modify(|chains| Arc::make_mut(chains).set_keys(keys));
-        // Wakes the tasks that read them.
+
+        // Wake the exchange with the other balancers, so that it fetches their indexes again.
         self.documents.send_modify(|_| ());
     }
 
-    /// Returns a text that changes with the keys.
+    /// Returns a fingerprint of the cluster keys in use, which changes whenever they do.
     pub(super) fn key_tags(&self) -> String {
         self.chains.get().key_tags()
     }
@@ -208,7 +218,9 @@ mod tests {
         };
         let index =
             Index { entries: vec![entry.clone()], no_https: true, key: Some("tag".into()), answered: vec![[3; 32]] };
+
         check_format("certificates-index", Growth::Bytes, wire::encode(&index), wire::decode::<Index>);
+
         let newer = (vec![wire::Part(Some((entry, "new field")))], index.no_https, &index.key, &index.answered);
         assert_eq!(wire::decode(&wire::encode(&newer)), Some(index));
     }

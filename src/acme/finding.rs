@@ -17,27 +17,30 @@ pub(super) struct DomainCheck {
     pub(super) dns_error: Option<String>,
     /// Whether the TXT record that a wildcard needs is missing.
     pub(super) lacks_record: bool,
-    /// Whether the CA validates the name through a zone of `[lb.dns]`. Then it needs no address, and `answers` is empty.
+    /// Whether the CA validates the name through a zone of `[lb.dns]`. The name then needs no address, and `probes` is
+    /// empty.
     pub(super) uses_dns_01: bool,
 }
 
-/// The results of earlier attempts that decide about `dns-01`. Both flags are `false` unless an order is due.
+/// The results of earlier attempts that decide whether a name uses `dns-01`. Both flags are `false` unless an order is
+/// due.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct History {
-    /// Whether the domain checks have run for 3 s, and with a valid certificate have failed for an hour.
+    /// Whether the domain checks have failed for long enough: for 3 s, or for up to an hour if the name still has a
+    /// valid certificate.
     pub(super) is_failure_lasting: bool,
-    /// Whether the last attempt has had no failure of the DNS provider.
+    /// Whether the DNS provider did not fail in the last attempt.
     pub(super) is_provider_usable: bool,
 }
 
-/// The answer at one address.
+/// The result of probing one address with a made-up challenge.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum ProbeResult {
     /// A balancer of this cluster has responded.
     Ours,
-    /// A balancer of this cluster has answered over TLS, but not on port 80.
+    /// A balancer of this cluster has responded over TLS, but not on port 80.
     OursOverTls,
-    /// Something else has answered, with this status.
+    /// Another server has responded, with this HTTP status.
     Other(u16),
     /// The connection or the request failed, for this reason.
     Unreachable(String),
@@ -54,12 +57,12 @@ impl DomainCheck {
         self.uses_dns_01 || (points_here && !self.lacks_record)
     }
 
-    /// Whether any address is part of the internet, or the name needs none.
+    /// Whether the name has a public address, or needs none because it uses `dns-01`.
     pub(super) fn is_public(&self) -> bool {
         self.uses_dns_01 || self.probes.iter().any(|(_, result)| *result != ProbeResult::Private)
     }
 
-    /// Whether a balancer of this cluster has answered at any address.
+    /// Whether a balancer of this cluster has responded at any address.
     pub(super) fn reaches_us(&self) -> bool {
         self.probes.iter().any(|(_, result)| matches!(result, ProbeResult::Ours | ProbeResult::OursOverTls))
     }
@@ -69,7 +72,8 @@ impl DomainCheck {
         self.probes.iter().any(|(_, result)| *result == ProbeResult::OursOverTls)
     }
 
-    /// Whether port 80 cannot validate the name, so that `dns-01` should. If the provider fails, TLS-ALPN-01 gets a turn.
+    /// Whether the name should use `dns-01`, because port 80 cannot validate it. If the DNS provider has failed and
+    /// port 443 works, the next order tries TLS-ALPN-01 instead.
     pub(super) fn needs_dns_01(&self, history: History) -> bool {
         if self.is_ready() { self.needs_tls() && history.is_provider_usable } else { history.is_failure_lasting }
     }
@@ -79,12 +83,12 @@ impl DomainCheck {
         self.probes.iter().map(|(address, _)| *address).collect()
     }
 
-    /// Whether an address does not answer.
+    /// Whether any address is unreachable.
     pub(super) fn has_unreachable(&self) -> bool {
         self.probes.iter().any(|(_, result)| matches!(result, ProbeResult::Unreachable(_)))
     }
 
-    /// Whether an address answers, but not as a balancer of this cluster.
+    /// Whether any address responds, but not as a balancer of this cluster.
     pub(super) fn has_other(&self) -> bool {
         self.probes.iter().any(|(_, result)| matches!(result, ProbeResult::Other(_)))
     }

@@ -1,7 +1,8 @@
 //! Finds an application of the cluster that keeps this balancer from serving HTTPS on port 443.
 //!
-//! No certificate is ordered meanwhile, because a site with a certificate would take the port from that application. A
-//! port that another program has is different: the proxy or the generator reports it, and certificates are ordered.
+//! No certificate is ordered during such a conflict, because a site with a certificate would take the port from that
+//! application. If a program outside of scrimp occupies the port, certificates are still ordered, and the proxy or the
+//! generator reports the conflict.
 //!
 //! This module does no I/O.
 
@@ -12,7 +13,7 @@ use scrimp_report::CertificateReport;
 
 use crate::reason::Reason;
 
-/// Returns which application has port 443, with a remedy. Returns `None` if the port is free for HTTPS.
+/// Describes the application that occupies port 443, with a hint. Returns `None` if the port is free for HTTPS.
 pub(super) fn conflict(pools: &Pools) -> Option<Reason> {
     let is_tcp = |route: &&Route| route.listen == HTTPS_PORT && route.transport == Transport::Tcp;
     let owner = match pools.routes.iter().find(is_tcp) {
@@ -21,6 +22,7 @@ pub(super) fn conflict(pools: &Pools) -> Option<Reason> {
             format!("the application {} of this machine", pools.local_ports.get(&(HTTPS_PORT, IpProtocol::Tcp))?.name)
         }
     };
+
     let remedy = "give it another port, or set lb.https.mode = \"off\" and restart scrimp";
     Some(Reason::new(format!("{owner} has port 443")).with_remedy(remedy))
 }

@@ -14,18 +14,19 @@ use scrimp_model::name::ClusterName;
 use scrimp_model::redact;
 use serde_json::{Value, json};
 
-/// The order of the curve P-256. Private keys are smaller.
+/// The order of the curve P-256, big-endian. A valid private key is smaller than this number.
 const P256_ORDER: [u8; 32] = [
     0xff, 0xff, 0xff, 0xff, 0, 0, 0, 0, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xbc, 0xe6, 0xfa, 0xad, 0xa7,
     0x17, 0x9e, 0x84, 0xf3, 0xb9, 0xca, 0xc2, 0xfc, 0x63, 0x25, 0x51,
 ];
-/// PKCS#8 of a key for P-256 without its public key, up to the 32 bytes of the private key.
+
+/// The fixed PKCS#8 prefix of a P-256 key without its public key. The 32 bytes of the private key follow it.
 const PKCS8_HEAD: [u8; 35] = [
     0x30, 0x41, 2, 1, 0, 0x30, 0x13, 6, 7, 0x2a, 0x86, 0x48, 0xce, 0x3d, 2, 1, 6, 8, 0x2a, 0x86, 0x48, 0xce, 0x3d, 3,
     1, 7, 4, 0x27, 0x30, 0x25, 2, 1, 1, 4, 0x20,
 ];
 
-/// Derives the keys from secrets.
+/// The cluster and the CA for which [`Keys`] are derived from the cluster keys.
 #[derive(Debug, Clone)]
 pub(super) struct KeySource {
     pub(super) cluster: ClusterName,
@@ -60,7 +61,8 @@ impl Keys {
         let scope = format!("{cluster} {directory}");
         let authority = redact::url(directory);
         let mut keys = Self { secret: secret.clone(), scope, authority, thumbprint: "".into() };
-        // The members are in the order of RFC 7638.
+
+        // The thumbprint is a hash of the JWK, whose members `jwk` writes in the order that RFC 7638 requires.
         let digest = digest(&SHA256, jwk(&keys.account()).to_string().as_bytes());
         keys.thumbprint = BASE64_URL_SAFE_NO_PAD.encode(digest).into();
         keys
@@ -76,7 +78,7 @@ impl Keys {
         self.private_key("acme account", &self.scope)
     }
 
-    /// Returns the thumbprint of the account's key, which is part of the answer to every challenge (RFC 8555, 8.1).
+    /// Returns the thumbprint of the account's key, which is part of the response to every challenge (RFC 8555, 8.1).
     pub(super) fn thumbprint(&self) -> &str {
         &self.thumbprint
     }
@@ -92,7 +94,8 @@ impl Keys {
         BASE64_URL_SAFE_NO_PAD.encode(derive(&self.secret.0, "acme proof", &[parts.join("\n").as_bytes()]))
     }
 
-    /// Returns a public text that is the same at all balancers with this cluster key, whichever CA they use.
+    /// Returns a public fingerprint of the cluster key. It is the same on all balancers with this key, whichever CA
+    /// they use.
     pub(super) fn tag(&self) -> String {
         BASE64_URL_SAFE_NO_PAD.encode(&derive(&self.secret.0, "acme tag", &[])[..12])
     }
@@ -102,6 +105,7 @@ impl Keys {
         verify_slices_are_equal(self.proof(parts).as_bytes(), proof.as_bytes()).is_ok()
     }
 
+    /// Derives a P-256 key. Retries with the next counter until the result is a valid private key.
     fn private_key(&self, purpose: &str, context: &str) -> PrivatePkcs8KeyDer<'static> {
         let mut scalar = [0; 32];
         for counter in 0..=u8::MAX {
@@ -110,6 +114,7 @@ impl Keys {
                 break;
             }
         }
+
         [&PKCS8_HEAD[..], &scalar].concat().into()
     }
 }
@@ -139,7 +144,7 @@ mod tests {
 
     #[test]
     fn derived_keys_never_change() {
-        // Balancers of different versions share the account and the certificates.
+        // These values must never change: balancers of different versions share the account and the certificates.
         let keys = keys(7, "default", "https://ca.example/directory");
         assert_eq!(keys.thumbprint(), "_0rPi9t1ogm7uKh5sJLVPkxFJahrfU-IM8mUPZtnVeY");
         let public = public_key_of(&keys.certificate("https://ca.example/order/1"));

@@ -12,11 +12,11 @@
 //! ```
 //!
 //! The balancers of a cluster share one ACME account. The account key and the key of each certificate are derived from
-//! the cluster key (`keys.rs`). So every balancer can compute the answer to an HTTP-01 challenge, and balancers
+//! the cluster key (`keys.rs`). So every balancer can compute the response to an HTTP-01 challenge, and balancers
 //! exchange only public data (`exchange.rs`). One balancer orders each name; the roster decides which.
 //!
-//! When the cluster key changes, all certificates are replaced, and the old ones are revoked (`rotation.rs`).
-//! When the CA changes, they are replaced too.
+//! When the cluster key changes, all certificates are replaced, and the old ones are revoked (`rotation.rs`). When the
+//! CA changes, all certificates are replaced too.
 //!
 //! A name is ordered only after a domain check: a request to the name's own address must reach a balancer of this
 //! cluster. In a zone of `[lb.dns]`, a wildcard and a name that fails this check use `dns-01` (`dns_01.rs`). Any other
@@ -83,7 +83,8 @@ use tracing::{info, warn};
 
 use crate::schedule::{Action, Core};
 
-/// Longest time between two updates of the reports and redirects. They depend on the wall clock.
+/// Longest time between two updates of the reports and redirects. Both depend on the wall clock, so they can change
+/// without any event.
 const UPDATE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The inputs of [`Https::run`].
@@ -91,15 +92,16 @@ const UPDATE_INTERVAL: Duration = Duration::from_secs(5);
 pub struct Sources {
     /// The routes, whose domains get certificates.
     pub pools: watch::Receiver<Arc<Pools>>,
-    /// The certificates in files. Their names need no other certificate.
+    /// The certificates in files. The names that they cover get no automatic certificate.
     pub files: watch::Receiver<Arc<Vec<CertificateReport>>>,
-    /// The members, which decide who orders a name.
+    /// The cluster members, from which each balancer computes which names it orders.
     pub roster: watch::Receiver<Arc<Roster>>,
     /// The addresses of `lb.public-addresses`. They get certificates for an application without a domain.
     pub addresses: watch::Receiver<Vec<IpAddr>>,
-    /// The provider of `[lb.dns]`. Each reload sends it again.
+    /// The DNS provider of `[lb.dns]`. Each reload sends it again, even if it is unchanged.
     pub dns: watch::Receiver<Option<DnsSettings>>,
-    /// Counts the address records that the failover has added. A name may lead here after each of them.
+    /// Counts the DNS address records that the failover has added. A new record may make a name point to this cluster,
+    /// so each increment repeats the failed checks.
     pub records_added: watch::Receiver<u64>,
 }
 
@@ -109,7 +111,7 @@ pub struct Https {
     authority: Authority,
     binding: Option<Binding>,
     keys: KeySource,
-    /// The domains of `lb.https.pass-challenges`.
+    /// The domains of `lb.https.pass-challenges`, whose applications may respond to ACME challenges themselves.
     passed: Vec<DomainPattern>,
     /// The current certificates. [`Inbox`] adds those from other balancers and from certificate stores.
     chains: watch::Sender<Arc<Chains>>,
@@ -117,7 +119,7 @@ pub struct Https {
     others: watch::Sender<Arc<Others>>,
     documents: watch::Sender<Arc<Documents>>,
     may_order: watch::Sender<bool>,
-    /// This balancer's open challenges that all balancers must know.
+    /// This balancer's open challenges that the other balancers cannot derive, and so must be sent.
     challenges: watch::Sender<Challenges>,
     dns_01: Arc<Dns01>,
     ca_date: LastCaDate,
@@ -126,7 +128,7 @@ pub struct Https {
     counters: Arc<HttpsCounters>,
 }
 
-/// The result of a task.
+/// The result of a background task that [`Https::manage`] has spawned.
 enum Done {
     DomainChecked(CertificateName, Result<DomainCheck, OrderError>),
     Ordered(CertificateName, Result<Issued, OrderError>),
@@ -136,14 +138,15 @@ enum Done {
 }
 
 impl Https {
-    /// Derives the keys from the cluster keys, of which the first one is for new certificates. Nothing is sent before
-    /// [`Https::run`].
+    /// Derives the ACME keys from the cluster keys in `secrets`. The first key is used for new certificates. No request
+    /// is sent before [`Https::run`].
     #[must_use]
     pub fn new(settings: &Settings, secrets: &[ClusterKey], cluster: &ClusterName, state: &StateDirectory) -> Self {
         let authority = settings.authority.clone();
         let keys = KeySource { cluster: cluster.clone(), directory: authority.directory().into() };
         let chains = Chains::new(keys.derive(secrets));
         let thumbprint = chains.keys().map(|keys| keys.thumbprint().into());
+
         Self {
             authority,
             binding: settings.binding.clone(),
@@ -162,7 +165,7 @@ impl Https {
         }
     }
 
-    /// Returns the certificates, and what the proxy needs to answer challenges.
+    /// Returns the certificates, and the data that the proxy needs to respond to challenges.
     #[must_use]
     pub fn managed(&self) -> watch::Receiver<Arc<Managed>> {
         self.managed.subscribe()
@@ -203,16 +206,19 @@ impl Https {
     pub async fn run(self, mut sources: Sources, closed: CancellationToken) {
         let mut tasks = JoinSet::new();
         self.dns_01.set_settings(sources.dns.get_and_update());
+
         tokio::select! {
             () = self.manage(sources, &mut tasks) => {}
             never = self.dns_01.sweep() => match never {},
             () = closed.cancelled() => {}
         }
+
         tasks.shutdown().await;
         self.dns_01.stop().await;
     }
 
-    /// Starts the tasks that the schedule asks for, and publishes their results.
+    /// Runs the main loop: feeds the inputs to the schedule, starts the tasks that are due, and publishes their
+    /// results. Returns when a required input has lost its sender.
     async fn manage(&self, mut sources: Sources, tasks: &mut JoinSet<Done>) {
         let mut core = Core::default();
         let mut rotation = Rotation::default();
@@ -224,19 +230,23 @@ impl Https {
         let mut others = self.others.subscribe();
         let mut may_order = self.may_order.subscribe();
         let mut challenges = self.challenges.subscribe();
-        // Exists only while there are orders, because the root certificates take memory.
+
+        // The session is kept only while there are orders, because its root certificates take memory.
         let mut session: Option<Arc<Session>> = None;
+
         loop {
             let began = processor_time();
             let now = self.now();
+
             let pools = sources.pools.get_and_update();
             let has_conflict = https_port::conflict(&pools).is_some();
             if had_conflict && !has_conflict {
-                // The results of the domain checks may be weeks old.
+                // No certificate was ordered during the conflict, so the results of the domain checks may be weeks old.
                 core.restart_domain_checks(now);
             }
             had_conflict = has_conflict;
             core.set_no_https(has_conflict);
+
             core.set_balancers(&sources.roster.get_and_update(), others.get_and_update(), now);
             let files = sources.files.get_and_update();
             let addresses = sources.addresses.get_and_update();
@@ -252,6 +262,8 @@ impl Https {
             if chains.has_changed().unwrap_or(false) {
                 core.set_certificates(chains.get_and_update().dates(), now);
             }
+
+            // A session that was opened before a change of the cluster key must not be used for new orders.
             session = session.filter(|open| self.chains.get().keys().is_some_and(|keys| Arc::ptr_eq(keys, &open.keys)));
             for action in core.start(now) {
                 self.begin(action, &core, &mut session, tasks);
@@ -260,14 +272,19 @@ impl Https {
             if !core.is_ordering() {
                 session = None;
             }
+
             let everywhere = core.everywhere(now);
             self.check_tls(everywhere.clone(), &mut redirects, tasks);
             self.publish(&core, redirects.filter(everywhere), &challenges.get_and_update());
             self.publish_report(&core, &redirects, &rotation, &sources);
+
             let due = core.due(self.now()).into_iter().chain(redirects.due());
             let due = due.chain(rotation.due(now.instant)).chain([now.instant + UPDATE_INTERVAL]).min();
-            // Each round looks at all names, and one key can offer a thousand. The results of their checks gather meanwhile.
+
+            // Limit the CPU time of this loop: each round looks at all names, and one backend can offer a thousand. The
+            // results of tasks queue up during the sleep, and are then handled in one batch.
             rest(processor_time().saturating_sub(began), Instant::now(), UPDATE_INTERVAL).await;
+
             tokio::select! {
                 Some(first) = tasks.join_next() => {
                     let more = std::iter::from_fn(|| tasks.try_join_next());
@@ -302,11 +319,13 @@ impl Https {
         match action {
             Action::CheckDomain(name) => {
                 let is_public = self.authority.is_public();
-                // Just after a change of the key, `managed` still has the old thumbprint, and so does nginx.
+                // Take the thumbprint from `chains`: just after a change of the cluster key, `managed` still has the
+                // old one, and so does nginx.
                 let thumbprint = self.chains.get().keys().map(|keys| keys.thumbprint().to_owned()).unwrap_or_default();
                 let record = core.missing_record(&name);
                 let dns_01 = Arc::clone(&self.dns_01);
                 let history = core.history(&name, self.now());
+
                 tasks.spawn(async move {
                     let over_http = domain_check::check_domain(&name, &thumbprint, is_public, record.as_ref());
                     let finding = choose_validation(&name, &dns_01, over_http, history).await;
@@ -346,6 +365,7 @@ impl Https {
         let Some((digest, certificate)) = rotation.next_revocation(Instant::now()) else { return };
         let client = Client::new(self.ca_date.clone());
         let directory = self.chains.get().former_ca(digest).unwrap_or_else(|| self.authority.directory().to_owned());
+
         tasks.spawn(async move {
             Done::Revoked(certificate.name.clone(), digest, account::revoke(client, &directory, &certificate).await)
         });
@@ -355,9 +375,11 @@ impl Https {
     fn check_tls(&self, everywhere: Vec<CertificateName>, redirects: &mut Redirects, tasks: &mut JoinSet<Done>) {
         let chains = self.chains.get();
         redirects.set_names(everywhere, |name| chains.document(name).is_some(), Instant::now());
+
         for name in redirects.start(Instant::now()) {
             let Some(leaf) = chains.leaf(&name) else { continue };
             let is_public = self.authority.is_public();
+
             tasks.spawn(async move {
                 let finding = domain_check::check_tls(&name, &leaf, is_public).await;
                 Done::TlsChecked(name, finding)
@@ -365,11 +387,13 @@ impl Https {
         }
     }
 
+    /// Like [`Https::session`], but also logs that the CA's terms of service apply.
     fn open_session(&self) -> Option<Arc<Session>> {
         info!("ordering certificates from {}; its terms of service apply", self.authority);
         self.session()
     }
 
+    /// Creates a session with the CA, without sending a request. Returns `None` if there is no cluster key.
     fn session(&self) -> Option<Arc<Session>> {
         let chains = self.chains.get();
         Some(Arc::new(Session {
@@ -390,8 +414,10 @@ impl Https {
         Now::new(Instant::now(), SystemTime::now(), self.ca_date.get())
     }
 
+    /// Records the result of a finished task.
     fn finish(&self, core: &mut Core, redirects: &mut Redirects, rotation: &mut Rotation, done: Done) {
         let now = self.now();
+
         match done {
             Done::TlsChecked(name, finding) => redirects.checked(&name, finding, Instant::now()),
             Done::Revoked(name, digest, result) => {
@@ -402,6 +428,7 @@ impl Https {
                     }
                     Err(error) => warn!("cannot revoke the old certificate of {name}: {error}"),
                 }
+
                 rotation.finish(digest, result.err(), now.instant);
             }
             Done::DomainChecked(name, Ok(finding)) => core.record_domain_check(&name, finding, now),
@@ -457,8 +484,10 @@ impl Https {
             own.chain(core.challenges_of_others()).map(|(name, digest)| (name.clone(), digest)).collect();
         let thumbprint = chains.keys().map(|keys| keys.thumbprint().into());
         let passed = self.passed.clone();
+
         let next = Managed { certificates, pending, everywhere, challenges: open, passed, thumbprint };
         self.managed.send_if_new(Arc::new(next));
+
         let documents = exchange::documents(&chains, challenges, core.index());
         self.documents.send_if_modified(|old| {
             let is_new = old.index != documents.index;
@@ -469,18 +498,21 @@ impl Https {
         });
     }
 
+    /// Publishes the report of each name, and updates the problems if a report has changed.
     fn publish_report(&self, core: &Core, redirects: &Redirects, rotation: &Rotation, sources: &Sources) {
         let pools = sources.pools.get();
         let files = sources.files.get();
         let needs_public = self.authority.is_public();
         let mut report =
             core.report(self.now(), |name| names::why_unwanted(&name.to_string(), &pools, &files, needs_public));
+
         rotation.explain(&mut report, &sources.roster.get(), Instant::now());
         match https_port::conflict(&pools) {
             Some(conflict) => report.iter_mut().for_each(|entry| https_port::explain(&conflict, entry)),
             None => report.iter_mut().for_each(|entry| redirects.explain(entry)),
         }
         report.extend(names::left_out(&pools, &files, &report, needs_public));
+
         self.report.send_if_modified(|old| {
             let is_new = **old != report;
             if is_new {
@@ -492,8 +524,9 @@ impl Https {
     }
 }
 
-/// Finds out how the CA can validate a name. In a zone of `[lb.dns]`, a wildcard always uses `dns-01`, and another name does
-/// if the domain check `over_http` asks for it. An error means that the DNS provider has failed for a wildcard.
+/// Chooses how the CA validates a name. In a zone of `[lb.dns]`, a wildcard always uses `dns-01`. Any other name uses
+/// it only if the domain check `over_http` shows that port 80 cannot validate the name. An error means that the DNS
+/// provider has failed for a wildcard.
 async fn choose_validation(
     name: &CertificateName,
     dns_01: &Dns01,
@@ -504,6 +537,7 @@ async fn choose_validation(
     if let Some(domain) = name.wildcard_parent() {
         return Ok(if dns_01.has_zone(domain).await? { by_dns } else { over_http.await });
     }
+
     let finding = over_http.await;
     if let Some(domain) = name.domain()
         && finding.needs_dns_01(history)
@@ -514,10 +548,12 @@ async fn choose_validation(
     Ok(finding)
 }
 
-/// Sets the problems of the certificates. If a renewal is overdue, each new text is logged.
+/// Puts the problems in `reports` on the problem board. The problem of an overdue renewal is logged again whenever its
+/// message changes.
 fn set_problems(reports: &[CertificateReport], now: SystemTime) {
     /// A name has no certificate from the CA, or its certificate is not renewed or not served.
     const AUTOMATIC_HTTPS: Kind = Kind::new("automatic-https", Alerting::Shared("certificate"));
+
     AUTOMATIC_HTTPS.set(reports.iter().filter_map(|report| {
         let problem = report.to_problem()?;
         let is_overdue = report.state.renews().is_some_and(|at| at.get() < now);

@@ -17,7 +17,7 @@ use crate::reason::Reason;
 /// The names that get a certificate, each with a backend that offers it.
 pub(super) type Names = BTreeMap<CertificateName, Claimant>;
 
-/// The ports at which browsers look for a name.
+/// The ports on which browsers connect to a domain.
 const WEB_PORTS: [u16; 2] = [80, 443];
 
 /// Top-level domains without certificates from public CAs: reserved by ICANN or by RFC 6761, RFC 6762, RFC 8375 and RFC
@@ -39,18 +39,19 @@ const PRIVATE_ENDINGS: [&str; 15] = [
     "onion",
     "test",
 ];
+
 /// Second-level domains that are reserved for documentation.
 const RESERVED: [&str; 3] = ["example.com", "example.net", "example.org"];
 
-/// Why a public CA is not asked for a name.
+/// The reason that is shown for a name that a public CA cannot issue a certificate for.
 const NOT_PUBLIC: &str = "this balancer's CA (lb.https.authority) issues no certificates for private or reserved names";
 
 /// Why this balancer orders no certificate for a domain.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Obstacle {
-    /// A certificate in a file covers it.
+    /// A certificate in a file covers the domain.
     InFile,
-    /// It is private or reserved, and the CA is public.
+    /// The domain is private or reserved, and the CA is public.
     NotPublic,
 }
 
@@ -61,6 +62,7 @@ const CHALLENGE_PORT: u16 = 80;
 /// are those of `lb.public-addresses`.
 pub(super) fn wanted(pools: &Pools, files: &[CertificateReport], addresses: &[IpAddr], needs_public: bool) -> Names {
     let mut names = domains(pools, files, needs_public);
+
     let is_web = |route: &&Route| {
         route.domain.is_none() && route.transport == Transport::Http && route.listen.get() == CHALLENGE_PORT
     };
@@ -77,6 +79,7 @@ pub(super) fn wanted(pools: &Pools, files: &[CertificateReport], addresses: &[Ip
     names
 }
 
+/// Returns the domains that need a certificate, each with the first backend of its route.
 fn domains(pools: &Pools, files: &[CertificateReport], needs_public: bool) -> Names {
     let mut names = Names::new();
     for (domain, route) in sites(pools) {
@@ -114,6 +117,7 @@ pub(super) fn left_out(
     for name in reports.iter().flat_map(|report| &report.names) {
         names.remove(name);
     }
+
     let reason = Reason::new(NOT_PUBLIC).with_remedy("use a domain that you own, or add [[lb.certificate]]");
     (!names.is_empty()).then(|| CertificateReport {
         names: names.into_iter().collect(),
@@ -141,6 +145,7 @@ fn obstacle(domain: &DomainPattern, files: &[CertificateReport], needs_public: b
 fn is_public(name: &Hostname) -> bool {
     let name = name.as_str();
     let Some((_, ending)) = name.rsplit_once('.') else { return false };
+
     let is_reserved = |domain: &&str| name == *domain || name.ends_with(&format!(".{domain}"));
     !PRIVATE_ENDINGS.contains(&ending)
         && !ending.bytes().all(|byte| byte.is_ascii_digit())
@@ -188,6 +193,7 @@ mod tests {
             offer: Some(Arc::new(Offer::new(apps))),
             ..Member::new(id, ([10, 0, 0, 1], 7377).into())
         };
+
         let roster = Roster { cluster: "test".parse().unwrap(), me: NodeId(0), members: vec![member] };
         Pools::default().next(
             &roster,
@@ -202,6 +208,7 @@ mod tests {
         any.domains.clear();
         let pools = pools(vec![(any, state)], Allow::default());
         let addresses = ["203.0.114.7", "10.0.0.1", "2a01:4f8::1", "fd00::1"].map(|ip| ip.parse().unwrap());
+
         let wanted = |needs_public| -> Vec<String> {
             wanted(&pools, &[], &addresses, needs_public).keys().map(ToString::to_string).collect()
         };
@@ -215,6 +222,7 @@ mod tests {
         let apps = apps.map(|(domain, state)| app(domain, state)).to_vec();
         let allowed = vec!["shop.de".parse().unwrap(), "new.de".parse().unwrap()];
         let pools = pools(apps, Allow { rules: vec![AllowRule { domains: allowed, ..AllowRule::default() }] });
+
         assert_eq!(domains(&pools, &[], true), Names::from([("shop.de".parse().unwrap(), Claimant(1))]));
         let file = CertificateReport { names: vec!["shop.de".to_owned()], ..CertificateReport::default() };
         assert_eq!(domains(&pools, &[file], true), Names::new(), "it has a certificate in a file");
@@ -232,9 +240,11 @@ mod tests {
                 origin: Origin::Invitation,
                 rights: scrimp_model::invitation::Rights { domains: allowed, ..Default::default() },
             });
+
             let apps = vec![app("a.shop.de", AppState::Ready)];
             domains(&pools_of(NodeId(run.into()), Some(pass), apps, Allow::default()), &[], true).pop_first().unwrap().1
         };
+
         assert_eq!(claimant(1, "*.shop.de"), claimant(2, "*.shop.de"));
         assert_ne!(claimant(1, "*.shop.de"), claimant(2, "a.shop.de"));
     }
@@ -244,6 +254,7 @@ mod tests {
         let apps = [("shop.test", AppState::Ready), ("new.de", AppState::Starting), ("bank.de", AppState::Ready)];
         let pools = pools(apps.map(|(domain, state)| app(domain, state)).to_vec(), Allow::default());
         let files = [CertificateReport { names: vec!["bank.de".to_owned()], ..CertificateReport::default() }];
+
         for (name, reason) in [
             ("shop.test", "lb.https.authority"),
             ("new.de", "no ready backend"),
@@ -260,6 +271,7 @@ mod tests {
         let pools = pools(apps.map(|domain| app(domain, AppState::Ready)).to_vec(), Allow::default());
         let [files, held] = ["file.test", "held.test"]
             .map(|name| [CertificateReport { names: vec![name.to_owned()], ..CertificateReport::default() }]);
+
         let report = left_out(&pools, &files, &held, true).unwrap();
         assert_eq!(report.names, ["example.com", "wiki.internal"]);
         assert!(report.state.why_missing().unwrap().contains("reserved names") && report.problem.is_none());

@@ -28,22 +28,30 @@ use crate::reason::Reason;
 
 /// Timeout for an order. Validations can take half a minute, and some CAs issue slowly.
 pub(super) const ORDER_TIMEOUT: Duration = Duration::from_secs(300);
+
 /// Initial interval for polling an order's status. It grows by a factor of 1.5 up to `BACKOFF_MAX`.
 const BACKOFF_INITIAL: Duration = Duration::from_millis(50);
 const BACKOFF_MAX: Duration = Duration::from_secs(5);
+
 /// The longest `Retry-After` that an order waits for. With a longer one, the order fails and is retried later.
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(20);
-/// Longest wait for the other balancers to confirm that they answer a challenge. One of them may be dead.
+
+/// Longest wait for the other balancers to confirm that they can respond to a challenge. The order then continues
+/// anyway, because one of them may be dead.
 const SPREAD_TIMEOUT: Duration = Duration::from_secs(5);
+
 /// Time for a balancer to hand a challenge to its proxy.
 const HANDOVER_TIME: Duration = Duration::from_millis(500);
+
 /// The challenge type for wildcards outside of the zones of `[lb.dns]`. It needs only one permanent TXT record.
 const DNS_PERSIST_01: &str = "dns-persist-01";
+
 /// Retry delay if the CA does not issue this kind of certificate.
 const UNSUPPORTED_RETRY_DELAY: Duration = Duration::from_secs(24 * 3600);
 
 /// The Let's Encrypt profile for certificates that are valid for 160 hours.
 const SHORT_LIVED: &str = "shortlived";
+
 /// Maximum number of retries for each step of an order, after network or CA errors.
 const ERRORS_MAX: u32 = 16;
 
@@ -56,7 +64,7 @@ pub(super) struct OrderError {
     pub(super) reason: Reason,
     /// The minimum delay before a retry, usually the CA's `Retry-After`.
     pub(super) retry_after: Option<Duration>,
-    /// Whether the CA has not answered, so that other orders would fail too.
+    /// Whether the CA is unavailable, so that other orders would fail too.
     pub(super) is_outage: bool,
     /// Whether the DNS provider has failed. The CA has then validated nothing, so an early retry does no harm.
     pub(super) is_of_provider: bool,
@@ -91,7 +99,7 @@ impl OrderError {
         Self { reason: Reason::new(reason), ..Self::default() }
     }
 
-    /// Adds what the user should do.
+    /// Adds a hint that tells the user how to fix the error.
     pub(super) fn with_remedy(self, remedy: impl Into<String>) -> Self {
         Self { reason: self.reason.with_remedy(remedy), ..self }
     }
@@ -120,14 +128,14 @@ impl OrderError {
 pub(super) struct Session {
     pub(super) directory: Box<str>,
     pub(super) keys: Arc<Keys>,
-    /// The keys of old secrets. The account may still have one of them.
+    /// The keys derived from old cluster keys. The ACME account may still use one of them.
     pub(super) old_keys: Vec<Arc<Keys>>,
     pub(super) binding: Option<Binding>,
-    /// Publishes the challenges that the balancers must know.
+    /// Publishes this balancer's open challenges to the other balancers.
     pub(super) challenges: watch::Sender<Challenges>,
-    /// The indexes of the other balancers, which confirm these challenges.
+    /// The indexes of the other balancers, in which they confirm the challenges that they have received.
     pub(super) others: watch::Receiver<Arc<Others>>,
-    /// The domains of `lb.https.pass-challenges`.
+    /// The domains of `lb.https.pass-challenges`, whose applications may respond to ACME challenges themselves.
     pub(super) passed: Vec<DomainPattern>,
     pub(super) dns_01: Arc<Dns01>,
     pub(super) client: Client,
@@ -170,6 +178,7 @@ impl Session {
             let claim = Arc::clone(&self.dns_01).claim(provider, domain).await;
             progress.claim = Some(claim.map_err(|error| OrderError { unfinished: progress.order.clone(), ..error })?);
         }
+
         let issue = self.issue(name, replaced.and_then(identifier), over_tls, &mut progress);
         let result = timeout(ORDER_TIMEOUT, issue).await;
         self.challenges.send_if_modified(|challenges| challenges.remove(name).is_some());
@@ -200,6 +209,7 @@ impl Session {
                 Err(error) => retries.back_off(error).await?,
             }
         };
+
         let earlier = match &progress.order {
             Some(url) => resume(account, url, &mut retries).await?,
             None => None,
@@ -208,6 +218,7 @@ impl Session {
             Some(order) => order,
             None => begin(account, name, replaces, &mut retries).await?,
         };
+
         let url = order.url().to_owned();
         progress.order = Some(url.clone());
         progress.is_accepted = true;
@@ -219,6 +230,7 @@ impl Session {
         if lacks_challenge || order.state().status == OrderStatus::Invalid {
             progress.order = None;
         }
+
         Ok(Issued::new(&self.keys, name.clone(), url, result?))
     }
 
@@ -226,8 +238,8 @@ impl Session {
         account::open(self.client.clone(), &self.directory, &self.keys, &self.old_keys, self.binding.as_ref()).await
     }
 
-    /// Takes the step that the state of the order asks for, until there is a certificate. After an error the state is
-    /// read again: the step may have succeeded all the same.
+    /// Drives the order through its states, and returns the certificate chain as PEM. After an error the state is read
+    /// again, because the failed step may have taken effect anyway.
     async fn finish(
         &self,
         order: &mut Order,
@@ -252,8 +264,8 @@ impl Session {
                     order.refresh().await.map(drop)
                 }
                 OrderStatus::Ready => {
-                    // The TXT value goes before the certificate comes. If this balancer dies and leaves the value, the
-                    // name still needs an order, which finds it.
+                    // Release the TXT value before the certificate is issued. If this balancer dies and leaves the
+                    // value behind, the name still needs an order, and that order cleans it up.
                     claim = None;
 
                     poll_interval = BACKOFF_INITIAL;
@@ -266,6 +278,7 @@ impl Session {
                 },
                 OrderStatus::Invalid => return Err(why_invalid(order).await),
             };
+
             let mut error = step.err();
             if error.is_none() {
                 retries = StepRetries::default();
@@ -318,9 +331,11 @@ impl Session {
             let mut authorization = authorization?;
             let Some(challenge) = authorization.challenge(kind.clone()) else { continue };
             let Ok(digest) = <[u8; 32]>::try_from(challenge.key_authorization().digest().as_ref()) else { continue };
+
             self.challenges.send_modify(|challenges| {
                 challenges.insert(name.clone(), digest);
             });
+
             let mut others = self.others.clone();
             let confirmed = async { others.wait_for(|others| is_confirmed_by_all(others, &digest)).await.is_ok() };
             let _ = timeout(SPREAD_TIMEOUT, confirmed).await;
@@ -340,10 +355,12 @@ impl Session {
                 return Err(OrderError::waits_for(ManualStep::SetProvider));
             }
         }
+
         let directory = self.client.get(&self.directory).await.unwrap_or_default();
         let thumbprints = std::iter::once(&self.keys).chain(&self.old_keys).map(|keys| keys.thumbprint());
         let record = Record::new(domain, &directory, account, thumbprints)
             .ok_or_else(|| OrderError::new("the CA does not say which record a wildcard needs"))?;
+
         if has_record(&record).await {
             Ok(())
         } else {
@@ -359,11 +376,12 @@ impl Session {
             params.distinguished_name = DistinguishedName::new();
             params.serialize_request(&key).map(|request| request.der().to_vec())
         };
+
         build().map_err(|error: rcgen::Error| OrderError::new(format!("cannot build the request: {error}")))
     }
 }
 
-/// Finds an order that was not finished. Returns `None` if it can no longer lead to a certificate.
+/// Fetches the unfinished order at `url`. Returns `None` if it can no longer lead to a certificate.
 async fn resume(account: &Account, url: &str, retries: &mut StepRetries) -> Result<Option<Order>, OrderError> {
     loop {
         match account.order(url.to_owned()).await {
@@ -383,14 +401,15 @@ async fn begin(
 ) -> Result<Order, OrderError> {
     let address = name.address();
     let identifiers = [address.map_or_else(|| Identifier::Dns(name.to_string()), Identifier::Ip)];
-    // Let's Encrypt issues certificates for IP addresses only if they live for six days.
+    // Let's Encrypt issues only six-day certificates for IP addresses, so select that profile if the CA has it.
     let is_short = address.is_some() && account.profiles().any(|profile| profile.name == SHORT_LIVED);
+
     loop {
         let mut new_order = NewOrder::new(&identifiers);
         if is_short {
             new_order = new_order.profile(SHORT_LIVED);
         }
-        // A renewal does not count against the CA's rate limits.
+        // Mark the order as a renewal, so that it does not count against the CA's rate limits.
         if let Some(replaces) = &replaces {
             new_order = new_order.replaces(replaces.clone());
         }
@@ -403,7 +422,7 @@ async fn begin(
     }
 }
 
-/// Returns the TXT value that answers the order's `dns-01` challenge, or `None` if no authorization is pending.
+/// Returns the TXT value for the order's `dns-01` challenge, or `None` if no authorization is pending.
 async fn dns_01_value(order: &mut Order) -> Result<Option<String>, Error> {
     let mut authorizations = order.authorizations();
     while let Some(authorization) = authorizations.next().await {
@@ -425,6 +444,7 @@ async fn set_challenges_ready(order: &mut Order, kind: ChallengeType) -> Result<
         if authorization.status != AuthorizationStatus::Pending {
             continue;
         }
+
         let mut challenge =
             authorization.challenge(kind.clone()).ok_or(Error::Unsupported("this kind of challenge"))?;
         if challenge.status == ChallengeStatus::Pending {
@@ -434,9 +454,10 @@ async fn set_challenges_ready(order: &mut Order, kind: ChallengeType) -> Result<
     Ok(())
 }
 
-/// Asks the CA why it has refused an order.
+/// Fetches the reason why the CA has rejected an order.
 async fn why_invalid(order: &mut Order) -> OrderError {
     let of_order = order.state().error.as_ref().map(describe);
+
     let mut authorizations = order.authorizations();
     while let Some(Ok(mut authorization)) = authorizations.next().await {
         if let Ok(state) = authorization.refresh().await
@@ -445,6 +466,7 @@ async fn why_invalid(order: &mut Order) -> OrderError {
             return explain(&describe(problem));
         }
     }
+
     OrderError::new(of_order.unwrap_or_else(|| "the CA has refused the order without a reason".to_owned()))
 }
 
@@ -460,14 +482,16 @@ fn may_be_caused_by_replaces(error: &Error) -> bool {
         Some(refused) => matches!(refused.status.as_u16(), 400 | 403 | 404 | 409),
         None => match error {
             Error::Unsupported(_) => true,
-            // instant-acme has no variant for an order in which the CA has not repeated the field.
+            // instant-acme returns an untyped error if the CA does not echo `replaces`. So any untyped error counts,
+            // except a failed request.
             Error::Other(cause) => !cause.is::<crate::client::RequestFailed>(),
             _ => false,
         },
     }
 }
 
-/// Returns the error for a failed validation. Adds a remedy to a phrase of Let's Encrypt that few people understand.
+/// Returns the error for a failed validation. Adds a hint if Let's Encrypt reports a failed "secondary validation", a
+/// phrase that few people understand.
 fn explain(detail: &str) -> OrderError {
     let error = OrderError::new(format!("the CA says: {detail}"));
     let is_remote = detail.to_ascii_lowercase().contains("secondary validation");

@@ -11,7 +11,8 @@ use tracing::warn;
 
 use crate::Inbox;
 
-/// Combines the digest of an index with the keys that it is read with. Other keys make the index outdated.
+/// Combines the digest of an index with the fingerprint of the cluster keys, so that a change of the keys makes the
+/// index look outdated and it is read again.
 fn read_with(index: DocumentDigest, key_tags: &str) -> DocumentDigest {
     digest_of(&[&index, key_tags.as_bytes()].concat())
 }
@@ -19,7 +20,7 @@ fn read_with(index: DocumentDigest, key_tags: &str) -> DocumentDigest {
 impl Reader for Inbox {
     const TOPIC: Topic = Topic::Certificates;
 
-    /// Also forgets the balancers that are not in `announced`.
+    /// Returns the balancers whose index must be fetched. Also forgets the balancers that are not in `announced`.
     fn outdated(&self, announced: &Indexes) -> Vec<(NodeId, DocumentDigest)> {
         self.others.send_if_modified(|others| {
             let has_departed = others.keys().any(|node| !announced.contains_key(node));
@@ -38,15 +39,17 @@ impl Reader for Inbox {
 
     /// Fetches the certificates that are missing here, and then records the index.
     async fn accept(&self, gossip: &Gossip, node: NodeId, bytes: &[u8]) -> Result<(), String> {
-        // The keys may change during the fetches.
+        // Take the fingerprint of the keys first. If they change during the fetches, the index is then read again.
         let digest = read_with(digest_of(bytes), &self.key_tags());
         let (index, wanted) = self.read(bytes)?;
+
         for wanted in wanted {
             let document = gossip.fetch(node, Self::TOPIC, Some(wanted)).await?;
             if let Err(error) = self.add(&document) {
                 warn!("cannot use a certificate of another balancer: {error}");
             }
         }
+
         self.note(node, digest, index);
         Ok(())
     }

@@ -9,21 +9,24 @@ use std::time::{Duration, Instant};
 use scrimp_model::backend::Backend;
 use scrimp_model::certificate::CertificateName;
 
-/// Maximum number of orders within [`PERIOD`], by all balancers. Let's Encrypt allows 300, and some balancers may order at
-/// the same time.
+/// Maximum number of orders within [`PERIOD`], by all balancers. Let's Encrypt allows 300. The rest is a margin for
+/// balancers that order at the same time.
 pub(super) const ORDERS_MAX: usize = 270;
+
+/// The sliding window of the rate limit.
 pub(super) const PERIOD: Duration = Duration::from_secs(3 * 3600);
-/// A backend can use this many times as many orders as remain: 203 of 270 if it is the only one, and 51 of the other 67 if
-/// it is the second.
+
+/// A backend may place an order while it has used less than this multiple of the remaining quota. So the first backend
+/// gets 203 of the 270 orders, and the second gets 51 of the other 67.
 const SHARE: usize = 3;
 
-/// A backend, as far as fair shares are concerned.
+/// The identity under which a backend's orders count against the quota.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Claimant(pub(super) u64);
 
 impl Claimant {
-    /// All backends that were invited for the same domains count as one. Otherwise each restart, and each use of a
-    /// reusable invitation, would give a thief a new share.
+    /// Returns the identity of a backend. All backends that were invited for the same domains count as one. Otherwise
+    /// each restart, and each use of a reusable invitation, would give an attacker a new share of the quota.
     pub(super) fn of(backend: &Backend) -> Self {
         let pass = backend.load.pass();
         let domains = pass.as_ref().and_then(|pass| pass.rights.domains.as_ref());
@@ -57,12 +60,12 @@ impl Quota {
         self.counts.retain(|_, count| *count > 0);
     }
 
-    /// Returns the number of orders for a backend.
+    /// Returns the number of a backend's orders within [`PERIOD`].
     pub(super) fn count(&self, backend: Claimant) -> usize {
         self.counts.get(&backend).copied().unwrap_or(0)
     }
 
-    /// Whether there can be another order for a backend.
+    /// Whether a backend's share of the quota allows another order.
     pub(super) fn allows(&self, backend: Claimant) -> bool {
         self.count(backend) < SHARE * ORDERS_MAX.saturating_sub(self.orders.len())
     }
@@ -85,7 +88,9 @@ mod tests {
             }
             quota.count(Claimant(backend))
         };
+
         assert_eq!([1, 2, 3, 4].map(&mut fill), [203, 51, 12, 3]);
+
         quota.expire(start + PERIOD);
         assert_eq!((quota.count(Claimant(1)), quota.orders.len()), (0, 0));
     }

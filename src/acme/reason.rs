@@ -6,8 +6,8 @@ use scrimp_report::problem::Problem;
 use scrimp_report::{CertificateReport, CertificateState, Remark};
 use serde::{Deserialize, Serialize};
 
-/// One sentence that says what is wrong, and perhaps one that says what to do. Both are cut and cleaned, because they may
-/// quote a CA or another balancer.
+/// A sentence that says what is wrong, and an optional hint on how to fix it. Both are truncated and sanitized, because
+/// they may quote a CA or another balancer.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Reason {
     text: Remark,
@@ -28,7 +28,8 @@ impl Reason {
         report.set_problem(self.text.to_string(), self.remedy.clone().map(String::from));
     }
 
-    /// Makes `effect` the problem of a report, followed by this reason. A name without a certificate waits for it too.
+    /// Sets the problem of a report to `effect`, followed by this reason. If the name has no certificate, this reason
+    /// also goes into the report's state.
     pub(super) fn set_cause_of(&self, effect: &str, report: &mut CertificateReport) {
         report.set_problem(format!("{effect}: {}", self.text), self.remedy.clone().map(String::from));
         if let CertificateState::Failed { reason } = &mut report.state {
@@ -37,7 +38,7 @@ impl Reason {
     }
 }
 
-/// Joins text and remedy as `scrimp status` does for a problem.
+/// Joins the message and the hint as `scrimp status` does for a problem.
 impl fmt::Display for Reason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.remedy {

@@ -14,18 +14,26 @@ use scrimp_report::CertificateReport;
 
 use crate::reason::Reason;
 
-/// Maximum number of names that are checked at the same time. It is low, because new certificates come first.
+/// Maximum number of names that are checked at the same time. It is low, because the work for new certificates has
+/// priority.
 const CHECKS_MAX: usize = 2;
+
 /// Backoff between the checks of a name until the first success.
 const CHECK_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(60));
-/// Time between two checks after a success. The DNS may lead to a CDN later, whose requests are then redirected in a loop.
+
+/// Time between two checks after a success. The checks continue because the name may later point to a CDN that uses
+/// plain HTTP, whose requests would be redirected in a loop.
 const RECHECK: Duration = Duration::from_secs(45);
-/// With many names, the time between two checks is this much for each name. So there are at most 120 a minute.
+
+/// With many names, the time between two checks of a name grows to this value times the number of names. So there are
+/// at most 120 checks a minute.
 const RECHECK_PER_NAME: Duration = Duration::from_millis(500);
+
 /// Minimum time between failed checks while port 80 redirects.
 const CONFIRM_DELAY: Duration = Duration::from_secs(5);
-/// Number of failures in a row that turn the redirect off again. A renewed certificate needs a moment to reach all
-/// balancers.
+
+/// Number of failed checks in a row that turn the redirect off again. One is not enough, because a renewed certificate
+/// needs a moment to reach all balancers.
 const FAILURES_MIN: u32 = 3;
 
 /// The result of a check of all addresses of a name.
@@ -33,15 +41,15 @@ const FAILURES_MIN: u32 = 3;
 pub(super) enum TlsCheck {
     /// Each address serves the certificate.
     Secure,
-    /// Nothing has answered at all, so the earlier result counts.
+    /// No address has responded, so the earlier result stays in effect.
     Unreachable,
-    /// Perhaps clients do not reach a balancer. The sentence says why.
+    /// Clients may not be reaching a balancer, for the given reason.
     Uncertain(String),
     /// Clients reach port 80 but not port 443.
     Closed(Reason),
 }
 
-/// The names whose certificate every balancer has.
+/// The HTTPS checks of the names whose certificate every balancer has. They decide which names port 80 redirects.
 #[derive(Debug, Default)]
 pub(super) struct Redirects {
     names: BTreeMap<CertificateName, Check>,
@@ -58,8 +66,8 @@ struct Check {
 }
 
 impl Redirects {
-    /// Sets the names whose certificate every balancer has. Other names are kept while they have a certificate: a balancer
-    /// that has just started gets it soon.
+    /// Adds the names whose certificate every balancer has. A known name is kept as long as this balancer has its
+    /// certificate, even if it is not in `everywhere`: a balancer that has just started gets the certificate soon.
     pub(super) fn set_names(
         &mut self,
         everywhere: Vec<CertificateName>,
@@ -67,20 +75,23 @@ impl Redirects {
         now: Instant,
     ) {
         self.names.retain(|name, _| has_certificate(name));
-        // No redirects for IP addresses: browsers would notice when such a short-lived certificate expires.
+
+        // Do not redirect IP addresses: their certificates are short-lived, and once one expires, a redirect would send
+        // browsers to an error page.
         for name in everywhere.into_iter().filter(|name| name.address().is_none()) {
             let check = || Check { result: TlsCheck::Unreachable, failures: 0, next_at: now, is_running: false };
             self.names.entry(name).or_insert_with(check);
         }
     }
 
-    /// Returns the names to check now. Those that have waited longest come first: an address that is down makes each check
-    /// slow, and the first names would then take all turns.
+    /// Marks the names to check now as running, and returns them. The longest waiting names come first. Otherwise, if a
+    /// dead address makes each check slow, the names that sort first would starve the rest.
     pub(super) fn start(&mut self, now: Instant) -> Vec<CertificateName> {
         let free = CHECKS_MAX.saturating_sub(self.names.values().filter(|check| check.is_running).count());
         let due = self.names.iter_mut().filter(|(_, check)| !check.is_running && check.next_at <= now);
         let mut due: Vec<_> = due.collect();
         due.sort_by_key(|(_, check)| check.next_at);
+
         let start = |(name, check): (&CertificateName, &mut Check)| {
             check.is_running = true;
             name.clone()
@@ -99,6 +110,7 @@ impl Redirects {
         let count = u32::try_from(self.names.len()).unwrap_or(u32::MAX);
         let Some(check) = self.names.get_mut(name) else { return };
         check.is_running = false;
+
         if result == TlsCheck::Secure {
             check.result = result;
             check.failures = 0;
@@ -168,6 +180,7 @@ mod tests {
             now = redirects.due().unwrap();
             redirects.checked(&name(), TlsCheck::Uncertain("a CDN".to_owned()), now);
         }
+
         assert!(now - start <= Duration::from_secs(60), "{:?}", now - start);
         assert!(now - first >= Duration::from_secs(10), "a renewed certificate has time to reach all balancers");
     }
@@ -178,11 +191,13 @@ mod tests {
         let mut now = Instant::now();
         let names: Vec<CertificateName> = (0..40).map(|number| format!("a{number}.de").parse().unwrap()).collect();
         redirects.set_names(names.clone(), |_| true, now);
+
         for _ in 0..names.len() / CHECKS_MAX {
             let started = redirects.start(now);
             now += Duration::from_secs(10);
             started.iter().for_each(|name| redirects.checked(name, TlsCheck::Secure, now));
         }
+
         assert_eq!(redirects.filter(names.clone()), names);
     }
 
@@ -200,12 +215,14 @@ mod tests {
             redirected(redirects)
         };
         let closed = || TlsCheck::Closed(Reason::new("port 443 is closed").with_remedy("open it"));
+
         assert_eq!(redirected(&redirects), 0);
         assert_eq!(check(&mut redirects, closed()), 0);
         let mut report = CertificateReport { names: vec![name().to_string()], ..CertificateReport::default() };
         redirects.explain(&mut report);
         assert!(report.problem.unwrap().ends_with("port 443 is closed"));
         assert_eq!(report.remedy.as_deref(), Some("open it"));
+
         assert_eq!(check(&mut redirects, TlsCheck::Secure), 1);
         assert_eq!(check(&mut redirects, closed()), 1, "one failure changes nothing");
         assert_eq!(check(&mut redirects, TlsCheck::Unreachable), 1);

@@ -1,9 +1,10 @@
 //! Decides what a change of the cluster key means for orders and for the old certificates.
 //!
-//! 1. Orders wait until all balancers have the same key first. Otherwise one would answer a challenge with the wrong key.
+//! 1. Orders wait until all balancers have the same first key. Otherwise one would respond to a challenge with the
+//!    wrong key.
 //! 2. The schedule replaces each certificate.
-//! 3. An old certificate is revoked when all balancers have its successor. Each of them asks the CA, so that none needs
-//!    to stay.
+//! 3. An old certificate is revoked when all balancers have its successor. Every balancer sends the revocation, so that
+//!    it does not depend on any single one staying up.
 //!
 //! Only running balancers count. One that is down fetches the new certificates when it returns. This module does no I/O.
 
@@ -22,23 +23,27 @@ use crate::clock::Now;
 use crate::exchange::{Index, Others, seconds};
 use crate::reason::Reason;
 
-/// The remedy while a certificate needs the old cluster key.
+/// The hint for the user while a certificate still needs the old cluster key.
 pub(super) const KEEP_OLD_KEY: &str = "leave the old key in the key file until this message is gone";
 
-/// Longest wait of orders for a balancer with another key. A forgotten balancer must not let certificates expire.
+/// Longest time that orders wait for a balancer with a different cluster key. Without a limit, a balancer that was
+/// never reloaded would let the certificates expire.
 const ORDER_DELAY_MAX: Duration = Duration::from_secs(3600);
-/// Time from the moment when all balancers have a new certificate to the revocation. nginx and HAProxy reload in it.
+
+/// Delay from the moment when all balancers have a new certificate to the revocation of the old one. It gives nginx and
+/// HAProxy time to reload.
 const REVOKE_DELAY: Duration = Duration::from_secs(5);
-/// The pauses after a revocation has failed.
+
+/// Backoff after a failed revocation.
 const RETRY: Backoff = Backoff::new(Duration::from_secs(5), Duration::from_secs(3600));
 
-/// The state of a change of the key. It is empty at all other times.
+/// The progress of a rotation of the cluster key. It is empty while no rotation is under way.
 #[derive(Debug, Default)]
 pub(super) struct Rotation {
-    /// A balancer that has another key first, and since when there is one.
+    /// A balancer whose first cluster key differs from this balancer's, and since when any balancer's has differed.
     other_key: Option<(NodeId, Instant)>,
     revocations: BTreeMap<DocumentDigest, Revocation>,
-    /// Whether a request is in progress. Only one runs at a time.
+    /// Whether a revocation request is in progress. Only one runs at a time.
     is_busy: bool,
 }
 
@@ -46,7 +51,7 @@ pub(super) struct Rotation {
 #[derive(Debug)]
 struct Revocation {
     certificate: Arc<ManagedCertificate>,
-    /// The time of the next request. `None` while a balancer may still serve the certificate.
+    /// When the next revocation request is due. `None` while a balancer may still serve the certificate.
     at: Option<Instant>,
     failures: u32,
     /// Why the last request has failed.
@@ -54,31 +59,35 @@ struct Revocation {
 }
 
 impl Rotation {
-    /// Takes the certificates and the indexes of the other balancers. `has_all_indexes` says that no index is missing.
-    /// Returns `true` when the last balancer has changed to this one's key.
+    /// Updates the rotation from the certificates and the indexes of the other balancers. `has_all_indexes` says that
+    /// no index is missing. Returns `true` when the last balancer with a different key has just switched to this
+    /// balancer's key.
     pub(super) fn update(&mut self, chains: &Chains, others: &Others, has_all_indexes: bool, now: Now) -> bool {
         let own = chains.keys().map(|keys| keys.tag());
         let differs = others.iter().find(|(_, (_, index))| index.key.is_some() && index.key != own);
         let last = self.other_key.take();
         self.other_key = differs.map(|(node, _)| (*node, last.map_or(now.instant, |(_, since)| since)));
+
         let mut known = std::mem::take(&mut self.revocations);
         for (digest, old) in chains.to_revoke().filter(|(_, old)| now.clock <= old.not_after) {
             let new = || Revocation { certificate: Arc::clone(old), at: None, failures: 0, error: None };
             let mut revocation = known.remove(&digest).unwrap_or_else(new);
+
             let is_served = others.values().any(|(_, index)| may_serve(index, digest, old));
             let is_unused = has_all_indexes && differs.is_none() && !is_served;
             revocation.at = is_unused.then(|| revocation.at.unwrap_or(now.instant + REVOKE_DELAY));
             self.revocations.insert(digest, revocation);
         }
+
         last.is_some() && self.other_key.is_none()
     }
 
-    /// Whether orders must wait for another balancer.
+    /// Whether orders must wait for another balancer to switch to this balancer's cluster key.
     pub(super) fn delays_orders(&self, now: Instant) -> bool {
         self.other_key.is_some_and(|(_, since)| now < since + ORDER_DELAY_MAX)
     }
 
-    /// Returns the certificate to revoke now. [`Rotation::finish`] must follow.
+    /// Returns the certificate to revoke now, if any. The caller must report the result with [`Rotation::finish`].
     pub(super) fn next_revocation(&mut self, now: Instant) -> Option<(DocumentDigest, Arc<ManagedCertificate>)> {
         if self.is_busy {
             return None;
@@ -90,7 +99,8 @@ impl Rotation {
         Some((*digest, Arc::clone(&revocation.certificate)))
     }
 
-    /// Records the end of a request.
+    /// Records the result of a revocation request, and schedules a retry in case the certificate is still to be
+    /// revoked.
     pub(super) fn finish(&mut self, digest: DocumentDigest, error: Option<String>, now: Instant) {
         self.is_busy = false;
         if let Some(revocation) = self.revocations.get_mut(&digest) {
@@ -100,7 +110,7 @@ impl Rotation {
         }
     }
 
-    /// Returns when a revocation is due, or the wait of the orders ends.
+    /// Returns when the next revocation is due, or when orders stop waiting for a balancer with a different key.
     pub(super) fn due(&self, now: Instant) -> Option<Instant> {
         let orders = self.other_key.map(|(_, since)| since + ORDER_DELAY_MAX).filter(|end| now < *end);
         let next_revocation =
@@ -108,7 +118,7 @@ impl Rotation {
         next_revocation.into_iter().chain(orders).min()
     }
 
-    /// Adds to the reports what the change of the key waits for.
+    /// Adds a problem to each report whose certificate is held up by the rotation of the cluster key.
     pub(super) fn explain(&self, reports: &mut [CertificateReport], roster: &Roster, now: Instant) {
         let other_key = self.other_key.map(|(node, _)| {
             let name = roster.members.iter().find(|member| member.id == node).and_then(|member| member.name.as_ref());
@@ -117,6 +127,7 @@ impl Rotation {
                 "reload all balancers with the same key file, or delete the old key if that balancer is lost",
             )
         });
+
         let revocations: BTreeMap<String, &Revocation> =
             self.revocations.values().map(|revocation| (revocation.certificate.name.to_string(), revocation)).collect();
 
@@ -139,7 +150,8 @@ impl Rotation {
     }
 }
 
-/// Whether a balancer has the certificate `old` with this digest, or an earlier one for its name.
+/// Whether the balancer with this `index` may still serve the certificate `old`, which has this `digest`, or an earlier
+/// certificate for the same name.
 fn may_serve(index: &Index, digest: DocumentDigest, old: &ManagedCertificate) -> bool {
     let mut held = index.entries.iter().filter(|entry| entry.name == old.name).filter_map(|entry| entry.certificate);
     held.any(|(not_before, held)| held == digest || not_before < seconds(old.not_before))

@@ -9,8 +9,8 @@
 //! ```
 //!
 //! A name without a valid certificate gets domain checks with exponential backoff, from 100 ms to 60 s. An order starts
-//! only after a check has found that the name points to this cluster, or can use a zone of `[lb.dns]`. A renewal
-//! also needs the time from the CA: by a wrong local clock, each new certificate could seem old.
+//! only after a check has found that the name points to this cluster, or can use a zone of `[lb.dns]`. A renewal also
+//! needs the time from the CA: if the local clock is wrong, each new certificate could seem due for renewal.
 //!
 //! This module does no I/O.
 
@@ -39,50 +39,72 @@ use crate::reason::Reason;
 
 /// Maximum number of concurrent domain checks.
 const DOMAIN_CHECKS_MAX: usize = 16;
+
 /// Maximum number of orders at the same time.
 const ORDERS_MAX: usize = 8;
-/// Maximum number of the other balancers' challenges in the index.
+
+/// Maximum number of the other balancers' challenges that this balancer confirms in its index.
 const ANSWERED_MAX: usize = 32 * ORDERS_MAX;
+
 /// CAs backdate a certificate's `notBefore` by at most this much.
 const BACKDATE_MAX: Duration = minutes(60);
+
 /// Initial backoff between domain checks. It doubles after each check.
 const BACKOFF_INITIAL: Duration = Duration::from_millis(100);
+
 /// Maximum backoff between domain checks.
 const BACKOFF_MAX: Duration = Duration::from_secs(60);
-/// Maximum backoff between domain checks while the name has a certificate that fits, and all its addresses answer.
+
+/// Maximum backoff between domain checks while the name has a certificate from the current key and CA, and all its
+/// addresses are reachable.
 const BACKOFF_MAX_WITH_CERTIFICATE: Duration = minutes(10);
-/// A new name waits this long for an address that does not answer. It may be a balancer that is about to open port 80.
+
+/// How long the order for a new name waits if one of its addresses is unreachable. That address may belong to a
+/// balancer that is about to open port 80.
 const PORT_WAIT: Duration = Duration::from_millis(1500);
+
 /// Backoff after the first, second, third and any later failed order.
 const RETRIES: [Duration; 4] = [minutes(1), minutes(10), minutes(100), minutes(24 * 60)];
+
 /// Maximum backoff between orders while an address of the name is unreachable: a retry may reach another address. It
 /// also applies when the certificate is about to expire.
 const RETRY_OFTEN: Duration = minutes(60);
+
 /// Time after a certificate's expiry in which failed orders are still retried every [`RETRY_OFTEN`]. Let's Encrypt
 /// blocks names that fail for months.
 const RETRY_AFTER_EXPIRY: Duration = minutes(30 * 24 * 60);
 
 /// Backoff of the orders for all names while the CA does not respond.
 const OUTAGE_BACKOFF: Backoff = Backoff::new(minutes(1), minutes(60));
+
 /// Backoff of a name while the DNS provider fails.
 const PROVIDER_BACKOFF: Backoff = Backoff::new(Duration::from_secs(2), minutes(5));
-/// After the addresses of a name have changed, the next order may come this early. Let's Encrypt allows five failures an
-/// hour.
+
+/// Time after a failed order from which a change of the name's addresses allows a retry, even if the backoff is longer.
+/// Let's Encrypt allows five failures an hour.
 const RETRY_AFTER_CHANGE: Duration = minutes(20);
-/// Delay from a new certificate to its first ARI request.
+
+/// Delay from a new certificate to the first request for its ACME renewal information (ARI).
 const ARI_FIRST_DELAY: Duration = Duration::from_secs(5);
+
 /// Poll interval for ACME renewal information (ARI, RFC 9773).
 const ARI_INTERVAL: Duration = minutes(12 * 60);
-/// Average time between two certificates for the same name, if they live longer than 17 days. One more is allowed at any
-/// time. Let's Encrypt allows five a week.
+
+/// Minimum average time between two certificates for the same name, if they live longer than 17 days. One extra
+/// certificate is allowed as a burst. Let's Encrypt allows five a week.
 const ISSUE_INTERVAL: Duration = minutes(42 * 60);
+
 /// Timeout for a balancer's first index. A balancer without an index owns no names.
 const INDEX_TIMEOUT: Duration = Duration::from_secs(3);
-/// Failover time: another balancer then takes over a certificate that is missing or about to expire.
+
+/// How long one balancer may try to get a certificate that is missing or about to expire, before the next balancer
+/// takes over.
 const TURN: Duration = minutes(60);
-/// How often the wall clock is read while nothing else happens. It may have been changed.
+
+/// How often the wall clock is read while nothing else happens, so that a jump of the clock is noticed.
 const CLOCK_INTERVAL: Duration = minutes(60);
-/// Backoff between requests for the date while the CA does not answer.
+
+/// Backoff between requests for the CA's current time while the CA does not respond.
 const DATE_BACKOFF: Backoff = Backoff::new(minutes(1), CLOCK_INTERVAL);
 
 const fn minutes(count: u64) -> Duration {
@@ -122,11 +144,11 @@ pub(super) struct Core {
     /// The balancers that get certificates, sorted. They share the names among themselves.
     owners: Vec<NodeId>,
     others: Arc<Others>,
-    /// Whether an application has port 443, so that this balancer cannot serve HTTPS.
+    /// Whether an application occupies port 443, so that this balancer cannot serve HTTPS.
     no_https: bool,
-    /// Whether orders may start: the certificate stores were read, and no application has port 443.
+    /// Whether orders may start: the certificate stores were read, and no application occupies port 443.
     may_order: bool,
-    /// The orders for new names, by any balancer.
+    /// The recent orders of all balancers that count against the CA's rate limit.
     quota: Quota,
     outage: Option<Outage>,
     /// When the CA's time was last requested, and the backoff until the next request.
@@ -147,20 +169,21 @@ impl Core {
         }
     }
 
-    /// Repeats at once the domain checks that have failed. Another balancer has begun to give the right answer, or the DNS
-    /// has a new address.
+    /// Resets the backoff of all domain checks, so that failed ones are repeated at once. Called when a check may now
+    /// succeed: another balancer has switched to the current key, or the DNS has a new address.
     pub(super) fn restart_all_domain_checks(&mut self, now: Now) {
         for state in self.names.values_mut() {
             state.restart_checks(now);
         }
     }
 
-    /// Repeats at once the domain checks of the wildcards and the other names that need `[lb.dns]`, after a reload. If that
-    /// has changed, the backoff of their failed orders ends too.
+    /// Repeats at once the domain checks of the wildcards and the other names that need `[lb.dns]`, after a reload. If
+    /// `has_changed` says that the settings of `[lb.dns]` are new, the backoff of their failed orders is reset too.
     pub(super) fn retry_dns_01(&mut self, has_changed: bool, now: Now) {
         let needs_provider = |name: &CertificateName, state: &Name| {
             name.wildcard_parent().is_some() || state.uses_dns_01() || state.provider_failure.is_some()
         };
+
         for (_, state) in self.names.iter_mut().filter(|(name, state)| needs_provider(name, state)) {
             state.is_ready = false;
             state.restart_checks(now);
@@ -174,25 +197,27 @@ impl Core {
         }
     }
 
-    /// Sets whether this balancer cannot serve HTTPS. [`Core::set_balancers`] must follow.
+    /// Sets whether this balancer cannot serve HTTPS. Call [`Core::set_balancers`] afterwards, to reassign the names.
     pub(super) fn set_no_https(&mut self, no_https: bool) {
         self.no_https = no_https;
     }
 
-    /// Whether a balancer has said that it cannot serve HTTPS.
+    /// Whether the balancer `node` has reported that it cannot serve HTTPS.
     fn no_https(&self, node: NodeId) -> bool {
         if node == self.me { self.no_https } else { self.others.get(&node).is_some_and(|(_, index)| index.no_https) }
     }
 
     /// Sets the active balancers and their indexes, and reassigns the names. A balancer owns no names if it sends no
-    /// index within `INDEX_TIMEOUT` or cannot serve HTTPS. A suspected balancer keeps only the orders that it has begun:
-    /// it is probably dead, but failure detection needs two more seconds to confirm that.
+    /// index within `INDEX_TIMEOUT` or cannot serve HTTPS. A suspected balancer keeps only the orders that it has
+    /// started: it is probably dead, but failure detection needs two more seconds to confirm that.
     pub(super) fn set_balancers(&mut self, roster: &Roster, others: Arc<Others>, now: Now) {
         let active = roster.members.iter().filter(|member| member.state.is_active());
-        // The role is unknown until the member's record has arrived.
+        // A member counts as a balancer unless it is known to be a backend, because its role is unknown until its
+        // gossip record has arrived.
         let active = active.filter(|member| member.role != Some(Role::Backend)).map(|member| member.id);
         let suspects = roster.members.iter().filter(|member| member.state == MemberState::Suspect);
         let suspects: BTreeSet<NodeId> = suspects.map(|member| member.id).collect();
+
         let since = |node: NodeId| self.balancers.get(&node).copied().unwrap_or(now.instant);
         let balancers: BTreeMap<NodeId, Instant> = active.map(|node| (node, since(node))).collect();
         let is_unchanged = self.me == roster.me && *self.others == *others;
@@ -213,11 +238,13 @@ impl Core {
         }
     }
 
-    /// Decides again which of these names this balancer orders. A name that another balancer is ordering stays there.
+    /// Decides again, for each name that `is_affected` selects, whether this balancer orders it. A name that another
+    /// balancer is already ordering stays with that balancer.
     fn share_names(&mut self, is_affected: impl Fn(&Name) -> bool, now: Now) {
         let entries = entries(&self.others);
         let claimed: BTreeSet<&CertificateName> =
             entries.filter(|entry| entry.is_ordering).map(|entry| &entry.name).collect();
+
         for (name, state) in self.names.iter_mut().filter(|(_, state)| is_affected(state)) {
             state.turn = state.turn(now);
             let owner = owner(name, &self.owners, state.turn);
@@ -238,6 +265,7 @@ impl Core {
                 problem: if is_responsible { state.reason(name) } else { None },
             }
         };
+
         let answered = self.challenges_of_others().map(|(_, digest)| digest).take(ANSWERED_MAX).collect();
         Index { entries: self.names.iter().map(entry).collect(), no_https: self.no_https, key: None, answered }
     }
@@ -248,10 +276,13 @@ impl Core {
             state.backend = offered.remove(name);
         }
         self.names.retain(|_, state| state.is_needed(now));
+
+        // The names that remain in `offered` are new.
         for (name, backend) in offered {
             let is_mine = owner(&name, &self.owners, 0).is_none_or(|owner| owner == self.me);
             self.names.insert(name, Name::new(Some(backend), is_mine, now.instant));
         }
+
         for entry in entries(&self.others).filter(|entry| entry.is_public) {
             if let Some(state) = self.names.get_mut(&entry.name) {
                 state.was_public = true;
@@ -267,6 +298,7 @@ impl Core {
     ) {
         let mut removed: BTreeSet<CertificateName> =
             self.names.iter().filter(|(_, state)| state.held.is_some()).map(|(name, _)| name.clone()).collect();
+
         for (name, not_before, not_after, fit) in certificates {
             removed.remove(name);
             let dates = Dates::new(name, not_before, not_after, fit);
@@ -282,6 +314,7 @@ impl Core {
             }
             state.set_certificate(dates, now);
         }
+
         self.names.retain(|name, state| {
             if removed.contains(name) {
                 state.held = None;
@@ -302,6 +335,7 @@ impl Core {
             actions.push(Action::CheckDomain(name));
         }
         actions.extend(self.next_ari_request(now).map(Action::FetchRenewalInfo));
+
         self.quota.expire(now.instant);
         while self.may_order
             && self.has_all_indexes(now)
@@ -330,7 +364,7 @@ impl Core {
         Some(name)
     }
 
-    /// Picks the certificate for the next ARI request. Only one request runs at a time.
+    /// Picks the certificate for the next request for ACME renewal information (ARI). Only one request runs at a time.
     fn next_ari_request(&mut self, now: Now) -> Option<CertificateName> {
         let is_fetching = self.in_progress(Task::FetchRenewalInfo).next().is_some();
         if is_fetching {
@@ -415,7 +449,7 @@ impl Core {
         (!has_index).then(|| *since + INDEX_TIMEOUT)
     }
 
-    /// Returns the backends of the names with such a task.
+    /// Returns the backend of each name for which `task` is running, once per name.
     fn in_progress(&self, task: Task) -> impl Iterator<Item = Claimant> {
         self.names
             .values()
@@ -430,10 +464,11 @@ impl Core {
 
     /// Returns when [`Core::start`] must be called again at the latest.
     pub(super) fn due(&self, now: Now) -> Option<Instant> {
-        // Names that wait for a free slot get it when a task ends.
+        // While all slots for domain checks are taken, an overdue check needs no timer: it starts when a task finishes.
         let is_full = self.in_progress(Task::CheckDomain).count() >= DOMAIN_CHECKS_MAX;
         let checks =
             self.names.values().filter_map(|state| state.check_due(now)).filter(|at| !is_full || *at > now.instant);
+
         // A waiting name may be held back by the quota, which frees up as time passes.
         let has_waiting = self.may_order && self.names.values().any(Name::is_waiting);
         let quota = has_waiting.then(|| now.instant + BACKOFF_MAX);
@@ -460,7 +495,7 @@ impl Core {
         self.names.get(name).is_some_and(Name::uses_dns_01)
     }
 
-    /// Returns the history for the next domain check of a name.
+    /// Returns the results of earlier attempts that decide whether the next domain check of a name may choose `dns-01`.
     pub(super) fn history(&self, name: &CertificateName, now: Now) -> History {
         self.names.get(name).map(|state| state.history(now)).unwrap_or_default()
     }
@@ -532,6 +567,7 @@ impl Core {
     /// Records that an order has led to a certificate.
     pub(super) fn ordered(&mut self, name: &CertificateName, now: Now) {
         self.outage = None;
+
         if let Some(state) = self.names.get_mut(name) {
             let interval = state.held.map_or(ISSUE_INTERVAL, |held| ISSUE_INTERVAL.min(held.lifetime / 10));
             state.free_at = Some(state.free_at.map_or(now.instant, |last| (last + interval).max(now.instant)));
@@ -548,6 +584,7 @@ impl Core {
         if !error.is_of_provider {
             self.note_outage(&error, now);
         }
+
         let Some(state) = self.names.get_mut(name) else { return };
         if error.is_of_provider {
             return state.provider_failed(error, now);
@@ -604,7 +641,7 @@ impl Core {
         self.names.iter().filter(is_pending).map(|(name, _)| name.clone()).collect()
     }
 
-    /// Returns the names whose certificate every active balancer has, and which has not expired.
+    /// Returns the names for which every active balancer has a certificate, unless this balancer's has expired.
     pub(super) fn everywhere(&self, now: Now) -> Vec<CertificateName> {
         let mut counts: BTreeMap<&CertificateName, usize> = BTreeMap::new();
         for (node, (_, index)) in self.others.iter().filter(|(node, _)| self.balancers.contains_key(node)) {
@@ -613,6 +650,7 @@ impl Core {
                 *counts.entry(&entry.name).or_default() += 1;
             }
         }
+
         let others = self.balancers.keys().filter(|node| **node != self.me).count();
         let is_everywhere = |(name, state): &(&CertificateName, &Name)| {
             state.held.is_some_and(|held| held.not_after > now.clock)
@@ -635,6 +673,7 @@ impl Core {
             let is_valid = state.held.is_some_and(|held| now.clock <= held.not_after);
             state.backend.is_some() || is_valid && name.address().is_none()
         };
+
         let names = self.names.iter().filter(is_known);
         names.map(|(name, state)| state.report(name, peer_problems.get(name).copied(), &why_unwanted, now)).collect()
     }
@@ -647,6 +686,7 @@ fn owner(name: &CertificateName, balancers: &[NodeId], turn: u64) -> Option<Node
     if name.address().is_some() {
         return None;
     }
+
     let mut balancers = balancers.to_vec();
     balancers.sort_by_cached_key(|balancer| Reverse(hash(name, balancer.0)));
     let count = balancers.len() as u64;

@@ -1,4 +1,4 @@
-//! Tells the pools which hosts have certificates, so that they are served on port 443.
+//! Publishes which hosts have certificates, so that the pools serve them on port 443.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -43,7 +43,7 @@ pub async fn watch(
 
         published.send_if_new(hosts);
         tokio::select! {
-            // A channel without a sender disables its branch.
+            // If a channel has lost its sender, its branch is disabled and the loop keeps following the other one.
             Ok(()) = managed.changed() => {}
             Ok(()) = files.changed() => {}
             () = closed.cancelled() => return,

@@ -20,7 +20,7 @@ pub struct Settings {
     pub binding: Option<Binding>,
     /// The file with the credentials for `binding`.
     pub binding_file: Option<PathBuf>,
-    /// The domains whose applications may answer a CA themselves.
+    /// The domains whose applications may respond to ACME challenges themselves.
     pub pass_challenges: Vec<DomainPattern>,
 }
 
@@ -69,7 +69,7 @@ impl Authority {
     }
 
     /// Whether the CA issues certificates only for names and addresses of the public internet. A CA that is given by
-    /// its URL may be private, so it decides itself.
+    /// its URL may be private, so scrimp leaves it to that CA to reject a name.
     pub(super) fn is_public(&self) -> bool {
         !matches!(self, Self::Directory(_))
     }
@@ -105,7 +105,7 @@ impl fmt::Display for Authority {
     }
 }
 
-/// Like `Display`, because the URL may contain a secret.
+/// Prints the redacted `Display` form, because the URL may contain a secret.
 impl fmt::Debug for Authority {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         fmt::Display::fmt(self, f)

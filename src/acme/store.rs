@@ -1,5 +1,5 @@
-//! Keeps the certificates that the balancer gets by itself: in the state directory, and in the seed stores. So they
-//! survive restarts of all balancers, and a balancer on a new machine has them at once. Keys are never stored.
+//! Stores the automatic certificates in the state directory and in the seed stores. So they survive a restart of all
+//! balancers, and a balancer on a new machine has them at once. Private keys are never stored.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,9 +18,10 @@ use tracing::info;
 use crate::Inbox;
 use crate::chains::Chains;
 
-/// Time for the first read. After that, the balancer orders certificates that it does not have.
+/// Timeout for the first read of the stores. After it, the balancer orders the certificates that it does not have.
 const LOAD_TIMEOUT: Duration = Duration::from_secs(5);
-/// Time in which changes are gathered before they are written.
+
+/// Delay from a change to the write, so that a burst of changes causes only one write.
 const WRITE_DELAY: Duration = Duration::from_secs(1);
 
 /// Reads the certificates, allows orders, and keeps the stores up to date. Never returns.
@@ -32,11 +33,14 @@ pub async fn run(locations: Locations, inbox: Inbox) {
         let document = Certificates { inbox: inbox.clone(), chains: inbox.chains.subscribe(), keys: inbox.key_tags() };
         tasks.spawn(keep(document, store, &states));
     }
+
     let mut states = states.subscribe();
     let all_read = states.wait_for(|states| states.iter().all(|state| state.first_read != FirstRead::Pending));
-    // A slow store must not delay the first certificate for long.
+    // Start ordering after a timeout even if a store is still unread: a slow store must not delay the first certificate
+    // for long.
     let _ = timeout(LOAD_TIMEOUT, all_read).await;
     inbox.start_orders();
+
     tasks.join_all().await;
 }
 
@@ -44,7 +48,7 @@ pub async fn run(locations: Locations, inbox: Inbox) {
 struct Certificates {
     inbox: Inbox,
     chains: watch::Receiver<Arc<Chains>>,
-    /// The tags of the keys at the last change.
+    /// The fingerprint of the cluster keys at the last change, to detect new keys.
     keys: String,
 }
 
@@ -72,11 +76,13 @@ impl Document for Certificates {
         (!self.inbox.is_empty()).then(|| self.inbox.object())
     }
 
-    /// Reads the store again only for new keys, which may prove more certificates. A read verifies each certificate.
+    /// Waits for a change. The store is read again only if the cluster keys have changed, because new keys may verify
+    /// more certificates. Other changes skip the read, which verifies each certificate and so is costly.
     async fn changed(&mut self) -> Update {
         let _ = self.chains.changed().await;
         sleep(WRITE_DELAY).await;
         self.chains.mark_unchanged();
+
         let former = std::mem::replace(&mut self.keys, self.inbox.key_tags());
         if former == self.keys { Update::WriteOnly } else { Update::ReadFirst }
     }

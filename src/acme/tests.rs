@@ -1,4 +1,4 @@
-//! Simulates years of a cluster, its authority and its store. It uses the real decisions, certificates and messages, with
+//! Simulates years of a cluster, its CA and its seed store. It uses the real decisions, certificates and messages, with
 //! time as an argument, so a year takes a second.
 
 use std::collections::BTreeMap;
@@ -28,8 +28,10 @@ use crate::schedule::{Action, Core};
 
 const HOUR: Duration = Duration::from_secs(3600);
 const DAY: Duration = Duration::from_secs(24 * 3600);
-/// A clock that is wrong by more than this refuses the authority's own certificate.
+
+/// A balancer whose clock is wrong by more than this rejects the CA's TLS certificate, and so cannot reach the CA.
 const TLS_TOLERANCE: Duration = Duration::from_secs(20 * 24 * 3600);
+
 /// The time that scrimp may need for a renewal after everything works again.
 const GRACE: Duration = Duration::from_secs(4 * 3600);
 
@@ -45,9 +47,9 @@ struct Balancer {
     core: Core,
     inbox: Inbox,
     ca_date: Option<CaDate>,
-    /// The difference of its clock from the date, in seconds.
+    /// The offset of the balancer's clock from the real time, in seconds.
     error: i64,
-    /// The certificates that were last written to its disk.
+    /// The certificates that the balancer last wrote to its disk.
     written: Arc<Chains>,
     disk: Vec<u8>,
     /// The documents that other balancers can fetch.
@@ -64,7 +66,7 @@ struct World {
     store: BTreeMap<NodeId, Vec<u8>>,
     is_store_up: bool,
     is_authority_up: bool,
-    /// Whether the authority reaches the names.
+    /// Whether the CA can reach the names to validate them.
     is_reachable: bool,
     /// How many of 256 orders are refused with `Retry-After`.
     refusals: u8,
@@ -72,8 +74,9 @@ struct World {
     has_changed: bool,
     /// The moment since which nothing has prevented a renewal.
     fine_since: Instant,
-    /// When each name got a certificate, and when the authority could not reach it.
+    /// When each name got a certificate.
     issued: BTreeMap<CertificateName, Vec<Instant>>,
+    /// When the CA could not reach each name.
     refused: BTreeMap<CertificateName, Vec<Instant>>,
     expired: Vec<String>,
 }
@@ -111,7 +114,7 @@ impl Balancer {
         Now::new(now.instant, self.clock(now), self.ca_date)
     }
 
-    /// Notes the date of an answer of the authority.
+    /// Records the `Date` header of a response from the CA.
     fn hear(&mut self, now: Moment) {
         self.ca_date = Some(CaDate { date: now.date, instant: now.instant, clock: self.clock(now) });
     }
@@ -149,7 +152,7 @@ impl World {
         }
     }
 
-    /// Does all that is due within this time.
+    /// Advances the simulation by `time`, and runs everything that becomes due.
     fn run(&mut self, time: Duration) {
         let end = self.now.instant + time;
         loop {
@@ -158,11 +161,13 @@ impl World {
                     self.work(at);
                 }
             }
+
             if self.has_changed {
                 self.has_changed = false;
                 self.exchange();
                 continue;
             }
+
             self.check();
             let due = self.balancers.iter().filter_map(|one| one.due).min();
             let next = due.unwrap_or(end).min(end);
@@ -174,11 +179,12 @@ impl World {
         }
     }
 
-    /// Runs the decisions of one balancer until none is left.
+    /// Runs the due tasks of the balancer at index `at`, until none is left.
     fn work(&mut self, at: usize) {
         let now = self.now;
         let count = self.balancers.len();
         let one = &mut self.balancers[at];
+
         let mut has_changed = one.due.is_none();
         if has_changed {
             let time = one.now(now);
@@ -188,6 +194,7 @@ impl World {
             one.core.set_may_order(true);
             one.core.set_certificates(one.inbox.chains.get().dates(), time);
         }
+
         loop {
             let time = self.balancers[at].now(now);
             let actions = self.balancers[at].core.start(time);
@@ -197,11 +204,13 @@ impl World {
             has_changed = true;
             actions.into_iter().for_each(|action| self.finish(at, action));
         }
+
         let one = &mut self.balancers[at];
         one.due = one.core.due(one.now(now));
         if !has_changed {
             return;
         }
+
         let offer = documents(&one.inbox.chains.get(), &Challenges::new(), one.core.index());
         self.has_changed |= offer.index != one.offer.index;
         one.offer = offer;
@@ -214,6 +223,7 @@ impl World {
         if is_ca_reachable && !matches!(action, Action::CheckDomain(_)) {
             self.balancers[at].hear(now);
         }
+
         let time = self.balancers[at].now(now);
         let core = &mut self.balancers[at].core;
         match action {
@@ -251,6 +261,7 @@ impl World {
         let mut wanted = CertificateParams::new([name.to_string()]).unwrap();
         wanted.not_before = (self.now.date - HOUR).into();
         wanted.not_after = (self.now.date - HOUR + self.lifetime).into();
+
         let key = KeyPair::try_from(&keys.certificate(&order)).unwrap();
         Issued::new(&keys, name.clone(), order, wanted.self_signed(&key).unwrap().pem())
     }
@@ -259,6 +270,7 @@ impl World {
     fn exchange(&mut self) {
         let offers: Vec<_> = self.balancers.iter().map(|one| (one.id, one.offer.clone())).collect();
         let indexes = offers.iter().map(|(id, documents)| (*id, documents.index)).collect::<BTreeMap<_, _>>();
+
         for one in &mut self.balancers {
             let mut indexes = indexes.clone();
             indexes.remove(&one.id);
@@ -269,6 +281,7 @@ impl World {
                 one.inbox.note(node, digest, index);
                 one.due = None;
             }
+
             let chains = one.inbox.chains.get();
             if !Arc::ptr_eq(&chains, &one.written) {
                 one.disk = chains.object();
@@ -280,7 +293,7 @@ impl World {
         }
     }
 
-    /// Notes each certificate that clients refuse although it could have been renewed.
+    /// Records each certificate that clients would reject, although it could have been renewed.
     fn check(&mut self) {
         let is_fine = self.is_authority_up
             && self.is_reachable
@@ -288,9 +301,11 @@ impl World {
         if !is_fine {
             self.fine_since = self.fine_since.max(self.now.instant);
         }
+
         if self.now.instant < self.fine_since + GRACE {
             return;
         }
+
         for one in &self.balancers {
             let chains = one.inbox.chains.get();
             for name in self.issued.keys() {
@@ -318,18 +333,19 @@ impl World {
         for object in objects.into_iter().filter(|object| !object.is_empty()) {
             let _ = new.inbox.restore(object);
         }
+
         self.balancers[at] = new;
         self.has_changed = true;
     }
 
-    /// Returns the largest number of moments within `period`.
+    /// Returns the largest number of `moments` that one name has within any window of length `period`.
     fn most(moments: &BTreeMap<CertificateName, Vec<Instant>>, period: Duration) -> usize {
         let within =
             |all: &Vec<Instant>, start: Instant| all.iter().filter(|at| (start..start + period).contains(*at)).count();
         moments.values().flat_map(|all| all.iter().map(|start| within(all, *start))).max().unwrap_or(0)
     }
 
-    /// Changes something with a small probability.
+    /// Injects or repairs a random fault, with a small probability.
     fn disturb(&mut self) {
         let at = self.random.usize(..self.balancers.len());
         match self.random.u16(..1000) {
@@ -344,13 +360,14 @@ impl World {
                 let days = self.random.i64(-60..60);
                 self.balancers[at].error = days * 86_400;
             }
-            // The machine starts in 1970.
+            // The machine reboots with its clock set to 1970.
             34..36 if self.is_reachable => {
                 self.balancers[at].error = -(20_000 * 86_400);
                 self.restart(at);
             }
             36..60 => self.balancers[at].error = 0,
-            // A balancer does not remember the failures of the last hour.
+            // Restart only while validations succeed: a restarted balancer forgets its failures, and could exceed the
+            // CA's hourly limit.
             60..64 if self.is_reachable => self.restart(at),
             _ => {}
         }
@@ -373,7 +390,7 @@ fn year_with_wrong_clocks_and_outages_has_no_avoidable_end() {
         let count: usize = world.issued.values().map(Vec::len).sum();
         println!("{lifetime:?}: {count} certificates, at most {weekly} a week for a name, {failed} failures an hour");
         assert_eq!(world.expired.first(), None, "{} times", world.expired.len());
-        // The limits of Let's Encrypt.
+        // Let's Encrypt allows five certificates a week for a name, and five failed validations an hour.
         assert!(weekly <= 5 && failed <= 5, "{weekly} certificates a week, {failed} failures an hour");
     }
 }
@@ -382,6 +399,7 @@ fn year_with_wrong_clocks_and_outages_has_no_avoidable_end() {
 fn month_without_authority_and_store_harms_nobody() {
     for (lifetime, outage) in [(90 * DAY, 30 * DAY), (45 * DAY, 14 * DAY), (160 * HOUR, 3 * DAY)] {
         let mut world = World::new(test_seed(), lifetime, 3);
+
         // The outage begins at the worst moment: just before the renewals.
         world.run(if lifetime < 10 * DAY { lifetime * 48 / 100 } else { lifetime * 65 / 100 });
         assert_eq!(world.issued.values().map(Vec::len).sum::<usize>(), world.names.len());
@@ -393,6 +411,7 @@ fn month_without_authority_and_store_harms_nobody() {
             world.restart(at);
         }
         world.run(outage / 4);
+
         for one in &world.balancers {
             let ends: Vec<SystemTime> = one.inbox.chains.get().dates().map(|(_, _, until, _)| until).collect();
             assert!(ends.len() == world.names.len() && ends.iter().all(|end| *end > world.now.date), "{ends:?}");

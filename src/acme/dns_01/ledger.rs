@@ -4,8 +4,9 @@
 //! another value of the same record set: `scrimp:CLUSTER:WRITER:NONCE:VALUE`. CAs ignore values that they do not expect.
 //! A value without a mark of this cluster is never removed.
 //!
-//! A *sweep* reads the record set and removes what is stale. A balancer's own marks are stale when its order has ended.
-//! Those of other balancers are stale once it has known them for longer than an order can take, so clocks need not agree.
+//! A *sweep* reads the record set and removes what is stale. A balancer's own marks are stale when its order has
+//! finished. The mark of another balancer is stale once this one has seen it for longer than an order can take, so
+//! clocks need not agree.
 //!
 //! This module does no I/O.
 
@@ -18,21 +19,26 @@ use scrimp_provider::dns::Values;
 
 use crate::order::ORDER_TIMEOUT;
 
-/// Time after which the mark of another balancer is stale.
+/// Time after which another balancer's ownership mark on a TXT value is stale, because its order must have timed out.
 const MARK_LIFETIME: Duration = ORDER_TIMEOUT.saturating_add(Duration::from_secs(60));
+
 /// Time from the end of an order to a second sweep. A write that was cancelled or has timed out may take effect late.
 const SETTLE_TIME: Duration = Duration::from_secs(60);
+
 /// Backoff between failed sweeps.
 const SWEEP_BACKOFF: Backoff = Backoff::new(Duration::from_secs(2), Duration::from_secs(3600));
+
 /// Number of failed sweeps in a row after which a domain is forgotten: about 30 days.
 const FAILURES_MAX: u32 = 730;
-/// Maximum number of domains. The quota allows 270 new names in 3 hours.
+
+/// Maximum number of domains in the ledger. For comparison, the order quota allows 270 new names in 3 hours.
 const DOMAINS_MAX: usize = 1024;
 
-/// The domains whose record sets may have values of this cluster. `P` is a provider.
+/// Tracks the domains whose TXT records may still have challenge values of this cluster. `P` is a handle to a DNS
+/// provider.
 #[derive(Debug)]
 pub(super) struct Ledger<P> {
-    /// The beginning of this cluster's marks.
+    /// The prefix of this cluster's ownership marks: `scrimp:CLUSTER:`.
     prefix: String,
     /// Identifies this balancer in its marks.
     writer: u64,
@@ -47,7 +53,7 @@ struct Domain<P> {
     sweep_at: Option<Instant>,
     /// Whether no sweep has succeeded since this balancer's last order.
     is_dirty: bool,
-    /// When all writes of that order have taken effect.
+    /// When all writes of this balancer's last order have certainly taken effect.
     settles_at: Instant,
     /// Number of failed sweeps in a row.
     failures: u32,
@@ -68,28 +74,31 @@ impl<P> Domain<P> {
     }
 }
 
-/// Returns the writer of a mark and the value that it names, which may be empty. Returns `None` for all other texts.
+/// Parses an ownership mark into its writer and the challenge value that it covers, which may be empty. Returns `None`
+/// if `text` is not a mark with this `prefix`.
 fn parse_mark<'t>(prefix: &str, text: &'t str) -> Option<(u64, &'t str)> {
     let (writer, rest) = text.strip_prefix(prefix)?.split_once(':')?;
     let (_nonce, value) = rest.split_once(':')?;
     Some((u64::from_str_radix(writer, 16).ok()?, value))
 }
 
-/// Reads a line of [`Ledger::text`]. A later version may add words.
+/// Parses a line of the state file ([`Ledger::text`]) into writer and domain. Ignores further words, which a later
+/// version may add.
 pub(super) fn parse_line(line: &str) -> Option<(u64, Hostname)> {
     let mut words = line.split(' ');
     Some((u64::from_str_radix(words.next()?, 16).ok()?, words.next()?.parse().ok()?))
 }
 
 impl<P: Clone> Ledger<P> {
-    /// Creates the ledger from the [text](Ledger::text) of the previous process. If that has left nothing to sweep, this
-    /// balancer's marks get the random number `writer`.
+    /// Creates the ledger from the [state file](Ledger::text) of the previous process, and takes over its writer ID. If
+    /// the file lists no domain, the random number `writer` becomes the ID in this balancer's marks.
     pub(super) fn new(cluster: &ClusterName, saved: &str, writer: u64, now: Instant) -> Self {
         let mut ledger = Self { prefix: format!("scrimp:{cluster}:"), writer, domains: BTreeMap::new() };
         for (writer, domain) in saved.lines().filter_map(parse_line).take(DOMAINS_MAX) {
             ledger.writer = writer;
             ledger.domains.insert(domain, Domain::new(now));
         }
+
         ledger
     }
 
@@ -98,7 +107,8 @@ impl<P: Clone> Ledger<P> {
         self.domains.keys().map(|domain| format!("{:x} {domain}\n", self.writer)).collect()
     }
 
-    /// Returns the mark for `value`. Each order needs another `nonce`, so that its mark does not seem old.
+    /// Returns the TXT value that marks `value` as written by this balancer. Each order needs a new `nonce`, so that
+    /// other balancers do not mistake its mark for an earlier, stale one.
     pub(super) fn mark(&self, nonce: u32, value: &str) -> String {
         format!("{}{:x}:{nonce:x}:{value}", self.prefix, self.writer)
     }
@@ -119,7 +129,7 @@ impl<P: Clone> Ledger<P> {
         }
     }
 
-    /// Records that the order needs its values no more.
+    /// Records that the order for `domain` no longer needs its TXT values, which makes a sweep due.
     pub(super) fn release(&mut self, domain: &Hostname, now: Instant) {
         if let Some(state) = self.domains.get_mut(domain) {
             state.sweep_at = Some(now);
@@ -147,7 +157,8 @@ impl<P: Clone> Ledger<P> {
         dirty.map(|(domain, state)| (domain.clone(), state.provider.clone())).collect()
     }
 
-    /// Returns which of a record set's `values` must be removed, in this order.
+    /// Returns which of a record set's `values` must be removed, in the order of removal: challenge values before their
+    /// marks.
     pub(super) fn stale(&mut self, domain: &Hostname, values: &Values, now: Instant) -> Vec<String> {
         let Some(state) = self.domains.get_mut(domain) else { return Vec::new() };
         let marks: Vec<(&String, (u64, &str))> =
@@ -165,8 +176,9 @@ impl<P: Clone> Ledger<P> {
                 needed.insert(value);
             }
         }
-        // The balancers share an account, so a CA may give two of them the same challenge. Then both marks stay with the
-        // value: if each balancer removed its own mark, the value would have none.
+
+        // The balancers share an ACME account, so a CA may give two of them the same challenge value. Keep both marks
+        // while the value is needed: if each balancer removed its own mark, the unmarked value would never be removed.
         stale.retain(|(_, value)| !needed.contains(value));
 
         let marked: BTreeSet<&str> = stale.iter().map(|(_, value)| *value).collect();
@@ -177,6 +189,8 @@ impl<P: Clone> Ledger<P> {
     /// Records that a sweep, which read the record set at `read_at`, has succeeded.
     pub(super) fn swept(&mut self, domain: &Hostname, read_at: Instant) {
         let Some(state) = self.domains.get_mut(domain) else { return };
+
+        // Sweep again when another balancer's mark becomes stale, or when late writes have taken effect.
         let next = state.others.values().copied().chain([state.settles_at]).filter(|at| *at > read_at).min();
         state.sweep_at = next;
         state.is_dirty = false;
@@ -187,12 +201,14 @@ impl<P: Clone> Ledger<P> {
         }
     }
 
-    /// Records that a sweep has failed. `successor` replaces its provider. Returns the number of failures in a row.
+    /// Records that a sweep has failed, and returns the number of failures in a row. The retry uses the provider
+    /// `successor`, if one is given.
     pub(super) fn failed(&mut self, domain: &Hostname, successor: Option<P>, now: Instant) -> u32 {
         let Some(state) = self.domains.get_mut(domain) else { return 0 };
         state.provider = successor.or_else(|| state.provider.take());
         state.sweep_at = Some(now + SWEEP_BACKOFF.delay(state.failures));
         state.failures += 1;
+
         let failures = state.failures;
         if failures >= FAILURES_MAX {
             self.domains.remove(domain);
@@ -244,10 +260,12 @@ mod tests {
         let mut one = ledger("", 1, now);
         order(&mut one, &mut set, "a", now);
         assert_eq!(one.next_sweep(), None, "the order needs its value");
+
         one.release(&domain(), now);
         sweep(&mut one, &mut set, now);
         assert_eq!((&set, one.dirty()), (&foreign(), Vec::new()));
-        // A write takes effect late.
+
+        // Simulate a write that takes effect only after the first sweep.
         set.insert(one.mark(1, "a"));
         sweep(&mut one, &mut set, now + SETTLE_TIME);
         assert_eq!((set, one.text()), (foreign(), String::new()));
@@ -259,6 +277,7 @@ mod tests {
         let mut set = foreign();
         let mut killed = ledger("", 1, now);
         order(&mut killed, &mut set, "a", now);
+
         sweep(&mut ledger(&format!("damaged line\n{}", killed.text()), 2, now), &mut set, now);
         assert_eq!(set, foreign());
     }
@@ -272,10 +291,12 @@ mod tests {
             let mut other = ledger("", 2, now);
             order(&mut dead, &mut set, "a", now);
             let before = set.clone();
+
             order(&mut other, &mut set, value, now);
             other.release(&domain(), now);
             sweep(&mut other, &mut set, now + ORDER_TIMEOUT);
             assert!(set.is_superset(&before) && !set.contains("b"), "{set:?}");
+
             sweep(&mut other, &mut set, now + MARK_LIFETIME);
             assert_eq!((set, other.next_sweep()), (foreign(), None));
         }
@@ -287,12 +308,14 @@ mod tests {
         let mut set = foreign();
         let mut both = [1, 2].map(|writer| ledger("", writer, now));
         both.iter_mut().for_each(|one| order(one, &mut set, "a", now));
+
         let read = set.clone();
         for one in &mut both {
             one.release(&domain(), now);
             one.stale(&domain(), &read, now).iter().for_each(|value| _ = set.remove(value));
             one.swept(&domain(), now);
         }
+
         sweep(&mut both[0], &mut set, now + MARK_LIFETIME);
         assert_eq!(set, foreign());
     }
@@ -306,6 +329,7 @@ mod tests {
             one.claim(&domain, (), now);
             one.release(&domain, now);
         }
+
         assert_eq!(one.dirty().len(), DOMAINS_MAX);
 
         let mut one = ledger("1 example.com", 1, now);

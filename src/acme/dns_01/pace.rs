@@ -1,13 +1,16 @@
-//! Limits the calls of the DNS provider for certificates. Backends choose the wildcards, and the failover needs the same
-//! token, so a backend with many wildcards must not use up the provider's rate limit.
+//! Rate-limits the DNS provider API calls for certificates. Backends choose the wildcards, and the failover needs the
+//! same API token, so a backend with many wildcards must not use up the provider's rate limit.
 //!
 //! This module does no I/O.
 
 use std::time::{Duration, Instant};
 
-/// Average time between two calls: 600 an hour. A call can take several requests, and Hetzner allows 3,600 an hour.
+/// Average time between two API calls: 600 an hour. A call can take several HTTP requests, and Hetzner allows 3,600 an
+/// hour.
 pub(super) const CALL_INTERVAL: Duration = Duration::from_secs(6);
-/// Number of calls that need not wait after a quiet time. It is enough for 10 wildcards.
+
+/// Size of the token bucket: the number of API calls that need not wait after an idle time. It is enough for 10
+/// wildcards.
 const BURST: u32 = 100;
 
 /// A token bucket.
@@ -39,8 +42,10 @@ mod tests {
         let mut pace = Pace::new(start);
         let mut now = start;
         assert_eq!(pace.reserve(BURST, now), Duration::ZERO);
+
         (0..600).for_each(|_| now += pace.reserve(1, now));
         assert_eq!(now - start, Duration::from_secs(3600));
+
         now += Duration::from_secs(86_400);
         assert_eq!(pace.reserve(BURST + 1, now), CALL_INTERVAL, "a quiet day saves up only one burst");
     }

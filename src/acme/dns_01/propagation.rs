@@ -1,4 +1,5 @@
-//! Waits until the name servers of a zone have a TXT value. The CA may ask any of them, and it limits failed validations.
+//! Waits until the name servers of a zone have a TXT value. The CA may query any of them, and it rate-limits failed
+//! validations.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -9,12 +10,15 @@ use scrimp_sys::dns::Zone;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
-/// Maximum time for a name server that answers without the value. Route 53 needs about 60 s.
+/// Maximum wait for a name server that still answers without the TXT value. Route 53 needs about 60 s.
 const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(150);
-/// Time for name servers that do not answer, if the others have the value.
+
+/// Maximum wait for name servers that do not answer, if all that do answer have the TXT value.
 const WAIT_FOR_SOME: Duration = Duration::from_secs(3);
-/// Time after which the value is assumed to be there, if no name server is found or answers.
+
+/// Time after which the TXT value is assumed to be published, if no name server is found or none answers.
 const WAIT_FOR_ALL: Duration = Duration::from_secs(10);
+
 /// Backoff between the queries to one name server.
 const QUERY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(2));
 
@@ -35,6 +39,7 @@ pub(super) async fn wait(name: &str, value: &str, primary: Option<&str>) -> Resu
             let value = value.to_owned();
             queries.spawn(async move { (server, zone.has_text(server, &name, &value).await) });
         }
+
         for (server, has_value) in queries.join_all().await {
             if has_value == Some(true) {
                 unconfirmed.remove(&server);

@@ -1,4 +1,5 @@
-//! The schedule of one name: when its certificate is renewed, and when its next check, retry or ARI request is due.
+//! The schedule of one name: when its certificate is renewed, and when its next domain check, retry or request for ACME
+//! renewal information (ARI) is due.
 //!
 //! This module does no I/O.
 
@@ -18,13 +19,17 @@ use crate::quota::Claimant;
 use crate::reason::Reason;
 use crate::rotation::KEEP_OLD_KEY;
 
-/// Number of domain checks from which a wrong answer is reported, or leads to `dns-01`. They take at least 3.1 s.
-/// Before that, the answer may come from a balancer that has not learned the name or the new cluster key yet.
+/// Number of domain checks after which a wrong response is reported, or leads to `dns-01`. These checks take at least
+/// 3.1 s. Before that, the response may come from a balancer that has not learned the name or the new cluster key yet.
 const CHECKS_BEFORE_REPORT: u32 = 6;
-/// How long the domain checks must fail before a valid certificate is replaced by `dns-01`. They also fail while the
-/// balancers restart, and the TXT record can hide the name from a DNS wildcard.
+
+/// How long the domain checks must fail before a valid certificate is renewed with `dns-01`. The wait is long because
+/// the checks also fail while the balancers restart, and because the challenge's TXT record can stop a DNS wildcard
+/// from matching the name.
 const RENEWAL_WAIT: Duration = minutes(60);
-/// Replaces [`RENEWAL_WAIT`] for a certificate from another CA or an old cluster key. It outlasts a restart of the balancers.
+
+/// How long the domain checks must fail before a certificate from another CA or an old cluster key is replaced with
+/// `dns-01`. It is shorter than [`RENEWAL_WAIT`], but longer than a restart of the balancers.
 const REPLACEMENT_WAIT: Duration = minutes(2);
 
 /// A task in progress.
@@ -35,32 +40,37 @@ pub(super) enum Task {
     FetchRenewalInfo,
 }
 
+/// The scheduling state of one name.
 #[derive(Debug)]
 pub(super) struct Name {
     /// A backend that offers the name, or `None` if none does any more.
     pub(super) backend: Option<Claimant>,
     /// Whether this balancer orders the certificate.
     pub(super) is_mine: bool,
-    /// How many balancers have had their turn without success.
+    /// How many balancers have already tried to get the certificate, without success. It selects the next owner.
     pub(super) turn: u64,
+    /// When this balancer first saw the name.
     pub(super) since: Instant,
     pub(super) task: Option<Task>,
-    /// The dates of the certificate.
+    /// The dates of the name's current certificate. `None` if it has none.
     pub(super) held: Option<Dates>,
     /// The renewal time chosen from the CA's ARI window.
     pub(super) suggested: Option<SystemTime>,
+    /// When the next request for ACME renewal information (ARI) is due.
     pub(super) ari_at: Instant,
-    /// When the name may get another certificate. `None` if this balancer has not ordered one yet.
+    /// The earliest time for another certificate, which keeps the name within the CA's rate limit. `None` if this
+    /// balancer has not ordered one yet.
     pub(super) free_at: Option<Instant>,
     /// The result of the last domain check.
     pub(super) finding: Option<DomainCheck>,
-    /// Whether any balancer has found an address of the name on the internet. This stays true if that balancer stops:
-    /// the others must go on answering the CA, which may be validating the name.
+    /// Whether any balancer has found a public address for the name. This stays true if that balancer stops: the
+    /// remaining ones must keep responding to the CA, which may be validating the name.
     pub(super) was_public: bool,
     /// Number of domain checks since the name was added or got a certificate. It is the exponent of the backoff.
     pub(super) checks: u32,
     pub(super) check_at: Instant,
-    /// The time since which the domain checks for a due order have failed. A choice of `dns-01` does not end that.
+    /// Since when the domain checks have failed while an order was due. A check that chooses `dns-01` does not reset
+    /// it.
     pub(super) failing_since: Option<Instant>,
     /// Whether the name has passed its domain check and waits to be ordered.
     pub(super) is_ready: bool,
@@ -77,12 +87,13 @@ pub(super) struct Dates {
     pub(super) fit: Fit,
 }
 
+/// The last failed order of a name.
 #[derive(Debug)]
 pub(super) struct Failure {
     pub(super) count: usize,
     pub(super) at: Instant,
     pub(super) retry_at: Instant,
-    /// The addresses of the name at that time.
+    /// The addresses of the name when the order failed.
     pub(super) addresses: Vec<IpAddr>,
     pub(super) reason: Reason,
     /// The URL of the order, if it may still lead to a certificate.
@@ -115,10 +126,12 @@ impl Dates {
     /// of the lifetime keeps the names from being renewed all at once.
     pub(super) fn new(name: &CertificateName, not_before: SystemTime, not_after: SystemTime, fit: Fit) -> Self {
         const SHORT: Duration = minutes(10 * 24 * 60);
+
         let lifetime = not_after.duration_since(not_before).unwrap_or_default();
         let share = if lifetime < SHORT { 0.5 } else { 2.0 / 3.0 };
         let spread = jitter_of(name) * 0.02 - 0.01;
-        // After a change of the secret or the CA, the certificate is renewed at once.
+
+        // A certificate from an old cluster key or another CA is due for renewal at once.
         let used = if fit == Fit::Current { lifetime.mul_f64(share + spread) } else { Duration::ZERO };
         Self { not_after, renew_at: not_before + used, lifetime, fit }
     }
@@ -147,8 +160,8 @@ impl Name {
         }
     }
 
-    /// Whether a backend offers the name, there is a task or a certificate for it, or it has failed and must wait: a backend
-    /// that comes and goes must not cause an order each time.
+    /// Whether this state must be kept: a backend offers the name, it has a task or a certificate, or a backoff is
+    /// running. Keeping the backoff stops a flapping backend from causing an order each time it returns.
     pub(super) fn is_needed(&self, now: Now) -> bool {
         let must_wait = self.failure.as_ref().is_some_and(|failure| now.instant < failure.retry_at)
             || self.provider_failure.is_some() && now.instant < self.check_at;
@@ -181,17 +194,20 @@ impl Name {
         let retries = last.as_ref().map_or(0, |last| last.retries.saturating_add(1));
         let delay = PROVIDER_BACKOFF.delay(retries).max(error.retry_after.unwrap_or_default());
         let unfinished = error.unfinished.or_else(|| last?.unfinished);
+
         self.provider_failure = Some(ProviderFailure { retries, reason: error.reason, unfinished });
         self.task = None;
         self.check_at = now.instant + delay;
     }
 
-    /// Returns how many balancers have had their turn to get a certificate. The CA may not answer one of them, or its
-    /// clock may be wrong. A turn is an hour, but for a renewal a tenth of the lifetime until the last tenth begins.
+    /// Returns how many balancers have had their turn to get a certificate. Balancers take turns because one of them
+    /// may be unable to reach the CA, or have a wrong clock. A turn lasts an hour. For a renewal it lasts a tenth of
+    /// the certificate's lifetime, until the last tenth begins.
     pub(super) fn turn(&self, now: Now) -> u64 {
         let Some(held) = self.held else {
             return now.instant.saturating_duration_since(self.since).as_secs() / TURN.as_secs();
         };
+
         let tenth = held.lifetime / 10;
         match now.clock.duration_since(held.not_after - tenth) {
             Ok(passed) => 10 + passed.as_secs() / TURN.as_secs(),
@@ -219,7 +235,7 @@ impl Name {
         }
     }
 
-    /// Returns the time until the certificate is renewed, or `None` if there is none.
+    /// Returns the time until the certificate is renewed, or `None` if the name has no certificate.
     pub(super) fn until_renewal(&self, now: Now) -> Option<Duration> {
         let wait = self.renew_at()?.duration_since(now.clock).unwrap_or_default();
         let fit = self.held?.fit;
@@ -231,7 +247,7 @@ impl Name {
         };
 
         Some(match fit {
-            // The reason to replace it does not depend on any clock.
+            // A certificate from another CA is replaced whatever the date is, so the CA's time is not needed.
             Fit::OtherCa => until_free,
             _ if now.is_from_ca => wait.max(until_free),
             _ => wait.max(CLOCK_INTERVAL),
@@ -249,8 +265,8 @@ impl Name {
         }
     }
 
-    /// Returns when the next ARI request is due, at the latest at `date_at`. `None` if there is no certificate, or if
-    /// this balancer need not ask.
+    /// Returns when the next request for ACME renewal information (ARI) is due, at the latest at `date_at`. `None` if
+    /// there is no certificate, or if this balancer needs no such request.
     pub(super) fn ari_due(&self, date_at: Option<Instant>, now: Now) -> Option<Instant> {
         let can_request = self.backend.is_some() && self.task.is_none() && self.held.is_some() && !self.is_ready;
         // A balancer that does not own the name still needs the CA's time from the response, to know when its turn
@@ -260,13 +276,15 @@ impl Name {
         (can_request && is_needed).then(|| date_at.map_or(self.ari_at, |at| at.min(self.ari_at)))
     }
 
-    /// Returns when the next domain check is due. `None` if another task or another balancer comes first.
+    /// Returns when the next domain check is due. `None` if the name belongs to another balancer, is not offered, has a
+    /// running task, or already waits for its order.
     pub(super) fn check_due(&self, now: Now) -> Option<Instant> {
         if !self.is_mine || self.backend.is_none() || self.task.is_some() || self.is_ready {
             return None;
         }
+
         match self.until_renewal(now) {
-            // An unreachable address also harms clients, so the checks go on until it is fixed.
+            // An unreachable address also harms clients, so keep checking until it is fixed, even if no renewal is due.
             Some(wait) if !wait.is_zero() && self.finding.as_ref().is_some_and(DomainCheck::has_unreachable) => {
                 Some(self.check_at.min(now.instant + wait))
             }
@@ -280,12 +298,13 @@ impl Name {
         self.finding.as_ref().is_some_and(|finding| finding.uses_dns_01)
     }
 
-    /// Returns the history for the next domain check.
+    /// Returns the results of earlier attempts that decide whether the next domain check may choose `dns-01`.
     pub(super) fn history(&self, now: Now) -> History {
         let is_due = self.until_renewal(now).is_none_or(|wait| wait.is_zero());
         let is_urgent = self.held.is_none_or(|held| held.not_after < now.clock);
         let wait = if self.held.is_some_and(|held| held.fit == Fit::Current) { RENEWAL_WAIT } else { REPLACEMENT_WAIT };
         let has_waited = self.failing_since.is_some_and(|since| now.instant >= since + wait);
+
         History {
             is_failure_lasting: is_due && self.checks >= CHECKS_BEFORE_REPORT - 1 && (is_urgent || has_waited),
             is_provider_usable: is_due && self.provider_failure.is_none(),
@@ -311,7 +330,7 @@ impl Name {
         if is_too_early { None } else { finding.problem(name) }
     }
 
-    /// Describes the certificate. `elsewhere` is the problem of the balancer that orders it.
+    /// Describes the certificate of `name`. `peer_problem` is the problem that another balancer has with ordering it.
     pub(super) fn report(
         &self,
         name: &CertificateName,
@@ -325,6 +344,7 @@ impl Name {
         };
         let expires = self.held.map(|held| held.not_after.into());
         let mut report = CertificateReport { names: vec![name.to_string()], expires, ..CertificateReport::default() };
+
         match self.held {
             None => {
                 let reason = reason.map_or_else(|| "it is being ordered".to_owned(), |reason| reason.to_string());
@@ -341,11 +361,12 @@ impl Name {
             }
             Some(held) => self.report_renewal(name, held, reason, &mut report, now),
         }
+
         report
     }
 
-    /// Whether the lack of a certificate is a problem. It is none if the name points only elsewhere, where another proxy may
-    /// serve it, or if a wildcard needs a manual step.
+    /// Whether the missing certificate is reported as a problem. It is not if the name points only to other servers,
+    /// where another proxy may serve it, or if a wildcard waits for a manual step.
     fn has_failed(&self) -> bool {
         let is_partly_here = || self.finding.as_ref().is_some_and(DomainCheck::reaches_us);
         let has_order_failed =
@@ -354,7 +375,8 @@ impl Name {
         has_order_failed || has_provider_failed
     }
 
-    /// Adds the time and the problem of the renewal to a report. `reason` says why it has failed so far.
+    /// Adds the renewal time, and any problem with the renewal, to a report. `reason` says why the renewal has failed
+    /// so far.
     fn report_renewal(
         &self,
         name: &CertificateName,
@@ -366,6 +388,7 @@ impl Name {
         let renew_at = self.renew_at().unwrap_or(held.renew_at);
         report.state = CertificateState::Held { renews: renew_at.into() };
         report.needs_old_key = held.fit == Fit::OldKey;
+
         let subject = format!("the certificate of {name}");
         let is_valid = now.clock <= held.not_after;
         let is_overdue = now.clock > renew_at + held.lifetime / 10;
@@ -393,7 +416,8 @@ impl Name {
                 None => report.set_problem(text, None),
             }
         } else if self.is_mine {
-            // Only the balancer that orders a name still checks it.
+            // Only the balancer that orders a name still runs its domain checks, so only there is the last result
+            // current.
             let finding = self.finding.as_ref().filter(|last| last.has_unreachable());
             if let Some(failure) = &self.provider_failure {
                 failure.reason.set_cause_of(&format!("{subject} cannot be renewed"), report);

@@ -10,31 +10,31 @@ use crate::finding::ProbeResult;
 
 const DAY: Duration = minutes(24 * 60);
 
-/// The indexes of balancers that have no certificates yet.
+/// Returns an empty index for each of `balancers` except the first, which is this balancer.
 fn others(balancers: &[u64]) -> Arc<Others> {
     Arc::new(balancers[1..].iter().map(|id| (NodeId(*id), Default::default())).collect())
 }
 
-/// An authority, a clock and the tasks of one balancer, without a network.
+/// Simulates a CA, a clock and the tasks of one balancer, without a network.
 struct World {
     core: Core,
     now: Now,
     lifetime: Duration,
     certificates: BTreeMap<CertificateName, (SystemTime, SystemTime)>,
-    /// When orders came, and for which names.
+    /// The time and name of each order.
     orders: Vec<(Instant, CertificateName)>,
     /// The number of orders that have led to a certificate.
     issued: u64,
-    /// When the authority wants certificates to be renewed.
+    /// The renewal window that the CA suggests.
     window: Option<Window>,
     address: IpAddr,
     /// A second address of each name, where no port is open.
     closed_address: Option<IpAddr>,
     points_here: bool,
     is_authority_up: bool,
-    /// Whether the authority is silent while it is down. Otherwise it refuses all orders.
+    /// Whether the CA does not respond while it is down. If `false`, it rejects all orders instead.
     is_outage: bool,
-    /// The step that a person must take before the authority issues a certificate.
+    /// The step that the user must take before the CA issues a certificate.
     manual_step: Option<ManualStep>,
     /// Whether `[lb.dns]` has the zones of all names.
     has_zone: bool,
@@ -96,7 +96,7 @@ impl World {
         self.now.clock += time;
     }
 
-    /// Does all that is due within this time.
+    /// Advances the simulation by `time`, and runs everything that becomes due.
     fn run(&mut self, time: Duration) {
         let end = self.now.instant + time;
         loop {
@@ -105,11 +105,13 @@ impl World {
                 actions.into_iter().for_each(|action| self.finish(action));
                 continue;
             }
+
             match self.core.due(self.now) {
                 Some(due) if due <= end => self.pass(due.saturating_duration_since(self.now.instant)),
                 _ => break,
             }
         }
+
         self.pass(end - self.now.instant);
     }
 
@@ -170,6 +172,7 @@ fn name_that_leads_elsewhere_is_never_ordered() {
         report[0].state.why_missing().unwrap().contains("points to 203.0.113.1, which is not a balancer"),
         "{report:?}"
     );
+
     world.points_here = true;
     world.run(BACKOFF_MAX);
     assert_eq!(world.orders.len(), 1, "it is ordered within a minute after the DNS has changed");
@@ -181,6 +184,7 @@ fn new_name_waits_briefly_for_an_address_that_does_not_answer() {
     world.closed_address = Some([203, 0, 113, 2].into());
     world.run(Duration::from_secs(1));
     assert_eq!(world.orders.len(), 0);
+
     world.run(Duration::from_secs(1));
     assert_eq!(world.orders.len(), 1);
 }
@@ -196,7 +200,9 @@ fn wrong_dns_is_reported_only_3_s_after_a_start_or_a_new_key() {
             assert_eq!(shown.contains("change the DNS"), is_reported, "{shown}");
         }
     };
+
     check(&mut world);
+
     world.points_here = true;
     world.run(DAY);
     let with_old_key = world.certificates.iter().map(|(name, (from, until))| (name, *from, *until, Fit::OldKey));
@@ -210,6 +216,7 @@ fn wildcard_is_ordered_again_only_when_its_record_is_in_the_dns() {
     let record = Record::new(&"shop.de".parse().unwrap(), &directory, "https://ca.example/1", std::iter::empty());
     let mut world = World::new(&offers(&["*.shop.de"]));
     world.manual_step = record.map(|record| ManualStep::AddRecord(record.into()));
+
     world.run(10 * DAY);
     assert_eq!(world.orders.len(), 1);
     let report = &world.report()[0];
@@ -222,6 +229,7 @@ fn wildcard_is_ordered_again_only_when_its_record_is_in_the_dns() {
     );
     assert_eq!(report.problem, None, "a wildcard may do without HTTPS");
     assert!(matches!(report.state, CertificateState::Waiting { .. }), "{report:?}");
+
     world.manual_step = None;
     world.run(BACKOFF_MAX);
     assert_eq!(world.certificates.len(), 1);
@@ -234,6 +242,7 @@ fn authority_is_asked_daily_whether_it_can_check_wildcards() {
     world.run(10 * DAY);
     assert!((9..=11).contains(&world.orders.len()), "{}", world.orders.len());
     assert!(world.report()[0].state.why_missing().unwrap().contains("[lb.dns] with a token"));
+
     world.has_zone = true;
     world.core.retry_dns_01(false, world.now);
     world.run(Duration::ZERO);
@@ -251,8 +260,10 @@ fn name_in_a_zone_uses_dns_01_after_port_80_has_failed_for_3_s() {
     assert_eq!(world.issued, 0);
     world.run(Duration::from_secs(1));
     assert_eq!((world.issued, world.core.uses_dns_01(&shop)), (1, true));
+
     world.run(31 * DAY);
     assert_eq!((world.issued, world.core.uses_dns_01(&shop)), (2, true));
+
     world.points_here = true;
     world.run(31 * DAY);
     assert_eq!((world.issued, world.core.uses_dns_01(&shop)), (3, false));
@@ -267,6 +278,7 @@ fn valid_certificate_waits_for_dns_01_longer_than_a_wrong_one() {
         world.points_here = false;
         let held = (&shop, world.now.clock - 80 * DAY, world.now.clock + 10 * DAY, fit);
         world.core.set_certificates(std::iter::once(held), world.now);
+
         world.run(minutes(wait - 1));
         assert_eq!(world.issued, 0, "{fit:?}");
         world.run(minutes(wait + 1));
@@ -281,6 +293,7 @@ fn port_443_validates_if_port_80_is_closed_and_the_provider_fails() {
     let finding = DomainCheck { probes: vec![(world.address, ProbeResult::OursOverTls)], ..DomainCheck::default() };
     assert!(finding.needs_dns_01(world.core.history(&shop, world.now)));
     world.core.failed(&shop, OrderError::of_provider("it is read-only".to_owned(), None), world.now);
+
     assert!(!finding.needs_dns_01(world.core.history(&shop, world.now)));
 }
 
@@ -292,6 +305,7 @@ fn name_and_its_wildcard_use_their_txt_records_in_turn() {
         let finding = DomainCheck { uses_dns_01: true, ..DomainCheck::default() };
         world.core.record_domain_check(&name(text), finding, world.now);
     }
+
     for _ in 0..2 {
         let [order] = &world.core.start(world.now)[..] else { panic!("one order at a time") };
         world.finish(order.clone());
@@ -312,14 +326,17 @@ fn failure_of_the_provider_is_a_problem_and_has_its_own_backoff() {
     assert_eq!(world.orders.len(), 13, "after 2 s, 4 s and so on, then every 5 min");
     assert_eq!(problem(&world).unwrap(), "*.shop.de has no certificate: it is read-only");
     assert_eq!(world.report()[0].state, CertificateState::Failed { reason: "it is read-only".to_owned() });
+
     world.provider_error = Some(error(Some(minutes(60))));
     world.run(minutes(60));
     assert_eq!(world.orders.len(), 14, "Retry-After is obeyed");
     assert_eq!(world.core.unfinished(&wildcard).unwrap(), "url", "the CA gets no second order");
+
     world.provider_error = None;
     world.core.retry_dns_01(false, world.now);
     world.run(Duration::ZERO);
     assert_eq!((world.issued, problem(&world)), (1, None));
+
     world.provider_error = Some(error(None));
     world.run(31 * DAY);
     assert_eq!(problem(&world).unwrap(), "the certificate of *.shop.de cannot be renewed: it is read-only");
@@ -356,12 +373,14 @@ fn failed_orders_are_repeated_less_and_less_often() {
     assert!((10..=14).contains(&world.orders.len()), "{}", world.orders.len());
     let problem = world.report()[0].problem.clone().unwrap();
     assert_eq!(problem, "shop.de has no certificate: it is down");
-    // The limit of Let's Encrypt holds although the name changes its address again and again.
+
+    // Let's Encrypt's limit of five failures an hour must hold even if the name keeps changing its address.
     world.orders.clear();
     for part in 0..24 * 6 {
         world.address = [203, 0, 113, part].into();
         world.run(minutes(10));
     }
+
     let within_an_hour =
         |at: Instant| world.orders.iter().filter(|(other, _)| (at..at + minutes(60)).contains(other)).count();
     assert!(world.orders.len() > 24, "a change of the DNS leads to a new try");
@@ -374,6 +393,7 @@ fn authority_decides_when_it_is_asked_again() {
     let [check] = &world.core.start(world.now)[..] else { panic!("one check") };
     world.finish(check.clone());
     assert_eq!(world.core.start(world.now), [Action::Order(name("shop.de"))]);
+
     let error = OrderError { retry_after: Some(DAY), ..OrderError::new("too many") };
     world.core.failed(&name("shop.de"), error, world.now);
     world.run(DAY - minutes(2));
@@ -389,10 +409,12 @@ fn backend_with_many_names_delays_only_itself() {
     world.run(minutes(1));
     let first = world.orders.len();
     assert!((200..quota::ORDERS_MAX).contains(&first), "{first}");
+
     names.insert(name("zzz.de"), Claimant(2));
     world.core.set_names(names, world.now);
     world.run(minutes(1));
     assert!(world.certificates.contains_key(&name("zzz.de")), "another backend need not wait");
+
     world.run(quota::PERIOD);
     assert!(world.orders.len() > 2 * first - 10, "the next ones come after three hours");
 }
@@ -406,6 +428,7 @@ fn orders_of_other_balancers_count_for_the_limit() {
     let certificates = ordered.iter().map(|name| (name, dates.0, dates.1, Fit::Current));
     world.certificates = certificates.clone().map(|(name, from, until, _)| (name.clone(), (from, until))).collect();
     world.core.set_certificates(certificates, world.now);
+
     world.run(minutes(1));
     assert!((1..30).contains(&world.orders.len()), "{}", world.orders.len());
 }
@@ -418,6 +441,7 @@ fn silent_authority_gets_few_requests_and_delays_no_name_for_long() {
     world.is_outage = true;
     world.run(minutes(6 * 60));
     assert!(world.orders.len() < 12 * ORDERS_MAX, "{} orders", world.orders.len());
+
     world.is_authority_up = true;
     world.run(OUTAGE_BACKOFF.max + 2 * BACKOFF_MAX);
     assert_eq!(world.certificates.len(), 100);
@@ -427,6 +451,7 @@ fn silent_authority_gets_few_requests_and_delays_no_name_for_long() {
 fn backend_that_comes_and_goes_causes_no_more_orders() {
     let mut world = World::new(&offers(&["shop.de"]));
     world.is_authority_up = false;
+
     for _ in 0..60 {
         world.core.set_names(offers(&["shop.de"]), world.now);
         world.run(minutes(1) / 2);
@@ -434,6 +459,7 @@ fn backend_that_comes_and_goes_causes_no_more_orders() {
         assert_eq!(world.report(), []);
         world.run(minutes(1) / 2);
     }
+
     assert!((2..=3).contains(&world.orders.len()), "{:?}", world.orders);
 }
 
@@ -446,6 +472,7 @@ fn certificate_of_another_ca_is_replaced_at_once() {
     world.core.set_certificates(std::iter::once(held), world.now);
     let report = &world.report()[0];
     assert!(report.problem.as_ref().unwrap().contains("from another CA") && !report.needs_old_key, "{report:?}");
+
     world.run(Duration::ZERO);
     assert_eq!(world.issued, 1);
     assert_eq!(world.report()[0].problem, None);
@@ -460,6 +487,7 @@ fn wrong_clock_causes_no_renewal() {
     world.now.is_from_ca = false;
     world.run(DAY);
     assert_eq!(world.issued, 1, "the CA must tell the date first");
+
     world.now.is_from_ca = true;
     world.run(minutes(61));
     assert_eq!(world.issued, 2);
@@ -501,11 +529,12 @@ fn only_so_many_orders_run_at_once() {
     let checks = world.core.start(world.now);
     assert_eq!(checks.len(), DOMAIN_CHECKS_MAX);
     checks.into_iter().for_each(|check| world.finish(check));
+
     let actions = world.core.start(world.now);
     assert_eq!(actions.iter().filter(|action| matches!(action, Action::Order(_))).count(), ORDERS_MAX);
 }
 
-/// Returns what balancer 2 says about one name.
+/// Returns an index of balancer 2 that lists only `name`.
 fn says(name: CertificateName, is_ordering: bool) -> Arc<Others> {
     let entry = Entry { name, certificate: None, challenge: None, is_ordering, is_public: true, problem: None };
     let index = Index { entries: vec![entry], ..Index::default() };
@@ -522,6 +551,7 @@ fn index_confirms_the_challenges_of_other_balancers() {
         world.core.set_balancers(&roster(&[1, 2]), Arc::new(others), world.now);
         is_confirmed_by_all(&Others::from([(NodeId(1), ([0; 16], world.core.index().into()))]), &[7; 32])
     };
+
     assert_eq!([None, Some([8; 32]), Some([7; 32])].map(is_confirmed), [false, false, true]);
 }
 
@@ -532,14 +562,17 @@ fn balancer_orders_only_after_it_has_heard_the_others() {
     world.core.set_balancers(&roster(&[1, 2]), Arc::default(), world.now);
     world.run(INDEX_TIMEOUT / 2);
     assert_eq!(world.orders, [], "the other balancer may have the certificate");
+
     world.core.set_balancers(&roster(&[1, 2]), says(true), world.now);
     world.run(minutes(60));
     assert_eq!(world.orders, [], "the other balancer orders it");
-    // The other balancer stops without a word.
+
+    // The other balancer disappears in the middle of its order, so this one takes over.
     world.core.set_balancers(&roster(&[1]), Arc::default(), world.now);
     world.run(minutes(1));
     assert_eq!(world.orders.len(), 1);
     assert_eq!(world.core.everywhere(world.now), [name("shop.de")]);
+
     world.core.set_balancers(&roster(&[1, 2]), says(false), world.now);
     assert_eq!(world.core.everywhere(world.now), [], "the other balancer has no certificate");
 }
@@ -553,11 +586,13 @@ fn suspected_balancer_keeps_only_the_orders_that_it_has_begun() {
     let says = says(begun.clone(), true);
     let mut members = roster(&[1, 2]);
     members.members[1].state = MemberState::Suspect;
+
     world.core.set_balancers(&members, says, world.now);
     world.core.set_names(offers.clone(), world.now);
     world.run(minutes(1));
     assert_eq!(world.orders.len(), 19);
     assert!(world.orders.iter().all(|(_, name)| name != begun));
+
     members.members[1].state = MemberState::Down;
     world.core.set_balancers(&members, Arc::default(), world.now);
     world.core.set_names(offers.clone(), world.now);
@@ -571,11 +606,13 @@ fn expired_certificate_is_reported_while_its_name_is_offered() {
     let mut world = World::new(&offers(&["shop.de"]));
     world.run(minutes(1));
     assert_eq!(world.core.everywhere(world.now), [name("shop.de")]);
+
     world.is_authority_up = false;
     world.run(world.lifetime);
     assert_eq!(world.core.everywhere(world.now), [], "port 80 does not redirect to an expired certificate");
     let [report] = &world.report()[..] else { panic!() };
     assert!(report.problem.as_ref().unwrap().contains("expired on") && report.state.renews().is_some(), "{report:?}");
+
     world.core.set_names(offers(&[]), world.now);
     assert_eq!(world.report(), [], "no backend offers the name");
 }
@@ -587,6 +624,7 @@ fn balancer_that_says_nothing_owns_no_names() {
     world.core.set_balancers(&roster(&[1, 2]), Arc::default(), world.now);
     world.pass(INDEX_TIMEOUT);
     world.core.set_balancers(&roster(&[1, 2]), Arc::default(), world.now);
+
     world.run(minutes(1));
     assert_eq!(world.certificates.len(), names.len());
     assert_eq!(world.core.everywhere(world.now), []);
@@ -597,12 +635,15 @@ fn authority_can_ask_for_an_early_renewal_now_and_then() {
     let mut world = World::new(&offers(&["shop.de"]));
     world.run(minutes(1));
     assert_eq!(world.issued, 1);
-    // The authority wants to revoke the certificate. It gives the same answer about the next ones.
+
+    // The CA plans to revoke the certificate, so it suggests a window in the past. It does so for each new certificate
+    // too.
     world.window = Some((world.now.clock - minutes(2), world.now.clock - minutes(1)));
     world.run(DAY);
     assert_eq!(world.issued, 2);
     world.run(6 * DAY - minutes(2));
     assert_eq!(world.issued, 5, "Let's Encrypt allows five a week");
+
     world.window = Some((world.now.clock + 40 * DAY, world.now.clock + 41 * DAY));
     world.run(2 * DAY);
     let renews = world.report()[0].state.renews().unwrap().get();
