@@ -17,8 +17,8 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-/// Longest pause after a fetch that did not bring the announced index. A new announcement ends it.
-const RETRY_PAUSE: Duration = Duration::from_secs(1);
+/// Delay before the retry of a fetch that did not return the announced index. A new announcement cuts it short.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// An index that is refused so often in a row is unreadable. A single failure may be a document that has just changed.
 const REFUSALS_MIN: u32 = 3;
@@ -55,26 +55,21 @@ pub async fn exchange<R: Reader>(gossip: Arc<Gossip>, mut documents: watch::Rece
         let announced = indexes.get_and_update().get(&R::TOPIC).cloned().unwrap_or_default();
         refused.retain(|node, _| announced.contains_key(node));
         report(R::TOPIC, &refused, &gossip.roster.get());
-        for (node, digest) in reader.outdated(&announced).into_iter().filter(|(node, _)| busy.insert(*node)) {
-            let (gossip, reader, mut indexes) = (Arc::clone(&gossip), reader.clone(), indexes.clone());
-            fetches.spawn(async move {
-                // This index may be newer than the announced one: it can change several times a second.
-                let index = gossip.fetch(node, R::TOPIC, None).await.map_err(|error| reader.note_failure(node, error));
-                let refusal = match &index {
-                    Ok(index) => reader.accept(&gossip, node, index).await.err(),
-                    Err(()) => None,
-                };
-                if refusal.is_some() || index.map(|index| digest_of(&index)) != Ok(digest) {
-                    let _ = timeout(RETRY_PAUSE, indexes.changed()).await;
-                }
-                (node, refusal)
-            });
+
+        for (node, digest) in reader.outdated(&announced) {
+            // Run at most one fetch for each balancer.
+            if busy.insert(node) {
+                let fetch = fetch_index(Arc::clone(&gossip), reader.clone(), indexes.clone(), node, digest);
+                fetches.spawn(async move { (node, fetch.await) });
+            }
         }
         tokio::select! {
             Some(Ok((node, refusal))) = fetches.join_next() => {
                 busy.remove(&node);
                 let count = refused.remove(&node).map_or(1, |(count, _)| count.saturating_add(1));
-                refused.extend(refusal.map(|reason| (node, (count, reason))));
+                if let Some(reason) = refusal {
+                    refused.insert(node, (count, reason));
+                }
             }
             changed = documents.changed() => match changed {
                 Ok(()) => gossip.offer_documents(R::TOPIC, documents.get_and_update()).await,
@@ -85,7 +80,30 @@ pub async fn exchange<R: Reader>(gossip: Arc<Gossip>, mut documents: watch::Rece
     }
 }
 
-/// How often the index of a balancer was refused in a row, and the last reason.
+/// Fetches the index of `node`, and gives it to `reader`. Returns the reason if the reader rejects it. `announced` is
+/// the digest that `node` has announced.
+async fn fetch_index<R: Reader>(
+    gossip: Arc<Gossip>,
+    reader: R,
+    mut indexes: watch::Receiver<Arc<BTreeMap<Topic, Indexes>>>,
+    node: NodeId,
+    announced: DocumentDigest,
+) -> Option<String> {
+    // The fetched index may be newer than the announced one: it can change several times a second.
+    let index = gossip.fetch(node, R::TOPIC, None).await.map_err(|error| reader.note_failure(node, error));
+    let refusal = match &index {
+        Ok(index) => reader.accept(&gossip, node, index).await.err(),
+        Err(()) => None,
+    };
+
+    // Unless the reader now has the announced index, the caller fetches again at once. Wait, to avoid a busy loop.
+    if refusal.is_some() || index.map(|index| digest_of(&index)) != Ok(announced) {
+        let _ = timeout(RETRY_DELAY, indexes.changed()).await;
+    }
+    refusal
+}
+
+/// For each balancer, how often its index was rejected in a row, and the last reason.
 type Refusals = BTreeMap<NodeId, (u32, String)>;
 
 fn report(topic: Topic, refused: &Refusals, roster: &Roster) {

@@ -97,11 +97,14 @@ impl Ledger {
     /// Drops the list of a cluster key that is deleted, and takes that of a key that returns from the state directory.
     /// Reports lists that are full.
     async fn follow_keys(self, state: StateDirectory) {
-        let (mut credentials, mut changes) = (self.credentials.clone(), self.removals.subscribe());
+        let mut credentials = self.credentials.clone();
+        let mut changes = self.removals.subscribe();
+
         loop {
             let removals = changes.get_and_update();
-            let is_full =
-                |names: &Generations| names.len() >= Removals::NAMES_MAX || names.values().any(|n| *n == u32::MAX);
+            let is_full = |names: &Generations| {
+                names.len() >= Removals::NAMES_MAX || names.values().any(|generation| *generation == u32::MAX)
+            };
             FULL.set(removals.lists().filter(|(_, names)| is_full(names)).map(|(key, _)| {
                 let text = format!("the list of removals of cluster key {key} is full, so that key may be stolen");
                 Problem::new(key, text).with_remedy("replace the cluster key, which starts a new list")
@@ -109,9 +112,9 @@ impl Ledger {
             tokio::select! {
                 Ok(()) = changes.changed() => {}
                 Ok(()) = credentials.changed() => {
-                    let mut all = saved(&state).content().unwrap_or_default();
-                    all.merge(&self.removals.get());
-                    self.removals.send_if_new(Arc::new(of_keys(&all, &credentials.get_and_update())));
+                    let mut merged = saved(&state).content().unwrap_or_default();
+                    merged.merge(&self.removals.get());
+                    self.removals.send_if_new(Arc::new(of_keys(&merged, &credentials.get_and_update())));
                 }
                 else => return,
             }
@@ -178,9 +181,14 @@ pub fn start(inputs: &Inputs) -> (Handles, impl Future<Output = ()> + use<>) {
     let peers = peers::start(&mut tasks, &inputs.gossip, &ledger, &stores);
     tasks.spawn(wait::run(inputs, &ledger, &peers, &stores));
     let trust = Trust::new(ledger.removals.subscribe(), ledger.is_known.subscribe());
-    let (invitations, effect) = (SeenInvitations::default(), ledger.effect.clone());
+    let invitations = SeenInvitations::default();
+    let effect = ledger.effect.clone();
     let requests = command::serve(&mut tasks, inputs, ledger, peers, stores, invitations.clone());
-    (Handles { requests, trust, invitations, effect }, async { drop(tasks.join_all().await) })
+
+    let running = async {
+        tasks.join_all().await;
+    };
+    (Handles { requests, trust, invitations, effect }, running)
 }
 
 /// Tells the pools which members they may use.
@@ -202,8 +210,10 @@ impl Trust {
 
     /// Cuts the connections of `pools` to removed nodes. Returns the roster without the offers that must not be used.
     pub fn apply(&mut self, mut roster: Arc<Roster>, pools: &Pools) -> Arc<Roster> {
-        // The removals are complete before the wait ends, so this order misses none.
-        let (is_known, removals) = (self.is_known.get_and_update(), self.removals.get_and_update());
+        // Read `is_known` first. The removals are complete before it becomes true, so this order misses none.
+        let is_known = self.is_known.get_and_update();
+        let removals = self.removals.get_and_update();
+
         let last = self.last.replace(Arc::clone(&roster));
         let dropped = last.as_ref().map(|last| dropped_passes(last, &roster)).unwrap_or_default();
         pools.expel(|pass| removals.revokes(pass) || dropped.contains(&pass));
@@ -211,8 +221,9 @@ impl Trust {
             member.pass.as_ref().is_some_and(|pass| if is_known { removals.revokes(pass) } else { is_removable(pass) })
         };
         if roster.members.iter().any(is_barred) {
-            let barred = Arc::make_mut(&mut roster).members.iter_mut().filter(|member| is_barred(member));
-            barred.for_each(|member| member.offer = None);
+            for member in Arc::make_mut(&mut roster).members.iter_mut().filter(|member| is_barred(member)) {
+                member.offer = None;
+            }
         }
         roster
     }
@@ -220,9 +231,12 @@ impl Trust {
     /// Returns the names that were removed since the last call. Those that a start learns are not new.
     pub fn newly_removed(&mut self) -> BTreeSet<NodeName> {
         let removals = self.removals.get();
-        let last = std::mem::replace(&mut self.reported, self.is_known.get().then(|| Arc::clone(&removals)));
-        let last = last.filter(|last| !Arc::ptr_eq(last, &removals));
-        last.map(|last| Arc::unwrap_or_clone(last).merge(&removals)).unwrap_or_default()
+        let baseline = self.is_known.get().then(|| Arc::clone(&removals));
+
+        match std::mem::replace(&mut self.reported, baseline) {
+            Some(last) if !Arc::ptr_eq(&last, &removals) => Arc::unwrap_or_clone(last).merge(&removals),
+            _ => BTreeSet::new(),
+        }
     }
 
     /// Waits until [`Trust::apply`] may have another result.
@@ -274,8 +288,13 @@ pub async fn follow_successor(
         sleep(SUCCESSOR_INTERVAL).await;
         let saved = stores::file(&state).peek(stores::parse).content();
         let Some(saved) = saved.filter(|saved| !removals.get().covers(saved)) else { continue };
-        removals.send_modify(|own| drop(Arc::make_mut(own).merge(&saved)));
+
+        removals.send_modify(|own| {
+            Arc::make_mut(own).merge(&saved);
+        });
         pools.get().expel(|pass| saved.revokes(pass));
-        notify.iter().for_each(|notify| notify());
+        if let Some(notify) = &notify {
+            notify();
+        }
     }
 }

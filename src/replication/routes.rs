@@ -32,10 +32,11 @@ const PAGES_MAX: usize = 64;
 /// Stores charge for each write. So there is at most one in this time, after a burst.
 const WRITE_INTERVAL: Duration = Duration::from_secs(30);
 const WRITE_BURST: u32 = 30;
-/// Poll interval of [`KnownRoutes::wait_until_heard`].
-const LOOK_INTERVAL: Duration = Duration::from_millis(10);
 
-/// The origin of a text.
+/// Poll interval of [`KnownRoutes::wait_until_heard`] and [`KnownRoutes::wait_for_stores`].
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// The origin of a route list.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Source {
     Balancer(NodeId),
@@ -75,7 +76,10 @@ impl KnownRoutes {
             };
             tasks.spawn(keep(copy, store, &self.stores));
         }
-        async { drop(tasks.join_all().await) }
+
+        async {
+            tasks.join_all().await;
+        }
     }
 
     /// Shares the text of this balancer. It must include all that [`KnownRoutes::take`] has returned.
@@ -103,7 +107,9 @@ impl KnownRoutes {
     /// Returns what the other running balancers of `roster` say about the databases. Call it before [`KnownRoutes::take`].
     #[must_use]
     pub fn votes(&self, roster: &Roster) -> Votes {
-        let is_peer = |one: &&Member| one.id != roster.me && one.state.is_active() && one.role == Some(Role::Balancer);
+        let is_peer = |member: &&Member| {
+            member.id != roster.me && member.state.is_active() && member.role == Some(Role::Balancer)
+        };
         let heard = self.elections.get();
         let peers: Vec<_> = roster.members.iter().filter(is_peer).map(|peer| heard.get(&peer.id).cloned()).collect();
         let is_incomplete = peers.contains(&None) || !self.has_tried_stores();
@@ -119,7 +125,7 @@ impl KnownRoutes {
     /// Waits for [`KnownRoutes::has_tried_stores`].
     pub async fn wait_for_stores(&self) {
         while !self.has_tried_stores() {
-            sleep(LOOK_INTERVAL).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -138,15 +144,19 @@ impl KnownRoutes {
     pub async fn wait_until_heard(&self, gossip: &Gossip) {
         loop {
             let roster = gossip.roster.get();
-            let is_peer =
-                |one: &&Member| one.id != roster.me && one.state.is_active() && one.role != Some(Role::Backend);
-            let has_peers = roster.members.iter().filter(is_peer).all(|peer| self.fetched.get().contains_key(&peer.id));
+            let is_peer = |member: &&Member| {
+                member.id != roster.me && member.state.is_active() && member.role != Some(Role::Backend)
+            };
+            let has_read_peers =
+                roster.members.iter().filter(is_peer).all(|peer| self.fetched.get().contains_key(&peer.id));
+
             let is_enough =
-                |read| read == FirstRead::Done || read == FirstRead::Failed && !self.fetched.get().is_empty();
-            if has_peers && self.stores.get().iter().all(|store| is_enough(store.first_read)) {
+                |read| read == FirstRead::Done || (read == FirstRead::Failed && !self.fetched.get().is_empty());
+            if has_read_peers && self.stores.get().iter().all(|store| is_enough(store.first_read)) {
                 return;
             }
-            sleep(LOOK_INTERVAL).await;
+
+            sleep(POLL_INTERVAL).await;
         }
     }
 }
@@ -180,9 +190,15 @@ impl Reader for KnownRoutes {
             }
             String::from_utf8_lossy(&text).into_owned()
         };
-        self.elections.send_modify(|heard| drop(heard.insert(node, Elections::read(&text))));
-        self.unread.send_modify(|texts| drop(texts.insert(Source::Balancer(node), text)));
-        self.fetched.send_modify(|fetched| fetched.extend([(node, digest_of(bytes))]));
+        self.elections.send_modify(|elections| {
+            elections.insert(node, Elections::read(&text));
+        });
+        self.unread.send_modify(|texts| {
+            texts.insert(Source::Balancer(node), text);
+        });
+        self.fetched.send_modify(|fetched| {
+            fetched.insert(node, digest_of(bytes));
+        });
         Ok(())
     }
 }
@@ -246,14 +262,21 @@ impl Document for StoredCopy {
             proofs.iter().take(scrimp_gossip::KEYS_MAX).any(|proof| hmac::verify(key, routes.as_bytes(), proof).is_ok())
         };
         if self.keys().iter().any(proves) {
-            self.routes.unread.send_modify(|texts| drop(texts.insert(Source::Store(self.index), routes)));
+            self.routes.unread.send_modify(|texts| {
+                texts.insert(Source::Store(self.index), routes);
+            });
         }
         Ok(())
     }
 
     /// Writes nothing before the pools have taken the store's own text.
     fn encode(&self) -> Option<Vec<u8>> {
-        let routes = self.routes.own.get().filter(|_| !self.is_unread())?.to_string();
+        let routes = self.routes.own.get()?;
+        if self.is_unread() {
+            return None;
+        }
+
+        let routes = routes.to_string();
         let proofs =
             self.keys().iter().filter_map(|key| hmac::sign(key, routes.as_bytes()).as_ref().try_into().ok()).collect();
         serde_json::to_vec(&Object { version: 1, routes, proofs }).ok()
@@ -297,7 +320,8 @@ mod tests {
             &"lb".parse().unwrap(),
             ([10, 0, 0, 1], 7377).into(),
         );
-        let (changes, credentials) = (routes.own.subscribe(), watch::channel(Arc::new(credentials)).1);
+        let changes = routes.own.subscribe();
+        let credentials = watch::channel(Arc::new(credentials)).1;
         let copy = StoredCopy {
             routes,
             index: 0,

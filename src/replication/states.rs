@@ -40,20 +40,27 @@ impl Reader for Copies {
 
     fn outdated(&self, announced: &Indexes) -> Vec<(NodeId, DocumentDigest)> {
         let copies = self.0.get();
-        let held = |node: &NodeId| Some(copies.get(node)?.state.as_ref()?.0);
-        announced.iter().map(|(node, digest)| (*node, *digest)).filter(|(node, new)| held(node) != Some(*new)).collect()
+        let known_digest = |node: &NodeId| Some(copies.get(node)?.state.as_ref()?.0);
+        announced
+            .iter()
+            .map(|(node, digest)| (*node, *digest))
+            .filter(|(node, new)| known_digest(node) != Some(*new))
+            .collect()
     }
 
     async fn accept(&self, _: &Gossip, node: NodeId, index: &[u8]) -> Result<(), String> {
         let state = Some((digest_of(index), Arc::new(BalancerState::from_json(index)?)));
-        self.0.send_modify(|copies| drop(copies.insert(node, Fetched { state, ..Fetched::default() })));
+        self.0.send_modify(|copies| {
+            copies.insert(node, Fetched { state, ..Fetched::default() });
+        });
         Ok(())
     }
 
     fn note_failure(&self, node: NodeId, error: String) {
         self.0.send_modify(|copies| {
             let fetched = copies.entry(node).or_default();
-            (fetched.failures, fetched.error) = (fetched.failures.saturating_add(1), error);
+            fetched.failures = fetched.failures.saturating_add(1);
+            fetched.error = error;
         });
     }
 }
@@ -64,7 +71,9 @@ impl Copies {
         self.0.send_if_modified(|copies| {
             copies.retain(|node, fetched| {
                 let member = roster.members.iter().find(|member| member.id == *node);
-                if !member.is_some_and(|member| member.state.is_active() && member.reach == Reach::Answers) {
+                let is_responding =
+                    member.is_some_and(|member| member.state.is_active() && member.reach == Reach::Answers);
+                if !is_responding {
                     fetched.failures = 0;
                 }
                 member.is_some()
@@ -77,7 +86,8 @@ impl Copies {
 /// Offers the state of this balancer to the others, and keeps [`Balancers::others`] up to date. Returns when the gossip
 /// has stopped.
 pub async fn exchange_states(gossip: Arc<Gossip>, balancers: Balancers) {
-    let (copies, documents) = (Copies::default(), watch::Sender::default());
+    let copies = Copies::default();
+    let documents = watch::Sender::default();
     let offered = documents.subscribe();
     tokio::select! {
         // The first state is encoded before the exchange offers it.
@@ -94,16 +104,19 @@ async fn follow(
     copies: &Copies,
     documents: &watch::Sender<Arc<Documents>>,
 ) {
-    let (mut own, mut fetched) = (balancers.own(), copies.0.subscribe());
+    let mut own = balancers.own();
+    let mut fetched = copies.0.subscribe();
     let mut too_long = offer(&own.get_and_update(), documents);
     loop {
         let members = roster.get_and_update();
         copies.prune(&members);
-        let all = fetched.get_and_update();
-        let state = |node: NodeId| Some(Arc::clone(&all.get(&node)?.state.as_ref()?.1));
+        let results = fetched.get_and_update();
+
+        let state = |node: NodeId| Some(Arc::clone(&results.get(&node)?.state.as_ref()?.1));
         let others = members.members.iter().filter(|member| member.id != members.me);
         let others: Vec<_> = others.filter_map(|member| OtherBalancer::new(member, state(member.id))).collect();
-        let failing = others.iter().filter_map(|other| fetch_problem(other, all.get(&other.id)?));
+
+        let failing = others.iter().filter_map(|other| fetch_problem(other, results.get(&other.id)?));
         STATE_EXCHANGE.set(failing.chain(too_long.clone()));
         balancers.set_others(others);
         tokio::select! {
@@ -128,9 +141,11 @@ fn offer(state: &BalancerState, documents: &watch::Sender<Arc<Documents>>) -> Op
 }
 
 fn fetch_problem(OtherBalancer { name, address, .. }: &OtherBalancer, fetched: &Fetched) -> Option<Problem> {
-    (fetched.failures >= FAILURES_MIN).then(|| {
-        let text = format!("cannot fetch the state of balancer {name} at {address}: {}", fetched.error);
-        let remedy = format!("allow TCP port {} between the balancers", address.port());
-        Problem::new(name, text).with_remedy(remedy)
-    })
+    if fetched.failures < FAILURES_MIN {
+        return None;
+    }
+
+    let text = format!("cannot fetch the state of balancer {name} at {address}: {}", fetched.error);
+    let hint = format!("allow TCP port {} between the balancers", address.port());
+    Some(Problem::new(name, text).with_remedy(hint))
 }

@@ -270,9 +270,11 @@ impl<D: Document> Keeper<D> {
     }
 
     async fn read(&mut self) -> Result<(), Failure> {
-        let (mut stored, mut unreadable) = (Vec::new(), Vec::new());
-        let mut merge = |object: &[u8]| self.document.merge(object).map(|()| stored.push(digest_of(object)));
+        let mut stored = Vec::new();
+        let mut unreadable = Vec::new();
         let mut content = Stored::Missing;
+        let mut merge = |object: &[u8]| self.document.merge(object).map(|()| stored.push(digest_of(object)));
+
         match &self.store {
             // The node reports all its unreadable files in one place.
             Store::File(file) => content = file.load(|text| merge(text.as_bytes())),
@@ -283,12 +285,9 @@ impl<D: Document> Keeper<D> {
                 for (name, object) in objects {
                     let Err(reason) = merge(&object) else { continue };
                     let path = format!("clusters/{cluster}/{}/{name}.json in {url}", collection.directory());
-                    let problem = Problem::new(&path, format!("{path} is unreadable: {reason}"));
-                    unreadable.push(
-                        problem.with_remedy(
-                            "upgrade this machine, or follow guides/upgrade.md before you delete the object",
-                        ),
-                    );
+                    let hint = "upgrade this machine, or follow guides/upgrade.md before you delete the object";
+                    unreadable.push(Problem::new(&path, format!("{path} is unreadable: {reason}")).with_remedy(hint));
+
                     content = Stored::Unreadable(reason);
                     if name == *node {
                         self.unreadable_own = Some(object);
@@ -316,13 +315,18 @@ impl<D: Document> Keeper<D> {
     /// Publishes the result of an update that began with `version`.
     fn report(&self, version: D::Version, result: Result<(), Failure>) {
         let problem = result.err().map(|error| self.store.problem(D::NAME, &error));
-        problem.iter().for_each(|problem| debug!("{problem}"));
+        if let Some(problem) = &problem {
+            debug!("{problem}");
+        }
+
         self.states.send_modify(|states| {
             let state = &mut states[self.index];
             if state.first_read == FirstRead::Pending {
                 state.first_read = FirstRead::Failed;
             }
-            state.problem = problem.filter(|_| version != D::Version::default());
+
+            // Failing to store an empty document loses nothing, so it is not a problem.
+            state.problem = if version == D::Version::default() { None } else { problem };
             state.tried = Some(version);
         });
         D::NOT_STORED.set(self.states.get().into_iter().filter_map(|state| state.problem));
@@ -435,8 +439,8 @@ mod tests {
         assert_eq!((empty.first_read, empty.problem), (FirstRead::Failed, None));
         assert!(task.add(b'a').await.problem.unwrap().to_string().contains("cannot keep the letters in file://"));
         task.write("other", "");
-        let mended = task.add(b'b').await;
-        assert_eq!((mended.first_read, mended.problem), (FirstRead::Done, None));
+        let repaired = task.add(b'b').await;
+        assert_eq!((repaired.first_read, repaired.problem), (FirstRead::Done, None));
     }
 
     #[tokio::test]

@@ -60,7 +60,9 @@ impl SeenInvitations {
         while roster.changed().await.is_ok() {
             let roster = roster.get_and_update();
             let invitations = roster.members.iter().filter_map(|member| invitation_of(member.pass.as_deref()?));
-            invitations.for_each(|invitation| self.add(&invitation.name));
+            for invitation in invitations {
+                self.add(&invitation.name);
+            }
         }
     }
 }
@@ -75,7 +77,8 @@ pub(super) fn serve(
     invitations: SeenInvitations,
 ) -> mpsc::Sender<RemovalRequest> {
     let (requests, mut received) = mpsc::channel(REQUESTS_MAX);
-    let (roster, balancers) = (inputs.gossip.roster.clone(), inputs.balancers.clone());
+    let roster = inputs.gossip.roster.clone();
+    let balancers = inputs.balancers.clone();
     tasks.spawn(invitations.clone().follow(roster.clone()));
     let remover = Arc::new(Remover { ledger, peers, stores, roster, balancers, invitations });
     tasks.spawn(async move {
@@ -113,7 +116,9 @@ impl Remover {
                 Err(format!("{text}: use `scrimp remove`"))
             };
         }
-        let (keys, roster) = (self.ledger.credentials.get().key_ids(), self.roster.get());
+
+        let keys = self.ledger.credentials.get().key_ids();
+        let roster = self.roster.get();
         let mut removals = Removals::clone(&self.ledger.removals.get());
         // The generation of a machine that is off is not known. No pass has one as high as the Unix time.
         let generation = std::time::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs() as u32;
@@ -121,22 +126,22 @@ impl Remover {
             for key in &keys {
                 removals.merge(&Removals::of(*key, [(name.clone(), generation)]));
             }
-            removals.merge(&plan(name, true, &roster, &keys, &removals)?.0);
+            let (removal, _) = plan(name, true, &roster, &keys, &removals)?;
+            removals.merge(&removal);
         }
         self.ledger.merge(&removals);
         self.ledger.is_known.send_replace(true);
         let is_admitted = |pass: &&Pass| is_removable(pass) && !removals.revokes(pass);
         let passes = roster.members.iter().filter_map(|member| member.pass.as_deref()).filter(is_admitted);
         let names = list(passes.map(|pass| &pass.node.name).collect::<BTreeSet<_>>());
-        let mut text = Answer {
+        let mut reply = Reply {
             lines: vec![format!("admitted these backends, and those that join later: {names}")],
             errors: Vec::new(),
         };
-        let mut stores = self.stores.subscribe();
-        let _ =
-            timeout(CONFIRM_TIMEOUT, stores.wait_for(|all| all.iter().all(|store| store.has_tried(&removals)))).await;
-        text.add_stores(&self.stores.get(), &removals);
-        if text.errors.is_empty() { Ok(text.lines.join("\n")) } else { text.finish() }
+
+        let _ = timeout(CONFIRM_TIMEOUT, self.wait_for_stores(&removals)).await;
+        reply.add_stores(&self.stores.get(), &removals);
+        if reply.errors.is_empty() { Ok(reply.lines.join("\n")) } else { reply.finish() }
     }
 
     async fn remove(&self, name: &NodeName, is_forced: bool) -> Result<String, String> {
@@ -144,19 +149,27 @@ impl Remover {
             "nothing was removed, because this balancer has not loaded the list of removals. See `scrimp status`";
         timeout(CONFIRM_TIMEOUT, self.ledger.wait_until_known()).await.map_err(|_| unknown)?;
         let is_forced = is_forced || self.invitations.0.get().contains(name);
-        let (keys, known) = (self.ledger.credentials.get().key_ids(), self.ledger.removals.get());
-        let (removal, mut text) = plan(name, is_forced, &self.roster.get(), &keys, &known)?;
+        let keys = self.ledger.credentials.get().key_ids();
+        let known = self.ledger.removals.get();
+        let (removal, mut reply) = plan(name, is_forced, &self.roster.get(), &keys, &known)?;
         self.ledger.merge(&removal);
-        let mut stores = self.stores.subscribe();
-        let stored = async { drop(stores.wait_for(|all| all.iter().all(|store| store.has_tried(&removal))).await) };
-        let _ = timeout(CONFIRM_TIMEOUT, async { tokio::join!(stored, self.wait_for_balancers(&removal)) }).await;
-        text.add_stores(&self.stores.get(), &removal);
+
+        // After a timeout, the reply lists the stores and balancers that have not confirmed.
+        let confirmed = async { tokio::join!(self.wait_for_stores(&removal), self.wait_for_balancers(&removal)) };
+        let _ = timeout(CONFIRM_TIMEOUT, confirmed).await;
+
+        reply.add_stores(&self.stores.get(), &removal);
         let others = self.balancers.others().get();
-        text.add_balancers(
-            &others,
-            self.unconfirmed(&removal).into_iter().chain(absent(&others, &self.roster.get())).collect(),
-        );
-        text.finish()
+        let mut unconfirmed = self.unconfirmed(&removal);
+        unconfirmed.extend(absent(&others, &self.roster.get()));
+        reply.add_balancers(&others, unconfirmed);
+        reply.finish()
+    }
+
+    /// Waits until the write of `removals` to each store has succeeded or failed.
+    async fn wait_for_stores(&self, removals: &Removals) {
+        let mut stores = self.stores.subscribe();
+        let _ = stores.wait_for(|stores| stores.iter().all(|store| store.has_tried(removals))).await;
     }
 
     async fn wait_for_balancers(&self, removal: &Removals) {
@@ -167,19 +180,22 @@ impl Remover {
 
     /// Returns the running balancers that may still use the backend, with this one, and the reasons.
     fn unconfirmed(&self, removal: &Removals) -> Vec<(String, String)> {
-        let (lists, others) = (self.peers.get(), self.balancers.others().get());
+        let lists = self.peers.get();
+        let others = self.balancers.others().get();
         let keys = self.ledger.credentials.get().key_ids();
-        let has_it = |list: &&PeerList| list.removals.covers(&removal.only(|key| list.keys.contains(&key)));
-        let reason = |other: &OtherBalancer| match lists.get(&other.id).filter(has_it) {
+
+        let has_removal = |list: &&PeerList| list.removals.covers(&removal.only(|key| list.keys.contains(&key)));
+        let reason = |other: &OtherBalancer| match lists.get(&other.id).filter(has_removal) {
             Some(list) if list.keys.iter().any(|key| !keys.contains(key)) => {
                 Some("it has a cluster key that this balancer lacks. Run this command there".to_owned())
             }
             Some(list) => list.obstacle.as_ref().map(ToString::to_string),
             None => Some("it has not confirmed the removal. Allow TCP port 7377 between the balancers".to_owned()),
         };
-        let present = others.iter().filter(|other| other.is_present());
+
+        let running = others.iter().filter(|other| other.is_present());
         let own = self.ledger.effect.obstacle(removal).map(|reason| ("this balancer".to_owned(), reason.to_string()));
-        own.into_iter().chain(present.filter_map(|other| Some((other.name.to_string(), reason(other)?)))).collect()
+        own.into_iter().chain(running.filter_map(|other| Some((other.name.to_string(), reason(other)?)))).collect()
     }
 }
 
@@ -208,7 +224,7 @@ fn plan(
     roster: &Roster,
     keys: &[KeyId],
     known: &Removals,
-) -> Result<(Removals, Answer), String> {
+) -> Result<(Removals, Reply), String> {
     let passes = roster.members.iter().filter_map(|member| member.pass.as_deref());
     let revoked: Vec<&Pass> = passes.filter(|pass| names_of(pass).any(|issued| issued.name == *name)).collect();
     let has_key = |member: &&Member| {
@@ -219,30 +235,38 @@ fn plan(
     let keeps_key = holders.any(|holder| revoked.is_empty() || holder.state.is_active());
     let refusal = keeps_key.then(|| format!("{name} has the cluster key, so it cannot be removed. {REPLACE_THE_KEY}"));
     if revoked.is_empty() {
-        refusal.clone().map_or(Ok(()), Err)?;
+        if let Some(refusal) = refusal {
+            return Err(refusal);
+        }
         if !is_forced && !known.has(name) {
             return Err(format!(
                 "this balancer has not seen {name} in the last hour. Check the name with `scrimp members`, or add --force"
             ));
         }
     }
-    let (mut removal, mut errors) = (Removals::default(), Vec::from_iter(refusal));
+
+    let mut removal = Removals::default();
+    let mut errors = Vec::from_iter(refusal);
     for key in keys {
         // A pass can be newer than this balancer's list, if that was lost.
         let issued =
-            revoked.iter().flat_map(|pass| names_of(pass)).filter(|issued| (&issued.name, issued.key) == (name, *key));
+            revoked.iter().flat_map(|pass| names_of(pass)).filter(|issued| issued.name == *name && issued.key == *key);
         let last = issued.map(|issued| issued.generation).fold(known.issue(*key, name).generation, u32::max);
-        match last.checked_add(1).filter(|_| known.has_room(*key, name)) {
-            Some(generation) => drop(removal.merge(&Removals::of(*key, [(name.clone(), generation)]))),
-            None => errors.push(format!(
-                "The list of removals of cluster key {key} is full, so {name} stays valid under that key. {REPLACE_THE_KEY}"
-            )),
+
+        if let Some(generation) = last.checked_add(1)
+            && known.has_room(*key, name)
+        {
+            removal.merge(&Removals::of(*key, [(name.clone(), generation)]));
+        } else {
+            errors.push(format!(
+"The list of removals of cluster key {key} is full, so {name} stays valid under that key. {REPLACE_THE_KEY}"
+));
         }
     }
     if removal.is_empty() {
         return Err(errors.join("\n"));
     }
-    Ok((removal, Answer { lines: describe(name, &revoked), errors }))
+    Ok((removal, Reply { lines: describe(name, &revoked), errors }))
 }
 
 /// Returns the names whose removal revokes a pass.
@@ -281,13 +305,14 @@ fn list<'a>(names: impl IntoIterator<Item = &'a NodeName>) -> String {
 
 /// The text for the user.
 #[derive(Debug)]
-struct Answer {
+struct Reply {
     lines: Vec<String>,
     /// The reasons why the removal is incomplete.
     errors: Vec<String>,
 }
 
-impl Answer {
+impl Reply {
+    /// Adds a warning for each store that may lack the removal, and an error if all of them may.
     fn add_stores(&mut self, stores: &[StoreState<Arc<Removals>>], removal: &Removals) {
         let failure = |store: &StoreState<Arc<Removals>>| match store.has_tried(removal) {
             true => store.problem.as_ref().map(|problem| format!("Warning: {problem}.")),
@@ -300,11 +325,13 @@ impl Answer {
         self.lines.extend(failures);
     }
 
-    /// Adds the state of the other balancers. `users` are those that may still use the backend, with the reasons.
-    fn add_balancers(&mut self, others: &[OtherBalancer], users: Vec<(String, String)>) {
+    /// Adds the state of the other balancers. `unconfirmed` has the name and reason of each that may still use the
+    /// backend.
+    fn add_balancers(&mut self, others: &[OtherBalancer], unconfirmed: Vec<(String, String)>) {
         let running: BTreeSet<_> = others.iter().filter(|other| other.is_present()).map(|other| &other.name).collect();
         let down: BTreeSet<_> = others.iter().map(|other| &other.name).filter(|name| !running.contains(name)).collect();
-        if users.is_empty() && !running.is_empty() {
+
+        if unconfirmed.is_empty() && !running.is_empty() {
             self.lines.push(format!("The other balancers have confirmed it: {}.", list(running)));
         }
         if !down.is_empty() {
@@ -315,7 +342,7 @@ impl Answer {
             ));
         }
         let errors =
-            users.into_iter().map(|(name, reason)| format!("It may still get requests from {name}: {reason}."));
+            unconfirmed.into_iter().map(|(name, reason)| format!("It may still get requests from {name}: {reason}."));
         self.errors.extend(errors);
     }
 

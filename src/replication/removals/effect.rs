@@ -34,18 +34,19 @@ impl Effect {
         let Some(Senders { pools, generate }) = self.0.get() else {
             return Some("it is starting".to_owned().into());
         };
-        let has_removed = |passes: &[Arc<Pass>]| passes.iter().any(|pass| removals.revokes(pass));
-        if pools
+
+        let is_pooled = pools
             .get()
             .endpoints
             .values()
             .filter_map(|endpoint| endpoint.load.pass())
-            .any(|pass| removals.revokes(&pass))
-        {
+            .any(|pass| removals.revokes(&pass));
+        if is_pooled {
             return Some("it has not applied the removal yet".to_owned().into());
         }
         let (report, count_old_workers) = generate.as_ref()?;
         let report = report.get();
+        let has_removed = |passes: &[Arc<Pass>]| passes.iter().any(|pass| removals.revokes(pass));
         let reason = if report.direct.in_file.as_deref().is_none_or(has_removed) {
             let cause = report.error.clone().unwrap_or_else(|| "the new file is not in use yet".into());
             format!("its generated file may still name the backend: {cause}")

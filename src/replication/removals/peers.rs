@@ -72,10 +72,12 @@ pub(super) fn start(tasks: &mut JoinSet<()>, gossip: &Arc<Gossip>, ledger: &Ledg
 /// Offers each new list after it is written to the disk. The other balancers take a list without an obstacle as the
 /// confirmation of its removals.
 async fn offer(ledger: Ledger, stores: Stores, documents: watch::Sender<Arc<Documents>>) {
-    let (mut changes, mut known) = (ledger.removals.subscribe(), ledger.is_known.subscribe());
+    let mut changes = ledger.removals.subscribe();
+    let mut known = ledger.is_known.subscribe();
     let mut credentials = ledger.credentials.clone();
     loop {
-        let (is_known, removals) = (known.get_and_update(), changes.get_and_update());
+        let is_known = known.get_and_update();
+        let removals = changes.get_and_update();
         if is_known {
             let _ = stores.subscribe().wait_for(|stores| stores[0].has_tried(&removals)).await;
         }
@@ -83,7 +85,8 @@ async fn offer(ledger: Ledger, stores: Stores, documents: watch::Sender<Arc<Docu
         for checks in 0.. {
             let obstacle = ledger.effect.obstacle(&removals);
             let due = obstacle.is_some().then(|| Instant::now() + RECHECK.delay(checks));
-            if last.replace(obstacle.clone()).is_none_or(|last| last != obstacle) {
+            let has_changed = last.replace(obstacle.clone()).is_none_or(|last| last != obstacle);
+            if has_changed {
                 documents.send_replace(Arc::new(encode(&ledger, &removals, is_known, obstacle)));
             }
             tokio::select! {
@@ -97,10 +100,12 @@ async fn offer(ledger: Ledger, stores: Stores, documents: watch::Sender<Arc<Docu
 }
 
 fn encode(ledger: &Ledger, removals: &Removals, is_known: bool, obstacle: Option<Remark>) -> Documents {
-    let (mut documents, pages) = (Documents::default(), pages(ledger, removals));
+    let pages = pages(ledger, removals);
     let keys = ledger.credentials.get().key_ids();
     let index =
         Index { is_known, has_lost_copy: ledger.has_lost_copy, obstacle, keys, pages: pages.keys().copied().collect() };
+
+    let mut documents = Documents::default();
     documents.all.extend(pages.into_iter().map(|(digest, page)| (digest, page.into())));
     documents.set_index(serde_json::to_vec(&index).unwrap_or_default());
     documents
@@ -133,18 +138,27 @@ impl Reader for Inbox {
             lists.retain(|node, _| announced.contains_key(node));
             false
         });
-        let (lists, keys) = (self.lists.get(), self.ledger.credentials.get().key_ids());
-        let held = |node: &NodeId| lists.get(node).filter(|list| list.read_with == keys).map(|list| list.digest);
-        announced.iter().map(|(node, digest)| (*node, *digest)).filter(|(node, new)| held(node) != Some(*new)).collect()
+
+        let lists = self.lists.get();
+        let keys = self.ledger.credentials.get().key_ids();
+        let known_digest =
+            |node: &NodeId| lists.get(node).filter(|list| list.read_with == keys).map(|list| list.digest);
+        announced
+            .iter()
+            .map(|(node, digest)| (*node, *digest))
+            .filter(|(node, new)| known_digest(node) != Some(*new))
+            .collect()
     }
 
     async fn accept(&self, gossip: &Gossip, node: NodeId, bytes: &[u8]) -> Result<(), String> {
         let index: Index = serde_json::from_slice(bytes).map_err(|error| format!("the index is malformed: {error}"))?;
-        let (own, read_with) =
-            (pages(&self.ledger, &self.ledger.removals.get()), self.ledger.credentials.get().key_ids());
+        let own_pages = pages(&self.ledger, &self.ledger.removals.get());
+        let read_with = self.ledger.credentials.get().key_ids();
+
+        let pages_max = KEYS_MAX * Removals::NAMES_MAX.div_ceil(PAGE_NAMES);
         let mut removals = Removals::default();
-        for digest in index.pages.into_iter().take(KEYS_MAX * Removals::NAMES_MAX.div_ceil(PAGE_NAMES)) {
-            let page = match own.get(&digest) {
+        for digest in index.pages.into_iter().take(pages_max) {
+            let page = match own_pages.get(&digest) {
                 Some(page) => page.clone(),
                 None => gossip.fetch(node, Self::TOPIC, Some(digest)).await?,
             };
@@ -162,7 +176,9 @@ impl Reader for Inbox {
             removals: Arc::new(removals),
             obstacle,
         };
-        self.lists.send_modify(|lists| drop(lists.insert(node, list)));
+        self.lists.send_modify(|lists| {
+            lists.insert(node, list);
+        });
         Ok(())
     }
 }
@@ -176,12 +192,15 @@ mod tests {
     use super::*;
 
     #[test]
-    #[ignore = "slow: 5 s of processor time"]
+    #[ignore = "slow: 5 s of CPU time"]
     fn longest_lists_fit_into_documents() {
         let keys: Vec<ClusterKey> = (1..).take(KEYS_MAX).map(|byte| ClusterKey([byte; 32])).collect();
         let names = (0..Removals::NAMES_MAX).map(|number| (format!("{number:064}").parse().unwrap(), u32::MAX));
         let mut removals = Removals::default();
-        keys.iter().for_each(|key| drop(removals.merge(&Removals::of(key.id(), names.clone()))));
+        for key in &keys {
+            removals.merge(&Removals::of(key.id(), names.clone()));
+        }
+
         let credentials = Credentials::self_issued(&keys, &"lb".parse().unwrap(), ([10, 0, 0, 1], 7377).into());
         let ledger = Ledger {
             removals: watch::Sender::default(),

@@ -56,7 +56,8 @@ pub(super) fn start(tasks: &mut JoinSet<()>, locations: &Locations, ledger: &Led
     };
     let local = document(Form::Local { former: Removals::default() });
     let keep_file = keep(local, Store::File(file(&locations.state)), &stores);
-    let (has_copy, waiting) = (saved(&locations.state).content().is_some(), ledger.clone());
+    let has_copy = saved(&locations.state).content().is_some();
+    let waiting = ledger.clone();
     tasks.spawn(async move {
         // A file ends the wait at the next start. So none is created before this wait has ended.
         if !has_copy {
@@ -102,9 +103,10 @@ impl Document for List {
         match &mut self.form {
             Form::Proven => self.ledger.merge(&self.ledger.decode(object)?),
             Form::Local { former } => {
-                let all = StoredRemovals::from_json(object)?.unproven();
-                *former =
-                    all.only(|key| all.lists().any(|(other, names)| other == key && names.len() <= FORMER_NAMES_MAX));
+                let saved = StoredRemovals::from_json(object)?.unproven();
+                let is_short =
+                    |key| saved.lists().any(|(other, names)| other == key && names.len() <= FORMER_NAMES_MAX);
+                *former = saved.only(is_short);
             }
         }
         Ok(())
@@ -116,9 +118,9 @@ impl Document for List {
             Form::Proven => (!removals.is_empty()).then(|| self.ledger.encode(&removals)),
             // An empty list is written too: the file tells the next start that it has a copy.
             Form::Local { former } => {
-                let mut all = former.clone();
-                all.merge(&removals);
-                Some(StoredRemovals::new(&all, &self.ledger.cluster, &[]).to_json().into_bytes())
+                let mut merged = former.clone();
+                merged.merge(&removals);
+                Some(StoredRemovals::new(&merged, &self.ledger.cluster, &[]).to_json().into_bytes())
             }
         }
     }

@@ -13,6 +13,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use scrimp_model::member::{Member, NodeId, Role, Roster};
+use scrimp_model::pass::Removals;
+use scrimp_report::balancers::Balancers;
 use scrimp_report::problem::{Alerting, Kind, Problem};
 use scrimp_report::{SeedReport, StoreReport};
 use scrimp_seed::{KnownMembers, SeedUrl};
@@ -20,6 +22,7 @@ use scrimp_sys::address::local_addresses;
 use scrimp_sys::state_file::Stored;
 use scrimp_sys::time::sleep_until;
 use scrimp_sys::watch::Watched as _;
+use tokio::sync::watch;
 use tracing::debug;
 
 use self::facts::{Facts, Hint, OwnCopy, PEER_WAIT, Peers, combine};
@@ -43,78 +46,150 @@ pub(super) fn run(
     peers: &PeerLists,
     stores: &Stores,
 ) -> impl Future<Output = ()> + use<> {
-    let (mut roster, mut seeds) = (inputs.gossip.roster.clone(), inputs.seeds.clone());
-    let (mut peers, mut states) = (peers.subscribe(), stores.subscribe());
-    let (is_known, balancers, began) = (ledger.is_known.clone(), inputs.balancers.clone(), Instant::now());
     let is_fixed = |url: &&String| matches!(url.parse(), Ok(SeedUrl::Fixed(..)));
-    let fixed: Vec<String> = inputs.locations.seeds.iter().filter(is_fixed).cloned().collect();
-    let knew_peer = KnownMembers::new(&inputs.locations.state).read().iter().any(|known| known.role == Role::Balancer);
-    let own = saved(&inputs.locations.state);
-    let (mut has_unreadable, removals) = (matches!(own, Stored::Unreadable(_)), ledger.removals.subscribe());
-    async move {
-        // The new process of an upgrade has missed nothing.
-        let may_have_missed = knew_peer && !is_known.get();
-        let mut admitted = is_known.subscribe();
-        while !is_known.get() {
-            let (members, lists, all) = (roster.get_and_update(), peers.get_and_update(), states.get_and_update());
-            let (stores, other_seeds) = (&all[1..], other_seeds(&fixed, &seeds.get_and_update(), &members));
-            // Deleting an unreadable object must not admit anyone.
-            has_unreadable |= stores.iter().any(|store| matches!(store.content, Stored::Unreadable(_)));
-            let copy = match own {
+    let state = &inputs.locations.state;
+
+    let wait = Wait {
+        roster: inputs.gossip.roster.clone(),
+        seeds: inputs.seeds.clone(),
+        peers: peers.subscribe(),
+        stores: stores.subscribe(),
+        is_known: ledger.is_known.clone(),
+        balancers: inputs.balancers.clone(),
+        began: Instant::now(),
+        fixed_seeds: inputs.locations.seeds.iter().filter(is_fixed).cloned().collect(),
+        knew_peer: KnownMembers::new(state).read().iter().any(|known| known.role == Role::Balancer),
+        saved: saved(state),
+        removals: ledger.removals.subscribe(),
+    };
+    wait.run()
+}
+
+/// The inputs of the wait for the removals.
+struct Wait {
+    roster: watch::Receiver<Arc<Roster>>,
+    seeds: watch::Receiver<Arc<SeedReport>>,
+    peers: watch::Receiver<BTreeMap<NodeId, PeerList>>,
+    /// The states of all stores: first the state directory, then the seed stores.
+    stores: watch::Receiver<Vec<StoreState<Arc<Removals>>>>,
+    /// Whether the removals are loaded. This task sets it, and so does `scrimp admit`.
+    is_known: watch::Sender<bool>,
+    balancers: Balancers,
+    began: Instant,
+    /// The entries of `cluster.seeds` that are the address of a node, not a seed store.
+    fixed_seeds: Vec<String>,
+    /// Whether the last run of this node knew another balancer.
+    knew_peer: bool,
+    /// The list of removals in the state directory, as it was at the start.
+    saved: Stored<Removals>,
+    removals: watch::Receiver<Arc<Removals>>,
+}
+
+impl Wait {
+    async fn run(mut self) {
+        // The new process of an upgrade starts with `is_known` set: it has inherited the removals, and so missed none.
+        let may_have_missed = self.knew_peer && !self.is_known.get();
+
+        self.wait_for_removals().await;
+        UNKNOWN.clear();
+        self.is_known.send_replace(true);
+        self.balancers.publish(|state| state.knows_removals = true);
+
+        if may_have_missed {
+            self.report_while_outdated().await;
+        }
+        OUTDATED.clear();
+    }
+
+    /// Waits until invited backends may be used. Reports [`UNKNOWN`] if that takes longer than [`PEER_WAIT`].
+    async fn wait_for_removals(&mut self) {
+        let mut admitted = self.is_known.subscribe();
+        let mut has_unreadable = matches!(self.saved, Stored::Unreadable(_));
+
+        while !self.is_known.get() {
+            let members = self.roster.get_and_update();
+            let lists = self.peers.get_and_update();
+            let stores = self.stores.get_and_update();
+            let seed_stores = &stores[1..];
+            let other_seeds = other_seeds(&self.fixed_seeds, &self.seeds.get_and_update(), &members);
+
+            // Never reset this flag: deleting an unreadable object must not admit the backends that it may have listed.
+            has_unreadable |= seed_stores.iter().any(|store| matches!(store.content, Stored::Unreadable(_)));
+
+            let copy = match self.saved {
                 Stored::Read(_) => OwnCopy::Saved,
                 _ if has_unreadable => OwnCopy::Lost,
                 _ => OwnCopy::Missing,
             };
-            // A store without removals does not make up for a copy that is unreadable.
-            let is_copy = |store: &StoreState<_>| store.content == Stored::Read(()) && !removals.get().is_empty();
-            let read = |store: &StoreState<_>| match store.first_read {
-                FirstRead::Done if has_unreadable && !is_copy(store) => FirstRead::Failed,
-                read => read,
-            };
-            let reads: Vec<FirstRead> = stores.iter().map(read).collect();
-            let hint = match (other_seeds.as_slice(), knew_peer) {
+            let hint = match (other_seeds.as_slice(), self.knew_peer) {
                 ([_, ..], _) => Hint::FixedSeed,
                 ([], true) => Hint::LastRun,
                 ([], false) => Hint::Nothing,
             };
-            let facts = Facts { copy, stores: combine(&reads), peers: state_of_peers(&members, &lists), hint };
-            let (now, end) = (Instant::now(), facts.limit().map(|limit| began + limit));
-            if end.is_some_and(|end| end <= now) {
+            let facts = Facts {
+                copy,
+                stores: self.state_of_stores(seed_stores, has_unreadable),
+                peers: state_of_peers(&members, &lists),
+                hint,
+            };
+
+            let now = Instant::now();
+            let deadline = facts.limit().map(|limit| self.began + limit);
+            if deadline.is_some_and(|deadline| deadline <= now) {
                 debug!("the removals are known: {facts:?}");
                 break;
             }
-            let shown_at = Some(began + PEER_WAIT).filter(|at| now < *at);
-            let sources = stores.iter().map(|store| store.name.clone()).chain(other_seeds).collect();
-            UNKNOWN.set(problem(&members, copy, sources).filter(|_| shown_at.is_none()));
+
+            let report_at = self.began + PEER_WAIT;
+            let is_early = now < report_at;
+            let sources = seed_stores.iter().map(|store| store.name.clone()).chain(other_seeds).collect();
+            UNKNOWN.set(if is_early { None } else { problem(&members, copy, sources) });
+
+            let wake_at = if is_early { Some(report_at) } else { deadline };
             tokio::select! {
-                Ok(()) = roster.changed() => {}
-                Ok(()) = seeds.changed() => {}
-                Ok(()) = peers.changed() => {}
-                Ok(()) = states.changed() => {}
+                Ok(()) = self.roster.changed() => {}
+                Ok(()) = self.seeds.changed() => {}
+                Ok(()) = self.peers.changed() => {}
+                Ok(()) = self.stores.changed() => {}
                 Ok(()) = admitted.changed() => {}
-                () = sleep_until(shown_at.or(end)) => {}
+                () = sleep_until(wake_at) => {}
             }
         }
-        UNKNOWN.clear();
-        is_known.send_replace(true);
-        balancers.publish(|state| state.knows_removals = true);
-        let end = may_have_missed.then(|| began + OUTDATED_MAX);
-        while end.is_some_and(|end| Instant::now() < end) {
-            let has_read_store = states.get_and_update()[1..]
+    }
+
+    /// Summarizes the first reads of the seed stores. If any list of removals was unreadable, a store without removals
+    /// counts as failed, because it cannot replace that list.
+    fn state_of_stores(&self, seed_stores: &[StoreState<Arc<Removals>>], has_unreadable: bool) -> Option<FirstRead> {
+        let has_removals = |store: &StoreState<_>| store.content == Stored::Read(()) && !self.removals.get().is_empty();
+        let read = |store: &StoreState<_>| match store.first_read {
+            FirstRead::Done if has_unreadable && !has_removals(store) => FirstRead::Failed,
+            read => read,
+        };
+
+        let reads: Vec<FirstRead> = seed_stores.iter().map(read).collect();
+        combine(&reads)
+    }
+
+    /// Reports [`OUTDATED`] until a seed store or another balancer was read, or [`OUTDATED_MAX`] has passed since the
+    /// start.
+    async fn report_while_outdated(&mut self) {
+        let deadline = self.began + OUTDATED_MAX;
+        while Instant::now() < deadline {
+            let has_read_store = self.stores.get_and_update()[1..]
                 .iter()
                 .any(|store| store.first_read == FirstRead::Done && !matches!(store.content, Stored::Unreadable(_)));
-            if has_read_store || !peers.get_and_update().is_empty() {
+            if has_read_store || !self.peers.get_and_update().is_empty() {
                 break;
             }
-            OUTDATED.set(outdated(&roster.get_and_update()));
+
+            OUTDATED.set(outdated(&self.roster.get_and_update()));
             tokio::select! {
-                Ok(()) = roster.changed() => {}
-                Ok(()) = peers.changed() => {}
-                Ok(()) = states.changed() => {}
-                () = sleep_until(end) => {}
+                Ok(()) = self.roster.changed() => {}
+                Ok(()) = self.peers.changed() => {}
+                Ok(()) = self.stores.changed() => {}
+                () = sleep_until(Some(deadline)) => {}
             }
         }
-        OUTDATED.clear();
     }
 }
 
@@ -122,14 +197,11 @@ pub(super) fn run(
 fn state_of_peers(roster: &Roster, lists: &BTreeMap<NodeId, PeerList>) -> Peers {
     let is_peer =
         |member: &&Member| member.id != roster.me && member.role == Some(Role::Balancer) && member.state.is_active();
+    let is_unread = |peer: &Member| lists.get(&peer.id).is_none_or(|list| list.has_lost_copy);
+
     if lists.values().any(|list| list.is_known) {
         Peers::Loaded
-    } else if roster
-        .members
-        .iter()
-        .filter(is_peer)
-        .any(|peer| lists.get(&peer.id).is_none_or(|list| list.has_lost_copy))
-    {
+    } else if roster.members.iter().filter(is_peer).any(is_unread) {
         Peers::Unread
     } else if lists.is_empty() {
         Peers::Absent
@@ -140,11 +212,14 @@ fn state_of_peers(roster: &Roster, lists: &BTreeMap<NodeId, PeerList>) -> Peers 
 
 /// Returns the fixed seeds that are not known to be this node.
 fn other_seeds(fixed: &[String], report: &SeedReport, roster: &Arc<Roster>) -> Vec<String> {
-    let (me, local) = (roster.this_node().map(|me| me.address), local_addresses().unwrap_or_default());
+    let me = roster.this_node().map(|me| me.address);
+    let local = local_addresses().unwrap_or_default();
     let is_own = |address: &SocketAddr| {
+        let Some(me) = me else { return false };
         let is_local = address.ip().is_loopback() || local.iter().any(|own| own.ip == address.ip());
-        // Nodes on one machine can differ in their loopback address alone.
-        me.is_some_and(|me| me == *address || is_local && !me.ip().is_loopback() && me.port() == address.port())
+        // If this node has a loopback address, only an exact match counts: several nodes on one machine can share a
+        // port and differ only in their loopback address.
+        me == *address || (is_local && !me.ip().is_loopback() && me.port() == address.port())
     };
     let is_me = |store: &StoreReport| !store.addresses.is_empty() && store.addresses.iter().all(is_own);
     fixed.iter().filter(|url| !report.stores.iter().any(|store| store.url == **url && is_me(store))).cloned().collect()
@@ -152,7 +227,10 @@ fn other_seeds(fixed: &[String], report: &SeedReport, roster: &Arc<Roster>) -> V
 
 /// Returns the problem if the wait keeps a backend out of use. `sources` are the seeds that could end it.
 fn problem(roster: &Roster, copy: OwnCopy, sources: Vec<String>) -> Option<Problem> {
-    roster.members.iter().find(|member| member.pass.as_deref().is_some_and(is_removable))?;
+    if !has_invited_backend(roster) {
+        return None;
+    }
+
     let sources = ["another balancer".to_owned()].into_iter().chain(sources).collect::<Vec<_>>().join(" or ");
     let admit = "run `scrimp admit`, with `--except NAME` for each name that you have removed";
     let (text, remedy) = match copy {
@@ -169,8 +247,15 @@ fn problem(roster: &Roster, copy: OwnCopy, sources: Vec<String>) -> Option<Probl
 
 /// Returns the problem of a balancer that has only its own copy, if a backend could have been removed.
 fn outdated(roster: &Roster) -> Option<Problem> {
-    roster.members.iter().find(|member| member.pass.as_deref().is_some_and(is_removable))?;
+    if !has_invited_backend(roster) {
+        return None;
+    }
+
     let text = "this balancer may use a backend that was removed while it was down";
     let remedy = "make another balancer or a seed store reachable, or repeat here each `scrimp remove` of that time";
     Some(Problem::new("this balancer", text).with_remedy(remedy))
+}
+
+fn has_invited_backend(roster: &Roster) -> bool {
+    roster.members.iter().any(|member| member.pass.as_deref().is_some_and(is_removable))
 }
