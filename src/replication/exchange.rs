@@ -20,24 +20,26 @@ use tokio::time::timeout;
 /// Delay before the retry of a fetch that did not return the announced index. A new announcement cuts it short.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// An index that is refused so often in a row is unreadable. A single failure may be a document that has just changed.
+/// Number of rejections in a row after which a balancer's index is reported as unreadable. A single one may only mean
+/// that a document has just changed.
 const REFUSALS_MIN: u32 = 3;
 
 /// Receives the indexes that other balancers publish about one topic.
 pub trait Reader: Clone + Send + Sync + 'static {
-    /// The topic.
+    /// The topic whose indexes this reader receives.
     const TOPIC: Topic;
 
     /// Returns the balancers in `announced` whose index this reader does not have, each with the announced digest.
     fn outdated(&self, announced: &Indexes) -> Vec<(NodeId, DocumentDigest)>;
 
-    /// Takes the newest index of a balancer, and fetches the documents that it needs from there.
+    /// Processes the newest index of the balancer `node`, and fetches the documents that this reader needs from that
+    /// balancer.
     ///
     /// # Errors
     /// If the index is malformed, or a document cannot be fetched.
     fn accept(&self, gossip: &Gossip, node: NodeId, index: &[u8]) -> impl Future<Output = Result<(), String>> + Send;
 
-    /// Notes that an index could not be fetched. The exchange tries again.
+    /// Called when an index could not be fetched. The exchange retries by itself.
     fn note_failure(&self, node: NodeId, error: String) {
         tracing::debug!("cannot fetch the {:?} of {node}: {error}", Self::TOPIC);
     }
@@ -48,9 +50,11 @@ pub trait Reader: Clone + Send + Sync + 'static {
 pub async fn exchange<R: Reader>(gossip: Arc<Gossip>, mut documents: watch::Receiver<Arc<Documents>>, reader: R) {
     let mut indexes = gossip.indexes.clone();
     documents.mark_changed();
+
     let mut fetches = JoinSet::new();
     let mut busy = HashSet::new();
     let mut refused = Refusals::new();
+
     loop {
         let announced = indexes.get_and_update().get(&R::TOPIC).cloned().unwrap_or_default();
         refused.retain(|node, _| announced.contains_key(node));
@@ -63,9 +67,11 @@ pub async fn exchange<R: Reader>(gossip: Arc<Gossip>, mut documents: watch::Rece
                 fetches.spawn(async move { (node, fetch.await) });
             }
         }
+
         tokio::select! {
             Some(Ok((node, refusal))) = fetches.join_next() => {
                 busy.remove(&node);
+
                 let count = refused.remove(&node).map_or(1, |(count, _)| count.saturating_add(1));
                 if let Some(reason) = refusal {
                     refused.insert(node, (count, reason));
@@ -106,6 +112,7 @@ async fn fetch_index<R: Reader>(
 /// For each balancer, how often its index was rejected in a row, and the last reason.
 type Refusals = BTreeMap<NodeId, (u32, String)>;
 
+/// Reports a problem for each balancer whose index was rejected at least [`REFUSALS_MIN`] times in a row.
 fn report(topic: Topic, refused: &Refusals, roster: &Roster) {
     let (kind, document) = match topic {
         Topic::State => ("state-mismatch", "state"),
@@ -113,10 +120,12 @@ fn report(topic: Topic, refused: &Refusals, roster: &Roster) {
         Topic::Removals => ("removals-mismatch", "removals"),
         Topic::Routes => ("routes-mismatch", "routes"),
     };
+
     Kind::new(kind, Alerting::Local("gossip")).set(roster.members.iter().filter_map(|member| {
         let (_, reason) = refused.get(&member.id).filter(|(count, _)| *count >= REFUSALS_MIN)?;
         let name = member.name.as_ref()?;
         let text = format!("cannot read the {document} of balancer {name} ({reason})");
+
         if member.version.as_ref().is_some_and(|version| version.as_str() == VERSION) {
             return Some(
                 Problem::new(name, text).with_remedy("check the network between the balancers, and run the same build"),

@@ -1,10 +1,10 @@
 //! The documents that balancers share: their states, the certificates, the routes and the removals.
 //!
 //! - [`exchange()`] replicates the documents of one topic between the running balancers. The gossip carries the bytes.
-//! - [`exchange_states`] uses it for the state of each balancer.
+//! - [`exchange_states`] uses that exchange for the state of each balancer.
 //! - [`store`] keeps a document in the state directory and in the seed stores, for the time when no balancer runs.
-//! - [`removals`] uses both for the list of removed backends, and answers `scrimp remove`.
-//! - [`routes`] uses both for the known routes.
+//! - [`removals`] exchanges and stores the list of removed backends, and handles `scrimp remove`.
+//! - [`routes`] exchanges and stores the known routes.
 
 mod exchange;
 pub mod removals;

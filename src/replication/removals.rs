@@ -7,9 +7,10 @@
 //! ```
 //!
 //! Merging takes the higher generation of each name, so the order of the copies does not matter, and none can undo a
-//! removal. A balancer that starts may have missed one: `wait` decides when it may use invited backends.
+//! removal. A balancer that starts may have missed a removal, so `wait` decides when it may use invited backends.
 //!
-//! A balancer uses only the lists of its present cluster keys, and takes only those that these keys prove.
+//! Each cluster key has its own list of removals. A balancer uses only the lists of its current keys, and accepts a
+//! list only if its proof matches one of them.
 
 mod command;
 mod effect;
@@ -44,14 +45,17 @@ use tracing::info;
 
 use crate::store::Locations;
 
-/// Maximum number of names that one merge logs. A new balancer learns all removals of the past at once.
+/// Maximum number of names that one merge logs. Without a limit, a new balancer would log all removals of the past at
+/// once.
 const LOGGED_MAX: usize = 10;
-/// Longest time that connected clients wait for the removals.
+
+/// Longest time that connected clients wait for the list of removals to load after a start.
 const CLIENT_WAIT_MAX: Duration = Duration::from_secs(3);
-/// Interval at which a replaced process looks for new removals.
+
+/// Interval at which the old process of an upgrade checks for new removals.
 const SUCCESSOR_INTERVAL: Duration = Duration::from_millis(250);
 
-/// The list of a cluster key takes no more names.
+/// The list of removals of a cluster key is full, so no more backends can be removed under that key.
 const FULL: Kind = Kind::new("removals-full", Alerting::Local("removals"));
 
 /// A handle to the removals of this balancer.
@@ -60,7 +64,7 @@ struct Ledger {
     removals: watch::Sender<Arc<Removals>>,
     /// Whether this balancer has loaded the list of removals since its start.
     is_known: watch::Sender<bool>,
-    /// Whether the copy in the state directory was unreadable at the start.
+    /// Whether the list of removals in the state directory was unreadable at the start.
     has_lost_copy: bool,
     effect: Effect,
     cluster: ClusterName,
@@ -68,7 +72,7 @@ struct Ledger {
 }
 
 impl Ledger {
-    /// Adds the removals of another copy.
+    /// Merges `other` into this balancer's removals, and logs the names that are new.
     fn merge(&self, other: &Removals) {
         let mut added = BTreeSet::new();
         self.removals.send_if_modified(|own| {
@@ -77,6 +81,7 @@ impl Ledger {
             }
             !added.is_empty()
         });
+
         for name in added.iter().take(LOGGED_MAX) {
             let text = format!("{name} is removed from the cluster");
             info!("{text}");
@@ -89,13 +94,14 @@ impl Ledger {
         StoredRemovals::new(removals, &self.cluster, &self.credentials.get().cluster_keys).to_json().into_bytes()
     }
 
-    /// Returns the lists of the present keys in `json`. Fails if it is malformed, or one of their proofs is wrong.
+    /// Returns the lists in `json` that belong to the current cluster keys. Fails if it is malformed, or one of their
+    /// proofs is wrong.
     fn decode(&self, json: &[u8]) -> Result<Removals, String> {
         StoredRemovals::from_json(json)?.verified(&self.cluster, &self.credentials.get().cluster_keys)
     }
 
-    /// Drops the list of a cluster key that is deleted, and takes that of a key that returns from the state directory.
-    /// Reports lists that are full.
+    /// Follows changes of the cluster keys: drops the list of a deleted key, and reloads the list of a re-added key
+    /// from the state directory. Also reports lists that are full.
     async fn follow_keys(self, state: StateDirectory) {
         let mut credentials = self.credentials.clone();
         let mut changes = self.removals.subscribe();
@@ -109,6 +115,7 @@ impl Ledger {
                 let text = format!("the list of removals of cluster key {key} is full, so that key may be stolen");
                 Problem::new(key, text).with_remedy("replace the cluster key, which starts a new list")
             }));
+
             tokio::select! {
                 Ok(()) = changes.changed() => {}
                 Ok(()) = credentials.changed() => {
@@ -126,14 +133,14 @@ impl Ledger {
     }
 }
 
-/// Returns the lists of a node's cluster keys.
+/// Returns only those lists in `removals` that belong to the cluster keys in `credentials`.
 fn of_keys(removals: &Removals, credentials: &Credentials) -> Removals {
     let keys = credentials.key_ids();
     removals.only(|key| keys.contains(&key))
 }
 
-/// Gives the removals in the state directory to a gossip that has just started, with those of the process that this
-/// one replaces.
+/// Gives a newly started gossip the removals from the state directory, merged with those `inherited` from the old
+/// process of an upgrade.
 pub fn restore(gossip: &Gossip, state: &StateDirectory, inherited: Option<StoredRemovals>) {
     let mut saved = saved(state).content().unwrap_or_default();
     saved.merge(&inherited.map(StoredRemovals::unproven).unwrap_or_default());
@@ -154,18 +161,18 @@ pub struct Inputs {
 
 /// The handles for the other parts of a balancer.
 pub struct Handles {
-    /// Takes the requests of `scrimp remove`.
+    /// The channel for the requests of `scrimp remove` and `scrimp admit`.
     pub requests: mpsc::Sender<RemovalRequest>,
     /// Tells the pools which members they may use.
     pub trust: Trust,
-    /// Takes the names of new reusable invitations.
+    /// Records the names of new reusable invitations, so that `scrimp remove` accepts them without `--force`.
     pub invitations: SeenInvitations,
-    /// Takes the parts that send requests. No removal is confirmed before that.
+    /// Must be given the [`Senders`] once they have started. No removal is confirmed before that.
     pub effect: Effect,
 }
 
-/// Starts to store and exchange the removals. The tasks end when the returned future is dropped, and it panics if one
-/// of them does.
+/// Starts to store and exchange the removals. Dropping the returned future stops the tasks. It panics if one of them
+/// panics.
 pub fn start(inputs: &Inputs) -> (Handles, impl Future<Output = ()> + use<>) {
     let ledger = Ledger {
         removals: inputs.gossip.removals.clone(),
@@ -175,11 +182,13 @@ pub fn start(inputs: &Inputs) -> (Handles, impl Future<Output = ()> + use<>) {
         cluster: inputs.locations.cluster.clone(),
         credentials: inputs.gossip.credentials.subscribe(),
     };
+
     let mut tasks = JoinSet::new();
     tasks.spawn(ledger.clone().follow_keys(inputs.locations.state.clone()));
     let stores = stores::start(&mut tasks, &inputs.locations, &ledger);
     let peers = peers::start(&mut tasks, &inputs.gossip, &ledger, &stores);
     tasks.spawn(wait::run(inputs, &ledger, &peers, &stores));
+
     let trust = Trust::new(ledger.removals.subscribe(), ledger.is_known.subscribe());
     let invitations = SeenInvitations::default();
     let effect = ledger.effect.clone();
@@ -202,7 +211,7 @@ pub struct Trust {
 }
 
 impl Trust {
-    /// Follows the removals, and whether the balancer has loaded them since its start.
+    /// Creates a handle that follows `removals`. `is_known` says whether the balancer has loaded them since its start.
     #[must_use]
     pub fn new(removals: watch::Receiver<Arc<Removals>>, is_known: watch::Receiver<bool>) -> Self {
         Self { removals, is_known, last: None, reported: None }
@@ -217,6 +226,8 @@ impl Trust {
         let last = self.last.replace(Arc::clone(&roster));
         let dropped = last.as_ref().map(|last| dropped_passes(last, &roster)).unwrap_or_default();
         pools.expel(|pass| removals.revokes(pass) || dropped.contains(&pass));
+
+        // Until the removals are loaded, any invited backend may be a removed one.
         let is_barred = |member: &Member| {
             member.pass.as_ref().is_some_and(|pass| if is_known { removals.revokes(pass) } else { is_removable(pass) })
         };
@@ -228,7 +239,8 @@ impl Trust {
         roster
     }
 
-    /// Returns the names that were removed since the last call. Those that a start learns are not new.
+    /// Returns the names that were removed since the last call. The removals that a balancer loads at its start do not
+    /// count as new.
     pub fn newly_removed(&mut self) -> BTreeSet<NodeName> {
         let removals = self.removals.get();
         let baseline = self.is_known.get().then(|| Arc::clone(&removals));
@@ -250,7 +262,7 @@ impl Trust {
         }
     }
 
-    /// Whether invited backends may be used.
+    /// Whether the list of removals is loaded, so that invited backends may be used.
     #[must_use]
     pub fn is_known(&self) -> bool {
         self.is_known.get()
@@ -263,8 +275,8 @@ impl Trust {
     }
 }
 
-/// Returns the passes of the active members that are suddenly missing. The gossip drops a member like this when its
-/// cluster key was deleted. A member that leaves or dies stays in the roster.
+/// Returns the passes of the members that were active in `last` and are missing from `next`. The gossip drops a member
+/// in this way only when its cluster key was deleted: a member that leaves or dies stays in the roster.
 fn dropped_passes<'a>(last: &'a Roster, next: &Roster) -> Vec<&'a Pass> {
     let ids: HashSet<_> = next.members.iter().map(|member| member.id).collect();
     let missing = last.members.iter().filter(|member| member.state.is_active() && !ids.contains(&member.id));
@@ -272,12 +284,14 @@ fn dropped_passes<'a>(last: &'a Roster, next: &Roster) -> Vec<&'a Pass> {
     missing.filter(|member| !is_replaced(member)).filter_map(|member| member.pass.as_deref()).collect()
 }
 
+/// Whether `scrimp remove` can revoke this pass. It cannot for a node that has the cluster key.
 fn is_removable(pass: &Pass) -> bool {
     pass.origin != Origin::ClusterKey
 }
 
-/// Cuts the connections that a replaced process still has to backends that are removed later. It takes no part in the
-/// gossip any more, so it reads the file of the new process. `notify` wakes its requests. The future never completes.
+/// Runs in the old process of an upgrade, and cuts its remaining connections to backends that are removed later. The
+/// old process has left the gossip, so it polls the state file of the new one. `notify` wakes the requests in progress.
+/// Never returns.
 pub async fn follow_successor(
     state: StateDirectory,
     removals: watch::Sender<Arc<Removals>>,
@@ -286,6 +300,7 @@ pub async fn follow_successor(
 ) {
     loop {
         sleep(SUCCESSOR_INTERVAL).await;
+
         let saved = stores::file(&state).peek(stores::parse).content();
         let Some(saved) = saved.filter(|saved| !removals.get().covers(saved)) else { continue };
 

@@ -1,7 +1,8 @@
 //! Shares the known routes with the other balancers, and keeps them in the seed stores for the time when none runs.
 //!
-//! This module only carries texts. [`scrimp_model::pool::read_known_routes`] reads them, and the pools merge them. Each new text
-//! of another balancer counts. Of a store, only the newest object at the start does: the others may be years old.
+//! This module carries each balancer's route list as opaque text. [`scrimp_model::pool::read_known_routes`] parses the
+//! lists, and the pools merge them. Every new list from another balancer is used. From a store, only the newest object
+//! at the start is used, because the others may be years old.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -27,10 +28,13 @@ use tokio::time::{Instant, sleep, sleep_until};
 use crate::store::{Document, FirstRead, Locations, StoreStates, Update, keep};
 use crate::{Reader, exchange};
 
-/// Maximum number of pages of one balancer's text.
+/// Maximum number of pages of one balancer's route list.
 const PAGES_MAX: usize = 64;
-/// Stores charge for each write. So there is at most one in this time, after a burst.
+
+/// Minimum average time between two writes to a store, because stores charge for each write.
 const WRITE_INTERVAL: Duration = Duration::from_secs(30);
+
+/// Number of writes that may exceed the rate of [`WRITE_INTERVAL`] in a burst.
 const WRITE_BURST: u32 = 30;
 
 /// Poll interval of [`KnownRoutes::wait_until_heard`] and [`KnownRoutes::wait_for_stores`].
@@ -46,14 +50,14 @@ enum Source {
 /// A handle to the shared routes of this balancer.
 #[derive(Debug, Clone, Default)]
 pub struct KnownRoutes {
-    /// This balancer's text. `None` before its first pools.
+    /// This balancer's route list. `None` until its pools have published one.
     own: watch::Sender<Option<Arc<str>>>,
     documents: watch::Sender<Arc<Documents>>,
-    /// The newest text of each source, until the pools take it.
+    /// The newest route list from each source, until the pools take it.
     unread: watch::Sender<BTreeMap<Source, String>>,
-    /// The last index of each other balancer.
+    /// The digest of the last index that was fetched from each other balancer.
     fetched: watch::Sender<Indexes>,
-    /// The databases in the last text of each other balancer.
+    /// Which machine each other balancer has chosen for each database, from its last route list.
     elections: watch::Sender<BTreeMap<NodeId, Elections>>,
     stores: StoreStates<Option<Arc<str>>>,
 }
@@ -62,6 +66,7 @@ impl KnownRoutes {
     /// Returns the task that exchanges and stores the routes. It panics if a part of it does.
     pub fn run(&self, gossip: &Arc<Gossip>, locations: &Locations) -> impl Future<Output = ()> + use<> {
         self.offer("");
+
         let mut tasks = JoinSet::new();
         tasks.spawn(exchange(Arc::clone(gossip), self.documents.subscribe(), self.clone()));
         for (index, store) in locations.in_seed_stores(Collection::Routes).enumerate() {
@@ -82,7 +87,8 @@ impl KnownRoutes {
         }
     }
 
-    /// Shares the text of this balancer. It must include all that [`KnownRoutes::take`] has returned.
+    /// Shares this balancer's route list. `text` must already include the routes that [`KnownRoutes::take`] has
+    /// returned.
     pub fn publish(&self, text: &str) {
         if self.own.get().as_deref() != Some(text) {
             self.offer(text);
@@ -90,6 +96,7 @@ impl KnownRoutes {
         }
     }
 
+    /// Splits a route list into pages, and publishes them for the other balancers.
     fn offer(&self, text: &str) {
         let pages = || text.as_bytes().chunks(DOCUMENT_BYTES_MAX).take(PAGES_MAX);
         let mut documents = Documents::default();
@@ -98,13 +105,14 @@ impl KnownRoutes {
         self.documents.send_replace(Arc::new(documents));
     }
 
-    /// Returns the texts that have arrived since the last call.
+    /// Returns the route lists that have arrived from other balancers and from stores since the last call.
     #[must_use]
     pub fn take(&self) -> Vec<String> {
         self.unread.send_replace(BTreeMap::new()).into_values().collect()
     }
 
-    /// Returns what the other running balancers of `roster` say about the databases. Call it before [`KnownRoutes::take`].
+    /// Returns which machine each other running balancer in `roster` has chosen for each database. Call it before
+    /// [`KnownRoutes::take`].
     #[must_use]
     pub fn votes(&self, roster: &Roster) -> Votes {
         let is_peer = |member: &&Member| {
@@ -112,35 +120,37 @@ impl KnownRoutes {
         };
         let heard = self.elections.get();
         let peers: Vec<_> = roster.members.iter().filter(is_peer).map(|peer| heard.get(&peer.id).cloned()).collect();
+
         let is_incomplete = peers.contains(&None) || !self.has_tried_stores();
         Votes { learned: Vec::new(), peers: peers.into_iter().flatten().collect(), is_incomplete }
     }
 
-    /// Whether the first read of each store has ended.
+    /// Whether the first read of each store has finished, with or without an error.
     #[must_use]
     pub fn has_tried_stores(&self) -> bool {
         self.stores.get().iter().all(|store| store.first_read != FirstRead::Pending)
     }
 
-    /// Waits for [`KnownRoutes::has_tried_stores`].
+    /// Waits until the first read of each store has finished, with or without an error.
     pub async fn wait_for_stores(&self) {
         while !self.has_tried_stores() {
             sleep(POLL_INTERVAL).await;
         }
     }
 
-    /// Whether [`KnownRoutes::take`] has a text.
+    /// Whether [`KnownRoutes::take`] would return a route list.
     #[must_use]
     pub fn has_text(&self) -> bool {
         !self.unread.get().is_empty()
     }
 
-    /// Waits until [`KnownRoutes::take`] has a text.
+    /// Waits until [`KnownRoutes::take`] would return a route list.
     pub async fn wait_for_text(&self) {
         let _ = self.unread.subscribe().wait_for(|texts| !texts.is_empty()).await;
     }
 
-    /// Waits until each store was tried, and each active balancer was read. Without one, the stores must be read.
+    /// Waits until the routes of each active balancer and each store were read. A store that fails is skipped only if
+    /// another balancer was read.
     pub async fn wait_until_heard(&self, gossip: &Gossip) {
         loop {
             let roster = gossip.roster.get();
@@ -161,7 +171,7 @@ impl KnownRoutes {
     }
 }
 
-/// Lists the pages of a text in their order.
+/// The digests of the pages of a route list, in their order.
 #[derive(Serialize, Deserialize)]
 struct Index {
     pages: Vec<DocumentDigest>,
@@ -170,17 +180,20 @@ struct Index {
 impl Reader for KnownRoutes {
     const TOPIC: Topic = Topic::Routes;
 
-    /// Also forgets the balancers that are not in `announced`.
+    /// Returns the balancers whose index must be fetched. Also forgets the balancers that are not in `announced`.
     fn outdated(&self, announced: &Indexes) -> Vec<(NodeId, DocumentDigest)> {
         self.fetched.send_modify(|fetched| fetched.retain(|node, _| announced.contains_key(node)));
         self.elections.send_modify(|heard| heard.retain(|node, _| announced.contains_key(node)));
+
         let fetched = self.fetched.get();
         announced.clone().into_iter().filter(|(node, digest)| fetched.get(node) != Some(digest)).collect()
     }
 
     async fn accept(&self, gossip: &Gossip, node: NodeId, bytes: &[u8]) -> Result<(), String> {
         let index: Index = serde_json::from_slice(bytes).map_err(|error| format!("the index is malformed: {error}"))?;
-        // Balancers may have the same text. Only its votes are news then.
+
+        // If the other balancer's route list equals this one's, skip the fetch. Only its votes for the databases are
+        // needed then.
         let text = if digest_of(bytes) == self.documents.get().index {
             Elections::read(&self.own.get().unwrap_or_default()).to_string()
         } else {
@@ -203,7 +216,8 @@ impl Reader for KnownRoutes {
     }
 }
 
-/// An object in a store. Without the proofs, a writer to the bucket could open ports and close paths.
+/// A route list in a seed store. Without the proofs, an attacker who can write to the bucket could open ports and block
+/// paths.
 #[derive(Serialize, Deserialize)]
 struct Object {
     version: u64,
@@ -215,17 +229,19 @@ struct Object {
 /// The routes, as a document in one store.
 struct StoredCopy {
     routes: KnownRoutes,
+    /// The position of this store in [`KnownRoutes::stores`].
     index: usize,
     changes: watch::Receiver<Option<Arc<str>>>,
     credentials: watch::Receiver<Arc<Credentials>>,
     cluster: ClusterName,
     /// When the token bucket for writes is full again.
     full_at: Instant,
-    /// Whether a change waits for that bucket.
+    /// Whether a change is waiting for the write rate limit. The flag keeps the change if that wait is cancelled.
     is_due: bool,
 }
 
 impl StoredCopy {
+    /// Derives the HMAC key for the proofs from each cluster key.
     fn keys(&self) -> Vec<hmac::Key> {
         let derived =
             |key| hmac::Key::new(hmac::HMAC_SHA256, &derive(key, "routes", &[self.cluster.as_str().as_bytes()]));
@@ -233,6 +249,7 @@ impl StoredCopy {
         credentials.cluster_keys.iter().map(|key| key.0.as_slice()).map(derived).collect()
     }
 
+    /// Whether the pools have yet to take the route list that was read from this store.
     fn is_unread(&self) -> bool {
         self.routes.unread.get().contains_key(&Source::Store(self.index))
     }
@@ -240,7 +257,8 @@ impl StoredCopy {
 
 impl Document for StoredCopy {
     const NAME: &'static str = "the known routes";
-    /// A store that fails for all objects has a problem and an alert of its own.
+    /// A failed write causes no alert: a store that fails for all objects already has a problem and an alert of its
+    /// own.
     const NOT_STORED: Kind = Kind::new("routes-not-stored", Alerting::Never).shown_after(Duration::from_secs(60));
     const UNREADABLE: Kind = Kind::new("routes-unreadable", Alerting::Local("stored routes"));
     const RETRY: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(15));
@@ -252,12 +270,14 @@ impl Document for StoredCopy {
         self.routes.own.get().filter(|text| !text.is_empty())
     }
 
-    /// The newest object comes first.
+    /// Passes the first object with a valid proof to the pools, and only in the first read. A store returns its newest
+    /// object first.
     fn merge(&mut self, object: &[u8]) -> Result<(), String> {
         let Object { routes, proofs, .. } = scrimp_model::wire::decode_stored(object, 1)?;
         if self.is_unread() || self.routes.stores.get()[self.index].first_read == FirstRead::Done {
             return Ok(());
         }
+
         let proves = |key| {
             proofs.iter().take(scrimp_gossip::KEYS_MAX).any(|proof| hmac::verify(key, routes.as_bytes(), proof).is_ok())
         };
@@ -269,7 +289,8 @@ impl Document for StoredCopy {
         Ok(())
     }
 
-    /// Writes nothing before the pools have taken the store's own text.
+    /// Encodes this balancer's routes with their proofs. Returns `None` until the pools have taken the list that was
+    /// read from this store, so that its routes are not overwritten.
     fn encode(&self) -> Option<Vec<u8>> {
         let routes = self.routes.own.get()?;
         if self.is_unread() {
@@ -286,7 +307,7 @@ impl Document for StoredCopy {
         if self.is_unread() {
             let source = Source::Store(self.index);
             let _ = self.routes.unread.subscribe().wait_for(|texts| !texts.contains_key(&source)).await;
-            // The pools need a moment to include it.
+            // Give the pools a moment to merge the list that they have just taken, so that the write includes it.
             sleep(Self::RETRY.initial).await;
         } else if !self.is_due {
             tokio::select! {
@@ -294,6 +315,7 @@ impl Document for StoredCopy {
                 Ok(()) = self.credentials.changed() => {}
             }
         }
+
         self.is_due = true;
         sleep_until(self.full_at - WRITE_INTERVAL * WRITE_BURST).await;
         self.is_due = false;
@@ -311,10 +333,12 @@ mod tests {
         use scrimp_model::testing::{Growth, check_format};
         let routes = KnownRoutes::default();
         routes.publish("primary db 1 db-1 - db-1 false \n");
+
         let index = Arc::clone(routes.documents.get().get(&[]).unwrap());
         check_format("routes-index.json", Growth::Json, index, |json| {
             Some(serde_json::from_slice::<Index>(json).ok()?.pages)
         });
+
         let credentials = Credentials::self_issued(
             &[scrimp_model::testing::CLUSTER_KEY],
             &"lb".parse().unwrap(),
@@ -331,6 +355,7 @@ mod tests {
             full_at: Instant::now(),
             is_due: false,
         };
+
         check_format("routes.json", Growth::Json, copy.encode().unwrap(), |json| {
             scrimp_model::wire::decode_stored(json, 1).ok().map(|Object { routes, proofs, .. }| (routes, proofs))
         });

@@ -14,10 +14,13 @@ use tokio::sync::watch;
 
 use crate::{Reader, exchange};
 
-/// A balancer answers over UDP, but its state cannot be fetched over TCP. Or the state of this one is too long.
+/// Another balancer responds over UDP, but its state cannot be fetched over TCP. Or this balancer's state is too large
+/// to share.
 const STATE_EXCHANGE: Kind =
     Kind::new("balancer-state", Alerting::Local("gossip")).logged_after(Duration::from_secs(5));
-/// Number of failed fetches in a row that make a problem. A dead balancer is silent before the third.
+
+/// Number of failed fetches in a row that are reported as a problem. A dead balancer stops responding to pings before
+/// the third failure, which resets the count.
 const FAILURES_MIN: u32 = 3;
 
 /// The results of fetching the state of one balancer.
@@ -25,7 +28,7 @@ const FAILURES_MIN: u32 = 3;
 struct Fetched {
     /// The last good state, and its digest.
     state: Option<(DocumentDigest, Arc<BalancerState>)>,
-    /// The number of fetches that have failed since, while the balancer answered echo requests.
+    /// The number of failed fetches since the last good one, while the balancer responded to pings.
     failures: u32,
     /// The error of the last fetch that failed.
     error: String,
@@ -89,15 +92,17 @@ pub async fn exchange_states(gossip: Arc<Gossip>, balancers: Balancers) {
     let copies = Copies::default();
     let documents = watch::Sender::default();
     let offered = documents.subscribe();
+
     tokio::select! {
-        // The first state is encoded before the exchange offers it.
+        // Poll `follow` first, so that the first state is encoded before the exchange offers it.
         biased;
         () = follow(gossip.roster.clone(), &balancers, &copies, &documents) => {}
         () = exchange(Arc::clone(&gossip), offered, copies.clone()) => {}
     }
 }
 
-/// Encodes each new state of this balancer, and combines the copies with the roster.
+/// Publishes each new state of this balancer in `documents`. Combines the fetched states of the other balancers with
+/// the roster, and stores them in `balancers`.
 async fn follow(
     mut roster: watch::Receiver<Arc<Roster>>,
     balancers: &Balancers,
@@ -107,6 +112,7 @@ async fn follow(
     let mut own = balancers.own();
     let mut fetched = copies.0.subscribe();
     let mut too_long = offer(&own.get_and_update(), documents);
+
     loop {
         let members = roster.get_and_update();
         copies.prune(&members);
@@ -119,6 +125,7 @@ async fn follow(
         let failing = others.iter().filter_map(|other| fetch_problem(other, results.get(&other.id)?));
         STATE_EXCHANGE.set(failing.chain(too_long.clone()));
         balancers.set_others(others);
+
         tokio::select! {
             changed = roster.changed() => if changed.is_err() { return },
             Ok(()) = fetched.changed() => {}
@@ -127,13 +134,14 @@ async fn follow(
     }
 }
 
-/// Offers a state. Returns a problem if it is too long; the other balancers then keep the last one.
+/// Publishes a state for the other balancers. Returns a problem if it is too large; they then keep the previous state.
 fn offer(state: &BalancerState, documents: &watch::Sender<Arc<Documents>>) -> Option<Problem> {
     let json = state.to_json();
     if json.len() > DOCUMENT_BYTES_MAX {
         let text = format!("this balancer cannot share its state, which exceeds {DOCUMENT_BYTES_MAX} bytes");
         return Some(Problem::new("this balancer", text).with_remedy("please report this defect of scrimp"));
     }
+
     let mut next = Documents::default();
     next.set_index(json.into_bytes());
     documents.send_replace(Arc::new(next));

@@ -1,10 +1,12 @@
-//! Keeps a [`Document`] in a [`Store`], so that it outlives all balancers. One task runs for each pair of them.
+//! Keeps a [`Document`] in a [`Store`], so that it survives the loss of all balancers. One task runs for each pair of a
+//! document and a store.
 //!
 //! The task reads the store, merges its objects into the document, and writes the result unless the store has it. It
 //! does so at the start, after a change and each hour, and with backoff after a failure. It writes only after a
 //! successful read, so a balancer that starts without the document never overwrites its stored copy.
 //!
-//! An unreadable object is a problem. Before a balancer replaces its own, it copies the bytes to another name.
+//! An unreadable object is reported as a problem. Before a balancer overwrites its own unreadable object, it backs the
+//! bytes up under another name.
 
 use std::time::Duration;
 
@@ -24,7 +26,7 @@ use tracing::debug;
 /// Interval at which a store is read, and written again if it has lost the document.
 const READ_INTERVAL: Duration = Duration::from_secs(3600);
 
-/// The same while it has an unreadable object, so that the problem ends soon after a repair.
+/// Interval at which a store is read while it has an unreadable object, so that the problem clears soon after a repair.
 const REPAIR_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Data that a balancer keeps in stores. Merging must give the same result in any order.
@@ -35,21 +37,22 @@ pub trait Document: Send + Sync + 'static {
     const NOT_STORED: Kind;
     /// The kind of problem for an object that cannot be read. Only this document may use it.
     const UNREADABLE: Kind;
-    /// The delays after failures.
+    /// The backoff after a failed read or write.
     const RETRY: Backoff;
-    /// How a failed write is repeated. Reading may be costly, and the store may refuse writes for days.
+    /// Whether the retry of a failed write reads the store first. Reading may be costly, and the store may reject
+    /// writes for days.
     const RETRY_WRITE: Update;
 
-    /// Identifies a content. The default stands for an empty document, whose loss does no harm.
+    /// Identifies the content of the document. The default value stands for an empty document, whose loss does no harm.
     type Version: Clone + Default + PartialEq + Send + Sync;
 
-    /// Returns the present version.
+    /// Returns the current version.
     fn version(&self) -> Self::Version;
 
-    /// Adds the content of an object from the store. Other programs may have written it.
+    /// Merges an object from the store into the document. The object is untrusted: other programs may have written it.
     ///
     /// # Errors
-    /// Why it is unreadable, like "it is damaged".
+    /// If the object is unreadable, with a reason like "it is damaged".
     fn merge(&mut self, object: &[u8]) -> Result<(), String>;
 
     /// Encodes the document. Equal contents give equal bytes. Returns `None` if nothing needs to be written.
@@ -68,7 +71,7 @@ pub enum Update {
     WriteOnly,
 }
 
-/// The settings that name the stores of a balancer.
+/// The settings that determine where a balancer stores its documents.
 #[derive(Debug, Clone)]
 pub struct Locations {
     /// The state directory.
@@ -77,22 +80,22 @@ pub struct Locations {
     pub seeds: Vec<String>,
     /// The cluster's name.
     pub cluster: ClusterName,
-    /// This balancer's name, which is also that of its objects.
+    /// This balancer's name. The objects that it writes have this name too.
     pub node: NodeName,
 }
 
 impl Locations {
-    /// Returns a collection in each seed store that can hold objects.
+    /// Returns a [`Store`] for `collection` in each seed store that can hold objects.
     pub fn in_seed_stores(&self, collection: Collection) -> impl Iterator<Item = Store> {
         let urls = self.seeds.iter().filter_map(|url| url.parse().ok());
         let urls = urls.filter(|url| SeedStore::open(url, &self.cluster).keeps_objects());
         urls.map(move |url| self.at(url, collection))
     }
 
-    /// Returns a collection in the state directory, which this creates.
+    /// Returns a [`Store`] for `collection` in the state directory, and creates that directory.
     #[must_use]
     pub fn in_state_directory(&self, collection: Collection) -> Store {
-        // If this fails, so does the first read, which is reported.
+        // Ignore a failure to create the directory: the first read then fails too, and that is reported.
         let _ = self.state.create();
         self.at(SeedUrl::File(self.state.path.clone()), collection)
     }
@@ -105,7 +108,8 @@ impl Locations {
 /// A location that keeps a document.
 #[derive(Debug)]
 pub enum Store {
-    /// One object for each balancer. Each use opens the store again, because the client of an S3 store takes memory.
+    /// A collection with one object for each balancer. It is opened again for each use, because keeping an S3 client
+    /// takes memory.
     Collection {
         /// The bucket or the directory.
         url: SeedUrl,
@@ -116,7 +120,7 @@ pub enum Store {
         /// The name of the object that this balancer writes.
         node: NodeName,
     },
-    /// A text file of this balancer alone. A write ends when it would survive a power failure.
+    /// A text file that only this balancer uses. A write returns only when it would survive a power failure.
     File(StateFile),
 }
 
@@ -128,9 +132,10 @@ impl Store {
         }
     }
 
-    /// Keeps the bytes of this balancer's unreadable object under another name.
+    /// Backs up this balancer's unreadable `object` under another name.
     async fn keep_copy(&self, object: Vec<u8>) -> Result<(), Failure> {
         let Self::Collection { url, cluster, collection, .. } = self else { return Ok(()) };
+
         let name = format!("{UNREADABLE_PREFIX}{:032x}", u128::from_be_bytes(digest_of(&object)));
         let name = name.parse::<NodeName>().map_err(|error| error.to_string())?;
         SeedStore::open(url, cluster).write_to(*collection, &name, object).await.map_err(|error| error.failure)
@@ -152,8 +157,9 @@ impl Store {
     fn problem(&self, document: &str, error: &Failure) -> Problem {
         let name = self.name();
         let problem = Problem::new(&name, error.context(format!("cannot keep {document} in {name}")));
+
         match self {
-            // The error of a seed store names its own remedy.
+            // The error of a seed store already has its own hint.
             Self::Collection { .. } => problem,
             Self::File(_) => problem.with_remedy("let scrimp write there, or set STATE_DIRECTORY"),
         }
@@ -163,7 +169,7 @@ impl Store {
 /// Whether a store was read since the start.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FirstRead {
-    /// The first attempt has not ended.
+    /// The first attempt is still running.
     Pending,
     /// All attempts have failed so far.
     Failed,
@@ -176,28 +182,30 @@ pub enum FirstRead {
 pub struct StoreState<V> {
     /// The path or the URL of the store.
     pub name: String,
-    /// Whether it was read.
+    /// Whether the store has been read since the start.
     pub first_read: FirstRead,
-    /// The result of the last read. One readable object is enough.
+    /// The result of the last read. It is `Read` if at least one object was readable.
     pub content: Stored<()>,
-    /// A problem for each object that was unreadable then.
+    /// A problem for each object that was unreadable in the last read.
     unreadable: Vec<Problem>,
-    /// The version at the start of the last update that has ended. `None` before the first one has.
+    /// The document's version at the start of the last finished update, successful or not. `None` until one has
+    /// finished.
     pub tried: Option<V>,
-    /// Why the store may lack that version. `None` if it has it, or if that version is empty.
+    /// Why the store may lack the version in `tried`. `None` if it has that version, or if the document was empty.
     pub problem: Option<Problem>,
 }
 
 /// The states of all stores of a document, in the order of the calls of [`keep`].
 pub type StoreStates<V> = watch::Sender<Vec<StoreState<V>>>;
 
-/// Adds a store to `states` at once. Returns the task that keeps `document` in it, which never ends.
+/// Adds a store to `states` at once. Returns the task that keeps `document` in that store. The task never returns.
 pub fn keep<D: Document>(
     document: D,
     store: Store,
     states: &StoreStates<D::Version>,
 ) -> impl Future<Output = ()> + use<D> {
     let index = states.get().len();
+
     let state = StoreState {
         name: store.name(),
         first_read: FirstRead::Pending,
@@ -207,18 +215,22 @@ pub fn keep<D: Document>(
         problem: None,
     };
     states.send_modify(|states| states.push(state));
+
     Keeper { document, store, states: states.clone(), index, stored: Vec::new(), must_read: true, unreadable_own: None }
         .run()
 }
 
+/// The task that keeps one document in one store.
 struct Keeper<D: Document> {
     document: D,
     store: Store,
     states: StoreStates<D::Version>,
     /// The position of this store in `states`.
     index: usize,
-    /// The digests of objects that the store is known to have. The objects themselves take megabytes.
+    /// The digests of the objects that the store is known to have. Only digests are kept, because the objects take
+    /// megabytes.
     stored: Vec<DocumentDigest>,
+
     /// Whether the store must be read before the next write.
     must_read: bool,
     /// The object that the next write would replace, if it is unreadable.
@@ -229,15 +241,19 @@ impl<D: Document> Keeper<D> {
     async fn run(mut self) {
         let mut read_at = Instant::now() + READ_INTERVAL;
         let mut failures = 0_u32;
+
         loop {
             let version = self.document.version();
             let result = self.update().await;
+
             let retry_at = result.is_err().then(|| Instant::now() + D::RETRY.delay(failures));
             failures = if result.is_err() { failures.saturating_add(1) } else { 0 };
             self.report(version, result);
+
             if !self.states.get()[self.index].unreadable.is_empty() {
                 read_at = read_at.min(Instant::now() + REPAIR_INTERVAL);
             }
+
             let next = tokio::select! {
                 wanted = self.document.changed() => wanted,
                 () = sleep_until(read_at) => {
@@ -250,18 +266,22 @@ impl<D: Document> Keeper<D> {
         }
     }
 
+    /// Reads the store if necessary, and writes the document unless the store already has it.
     async fn update(&mut self) -> Result<(), Failure> {
         if self.must_read {
             self.read().await?;
         }
+
         let Some(object) = self.document.encode() else { return Ok(()) };
         let digest = digest_of(&object);
+
         if let Some(bytes) = &self.unreadable_own {
             self.store.keep_copy(bytes.clone()).await?;
             self.store.write(object).await?;
-            // The problem must name the copy from now on.
+            // Read again, so that the problem now reports the backup instead of the overwritten object.
             return self.read().await;
         }
+
         if !self.stored.contains(&digest) {
             self.store.write(object).await?;
         }
@@ -269,6 +289,7 @@ impl<D: Document> Keeper<D> {
         Ok(())
     }
 
+    /// Merges the objects of the store into the document, and publishes which ones are unreadable.
     async fn read(&mut self) -> Result<(), Failure> {
         let mut stored = Vec::new();
         let mut unreadable = Vec::new();
@@ -276,14 +297,16 @@ impl<D: Document> Keeper<D> {
         let mut merge = |object: &[u8]| self.document.merge(object).map(|()| stored.push(digest_of(object)));
 
         match &self.store {
-            // The node reports all its unreadable files in one place.
+            // An unreadable file needs no problem here: the node reports all its unreadable state files in one place.
             Store::File(file) => content = file.load(|text| merge(text.as_bytes())),
             Store::Collection { url, cluster, collection, node } => {
                 let store = SeedStore::open(url, cluster);
                 let objects = store.read_collection(*collection, Some(node)).await.map_err(|error| error.failure)?;
+
                 self.unreadable_own = None;
                 for (name, object) in objects {
                     let Err(reason) = merge(&object) else { continue };
+
                     let path = format!("clusters/{cluster}/{}/{name}.json in {url}", collection.directory());
                     let hint = "upgrade this machine, or follow guides/upgrade.md before you delete the object";
                     unreadable.push(Problem::new(&path, format!("{path} is unreadable: {reason}")).with_remedy(hint));
@@ -293,13 +316,15 @@ impl<D: Document> Keeper<D> {
                         self.unreadable_own = Some(object);
                     }
                 }
+
                 if stored.len() >= COLLECTED_OBJECTS_MAX {
-                    // After a failure, the next read tries again.
+                    // Prune in the background and ignore a failure: the next read tries again.
                     let collection = *collection;
                     tokio::spawn(async move { store.prune_collection(collection).await });
                 }
             }
         }
+
         self.states.send_modify(|states| {
             let state = &mut states[self.index];
             state.first_read = FirstRead::Done;
@@ -307,6 +332,7 @@ impl<D: Document> Keeper<D> {
             state.unreadable = unreadable;
         });
         D::UNREADABLE.set(self.states.get().into_iter().flat_map(|state| state.unreadable));
+
         self.stored = stored;
         self.must_read = false;
         Ok(())
@@ -329,6 +355,7 @@ impl<D: Document> Keeper<D> {
             state.problem = if version == D::Version::default() { None } else { problem };
             state.tried = Some(version);
         });
+
         D::NOT_STORED.set(self.states.get().into_iter().filter_map(|state| state.problem));
     }
 }
@@ -366,6 +393,7 @@ mod tests {
             if object == b"NEW" {
                 return Err("it is damaged".into());
             }
+
             self.0.send_if_modified(|letters| {
                 letters.extend(object);
                 false
@@ -374,7 +402,8 @@ mod tests {
         }
 
         fn encode(&self) -> Option<Vec<u8>> {
-            // Letters are not written beside JSON. As another format, they would stop a pruning that lists them in time.
+            // Write nothing if the store holds JSON, as in the pruning test. Pruning would stop if it saw an object in
+            // another format.
             let letters = self.0.get();
             (!letters.contains(&b'{')).then(|| letters.into_iter().collect())
         }
@@ -385,7 +414,7 @@ mod tests {
         }
     }
 
-    /// The task of the balancer `me` for a seed store that does not exist yet.
+    /// A running store task of the balancer `me`, whose seed store does not exist yet.
     struct Running {
         directory: TempDir,
         letters: watch::Sender<Letters>,
@@ -401,6 +430,7 @@ mod tests {
                 collection: Collection::Removals,
                 node: "me".parse().unwrap(),
             };
+
             let (letters, changes) = watch::channel(Letters::new());
             let states = StoreStates::default();
             tokio::spawn(keep(Set(letters.clone(), changes, update), store, &states));
@@ -438,6 +468,7 @@ mod tests {
         let empty = task.wait_for(Letters::is_empty).await;
         assert_eq!((empty.first_read, empty.problem), (FirstRead::Failed, None));
         assert!(task.add(b'a').await.problem.unwrap().to_string().contains("cannot keep the letters in file://"));
+
         task.write("other", "");
         let repaired = task.add(b'b').await;
         assert_eq!((repaired.first_read, repaired.problem), (FirstRead::Done, None));
@@ -447,6 +478,7 @@ mod tests {
     async fn unread_object_is_not_overwritten() {
         let task = Running::start(Update::WriteOnly);
         task.wait_for(Letters::is_empty).await;
+
         task.write("me", "a");
         task.add(b'b').await;
         assert_eq!(task.own_object(), "ab");
@@ -457,6 +489,7 @@ mod tests {
         let task = Running::start(Update::WriteOnly);
         task.write("me", "NEW");
         let state = task.add(b'b').await;
+
         let copy = format!("{UNREADABLE_PREFIX}{:032x}", u128::from_be_bytes(digest_of(b"NEW")));
         assert_eq!([task.own_object(), fs::read_to_string(task.path(&copy)).unwrap()], ["b", "NEW"]);
         assert!(state.unreadable[0].to_string().contains(&copy));
@@ -470,12 +503,14 @@ mod tests {
             let written = std::time::SystemTime::now() - Duration::from_hours(24 * days);
             fs::File::open(task.path(&name)).unwrap().set_modified(written).unwrap();
         }
+
         let pruned = async {
             while task.path("lb-29").exists() {
                 tokio::task::yield_now().await;
             }
         };
         timeout(Duration::from_secs(30), pruned).await.unwrap();
+
         assert_eq!(
             ["lb-7", "lb-8", "lb-9", "unreadable-1"].map(|name| task.path(name).exists()),
             [true, false, true, true]
@@ -487,8 +522,10 @@ mod tests {
         let task = Running::start(Update::WriteOnly);
         task.write("other", "a");
         task.wait_for(Letters::is_empty).await;
+
         fs::create_dir_all(task.path("me").join("obstacle")).unwrap();
         assert!(task.add(b'b').await.problem.is_some());
+
         fs::remove_dir_all(task.path("me")).unwrap();
         task.write("other", "ax");
         assert_eq!((task.add(b'c').await.problem, task.own_object().as_str()), (None, "abc"));
@@ -501,6 +538,7 @@ mod tests {
             task.write("other", "a");
             task.wait_for(Letters::is_empty).await;
             assert!(!task.path("me").exists(), "the store has the document already");
+
             task.write("other", "ax");
             task.add(b'b').await;
             assert_eq!(task.own_object(), expected);

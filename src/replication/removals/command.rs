@@ -1,6 +1,7 @@
-//! Answers `scrimp admit` and `scrimp remove`.
+//! Handles `scrimp admit` and `scrimp remove`.
 //!
-//! A removal raises the generation of a name, and waits until the removal is stored and confirmed.
+//! A removal raises the generation of a name, which revokes the passes issued for it so far. The command then waits
+//! until the removal is stored, and confirmed by the other balancers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -22,8 +23,9 @@ use super::stores::Stores;
 use super::{Inputs, Ledger, is_removable};
 use crate::store::StoreState;
 
-/// Number of requests that can wait.
+/// Capacity of the queue of `scrimp remove` and `scrimp admit` requests.
 const REQUESTS_MAX: usize = 4;
+
 /// Timeout for the stores and for the confirmations of the other balancers.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -42,13 +44,13 @@ const AFTER_A_BREAK_IN: &str = "\
 After a break-in, also replace the secrets of its applications and any credentials for the seed store, and end the
 sessions of its visitors. If the machine ever had the cluster key, as each balancer has, replace that key too.";
 
-/// The names of the reusable invitations that this process has created or seen in use. They stay valid when their last
-/// machine is gone.
+/// The names of the reusable invitations that this process has created or seen in use. They are remembered because an
+/// invitation stays valid, and so must stay removable, after its last machine is gone.
 #[derive(Debug, Clone, Default)]
 pub struct SeenInvitations(watch::Sender<BTreeSet<NodeName>>);
 
 impl SeenInvitations {
-    /// Further names need `--force`.
+    /// Maximum number of remembered names. Removing an invitation that did not fit needs `--force`.
     const NAMES_MAX: usize = 256;
 
     /// Remembers a name, unless 256 are known.
@@ -67,7 +69,7 @@ impl SeenInvitations {
     }
 }
 
-/// Starts to answer requests, and returns the channel for them.
+/// Starts to handle the requests of `scrimp remove` and `scrimp admit`, and returns the channel for them.
 pub(super) fn serve(
     tasks: &mut JoinSet<()>,
     inputs: &Inputs,
@@ -80,10 +82,12 @@ pub(super) fn serve(
     let roster = inputs.gossip.roster.clone();
     let balancers = inputs.balancers.clone();
     tasks.spawn(invitations.clone().follow(roster.clone()));
+
     let remover = Arc::new(Remover { ledger, peers, stores, roster, balancers, invitations });
     tasks.spawn(async move {
         while let Some(RemovalRequest { action, answer }) = received.recv().await {
-            // A removal must not wait for the confirmations of another one.
+            // Handle each request in its own task, so that a removal does not wait for the confirmations of another
+            // one.
             let remover = Arc::clone(&remover);
             tokio::spawn(async move {
                 answer.send(match action {
@@ -93,6 +97,7 @@ pub(super) fn serve(
             });
         }
     });
+
     requests
 }
 
@@ -106,7 +111,8 @@ struct Remover {
 }
 
 impl Remover {
-    /// Removes the `exceptions`, and only then ends the wait for the list.
+    /// Handles `scrimp admit`: stops waiting for the list of removals, so that invited backends get requests. The
+    /// `exceptions` are removed first.
     async fn admit(&self, exceptions: &[NodeName]) -> Result<String, String> {
         if self.ledger.is_known.get() {
             let text = "this balancer has the list of removals, so no backend waits";
@@ -120,7 +126,9 @@ impl Remover {
         let keys = self.ledger.credentials.get().key_ids();
         let roster = self.roster.get();
         let mut removals = Removals::clone(&self.ledger.removals.get());
-        // The generation of a machine that is off is not known. No pass has one as high as the Unix time.
+
+        // The generation of a machine that is offline is unknown. Use the Unix time, which is higher than that of any
+        // pass.
         let generation = std::time::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs() as u32;
         for name in exceptions {
             for key in &keys {
@@ -129,8 +137,10 @@ impl Remover {
             let (removal, _) = plan(name, true, &roster, &keys, &removals)?;
             removals.merge(&removal);
         }
+
         self.ledger.merge(&removals);
         self.ledger.is_known.send_replace(true);
+
         let is_admitted = |pass: &&Pass| is_removable(pass) && !removals.revokes(pass);
         let passes = roster.members.iter().filter_map(|member| member.pass.as_deref()).filter(is_admitted);
         let names = list(passes.map(|pass| &pass.node.name).collect::<BTreeSet<_>>());
@@ -144,10 +154,12 @@ impl Remover {
         if reply.errors.is_empty() { Ok(reply.lines.join("\n")) } else { reply.finish() }
     }
 
+    /// Handles `scrimp remove`. An error means that nothing was removed, or that the removal is incomplete.
     async fn remove(&self, name: &NodeName, is_forced: bool) -> Result<String, String> {
         let unknown =
             "nothing was removed, because this balancer has not loaded the list of removals. See `scrimp status`";
         timeout(CONFIRM_TIMEOUT, self.ledger.wait_until_known()).await.map_err(|_| unknown)?;
+
         let is_forced = is_forced || self.invitations.0.get().contains(name);
         let keys = self.ledger.credentials.get().key_ids();
         let known = self.ledger.removals.get();
@@ -178,7 +190,8 @@ impl Remover {
         }
     }
 
-    /// Returns the running balancers that may still use the backend, with this one, and the reasons.
+    /// Returns the running balancers, including this one, that may still use the removed backend: each name with the
+    /// reason.
     fn unconfirmed(&self, removal: &Removals) -> Vec<(String, String)> {
         let lists = self.peers.get();
         let others = self.balancers.others().get();
@@ -199,7 +212,8 @@ impl Remover {
     }
 }
 
-/// Returns the balancers that are not there but may still serve clients, and the reasons. The last run of each name counts.
+/// Returns the balancers that are down or have left, but may still serve clients: each name with the reason. If a name
+/// has run several times, only its latest run counts.
 fn absent(others: &[OtherBalancer], roster: &Roster) -> BTreeMap<String, String> {
     let reason = |other: &OtherBalancer| match other.membership {
         MemberState::Left if other.state.as_ref().is_some_and(|state| state.generates) => {
@@ -208,16 +222,19 @@ fn absent(others: &[OtherBalancer], roster: &Roster) -> BTreeMap<String, String>
         MemberState::Left => None,
         _ => Some("it does not answer. If its machine is on, run this command there too"),
     };
+
     let since =
         |run: &OtherBalancer| roster.members.iter().find(|member| member.id == run.id).map(|member| member.since);
     let last_runs = others.iter().filter(|run| {
         let is_later = |other: &OtherBalancer| other.is_present() || since(other) > since(run);
         !others.iter().any(|other| other.name == run.name && is_later(other))
     });
+
     last_runs.filter_map(|run| Some((run.name.to_string(), reason(run)?.to_owned()))).collect()
 }
 
-/// Returns the entries that remove `name` under all `keys`, and the beginning of the answer. An error says why nothing is removed.
+/// Returns the entries that remove `name` under all `keys`, and the first lines of the reply. An error says why nothing
+/// can be removed.
 fn plan(
     name: &NodeName,
     is_forced: bool,
@@ -227,13 +244,16 @@ fn plan(
 ) -> Result<(Removals, Reply), String> {
     let passes = roster.members.iter().filter_map(|member| member.pass.as_deref());
     let revoked: Vec<&Pass> = passes.filter(|pass| names_of(pass).any(|issued| issued.name == *name)).collect();
+
     let has_key = |member: &&Member| {
         member.role == Some(Role::Balancer) || member.pass.as_deref().is_some_and(|pass| !is_removable(pass))
     };
     let mut holders = roster.members.iter().filter(|member| member.name.as_ref() == Some(name)).filter(has_key);
-    // A backend that got a key of its own is still listed with its last run, which had the cluster key.
+    // A backend that has switched to its own key is still listed with its previous run, which had the cluster key. So
+    // an inactive run counts only if there is no pass to revoke.
     let keeps_key = holders.any(|holder| revoked.is_empty() || holder.state.is_active());
     let refusal = keeps_key.then(|| format!("{name} has the cluster key, so it cannot be removed. {REPLACE_THE_KEY}"));
+
     if revoked.is_empty() {
         if let Some(refusal) = refusal {
             return Err(refusal);
@@ -248,7 +268,7 @@ fn plan(
     let mut removal = Removals::default();
     let mut errors = Vec::from_iter(refusal);
     for key in keys {
-        // A pass can be newer than this balancer's list, if that was lost.
+        // Consider the generations in the passes too: if this balancer has lost its list, a pass can be newer.
         let issued =
             revoked.iter().flat_map(|pass| names_of(pass)).filter(|issued| issued.name == *name && issued.key == *key);
         let last = issued.map(|issued| issued.generation).fold(known.issue(*key, name).generation, u32::max);
@@ -263,6 +283,7 @@ fn plan(
 ));
         }
     }
+
     if removal.is_empty() {
         return Err(errors.join("\n"));
     }
@@ -281,7 +302,7 @@ fn invitation_of(pass: &Pass) -> Option<&IssuedName> {
     }
 }
 
-/// Describes what the removal of `name` revokes, and which reusable invitations of these machines stay valid.
+/// Describes what the removal of `name` revokes, and which reusable invitations of the `revoked` machines stay valid.
 fn describe(name: &NodeName, revoked: &[&Pass]) -> Vec<String> {
     let mut invitations: BTreeSet<_> = revoked.iter().filter_map(|pass| Some(&invitation_of(pass)?.name)).collect();
     let first = if invitations.remove(name) {
@@ -290,6 +311,7 @@ fn describe(name: &NodeName, revoked: &[&Pass]) -> Vec<String> {
     } else {
         format!("removed {name}")
     };
+
     let still_valid = invitations.into_iter().map(|invitation| {
         format!(
             "It joined with the reusable invitation {invitation}, which is still in its user data and lets it join again. \
@@ -303,7 +325,7 @@ fn list<'a>(names: impl IntoIterator<Item = &'a NodeName>) -> String {
     names.into_iter().map(NodeName::as_str).collect::<Vec<_>>().join(", ")
 }
 
-/// The text for the user.
+/// The output of the command for the user.
 #[derive(Debug)]
 struct Reply {
     lines: Vec<String>,
@@ -319,6 +341,7 @@ impl Reply {
             false => Some(format!("Warning: {} does not answer, so it may lack the removal.", store.name)),
         };
         let failures: Vec<String> = stores.iter().filter_map(failure).collect();
+
         if failures.len() == stores.len() {
             self.errors.push("No store has the removal, so this balancer forgets it when it stops.".to_owned());
         }
@@ -334,6 +357,7 @@ impl Reply {
         if unconfirmed.is_empty() && !running.is_empty() {
             self.lines.push(format!("The other balancers have confirmed it: {}.", list(running)));
         }
+
         if !down.is_empty() {
             self.lines.push(format!(
                 "These balancers are down: {}. They learn it from a balancer or a seed store when they return. One that \
@@ -341,6 +365,7 @@ impl Reply {
                 list(down)
             ));
         }
+
         let errors =
             unconfirmed.into_iter().map(|(name, reason)| format!("It may still get requests from {name}: {reason}."));
         self.errors.extend(errors);

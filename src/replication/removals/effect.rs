@@ -1,4 +1,4 @@
-//! Finds out whether a balancer has stopped using the removed backends. Only then does it confirm a removal.
+//! Checks whether this balancer has stopped using the removed backends. Only then does it confirm a removal.
 
 use std::sync::{Arc, OnceLock};
 
@@ -8,15 +8,17 @@ use scrimp_report::{CountOldWorkers, GenerateReport, Remark};
 use scrimp_sys::watch::Watched as _;
 use tokio::sync::watch;
 
-/// The parts of a balancer that send requests.
+/// The parts of a balancer that send requests to backends.
 pub struct Senders {
-    /// The pools.
+    /// The pools, whose endpoints get the requests.
     pub pools: watch::Receiver<Arc<Pools>>,
-    /// The state of the generated file, and the old workers. `None` in proxy mode.
+    /// The state of the generated file, and a function that counts the old workers of nginx or HAProxy. `None` in proxy
+    /// mode.
     pub generate: Option<(watch::Receiver<Arc<GenerateReport>>, CountOldWorkers)>,
 }
 
-/// A handle to the [`Senders`], which start after the removals.
+/// A handle that tells whether a removal has taken effect. It gets its [`Senders`] later, because they start after the
+/// removal tasks.
 #[derive(Clone, Default)]
 pub struct Effect(Arc<OnceLock<Senders>>);
 
@@ -26,7 +28,7 @@ impl Effect {
         let _ = self.0.set(senders);
     }
 
-    /// Returns why a backend in `removals` may still get requests, with the remedy. `None` if none can.
+    /// Returns why a backend in `removals` may still get requests, with a hint. `None` if no such backend can get any.
     pub(super) fn obstacle(&self, removals: &Removals) -> Option<Remark> {
         if removals.is_empty() {
             return None;
@@ -44,6 +46,8 @@ impl Effect {
         if is_pooled {
             return Some("it has not applied the removal yet".to_owned().into());
         }
+
+        // In generate mode, nginx or HAProxy may still send requests directly to the backend.
         let (report, count_old_workers) = generate.as_ref()?;
         let report = report.get();
         let has_removed = |passes: &[Arc<Pass>]| passes.iter().any(|pass| removals.revokes(pass));

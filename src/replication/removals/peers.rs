@@ -1,4 +1,4 @@
-//! Exchanges the removals with the other balancers. The index lists pages, because a document has at most 64 KiB.
+//! Exchanges the removals with the other balancers. They are split into pages, because a document has at most 64 KiB.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -27,60 +27,67 @@ const PAGE_NAMES: usize = 512;
 /// The backoff between two checks whether the removals are in effect.
 const RECHECK: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(1));
 
+/// The index that a balancer publishes. The removals themselves are in the documents that `pages` lists.
 #[derive(Serialize, Deserialize)]
 struct Index {
     is_known: bool,
     has_lost_copy: bool,
-    /// See [`PeerList::obstacle`].
+    /// Why the balancer may still use a removed backend. `None` confirms the removals.
     obstacle: Option<Remark>,
     /// The cluster keys of the balancer.
     keys: Vec<KeyId>,
     pages: Vec<DocumentDigest>,
 }
 
-/// The list of another balancer.
+/// The list of removals that was fetched from another balancer.
 #[derive(Debug, Clone)]
 pub(super) struct PeerList {
     digest: DocumentDigest,
-    /// The keys with which this balancer has read it. Other keys may prove more of it.
+    /// The cluster keys that this node had when it read the list. After a change of the keys it is read again, because
+    /// the new keys may verify more of it.
     read_with: Vec<KeyId>,
-    /// The cluster keys of that balancer.
+    /// The cluster keys of the balancer that sent the list.
     pub(super) keys: Vec<KeyId>,
-    /// Whether that balancer has loaded the list of removals.
+    /// Whether the sender has loaded the list of removals since its start.
     pub(super) is_known: bool,
-    /// Whether its own copy was unreadable at its start.
+    /// Whether the list in the sender's state directory was unreadable at its start.
     pub(super) has_lost_copy: bool,
     pub(super) removals: Arc<Removals>,
-    /// Why that balancer may still use a backend in `removals`.
+    /// Why the sender may still use a backend in `removals`. `None` confirms the removals.
     pub(super) obstacle: Option<Remark>,
 }
 
 /// The lists of the other balancers. All of them are merged into this balancer's.
 pub(super) type PeerLists = watch::Sender<BTreeMap<NodeId, PeerList>>;
 
-/// Starts the exchange.
+/// Starts to exchange the removals with the other balancers. Returns their lists.
 pub(super) fn start(tasks: &mut JoinSet<()>, gossip: &Arc<Gossip>, ledger: &Ledger, stores: &Stores) -> PeerLists {
     let inbox = Inbox { ledger: ledger.clone(), lists: PeerLists::default() };
     let removals = ledger.removals.get();
     let obstacle = ledger.effect.obstacle(&removals);
     let (documents, offered) = watch::channel(Arc::new(encode(ledger, &removals, ledger.is_known.get(), obstacle)));
+
     tasks.spawn(offer(ledger.clone(), stores.clone(), documents));
     tasks.spawn(exchange(Arc::clone(gossip), offered, inbox.clone()));
     inbox.lists
 }
 
-/// Offers each new list after it is written to the disk. The other balancers take a list without an obstacle as the
-/// confirmation of its removals.
+/// Publishes each new list of removals after it is written to the disk. The other balancers treat a list without an
+/// obstacle as this balancer's confirmation that the removals are in effect.
 async fn offer(ledger: Ledger, stores: Stores, documents: watch::Sender<Arc<Documents>>) {
     let mut changes = ledger.removals.subscribe();
     let mut known = ledger.is_known.subscribe();
     let mut credentials = ledger.credentials.clone();
+
     loop {
         let is_known = known.get_and_update();
         let removals = changes.get_and_update();
         if is_known {
+            // The first store is the state directory.
             let _ = stores.subscribe().wait_for(|stores| stores[0].has_tried(&removals)).await;
         }
+
+        // Poll while a removed backend may still get requests, and publish again whenever the reason changes.
         let mut last = None;
         for checks in 0.. {
             let obstacle = ledger.effect.obstacle(&removals);
@@ -89,6 +96,7 @@ async fn offer(ledger: Ledger, stores: Stores, documents: watch::Sender<Arc<Docu
             if has_changed {
                 documents.send_replace(Arc::new(encode(&ledger, &removals, is_known, obstacle)));
             }
+
             tokio::select! {
                 _ = changes.changed() => break,
                 _ = known.changed() => break,
@@ -132,7 +140,7 @@ struct Inbox {
 impl Reader for Inbox {
     const TOPIC: Topic = Topic::Removals;
 
-    /// Also forgets the balancers that are not in `announced`.
+    /// Returns the balancers whose index must be fetched. Also forgets the balancers that are not in `announced`.
     fn outdated(&self, announced: &Indexes) -> Vec<(NodeId, DocumentDigest)> {
         self.lists.send_if_modified(|lists| {
             lists.retain(|node, _| announced.contains_key(node));
@@ -164,8 +172,10 @@ impl Reader for Inbox {
             };
             removals.merge(&self.ledger.decode(&page)?);
         }
-        // A key may have been deleted during the fetches.
+
+        // Filter by the current cluster keys again, because a key may have been deleted during the fetches.
         self.ledger.merge(&super::of_keys(&removals, &self.ledger.credentials.get()));
+
         let Index { is_known, has_lost_copy, obstacle, keys, .. } = index;
         let list = PeerList {
             digest: digest_of(bytes),
@@ -210,6 +220,7 @@ mod tests {
             cluster: "test".parse().unwrap(),
             credentials: watch::channel(Arc::new(credentials)).1,
         };
+
         let documents = encode(&ledger, &removals, true, None);
         assert_eq!(documents.all.len(), KEYS_MAX * Removals::NAMES_MAX.div_ceil(PAGE_NAMES) + 1);
         assert!(documents.all.values().all(|document| document.len() <= DOCUMENT_BYTES_MAX));

@@ -1,7 +1,8 @@
-//! Keeps the removals in the state directory and in the seed stores, so that they outlive all balancers.
+//! Keeps the removals in the state directory and in the seed stores, so that they survive the loss of all balancers.
 //!
-//! Others may write to a seed store, so its objects carry proofs. The state directory belongs to this node. Its file needs
-//! no proof. It also keeps the lists of deleted keys, in case the key file was only wrong for a moment.
+//! An attacker may be able to write to a seed store, so its objects carry proofs. The state directory belongs to this
+//! node, so its file needs none. That file also keeps the lists of deleted cluster keys, in case a key was only missing
+//! from the key file by mistake.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,15 +19,15 @@ use tokio::task::JoinSet;
 use super::Ledger;
 use crate::store::{Document, Locations, Store, StoreState, StoreStates, Update, keep};
 
-/// Maximum number of names in the list of a deleted key that the state directory keeps. Only a stolen key gives a
-/// longer list.
+/// Maximum number of names in the list of a deleted cluster key that the state directory keeps. A longer list is
+/// dropped, because only a stolen key would produce it.
 const FORMER_NAMES_MAX: usize = 4096;
 
 /// The states of all stores: first the state directory, then the seed stores.
 pub(super) type Stores = StoreStates<Arc<Removals>>;
 
 impl StoreState<Arc<Removals>> {
-    /// Whether an attempt to store `removals` has ended, with or without an error.
+    /// Whether an attempt to store `removals` has finished, with or without an error.
     pub(super) fn has_tried(&self, removals: &Removals) -> bool {
         self.tried.as_ref().is_some_and(|tried| tried.covers(removals))
     }
@@ -40,7 +41,7 @@ pub(super) fn parse(text: &str) -> Result<Removals, String> {
     StoredRemovals::from_json(text.as_bytes()).map(StoredRemovals::unproven)
 }
 
-/// Reads the copy in the state directory.
+/// Reads the removals from the state directory.
 pub(super) fn saved(state: &StateDirectory) -> Stored<Removals> {
     file(state).load(parse)
 }
@@ -54,17 +55,20 @@ pub(super) fn start(tasks: &mut JoinSet<()>, locations: &Locations, ledger: &Led
         credentials: ledger.credentials.clone(),
         form,
     };
+
     let local = document(Form::Local { former: Removals::default() });
     let keep_file = keep(local, Store::File(file(&locations.state)), &stores);
     let has_copy = saved(&locations.state).content().is_some();
     let waiting = ledger.clone();
     tasks.spawn(async move {
-        // A file ends the wait at the next start. So none is created before this wait has ended.
+        // Create the file only after the removals are loaded. The next start takes an existing file as a valid list,
+        // and would then use invited backends without having read the real one.
         if !has_copy {
             waiting.wait_until_known().await;
         }
         keep_file.await;
     });
+
     for store in locations.in_seed_stores(Collection::Removals) {
         tasks.spawn(keep(document(Form::Proven), store, &stores));
     }
@@ -81,7 +85,7 @@ struct List {
 
 /// The form in which a store has the removals.
 enum Form {
-    /// In a seed store: the lists of the present keys, with proofs.
+    /// In a seed store: the lists of the current cluster keys, with proofs.
     Proven,
     /// In the state directory: without proofs, and merged with the `former` content of the file.
     Local { former: Removals },
@@ -116,7 +120,8 @@ impl Document for List {
         let removals = self.version();
         match &self.form {
             Form::Proven => (!removals.is_empty()).then(|| self.ledger.encode(&removals)),
-            // An empty list is written too: the file tells the next start that it has a copy.
+            // Write even an empty list: the file tells the next start that this balancer has loaded the removals
+            // before.
             Form::Local { former } => {
                 let mut merged = former.clone();
                 merged.merge(&removals);
@@ -125,7 +130,8 @@ impl Document for List {
         }
     }
 
-    /// Always reads first. A new balancer reads only the newest objects, so each must include the older ones.
+    /// Waits for a change, and always asks to read the store before the write. A new balancer reads only the newest
+    /// objects, so each object must include the removals of the older ones.
     async fn changed(&mut self) -> Update {
         tokio::select! {
             _ = self.changes.changed() => {}

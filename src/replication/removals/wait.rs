@@ -1,9 +1,12 @@
 //! Keeps invited backends unused after a start, until the balancer has loaded the removals. `facts` decides how long.
 //!
-//! The wait ends when it has read a seed store or another balancer. Without a copy of its own, it waits for them as long
-//! as it takes. With a copy, it waits for a few seconds, because it may have missed a removal while it was down.
-//! If it knew another balancer and has read nothing by then, that is a problem until it has, for at most an hour.
-//! If a copy is unreadable, only a readable one ends the wait, or `scrimp admit`.
+//! The wait is over when the balancer has read a seed store or another balancer. Until then, its own saved list
+//! decides:
+//!
+//! - Without a saved list, it waits as long as it takes.
+//! - With a saved list, it waits for a few seconds, because it may have missed a removal while it was down. If it knew
+//!   another balancer and has read nothing by then, it reports a problem until it has, for at most an hour.
+//! - If a saved list is unreadable, only a readable one or `scrimp admit` stops the wait.
 
 mod facts;
 
@@ -31,15 +34,17 @@ use super::stores::{Stores, saved};
 use super::{Inputs, Ledger, is_removable};
 use crate::store::{FirstRead, StoreState};
 
-/// Longest time for which [`OUTDATED`] is shown. The other balancer may be gone for good.
+/// Longest time for which the [`OUTDATED`] problem is shown. It is limited because the balancer that could clear it may
+/// be gone for good.
 const OUTDATED_MAX: Duration = Duration::from_secs(3600);
 
 /// Invited backends get no requests, because this balancer cannot tell whether they were removed.
 const UNKNOWN: Kind = Kind::new("removals-unknown", Alerting::Local("removals"));
+
 /// Invited backends get requests, although this balancer may have missed their removal.
 const OUTDATED: Kind = Kind::new("removals-outdated", Alerting::Local("removals"));
 
-/// Returns the task that ends the wait.
+/// Returns the task that waits for the removals, and then allows the use of invited backends.
 pub(super) fn run(
     inputs: &Inputs,
     ledger: &Ledger,
@@ -193,7 +198,7 @@ impl Wait {
     }
 }
 
-/// Summarizes the other balancers. `lists` are those that this one has read.
+/// Summarizes whether the other balancers can supply the removals. `lists` are the lists that were fetched from them.
 fn state_of_peers(roster: &Roster, lists: &BTreeMap<NodeId, PeerList>) -> Peers {
     let is_peer =
         |member: &&Member| member.id != roster.me && member.role == Some(Role::Balancer) && member.state.is_active();
@@ -221,11 +226,13 @@ fn other_seeds(fixed: &[String], report: &SeedReport, roster: &Arc<Roster>) -> V
         // port and differ only in their loopback address.
         me == *address || (is_local && !me.ip().is_loopback() && me.port() == address.port())
     };
+
     let is_me = |store: &StoreReport| !store.addresses.is_empty() && store.addresses.iter().all(is_own);
     fixed.iter().filter(|url| !report.stores.iter().any(|store| store.url == **url && is_me(store))).cloned().collect()
 }
 
-/// Returns the problem if the wait keeps a backend out of use. `sources` are the seeds that could end it.
+/// Returns the problem to report while the removals are not loaded, or `None` if there is no invited backend. `sources`
+/// are the seeds from which they could be loaded.
 fn problem(roster: &Roster, copy: OwnCopy, sources: Vec<String>) -> Option<Problem> {
     if !has_invited_backend(roster) {
         return None;
@@ -245,7 +252,8 @@ fn problem(roster: &Roster, copy: OwnCopy, sources: Vec<String>) -> Option<Probl
     Some(Problem::new("this balancer", text).with_remedy(remedy))
 }
 
-/// Returns the problem of a balancer that has only its own copy, if a backend could have been removed.
+/// Returns the problem to report while this balancer has only its own saved list of removals, or `None` if there is no
+/// invited backend.
 fn outdated(roster: &Roster) -> Option<Problem> {
     if !has_invited_backend(roster) {
         return None;

@@ -4,16 +4,18 @@ use std::time::Duration;
 
 use crate::store::FirstRead;
 
-/// Time for another balancer to appear. A node that is alone asks the members that it knows each second.
+/// How long to wait for another balancer to appear. A node that is alone contacts the members that it knows once a
+/// second.
 pub(super) const PEER_WAIT: Duration = Duration::from_secs(2);
-/// Time for a read that is in progress, if this balancer has a copy.
+
+/// How long to wait for a read of a store or another balancer, if this balancer has a saved list of removals.
 const READ_WAIT: Duration = Duration::from_secs(5);
 
-/// The facts on which the wait depends.
+/// The facts that decide how long a balancer waits for the removals.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Facts {
     pub(super) copy: OwnCopy,
-    /// The result of [`combine`]. `None` if no seed store keeps objects.
+    /// The [combined](combine) first reads of the seed stores. `None` if no seed store keeps objects.
     pub(super) stores: Option<FirstRead>,
     pub(super) peers: Peers,
     pub(super) hint: Hint,
@@ -24,18 +26,18 @@ pub(super) struct Facts {
 pub(super) enum OwnCopy {
     Missing,
     Saved,
-    /// It is unreadable, or it is missing and that of a store is unreadable.
+    /// The copy is unreadable, or it is missing and a seed store's copy is unreadable.
     Lost,
 }
 
-/// The other running balancers. The first variant that applies counts.
+/// Whether the other running balancers can supply the removals. The first variant that applies counts.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Peers {
-    /// One of them has loaded the removals, and this balancer has read its list.
+    /// Another balancer has loaded the removals, and this one has read its list.
     Loaded,
-    /// The list of one of them was not read yet, or that balancer has lost it.
+    /// The list of another balancer was not read yet, or that balancer has lost its saved list.
     Unread,
-    /// All lists were read, but these balancers still wait too.
+    /// The lists of all other balancers were read, but they are all still waiting for the removals themselves.
     Waiting,
     /// No other balancer is known to run.
     Absent,
@@ -51,19 +53,20 @@ pub(super) enum Hint {
     Nothing,
 }
 
-/// Combines the first reads of the seed stores: pending while any is, and then done if any is. `None` without a store.
+/// Combines the first reads of the seed stores: `Pending` if any is pending, else `Done` if any has succeeded, else
+/// `Failed`. `None` without a store.
 pub(super) fn combine(reads: &[FirstRead]) -> Option<FirstRead> {
     [FirstRead::Pending, FirstRead::Done, FirstRead::Failed].into_iter().find(|read| reads.contains(read))
 }
 
 impl Facts {
-    /// Returns how long after the start the wait ends, or `None` if it goes on until the facts change.
+    /// Returns the maximum wait, counted from the start. `None` means to keep waiting until the facts change.
     pub(super) fn limit(self) -> Option<Duration> {
         match (self.copy, self.stores, self.peers, self.hint) {
             (_, Some(FirstRead::Done), _, _) | (_, _, Peers::Loaded, _) => Some(Duration::ZERO),
-            // New balancers without a store have only each other.
+            // All balancers are waiting and there is no seed store, so there is no other source to wait for.
             (OwnCopy::Missing | OwnCopy::Saved, None, Peers::Waiting, _) => Some(Duration::ZERO),
-            // This may be the first balancer of a new cluster.
+            // Wait only briefly, because this may be the first balancer of a new cluster.
             (OwnCopy::Missing, None, Peers::Absent, Hint::LastRun | Hint::Nothing) => Some(PEER_WAIT),
             (OwnCopy::Missing | OwnCopy::Lost, ..) => None,
             (OwnCopy::Saved, Some(FirstRead::Pending), _, _) | (OwnCopy::Saved, _, Peers::Unread, _) => Some(READ_WAIT),
@@ -84,6 +87,7 @@ mod tests {
         let new = Facts { copy: OwnCopy::Missing, stores: combine(&[]), peers: Peers::Absent, hint: Hint::Nothing };
         let old = Facts { copy: OwnCopy::Saved, ..new };
         let now = Some(Duration::ZERO);
+
         for (facts, expected) in [
             (new, Some(PEER_WAIT)),
             (Facts { hint: Hint::LastRun, ..new }, Some(PEER_WAIT)),
