@@ -54,21 +54,28 @@ const SILENCE_IN_TUNNEL: Duration = Duration::from_secs(60);
 /// application may be hung.
 const SILENCE_IN_USE: Duration = Duration::from_millis(700);
 /// Probe interval while the same requests keep waiting, as long polls may do for hours.
-const PAUSE_WHILE_WAITING: Duration = Duration::from_secs(10);
-/// Interval of probe requests for an application that has never answered one.
-const LEARN_PAUSE: Duration = Duration::from_secs(120);
-/// Backoff between test requests to a TCP application that reacts to them, but sends nothing to its clients.
+const INTERVAL_WHILE_WAITING: Duration = Duration::from_secs(10);
+
+/// Interval of probe requests for an application that has never responded to one.
+const LEARN_INTERVAL: Duration = Duration::from_secs(120);
+
+/// Backoff between probe requests to a TCP application that reacts to them, but sends nothing to its clients.
 const MUTE_BACKOFF: Backoff = Backoff::new(Duration::from_secs(30), Duration::from_secs(960));
-/// Time for the answer to a test request if the application usually answers within 1 s. A lost packet is sent again
-/// after 1 s.
-const ANSWER_TIMEOUT: Duration = Duration::from_millis(1100);
-/// Timeout for a slower application, and for one that has already failed to answer.
-const SLOW_ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Timeout of a probe request if the application usually responds within 1 s. It leaves room for one lost packet, which
+/// TCP retransmits after 1 s.
+const RESPONSE_TIMEOUT: Duration = Duration::from_millis(1100);
+
+/// Timeout of a probe request if the application is not known to be quick, or has not responded to the last one.
+const SLOW_RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
+
 /// Minimum interval between probes of an endpoint.
-const PAUSE_MIN: Duration = Duration::from_secs(1);
+const INTERVAL_MIN: Duration = Duration::from_secs(1);
+
 /// Maximum backoff between probes of a failing endpoint.
-const PAUSE_MAX: Duration = Duration::from_secs(5);
-/// Maximum number of concurrent probes. Each uses one of the file descriptors that are reserved from clients.
+const BACKOFF_MAX: Duration = Duration::from_secs(5);
+
+/// Maximum number of concurrent probes. Each uses one of the reserved file descriptors, which clients cannot take.
 const PROBES_MAX: usize = 16;
 
 /// Tests the endpoints of `pools` until `closed`. Notes those to which this balancer cannot connect in
@@ -84,7 +91,7 @@ pub async fn run(
     let mut running = JoinSet::new();
     loop {
         let current = pools.get_and_update();
-        probes.ask_kernel(&current);
+        probes.read_socket_stats(&current);
         for (key, request) in probes.start_due(&current, PROBES_MAX - running.len(), Instant::now()) {
             let Some(endpoint) = current.endpoints.get(&key).cloned() else { continue };
             let tunnels = Arc::clone(&tunnels);
@@ -104,10 +111,10 @@ pub async fn run(
     }
 }
 
-/// Returns the bytes to which every application with this protocol answers something. For TCP applications, that is only
-/// a PROXY protocol header, or nothing. `OPTIONS *` is meant as a ping (RFC 9110, 9.3.7). Where TLS is expected, it causes
-/// an alert.
-fn greeting(endpoint: &Endpoint) -> Vec<u8> {
+/// Returns the bytes of a probe request, to which every application with the endpoint's protocol reacts. For TCP
+/// applications, they are only a PROXY protocol header, or empty. `OPTIONS *` is meant as a ping (RFC 9110, 9.3.7). An
+/// application that expects TLS responds to it with an alert.
+fn probe_bytes(endpoint: &Endpoint) -> Vec<u8> {
     let ping = format!(
         "OPTIONS * HTTP/1.1\r\nhost: {}\r\nuser-agent: scrimp-health\r\nconnection: close\r\n\r\n",
         endpoint.probe_host()
@@ -127,9 +134,9 @@ fn greeting(endpoint: &Endpoint) -> Vec<u8> {
     [header, request].concat()
 }
 
-/// Returns whether an endpoint is probed: its application is ready, uses TCP, and is on a node that answers and
-/// has the tunnel that it needs.
-fn is_tested(endpoint: &Endpoint) -> bool {
+/// Returns whether an endpoint is probed: its application is ready and uses TCP, and its node is responsive and has a
+/// tunnel if it needs one.
+fn is_probed(endpoint: &Endpoint) -> bool {
     let condition = endpoint.condition;
     let is_up =
         condition.health() <= BackendHealth::Busy || matches!(condition.reason, HealthReason::CannotConnect { .. });
@@ -148,8 +155,9 @@ fn is_by_kernel(endpoint: &Endpoint, is_generating: bool) -> bool {
 /// The probe state of all endpoints. The caller passes the time.
 #[derive(Debug, Default)]
 struct Probes {
-    all: HashMap<EndpointKey, Probe>,
-    /// Whether nginx forwards the requests, so that the loads of endpoints do not count them.
+    by_endpoint: HashMap<EndpointKey, Probe>,
+    /// Whether nginx or HAProxy forwards the requests (generate mode), so that each endpoint's `Load` does not count
+    /// them.
     is_generating: bool,
     sockets: KernelSockets,
 }
@@ -162,15 +170,15 @@ struct Probe {
     ended: Option<Instant>,
     /// When the first of the last failed probes began, and how the last one failed. `None` after a success.
     failing: Option<(Instant, ConnectFailure)>,
-    /// The numbers of all requests and of failed ones when the last probe began.
-    requests: (u64, u64),
+    /// The endpoint's request counters when the last probe began.
+    counts: RequestCounts,
     /// Time since which requests have waited while the application sent no data.
     waiting_since: Option<Instant>,
     /// Whether requests have come since the last probe.
     has_new_requests: bool,
     /// When the last probe request was sent. `None` if all probes only connected.
-    asked_at: Option<Instant>,
-    /// When the application last answered a probe request within [`ANSWER_TIMEOUT`].
+    request_sent_at: Option<Instant>,
+    /// When the application last responded to a probe request within [`RESPONSE_TIMEOUT`].
     quick_at: Option<Instant>,
     /// When the application last answered a probe request, but needed more than [`ANSWER_TIMEOUT`].
     slow_at: Option<Instant>,
@@ -182,29 +190,40 @@ struct Probe {
     mute_tests: u32,
 }
 
-/// Returns the number of all requests and that of failed ones.
-fn requests(load: &Load) -> (u64, u64) {
-    (load.requests.load(Ordering::Relaxed), load.failures.load(Ordering::Relaxed))
+/// A snapshot of an endpoint's request counters.
+#[derive(Debug, Default)]
+struct RequestCounts {
+    total: u64,
+    failed: u64,
+}
+
+impl RequestCounts {
+    fn of(load: &Load) -> Self {
+        Self { total: load.requests.load(Ordering::Relaxed), failed: load.failures.load(Ordering::Relaxed) }
+    }
 }
 
 impl Probe {
-    /// Records whether requests wait for the endpoint while nothing comes from it. `traffic` is set if only the kernel
-    /// knows that.
-    fn look(&mut self, load: &Load, traffic: Option<Traffic>, now: Instant) {
-        let last = load.since_success(now).and_then(|since| now.checked_sub(since));
+    /// Records whether requests wait for the endpoint while it sends nothing. `traffic` has the kernel's socket
+    /// statistics, or is `None` if the proxy counts the requests in `load`.
+    fn observe(&mut self, load: &Load, traffic: Option<Traffic>, now: Instant) {
+        let last_success = load.since_success(now).and_then(|since| now.checked_sub(since));
         let waiting_since = match traffic {
             Some(traffic) => {
-                self.has_new_requests = traffic.newest_wait > self.asked_at;
+                self.has_new_requests = traffic.newest_wait > self.request_sent_at;
                 traffic.oldest_wait
             }
             None => {
-                self.has_new_requests = requests(load).0 != self.requests.0;
+                self.has_new_requests = RequestCounts::of(load).total != self.counts.total;
                 let is_in_use = load.active.load(Ordering::Relaxed) > 0;
                 is_in_use.then(|| self.waiting_since.unwrap_or(now))
             }
         };
-        self.waiting_since = waiting_since.max(last.filter(|_| waiting_since.is_some()));
-        let heard = last.max(traffic.and_then(|traffic| traffic.heard));
+
+        // A successful response shows that the application is alive, so it restarts the wait.
+        self.waiting_since = if waiting_since.is_some() { waiting_since.max(last_success) } else { None };
+
+        let heard = last_success.max(traffic.and_then(|traffic| traffic.heard));
         if heard > self.heard.max(self.ended) {
             self.mute_tests = 0;
         }
@@ -212,7 +231,7 @@ impl Probe {
     }
 
     /// Returns whether requests have waited for [`SILENCE_IN_USE`] while nothing came from the endpoint.
-    fn is_awaited(&self, now: Instant) -> bool {
+    fn has_waiting_requests(&self, now: Instant) -> bool {
         self.waiting_since.is_some_and(|since| now.saturating_duration_since(since) >= SILENCE_IN_USE)
     }
 
@@ -220,33 +239,36 @@ impl Probe {
     fn is_due(&self, Endpoint { load, tunnel, .. }: &Endpoint, now: Instant) -> bool {
         let Some(ended) = self.ended else { return true };
         let silence = if tunnel.is_some() { SILENCE_IN_TUNNEL } else { SILENCE };
-        let pause = match self.failing {
-            Some((since, _)) => ((ended - since) / 2).clamp(PAUSE_MIN, PAUSE_MAX),
-            None if requests(load).1 != self.requests.1 => PAUSE_MIN,
+        let interval = match self.failing {
+            Some((since, _)) => ((ended - since) / 2).clamp(INTERVAL_MIN, BACKOFF_MAX),
+            // Probe soon after a client's request has failed: the endpoint may no longer accept connections.
+            None if RequestCounts::of(load).failed != self.counts.failed => INTERVAL_MIN,
             None if self.speaks_first => return false,
             None if self.mute_tests > 0 => MUTE_BACKOFF.delay(self.mute_tests - 1),
-            None if self.must_learn(now) => PAUSE_MIN,
-            None if self.is_awaited(now) && self.has_new_requests => PAUSE_MIN,
-            None if self.is_awaited(now) => PAUSE_WHILE_WAITING,
+            None if self.must_learn(now) => INTERVAL_MIN,
+            None if self.has_waiting_requests(now) && self.has_new_requests => INTERVAL_MIN,
+            None if self.has_waiting_requests(now) => INTERVAL_WHILE_WAITING,
             None if load.since_success(now).is_some_and(|since| since < silence) => return false,
             None => silence,
         };
-        now.saturating_duration_since(ended) >= pause
+
+        now.saturating_duration_since(ended) >= interval
     }
 
     /// Returns the request for the next probe, or `None` if a connect is enough. `is_by_kernel` means that only the
     /// kernel knows the endpoint's requests.
     fn test_request(&self, endpoint: &Endpoint, is_by_kernel: bool, now: Instant) -> Option<TestRequest> {
         let has_failed = matches!(self.failing, Some((_, ConnectFailure::Silent)));
-        // A client may wait hours for an event. If only the kernel sees the client, one probe is enough.
-        let is_needed = self.can_judge() && self.is_awaited(now) && (self.has_new_requests || !is_by_kernel);
+        // A client may wait hours for an event. If only the kernel sees the client, send one probe request for each new
+        // wait, and do not repeat it.
+        let is_needed = self.can_judge() && self.has_waiting_requests(now) && (self.has_new_requests || !is_by_kernel);
         if !has_failed && !is_needed && !self.must_learn(now) {
             return None;
         }
         let quick_at = endpoint.load.since_quick(now).and_then(|since| now.checked_sub(since)).max(self.quick_at);
         let is_quick = quick_at.is_some() && quick_at > self.slow_at;
-        let limit = if is_quick && !has_failed { ANSWER_TIMEOUT } else { SLOW_ANSWER_TIMEOUT };
-        Some(TestRequest { bytes: greeting(endpoint), ends: !is_http(endpoint), limit })
+        let limit = if is_quick && !has_failed { RESPONSE_TIMEOUT } else { SLOW_RESPONSE_TIMEOUT };
+        Some(TestRequest { bytes: probe_bytes(endpoint), half_close: !is_http(endpoint), limit })
     }
 
     /// Returns whether a missing answer counts as a failure: the application has answered a probe request before.
@@ -256,7 +278,7 @@ impl Probe {
 
     /// Returns whether to find out now if the application answers probe requests.
     fn must_learn(&self, now: Instant) -> bool {
-        !self.can_judge() && self.asked_at.is_none_or(|at| now.saturating_duration_since(at) >= LEARN_PAUSE)
+        !self.can_judge() && self.request_sent_at.is_none_or(|at| now.saturating_duration_since(at) >= LEARN_INTERVAL)
     }
 
     /// Returns why the endpoint is unreachable. Tests without an answer count at once, and so does a blocked port. Other
@@ -269,15 +291,19 @@ impl Probe {
 }
 
 impl Probes {
-    /// Asks the kernel about the requests that the proxy does not see.
-    fn ask_kernel(&mut self, pools: &Pools) {
+    /// Reads the kernel's socket statistics for the endpoints whose requests the proxy does not see.
+    fn read_socket_stats(&mut self, pools: &Pools) {
         let Self { sockets, is_generating, .. } = self;
-        let is_needed = |endpoint: &Endpoint| is_tested(endpoint) && is_by_kernel(endpoint, *is_generating);
+        let is_needed = |endpoint: &Endpoint| is_probed(endpoint) && is_by_kernel(endpoint, *is_generating);
         let needed = pools.endpoints.iter().filter(|(_, endpoint)| is_needed(endpoint));
         sockets.update(needed.map(|((_, address), _)| *address));
-        for ((_, address), endpoint) in pools.endpoints.iter().filter(|_| *is_generating) {
-            if let Some(heard) = sockets.to(*address).heard {
-                endpoint.load.record_success(heard);
+
+        // In generate mode, no proxy records responses. So count any data from the application as a success.
+        if *is_generating {
+            for ((_, address), endpoint) in &pools.endpoints {
+                if let Some(heard) = sockets.to(*address).heard {
+                    endpoint.load.record_success(heard);
+                }
             }
         }
     }
@@ -285,12 +311,13 @@ impl Probes {
     /// Starts the probes that are due, the longest waiting first. Returns their endpoints, and the request to send if a
     /// connect is not enough. Forgets endpoints that are gone, not ready, or on a node that does not answer.
     fn start_due(&mut self, pools: &Pools, free: usize, now: Instant) -> Vec<(EndpointKey, Option<TestRequest>)> {
-        self.all.retain(|key, _| pools.endpoints.get(key).is_some_and(is_tested));
+        self.by_endpoint.retain(|key, _| pools.endpoints.get(key).is_some_and(is_probed));
+
         let mut due = Vec::new();
-        for (key, endpoint) in pools.endpoints.iter().filter(|(_, endpoint)| is_tested(endpoint)) {
+        for (key, endpoint) in pools.endpoints.iter().filter(|(_, endpoint)| is_probed(endpoint)) {
             let traffic = is_by_kernel(endpoint, self.is_generating).then(|| self.sockets.to(key.1));
-            let probe = self.all.entry(key.clone()).or_default();
-            probe.look(&endpoint.load, traffic, now);
+            let probe = self.by_endpoint.entry(key.clone()).or_default();
+            probe.observe(&endpoint.load, traffic, now);
             if probe.started.is_none() && probe.is_due(endpoint, now) {
                 due.push((probe.ended, key, endpoint));
             }
@@ -299,10 +326,14 @@ impl Probes {
         due.truncate(free);
         let start = |(_, key, endpoint): (Option<Instant>, &EndpointKey, &Endpoint)| {
             let is_by_kernel = is_by_kernel(endpoint, self.is_generating);
-            let probe = self.all.entry(key.clone()).or_default();
+            let probe = self.by_endpoint.entry(key.clone()).or_default();
             let request = probe.test_request(endpoint, is_by_kernel, now);
-            (probe.started, probe.requests) = (Some(now), requests(&endpoint.load));
-            probe.asked_at = request.as_ref().map(|_| now).or(probe.asked_at);
+
+            probe.started = Some(now);
+            probe.counts = RequestCounts::of(&endpoint.load);
+            if request.is_some() {
+                probe.request_sent_at = Some(now);
+            }
             (key.clone(), request)
         };
         due.into_iter().map(start).collect()
@@ -310,7 +341,7 @@ impl Probes {
 
     /// Records the result of a probe.
     fn record(&mut self, key: &EndpointKey, result: TestResult, pools: &Pools, now: Instant) {
-        let (Some(probe), Some(endpoint)) = (self.all.get_mut(key), pools.endpoints.get(key)) else { return };
+        let (Some(probe), Some(endpoint)) = (self.by_endpoint.get_mut(key), pools.endpoints.get(key)) else { return };
         let Some(started) = probe.started.take() else { return };
         probe.ended = Some(now);
         let has_served = endpoint.load.since_success(now).is_some_and(|since| since < now - started);
@@ -318,10 +349,13 @@ impl Probes {
             (Err(Some(ConnectFailure::Silent)), _) if has_served || !probe.can_judge() => probe.failing = None,
             (Ok(reaction), _) => {
                 probe.speaks_first |= reaction == Reaction::SpeaksFirst;
-                if probe.asked_at == Some(started) {
-                    probe.mute_tests += u32::from(!is_http(endpoint) && probe.is_awaited(started));
-                    let is_slow = now - started > ANSWER_TIMEOUT;
-                    *(if is_slow { &mut probe.slow_at } else { &mut probe.quick_at }) = Some(now);
+                if probe.request_sent_at == Some(started) {
+                    probe.mute_tests += u32::from(!is_http(endpoint) && probe.has_waiting_requests(started));
+                    if now - started > RESPONSE_TIMEOUT {
+                        probe.slow_at = Some(now);
+                    } else {
+                        probe.quick_at = Some(now);
+                    }
                 }
                 probe.failing = None;
             }
@@ -330,7 +364,7 @@ impl Probes {
             (Err(Some(failure)), failing) => {
                 probe.failing = Some((failing.map_or(started, |(since, _)| since), failure));
                 if !probe.can_judge() {
-                    probe.asked_at = None;
+                    probe.request_sent_at = None;
                 }
             }
         }
@@ -339,7 +373,8 @@ impl Probes {
     /// Returns the endpoints that are unreachable. UDP applications are not probed: refused datagrams of clients show
     /// their failures.
     fn failures(&self, pools: &Pools, now: Instant) -> ConnectFailures {
-        let tested = self.all.iter().filter_map(|(key, probe)| Some((key.clone(), probe.failure()?)));
+        let tested = self.by_endpoint.iter().filter_map(|(key, probe)| Some((key.clone(), probe.failure()?)));
+
         let is_refused =
             |endpoint: &Endpoint| endpoint.protocol == Protocol::Udp && endpoint.load.refusals.is_paused(now);
         let refused = pools.endpoints.iter().filter(|(_, endpoint)| is_refused(endpoint));
@@ -375,7 +410,9 @@ mod tests {
         /// Runs for some time, with a look at the endpoints every 100 ms. Each test fails or succeeds after `takes`.
         /// Returns after how many milliseconds tests began.
         fn run(&mut self, limit: Duration, takes: Duration, error: Option<io::ErrorKind>) -> Vec<u128> {
-            let (start, mut tests) = (self.now, Vec::new());
+            let start = self.now;
+            let mut tests = Vec::new();
+
             while self.now - start < limit {
                 for (key, _) in self.probes.start_due(&self.pools, PROBES_MAX, self.now) {
                     tests.push((self.now - start).as_millis());
@@ -429,7 +466,7 @@ mod tests {
         assert_eq!(bench.failure(), Some(ConnectFailure::Refused));
         // The pauses grow.
         assert_eq!(bench.run(SECOND * 60, Duration::ZERO, REFUSED).len(), 14);
-        bench.run(PAUSE_MAX, Duration::ZERO, None);
+        bench.run(BACKOFF_MAX, Duration::ZERO, None);
         assert_eq!(bench.failure(), None);
         // A dropped packet is sent again after 1 s, so that one test is enough.
         let mut bench = Bench::new(Protocol::Http, Reach::Answers);
@@ -451,7 +488,8 @@ mod tests {
         /// Lets a request wait from now on, for at most `limit`. Test requests get no answer. Returns how many there were,
         /// and when the endpoint failed.
         fn wait_in_vain(&mut self, limit: Duration) -> (usize, Option<Duration>) {
-            let (since, mut count) = (self.now, 0);
+            let since = self.now;
+            let mut count = 0;
             let address = self.pools.endpoints.keys().next().unwrap().1;
             let wait = Some(since);
             self.probes.sockets.set(address, Traffic { oldest_wait: wait, newest_wait: wait, heard: wait });
@@ -477,7 +515,7 @@ mod tests {
         };
         for (protocol, is_generating) in [(Protocol::Tcp, false), (Protocol::Tcp, true), (Protocol::Http, true)] {
             let (count, after) = found_after(protocol, is_generating);
-            assert!(count == 1 && after.unwrap() <= PAUSE_MIN + TICK + ANSWER_TIMEOUT, "{protocol}: {after:?}");
+            assert!(count == 1 && after.unwrap() <= INTERVAL_MIN + TICK + RESPONSE_TIMEOUT, "{protocol}: {after:?}");
         }
     }
 
@@ -486,9 +524,10 @@ mod tests {
         for (protocol, is_generating) in [(Protocol::Tcp, false), (Protocol::Http, true)] {
             let mut bench = Bench::by_kernel(protocol, is_generating, Err(Some(ConnectFailure::Silent)));
             assert_eq!(bench.wait_in_vain(SECOND * 60), (0, None));
-            assert_eq!(bench.wait_in_vain(LEARN_PAUSE), (1, None), "it may have been stuck at its first test");
-            // From its first answer on it is judged.
-            bench.now += LEARN_PAUSE;
+            assert_eq!(bench.wait_in_vain(LEARN_INTERVAL), (1, None), "it may have been stuck at its first test");
+
+            // Once the application has responded to a probe request, a missing response counts as a failure.
+            bench.now += LEARN_INTERVAL;
             let (key, request) = bench.probes.start_due(&bench.pools, PROBES_MAX, bench.now).remove(0);
             assert!(request.is_some());
             bench.probes.record(&key, OK, &bench.pools, bench.now);

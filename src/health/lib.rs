@@ -172,7 +172,10 @@ impl Health {
         let wait = match (outcome, self.down_since) {
             (Ok(()), down_since) => {
                 let came_up = down_since.is_some();
-                (self.down_since, self.failures, self.reason) = (None, 0, None);
+                self.down_since = None;
+                self.failures = 0;
+                self.reason = None;
+
                 if came_up { self.interval.mul_f64(spread.clamp(0.0, 1.0)).max(RETRY_MIN) } else { self.interval }
             }
             (Err(reason), Some(since)) => {
@@ -190,7 +193,10 @@ impl Health {
         if self.failures < FAILURES_TO_DOWN {
             return self.interval.min(RECHECK_AFTER);
         }
-        (self.down_since, self.failures, self.reason) = (Some(now), 0, Some(reason));
+
+        self.down_since = Some(now);
+        self.failures = 0;
+        self.reason = Some(reason);
         RETRY_MIN
     }
 
@@ -248,21 +254,41 @@ pub async fn run(
     }
 }
 
-/// Identifies an application across changes of the configuration. After a change of its domains or weight, it keeps its
-/// health.
-type Key = (AppName, Port, (Option<IpAddr>, Option<PathBuf>), Check, Protocol);
-
-fn key(target: &Target) -> Key {
-    (
-        target.app.name.clone(),
-        target.app.port,
-        (target.address, target.socket.clone()),
-        target.check.clone(),
-        target.app.protocol,
-    )
+/// Identifies an application across changes of the configuration, so that it keeps its health if only other settings
+/// change, such as its domains or weight.
+#[derive(Debug, PartialEq, Eq, Hash)]
+struct Key {
+    name: AppName,
+    port: Port,
+    address: Option<IpAddr>,
+    socket: Option<PathBuf>,
+    protocol: Protocol,
+    check: Check,
 }
 
-/// The results of the last searches for an application.
+impl Key {
+    fn of(target: &Target) -> Self {
+        Self {
+            name: target.app.name.clone(),
+            port: target.app.port,
+            address: target.address,
+            socket: target.socket.clone(),
+            protocol: target.app.protocol,
+            check: target.check.clone(),
+        }
+    }
+
+    /// Returns whether both keys are equal, apart from the kind of health check.
+    fn is_same_app(&self, other: &Self) -> bool {
+        self.name == other.name
+            && self.port == other.port
+            && self.address == other.address
+            && self.socket == other.socket
+            && self.protocol == other.protocol
+    }
+}
+
+/// Where an application was last found to listen.
 #[derive(Debug, Clone, Default)]
 struct Search {
     location: Option<Location>,
@@ -275,51 +301,66 @@ struct Watched {
     health: Health,
     /// Kept while the application is down, so that its path stays the same during a restart.
     search: Search,
-    is_probed: bool,
+    /// Whether a probe is in flight.
+    is_probing: bool,
+    /// The jitter for [`Health::record`], from 0 to 1.
     spread: f64,
+}
+
+impl Watched {
+    /// Returns the health with which this application continues after its target has been replaced by `target`.
+    fn health_for(self, target: &Target, now: Instant) -> Health {
+        if self.target.has_exited != target.has_exited {
+            // Earlier probes say nothing about a program that has exited or restarted since.
+            let reason = Some(ProbeError::failed(EXITED));
+            Health { reason, has_failed: true, ..Health::new(target.interval, now) }
+        } else if self.target.interval == target.interval {
+            self.health
+        } else {
+            Health { interval: target.interval.max(RETRY_MIN), next: now, ..self.health }
+        }
+    }
 }
 
 #[derive(Debug, Default)]
 struct Prober {
     watched: HashMap<Key, Watched>,
-    /// Whether a report has changed since they were published.
-    has_news: bool,
+    /// Whether a report has changed since the last call of `publish`.
+    has_changes: bool,
     probes: JoinSet<(Key, Search, Result<(), ProbeError>)>,
 }
 
 impl Prober {
     fn retarget(&mut self, targets: &[Target], now: Instant) {
-        self.has_news = true;
-        let mut last = std::mem::take(&mut self.watched);
-        let known: Vec<Option<Watched>> = targets.iter().map(|target| last.remove(&key(target))).collect();
-        for ((at, target), known) in targets.iter().enumerate().zip(known) {
-            let key = key(target);
-            let spread = (at + 1) as f64 / targets.len() as f64;
-            let is_same = |old: &Key| (&old.0, old.1, &old.2, old.4) == (&key.0, key.1, &key.2, key.4);
-            let earlier = known.as_ref().or_else(|| last.iter().find(|(old, _)| is_same(old)).map(|(_, old)| old));
-            let unknown = || Search { location: location::of_socket(target), listener: None };
-            let search = earlier.map_or_else(unknown, |earlier| earlier.search.clone());
-            let (health, is_probed) = match known {
-                Some(known) if known.target.has_exited != target.has_exited => {
-                    let reason = Some(ProbeError::failed(EXITED));
-                    (Health { reason, has_failed: true, ..Health::new(target.interval, now) }, known.is_probed)
-                }
-                Some(known) if known.target.interval == target.interval => (known.health, known.is_probed),
-                Some(known) => {
-                    let interval = target.interval.max(RETRY_MIN);
-                    (Health { interval, next: now, ..known.health }, known.is_probed)
-                }
-                None => {
-                    let new = Health::new(target.interval, now);
-                    // An application that was up stays up if only its check has changed.
-                    let was_up = |(old, watched): (&Key, &Watched)| {
-                        is_same(old) && (old.3 == Check::None || watched.health.is_up())
-                    };
-                    let down_since = if last.iter().any(was_up) { None } else { new.down_since };
-                    (Health { down_since, ..new }, false)
-                }
+        self.has_changes = true;
+
+        // Take out the exact matches first. The rest of `unmatched` was removed, or has a different check now.
+        let mut unmatched = std::mem::take(&mut self.watched);
+        let exact_matches: Vec<Option<Watched>> =
+            targets.iter().map(|target| unmatched.remove(&Key::of(target))).collect();
+
+        for ((index, target), known) in targets.iter().enumerate().zip(exact_matches) {
+            let key = Key::of(target);
+            let spread = (index + 1) as f64 / targets.len() as f64;
+            let with_old_check = || unmatched.iter().filter(|(old, _)| old.is_same_app(&key));
+
+            let previous = known.as_ref().or_else(|| with_old_check().next().map(|(_, watched)| watched));
+            let search = match previous {
+                Some(previous) => previous.search.clone(),
+                None => Search { location: location::of_socket(target), listener: None },
             };
-            self.watched.insert(key, Watched { target: target.clone(), health, search, is_probed, spread });
+
+            let is_probing = known.as_ref().is_some_and(|known| known.is_probing);
+            let health = if let Some(known) = known {
+                known.health_for(target, now)
+            } else {
+                // An application that was up stays up if only its check has changed.
+                let was_up = with_old_check().any(|(old, watched)| old.check == Check::None || watched.health.is_up());
+                let new = Health::new(target.interval, now);
+                if was_up { Health { down_since: None, ..new } } else { new }
+            };
+
+            self.watched.insert(key, Watched { target: target.clone(), health, search, is_probing, spread });
         }
     }
 
@@ -327,16 +368,21 @@ impl Prober {
     /// or `None` if the limit is reached or there is nothing to probe.
     fn start_due(&mut self, advertised: Option<IpAddr>, now: Instant) -> Option<Instant> {
         while self.probes.len() < PROBES_MAX {
-            let waiting = self.watched.values_mut().filter(|watched| !watched.is_probed);
+            let waiting = self.watched.values_mut().filter(|watched| !watched.is_probing);
             let watched = waiting.min_by_key(|watched| watched.health.next)?;
             if watched.health.next > now {
                 return Some(watched.health.next);
             }
-            watched.is_probed = true;
-            let (target, last, limit) = (watched.target.clone(), watched.search.clone(), watched.health.limit());
+
+            watched.is_probing = true;
+            let target = watched.target.clone();
+            let last = watched.search.clone();
+            let limit = watched.health.limit();
             let is_up = watched.health.is_up();
             self.probes.spawn(async move {
-                let (key, listener) = (key(&target), last.listener);
+                let key = Key::of(&target);
+                let listener = last.listener;
+
                 // Run the probe in its own task, so that a panic counts as a failed probe.
                 let result =
                     tokio::spawn(async move { find_and_check(&target, advertised, listener, is_up, limit).await });
@@ -349,26 +395,29 @@ impl Prober {
     }
 
     fn record(&mut self, key: &Key, search: Search, outcome: Result<(), ProbeError>, now: Instant) {
-        let down = self.watched.values().filter(|watched| !watched.health.is_up()).count();
-        if let Some(watched) = self.watched.get_mut(key) {
-            let before = report(watched);
-            watched.is_probed = false;
-            let last = watched.search.location.take();
-            // A port that once had a socket is not behind a NAT rule, so it must always have one.
-            let user = last.as_ref().and_then(|last| last.user).and(watched.target.user);
-            let location = search.location.map(|found| Location { user: found.user.or(user), ..found });
-            watched.search = Search { location: location.or(last), ..search };
-            let outcome = if watched.target.has_exited { Err(ProbeError::failed(EXITED.to_owned())) } else { outcome };
-            watched.health.record(outcome, now, watched.spread);
-            if !watched.health.is_up() {
-                watched.health.next = watched.health.next.max(now + RETRY_SHARE * down as u32);
-            }
-            self.has_news |= report(watched) != before;
+        let apps_down = self.watched.values().filter(|watched| !watched.health.is_up()).count();
+        let Some(watched) = self.watched.get_mut(key) else { return };
+        let before = report(watched);
+        watched.is_probing = false;
+
+        // Once the program's user has owned a socket at the port, the port is known not to be forwarded by a NAT rule.
+        // So keep requiring that user, even if this search has found no socket.
+        let last = watched.search.location.take();
+        let user = last.as_ref().and_then(|last| last.user).and(watched.target.user);
+        let location = search.location.map(|found| Location { user: found.user.or(user), ..found });
+        watched.search = Search { location: location.or(last), ..search };
+
+        let outcome = if watched.target.has_exited { Err(ProbeError::failed(EXITED.to_owned())) } else { outcome };
+        watched.health.record(outcome, now, watched.spread);
+        if !watched.health.is_up() {
+            watched.health.next = watched.health.next.max(now + RETRY_SHARE * apps_down as u32);
         }
+
+        self.has_changes |= report(watched) != before;
     }
 
     fn publish(&mut self, out: &watch::Sender<Arc<Vec<LocalAppReport>>>) {
-        if !std::mem::take(&mut self.has_news) {
+        if !std::mem::take(&mut self.has_changes) {
             return;
         }
         let mut reports: Vec<_> = self.watched.values().map(report).collect();
@@ -382,9 +431,11 @@ fn report(watched: &Watched) -> LocalAppReport {
         Check::None => (AppState::Ready, None),
         _ => (watched.health.state(), watched.health.reason.as_ref()),
     };
-    let (Target { app, address, .. }, location) = (&watched.target, watched.search.location.clone());
     let has_wrong_status = matches!(reason, Some(ProbeError::WrongStatus(_)));
     let reason = reason.map(|reason| reason.failure().clone());
+
+    let Target { app, address, .. } = &watched.target;
+    let location = watched.search.location.clone();
     LocalAppReport { app: app.clone(), address: *address, location, state, reason, has_wrong_status, since: None }
 }
 
@@ -407,15 +458,22 @@ async fn find_and_check(
     limit: Duration,
 ) -> (Search, Result<(), ProbeError>) {
     trace!("started: health check of {}", target.app.name);
-    let (mut found, mut other_address) = (None, None);
+
+    // Declared outside of `work`, so that they survive a timeout.
+    let mut found = None;
+    let mut other_address = None;
+
     let work = async {
         let location = found.insert(location::find(target, advertised, &mut listener, limit / 4).await?);
         if let Some(directory) = &target.directory {
             check_directory(directory, &target.app).await?;
         }
-        if let (LocalAddress::Unix(_), Protocol::Http, false) = (&location.address, target.app.protocol, is_up) {
-            // A slow application is not a wrong one.
-            timeout(limit / 4, check_http(&target.app, location)).await.unwrap_or(Ok(()))?;
+
+        // Before an application at a Unix socket comes up, make sure that it speaks HTTP and not, say, FastCGI.
+        let is_unix_socket = matches!(location.address, LocalAddress::Unix(_));
+        if is_unix_socket && target.app.protocol == Protocol::Http && !is_up {
+            // Ignore a timeout: a slow response does not show that the protocol is wrong.
+            timeout(limit / 4, check_speaks_http(&target.app, location)).await.unwrap_or(Ok(()))?;
         }
         let Some(port) = target.options.port else { return check(target, location).await };
         let (own, other) = split(target, port);
@@ -459,10 +517,11 @@ pub fn check_php(directory: &Path, app: &App) -> Result<(), Failure> {
     });
     // Without `strip-path`, an application for `/assets` serves nothing at the top of its directory.
     let tops = app.paths.iter().filter(|path| path.is_root() || app.settings.strip_path);
-    let is_open = |top: &PathPrefix, extension: &str| {
+    let lacks_rule = |top: &PathPrefix, extension: &str| {
         !app.settings.answers(&format!("{}/script.{extension}", top.as_str().trim_end_matches('/')))
     };
-    match scripts.find(|(_, extension)| tops.clone().any(|top| is_open(top, extension))) {
+
+    match scripts.find(|(_, extension)| tops.clone().any(|top| lacks_rule(top, extension))) {
         Some((script, extension)) => Err(Failure::new(
             format!("{} has the script {:?}, and `files` runs no PHP", directory.display(), script.to_string_lossy()),
             format!("follow guides/php.md, or add a rule with extensions = [{extension:?}] and respond = 404"),
@@ -473,32 +532,37 @@ pub fn check_php(directory: &Path, app: &App) -> Result<(), Failure> {
 
 /// Checks that this process can list a directory and open its files, and that it has no PHP scripts.
 async fn check_directory(directory: &Path, app: &App) -> Result<(), ProbeError> {
-    let (path, app) = (directory.to_owned(), app.clone());
-    // The final dot needs the permission to enter the directory.
+    let path = directory.to_owned();
+    let app = app.clone();
     let list = move || {
         std::fs::read_dir(Resolved::new(&path, Purpose::Publish)?.stable_path().join("."))
             .map(|_| check_php(&path, &app))
     };
-    let listed = tokio::task::spawn_blocking(list).await.unwrap_or_else(|panic| Err(panic.into())).map_err(|error| {
-        let failure = Failure::of(&error).or_remedy("let scrimp's user read it");
-        ProbeError::failed(failure.context(format!("cannot read the directory {}", directory.display())))
-    });
-    listed?.map_err(ProbeError::Failed)
+
+    match tokio::task::spawn_blocking(list).await.unwrap_or_else(|panic| Err(panic.into())) {
+        Ok(php_check) => php_check.map_err(ProbeError::Failed),
+        Err(error) => {
+            let failure = Failure::of(&error).or_remedy("let scrimp's user read it");
+            Err(ProbeError::failed(failure.context(format!("cannot read the directory {}", directory.display()))))
+        }
+    }
 }
 
-/// Fails if the program at a socket accepts connections, and then gives no HTTP response. It asks for a page only if the
-/// program does not answer `OPTIONS *`.
-async fn check_http(app: &App, location: &Location) -> Result<(), ProbeError> {
+/// Fails if the program at `location` accepts connections, but sends no HTTP response. Tries `OPTIONS *` first, and
+/// requests a real page only if that fails.
+async fn check_speaks_http(app: &App, location: &Location) -> Result<(), ProbeError> {
     let host = &app.check_host().unwrap_or_else(|| "localhost".to_owned());
-    let ask = |request: http::request::Builder| async move {
+    let send = |request: http::request::Builder| async move {
         let request = request.header(HOST, host).header(USER_AGENT, "scrimp-health").body(Full::default());
         let (Ok(stream), Ok(request)) = (peer::connect(location, None).await, request) else { return Ok(()) };
         http_client::send(stream, request).await.map(drop)
     };
-    if ask(Request::options("*")).await.is_ok() {
+
+    if send(Request::options("*")).await.is_ok() {
         return Ok(());
     }
-    ask(Request::get("/")).await.map_err(|error| {
+
+    send(Request::get("/")).await.map_err(|error| {
         ProbeError::failed(Failure::new(
             format!("{} does not speak HTTP ({error})", location.address),
             "if it speaks FastCGI or uwsgi, as PHP-FPM does, run `scrimp php` or a web server as the program: see guides/php.md",
@@ -554,7 +618,7 @@ async fn probe_udp(address: SocketAddr, target: &Target) -> Result<(), ProbeErro
         return Ok(());
     }
     let failed = |error| ProbeError::failed(format!("no answer to a DNS query at {address}: {error}"));
-    udp::ask_dns(address).await.map_err(failed)
+    udp::query_dns(address).await.map_err(failed)
 }
 
 async fn get(
@@ -578,7 +642,7 @@ async fn get(
     target
         .options
         .check_status(response.status())
-        .map_err(|answer| ProbeError::WrongStatus(format!("GET {shown} at {address} {answer}").into()))
+        .map_err(|problem| ProbeError::WrongStatus(format!("GET {shown} at {address} {problem}").into()))
 }
 
 #[cfg(test)]
@@ -628,13 +692,17 @@ mod tests {
     fn an_application_that_starts_is_probed_often_and_then_less_often() {
         let start = Instant::now();
         let mut health = Health::new(INTERVAL, start);
-        let (mut now, mut probes) = (start, 0);
+        let mut now = start;
+        let mut probes = 0;
+
         while now < start + Duration::from_secs(60) {
             health.record(fail(), now, 1.0);
             let wait = health.next - now;
             assert!((RETRY_MIN..=RETRY_MAX).contains(&wait), "{wait:?}");
             assert!(wait <= RETRY_MIN.max((now - start) / 5), "{wait:?} after {:?}", now - start);
-            (now, probes) = (health.next, probes + 1);
+
+            now = health.next;
+            probes += 1;
         }
         assert!((30..60).contains(&probes), "{probes}");
     }
@@ -643,7 +711,9 @@ mod tests {
     fn application_is_busy_while_probes_only_time_out() {
         let state_after = |outcomes: &[Result<(), ProbeError>]| {
             let mut health = Health::new(INTERVAL, Instant::now());
-            outcomes.iter().for_each(|outcome| health.record(outcome.clone(), Instant::now(), 1.0));
+            for outcome in outcomes {
+                health.record(outcome.clone(), Instant::now(), 1.0);
+            }
             health.state()
         };
         let late = || Err(ProbeError::TimedOut("late".into()));
@@ -716,8 +786,8 @@ mod tests {
                 let length = stream.read(&mut bytes).await.unwrap_or(0);
                 kept.lock().unwrap().push(String::from_utf8_lossy(&bytes[..length]).into_owned());
                 let status = status.load(Ordering::SeqCst);
-                let answer = format!("HTTP/1.1 {status} X\r\ncontent-length: 0\r\nset-cookie: a\r\n\r\n");
-                let _ = stream.write_all(answer.as_bytes()).await;
+                let response = format!("HTTP/1.1 {status} X\r\ncontent-length: 0\r\nset-cookie: a\r\n\r\n");
+                let _ = stream.write_all(response.as_bytes()).await;
             }
         });
         (port, requests)
@@ -791,7 +861,9 @@ mod tests {
 
     #[tokio::test]
     async fn application_is_found_at_the_own_address_or_on_loopback() {
-        let (limit, advertised) = (Duration::from_secs(20), Some(IpAddr::from([127, 0, 0, 2])));
+        let limit = Duration::from_secs(20);
+        let advertised = Some(IpAddr::from([127, 0, 0, 2]));
+
         for (bound, configured, expected, is_local_only) in [
             ("127.0.0.1", None, "127.0.0.1", true),
             ("127.0.0.2", None, "127.0.0.2", false),
@@ -874,8 +946,10 @@ mod tests {
     async fn number_of_concurrent_probes_is_limited() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let port = listener.local_addr().unwrap().port();
-        let (open, most) = (Arc::new(AtomicUsize::new(0)), Arc::new(AtomicUsize::new(0)));
-        let (counted, peak) = (Arc::clone(&open), Arc::clone(&most));
+        let open = Arc::new(AtomicUsize::new(0));
+        let most = Arc::new(AtomicUsize::new(0));
+        let counted = Arc::clone(&open);
+        let peak = Arc::clone(&most);
         tokio::spawn(async move {
             loop {
                 let (mut stream, _) = listener.accept().await.unwrap();

@@ -46,41 +46,62 @@ pub(super) async fn find(
         return Ok(location);
     }
     let own = advertised.and_then(own_address);
-    let (port, is_udp) = (target.app.port.get(), target.app.protocol == Protocol::Udp);
-    let at = |ip, user| Location {
+    let port = target.app.port.get();
+    let is_udp = target.app.protocol == Protocol::Udp;
+    let location = |ip, user| Location {
         address: LocalAddress::Ip(SocketAddr::new(ip, port)),
         is_local_only: own != Some(ip),
         user,
     };
-    let program = target.user.filter(|user| *user != 0);
-    // A fixed port may be that of another service, such as a database. It is the program's once that has listened there.
-    let expected = program.filter(|_| target.has_auto_port || last.is_some_and(|last| last.user == program));
+
+    // A fixed port may belong to another service, such as a database. So require the program's user as the socket's
+    // owner only if scrimp has chosen the port, or that user has listened there before.
+    let program_user = target.user.filter(|user| *user != 0);
+    let is_programs_port = target.has_auto_port || last.is_some_and(|last| last.user == program_user);
+    let expected = if is_programs_port { program_user } else { None };
+
     if let Some(address) = target.address {
-        let Some(expected) = expected.filter(|_| is_local(address)) else { return Ok(at(address, None)) };
-        let user = peer::user_at(&read_sockets(port, is_udp)?, address);
-        user.map_or(Ok(()), |user| peer::check_user(user, expected, port)).map_err(ProbeError::Failed)?;
-        return Ok(at(address, user.and(Some(expected))));
+        let user = match expected {
+            Some(expected) if is_local(address) => check_owner(address, port, is_udp, expected)?,
+            _ => None,
+        };
+        return Ok(location(address, user));
     }
     let sockets = read_sockets(port, is_udp)?;
     if is_udp && sockets.is_empty() {
-        // A container's port may have no socket on this machine, and UDP has no connect test.
-        return if last.is_none() { Ok(at(own.unwrap_or(LOOPBACKS[0]), None)) } else { Err(udp::not_bound(port)) };
+        // A container's port may have no socket on this machine, and UDP has no connect test. So assume that the
+        // application is there, unless an earlier search has seen its socket.
+        return if last.is_none() {
+            Ok(location(own.unwrap_or(LOOPBACKS[0]), None))
+        } else {
+            Err(udp::not_bound(port))
+        };
     }
     let mut search = Search { port, has_auto_port: target.has_auto_port, is_udp, sockets, own, limit, expected };
     let listener = *last.insert(search.confirmed_listener(*last).await?);
-    let at = |ip| at(ip, if listener.user == program { program } else { listener.user.and(expected) });
-    // The tunnel also uses the own address if it can, so that both paths reach the same socket. An internal application has
-    // only the tunnel, and knows its clients by the address 127.0.0.2.
-    let own = own.filter(|own| *own != listener.ip && search.user(*own) == listener.user);
-    let Some(own) = own.filter(|_| !target.app.is_internal()) else {
-        return Ok(at(listener.ip));
-    };
+    let user = if listener.user == program_user { program_user } else { listener.user.and(expected) };
+    let found = location(listener.ip, user);
+
+    // Prefer the node's own address, so that the tunnel and direct connections reach the same socket. An internal
+    // application stays on loopback: only the tunnel reaches it, and it knows its clients by the address 127.0.0.2.
+    let is_preferred =
+        |own: IpAddr| own != listener.ip && search.user(own) == listener.user && !target.app.is_internal();
+    let Some(own) = own.filter(|own| is_preferred(*own)) else { return Ok(found) };
+
     Ok(match search.test(own).await {
-        Test::Open => at(own),
-        // A firewall may forbid this machine to connect to itself, but not the balancers.
-        Test::Silent => Location { is_local_only: false, ..at(listener.ip) },
-        Test::Closed => at(listener.ip),
+        PortState::Open => location(own, user),
+        // A firewall may keep this machine from connecting to itself and still admit the balancers, so let them try.
+        PortState::Silent => Location { is_local_only: false, ..found },
+        PortState::Closed => found,
     })
+}
+
+/// Checks that the socket listening at `ip` and `port` belongs to the uid `expected`. Returns that uid, or `None` if
+/// there is no such socket.
+fn check_owner(ip: IpAddr, port: u16, is_udp: bool, expected: u32) -> Result<Option<u32>, ProbeError> {
+    let Some(user) = peer::user_at(&read_sockets(port, is_udp)?, ip) else { return Ok(None) };
+    peer::check_user(user, expected, port).map_err(ProbeError::Failed)?;
+    Ok(Some(expected))
 }
 
 /// Returns the location of an application at a Unix socket, which needs no search.
@@ -107,7 +128,7 @@ fn own_address(advertised: IpAddr) -> Option<IpAddr> {
 
 /// The state of a port at one address.
 #[derive(PartialEq, Eq)]
-enum Test {
+enum PortState {
     Open,
     /// A socket listens, but a connect fails: its queue is full, or a firewall is in the way.
     Silent,
@@ -144,39 +165,46 @@ impl Search {
         let mut addresses = Vec::from(LOOPBACKS);
         addresses.extend(self.own.filter(|own| !LOOPBACKS.contains(own)));
         addresses.sort_by_key(|ip| last.is_none_or(|last| last.ip != *ip));
-        let port = self.port;
+
         let mut foreign = None;
-        let mut owner = Ok(());
+        let mut wrong_owner = None;
         for ip in addresses {
             let user = self.user(ip);
-            if let Some(taken @ Err(_)) = user.zip(self.expected).map(|(user, own)| peer::check_user(user, own, port)) {
-                owner = taken;
+            if let Some(user) = user
+                && let Some(expected) = self.expected
+                && let Err(failure) = peer::check_user(user, expected, self.port)
+            {
+                wrong_owner = Some(failure);
             } else if last.is_some_and(|last| last.ip != ip && last.user != user) {
-                foreign = foreign.or_else(|| user.map(|user| (SocketAddr::new(ip, port), user)));
-            } else if self.test(ip).await != Test::Closed {
+                foreign = foreign.or_else(|| user.map(|user| (SocketAddr::new(ip, self.port), user)));
+            } else if self.test(ip).await != PortState::Closed {
                 return Ok(Listener { ip, user });
             }
         }
-        owner.map_err(ProbeError::Failed)?;
+
+        Err(ProbeError::Failed(wrong_owner.unwrap_or_else(|| self.not_found(last, foreign))))
+    }
+
+    /// Explains why the search has found no listener. `foreign` is the address and uid of a socket that was skipped
+    /// because its owner differs from that of the `last` listener.
+    fn not_found(&self, last: Option<Listener>, foreign: Option<(SocketAddr, u32)>) -> Failure {
+        let port = self.port;
         let address = SocketAddr::new(last.map(|last| last.ip).or(self.own).unwrap_or(LOOPBACKS[0]), port);
-        Err(ProbeError::failed(match foreign {
-            Some((other, user)) => Failure::new(
+        if let Some((other, user)) = foreign {
+            return Failure::new(
                 format!("nothing listens at {address} any more, and {other} belongs to another user ({user})"),
                 "if that is the application, set its `address`, or restart scrimp",
-            ),
-            None => {
-                let names_both = last.is_none() && !LOOPBACKS.contains(&address.ip());
-                let tried =
-                    if names_both { format!("{}:{port} or {address}", LOOPBACKS[0]) } else { address.to_string() };
-                let hint = if self.has_auto_port {
-                    "make the program listen at the port in the variable PORT (with several applications: PORT_NAME)"
-                        .to_owned()
-                } else {
-                    format!("check that it runs, and that its port is {port}")
-                };
-                Failure::new(format!("cannot connect to {tried}: connection refused"), hint)
-            }
-        }))
+            );
+        }
+
+        let tried_both = last.is_none() && !LOOPBACKS.contains(&address.ip());
+        let tried = if tried_both { format!("{}:{port} or {address}", LOOPBACKS[0]) } else { address.to_string() };
+        let hint = if self.has_auto_port {
+            "make the program listen at the port in the variable PORT (with several applications: PORT_NAME)".to_owned()
+        } else {
+            format!("check that it runs, and that its port is {port}")
+        };
+        Failure::new(format!("cannot connect to {tried}: connection refused"), hint)
     }
 
     /// Returns the user of the socket that receives at `ip`.
@@ -184,17 +212,18 @@ impl Search {
         peer::user_at(&self.sockets, ip)
     }
 
-    async fn test(&self, ip: IpAddr) -> Test {
+    async fn test(&self, ip: IpAddr) -> PortState {
         let has_socket = self.user(ip).is_some();
         if self.is_udp {
-            return if has_socket { Test::Open } else { Test::Closed };
+            return if has_socket { PortState::Open } else { PortState::Closed };
         }
         match timeout(self.limit, test_connect(SocketAddr::new(ip, self.port))).await {
-            Ok(Ok(())) => Test::Open,
-            // The kernel's list does not show that a socket at `::` takes no IPv4.
-            Ok(Err(error)) if ConnectFailure::of(&error) == Some(ConnectFailure::Refused) => Test::Closed,
-            _ if has_socket => Test::Silent,
-            _ => Test::Closed,
+            Ok(Ok(())) => PortState::Open,
+            // A refused connect overrides the kernel's socket list, which does not show whether a socket at `::` is
+            // IPv6-only.
+            Ok(Err(error)) if ConnectFailure::of(&error) == Some(ConnectFailure::Refused) => PortState::Closed,
+            _ if has_socket => PortState::Silent,
+            _ => PortState::Closed,
         }
     }
 }
@@ -247,8 +276,10 @@ mod tests {
     #[tokio::test]
     async fn program_that_listens_during_the_search_has_its_user() {
         let socket = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-        let (port, limit) = (socket.local_addr().unwrap().port(), Duration::from_secs(30));
-        // The sockets were read before the program began to listen.
+        let port = socket.local_addr().unwrap().port();
+        let limit = Duration::from_secs(30);
+
+        // An empty list of sockets simulates that it was read before the program began to listen.
         let mut early = Search { port, is_udp: false, own: None, limit, ..search(&[]) };
         let listener = early.confirmed_listener(None).await.unwrap();
         assert!(listener.user.is_some(), "{listener:?}");

@@ -18,10 +18,12 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
-/// Pause between two tests of a port that is open, or that could be direct.
-const PAUSE: Duration = Duration::from_secs(5);
-/// Pause between two tests of a public port that is closed, as it should be.
-const PAUSE_WHILE_SAFE: Duration = Duration::from_secs(30);
+/// Interval between tests of a port that is open, or of a blocked port on a private network.
+const INTERVAL: Duration = Duration::from_secs(5);
+
+/// Interval between tests of a public port that is closed, as it should be.
+const INTERVAL_WHILE_SAFE: Duration = Duration::from_secs(30);
+
 /// Maximum number of concurrent tests.
 const TESTS_MAX: usize = 4;
 
@@ -31,7 +33,9 @@ pub async fn run(
     open: watch::Sender<Arc<HashSet<EndpointKey>>>,
     closed: CancellationToken,
 ) {
-    let (mut ports, mut running) = (Ports::default(), JoinSet::new());
+    let mut ports = Ports::default();
+    let mut running = JoinSet::new();
+
     loop {
         for (key, address) in ports.start_due(&pools.get_and_update(), TESTS_MAX - running.len(), Instant::now()) {
             running.spawn(async move {
@@ -40,7 +44,8 @@ pub async fn run(
         }
         let next = Arc::new(ports.open());
         open.send_if_new(next);
-        let due = ports.next_due().filter(|_| running.len() < TESTS_MAX);
+
+        let due = if running.len() < TESTS_MAX { ports.next_due() } else { None };
         tokio::select! {
             Some(Ok((key, is_open))) = running.join_next() => ports.record(&key, is_open, Instant::now()),
             changed = pools.changed() => if changed.is_err() { return },
@@ -55,8 +60,11 @@ fn tested_address(endpoint: &Endpoint) -> Option<SocketAddr> {
     let is_wanted = matches!(endpoint.path, Path::Blocked | Path::Tunnel { is_public: true });
     let is_up =
         endpoint.condition.app_state != AppState::Starting && endpoint.condition.health() != BackendHealth::Down;
-    let target = endpoint.tunnel.as_ref().filter(|_| is_wanted && is_up && endpoint.protocol != Protocol::Udp)?;
-    Some(target.node_address)
+    if !is_wanted || !is_up || endpoint.protocol == Protocol::Udp {
+        return None;
+    }
+
+    Some(endpoint.tunnel.as_ref()?.node_address)
 }
 
 /// The state of all tests. The caller passes the time.
@@ -94,7 +102,8 @@ impl Ports {
     fn record(&mut self, key: &EndpointKey, is_open: bool, now: Instant) {
         if let Some(port) = self.0.get_mut(key) {
             port.is_open = is_open;
-            port.due = Some(now + if port.is_public && !is_open { PAUSE_WHILE_SAFE } else { PAUSE });
+            let interval = if port.is_public && !is_open { INTERVAL_WHILE_SAFE } else { INTERVAL };
+            port.due = Some(now + interval);
         }
     }
 

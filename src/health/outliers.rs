@@ -26,24 +26,30 @@ pub async fn run(
 ) {
     // The keys of `RandomState` come from the system. Clients see other random numbers of this process, in request ids.
     let mut judge = Judge::new(RandomState::new().hash_one(0));
-    let mut open = JoinSet::new();
+    let mut in_flight = JoinSet::new();
+
     loop {
         tokio::select! {
-            Some(Ok((question, answer))) = open.join_next() => judge.answer(&question, answer, Instant::now()),
+            Some(Ok((question, answer))) = in_flight.join_next() => judge.answer(&question, answer, Instant::now()),
             () = tokio::time::sleep(INTERVAL) => {}
             () = closed.cancelled() => return,
         }
         let pools = pools.get();
         let decisions = judge.update(&pools, Instant::now());
         for question in decisions.questions {
-            open.spawn(ask(pools.endpoints.get(&question.target).cloned(), question, Arc::clone(&tunnels)));
+            in_flight.spawn(send_request(
+                pools.endpoints.get(&question.target).cloned(),
+                question,
+                Arc::clone(&tunnels),
+            ));
         }
         findings.send_if_new(Arc::new(decisions.findings));
         reports.send_if_new(decisions.reports);
     }
 }
 
-async fn ask(target: Option<Endpoint>, question: Question, tunnels: Arc<Tunnels>) -> (Question, Answer) {
+/// Sends one request of a page check to `target`, and returns it together with its result.
+async fn send_request(target: Option<Endpoint>, question: Question, tunnels: Arc<Tunnels>) -> (Question, Answer) {
     let Some(endpoint @ Endpoint { smoke_test: Some(test), .. }) = &target else {
         return (question, Answer::NotSent("page checks are off".to_owned()));
     };

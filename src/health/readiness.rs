@@ -71,10 +71,14 @@ pub struct Facts<'a> {
 #[must_use]
 pub fn reaches_backend(pools: &Pools) -> bool {
     // Internal applications count only without routes: a database must not hide that all sites are down.
-    let internal = pools.internal.values().filter(|_| pools.routes.is_empty());
-    let all: Vec<_> = pools.routes.iter().map(|route| &route.pool).chain(internal).collect();
-    let mut in_service = all.iter().filter(|pool| pool.drained_since.is_none()).peekable();
-    !all.is_empty() && (in_service.peek().is_none() || in_service.any(|pool| is_reached(pool, pools)))
+    let mut relevant: Vec<_> = pools.routes.iter().map(|route| &route.pool).collect();
+    if pools.routes.is_empty() {
+        relevant.extend(pools.internal.values());
+    }
+
+    let mut in_service = relevant.iter().filter(|pool| pool.drained_since.is_none()).peekable();
+    let is_all_in_maintenance = in_service.peek().is_none();
+    !relevant.is_empty() && (is_all_in_maintenance || in_service.any(|pool| is_reached(pool, pools)))
 }
 
 /// Returns a digest for each application that has such a backend or is in maintenance, or `None` if there are more than 512.
@@ -226,7 +230,7 @@ impl Obstacle {
     /// Returns the reason with its remedy.
     #[must_use]
     pub fn failure(&self) -> Failure {
-        let remedy = match self {
+        let hint = match self {
             Self::NotOnInterface(address) => {
                 let bits = if address.is_ipv4() { 32 } else { 128 };
                 format!("run `ip addr add {address}/{bits} dev lo`, and make that permanent")
@@ -240,7 +244,7 @@ impl Obstacle {
                 return self.to_string().into();
             }
         };
-        Failure::new(self.to_string(), remedy)
+        Failure::new(self.to_string(), hint)
     }
 }
 
@@ -265,10 +269,10 @@ impl Facts<'_> {
 
     /// Whether another balancer is ready, or may be: it is silent in the gossip, but answers a probe.
     fn has_substitute(&self) -> bool {
-        let answers =
+        let responds =
             |name: &NodeName| self.failover.is_some_and(|facts| facts.answers.values().any(|(node, _)| node == name));
         let is_present = |name: &NodeName| self.others.iter().any(|other| other.is_present() && other.name == *name);
-        self.others.iter().any(|other| other.is_ready() || answers(&other.name) && !is_present(&other.name))
+        self.others.iter().any(|other| other.is_ready() || (responds(&other.name) && !is_present(&other.name)))
     }
 
     fn missing_certificate(&self) -> Option<Obstacle> {
@@ -323,16 +327,21 @@ impl ReadinessCheck {
     /// # Errors
     /// If it is not ready.
     pub fn update(&mut self, facts: &Facts<'_>, now: Instant) -> Result<(), Obstacle> {
-        let from = |name| self.names.get(name).copied().unwrap_or(now + ANNOUNCE_DELAY);
-        self.names = facts.certificates.names.iter().map(|name| (name.clone(), from(name))).collect();
+        let announce_at = |name| self.names.get(name).copied().unwrap_or(now + ANNOUNCE_DELAY);
+        self.names = facts.certificates.names.iter().map(|name| (name.clone(), announce_at(name))).collect();
+
         self.grace_ends = self.grace_ends.filter(|end| now < *end && !facts.is_leaving);
-        let of_failover = self.failover.update(facts.failover, facts.https == Https::Open, facts.others, now);
-        let own = facts.own_obstacle();
-        self.can_serve = own.is_none() && of_failover.is_none() || self.grace_ends.is_some();
-        if let Some(obstacle) = own.or_else(|| facts.missing_certificate()).or(of_failover) {
-            (self.wait, self.ready_at, self.lacked_certificate) =
-                (None, None, self.can_serve && self.grace_ends.is_none());
-            return if self.grace_ends.is_some() { Ok(()) } else { Err(obstacle) };
+        let is_in_grace = self.grace_ends.is_some();
+
+        let failover_obstacle = self.failover.update(facts.failover, facts.https == Https::Open, facts.others, now);
+        let own_obstacle = facts.own_obstacle();
+        self.can_serve = (own_obstacle.is_none() && failover_obstacle.is_none()) || is_in_grace;
+
+        if let Some(obstacle) = own_obstacle.or_else(|| facts.missing_certificate()).or(failover_obstacle) {
+            self.wait = None;
+            self.ready_at = None;
+            self.lacked_certificate = self.can_serve && !is_in_grace;
+            return if is_in_grace { Ok(()) } else { Err(obstacle) };
         }
         let wait = if self.grace_ends.take().is_some() { Duration::ZERO } else { self.next_wait(now) };
         let (since, wait) = *self.wait.get_or_insert((now, wait));
@@ -341,7 +350,10 @@ impl ReadinessCheck {
         if now < since + wait {
             return Err(Obstacle::Waiting(wait));
         }
-        (self.wait, self.lacked_certificate, self.failover.is_newcomer) = (Some((since, Duration::ZERO)), false, false);
+
+        self.wait = Some((since, Duration::ZERO));
+        self.lacked_certificate = false;
+        self.failover.is_newcomer = false;
         Ok(())
     }
 
@@ -354,7 +366,9 @@ impl ReadinessCheck {
             self.losses.insert(0, now);
             self.losses.truncate(LOSSES_MAX);
         }
-        (self.wait, self.grace_ends) = (None, None);
+
+        self.wait = None;
+        self.grace_ends = None;
     }
 
     /// Returns the names that the other balancers must serve too.
@@ -490,7 +504,9 @@ pub(crate) mod tests {
 
     #[test]
     fn new_certificate_is_announced_after_2_seconds() {
-        let (mut check, certificates) = (fresh(), served(&["shop.de"]));
+        let mut check = fresh();
+        let certificates = served(&["shop.de"]);
+
         let _ = check.update(&Facts { certificates: &certificates, ..FINE }, at(0));
         assert_eq!((check.announced(at(1)).len(), check.due(at(0))), (0, Some(at(2))));
         assert_eq!(check.announced(at(2)), certificates.names);
@@ -526,9 +542,11 @@ pub(crate) mod tests {
             certificates: served(&["shop.de"]).names,
             ..BalancerState::default()
         };
-        let (others, certificates) =
-            ([OtherBalancer { state: Some(Arc::new(state)), ..other(2, "lb-2") }], served(&["shop.de"]));
-        let (mut check, reloaded) = (fresh(), Facts { certificates: &certificates, others: &others, ..FINE });
+        let others = [OtherBalancer { state: Some(Arc::new(state)), ..other(2, "lb-2") }];
+        let certificates = served(&["shop.de"]);
+        let reloaded = Facts { certificates: &certificates, others: &others, ..FINE };
+        let mut check = fresh();
+
         let _ = check.update(&Facts { others: &others, ..FINE }, at(0));
         check.lose_assignment(at(3));
         assert_eq!(check.update(&reloaded, at(4)), Err(Obstacle::Waiting(WAIT)));
@@ -547,7 +565,8 @@ pub(crate) mod tests {
         let cases =
             [(&ready, None, 10), (&silent, Some(&probed), 10), (&silent, None, 3), (&unready, Some(&probed), 3)];
         for (other, failover, seconds) in cases {
-            let (mut check, facts) = (fresh(), Facts { others: std::slice::from_ref(other), failover, ..FINE });
+            let mut check = fresh();
+            let facts = Facts { others: std::slice::from_ref(other), failover, ..FINE };
             check.lose_assignment(at(0));
             let _ = check.update(&facts, at(0));
             assert!(check.update(&facts, at(seconds - 1)).is_err());
@@ -567,7 +586,8 @@ pub(crate) mod tests {
 
     #[test]
     fn wait_doubles_with_each_lost_assignment_within_an_hour() {
-        let (mut check, others) = (fresh(), [other(2, "lb-2")]);
+        let mut check = fresh();
+        let others = [other(2, "lb-2")];
         let facts = Facts { others: &others, ..FINE };
         let mut wait_after_loss = |second| {
             check.lose_assignment(at(second));
@@ -583,7 +603,8 @@ pub(crate) mod tests {
     #[test]
     fn upgrade_keeps_readiness_while_the_new_process_learns_the_backends() {
         let last = BalancerState { readiness: Readiness::Ready, ..BalancerState::default() };
-        let (upgraded, unknown) = (|| ReadinessCheck::new(&last, at(0)), Facts { reaches_backend: false, ..FINE });
+        let upgraded = || ReadinessCheck::new(&last, at(0));
+        let unknown = Facts { reaches_backend: false, ..FINE };
         let mut check = upgraded();
         assert_eq!((check.update(&unknown, at(0)), check.update(&FINE, at(1))), (Ok(()), Ok(())));
         assert_eq!((check.update(&FINE, at(2)), check.update(&unknown, at(2))), (Ok(()), Err(Obstacle::NoBackend)));

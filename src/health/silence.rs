@@ -90,12 +90,12 @@ impl SilenceCheck {
         self.silences.silent.iter().map(move |(name, Silence { address, .. })| {
             let Some(back) = others.iter().find(|other| other.name == *name && other.is_present()) else {
                 let text = format!("balancer {name} at {address} is silent and has not left");
-                let remedy = if has_failover {
+                let hint = if has_failover {
                     "start it again or start a new balancer, while a ready balancer takes over its clients"
                 } else {
                     "start it again, or start a new balancer and remove its address from the DNS"
                 };
-                return Problem::new(name, text).with_remedy(remedy);
+                return Problem::new(name, text).with_remedy(hint);
             };
             let readiness = back.readiness().unwrap_or_default();
             let reason = readiness.reason().map(ToString::to_string).unwrap_or_default();

@@ -71,16 +71,21 @@ impl Destination<'_> {
 
 /// Asks for a page over a new connection, within the time `limit`. A smoke test follows redirects inside its application.
 pub async fn ask(test: &SmokeTest, page: &Page, destination: Destination<'_>, limit: Duration) -> Answer {
-    let named = page.host.as_ref().filter(|host| !host.is_empty()).or(test.host.as_ref());
-    let (host, name) = named.map_or_else(|| destination.host(), |host| (host.clone(), host.clone()));
+    let configured_host = page.host.as_ref().filter(|host| !host.is_empty()).or(test.host.as_ref());
+    let (host, server_name) = configured_host.map_or_else(|| destination.host(), |host| (host.clone(), host.clone()));
+
     let work = async {
-        let (mut target, mut took, mut redirects) = (page.target.clone(), Duration::ZERO, 0);
+        let mut target = page.target.clone();
+        let mut took = Duration::ZERO;
+        let mut redirects = 0;
+
         loop {
             let began = Instant::now();
             let mut stream = destination.connect().await.map_err(|error| Answer::NotSent(error.to_string()))?;
             let round_trip = began.elapsed();
             if test.protocol.is_tls() {
-                let handshake = tls_client::connect_with_alpn(stream, &name, test.protocol.is_http2().then_some("h2"));
+                let handshake =
+                    tls_client::connect_with_alpn(stream, &server_name, test.protocol.is_http2().then_some("h2"));
                 stream = Box::new(handshake.await.map_err(Answer::Broken)?);
             }
             let sent = Instant::now();
@@ -88,9 +93,10 @@ pub async fn ask(test: &SmokeTest, page: &Page, destination: Destination<'_>, li
             // The time on the network does not count.
             took += (*response.body() - sent).saturating_sub(round_trip);
             let next = redirect(&response, &host, &target).and_then(|path| test.target(&path));
-            match next.filter(|_| page.is_smoke_test() && redirects < REDIRECTS_MAX) {
-                Some(next) => target = next,
-                None => return Ok(Answer::Status(response.status().as_u16(), took)),
+            let may_follow = page.is_smoke_test() && redirects < REDIRECTS_MAX;
+            match next {
+                Some(next) if may_follow => target = next,
+                _ => return Ok(Answer::Status(response.status().as_u16(), took)),
             }
             redirects += 1;
         }
@@ -101,10 +107,15 @@ pub async fn ask(test: &SmokeTest, page: &Page, destination: Destination<'_>, li
 
 /// Returns the path and the query to which a response redirects, if they are on the same host.
 fn redirect<T>(response: &Response<T>, host: &str, target: &str) -> Option<String> {
-    let location = response.headers().get(LOCATION).filter(|_| response.status().is_redirection())?;
-    let asked = Url::parse(&format!("https://{host}{target}")).ok()?;
-    let next = asked.join(location.to_str().ok()?).ok()?;
-    let is_same_host = (next.host(), next.port()) == (asked.host(), asked.port());
+    if !response.status().is_redirection() {
+        return None;
+    }
+
+    let location = response.headers().get(LOCATION)?;
+    let requested = Url::parse(&format!("https://{host}{target}")).ok()?;
+    let next = requested.join(location.to_str().ok()?).ok()?;
+
+    let is_same_host = (next.host(), next.port()) == (requested.host(), requested.port());
     is_same_host.then(|| next[Position::BeforePath..Position::AfterQuery].to_owned())
 }
 
@@ -120,8 +131,10 @@ async fn get(
     for (name, value) in &page.headers {
         request = request.header(name.as_slice(), value.as_slice());
     }
-    for (name, value) in HEADERS.into_iter().chain([("x-forwarded-host", host)]).filter(|_| page.headers.is_empty()) {
-        request = request.header(name, value);
+    if page.headers.is_empty() {
+        for (name, value) in HEADERS.into_iter().chain([("x-forwarded-host", host)]) {
+            request = request.header(name, value);
+        }
     }
     if test.protocol.is_http2() {
         let scheme = if test.protocol.is_tls() { "https" } else { "http" };
@@ -129,20 +142,26 @@ async fn get(
     }
     let request = request.uri(target).header(HOST, host).header(CONNECTION, "close").body(Full::default());
     let response = http_client::send(stream, request.map_err(|error| error.to_string())?).await;
-    let ((head, mut body), came) = (response.map_err(|error| error.to_string())?.into_parts(), Instant::now());
+    let (head, mut body) = response.map_err(|error| error.to_string())?.into_parts();
+    let arrived = Instant::now();
+
     let read_body = async {
         let mut length = 0;
-        while let Some(piece) = body.chunk().await?.filter(|_| length < BODY_BYTES_MAX) {
-            length += piece.len();
+        while let Some(chunk) = body.chunk().await?
+            && length < BODY_BYTES_MAX
+        {
+            length += chunk.len();
         }
         Ok::<(), http_client::ExchangeError>(())
     };
-    if head.status.is_success()
-        && [CONTENT_LENGTH, TRANSFER_ENCODING].iter().any(|name| head.headers.contains_key(name))
-    {
+
+    // A truncated body is an error, but a slow one is not. Truncation is only detectable if the body has framing.
+    let has_framing = [CONTENT_LENGTH, TRANSFER_ENCODING].iter().any(|name| head.headers.contains_key(name));
+    if head.status.is_success() && has_framing {
         timeout(BODY_TIME, read_body).await.unwrap_or(Ok(())).map_err(|error| error.to_string())?;
     }
-    Ok(Response::from_parts(head, came))
+
+    Ok(Response::from_parts(head, arrived))
 }
 
 async fn get_in_http2(stream: Box<dyn Connection>, request: request::Builder) -> Result<Response<Instant>, String> {

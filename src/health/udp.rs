@@ -11,7 +11,10 @@ use tokio::net::UdpSocket;
 
 use crate::ProbeError;
 
-/// Returns whether a program on this machine waits for datagrams at `address`. The program does not notice.
+/// The QR bit in the third byte of a DNS header. It is set in a response.
+const DNS_RESPONSE_FLAG: u8 = 0x80;
+
+/// Returns whether a program on this machine has a UDP socket that receives datagrams for `address`. Sends nothing.
 ///
 /// # Errors
 /// If the kernel's list cannot be read.
@@ -31,19 +34,20 @@ pub(super) fn not_bound(port: u16) -> ProbeError {
 ///
 /// # Errors
 /// If the query cannot be sent, or is refused by the network. There is no timeout: the caller sets one.
-pub(super) async fn ask_dns(server: SocketAddr) -> io::Result<()> {
+pub(super) async fn query_dns(server: SocketAddr) -> io::Result<()> {
     let any = if server.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
     let socket = UdpSocket::bind(SocketAddr::new(any, 0)).await?;
     socket.connect(server).await?;
     let id = fastrand::u16(..).to_be_bytes();
     // One question: class IN, type NS, the empty name.
     socket.send(&[&id[..], &[0, 0, 0, 1, 0, 0, 0, 0, 0, 0], &[0, 0, 2, 0, 1]].concat()).await?;
-    let mut answer = [0; 512];
+
+    let mut response = [0; 512];
     loop {
-        let length = socket.recv(&mut answer).await?;
-        if let Some([first, second, flags, ..]) = answer.get(..length)
+        let length = socket.recv(&mut response).await?;
+        if let Some([first, second, flags, ..]) = response.get(..length)
             && [*first, *second] == id
-            && flags & 0x80 != 0
+            && flags & DNS_RESPONSE_FLAG != 0
         {
             return Ok(());
         }

@@ -33,7 +33,8 @@ pub(super) type TestResult = Result<Reaction, Option<ConnectFailure>>;
 pub(super) struct TestRequest {
     pub(super) bytes: Vec<u8>,
     /// Whether to half-close the connection after the bytes. The application must then close it.
-    pub(super) ends: bool,
+    pub(super) half_close: bool,
+    /// The time that the application has to respond.
     pub(super) limit: Duration,
 }
 
@@ -46,11 +47,11 @@ pub(super) async fn run(
 ) -> TestResult {
     let delay = |target: &TunnelTarget| TUNNEL_ROUND_TRIPS * tunnels.round_trip(target.node);
     let result = match (&endpoint.tunnel, request) {
-        (Some(target), Some(request)) => test_answer(tunnels.open(target), request, delay(target)).await,
+        (Some(target), Some(request)) => send_request(tunnels.open(target), request, delay(target)).await,
         (Some(target), None) => {
             connect(tunnels.probe(target), CONNECT_PROBE_TIMEOUT + delay(target)).await.map(|()| Reaction::Normal)
         }
-        (None, Some(request)) => test_answer(TcpStream::connect(address), request, Duration::ZERO).await,
+        (None, Some(request)) => send_request(TcpStream::connect(address), request, Duration::ZERO).await,
         (None, None) => connect(test_connect(address), CONNECT_PROBE_TIMEOUT).await.map(|()| Reaction::Normal),
     };
     match (result, &endpoint.path) {
@@ -77,26 +78,27 @@ async fn connect<T>(work: impl Future<Output = io::Result<T>>, limit: Duration) 
     timeout(limit, work).await.unwrap_or_else(|late| Err(late.into())).map_err(|error| ConnectFailure::of(&error))
 }
 
-/// Sends a probe request. Every answer counts, and so does the end of the connection: the application has reacted.
-/// `delay` is the time that the line may take, in addition to that of the application.
-async fn test_answer(
+/// Sends a probe request. Any response counts as success, and so does a closed connection: the application has reacted.
+/// `delay` is added to the timeouts, to allow for network latency.
+async fn send_request(
     connecting: impl Future<Output = io::Result<impl AsyncRead + AsyncWrite + Unpin>>,
     request: TestRequest,
     delay: Duration,
 ) -> TestResult {
     let deadline = Instant::now() + request.limit + delay;
     let mut stream = connect(connecting, request.limit.min(CONNECT_PROBE_TIMEOUT) + delay).await?;
-    let answer = async {
+
+    let reaction = async {
         let is_sent = stream.write_all(&request.bytes).await.is_ok() && stream.flush().await.is_ok();
-        if is_sent && (!request.ends || stream.shutdown().await.is_ok()) {
+        if is_sent && (!request.half_close || stream.shutdown().await.is_ok()) {
             let has_data = stream.read(&mut [0]).await.is_ok_and(|length| length > 0);
-            if request.ends && has_data {
+            if request.half_close && has_data {
                 return Reaction::SpeaksFirst;
             }
         }
         Reaction::Normal
     };
-    timeout_at(deadline, answer).await.map_err(|_| Some(ConnectFailure::Silent))
+    timeout_at(deadline, reaction).await.map_err(|_| Some(ConnectFailure::Silent))
 }
 
 #[cfg(test)]
@@ -107,7 +109,8 @@ mod tests {
 
     #[tokio::test]
     async fn delay_of_the_line_does_not_count_against_the_application() {
-        let (limit, (near, mut far)) = (Duration::from_millis(10), tokio::io::duplex(64));
+        let limit = Duration::from_millis(10);
+        let (near, mut far) = tokio::io::duplex(64);
         let connecting = async move {
             sleep(5 * limit).await;
             tokio::spawn(async move {
@@ -116,7 +119,8 @@ mod tests {
             });
             Ok::<_, io::Error>(near)
         };
-        let request = TestRequest { bytes: b"ping".to_vec(), ends: false, limit };
-        assert_eq!(test_answer(connecting, request, Duration::from_secs(60)).await, Ok(Reaction::Normal));
+
+        let request = TestRequest { bytes: b"ping".to_vec(), half_close: false, limit };
+        assert_eq!(send_request(connecting, request, Duration::from_secs(60)).await, Ok(Reaction::Normal));
     }
 }

@@ -23,9 +23,10 @@ use super::Obstacle;
 /// Time for which this balancer must have had an address before failed probes count. Earlier ones may have gone to the
 /// former owner of the address.
 const ADDRESS_AGE_MIN: Duration = Duration::from_secs(10);
-/// Time for which another balancer must have answered before its failed probes count. After a partition, its results
-/// are out of date for a moment.
-const ANSWERING_MIN: Duration = Duration::from_secs(5);
+
+/// Time for which another balancer must have been reachable before its failed probes count. After a partition, its
+/// results are out of date for a moment.
+const REACHABLE_MIN: Duration = Duration::from_secs(5);
 
 /// The facts of the failover on which readiness depends.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -65,12 +66,7 @@ impl FailoverCheck {
         others: &[OtherBalancer],
         now: Instant,
     ) -> Option<Obstacle> {
-        let since = |socket| (socket, self.addresses.get(&socket).copied().unwrap_or(now));
-        let all = facts.iter().flat_map(|facts| facts.addresses.iter().chain(&facts.held));
-        self.addresses = all.flat_map(|address| sockets(*address, serves_https)).map(since).collect();
-        let answered = facts.iter().flat_map(|facts| facts.answers.values()).map(|(_, since)| *since + ANSWERING_MIN);
-        let aged = self.addresses.values().map(|since| *since + ADDRESS_AGE_MIN);
-        self.due = aged.chain(answered).filter(|at| *at > now).min();
+        self.track_addresses(facts, serves_https, now);
 
         let facts = facts?;
         if let Some(obstacle) = &facts.obstacle {
@@ -79,12 +75,13 @@ impl FailoverCheck {
         let present = others.iter().filter(|other| other.is_present());
         let probers: Vec<Prober<'_>> =
             present.filter_map(|other| Some(Prober { other, state: &other.state.as_ref()?.failover })).collect();
-        let is_reached = |address| probers.iter().any(|prober| prober.says(address, Reachability::Reached));
-        let doubtful = self.addresses.iter().filter(|(address, _)| !is_reached(**address));
+        let is_reached = |address| probers.iter().any(|prober| prober.reports(address, Reachability::Reached));
+        let unconfirmed = self.addresses.iter().filter(|(address, _)| !is_reached(**address));
+
         let has_failed = |address| probers.iter().any(|prober| prober.proves_failure(address, facts, now));
-        if let Some((address, _)) =
-            doubtful.clone().find(|(address, since)| now >= **since + ADDRESS_AGE_MIN && has_failed(**address))
-        {
+        let unreached =
+            unconfirmed.clone().find(|(address, since)| now >= **since + ADDRESS_AGE_MIN && has_failed(**address));
+        if let Some((address, _)) = unreached {
             self.is_newcomer = true;
             return Some(Obstacle::Unreached(*address));
         }
@@ -95,9 +92,21 @@ impl FailoverCheck {
         if facts.addresses.is_empty() {
             return probed_by_ready().next().map(|_| Obstacle::NoPublicAddress);
         }
-        let mut own = doubtful.filter(|(address, _)| facts.addresses.contains(&address.ip()));
+
+        let mut own = unconfirmed.filter(|(address, _)| facts.addresses.contains(&address.ip()));
         let waiting = own.find(|(address, _)| probed_by_ready().any(|other| other.is_ipv4() == address.is_ipv4()));
         waiting.map(|(address, _)| Obstacle::NotProbed(*address))
+    }
+
+    /// Records since when this balancer has had each address, and computes when failed probes may next begin to count.
+    fn track_addresses(&mut self, facts: Option<&FailoverFacts>, serves_https: bool, now: Instant) {
+        let since = |socket| (socket, self.addresses.get(&socket).copied().unwrap_or(now));
+        let ips = facts.iter().flat_map(|facts| facts.addresses.iter().chain(&facts.held));
+        self.addresses = ips.flat_map(|address| sockets(*address, serves_https)).map(since).collect();
+
+        let reachable = facts.iter().flat_map(|facts| facts.answers.values()).map(|(_, since)| *since + REACHABLE_MIN);
+        let aged = self.addresses.values().map(|since| *since + ADDRESS_AGE_MIN);
+        self.due = aged.chain(reachable).filter(|at| *at > now).min();
     }
 }
 
@@ -108,7 +117,7 @@ struct Prober<'a> {
 }
 
 impl Prober<'_> {
-    fn says(&self, address: SocketAddr, result: Reachability) -> bool {
+    fn reports(&self, address: SocketAddr, result: Reachability) -> bool {
         self.state.probes.get(&address) == Some(&result)
     }
 
@@ -119,12 +128,14 @@ impl Prober<'_> {
 
     /// Whether its probes of `address` have failed, and the fault is on the side of this balancer.
     fn proves_failure(&self, address: SocketAddr, facts: &FailoverFacts, now: Instant) -> bool {
-        let answers = facts.answers.iter().any(|(at, (name, since))| {
+        let is_reachable_from_here = facts.answers.iter().any(|(at, (name, since))| {
             (at.is_ipv4(), at.port()) == (address.is_ipv4(), address.port())
                 && *name == self.other.name
-                && now >= *since + ANSWERING_MIN
+                && now >= *since + REACHABLE_MIN
         });
-        self.says(address, Reachability::Unreached) && (answers || facts.misses_provider && !self.state.misses_provider)
+        let only_we_miss_provider = facts.misses_provider && !self.state.misses_provider;
+
+        self.reports(address, Reachability::Unreached) && (is_reachable_from_here || only_we_miss_provider)
     }
 }
 
@@ -217,7 +228,10 @@ mod tests {
 
     #[test]
     fn unreached_balancer_is_unready_until_a_probe_reaches_it() {
-        let (mut check, own, failing) = (ready(), own(Some(0)), prober(2, &[(OWN, Unreached)]));
+        let mut check = ready();
+        let own = own(Some(0));
+        let failing = prober(2, &[(OWN, Unreached)]);
+
         assert_eq!(update(&mut check, &own, &[prober(2, &[])], 20), Ok(()));
         assert_eq!(update(&mut check, &own, &[failing.clone(), prober(3, &[(OWN, Reached)])], 20), Ok(()));
         assert_eq!(update(&mut check, &own, &[failing], 20), Err(Obstacle::Unreached(http(OWN))));
@@ -231,7 +245,9 @@ mod tests {
     fn mutual_failure_counts_only_for_the_side_without_provider() {
         let failing = prober(2, &[(OWN, Unreached)]);
         let also_missing = changed(failing.clone(), |state| state.failover.misses_provider = true);
-        let (failing, missing) = ([failing], FailoverFacts { misses_provider: true, ..own(None) });
+        let failing = [failing];
+        let missing = FailoverFacts { misses_provider: true, ..own(None) };
+
         assert_eq!(update(&mut ready(), &own(None), &failing, 20), Ok(()));
         assert_eq!(update(&mut ready(), &missing, &[also_missing], 20), Ok(()));
         assert_eq!(update(&mut ready(), &missing, &failing, 20), Err(Obstacle::Unreached(http(OWN))));
@@ -239,12 +255,14 @@ mod tests {
 
     #[test]
     fn old_failures_count_neither_after_a_partition_nor_for_a_new_address() {
-        let (mut check, failing) = (ready(), [prober(2, &[(OWN, Unreached)])]);
+        let mut check = ready();
+        let failing = [prober(2, &[(OWN, Unreached)])];
         assert_eq!((update(&mut check, &own(Some(20)), &failing, 20), check.due(at(20))), (Ok(()), Some(at(25))));
         assert_eq!(update(&mut check, &own(Some(20)), &failing, 25), Err(Obstacle::Unreached(http(OWN))));
 
         let floating = IpAddr::from([203, 0, 113, 100]);
-        let (mut check, failing) = (ready(), [prober(2, &[(floating, Unreached)])]);
+        let mut check = ready();
+        let failing = [prober(2, &[(floating, Unreached)])];
         let holder = FailoverFacts { addresses: vec![floating], ..own(Some(0)) };
         assert_eq!((update(&mut check, &holder, &failing, 20), check.due(at(20))), (Ok(()), Some(at(30))));
         assert_eq!(update(&mut check, &holder, &failing, 30), Err(Obstacle::Unreached(http(floating))));
