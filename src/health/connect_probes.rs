@@ -2,28 +2,28 @@
 //!
 //! `Probes` decides which endpoints to probe, and which of them count as unreachable. [`run`] opens the connections.
 //!
-//! A stopped or hung application accepts connections but answers nothing. If requests have waited for 0.7 s while the
-//! application sent no data, the probe is a request (`OPTIONS *`, see `greeting`). The application must answer within
-//! 1.1 s if it usually answers within 1 s, and otherwise within 10 s. A stopped application is found after about 2 s. A
-//! slow application stays in use: while it answers any request it is not probed, and an application that needs 5 s for
-//! each answer has 10 s for the probe.
+//! A stopped or hung application accepts connections but never responds. If requests have waited for 0.7 s while the
+//! application sent no data, the probe is a request (`OPTIONS *`, see `probe_bytes`). Its timeout is 1.1 s if the
+//! application usually responds within 1 s, and 10 s otherwise. A stopped application is found after about 2 s. A slow
+//! application stays in use: it is not probed while it responds to any request, and one that needs 5 s for each
+//! response has 10 s for the probe.
 //!
 //! TCP applications get no request, since any byte could do harm. But nearly all of them close a connection whose
 //! client has half-closed it. So the probe is a client that connects, sends nothing and half-closes.
 //!
-//! Some healthy applications never answer such a probe: WebSocket-only servers, for example. So each application is
-//! probed when it is new, and then every 120 s until it answers. Until then, a missing answer does not count as a
+//! Some healthy applications never respond to a probe request: WebSocket-only servers, for example. So each application
+//! gets one when it is new, and then every 120 s until it responds. Until then, a missing response does not count as a
 //! failure.
 //!
-//! Two kinds of TCP applications need care. The clients of syslog never get an answer and always seem to wait: probes
-//! of such applications use exponential backoff. MySQL speaks first, and may lock out a client that ends the
-//! connection. Such applications are probed only after a client's connect has failed.
+//! Two kinds of TCP applications need care. The clients of syslog never get a response and always seem to wait, so
+//! probes of such applications use exponential backoff. MySQL speaks first, and may lock out a client that closes the
+//! connection, so such applications are probed only after a client's connect has failed.
 //!
 //! For TCP applications, and for all applications in generate mode, the kernel's socket statistics (`KernelSockets`)
 //! show whether requests are waiting.
 //!
-//! A tunnelled application is probed through the tunnel. Its probe request begins after the backend has connected to it.
-//! The timeouts grow with the round trip to the backend.
+//! A tunnelled application is probed through the tunnel. The probe request is sent once the backend has connected to
+//! the application. The timeouts grow with the round-trip time to the backend.
 
 mod probe;
 
@@ -46,13 +46,17 @@ use tokio_util::sync::CancellationToken;
 
 /// Interval of the search for probes that are due.
 const TICK: Duration = Duration::from_millis(250);
+
 /// An endpoint is probed when it has sent nothing for this long.
 const SILENCE: Duration = Duration::from_secs(4);
+
 /// Like [`SILENCE`] for the tunnel. Each probe costs a TLS handshake, and the backend tests the same connect itself.
 const SILENCE_IN_TUNNEL: Duration = Duration::from_secs(60);
+
 /// Silence after which an endpoint with open requests is probed. A firewall may have cut their connections, or the
 /// application may be hung.
 const SILENCE_IN_USE: Duration = Duration::from_millis(700);
+
 /// Probe interval while the same requests keep waiting, as long polls may do for hours.
 const INTERVAL_WHILE_WAITING: Duration = Duration::from_secs(10);
 
@@ -78,8 +82,8 @@ const BACKOFF_MAX: Duration = Duration::from_secs(5);
 /// Maximum number of concurrent probes. Each uses one of the reserved file descriptors, which clients cannot take.
 const PROBES_MAX: usize = 16;
 
-/// Tests the endpoints of `pools` until `closed`. Notes those to which this balancer cannot connect in
-/// `failures`. `is_generating` means that nginx forwards the requests.
+/// Probes the endpoints of `pools` until `closed`, and publishes the unreachable ones in `failures`. `is_generating`
+/// means generate mode, in which nginx or HAProxy forwards the requests.
 pub async fn run(
     mut pools: watch::Receiver<Arc<Pools>>,
     failures: watch::Sender<Arc<ConnectFailures>>,
@@ -89,6 +93,7 @@ pub async fn run(
 ) {
     let mut probes = Probes { is_generating, ..Probes::default() };
     let mut running = JoinSet::new();
+
     loop {
         let current = pools.get_and_update();
         probes.read_socket_stats(&current);
@@ -100,8 +105,10 @@ pub async fn run(
                 (key, result)
             });
         }
+
         let next = Arc::new(probes.failures(&current, Instant::now()));
         failures.send_if_new(next);
+
         tokio::select! {
             Some(Ok((key, result))) = running.join_next() => probes.record(&key, result, &current, Instant::now()),
             changed = pools.changed() => if changed.is_err() { return },
@@ -125,7 +132,8 @@ fn probe_bytes(endpoint: &Endpoint) -> Vec<u8> {
         Protocol::H2c | Protocol::H2 => b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0",
         Protocol::Tcp | Protocol::Tls | Protocol::Udp => b"",
     };
-    // The header says that the connection is the proxy's own.
+
+    // These PROXY protocol headers declare that the connection comes from the proxy itself, and has no client.
     let header: &[u8] = match endpoint.settings.proxy_protocol {
         None => b"",
         Some(ProxyProtocol::V1) => b"PROXY UNKNOWN\r\n",
@@ -147,7 +155,8 @@ fn is_http(endpoint: &Endpoint) -> bool {
     endpoint.protocol.transport() == Transport::Http
 }
 
-/// Returns whether only the kernel knows if requests wait for an endpoint.
+/// Returns whether only the kernel's socket statistics show if requests wait for an endpoint. The proxy sees neither
+/// the requests inside TCP connections, nor any in generate mode.
 fn is_by_kernel(endpoint: &Endpoint, is_generating: bool) -> bool {
     is_generating || !is_http(endpoint)
 }
@@ -162,13 +171,14 @@ struct Probes {
     sockets: KernelSockets,
 }
 
+/// The probe state of one endpoint.
 #[derive(Debug, Default)]
 struct Probe {
     /// When the probe in progress began.
     started: Option<Instant>,
     /// When the last probe ended.
     ended: Option<Instant>,
-    /// When the first of the last failed probes began, and how the last one failed. `None` after a success.
+    /// When the current series of failed probes began, and how the latest probe failed. `None` after a success.
     failing: Option<(Instant, ConnectFailure)>,
     /// The endpoint's request counters when the last probe began.
     counts: RequestCounts,
@@ -180,13 +190,14 @@ struct Probe {
     request_sent_at: Option<Instant>,
     /// When the application last responded to a probe request within [`RESPONSE_TIMEOUT`].
     quick_at: Option<Instant>,
-    /// When the application last answered a probe request, but needed more than [`ANSWER_TIMEOUT`].
+    /// When the application last responded to a probe request, but needed more than [`RESPONSE_TIMEOUT`].
     slow_at: Option<Instant>,
-    /// Whether the application speaks first.
+    /// Whether the application sends data before its client does, as MySQL does.
     speaks_first: bool,
     /// When data last came from the application to a client.
     heard: Option<Instant>,
-    /// How often a TCP application has reacted to a probe request since `heard`, while clients seemed to wait.
+    /// How many probe requests a TCP application has reacted to since it last sent data to a client, while clients
+    /// seemed to wait. This is the step of [`MUTE_BACKOFF`].
     mute_tests: u32,
 }
 
@@ -235,9 +246,10 @@ impl Probe {
         self.waiting_since.is_some_and(|since| now.saturating_duration_since(since) >= SILENCE_IN_USE)
     }
 
-    /// Returns whether to probe the endpoint now. A failed request may mean that connects fail.
+    /// Returns whether to probe the endpoint now.
     fn is_due(&self, Endpoint { load, tunnel, .. }: &Endpoint, now: Instant) -> bool {
         let Some(ended) = self.ended else { return true };
+
         let silence = if tunnel.is_some() { SILENCE_IN_TUNNEL } else { SILENCE };
         let interval = match self.failing {
             Some((since, _)) => ((ended - since) / 2).clamp(INTERVAL_MIN, BACKOFF_MAX),
@@ -265,24 +277,26 @@ impl Probe {
         if !has_failed && !is_needed && !self.must_learn(now) {
             return None;
         }
+
         let quick_at = endpoint.load.since_quick(now).and_then(|since| now.checked_sub(since)).max(self.quick_at);
         let is_quick = quick_at.is_some() && quick_at > self.slow_at;
         let limit = if is_quick && !has_failed { RESPONSE_TIMEOUT } else { SLOW_RESPONSE_TIMEOUT };
         Some(TestRequest { bytes: probe_bytes(endpoint), half_close: !is_http(endpoint), limit })
     }
 
-    /// Returns whether a missing answer counts as a failure: the application has answered a probe request before.
+    /// Returns whether a missing response counts as a failure. It does once the application has responded to a probe
+    /// request.
     fn can_judge(&self) -> bool {
         self.quick_at.max(self.slow_at).is_some()
     }
 
-    /// Returns whether to find out now if the application answers probe requests.
+    /// Returns whether it is time to find out if the application responds to probe requests at all.
     fn must_learn(&self, now: Instant) -> bool {
         !self.can_judge() && self.request_sent_at.is_none_or(|at| now.saturating_duration_since(at) >= LEARN_INTERVAL)
     }
 
-    /// Returns why the endpoint is unreachable. Tests without an answer count at once, and so does a blocked port. Other
-    /// failures must have lasted for [`CONNECT_PROBE_TIMEOUT`], because an application may restart quickly.
+    /// Returns why the endpoint is unreachable, or `None` if it is not. A timeout or a blocked port counts at once.
+    /// Other failures must have lasted for [`CONNECT_PROBE_TIMEOUT`], because an application may restart quickly.
     fn failure(&self) -> Option<ConnectFailure> {
         let (since, failure) = self.failing?;
         let is_at_once = matches!(failure, ConnectFailure::NoAnswer | ConnectFailure::Silent | ConnectFailure::Blocked);
@@ -308,8 +322,9 @@ impl Probes {
         }
     }
 
-    /// Starts the probes that are due, the longest waiting first. Returns their endpoints, and the request to send if a
-    /// connect is not enough. Forgets endpoints that are gone, not ready, or on a node that does not answer.
+    /// Starts at most `free` probes that are due, the least recently probed first. Returns their endpoints, and the
+    /// request to send if a connect is not enough. Forgets endpoints that are gone, not ready, or on an unresponsive
+    /// node.
     fn start_due(&mut self, pools: &Pools, free: usize, now: Instant) -> Vec<(EndpointKey, Option<TestRequest>)> {
         self.by_endpoint.retain(|key, _| pools.endpoints.get(key).is_some_and(is_probed));
 
@@ -322,8 +337,10 @@ impl Probes {
                 due.push((probe.ended, key, endpoint));
             }
         }
+
         due.sort_by_key(|(ended, ..)| *ended);
         due.truncate(free);
+
         let start = |(_, key, endpoint): (Option<Instant>, &EndpointKey, &Endpoint)| {
             let is_by_kernel = is_by_kernel(endpoint, self.is_generating);
             let probe = self.by_endpoint.entry(key.clone()).or_default();
@@ -344,8 +361,11 @@ impl Probes {
         let (Some(probe), Some(endpoint)) = (self.by_endpoint.get_mut(key), pools.endpoints.get(key)) else { return };
         let Some(started) = probe.started.take() else { return };
         probe.ended = Some(now);
+
         let has_served = endpoint.load.since_success(now).is_some_and(|since| since < now - started);
         match (result, probe.failing) {
+            // A missing response proves nothing if the application has served a client meanwhile, or has never
+            // responded to a probe request.
             (Err(Some(ConnectFailure::Silent)), _) if has_served || !probe.can_judge() => probe.failing = None,
             (Ok(reaction), _) => {
                 probe.speaks_first |= reaction == Reaction::SpeaksFirst;
@@ -359,7 +379,8 @@ impl Probes {
                 }
                 probe.failing = None;
             }
-            // The kernel accepts connections for a stopped application until its accept queue is full.
+            // Keep the previous state if the probe could not be sent. Also keep `Silent` if connects now time out: the
+            // kernel accepts connections for a stopped application only until its accept queue is full.
             (Err(Some(ConnectFailure::NoAnswer)), Some((_, ConnectFailure::Silent))) | (Err(None), _) => {}
             (Err(Some(failure)), failing) => {
                 probe.failing = Some((failing.map_or(started, |(since, _)| since), failure));
@@ -407,8 +428,8 @@ mod tests {
             Self { probes: Probes::default(), pools: Pools::default().next(&roster, &PoolInputs::default(), now), now }
         }
 
-        /// Runs for some time, with a look at the endpoints every 100 ms. Each test fails or succeeds after `takes`.
-        /// Returns after how many milliseconds tests began.
+        /// Simulates the time `limit` in steps of 100 ms. Each probe takes the time `takes`, and fails with `error` if
+        /// that is set. Returns the start times of the probes in milliseconds.
         fn run(&mut self, limit: Duration, takes: Duration, error: Option<io::ErrorKind>) -> Vec<u128> {
             let start = self.now;
             let mut tests = Vec::new();
@@ -439,17 +460,20 @@ mod tests {
         let mut bench = Bench::new(Protocol::Http, Reach::Answers);
         assert_eq!(bench.run(SECOND * 9, Duration::ZERO, None), [0, 4000, 8000]);
         assert_eq!(bench.failure(), None);
-        // Requests that are answered make tests unnecessary.
+
+        // Successful requests make probes unnecessary.
         bench.pools.loads().for_each(|load| load.record_success(bench.now + SECOND));
         assert_eq!(bench.run(SECOND * 5, Duration::ZERO, None), Vec::<u128>::new());
-        // Requests that wait make one necessary.
+
+        // Waiting requests cause a probe.
         bench.pools.loads().for_each(|load| {
             load.record_success(bench.now);
             load.active.fetch_add(1, Ordering::Relaxed);
             load.requests.fetch_add(1, Ordering::Relaxed);
         });
         assert_eq!(bench.run(SECOND * 4, Duration::ZERO, None), [700]);
-        // So does a failed request.
+
+        // A failed request causes a probe.
         bench.pools.loads().for_each(|load| {
             load.record_success(bench.now);
             load.failures.fetch_add(1, Ordering::Relaxed);
@@ -464,18 +488,20 @@ mod tests {
         assert_eq!(bench.failure(), None, "the application may be restarting");
         bench.run(SECOND, Duration::ZERO, REFUSED);
         assert_eq!(bench.failure(), Some(ConnectFailure::Refused));
-        // The pauses grow.
+
+        // The interval between probes grows while they fail.
         assert_eq!(bench.run(SECOND * 60, Duration::ZERO, REFUSED).len(), 14);
         bench.run(BACKOFF_MAX, Duration::ZERO, None);
         assert_eq!(bench.failure(), None);
-        // A dropped packet is sent again after 1 s, so that one test is enough.
+
+        // One timed-out probe is enough, because TCP has already retransmitted a dropped packet after 1 s.
         let mut bench = Bench::new(Protocol::Http, Reach::Answers);
         assert_eq!(bench.run(SECOND, CONNECT_PROBE_TIMEOUT, Some(io::ErrorKind::TimedOut)), [0]);
         assert_eq!(bench.failure(), Some(ConnectFailure::NoAnswer));
     }
 
     impl Bench {
-        /// Creates a balancer whose requests only the kernel sees. The first test has the result `first`.
+        /// Creates a balancer whose requests only the kernel sees. The first probe has the result `first`.
         fn by_kernel(protocol: Protocol, is_generating: bool, first: TestResult) -> Self {
             let mut bench = Self::new(protocol, Reach::Answers);
             bench.probes.is_generating = is_generating;
@@ -485,14 +511,15 @@ mod tests {
             bench
         }
 
-        /// Lets a request wait from now on, for at most `limit`. Test requests get no answer. Returns how many there were,
-        /// and when the endpoint failed.
+        /// Lets a client's request wait from now on, for at most `limit`, while probe requests get no response. Returns
+        /// the number of probe requests, and after which time the endpoint was marked as failed.
         fn wait_in_vain(&mut self, limit: Duration) -> (usize, Option<Duration>) {
             let since = self.now;
             let mut count = 0;
             let address = self.pools.endpoints.keys().next().unwrap().1;
             let wait = Some(since);
             self.probes.sockets.set(address, Traffic { oldest_wait: wait, newest_wait: wait, heard: wait });
+
             while self.now - since < limit && self.failure().is_none() {
                 for (key, request) in self.probes.start_due(&self.pools, PROBES_MAX, self.now) {
                     count += usize::from(request.is_some());
@@ -502,6 +529,7 @@ mod tests {
                 }
                 self.now += if self.failure().is_none() { TICK } else { Duration::ZERO };
             }
+
             (count, self.failure().map(|_| self.now - since))
         }
     }
@@ -513,6 +541,7 @@ mod tests {
             bench.now += SECOND * 7;
             bench.wait_in_vain(SECOND * 60)
         };
+
         for (protocol, is_generating) in [(Protocol::Tcp, false), (Protocol::Tcp, true), (Protocol::Http, true)] {
             let (count, after) = found_after(protocol, is_generating);
             assert!(count == 1 && after.unwrap() <= INTERVAL_MIN + TICK + RESPONSE_TIMEOUT, "{protocol}: {after:?}");
@@ -537,13 +566,14 @@ mod tests {
         }
     }
 
-    /// Returns how many tests a TCP application gets in an hour in which clients send it data every second, and it sends
-    /// them nothing. Its first test has the result `first`.
+    /// Returns how many probes a TCP application gets in an hour in which clients send it data every second, and it
+    /// sends them nothing. The first probe has the result `first`.
     fn tests_in_a_mute_hour(first: TestResult) -> usize {
         let mut bench = Bench::by_kernel(Protocol::Tcp, false, first);
         let address = bench.pools.endpoints.keys().next().unwrap().1;
         let oldest_wait = Some(bench.now);
         let mut count = 0;
+
         for _ in 0..3600 {
             let newest_wait = Some(bench.now);
             bench.probes.sockets.set(address, Traffic { oldest_wait, newest_wait, heard: None });
@@ -553,6 +583,7 @@ mod tests {
                 bench.probes.record(&key, OK, &bench.pools, bench.now);
             }
         }
+
         assert_eq!(bench.failure(), None);
         count
     }
@@ -569,6 +600,7 @@ mod tests {
         let address = bench.pools.endpoints.keys().next().unwrap().1;
         let wait = Some(bench.now + SECOND);
         bench.probes.sockets.set(address, Traffic { oldest_wait: wait, newest_wait: wait, heard: None });
+
         let mut requests = 0;
         for _ in 0..4000 {
             for (key, request) in bench.probes.start_due(&bench.pools, PROBES_MAX, bench.now) {
@@ -585,7 +617,8 @@ mod tests {
         for (protocol, reach) in [(Protocol::Udp, Reach::Answers), (Protocol::Http, Reach::Silent)] {
             assert_eq!(Bench::new(protocol, reach).run(SECOND * 9, Duration::ZERO, REFUSED), Vec::<u128>::new());
         }
-        // An error of this machine says nothing about the backend.
+
+        // A local error of the balancer does not mark the backend as failed.
         let mut bench = Bench::new(Protocol::Http, Reach::Answers);
         bench.run(SECOND * 9, Duration::ZERO, Some(io::ErrorKind::AddrNotAvailable));
         assert_eq!(bench.failure(), None);

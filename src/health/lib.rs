@@ -1,6 +1,6 @@
-//! Active health checks: a node probes its own applications (this file and `udp.rs`), and a balancer probes the
-//! backends ([`connect_probes`], [`open_ports`]). A balancer also judges their responses ([`outliers`]), itself
-//! ([`readiness`]) and the other balancers ([`silence`]). Both send [`smoke`] tests.
+//! Health checks. A node probes its own applications (this file and `udp.rs`), and a balancer probes the backends
+//! ([`connect_probes`], [`open_ports`]). A balancer also judges the backends' responses ([`outliers`]), its own
+//! [`readiness`] and whether other balancers have died ([`silence`]). Backends and balancers both send [`smoke`] tests.
 //!
 //! [`Health`] decides whether an application is up, and when to probe it again. It does no I/O. [`run`] sends the
 //! probes. An application is up (healthy) after the first successful probe, and down after two failures in a row, so
@@ -56,11 +56,12 @@ pub use crate::options::{CheckOptions, StatusRange};
 pub struct Target {
     /// The application. Probes go to its `port`.
     pub app: App,
-    /// Whether the node has chosen that port, and gives it to the program in a variable.
+    /// Whether the node has chosen the application's port, and passes it to the program in an environment variable.
     pub has_auto_port: bool,
-    /// The id of the program's user. Another user's socket at its port gets no connection.
+    /// The uid under which the program runs. If another user's socket listens at the port, no connection is made to it.
     pub user: Option<u32>,
-    /// Whether the program has exited. The application is then down at once, whatever answers at its port.
+    /// Whether the program has exited. The application is then down at once, even if something else responds at its
+    /// port.
     pub has_exited: bool,
     /// The address for the probes. With `None`, the loopback addresses and the node's own address are tried.
     pub address: Option<IpAddr>,
@@ -83,8 +84,8 @@ pub enum Check {
     None,
     /// The application is up if it accepts a TCP connection.
     Tcp,
-    /// The application is up if it answers a GET request for `path` with an expected status. At the own port of an
-    /// application that does not speak HTTP/1, this is the same as [`Check::Tcp`].
+    /// The application is up if it responds to a GET request for `path` with an expected status. This falls back to
+    /// [`Check::Tcp`] if the application does not speak HTTP/1 and no separate check port is set.
     Http {
         /// The path, optionally with a query.
         path: String,
@@ -95,15 +96,15 @@ pub enum Check {
     Dns,
 }
 
-/// Why a probe has failed, with a text for the user.
+/// Why a probe has failed, with a message for the user.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub enum ProbeError {
-    /// No answer came in time.
+    /// No response arrived in time.
     TimedOut(Failure),
-    /// The connection failed, or the answer was malformed.
+    /// The connection failed, or the response was malformed.
     Failed(Failure),
-    /// The application has answered with a status that is not expected.
+    /// The application responded with an unexpected status.
     WrongStatus(Failure),
 }
 
@@ -124,17 +125,24 @@ const EXITED: &str = "its program has exited";
 
 /// Maximum number of concurrent probes.
 const PROBES_MAX: usize = 32;
+
 /// Longest timeout of a probe. With a shorter interval, the interval is the timeout.
 const PROBE_TIMEOUT_MAX: Duration = Duration::from_secs(2);
+
 /// Shortest time between two probes.
 const RETRY_MIN: Duration = Duration::from_millis(100);
+
 /// Maximum backoff between probes of an application that is down.
 const RETRY_MAX: Duration = Duration::from_secs(2);
-/// All applications that are down share one probe in this time. Hundreds of them would otherwise take a whole core.
+
+/// Minimum retry delay, to be multiplied by the number of applications that are down. This limits them to 50 probes per
+/// second in total: hundreds of them would otherwise use a whole CPU core.
 const RETRY_SHARE: Duration = Duration::from_millis(20);
+
 /// Retry delay after the first failure of an application that is up. It gives the application time to recover from a
 /// short stall.
 const RECHECK_AFTER: Duration = Duration::from_millis(500);
+
 /// Number of failures in a row after which an application is down.
 const FAILURES_TO_DOWN: u32 = 2;
 
@@ -144,8 +152,9 @@ pub struct Health {
     interval: Duration,
     /// When the application went down, `None` while it is up.
     down_since: Option<Instant>,
+    /// Number of consecutive failed probes while the application is up.
     failures: u32,
-    /// Whether a probe has failed by more than a timeout since the last success.
+    /// Whether a probe has failed for a reason other than a timeout since the last success.
     has_failed: bool,
     /// Why the application is down, `None` while it is up.
     reason: Option<ProbeError>,
@@ -169,6 +178,7 @@ impl Health {
             Err(ProbeError::TimedOut(_)) => self.has_failed,
             Err(ProbeError::Failed(_) | ProbeError::WrongStatus(_)) => true,
         };
+
         let wait = match (outcome, self.down_since) {
             (Ok(()), down_since) => {
                 let came_up = down_since.is_some();
@@ -185,9 +195,12 @@ impl Health {
             }
             (Err(reason), None) => self.fail_while_up(reason, now),
         };
+
         self.next = now + wait;
     }
 
+    /// Counts a failed probe of an application that is up, and marks it down if needed. Returns the delay until the
+    /// next probe.
     fn fail_while_up(&mut self, reason: ProbeError, now: Instant) -> Duration {
         self.failures += 1;
         if self.failures < FAILURES_TO_DOWN {
@@ -223,9 +236,9 @@ impl Health {
     }
 }
 
-/// Probes all `targets`, which may change, until `shutdown`. Publishes their states in `out`, in the order of an offer.
+/// Probes all `targets`, which may change, until `shutdown`. Publishes their states in `out`, sorted as in an offer.
 /// The first report comes before the first probe: it lists every application as `Starting`. `advertised` returns the
-/// address to which balancers connect now.
+/// current address to which balancers connect.
 pub async fn run(
     mut targets: watch::Receiver<Arc<Vec<Target>>>,
     advertised: impl Fn() -> Option<IpAddr>,
@@ -235,9 +248,11 @@ pub async fn run(
     let mut prober = Prober::default();
     prober.retarget(&targets.get_and_update(), Instant::now());
     let mut may_change = true;
+
     loop {
         prober.publish(&out);
         let wake = prober.start_due(advertised(), Instant::now());
+
         tokio::select! {
             () = shutdown.cancelled() => return,
             () = sleep_until(wake) => {}
@@ -295,11 +310,13 @@ struct Search {
     listener: Option<Listener>,
 }
 
+/// The probe state of one application.
 #[derive(Debug)]
 struct Watched {
     target: Target,
     health: Health,
-    /// Kept while the application is down, so that its path stays the same during a restart.
+    /// Kept while the application is down, so that balancers do not switch between the direct path and the tunnel
+    /// during a restart.
     search: Search,
     /// Whether a probe is in flight.
     is_probing: bool,
@@ -331,6 +348,7 @@ struct Prober {
 }
 
 impl Prober {
+    /// Replaces the set of applications to probe. Those that remain keep their health and location.
     fn retarget(&mut self, targets: &[Target], now: Instant) {
         self.has_changes = true;
 
@@ -379,6 +397,7 @@ impl Prober {
             let last = watched.search.clone();
             let limit = watched.health.limit();
             let is_up = watched.health.is_up();
+
             self.probes.spawn(async move {
                 let key = Key::of(&target);
                 let listener = last.listener;
@@ -391,6 +410,7 @@ impl Prober {
                 (key, search, outcome)
             });
         }
+
         None
     }
 
@@ -420,6 +440,7 @@ impl Prober {
         if !std::mem::take(&mut self.has_changes) {
             return;
         }
+
         let mut reports: Vec<_> = self.watched.values().map(report).collect();
         reports.sort_by(|one, other| one.app.cmp(&other.app));
         out.send_if_new(Arc::new(reports));
@@ -443,13 +464,13 @@ fn report(watched: &Watched) -> LocalAppReport {
 /// connect.
 ///
 /// # Errors
-/// If the application is unhealthy, or does not answer in time.
+/// If the application is unhealthy, or does not respond in time.
 pub async fn probe(target: &Target, advertised: Option<IpAddr>, limit: Duration) -> Result<(), ProbeError> {
     find_and_check(target, advertised, None, false, limit).await.1
 }
 
-/// Like [`probe`]. Also returns where the application listens, if it was found: it may be unhealthy all the same.
-/// `listener` is the result of the last search, and `is_up` that of the last checks.
+/// Like [`probe`], but also returns where the application listens if it was found, even if it is unhealthy. `listener`
+/// is the result of the last search, and `is_up` says whether the application currently counts as up.
 async fn find_and_check(
     target: &Target,
     advertised: Option<IpAddr>,
@@ -475,14 +496,17 @@ async fn find_and_check(
             // Ignore a timeout: a slow response does not show that the protocol is wrong.
             timeout(limit / 4, check_speaks_http(&target.app, location)).await.unwrap_or(Ok(()))?;
         }
+
         let Some(port) = target.options.port else { return check(target, location).await };
         let (own, other) = split(target, port);
         check(&own, location).await?;
-        // The other port may be open at another address, such as only 127.0.0.1.
+
+        // Search for the check port separately: it may be open at a different address, such as only 127.0.0.1.
         let mut last = listener;
         let address = location::find(&other, advertised, &mut last, limit / 4).await?;
         check(&other, other_address.insert(address)).await
     };
+
     let result = timeout(limit, work).await.unwrap_or_else(|_| {
         let address = other_address.as_ref().or(found.as_ref()).map(|at| &at.address);
         let shown = address.map_or_else(|| format!("port {}", target.app.port), ToString::to_string);
@@ -492,8 +516,8 @@ async fn find_and_check(
     (Search { location: found, listener }, result)
 }
 
-/// Splits a check at another `port` in two: whether the application's own port is open, and the check itself. That
-/// uses TLS only for an `https` application.
+/// Splits a health check at a separate `port` into two targets. The first tests that the application's own port is
+/// open. The second runs the configured check at `port`, with TLS only for an `https` application.
 fn split(target: &Target, port: Port) -> (Target, Target) {
     let is_open = if target.app.protocol == Protocol::Udp { Check::Udp } else { Check::Tcp };
     let protocol = if target.app.protocol == Protocol::Https { Protocol::Https } else { Protocol::Http };
@@ -501,20 +525,23 @@ fn split(target: &Target, port: Port) -> (Target, Target) {
     (Target { check: is_open, ..target.clone() }, Target { app, socket: None, user: None, ..target.clone() })
 }
 
-/// Fails if a directory for `files` has PHP scripts at its top, and no rule of the application answers for them. It blocks
-/// while the disk works.
+/// Checks that a directory served with `files` has no PHP scripts at its top level, unless a rule of the application
+/// responds to requests for them. Blocks on disk I/O.
 ///
 /// # Errors
-/// The text names the script and the remedy.
+/// If there is such a script. The message contains its name and a hint.
 pub fn check_php(directory: &Path, app: &App) -> Result<(), Failure> {
-    /// Each health check reads this many names at most. The server sends no such file in any case.
+    /// Maximum number of directory entries that one check reads. Missing a script is safe: the file server never sends
+    /// one.
     const NAMES_MAX: usize = 1000;
+
     let names =
         std::fs::read_dir(directory).into_iter().flatten().flatten().take(NAMES_MAX).map(|entry| entry.file_name());
     let mut scripts = names.filter_map(|name| {
         let extension = Path::new(&name).extension()?.to_str()?.to_ascii_lowercase();
         PHP_EXTENSIONS.contains(&extension.as_str()).then_some((name, extension))
     });
+
     // Without `strip-path`, an application for `/assets` serves nothing at the top of its directory.
     let tops = app.paths.iter().filter(|path| path.is_root() || app.settings.strip_path);
     let lacks_rule = |top: &PathPrefix, extension: &str| {
@@ -535,6 +562,7 @@ async fn check_directory(directory: &Path, app: &App) -> Result<(), ProbeError> 
     let path = directory.to_owned();
     let app = app.clone();
     let list = move || {
+        // Append a dot, so that listing also requires the permission to enter the directory.
         std::fs::read_dir(Resolved::new(&path, Purpose::Publish)?.stable_path().join("."))
             .map(|_| check_php(&path, &app))
     };
@@ -570,14 +598,16 @@ async fn check_speaks_http(app: &App, location: &Location) -> Result<(), ProbeEr
     })
 }
 
-/// Checks the application at `address`, without a timeout.
+/// Runs the target's check against `location`, without a timeout.
 async fn check(target: &Target, location: &Location) -> Result<(), ProbeError> {
     let address = &location.address;
     let failed = |error: io::Error| {
-        // A Unix socket with a full listen queue fails at once.
+        // A Unix socket with a full listen queue fails at once with `WouldBlock`. Treat that like a TCP timeout: the
+        // application is busy.
         let kind = if error.kind() == io::ErrorKind::WouldBlock { ProbeError::TimedOut } else { ProbeError::Failed };
         kind(Failure::of(&error).context(format!("cannot connect to {address}")))
     };
+
     let has_path = matches!(target.app.protocol, Protocol::Http | Protocol::Https);
     match (&target.check, address) {
         (Check::None, _) => Ok(()),
@@ -600,23 +630,28 @@ async fn check_path(
     if target.app.protocol != Protocol::Https {
         return get(stream, target, address, path).await;
     }
+
     let name = target.app.check_host().unwrap_or_else(|| match address {
         LocalAddress::Ip(address) => address.ip().to_string(),
         LocalAddress::Unix(_) => "localhost".to_owned(),
     });
+
     let stream = tls_client::connect(stream, &name).await;
     let failed = |error| ProbeError::failed(format!("the TLS handshake with {address} failed: {error}"));
     get(stream.map_err(failed)?, target, address, path).await
 }
 
 async fn probe_udp(address: SocketAddr, target: &Target) -> Result<(), ProbeError> {
-    // Another address belongs to a container, whose sockets this machine does not list.
+    // Look for the socket only at a local address. Any other belongs to a container, whose sockets this machine does
+    // not list.
     if is_local(address.ip()) && !udp::is_bound(address).unwrap_or(true) {
         return Err(udp::not_bound(address.port()));
     }
+
     if target.check == Check::Udp {
         return Ok(());
     }
+
     let failed = |error| ProbeError::failed(format!("no answer to a DNS query at {address}: {error}"));
     udp::query_dns(address).await.map_err(failed)
 }
@@ -627,18 +662,20 @@ async fn get(
     address: &LocalAddress,
     path: &str,
 ) -> Result<(), ProbeError> {
-    // Reasons go to the log and to the balancers, and the query may contain a token.
+    // Redact the query, which may contain a token: error messages go to the log and to the balancers.
     let shown = redact::url(path);
     let request = Request::get(path)
-        // Many applications answer only requests for their own domains.
+        // Send one of the application's domains, because many applications reject requests for other hosts.
         .header(HOST, target.app.check_host().unwrap_or_else(|| address.host()))
         .header("x-forwarded-proto", "https")
         .header(USER_AGENT, "scrimp-health")
         .header(CONNECTION, "close")
         .body(Full::default())
         .map_err(|error| ProbeError::failed(format!("the path {shown:?} of the health check is not valid: {error}")))?;
+
     let response = http_client::send(stream, request).await;
     let response = response.map_err(|error| ProbeError::failed(format!("GET {shown} at {address} failed: {error}")))?;
+
     target
         .options
         .check_status(response.status())
@@ -674,16 +711,20 @@ mod tests {
         let now = Instant::now();
         let mut health = Health::new(INTERVAL, now);
         assert!(!health.is_up() && health.next == now);
+
         health.record(Ok(()), now, 1.0);
         assert!(health.is_up() && health.reason.is_none());
+
         health.record(fail(), now, 1.0);
         assert!(health.is_up(), "one failure does not take it down");
         health.record(Ok(()), now, 1.0);
         health.record(fail(), now, 1.0);
         assert!(health.is_up(), "the success between them resets the count");
+
         health.record(fail(), now, 1.0);
         assert!(!health.is_up());
         assert_eq!(health.reason, Some(ProbeError::failed("refused")));
+
         health.record(Ok(()), now, 1.0);
         assert!(health.is_up() && health.reason.is_none());
     }
@@ -704,6 +745,7 @@ mod tests {
             now = health.next;
             probes += 1;
         }
+
         assert!((30..60).contains(&probes), "{probes}");
     }
 
@@ -717,6 +759,7 @@ mod tests {
             health.state()
         };
         let late = || Err(ProbeError::TimedOut("late".into()));
+
         assert_eq!(state_after(&[]), AppState::Starting);
         assert_eq!(state_after(&[late()]), AppState::Busy);
         assert_eq!(state_after(&[Ok(()), late()]), AppState::Ready);
@@ -730,6 +773,7 @@ mod tests {
         let now = Instant::now();
         let mut health = up(now);
         health.record(fail(), now, 1.0);
+
         assert_eq!(health.next, now + RECHECK_AFTER);
         health.record(fail(), now, 1.0);
         assert_eq!(health.next, now + RETRY_MIN);
@@ -745,6 +789,7 @@ mod tests {
             health.record(Ok(()), now + first, spread);
             (first, health.next - now - first)
         };
+
         assert_eq!(at(0.25), (INTERVAL / 4, INTERVAL));
         assert_eq!(at(0.5), (INTERVAL / 2, INTERVAL));
         assert_eq!(at(0.0).0, RETRY_MIN);
@@ -773,23 +818,27 @@ mod tests {
         Check::Http { path: path.to_owned() }
     }
 
-    /// Starts a server that answers every request with `status`, which may change. Returns its port and the requests.
+    /// Starts a server that responds to every request with `status`, which may change. Returns its port and the
+    /// requests.
     async fn server(status: Arc<AtomicUsize>) -> (u16, Arc<Mutex<Vec<String>>>) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let port = listener.local_addr().unwrap().port();
         let requests = Arc::new(Mutex::new(Vec::new()));
         let kept = Arc::clone(&requests);
+
         tokio::spawn(async move {
             loop {
                 let (mut stream, _) = listener.accept().await.unwrap();
                 let mut bytes = vec![0; 4096];
                 let length = stream.read(&mut bytes).await.unwrap_or(0);
                 kept.lock().unwrap().push(String::from_utf8_lossy(&bytes[..length]).into_owned());
+
                 let status = status.load(Ordering::SeqCst);
                 let response = format!("HTTP/1.1 {status} X\r\ncontent-length: 0\r\nset-cookie: a\r\n\r\n");
                 let _ = stream.write_all(response.as_bytes()).await;
             }
         });
+
         (port, requests)
     }
 
@@ -821,9 +870,12 @@ mod tests {
                     .is_some_and(|report| report.reason.as_ref().is_some_and(|r| r.to_string().contains(what)))
             }
         };
+
         until(&mut reports, "status 503 is the reason", has_reason("answers 503")).await;
+
         status.store(302, Ordering::SeqCst);
         until(&mut reports, "a redirect counts as up", |reports| reports[0].state == AppState::Ready).await;
+
         let count = requests.lock().unwrap().len();
         let start = Instant::now();
         while requests.lock().unwrap().len() < count + 3 {
@@ -831,9 +883,11 @@ mod tests {
             sleep(Duration::from_millis(10)).await;
         }
         assert!(!reports.has_changed().unwrap(), "an unchanged report was published again");
+
         status.store(404, Ordering::SeqCst);
         until(&mut reports, "status 404 is the reason", has_reason("answers 404")).await;
         assert_eq!(reports.get()[0].state, AppState::Starting);
+
         let request = requests.lock().unwrap()[0].to_ascii_lowercase();
         for line in
             ["get /up?x=1 http/1.1", "host: www.example.com", "x-forwarded-proto: https", "user-agent: scrimp-health"]
@@ -850,8 +904,10 @@ mod tests {
         let closed = refusing.local_addr().unwrap().port();
         let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let silent_port = silent.local_addr().unwrap().port();
+
         let limit = Duration::from_secs(20);
         let reason = |target: Target| async move { probe(&target, None, limit).await.unwrap_err().to_string() };
+
         assert!(reason(target("a", closed, Check::Tcp)).await.contains("refused"));
         let late = probe(&target("a", silent_port, http("/")), None, Duration::from_millis(200)).await;
         assert!(matches!(late, Err(ProbeError::TimedOut(text)) if text.to_string().contains("no answer")));
@@ -871,19 +927,24 @@ mod tests {
             ("0.0.0.0", Some("127.0.0.1"), "127.0.0.1", true),
             ("0.0.0.0", Some("127.0.0.2"), "127.0.0.2", false),
         ] {
-            // The kernel chooses no port below 32,768, so no other test has this one at another address.
+            // Pick a port below the kernel's ephemeral range (from 32,768), so that no other test has the same port at
+            // another address.
             let bind = |port| std::net::TcpListener::bind((bound, port)).ok();
             let listener = (0..100).find_map(|_| bind(fastrand::u16(5000..10_000))).unwrap();
             let port = listener.local_addr().unwrap().port();
+
             let target = Target { address: configured.map(|ip| ip.parse().unwrap()), ..target("a", port, Check::Tcp) };
             let address = LocalAddress::Ip(SocketAddr::new(expected.parse().unwrap(), port));
+
             let (search, outcome) = find_and_check(&target, advertised, None, false, limit).await;
             assert_eq!(
                 (search.location, outcome),
                 (Some(Location { address, is_local_only, user: None }), Ok(())),
                 "{bound}"
             );
-            // Unlike a drop, this also stops the copy in a child process that another test has just forked.
+
+            // Shut the socket down instead of dropping it. That also closes the file descriptor inherited by a child
+            // process that another test has just forked.
             SockRef::from(&listener).shutdown(std::net::Shutdown::Both).unwrap();
             let error = probe(&target, advertised, limit).await.unwrap_err().to_string();
             assert!(error.contains("refused"), "{error}");
@@ -896,7 +957,9 @@ mod tests {
         for _ in 0..10 {
             test_connect(listener.local_addr().unwrap()).await.unwrap();
         }
-        // A busy machine may close a connection later than the kernel's delayed acknowledgement.
+
+        // Allow a few accepted connections: a busy machine may close one only after the kernel's delayed ACK has
+        // completed the handshake.
         let mut noticed = 0;
         while timeout(Duration::from_millis(100), listener.accept()).await.is_ok() {
             noticed += 1;
@@ -908,11 +971,13 @@ mod tests {
     async fn endless_response_head_is_refused() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let port = listener.local_addr().unwrap().port();
+
         tokio::spawn(async move {
             let (mut stream, _) = listener.accept().await.unwrap();
             let _ = stream.write_all(b"HTTP/1.1 200 OK\r\n").await;
             while stream.write_all(b"x-filler: aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa\r\n").await.is_ok() {}
         });
+
         let error = probe(&target("a", port, http("/")), None, Duration::from_secs(10)).await.unwrap_err();
         assert!(error.to_string().contains("failed"), "{error}");
     }
@@ -923,11 +988,13 @@ mod tests {
         let port = listener.local_addr().unwrap().port();
         let (targets, mut reports, _) = start(vec![target("web", port, Check::Tcp)]);
         until(&mut reports, "up", |reports| reports.first().is_some_and(|r| r.state == AppState::Ready)).await;
+
         let mut changed = target("web", port, Check::Tcp);
         changed.app.domains.clear();
         let more = target("more", port, Check::None);
         targets.send_replace(Arc::new(vec![changed.clone(), more]));
         reports.changed().await.unwrap();
+
         let now = reports.get_and_update();
         assert_eq!(now.len(), 2);
         assert_eq!(
@@ -964,15 +1031,18 @@ mod tests {
                 });
             }
         });
-        // A probe may take as long as the interval: long enough for a busy machine.
-        // The address avoids the connect tests of a search, which the server would count on a busy machine.
+
+        // The interval also limits the probe timeout, so make it long enough for a busy machine. A fixed address avoids
+        // the connect tests that search for the application, which the server could count as probes.
         let address = Some(IpAddr::from([127, 0, 0, 1]));
         let slow = |target| Target { interval: Duration::from_secs(5), address, ..target };
         let targets = (0..200).map(|i| slow(target(&format!("a{i}"), port, http("/")))).collect();
         let (_targets, mut reports, _) = start(targets);
+
         let all_up =
             |reports: &[LocalAppReport]| reports.len() == 200 && reports.iter().all(|r| r.state == AppState::Ready);
         until(&mut reports, "all applications are up", all_up).await;
+
         let most = most.load(Ordering::SeqCst);
         assert!((2..=32).contains(&most), "{most} probes at the same time");
     }

@@ -1,12 +1,14 @@
 //! Finds the address at which an application listens on its own machine.
 //!
-//! With `socket` or `address`, the application is there and nowhere else. Without them, it is at the first of 127.0.0.1,
-//! ::1 and the node's own address at which a program listens. From then on, another of these addresses counts only if its
-//! socket belongs to the same user. So no other user gets the requests by opening the same port at another address.
+//! With `socket` or `address`, the application is there and nowhere else. Without them, it is at the first of
+//! 127.0.0.1, ::1 and the node's own address at which a program listens. From then on, another of these addresses
+//! counts only if its socket belongs to the same user. So no other user can steal the requests by opening the same port
+//! at another address.
 //!
 //! At a port that scrimp has chosen for a program, only the sockets of that program's user count.
 //!
-//! The direct path leads to the node's own address. An application is local-only unless that address counts.
+//! Balancers connect directly to the node's own address. An application that does not listen there is *local-only*:
+//! only the tunnel reaches it.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
@@ -28,11 +30,12 @@ const LOOPBACKS: [IpAddr; 2] = [IpAddr::V4(Ipv4Addr::LOCALHOST), IpAddr::V6(Ipv6
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Listener {
     ip: IpAddr,
-    /// The id of the socket's user. `None` for a port without a socket, which a NAT rule leads to a container.
+    /// The uid of the socket's owner. `None` for a port without a socket, which a NAT rule forwards to a container.
     user: Option<u32>,
 }
 
-/// Finds the application, and updates `last`. `advertised` is the node's address. Each connect test takes at most `limit`.
+/// Finds the application's address, and stores its listener in `last` for the next search. `advertised` is the node's
+/// address. `limit` is the timeout of each connect test.
 ///
 /// # Errors
 /// If nothing listens at its port, or only another user's program at another address.
@@ -45,6 +48,7 @@ pub(super) async fn find(
     if let Some(location) = of_socket(target) {
         return Ok(location);
     }
+
     let own = advertised.and_then(own_address);
     let port = target.app.port.get();
     let is_udp = target.app.protocol == Protocol::Udp;
@@ -67,6 +71,7 @@ pub(super) async fn find(
         };
         return Ok(location(address, user));
     }
+
     let sockets = read_sockets(port, is_udp)?;
     if is_udp && sockets.is_empty() {
         // A container's port may have no socket on this machine, and UDP has no connect test. So assume that the
@@ -77,6 +82,7 @@ pub(super) async fn find(
             Err(udp::not_bound(port))
         };
     }
+
     let mut search = Search { port, has_auto_port: target.has_auto_port, is_udp, sockets, own, limit, expected };
     let listener = *last.insert(search.confirmed_listener(*last).await?);
     let user = if listener.user == program_user { program_user } else { listener.user.and(expected) };
@@ -120,9 +126,9 @@ fn read_sockets(port: u16, is_udp: bool) -> Result<Vec<Socket>, ProbeError> {
     })
 }
 
-/// Returns the address of this machine behind the advertised one. They differ if a NAT router has the advertised one.
+/// Returns this machine's local address for the `advertised` one. The two differ if the machine is behind a NAT router.
 fn own_address(advertised: IpAddr) -> Option<IpAddr> {
-    // The port does not matter: nothing is sent.
+    // Any port will do for the route lookup, because no packet is sent.
     if is_local(advertised) { Some(advertised) } else { source_for(SocketAddr::new(advertised, 9)).ok() }
 }
 
@@ -130,7 +136,7 @@ fn own_address(advertised: IpAddr) -> Option<IpAddr> {
 #[derive(PartialEq, Eq)]
 enum PortState {
     Open,
-    /// A socket listens, but a connect fails: its queue is full, or a firewall is in the way.
+    /// A socket listens, but a connect fails: its accept queue is full, or a firewall blocks it.
     Silent,
     Closed,
 }
@@ -142,25 +148,30 @@ struct Search {
     is_udp: bool,
     /// All sockets that listen at the port.
     sockets: Vec<Socket>,
+    /// The node's own address, as opposed to loopback.
     own: Option<IpAddr>,
+    /// The timeout of each connect test.
     limit: Duration,
-    /// The user of the program, if that is known.
+    /// The uid that must own the socket. `None` accepts any user.
     expected: Option<u32>,
 }
 
 impl Search {
-    /// Like [`Self::listener`], but searches again if the program has begun to listen after `sockets` were read. It would
-    /// otherwise count as a port without a socket, and its own user as a stranger at each other address.
+    /// Like [`Self::listener`], but searches again if the program began to listen after `sockets` was read. The
+    /// listener would otherwise be recorded without an owner, and the program's sockets at other addresses would count
+    /// as another user's.
     async fn confirmed_listener(&mut self, last: Option<Listener>) -> Result<Listener, ProbeError> {
         let listener = self.listener(last).await?;
         if listener.user.is_some() || last == Some(listener) {
             return Ok(listener);
         }
+
         self.sockets = read_sockets(self.port, self.is_udp)?;
         if self.user(listener.ip).is_some() { self.listener(last).await } else { Ok(listener) }
     }
 
-    /// Returns the application's listener, given the `last` one.
+    /// Returns the first address at which the application listens. `last` is the result of the previous search: its
+    /// address is tried first, and other addresses count only if their socket has the same owner.
     async fn listener(&self, last: Option<Listener>) -> Result<Listener, ProbeError> {
         let mut addresses = Vec::from(LOOPBACKS);
         addresses.extend(self.own.filter(|own| !LOOPBACKS.contains(own)));
@@ -207,7 +218,7 @@ impl Search {
         Failure::new(format!("cannot connect to {tried}: connection refused"), hint)
     }
 
-    /// Returns the user of the socket that receives at `ip`.
+    /// Returns the uid that owns the socket that receives at `ip`, or `None` if there is no such socket.
     fn user(&self, ip: IpAddr) -> Option<u32> {
         peer::user_at(&self.sockets, ip)
     }
@@ -217,6 +228,7 @@ impl Search {
         if self.is_udp {
             return if has_socket { PortState::Open } else { PortState::Closed };
         }
+
         match timeout(self.limit, test_connect(SocketAddr::new(ip, self.port))).await {
             Ok(Ok(())) => PortState::Open,
             // A refused connect overrides the kernel's socket list, which does not show whether a socket at `::` is

@@ -1,7 +1,7 @@
 //! Tests whether tunnelled applications also accept connections at their node's address.
 //!
-//! At a public address, strangers then reach the application past the balancer. On a private network, a firewall has
-//! opened the port, and the path can be direct again. A test only connects, and sends no data.
+//! If the port is open at a public address, any client can bypass the balancer. If it is open on a private network, the
+//! firewall no longer blocks it, and the balancer can connect directly again. A test only connects, and sends no data.
 
 use std::collections::{HashMap, HashSet};
 use std::net::SocketAddr;
@@ -42,6 +42,7 @@ pub async fn run(
                 (key, matches!(timeout(CONNECT_PROBE_TIMEOUT, crate::test_connect(address)).await, Ok(Ok(()))))
             });
         }
+
         let next = Arc::new(ports.open());
         open.send_if_new(next);
 
@@ -55,7 +56,8 @@ pub async fn run(
     }
 }
 
-/// Returns the address to test, or `None` if the result would mean nothing.
+/// Returns the node address at which to test a tunnelled endpoint's port. Returns `None` if the endpoint needs no test,
+/// is not up, or uses UDP.
 fn tested_address(endpoint: &Endpoint) -> Option<SocketAddr> {
     let is_wanted = matches!(endpoint.path, Path::Blocked | Path::Tunnel { is_public: true });
     let is_up =
@@ -75,13 +77,13 @@ struct Port {
     address: SocketAddr,
     is_public: bool,
     is_open: bool,
-    /// The time of the next test. `None` while one runs.
+    /// The time of the next test. `None` while a test is running.
     due: Option<Instant>,
 }
 
 impl Ports {
-    /// Starts at most `free` tests that are due, the longest waiting first. Forgets the other endpoints, so that an
-    /// application is tested at once after a restart.
+    /// Starts at most `free` tests that are due, the most overdue first. Forgets endpoints that currently need no test,
+    /// so that an application is tested at once after a restart.
     fn start_due(&mut self, pools: &Pools, free: usize, now: Instant) -> Vec<(EndpointKey, SocketAddr)> {
         self.0.retain(|key, port| pools.endpoints.get(key).and_then(tested_address) == Some(port.address));
         for (key, endpoint) in &pools.endpoints {
@@ -90,8 +92,10 @@ impl Ports {
                 self.0.entry(key.clone()).or_insert(Port { address, is_public, is_open: false, due: Some(now) });
             }
         }
+
         let mut due: Vec<_> = self.0.iter_mut().filter(|(_, port)| port.due.is_some_and(|due| due <= now)).collect();
         due.sort_by_key(|(_, port)| port.due);
+
         let start = |(key, port): (&EndpointKey, &mut Port)| {
             port.due = None;
             (key.clone(), port.address)

@@ -11,14 +11,15 @@ use scrimp_model::name::Port;
 /// The optional parts of a health check. The default has none.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct CheckOptions {
-    /// The TCP port that gets the check. The application's own port must be open too. With `None`, that one gets it.
+    /// A separate TCP port to probe. The application's own port must be open too. With `None`, the own port is probed.
     pub port: Option<Port>,
     /// The statuses of a healthy application. Empty means 200 to 399.
     pub statuses: Vec<StatusRange>,
 }
 
 impl CheckOptions {
-    /// Checks the status of a response. The error completes a sentence that begins with the request.
+    /// Checks the status of a response. The error is the end of a message whose subject is the request, as in "GET /up
+    /// answers 500".
     pub(super) fn check_status(&self, status: StatusCode) -> Result<(), String> {
         let number = status.as_u16();
         match self.statuses.as_slice() {

@@ -24,7 +24,8 @@ pub async fn run(
     tunnels: Arc<Tunnels>,
     closed: CancellationToken,
 ) {
-    // The keys of `RandomState` come from the system. Clients see other random numbers of this process, in request ids.
+    // Seed the judge from `RandomState`, whose keys come from the OS. Clients could predict the process's ordinary
+    // random numbers, because they see some of them in request ids.
     let mut judge = Judge::new(RandomState::new().hash_one(0));
     let mut in_flight = JoinSet::new();
 
@@ -34,6 +35,7 @@ pub async fn run(
             () = tokio::time::sleep(INTERVAL) => {}
             () = closed.cancelled() => return,
         }
+
         let pools = pools.get();
         let decisions = judge.update(&pools, Instant::now());
         for question in decisions.questions {
@@ -43,6 +45,7 @@ pub async fn run(
                 Arc::clone(&tunnels),
             ));
         }
+
         findings.send_if_new(Arc::new(decisions.findings));
         reports.send_if_new(decisions.reports);
     }
@@ -53,6 +56,7 @@ async fn send_request(target: Option<Endpoint>, question: Question, tunnels: Arc
     let Some(endpoint @ Endpoint { smoke_test: Some(test), .. }) = &target else {
         return (question, Answer::NotSent("page checks are off".to_owned()));
     };
+
     let destination = Destination::Backend(question.target.1, endpoint, &tunnels);
     let answer = smoke::ask(test, &question.page, destination, question.timeout).await;
     (question, answer)

@@ -1,5 +1,5 @@
-//! Decides whether this balancer is ready for clients. It is ready after all of this has held for 3 s, and stops being
-//! ready at once:
+//! Decides whether this balancer is ready for clients. It becomes ready once all these conditions have held for 3 s,
+//! and stops being ready as soon as one fails:
 //!
 //! - It is not leaving.
 //! - It reaches a ready backend. A busy one counts: it would be just as busy behind another balancer.
@@ -7,9 +7,10 @@
 //! - It serves every certificate that another balancer serves. So the first balancer needs none.
 //! - With `[lb.dns]` or `[lb.floating-ip]`, clients can reach it: see `readiness/failover.rs`.
 //!
-//! A balancer tells the others about a new certificate only after 2 s. By then they have fetched it, so that a new
-//! domain does not make them all unready. It tells them none while it cannot serve for another reason, so that they can
-//! take over. This module does no I/O.
+//! A balancer announces a new certificate to the other balancers only after 2 s. By then they have fetched it, so that
+//! a new domain does not make them all unready. It announces no certificates while it cannot serve for another reason,
+//! so that the others can take over.
+//! This module does no I/O.
 
 mod failover;
 
@@ -32,19 +33,28 @@ use scrimp_report::{CertificateReport, GenerateReport, ListenReport};
 
 /// Time for which all conditions must hold.
 const WAIT: Duration = Duration::from_secs(3);
-/// The wait after the balancer has lost its assignment. It doubles with each loss within [`LOSS_MEMORY`]. It applies
-/// only while another balancer may serve.
+
+/// Replaces [`WAIT`] after the balancer has lost its floating IP or DNS record. The backoff doubles with each loss
+/// within [`LOSS_MEMORY`]. It applies only while another balancer may serve.
 const WAIT_AFTER_LOSS: Backoff = Backoff::new(Duration::from_secs(10), Duration::from_secs(600));
+
+/// Time for which the loss of a floating IP or DNS record lengthens the backoff.
 const LOSS_MEMORY: Duration = Duration::from_secs(3600);
+
 /// Number of losses that are remembered. The seventh leads to the longest wait.
 const LOSSES_MAX: usize = 7;
-/// Time that a new process has after an upgrade to learn the backends and certificates. It waits up to 3 s for offers.
+
+/// Time after an upgrade for which the new process stays ready while it learns the backends and certificates. This
+/// covers the up to 3 s that it waits for offers.
 const UPGRADE_GRACE: Duration = Duration::from_secs(5);
-/// Time after which the others are told about a new certificate. It is shorter than [`WAIT`], so that a balancer that
-/// starts at the same time without the certificate is never ready.
+
+/// Delay before a new certificate is announced to the other balancers. It is shorter than [`WAIT`], so that a balancer
+/// that starts at the same time without the certificate never becomes ready.
 const ANNOUNCE_DELAY: Duration = Duration::from_secs(2);
+
 /// Maximum length of the announced names in JSON. Further names are left out.
 const ANNOUNCED_BYTES_MAX: usize = 16 * 1024;
+
 /// Maximum number of applications that balancers compare. Their digests take 6 kB of JSON.
 const APPS_MAX: usize = 512;
 
@@ -81,11 +91,13 @@ pub fn reaches_backend(pools: &Pools) -> bool {
     !relevant.is_empty() && (is_all_in_maintenance || in_service.any(|pool| is_reached(pool, pools)))
 }
 
-/// Returns a digest for each application that has such a backend or is in maintenance, or `None` if there are more than 512.
+/// Returns a digest for each application that has a ready, reachable backend or is in maintenance. Returns `None` if
+/// there are more than 512.
 #[must_use]
 pub fn reached_apps(pools: &Pools) -> Option<BTreeSet<u32>> {
     let reached = pools.routes.iter().map(|route| &route.pool).filter(|pool| is_reached(pool, pools));
     let apps: BTreeSet<_> = reached.map(|pool| pool.scope()).collect();
+
     let digests = apps.iter().map(|(app, site)| {
         let [a, b, c, d, ..] =
             digest_of(format!("{app} {}", site.map(ToString::to_string).unwrap_or_default()).as_bytes());
@@ -94,6 +106,7 @@ pub fn reached_apps(pools: &Pools) -> Option<BTreeSet<u32>> {
     (apps.len() <= APPS_MAX).then(|| digests.collect())
 }
 
+/// Returns whether `pool` has a ready, reachable backend, or is in maintenance.
 fn is_reached(pool: &Pool, pools: &Pools) -> bool {
     let mut endpoints =
         pool.all_backends().filter_map(|backend| pools.endpoints.get(&(backend.app.clone(), backend.address)));
@@ -101,11 +114,13 @@ fn is_reached(pool: &Pool, pools: &Pools) -> bool {
         || endpoints.any(|one| one.condition.app_state == AppState::Ready && is_on_network(one, pools))
 }
 
-/// Whether this balancer's packets reach an endpoint.
+/// Returns whether this balancer's packets reach an endpoint.
 fn is_on_network(endpoint: &Endpoint, pools: &Pools) -> bool {
     let is_listed = || pools.listed.iter().flat_map(|app| &app.backends).any(|one| one.member.id == endpoint.node);
     match endpoint.condition.reason {
-        // Without a node that answers, and without the regular probes of HTTP, a timeout may be a cut line.
+        // A timed-out check usually means that the backend is busy. But a backend from service discovery has no node
+        // that confirms that it is reachable, and only HTTP gets regular probes. Without either, the network link may
+        // be down.
         HealthReason::CheckTimesOut => endpoint.protocol.transport() == Transport::Http || !is_listed(),
         reason => reason.health() <= BackendHealth::Busy,
     }
@@ -116,6 +131,7 @@ fn is_on_network(endpoint: &Endpoint, pools: &Pools) -> bool {
 pub fn accepts_clients(pools: &Pools, ports: &[ListenReport], generate: &GenerateReport) -> bool {
     let is_open = |port: &ListenReport| port.error.is_none() || !port.addresses.is_empty();
     let has_route = |port: &&ListenReport| pools.routes.iter().any(|route| route.listen == port.port);
+
     let mut used = ports.iter().filter(has_route).peekable();
     !generate.is_down && (used.peek().is_none() || used.any(is_open))
 }
@@ -123,11 +139,11 @@ pub fn accepts_clients(pools: &Pools, ports: &[ListenReport], generate: &Generat
 /// The state of a balancer's port 443.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Https {
-    /// No site on that port has a certificate. The mere offer of a backend does not make the port necessary.
+    /// No site on port 443 has a certificate. The port is then not needed, even if a backend offers a site for it.
     Unused,
-    /// The balancer listens there.
+    /// The balancer listens at port 443.
     Open,
-    /// The balancer cannot listen there, or not at all of its addresses.
+    /// The balancer cannot listen at port 443, at one or more of its addresses.
     Closed,
 }
 
@@ -138,11 +154,14 @@ impl Https {
         let has_certificate = |route: &Route| {
             route.domain.as_ref().map_or(!certificates.names.is_empty(), |name| certificates.covers(name))
         };
-        // No route is copied to port 443 while an application of this machine has it.
+
+        // While a local application has port 443, the routes of port 80 are not copied to it. So look at port 80
+        // instead.
         let is_reserved = pools.local_ports.contains_key(&(HTTPS_PORT, IpProtocol::Tcp));
         let listen = if is_reserved { HTTP_PORT } else { HTTPS_PORT };
         let mut routes =
             pools.routes.iter().filter(|route| (route.listen, route.transport) == (listen, Transport::Http));
+
         let is_closed =
             |port: &ListenReport| port.port == HTTPS_PORT && port.transport == Transport::Http && port.error.is_some();
         if !routes.any(has_certificate) {
@@ -159,7 +178,8 @@ impl Https {
 #[derive(Debug, Clone, Default)]
 pub struct ServedNames {
     names: BTreeSet<DomainPattern>,
-    /// Whether only nginx or HAProxy may read one of the files. That certificate may have any name.
+    /// Whether a certificate file is readable only for nginx or HAProxy. Its names are unknown, so it is assumed to
+    /// cover all.
     has_unknown: bool,
 }
 
@@ -212,22 +232,22 @@ pub enum Obstacle {
     /// The provider delivers packets for the floating address to an anchor address, and `lb.bind` leaves that out.
     #[error("the balancer does not listen at the anchor address of {0}")]
     NotAtAnchor(IpAddr),
-    /// The balancer is a newcomer, and has no address that another balancer could probe.
+    /// The balancer has not been ready yet, and has no address that another balancer could probe.
     #[error("it has no public address")]
     NoPublicAddress,
-    /// The balancer is a newcomer, and no probe has reached this address.
+    /// The balancer has not been ready yet, and no probe has reached this address.
     #[error("no other balancer has reached it yet")]
     NotProbed(SocketAddr),
     /// The probes of the other balancers have failed at this address for 10 s.
     #[error("the other balancers cannot reach it")]
     Unreached(SocketAddr),
-    /// All conditions hold, but not yet for this long.
+    /// All conditions hold, but not yet for the required time, which is the value.
     #[error("it has been able to serve for less than {} s", .0.as_secs())]
     Waiting(Duration),
 }
 
 impl Obstacle {
-    /// Returns the reason with its remedy.
+    /// Returns the reason, with a hint if the user can fix it.
     #[must_use]
     pub fn failure(&self) -> Failure {
         let hint = match self {
@@ -249,6 +269,7 @@ impl Obstacle {
 }
 
 impl Facts<'_> {
+    /// Returns the first failed condition, apart from those about certificates and the failover.
     fn own_obstacle(&self) -> Option<Obstacle> {
         if self.is_leaving {
             return Some(Obstacle::Leaving);
@@ -259,7 +280,9 @@ impl Facts<'_> {
         if !self.accepts_clients {
             return Some(Obstacle::NoPort);
         }
-        // If no balancer has port 443, the failover must still work for the other ports.
+
+        // A closed port 443 counts only if another balancer serves HTTPS. If none does, the failover must still work
+        // for the other ports.
         let serves_https = |other: &OtherBalancer| {
             let state = other.state.as_ref().filter(|state| other.is_present() && state.failover.serves_https);
             state.is_some_and(|state| state.readiness.is_ready() || !state.certificates.is_empty())
@@ -267,7 +290,8 @@ impl Facts<'_> {
         (self.https == Https::Closed && self.others.iter().any(serves_https)).then_some(Obstacle::NoHttps)
     }
 
-    /// Whether another balancer is ready, or may be: it is silent in the gossip, but answers a probe.
+    /// Returns whether another balancer is ready, or may be ready because it responds to probes although it is silent
+    /// in the gossip.
     fn has_substitute(&self) -> bool {
         let responds =
             |name: &NodeName| self.failover.is_some_and(|facts| facts.answers.values().any(|(node, _)| node == name));
@@ -286,19 +310,19 @@ impl Facts<'_> {
 /// The readiness of this balancer over time.
 #[derive(Debug)]
 pub struct ReadinessCheck {
-    /// The time since which all conditions hold, and how long they must. `None` while one does not.
+    /// The time since which all conditions of readiness have held, and how long they must hold. `None` while one fails.
     wait: Option<(Instant, Duration)>,
-    /// The end of [`UPGRADE_GRACE`], until all conditions have held once.
+    /// The end of [`UPGRADE_GRACE`]. `None` after that time, or once all conditions have held.
     grace_ends: Option<Instant>,
-    /// When this balancer has lost its assignment, the newest first.
+    /// The times at which this balancer lost its floating IP or DNS record, the newest first.
     losses: Vec<Instant>,
     /// The served names, each with the time from which it is announced.
     names: BTreeMap<DomainPattern, Instant>,
-    /// When the wait ends.
+    /// When this balancer becomes ready if all conditions keep holding.
     ready_at: Option<Instant>,
     /// Whether nothing but a certificate or the wait keeps this balancer from being ready.
     can_serve: bool,
-    /// Whether its last obstacle was only a certificate, and it has not been ready since.
+    /// Whether this balancer's last obstacle was only a missing certificate, and it has not been ready since.
     lacked_certificate: bool,
     failover: FailoverCheck,
 }
@@ -310,6 +334,7 @@ impl ReadinessCheck {
     pub fn new(last: &BalancerState, now: Instant) -> Self {
         let grace_ends = last.readiness.is_ready().then(|| now + UPGRADE_GRACE);
         let names = last.certificates.iter().map(|name| (name.clone(), now)).collect();
+
         Self {
             wait: None,
             ready_at: None,
@@ -343,10 +368,12 @@ impl ReadinessCheck {
             self.lacked_certificate = self.can_serve && !is_in_grace;
             return if is_in_grace { Ok(()) } else { Err(obstacle) };
         }
+
         let wait = if self.grace_ends.take().is_some() { Duration::ZERO } else { self.next_wait(now) };
         let (since, wait) = *self.wait.get_or_insert((now, wait));
         let wait = if facts.has_substitute() { wait } else { wait.min(WAIT) };
         self.ready_at = Some(since + wait);
+
         if now < since + wait {
             return Err(Obstacle::Waiting(wait));
         }
@@ -357,10 +384,9 @@ impl ReadinessCheck {
         Ok(())
     }
 
-    /// Notes that this balancer has lost its assignment without planning to: its address or its DNS record was taken
-    /// away. It is not ready then, and waits longer after each such loss, so that the assignment does not move back and
-    /// forth. A missing certificate does not lengthen the wait, because a new file reaches the balancers one after the
-    /// other.
+    /// Records that this balancer's floating IP or DNS record was taken away unexpectedly. The balancer becomes
+    /// unready, and waits longer after each such loss, so that the failover does not flap. A loss caused by a missing
+    /// certificate does not lengthen the wait, because a new file reaches the balancers one after the other.
     pub fn lose_assignment(&mut self, now: Instant) {
         if !self.lacked_certificate {
             self.losses.insert(0, now);
@@ -371,7 +397,7 @@ impl ReadinessCheck {
         self.grace_ends = None;
     }
 
-    /// Returns the names that the other balancers must serve too.
+    /// Returns the certificate names that this balancer announces. The other balancers must serve them too to be ready.
     #[must_use]
     pub fn announced(&self, now: Instant) -> BTreeSet<DomainPattern> {
         let mut bytes = 0;
@@ -379,6 +405,7 @@ impl ReadinessCheck {
             bytes += name.to_string().len() + r#""","#.len();
             bytes <= ANNOUNCED_BYTES_MAX
         };
+
         self.names
             .iter()
             .filter(|(_, from)| self.can_serve && now >= **from)
@@ -388,13 +415,15 @@ impl ReadinessCheck {
             .collect()
     }
 
-    /// Returns when a result changes although the facts do not, or `None` if none does.
+    /// Returns the next time at which the readiness or the announced names may change without new facts, or `None` if
+    /// there is none.
     #[must_use]
     pub fn due(&self, now: Instant) -> Option<Instant> {
         let times = self.names.values().copied().chain(self.ready_at).chain(self.grace_ends).chain(self.failover.due);
         times.filter(|at| *at > now).min()
     }
 
+    /// Returns how long all conditions must hold: [`WAIT`], or the backoff if there were recent losses.
     fn next_wait(&self, now: Instant) -> Duration {
         let recent = self.losses.iter().filter(|loss| now < **loss + LOSS_MEMORY);
         (0..).zip(recent).last().map_or(WAIT, |(earlier, _)| WAIT_AFTER_LOSS.delay(earlier))
@@ -442,7 +471,7 @@ pub(crate) mod tests {
         ServedNames { names: names.iter().map(|name| name.parse().unwrap()).collect(), has_unknown: false }
     }
 
-    /// Returns a balancer that answers and is ready.
+    /// Returns a balancer that is reachable and ready.
     pub(crate) fn other(id: u64, name: &str) -> OtherBalancer {
         OtherBalancer {
             id: NodeId(id),
@@ -462,6 +491,7 @@ pub(crate) mod tests {
             (Facts { reaches_backend: false, ..FINE }, Obstacle::NoBackend),
             (Facts { accepts_clients: false, ..FINE }, Obstacle::NoPort),
         ];
+
         for (facts, obstacle) in broken {
             let mut check = fresh();
             assert_eq!((check.update(&FINE, at(0)), check.due(at(0))), (Err(Obstacle::Waiting(WAIT)), Some(at(3))));
@@ -476,6 +506,7 @@ pub(crate) mod tests {
     fn closed_port_443_counts_only_beside_a_balancer_that_has_it() {
         let mut others = [other(2, "lb-2")];
         assert_eq!(Facts { https: Https::Closed, others: &others, ..FINE }.own_obstacle(), None);
+
         Arc::make_mut(others[0].state.as_mut().unwrap()).failover.serves_https = true;
         assert_eq!(Facts { https: Https::Closed, others: &others, ..FINE }.own_obstacle(), Some(Obstacle::NoHttps));
     }
@@ -488,16 +519,19 @@ pub(crate) mod tests {
             let facts = Facts { certificates: &own, others: std::slice::from_ref(other), ..FINE };
             facts.missing_certificate().map(|obstacle| obstacle.to_string())
         };
+
         for own in [&[][..], &["shop.de"], &["*.de"]] {
             assert_eq!(
                 obstacle(served(own), &present).unwrap(),
                 "it has no certificate for a.shop.de, but lb-2 has one"
             );
         }
+
         let unreadable = ServedNames::new(&Managed::default(), &[CertificateReport::default()]);
         for own in [served(&["a.shop.de"]), served(&["*.shop.de"]), unreadable] {
             assert_eq!(obstacle(own, &present), None);
         }
+
         assert_eq!(obstacle(served(&[]), &OtherBalancer { reach: Reach::Silent, ..present.clone() }), None);
         assert_eq!(obstacle(served(&[]), &OtherBalancer { membership: MemberState::Left, ..present }), None);
     }
@@ -510,6 +544,7 @@ pub(crate) mod tests {
         let _ = check.update(&Facts { certificates: &certificates, ..FINE }, at(0));
         assert_eq!((check.announced(at(1)).len(), check.due(at(0))), (0, Some(at(2))));
         assert_eq!(check.announced(at(2)), certificates.names);
+
         let _ = check.update(&FINE, at(3));
         assert!(check.announced(at(3)).is_empty());
     }
@@ -524,10 +559,12 @@ pub(crate) mod tests {
             obstacle: Some(Obstacle::NotOnInterface([203, 0, 113, 9].into())),
             ..FailoverFacts::default()
         };
+
         let mut check = fresh();
         let _ = check.update(&lacking, at(0));
         let mut announces =
             |facts: Facts<'_>| check.update(&facts, at(2)).is_err() && !check.announced(at(2)).is_empty();
+
         assert!(!announces(Facts { reaches_backend: false, ..lacking }));
         assert!(!announces(Facts { accepts_clients: false, ..lacking }));
         assert!(!announces(Facts { is_leaving: true, ..lacking }));
@@ -551,6 +588,7 @@ pub(crate) mod tests {
         check.lose_assignment(at(3));
         assert_eq!(check.update(&reloaded, at(4)), Err(Obstacle::Waiting(WAIT)));
         assert_eq!(check.update(&reloaded, at(7)), Ok(()));
+
         check.lose_assignment(at(8));
         assert_eq!(check.update(&reloaded, at(8)), Err(Obstacle::Waiting(WAIT_AFTER_LOSS.initial)));
     }
@@ -562,6 +600,7 @@ pub(crate) mod tests {
         let unready = OtherBalancer { state: Some(Arc::default()), ..ready.clone() };
         let answers = [(([203, 0, 113, 2], 80).into(), (ready.name.clone(), at(0)))].into();
         let probed = FailoverFacts { answers, ..FailoverFacts::default() };
+
         let cases =
             [(&ready, None, 10), (&silent, Some(&probed), 10), (&silent, None, 3), (&unready, Some(&probed), 3)];
         for (other, failover, seconds) in cases {
@@ -569,6 +608,7 @@ pub(crate) mod tests {
             let facts = Facts { others: std::slice::from_ref(other), failover, ..FINE };
             check.lose_assignment(at(0));
             let _ = check.update(&facts, at(0));
+
             assert!(check.update(&facts, at(seconds - 1)).is_err());
             assert_eq!((check.due(at(seconds - 1)), check.update(&facts, at(seconds))), (Some(at(seconds)), Ok(())));
             assert_eq!(check.update(&Facts { others: std::slice::from_ref(&ready), ..FINE }, at(seconds)), Ok(()));
@@ -580,6 +620,7 @@ pub(crate) mod tests {
         let names = (0..5000).map(|number| format!("shop-{number}.example.com").parse().unwrap()).collect();
         let mut check = fresh();
         let _ = check.update(&Facts { certificates: &ServedNames { names, has_unknown: false }, ..FINE }, at(0));
+
         let state = BalancerState { certificates: check.announced(at(2)), ..BalancerState::default() };
         assert!((16_000..18_000).contains(&state.to_json().len()));
     }
@@ -594,6 +635,7 @@ pub(crate) mod tests {
             let _ = check.update(&facts, at(second));
             (check.due(at(second)).unwrap() - at(second)).as_secs()
         };
+
         assert_eq!([0, 1, 2, 3, 4, 5, 6, 7].map(&mut wait_after_loss), [10, 20, 40, 80, 160, 320, 600, 600]);
         assert_eq!(wait_after_loss(4000), 10);
         let _ = check.update(&Facts { reaches_backend: false, ..FINE }, at(8000));
@@ -608,6 +650,7 @@ pub(crate) mod tests {
         let mut check = upgraded();
         assert_eq!((check.update(&unknown, at(0)), check.update(&FINE, at(1))), (Ok(()), Ok(())));
         assert_eq!((check.update(&FINE, at(2)), check.update(&unknown, at(2))), (Ok(()), Err(Obstacle::NoBackend)));
+
         assert_eq!(upgraded().due(at(0)), Some(at(5)));
         assert_eq!(upgraded().update(&unknown, at(5)), Err(Obstacle::NoBackend));
         assert_eq!(upgraded().update(&Facts { is_leaving: true, ..FINE }, at(0)), Err(Obstacle::Leaving));
@@ -619,6 +662,7 @@ pub(crate) mod tests {
         let mut inputs = PoolInputs::default();
         inputs.machine.addresses.push([10, 0, 0, 1].into());
         let pools = Pools::default().next(&roster, &inputs, at(0));
+
         let state = |certificates| Https::new(&pools, certificates, &[], &GenerateReport::default());
         let shop = ServedNames { names: ["shop.example".parse().unwrap()].into(), has_unknown: false };
         assert_eq!([state(&NO_NAMES), state(&shop)], [Https::Unused, Https::Closed]);
@@ -641,11 +685,13 @@ pub(crate) mod tests {
             let roster = Roster::of_one(([10, 0, 0, 1], 8080).into(), protocol, HTTP_PORT, Reach::Answers);
             let mut pools = Pools::default().next(&roster, &PoolInputs::default(), at(0));
             pools.endpoints.values_mut().for_each(|one| one.condition.reason = HealthReason::CheckTimesOut);
+
             if is_listed {
                 let member = roster.members.iter().find(|member| member.offer.is_some()).unwrap().clone();
                 let app = member.offer.as_ref().unwrap().apps[0].0.clone();
                 pools.listed = vec![ListedApp { app, backends: vec![ListedBackend { member, priority: 0 }] }].into();
             }
+
             assert_eq!(reaches_backend(&pools), expected, "{protocol:?}, listed: {is_listed}");
         }
     }

@@ -1,8 +1,9 @@
 //! Finds balancers that fell silent without leaving. The DNS may still send clients to them.
 //!
-//! Silence comes from echo requests, because the gossip can need 20 s to declare a member down. A balancer that has
-//! announced its stop does not count, nor one that runs again under the same name. The problem ends when that balancer
-//! or a new one is ready, when its cluster key is deleted, or after an hour. This module does no I/O.
+//! Silence is detected with echo requests, because the gossip can need 20 s to declare a member down. A balancer does
+//! not count if it has announced its stop, or runs again under the same name. The problem is resolved when the silent
+//! balancer or a new one is ready, when its cluster key is deleted, or after an hour.
+//! This module does no I/O.
 
 use std::collections::{BTreeSet, HashMap};
 use std::time::{Duration, Instant, SystemTime};
@@ -12,10 +13,14 @@ use scrimp_model::name::NodeName;
 use scrimp_report::balancers::{OtherBalancer, SILENCE_KEPT, Silence, Silences};
 use scrimp_report::problem::Problem;
 
-/// Longest time from the death of a balancer until it counts as silent. A balancer that joins in this time is new.
+/// Longest time from the death of a balancer until it counts as silent. A balancer that joined up to this long before a
+/// silence began still counts as a replacement.
 const DETECTION: Duration = Duration::from_millis(1700);
-/// Time for which a balancer must stay silent. It lets the new process of a slow upgrade join.
+
+/// Time for which a balancer must stay silent before it is reported. This gives the new process of a slow upgrade time
+/// to join.
 const CONFIRMATION: Duration = Duration::from_secs(1);
+
 /// Maximum number of names in each list of [`Silences`]. Both lists then take less than 16 KiB of JSON.
 const NAMES_MAX: usize = 32;
 
@@ -26,7 +31,7 @@ pub enum Ending {
     Returned,
     /// This new balancer is ready.
     Replaced(NodeName),
-    /// The user has deleted its cluster key, so it cannot return.
+    /// The user has deleted the cluster key that the silent balancer had, so it cannot return.
     Expelled,
     /// An hour has passed. Nothing has recovered.
     Expired,
@@ -36,8 +41,8 @@ pub enum Ending {
 #[derive(Debug)]
 pub struct SilenceCheck {
     silences: Silences,
-    /// The runs that are silent now, with the time at which that is confirmed. `None` after that time, so that each
-    /// silence is raised once.
+    /// The balancer processes that are currently silent, each with the time at which its silence is confirmed. The time
+    /// becomes `None` once it has passed, so that each silence is reported only once.
     runs: HashMap<NodeId, Option<Instant>>,
 }
 
@@ -48,9 +53,9 @@ impl SilenceCheck {
         Self { silences, runs: HashMap::new() }
     }
 
-    /// Takes the present view of the other balancers, and returns the silences that have ended. Call it after each
-    /// change, and at [`SilenceCheck::due`]. `expelled` are the runs whose keys are no longer accepted. `wall` is the
-    /// time of the wall clock at `now`.
+    /// Takes the current view of the other balancers, and returns the silences that have ended. Call it after each
+    /// change, and at [`SilenceCheck::due`]. `expelled` are the balancer processes whose keys are no longer accepted.
+    /// `wall` is the wall-clock time at `now`.
     pub fn update(
         &mut self,
         others: &[OtherBalancer],
@@ -60,11 +65,13 @@ impl SilenceCheck {
     ) -> Vec<(NodeName, Ending)> {
         self.note_names(others, wall);
         self.raise(others, now, wall);
+
         let ending = |(name, silence): (&NodeName, &Silence)| {
             let if_expelled = expelled.contains(&silence.id).then_some(Ending::Expelled);
             Some((name.clone(), self.ending(name, silence, others, wall).or(if_expelled)?))
         };
         let ended: Vec<_> = self.silences.silent.iter().filter_map(ending).collect();
+
         for (name, _) in &ended {
             self.silences.silent.remove(name);
         }
@@ -78,14 +85,14 @@ impl SilenceCheck {
         self.runs.values().flatten().copied().chain(expiries).min()
     }
 
-    /// Returns the memory that must survive an upgrade.
+    /// Returns the state that must survive an upgrade, to be passed to [`SilenceCheck::new`] in the next process.
     #[must_use]
     pub fn silences(&self) -> &Silences {
         &self.silences
     }
 
-    /// Describes each silence. The subject is the name of the balancer. With `has_failover`, a floating address or the DNS
-    /// records follow the ready balancers.
+    /// Returns a problem for each silence, with the balancer's name as its subject. `has_failover` means that a
+    /// floating address or the DNS records move to the ready balancers, which changes the hint.
     pub fn problems(&self, others: &[OtherBalancer], has_failover: bool) -> impl Iterator<Item = Problem> {
         self.silences.silent.iter().map(move |(name, Silence { address, .. })| {
             let Some(back) = others.iter().find(|other| other.name == *name && other.is_present()) else {
@@ -97,19 +104,22 @@ impl SilenceCheck {
                 };
                 return Problem::new(name, text).with_remedy(hint);
             };
+
             let readiness = back.readiness().unwrap_or_default();
             let reason = readiness.reason().map(ToString::to_string).unwrap_or_default();
             Problem::new(name, format!("balancer {name} was silent, and is not ready yet: {reason}"))
         })
     }
 
-    /// Notes when each name was first seen. No name is forgotten during a silence, or a restart would make it new.
+    /// Records when each balancer name was first seen. Names are not forgotten during a silence, because a balancer
+    /// that merely restarts would then look like a replacement.
     fn note_names(&mut self, others: &[OtherBalancer], wall: SystemTime) {
         let Silences { silent, joined } = &mut self.silences;
         let present = || others.iter().filter(|other| other.is_present());
         if silent.is_empty() && !others.iter().any(|other| has_vanished(other, others)) {
             joined.retain(|name, _| present().any(|other| other.name == *name));
         }
+
         for other in present() {
             if joined.len() < NAMES_MAX {
                 joined.entry(other.name.clone()).or_insert(wall);
@@ -117,8 +127,10 @@ impl SilenceCheck {
         }
     }
 
+    /// Records the silences that have lasted for [`CONFIRMATION`].
     fn raise(&mut self, others: &[OtherBalancer], now: Instant, wall: SystemTime) {
         self.runs.retain(|id, _| others.iter().any(|other| other.id == *id && other.reach == Reach::Silent));
+
         for other in others.iter().filter(|other| other.reach == Reach::Silent) {
             let confirmed_at = self.runs.entry(other.id).or_insert(Some(now + CONFIRMATION));
             let is_confirmed = confirmed_at.take_if(|at| now >= *at).is_some();
@@ -131,11 +143,13 @@ impl SilenceCheck {
         }
     }
 
+    /// Returns why the silence of the balancer `name` is over, or `None` if it continues.
     fn ending(&self, name: &NodeName, silence: &Silence, others: &[OtherBalancer], wall: SystemTime) -> Option<Ending> {
         let ready = || others.iter().filter(|other| other.is_ready()).map(|other| &other.name);
         if ready().any(|other| other == name) {
             return Some(Ending::Returned);
         }
+
         let is_new =
             |other: &&NodeName| self.silences.joined.get(*other).is_some_and(|at| *at + DETECTION >= silence.since);
         let replaced = ready().find(is_new).cloned().map(Ending::Replaced);
@@ -143,7 +157,7 @@ impl SilenceCheck {
     }
 }
 
-/// Whether a run is silent without an announcement, and no other run has its name.
+/// Returns whether a balancer process is silent without having announced its stop, and no live process has its name.
 fn has_vanished(run: &OtherBalancer, others: &[OtherBalancer]) -> bool {
     let is_planned = run.is_stopping || run.membership == MemberState::Left;
     run.reach == Reach::Silent
@@ -178,7 +192,8 @@ mod tests {
             bench
         }
 
-        /// Shows these balancers for some seconds, in which the check wakes only when it asks to. Returns its problems.
+        /// Simulates `seconds` with these other balancers, updating the check only when it is due. Returns its
+        /// problems.
         fn see(&mut self, others: &[OtherBalancer], seconds: u64) -> String {
             let end = self.now + Duration::from_secs(seconds);
             loop {
@@ -227,6 +242,7 @@ mod tests {
                 bench.see(&[starting(id, "a")], 10),
                 "balancer a was silent, and is not ready yet: it is starting"
             );
+
             assert_eq!(
                 (bench.see(&[other(id, "a")], 10), &bench.endings[..]),
                 (String::new(), &[Ending::Returned][..])
@@ -243,6 +259,7 @@ mod tests {
             } else {
                 bench.see(&[silent()], 10);
             }
+
             assert!(bench.see(&[silent(), starting(3, "c")], 2).starts_with(SILENT));
             assert_eq!(bench.see(&[silent(), other(3, "c")], 10) + &bench.see(&[silent()], 10), "");
             assert_eq!(bench.endings, [Ending::Replaced("c".parse().unwrap())]);
@@ -260,6 +277,7 @@ mod tests {
     #[test]
     fn silence_expires_after_an_hour_also_across_an_upgrade() {
         let mut bench = Bench::new();
+
         bench.see(&[silent(), other(2, "b")], 1800);
         bench.check = SilenceCheck::new(bench.check.silences().clone());
         bench.see(&[], 0);
@@ -273,6 +291,7 @@ mod tests {
         let left = vec![OtherBalancer { membership: MemberState::Left, ..silent() }];
         for others in [stopping, left, vec![silent(), starting(3, "a")], vec![starting(3, "a")]] {
             let mut bench = Bench::new();
+
             assert_eq!(bench.see(&others, 10), "", "{others:?}");
             assert_eq!(bench.endings, []);
         }

@@ -20,12 +20,19 @@ use url::{Position, Url};
 
 /// Maximum size of a response head in HTTP/2, as in the proxy.
 const HEAD_BYTES_MAX: u32 = 64 * 1024;
-/// Maximum number of redirects that a smoke test follows. The last one then counts as the page: it may need a cookie.
+
+/// Maximum number of redirects that a smoke test follows. A further redirect counts as the page's result and not as an
+/// error, because the site may redirect until it gets a cookie.
 const REDIRECTS_MAX: usize = 5;
-/// A body is read for this time and up to this length, to find out whether it breaks off.
+
+/// Maximum time for reading a response body to find out whether it is truncated.
 const BODY_TIME: Duration = Duration::from_millis(200);
+
+/// Number of bytes after which reading a response body stops.
 const BODY_BYTES_MAX: usize = 256 * 1024;
-/// The headers that a browser and a proxy send. The address is one for documentation (RFC 5737), which no application trusts.
+
+/// Default request headers, like those that a browser and a proxy send. The client address is reserved for
+/// documentation (RFC 5737), so that no application trusts it.
 const HEADERS: [(&str, &str); 7] = [
     ("user-agent", "scrimp-smoke-test"),
     ("accept", "text/html,application/xhtml+xml,application/xml;q=0.9,*/*;q=0.8"),
@@ -40,12 +47,12 @@ trait Connection: AsyncRead + AsyncWrite + Send + Unpin + 'static {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin + 'static> Connection for T {}
 
-/// The way to an application.
+/// The application to which a request is sent, and how to reach it.
 #[derive(Clone, Copy)]
 pub enum Destination<'a> {
     /// An application of this machine.
     Local(&'a Location),
-    /// A backend of this balancer, with the address in its key.
+    /// A backend of this balancer. The address is the one in the endpoint's key.
     Backend(SocketAddr, &'a Endpoint, &'a Tunnels),
 }
 
@@ -58,7 +65,7 @@ impl Destination<'_> {
         })
     }
 
-    /// Returns the `Host` header and the name for TLS, for an application without domains.
+    /// Returns the `Host` header and the TLS server name (SNI), for an application without domains.
     fn host(self) -> (String, String) {
         let address = match self {
             Self::Backend(address, endpoint, _) => endpoint.shown_address(address),
@@ -69,7 +76,8 @@ impl Destination<'_> {
     }
 }
 
-/// Asks for a page over a new connection, within the time `limit`. A smoke test follows redirects inside its application.
+/// Requests a page over a new connection, with the timeout `limit`. A smoke test follows redirects within its
+/// application.
 pub async fn ask(test: &SmokeTest, page: &Page, destination: Destination<'_>, limit: Duration) -> Answer {
     let configured_host = page.host.as_ref().filter(|host| !host.is_empty()).or(test.host.as_ref());
     let (host, server_name) = configured_host.map_or_else(|| destination.host(), |host| (host.clone(), host.clone()));
@@ -88,10 +96,12 @@ pub async fn ask(test: &SmokeTest, page: &Page, destination: Destination<'_>, li
                     tls_client::connect_with_alpn(stream, &server_name, test.protocol.is_http2().then_some("h2"));
                 stream = Box::new(handshake.await.map_err(Answer::Broken)?);
             }
+
             let sent = Instant::now();
             let response = get(stream, test, page, &host, &target).await.map_err(Answer::Broken)?;
-            // The time on the network does not count.
+            // Measure only the application's time: subtract the network round trip, estimated from the connect.
             took += (*response.body() - sent).saturating_sub(round_trip);
+
             let next = redirect(&response, &host, &target).and_then(|path| test.target(&path));
             let may_follow = page.is_smoke_test() && redirects < REDIRECTS_MAX;
             match next {
@@ -101,6 +111,7 @@ pub async fn ask(test: &SmokeTest, page: &Page, destination: Destination<'_>, li
             redirects += 1;
         }
     };
+
     let (Ok(answer) | Err(answer)) = timeout(limit, work).await.unwrap_or(Err(Answer::TimedOut(limit)));
     answer
 }
@@ -119,7 +130,7 @@ fn redirect<T>(response: &Response<T>, host: &str, target: &str) -> Option<Strin
     is_same_host.then(|| next[Position::BeforePath..Position::AfterQuery].to_owned())
 }
 
-/// Returns the head of the response, with the time at which it came.
+/// Sends a GET request for `target`. Returns the response head, with its arrival time in place of the body.
 async fn get(
     stream: Box<dyn Connection>,
     test: &SmokeTest,
@@ -136,10 +147,12 @@ async fn get(
             request = request.header(name, value);
         }
     }
+
     if test.protocol.is_http2() {
         let scheme = if test.protocol.is_tls() { "https" } else { "http" };
         return get_in_http2(stream, request.uri(format!("{scheme}://{host}{target}"))).await;
     }
+
     let request = request.uri(target).header(HOST, host).header(CONNECTION, "close").body(Full::default());
     let response = http_client::send(stream, request.map_err(|error| error.to_string())?).await;
     let (head, mut body) = response.map_err(|error| error.to_string())?.into_parts();
@@ -171,12 +184,14 @@ async fn get_in_http2(stream: Box<dyn Connection>, request: request::Builder) ->
         builder.max_header_list_size(HEAD_BYTES_MAX).enable_push(false);
         let (sender, connection) = builder.handshake::<_, &[u8]>(stream).await?;
         let _connection = AbortOnDropHandle::new(tokio::spawn(connection));
+
         let mut sender = sender.ready().await?;
         sender.send_request(request, true)?.0.await
     };
+
     match exchange.await {
         Ok(response) => Ok(response.map(|_| Instant::now())),
-        // Some gRPC servers refuse a GET in this way.
+        // Some gRPC servers reject a GET by resetting the stream. Treat that as status 405, not as a broken response.
         Err(error) if error.is_reset() && error.is_remote() => Response::builder()
             .status(StatusCode::METHOD_NOT_ALLOWED)
             .body(Instant::now())

@@ -30,7 +30,7 @@ pub(super) fn not_bound(port: u16) -> ProbeError {
     ))
 }
 
-/// Sends an NS query for the root zone, which needs no recursion. Any response counts, also a refusal.
+/// Sends an NS query for the root zone, which needs no recursion. Any response counts as success, even a refusal.
 ///
 /// # Errors
 /// If the query cannot be sent, or is refused by the network. There is no timeout: the caller sets one.
@@ -38,8 +38,9 @@ pub(super) async fn query_dns(server: SocketAddr) -> io::Result<()> {
     let any = if server.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
     let socket = UdpSocket::bind(SocketAddr::new(any, 0)).await?;
     socket.connect(server).await?;
+
     let id = fastrand::u16(..).to_be_bytes();
-    // One question: class IN, type NS, the empty name.
+    // After the id: the rest of the header, then one question for the root name with type NS and class IN.
     socket.send(&[&id[..], &[0, 0, 0, 1, 0, 0, 0, 0, 0, 0], &[0, 0, 2, 0, 1]].concat()).await?;
 
     let mut response = [0; 512];
@@ -73,6 +74,7 @@ mod tests {
         let server = std::net::UdpSocket::bind(address).unwrap();
         let address = server.local_addr().unwrap();
         assert!(is_bound(address).unwrap());
+
         server.connect(("127.0.0.1", 9)).ok();
         drop(server);
         scrimp_sys::testing::until("the port is not bound", || !is_bound(address).unwrap());

@@ -25,10 +25,10 @@ pub(super) enum Reaction {
     SpeaksFirst,
 }
 
-/// The result of a probe. `Err(None)` means that this machine could not probe it.
+/// The result of a probe. `Err(None)` means that the probe could not be sent, which says nothing about the application.
 pub(super) type TestResult = Result<Reaction, Option<ConnectFailure>>;
 
-/// A request that shows whether an application answers anything.
+/// A request that shows whether an application responds at all.
 #[derive(Debug)]
 pub(super) struct TestRequest {
     pub(super) bytes: Vec<u8>,
@@ -54,8 +54,9 @@ pub(super) async fn run(
         (None, Some(request)) => send_request(TcpStream::connect(address), request, Duration::ZERO).await,
         (None, None) => connect(test_connect(address), CONNECT_PROBE_TIMEOUT).await.map(|()| Reaction::Normal),
     };
+
     match (result, &endpoint.path) {
-        // The pools know best whether a node has a tunnel.
+        // Do not report a missing tunnel as a probe failure: the pools already track whether a node has a tunnel.
         (Err(Some(ConnectFailure::Unreachable)), _) if endpoint.tunnel.is_some() => Err(None),
         (Err(Some(failure)), Path::Direct { fallback: Some(target) }) if is_blocked(failure, target, tunnels).await => {
             Err(Some(ConnectFailure::Blocked))
@@ -64,12 +65,15 @@ pub(super) async fn run(
     }
 }
 
-/// Returns whether the tunnel reaches an application whose direct probe has ended with `failure`.
+/// Returns whether a firewall blocks the direct path: the direct probe failed with `failure`, but the tunnel reaches
+/// the application.
 async fn is_blocked(failure: ConnectFailure, target: &TunnelTarget, tunnels: &Tunnels) -> bool {
     if failure == ConnectFailure::Silent || connect(tunnels.probe(target), CONNECT_PROBE_TIMEOUT).await.is_err() {
         return false;
     }
-    // The application may have started between the two connects.
+
+    // Try the direct path once more: the application may have started between the direct probe and the one through the
+    // tunnel.
     let limit = if failure == ConnectFailure::NoAnswer { CONNECT_PROBE_TIMEOUT / 4 } else { CONNECT_PROBE_TIMEOUT };
     matches!(connect(test_connect(target.node_address), limit).await, Err(Some(_)))
 }

@@ -1,11 +1,12 @@
-//! The conditions of readiness that apply only with `[lb.dns]` or `[lb.floating-ip]`. The other balancers probe each
-//! public address of this one, and a floating one that it holds, and publish the results. Port 80 counts, and with HTTPS also 443.
+//! The conditions of readiness that apply only with `[lb.dns]` or `[lb.floating-ip]`. The other balancers probe this
+//! balancer's public addresses and any floating address that it holds, and publish the results. They probe port 80, and
+//! with HTTPS also port 443.
 //!
-//! - A *newcomer* has not been ready yet. It needs a probe to reach each address that a ready balancer can probe.
-//! - A balancer is not ready if probes have failed at one of its addresses for 10 s, and none has reached it. It is a
-//!   newcomer again then, so that it stays unready while the others restart.
-//! - The failed probes of a balancer that this one does not reach either do not count, because the fault may be on
-//!   either side. They do count if only this one misses the provider.
+//! - A *newcomer* has not been ready yet. Each of its addresses that a ready balancer can probe must be reached once.
+//! - A balancer is not ready if probes have failed at one of its addresses for 10 s, and none has reached it. It then
+//!   becomes a newcomer again, so that it stays unready while the other balancers restart.
+//! - If two balancers cannot reach each other, the failed probes do not count, because the fault may be on either side.
+//!   They do count against a balancer that is the only one of the two that cannot reach the provider's API.
 //!
 //! This module does no I/O.
 
@@ -31,23 +32,27 @@ const REACHABLE_MIN: Duration = Duration::from_secs(5);
 /// The facts of the failover on which readiness depends.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct FailoverFacts {
-    /// The addresses at which the others probe this balancer: its public ones, or the floating one while that replaces one.
+    /// The addresses at which other balancers probe this one: its public addresses, or the floating address while that
+    /// replaces one of them.
     pub addresses: Vec<IpAddr>,
-    /// The floating addresses that it holds.
+    /// The floating addresses that this balancer holds.
     pub held: Vec<IpAddr>,
-    /// Why it could not serve at a floating address.
+    /// Why this balancer could not serve at a floating address.
     pub obstacle: Option<Obstacle>,
-    /// The ports at which the newest probe of this balancer has reached another one, with its name, and since when.
+    /// The addresses at which this balancer's latest probe has reached another balancer. Each has that balancer's name,
+    /// and the time since which it has been reachable.
     pub answers: BTreeMap<SocketAddr, (NodeName, Instant)>,
-    /// Whether the last call of a provider got no answer.
+    /// Whether the last call to a provider's API got no response.
     pub misses_provider: bool,
 }
 
-/// The memory of these conditions.
+/// The state of the readiness conditions that apply only with failover.
 #[derive(Debug)]
 pub(super) struct FailoverCheck {
+    /// Whether this balancer must be reached by a probe before it can be ready.
     pub(super) is_newcomer: bool,
-    /// The time since which this balancer has had each of its ports at each address.
+    /// The addresses and ports at which this balancer is probed, each with the time since which it has had that
+    /// address.
     addresses: BTreeMap<SocketAddr, Instant>,
     /// The next time at which failed probes may begin to count.
     pub(super) due: Option<Instant>,
@@ -72,6 +77,7 @@ impl FailoverCheck {
         if let Some(obstacle) = &facts.obstacle {
             return Some(obstacle.clone());
         }
+
         let present = others.iter().filter(|other| other.is_present());
         let probers: Vec<Prober<'_>> =
             present.filter_map(|other| Some(Prober { other, state: &other.state.as_ref()?.failover })).collect();
@@ -85,9 +91,12 @@ impl FailoverCheck {
             self.is_newcomer = true;
             return Some(Obstacle::Unreached(*address));
         }
+
         if !self.is_newcomer {
             return None;
         }
+
+        // A newcomer waits only for probes that can come: a ready balancer must probe the same IP family.
         let probed_by_ready = || probers.iter().filter(|prober| prober.other.is_ready()).flat_map(Prober::addresses);
         if facts.addresses.is_empty() {
             return probed_by_ready().next().map(|_| Obstacle::NoPublicAddress);
@@ -110,7 +119,7 @@ impl FailoverCheck {
     }
 }
 
-/// Another balancer that is present, and its results.
+/// Another live balancer, and the results of its probes.
 struct Prober<'a> {
     other: &'a OtherBalancer,
     state: &'a FailoverState,
@@ -121,12 +130,12 @@ impl Prober<'_> {
         self.state.probes.get(&address) == Some(&result)
     }
 
-    /// Returns addresses of each family, IPv4 or IPv6, that it probes.
+    /// Returns at least one address of each IP family that the other balancer can probe.
     fn addresses(&self) -> impl Iterator<Item = IpAddr> {
         self.state.public_addresses.iter().copied().chain(self.state.probes.keys().map(SocketAddr::ip))
     }
 
-    /// Whether its probes of `address` have failed, and the fault is on the side of this balancer.
+    /// Returns whether the other balancer's probes of `address` have failed, and the fault must be on the local side.
     fn proves_failure(&self, address: SocketAddr, facts: &FailoverFacts, now: Instant) -> bool {
         let is_reachable_from_here = facts.answers.iter().any(|(at, (name, since))| {
             (at.is_ipv4(), at.port()) == (address.is_ipv4(), address.port())
@@ -172,7 +181,8 @@ mod tests {
         other
     }
 
-    /// Returns the facts of a balancer that has reached `lb-2` since this second, or does not reach it.
+    /// Returns the facts of a balancer that has been reaching `lb-2` since the second `reaches_since`. With `None`, it
+    /// does not reach `lb-2`.
     fn own(reaches_since: Option<u64>) -> FailoverFacts {
         let answer = |second| (http([203, 0, 113, 2].into()), ("lb-2".parse().unwrap(), at(second)));
         let answers = reaches_since.map(answer).into_iter().collect();
@@ -208,10 +218,12 @@ mod tests {
         let obstacle = newcomer(&own(None), &[prober(2, &[])]).unwrap_err();
         assert!(obstacle.failure().to_string().contains("open TCP port 80 of 203.0.113.1"), "{obstacle}");
         assert_eq!(newcomer(&own(None), &[prober(2, &[(OWN, Reached)])]), Ok(()));
+
         let unready = changed(prober(2, &[]), |state| state.readiness = Readiness::default());
         let silent = OtherBalancer { reach: Reach::Silent, ..prober(2, &[]) };
         let without_failover = other(2, "lb-2");
         assert_eq!(newcomer(&own(None), &[unready, silent, without_failover]), Ok(()));
+
         assert_eq!(newcomer(&FailoverFacts::default(), &[prober(2, &[])]), Err(Obstacle::NoPublicAddress));
         assert_eq!(newcomer(&FailoverFacts::default(), &[]), Ok(()));
     }
@@ -222,6 +234,7 @@ mod tests {
         let with_ipv4 = prober(2, &[(OWN, Reached)]);
         let with_both =
             changed(with_ipv4.clone(), |state| state.failover.public_addresses.push("2001:db8::2".parse().unwrap()));
+
         assert_eq!(newcomer(&both, &[with_ipv4]), Ok(()));
         assert_eq!(newcomer(&both, &[with_both]), Err(Obstacle::NotProbed(http(OWN_V6))));
     }
@@ -235,8 +248,10 @@ mod tests {
         assert_eq!(update(&mut check, &own, &[prober(2, &[])], 20), Ok(()));
         assert_eq!(update(&mut check, &own, &[failing.clone(), prober(3, &[(OWN, Reached)])], 20), Ok(()));
         assert_eq!(update(&mut check, &own, &[failing], 20), Err(Obstacle::Unreached(http(OWN))));
+
         let restarted = prober(2, &[]);
         assert_eq!(update(&mut check, &own, &[restarted], 30), Err(Obstacle::NotProbed(http(OWN))));
+
         let reaching = [prober(2, &[(OWN, Reached)])];
         assert_eq!([40, 43].map(|second| update(&mut check, &own, &reaching, second).is_ok()), [false, true]);
     }
