@@ -35,7 +35,8 @@ struct Alarm {
 impl Alarms {
     /// Counts an incident if it is the failure of a path that has worked.
     pub(crate) fn record(&mut self, incident: &Incident, app: &AppName, endpoint: &Endpoint, now: Instant) {
-        let (Incident { method, page, path, .. }, site) = (incident, endpoint.load.app());
+        let Incident { method, page, path, .. } = incident;
+        let site = endpoint.load.app();
         let (_, alarms) = self.0.entry(Arc::as_ptr(site).addr()).or_insert_with(|| (Arc::clone(site), BTreeMap::new()));
         let has_worked = alarms.contains_key(path) || site.good_paths().contains(*path);
         if !has_worked || !matches!(incident.kind, IncidentKind::Failed | IncidentKind::TimedOut) {
@@ -47,15 +48,24 @@ impl Alarms {
             Some(alarm) => Alarm { backend, symptom, failed_at: now, ..alarm },
             None => {
                 site.good_paths().take_successes(*path);
-                let (failures, successes, clients, is_raised) = Default::default();
-                Alarm { backend, symptom, failed_at: now, since: now, failures, successes, clients, is_raised }
+                Alarm {
+                    backend,
+                    symptom,
+                    failed_at: now,
+                    since: now,
+                    failures: 0,
+                    successes: 0,
+                    clients: BTreeSet::new(),
+                    is_raised: false,
+                }
             }
         };
         alarm.failures = alarm.failures.saturating_add(incident.count);
         alarm.clients.insert(ClientBucket::of(incident.client));
         if alarms.len() >= SECTIONS_MAX {
-            let least = alarms.iter().min_by_key(|(_, one)| (one.is_raised, one.failed_at)).map(|(path, _)| *path);
-            alarms.retain(|path, _| Some(*path) != least);
+            let evicted =
+                alarms.iter().min_by_key(|(_, alarm)| (alarm.is_raised, alarm.failed_at)).map(|(path, _)| *path);
+            alarms.retain(|path, _| Some(*path) != evicted);
         }
         alarms.insert(*path, alarm);
     }
@@ -81,10 +91,11 @@ impl Alarm {
         if successes > 0 {
             self.clients.clear();
         }
-        let is_third = self.failures >= ALARM_FAILURES && self.failures >= self.successes / 2;
-        let hits_all = self.clients.len() >= ALARM_CLIENTS && self.successes == 0;
-        // The counts then begin again, so that a long outage does not delay the end of its problem.
-        if self.failed_at >= self.since + DEADLINE && (is_third || hits_all) {
+
+        let a_third_fails = self.failures >= ALARM_FAILURES && self.failures >= self.successes / 2;
+        let all_clients_fail = self.clients.len() >= ALARM_CLIENTS && self.successes == 0;
+        if self.failed_at >= self.since + DEADLINE && (a_third_fails || all_clients_fail) {
+            // Reset the counts, so that the failures of a long outage do not delay noticing the recovery.
             *self = Self { since: now, failures: 0, successes: 0, is_raised: true, ..self.clone() };
         }
         let is_rare = self.successes / 2 > self.failures.max(ALARM_FAILURES);

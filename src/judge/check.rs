@@ -84,12 +84,15 @@ impl Check {
 
     /// Returns the backend that this step asks.
     pub(crate) fn target(&self) -> &EndpointKey {
-        self.plan.reference.as_ref().filter(|_| self.step == Step::Reference).unwrap_or(&self.plan.suspect)
+        match &self.plan.reference {
+            Some(reference) if self.step == Step::Reference => reference,
+            _ => &self.plan.suspect,
+        }
     }
 
     /// Returns since when the next request is due. `has_visitors` says whether the suspect still gets some.
     pub(crate) fn due_since(&self, has_visitors: bool, now: Instant) -> Option<Instant> {
-        let must_wait = self.sent.is_some() || self.avoids && has_visitors;
+        let must_wait = self.sent.is_some() || (self.avoids && has_visitors);
         (!must_wait && now >= self.due).then_some(self.due)
     }
 
@@ -110,7 +113,7 @@ impl Check {
             (Step::Suspect(slow), Some(sent)) => self.avoids |= now >= sent + slow.max(REFERENCE_TIMEOUT),
             // The reference has a long check of its own, or the suspect cannot be ejected.
             (Step::Reference | Step::Suspect(_), None) if now >= self.due + 2 * REFERENCE_TIMEOUT => {
-                return self.go_on_alone();
+                return self.continue_alone();
             }
             _ => {}
         }
@@ -126,9 +129,9 @@ impl Check {
         match (self.step, answer) {
             (Step::Reference, Answer::Status(status, took)) if status < served_below => {
                 self.step = Step::Suspect(SLOW_MIN.max(took * SLOW_FACTOR));
-                self.proof().filter(|_| self.time_left(now).is_zero())
+                if self.time_left(now).is_zero() { self.proof() } else { None }
             }
-            (Step::Reference, _) => self.go_on_alone(),
+            (Step::Reference, _) => self.continue_alone(),
             (_, Answer::NotSent(_)) => Some(Conclusion::Unknown),
             (Step::Alone, Answer::Status(..500, _)) => Some(Conclusion::Works),
             (Step::Alone, failure) => Some(Conclusion::Fails(failure)),
@@ -143,13 +146,15 @@ impl Check {
         self.worse = Some(Streak { since, rounds, last });
         self.step = Step::Reference;
         self.due = self.due.max(sent + ROUND_PAUSE);
-        self.proof().filter(|_| rounds >= self.plan.rounds)
+
+        if rounds >= self.plan.rounds { self.proof() } else { None }
     }
 
-    fn go_on_alone(&mut self) -> Option<Conclusion> {
+    /// Continues without a reference. That finishes the check, unless the page must work.
+    fn continue_alone(&mut self) -> Option<Conclusion> {
         self.step = Step::Alone;
         self.avoids = false;
-        (!self.plan.must_work).then_some(Conclusion::Unknown)
+        if self.plan.must_work { None } else { Some(Conclusion::Unknown) }
     }
 
     fn time_left(&self, now: Instant) -> Duration {

@@ -138,10 +138,10 @@ impl Watch {
     /// Takes the newest report of each active balancer.
     pub fn update(&mut self, balancers: &BTreeMap<NodeId, (NodeName, TrafficReport)>, now: Instant) -> WatchState {
         for (run, (name, report)) in balancers {
-            let TrafficReport::Counted(all) = report else { continue };
-            for traffic in all {
-                // Another port belongs to an earlier watch.
-                let Some(app) = self.apps.iter_mut().find(|one| one.app.port == traffic.port) else { continue };
+            let TrafficReport::Counted(counted) = report else { continue };
+            for traffic in counted {
+                // Skip a report about an unknown port: it is left over from an earlier watch.
+                let Some(app) = self.apps.iter_mut().find(|watched| watched.app.port == traffic.port) else { continue };
                 if app.reports.get(run).is_none_or(|(last, _)| last.sequence < traffic.sequence) {
                     app.reports.insert(*run, (traffic.clone(), now));
                     self.counting.insert(name.clone());
@@ -152,13 +152,17 @@ impl Watch {
             return WatchState::Undone(proof);
         }
         let reports = self.apps.iter().flat_map(|app| app.reports.values());
-        let check = reports.filter(|(_, came)| now < *came + REPORT_TIMEOUT).map(|(traffic, _)| &traffic.check).max();
+        let fresh_reports = reports.filter(|(_, arrived)| now < *arrived + REPORT_TIMEOUT);
+        let check = fresh_reports.map(|(traffic, _)| &traffic.check).max();
+
         if self.apps.iter().any(|app| app.score() >= OVERTIME_SCORE) {
             self.scored_at = Some(now);
         }
-        let is_open = check >= Some(&CheckState::Checked) || self.scored_at.is_some_and(|at| now < at + REPORT_TIMEOUT);
+        let has_high_score = self.scored_at.is_some_and(|at| now < at + REPORT_TIMEOUT);
+        let is_undecided = check >= Some(&CheckState::Checked) || has_high_score;
+
         match now.checked_duration_since(self.ends) {
-            Some(overtime) if !is_open || overtime >= self.overtime => WatchState::Kept(self.summary(balancers)),
+            Some(overtime) if !is_undecided || overtime >= self.overtime => WatchState::Kept(self.summary(balancers)),
             _ if check == Some(&CheckState::Avoided) => WatchState::OldServes,
             _ => WatchState::Watching,
         }
@@ -184,7 +188,8 @@ impl Watch {
             let why = if *report == TrafficReport::Unseen { "is in generate mode" } else { "did not report" };
             notes.push(format!("balancer {name} {why}, so its requests were not judged"));
         }
-        let gone = self.counting.iter().filter(|name| balancers.values().all(|(present, _)| present != *name));
+
+        let gone = self.counting.iter().filter(|name| balancers.values().all(|(current, _)| current != *name));
         notes.extend(gone.map(|name| format!("balancer {name} is gone, and its requests until then are counted")));
         notes.join("; ")
     }
@@ -227,24 +232,33 @@ impl WatchedApp {
     }
 
     fn proof(&self) -> Option<String> {
-        let (name, lines) = (&self.app.name, self.lines());
+        let name = &self.app.name;
+        let lines = self.lines();
         if let Some(CheckState::Broken(page)) = self.traffic().map(|traffic| &traffic.check).max() {
             return Some(format!("in the new {name}, {page}. The old program serves that page{lines}"));
         }
-        let (worst, _) = *self.sections().first().filter(|_| self.score() >= BROKEN_SCORE)?;
+
+        if self.score() < BROKEN_SCORE {
+            return None;
+        }
+        let (worst, _) = *self.sections().first()?;
         Some(format!("the new {name} fails requests for {worst} that the old one serves{lines}"))
     }
 
     fn summary(&self) -> String {
-        let (App { name, protocol, .. }, lines) = (&self.app, self.lines());
+        let App { name, protocol, .. } = &self.app;
+        let lines = self.lines();
+
         match self.requests() {
             _ if self.app.is_internal() => format!("{name} was not judged, because it is internal"),
             _ if !self.is_http() => {
                 format!("{name} was not judged: balancers see no responses of a {protocol} application")
             }
             0 => format!("{name} got no requests, so it was not judged"),
-            all if lines.is_empty() => format!("0 of {all} requests to {name} failed or were late"),
-            all => format!("{name} was not judged: the release may have caused these among its {all} requests{lines}"),
+            total if lines.is_empty() => format!("0 of {total} requests to {name} failed or were late"),
+            total => {
+                format!("{name} was not judged: the release may have caused these among its {total} requests{lines}")
+            }
         }
     }
 

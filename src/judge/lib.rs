@@ -79,25 +79,39 @@ pub struct Decisions {
 #[derive(Debug)]
 pub struct Judge {
     suspects: BTreeMap<EndpointKey, Suspect>,
-    /// The targets of the open questions, each with its node and its suspect.
-    asked: BTreeMap<EndpointKey, (NodeId, EndpointKey)>,
+    /// The page check requests in flight, by the backend to which each was sent.
+    in_flight: BTreeMap<EndpointKey, InFlight>,
     alarms: Alarms,
     overloads: Overloads,
     random: Rng,
     updates: u32,
 }
 
+/// A page check request that has not returned yet.
+#[derive(Debug)]
+struct InFlight {
+    /// The node to which the request was sent.
+    node: NodeId,
+    suspect: EndpointKey,
+}
+
 impl Judge {
     /// Creates a judge. `seed` decides the coins of splits, so clients must not be able to guess it.
     #[must_use]
     pub fn new(seed: u64) -> Self {
-        let (suspects, asked, alarms, overloads) = Default::default();
-        Self { suspects, asked, alarms, overloads, random: Rng::with_seed(seed), updates: 0 }
+        Self {
+            suspects: BTreeMap::new(),
+            in_flight: BTreeMap::new(),
+            alarms: Alarms::default(),
+            overloads: Overloads::default(),
+            random: Rng::with_seed(seed),
+            updates: 0,
+        }
     }
 
     /// Takes the result of a question. Call [`Judge::update`] afterwards.
     pub fn answer(&mut self, question: &Question, answer: Answer, now: Instant) {
-        self.asked.remove(&question.target);
+        self.in_flight.remove(&question.target);
         if let Some(suspect) = self.suspects.get_mut(&question.suspect) {
             suspect.advance_check(|check| check.answer(answer, now), now);
         }
@@ -106,11 +120,13 @@ impl Judge {
     /// Takes the incidents that the backends of `pools` have had since the last call, and decides.
     pub fn update(&mut self, pools: &Pools, now: Instant) -> Decisions {
         self.updates = self.updates.saturating_add(1);
-        self.follow(pools);
+        self.sync_suspects(pools);
         self.take_incidents(pools, now);
-        let (mut findings, mut symptoms) = (Findings::default(), Vec::new());
+
+        let mut findings = Findings::default();
+        let mut symptoms = Vec::new();
         for (key, suspect) in &mut self.suspects {
-            let Some(endpoint) = pools.endpoints.get(key).filter(|one| is_judged(pools, one, suspect)) else {
+            let Some(endpoint) = pools.endpoints.get(key).filter(|endpoint| is_judged(pools, endpoint, suspect)) else {
                 suspect.suspend();
                 continue;
             };
@@ -128,16 +144,18 @@ impl Judge {
         for (machine, symptom) in symptoms {
             findings.symptoms.entry(machine).or_insert(symptom);
         }
-        Decisions { findings, questions: self.ask(pools, now), reports: self.reports() }
+
+        Decisions { findings, questions: self.start_due_requests(pools, now), reports: self.reports() }
     }
 
-    /// Keeps a suspect for each HTTP endpoint.
-    fn follow(&mut self, pools: &Pools) {
+    /// Keeps one [`Suspect`] for each HTTP endpoint. A new program, or a watch's start or end, resets its evidence.
+    fn sync_suspects(&mut self, pools: &Pools) {
         for (key, endpoint) in http_endpoints(pools) {
             let watch = pools.watched.iter().find(|pair| is_same(&pair.new, endpoint));
             let known = self.suspects.get(key);
             if !known.is_some_and(|suspect| suspect.is_about(endpoint, watch)) {
-                let earlier = known.or_else(|| self.suspects.values().find(|other| other.is_beside(endpoint)));
+                let earlier =
+                    known.or_else(|| self.suspects.values().find(|other| other.is_same_site_and_node(endpoint)));
                 let pages = earlier.map(|earlier| earlier.pages.for_next_program()).unwrap_or_default();
                 self.suspects.insert(key.clone(), Suspect::new(endpoint, watch, pages));
             }
@@ -165,10 +183,10 @@ impl Judge {
         }
     }
 
-    /// Returns the questions that are due and find room, the oldest first.
-    fn ask(&mut self, pools: &Pools, now: Instant) -> Vec<Question> {
+    /// Starts the page check requests that are due and within the concurrency limits, the most overdue first.
+    fn start_due_requests(&mut self, pools: &Pools, now: Instant) -> Vec<Question> {
         let mut due = Vec::new();
-        for (key, check) in self.suspects.iter_mut().filter_map(|(key, one)| Some((key, one.check.as_mut()?))) {
+        for (key, check) in self.suspects.iter_mut().filter_map(|(key, suspect)| Some((key, suspect.check.as_mut()?))) {
             let mut serving = pools.routes.iter().flat_map(|route| &route.pool.backends);
             let has_visitors = serving.any(|backend| (&backend.app, backend.address) == (&key.0, key.1));
             due.extend(check.due_since(has_visitors, now).map(|since| (since, key, check)));
@@ -178,11 +196,16 @@ impl Judge {
         for (_, suspect, check) in due {
             let target = check.target().clone();
             let Some(node) = pools.endpoints.get(&target).map(|endpoint| endpoint.node) else { continue };
-            let at_node = self.asked.values().filter(|(other, _)| *other == node).count();
-            // The question of a check that was cut short is still open. Its answer must not count for this one.
-            let is_free = !self.asked.contains_key(&target) && self.asked.values().all(|(_, other)| other != suspect);
-            if is_free && self.asked.len() < QUESTIONS_MAX && at_node < QUESTIONS_AT_NODE_MAX {
-                self.asked.insert(target.clone(), (node, suspect.clone()));
+            let at_node = self.in_flight.values().filter(|request| request.node == node).count();
+            let has_room = self.in_flight.len() < QUESTIONS_MAX && at_node < QUESTIONS_AT_NODE_MAX;
+
+            // An aborted check of this suspect may still have a request in flight. Wait for that request, so that its
+            // result is not counted for the current check.
+            let is_free = !self.in_flight.contains_key(&target)
+                && self.in_flight.values().all(|request| request.suspect != *suspect);
+
+            if is_free && has_room {
+                self.in_flight.insert(target.clone(), InFlight { node, suspect: suspect.clone() });
                 let timeout = check.send(now);
                 questions.push(Question { suspect: suspect.clone(), target, page: Arc::clone(check.page()), timeout });
             }
@@ -193,7 +216,7 @@ impl Judge {
     /// Returns the reports, each short enough for a datagram.
     fn reports(&self) -> WatchReports {
         let mut reports = WatchReports::new();
-        for (pair, suspect) in self.suspects.values().filter_map(|one| Some((one.watch.as_ref()?, one))) {
+        for (pair, suspect) in self.suspects.values().filter_map(|suspect| Some((suspect.watch.as_ref()?, suspect))) {
             reports.entry(pair.new.node).or_default().extend(suspect.report(self.updates));
         }
         for apps in reports.values_mut() {
@@ -201,7 +224,9 @@ impl Judge {
                 *apps = vec![broken.clone()];
             }
             let share = REPORTED_SECTIONS_MAX / apps.len().max(1);
-            apps.iter_mut().for_each(|app| app.sections.truncate(share));
+            for app in apps {
+                app.sections.truncate(share);
+            }
         }
         reports
     }
@@ -218,9 +243,12 @@ fn is_same(backend: &Backend, endpoint: &Endpoint) -> bool {
 /// Whether the health checks leave an endpoint to the judge. A busy one may be busy because its pages hang. In a watch, the
 /// new program is judged also while the old one serves, and the old one is only the reference.
 fn is_judged(pools: &Pools, endpoint: &Endpoint, suspect: &Suspect) -> bool {
-    (endpoint.condition.app_state == AppState::Ready || suspect.watch.is_some())
-        && endpoint.condition.health() <= BackendHealth::Busy
-        && !pools.watched.iter().any(|pair| is_same(&pair.old, endpoint))
+    // In a watch, the new program is judged even while the old one serves. The old one is only the reference.
+    let is_in_use = endpoint.condition.app_state == AppState::Ready || suspect.watch.is_some();
+    let is_reference = || pools.watched.iter().any(|pair| is_same(&pair.old, endpoint));
+
+    // Include busy endpoints: they may be busy because their pages hang.
+    is_in_use && endpoint.condition.health() <= BackendHealth::Busy && !is_reference()
 }
 
 /// Returns the best other backend of the pool that has `page`. So no other site learns of a visitor's path.
@@ -229,8 +257,8 @@ fn find_peer(pools: &Pools, suspect: &Endpoint, page: &Page, random: &mut Rng, n
     let host = page.host.as_deref().or(suspect.smoke_test.as_ref()?.host.as_deref());
     let pool = routes.route(host.unwrap_or_default(), &RequestPath::read(&page.path)).ok()??;
     let is_peer = |other: &&Arc<Backend>| {
-        let may_be_asked = other.settings.smoke_test.as_ref().is_none_or(|pages| !pages.is_empty());
-        may_be_asked && !is_same(other, suspect) && Arc::ptr_eq(other.load.app(), suspect.load.app())
+        let allows_page_checks = other.settings.smoke_test.as_ref().is_none_or(|pages| !pages.is_empty());
+        allows_page_checks && !is_same(other, suspect) && Arc::ptr_eq(other.load.app(), suspect.load.app())
     };
     let rank = |peer: &&Arc<Backend>| {
         (pools.findings.outliers.contains_key(&peer.key()), peer.load.recent_errors(now), random.u32(..))

@@ -69,7 +69,9 @@ impl Overloads {
 
     fn step(&mut self, pools: &Pools) {
         let last = std::mem::take(&mut self.totals);
-        let (mut machines, mut admitted) = (BTreeMap::new(), HashMap::<_, u64>::new());
+        let mut machines = BTreeMap::new();
+        let mut admitted = HashMap::<_, u64>::new();
+
         for (key, endpoint) in crate::http_endpoints(pools) {
             let total = Flow::of(&endpoint.load);
             let before = last.get(key).copied().unwrap_or(total);
@@ -109,15 +111,17 @@ impl Trend {
         let is_full = turned_away > TURNED_AWAY_PERCENT && settings.limits.connections.is_some();
         self.full_steps = if is_full { self.full_steps.saturating_add(1) } else { 0 };
 
-        let answered = flow.answered * 100 / flow.came.max(1);
-        let is_piling = flow.came >= REQUESTS_MIN && answered < ANSWERED_PERCENT;
+        let responded = flow.answered * 100 / flow.came.max(1);
+        let is_piling = flow.came >= REQUESTS_MIN && responded < ANSWERED_PERCENT;
         self.piling_steps = if is_piling { self.piling_steps.saturating_add(1) } else { 0 };
-        self.was_slow = flow.slow * 2 > flow.answered || self.was_slow && is_piling;
+        self.was_slow = flow.slow * 2 > flow.answered || (self.was_slow && is_piling);
 
         self.symptom = if self.full_steps >= FULL_STEPS {
             Some(Symptom::Full { percent: turned_away, has_challenge: settings.has_challenge() })
+        } else if self.was_slow && self.piling_steps >= PILING_STEPS {
+            Some(Symptom::PilingUp { percent: responded })
         } else {
-            (self.was_slow && self.piling_steps >= PILING_STEPS).then_some(Symptom::PilingUp { percent: answered })
+            None
         };
     }
 }

@@ -58,7 +58,8 @@ impl Entry {
 
     fn symptom(&self) -> Option<Symptom> {
         let (count, answer) = self.failures.as_ref()?;
-        let symptom = match (matches!(answer, Answer::TimedOut(_)), self.page.is_smoke_test()) {
+        let timed_out = matches!(answer, Answer::TimedOut(_));
+        let symptom = match (timed_out, self.page.is_smoke_test()) {
             (false, _) if *count < FAILURES_ALONE => return None,
             (_, false) => Symptom::PageFails,
             (false, true) => Symptom::SmokeTestFails,
@@ -102,7 +103,9 @@ impl Pages {
     pub(crate) fn for_next_program(&self) -> Self {
         let mut pages = self.0.clone();
         pages.retain(|_, entry| entry.reason == Some(Reason::MustWork));
-        pages.values_mut().for_each(|entry| entry.broken = None);
+        for entry in pages.values_mut() {
+            entry.broken = None;
+        }
         Self(pages)
     }
 
@@ -119,12 +122,16 @@ impl Pages {
 
     /// Takes the result of a check of `page`. A page is checked again until it works.
     pub(crate) fn conclude(&mut self, page: &Arc<Page>, conclusion: Conclusion, now: Instant) {
-        let is_its = |entry: &Entry| Arc::ptr_eq(&entry.page, page);
-        // A more urgent page may have replaced it during the check. A proof counts all the same.
-        if matches!(conclusion, Conclusion::Broken(_)) && !self.0.values().any(is_its) {
+        let is_checked_page = |entry: &Entry| Arc::ptr_eq(&entry.page, page);
+
+        // A more urgent page may have replaced this page's entry during the check. Restore the entry if the check has
+        // proved the backend broken, so that the proof is not lost.
+        if matches!(conclusion, Conclusion::Broken(_)) && !self.0.values().any(is_checked_page) {
             self.0.insert(PageKey::of(page), Entry::new(Arc::clone(page), Reason::Regressed, now));
         }
-        let Some(entry) = self.0.values_mut().find(|entry| is_its(entry)) else { return };
+
+        let Some(entry) = self.0.values_mut().find(|entry| is_checked_page(entry)) else { return };
+
         match conclusion {
             Conclusion::Works => {
                 entry.broken = None;
@@ -142,7 +149,9 @@ impl Pages {
             Conclusion::Unknown => {}
         }
         entry.rests_until = now + REST;
-        entry.reason = entry.reason.filter(|_| entry.broken.is_some() || entry.failures.is_some());
+        if entry.broken.is_none() && entry.failures.is_none() {
+            entry.reason = None;
+        }
     }
 
     /// Returns the worst proof that the backend is broken.

@@ -124,7 +124,11 @@ impl Scenario {
             () if visit.line.contains(" /never") => ERROR,
             () => slow(4.0 / CAPACITY),
         };
-        (self.fault)(visit).filter(|_| visit.time >= 0.0).unwrap_or(usual)
+
+        match (self.fault)(visit) {
+            Some(faulty) if visit.time >= 0.0 => faulty,
+            _ => usual,
+        }
     }
 
     fn with(mut self, change: impl FnOnce(&mut Self)) -> Self {
@@ -145,7 +149,11 @@ impl Scenario {
     }
 
     fn browsers(self) -> Self {
-        self.with(|own| own.streams.iter_mut().for_each(|stream| stream.assets = 3))
+        self.with(|own| {
+            for stream in &mut own.streams {
+                stream.assets = 3;
+            }
+        })
     }
 
     /// Adds requests before the fault, so that the path has worked at each balancer.
@@ -182,9 +190,13 @@ impl Scenario {
 
 /// Runs the scenarios. `verdict` returns the time of the right result, and must do so for `percent` of the seeds.
 fn expect(percent: usize, verdict: impl Fn(&Record, usize) -> Option<f64>, scenarios: &[Scenario]) {
-    let (seeds, mut wrong) = (short_or_full(quick_or_usual(1, 5), 100), Vec::new());
+    let seeds = short_or_full(quick_or_usual(1, 5), 100);
+    let mut wrong = Vec::new();
+
     for (scenario, balancers) in scenarios.iter().flat_map(|scenario| [(scenario, 1), (scenario, 2)]) {
-        let (mut times, mut failed, mut example) = (Vec::new(), Vec::new(), String::new());
+        let mut times = Vec::new();
+        let mut failed = Vec::new();
+        let mut example = String::new();
         for seed in 0..seeds {
             let mut record = World::run(scenario, balancers, seed as u64);
             failed.push(record.failed);
@@ -196,15 +208,18 @@ fn expect(percent: usize, verdict: impl Fn(&Record, usize) -> Option<f64>, scena
             }
         }
         let right = times.len();
-        let [time, failed] = [times, failed].map(|mut all| {
-            all.sort_unstable();
-            all.get(all.len() / 2).copied().unwrap_or_default()
+        let [time, failed] = [times, failed].map(|mut values| {
+            values.sort_unstable();
+            values.get(values.len() / 2).copied().unwrap_or_default()
         });
         println!(
             "{right:3} of {seeds} right, medians {time:3} s and {failed:4} failed, {balancers} lb: {}",
             scenario.name
         );
-        wrong.extend((right < (seeds * percent / 100).max(1)).then_some(example));
+
+        if right < (seeds * percent / 100).max(1) {
+            wrong.push(example);
+        }
     }
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
 }
@@ -242,8 +257,8 @@ fn bad_release_is_undone() {
         deploy("500 on /product/N", |visit| visit.at_suspect("GET /product").then_some(ERROR)).busy(),
         deploy("500 on one page in a flood", CART_FAILS).steady("GET /cart", 2.0).flood(-5.0, 3.0).limited(),
         deploy("a page ends its process", |visit| visit.at_suspect("GET /cart").then_some(status(502))).busy(),
-        with_slow_pages("500, and a stranger asks for slow pages", CART_FAILS),
-        with_slow_pages("a hang, and a stranger asks for slow pages", CART_HANGS),
+        with_slow_pages("500, and an attacker asks for slow pages", CART_FAILS),
+        with_slow_pages("a hang, and an attacker asks for slow pages", CART_HANGS),
         deploy("a page hangs, one visitor", CART_HANGS).one_visitor("GET /cart"),
         deploy("a page hangs, four threads", CART_HANGS).busy(),
         deploy("a page hangs, one thread", CART_HANGS).threads(1).steady("GET /", 1.0).steady("GET /cart", 0.5),
@@ -274,9 +289,10 @@ fn release_without_enough_evidence_is_not_judged() {
         deploy("500 on one page in a flood without `connections`", CART_FAILS).busy().flood(-5.0, 3.0),
         deploy("a page hangs in a flood without `connections`", CART_HANGS).busy().flood(-5.0, 3.0),
     ];
-    let says_so =
+
+    let is_not_judged =
         |record: &Record| matches!(&record.watch, Some(WatchState::Kept(text)) if text.contains("not judged"));
-    expect(90, |record, _| says_so(record).then_some(record.ended), &scenarios);
+    expect(90, |record, _| is_not_judged(record).then_some(record.ended), &scenarios);
 }
 
 #[test]
@@ -285,7 +301,8 @@ fn good_release_stays() {
         (visit.program == 1 && visit.is("POST")).then_some(Reply { seconds: 1.5, takes_thread: false, ..ERROR })
     };
     let short_error: Fault = |visit| (visit.at_suspect("GET /cart") && visit.time < 3.0).then_some(ERROR);
-    let stranger = |name, end| deploy(name, GOOD).busy().during(3.0..end, "GET /report", 0.6);
+    let attacked = |name, end| deploy(name, GOOD).busy().during(3.0..end, "GET /report", 0.6);
+
     let scenarios = [
         deploy("quiet", GOOD).one_visitor("GET /cart"),
         deploy("6 % fail in both", |visit| (visit.time > 1.0 && fastrand::f64() < 0.06).then_some(ERROR)).busy(),
@@ -294,7 +311,7 @@ fn good_release_stays() {
         deploy("the database stalls", |visit| (visit.time > 10.0).then_some(HANG)).busy(),
         deploy("one-time tokens fail at first", |visit| visit.is_first_try.then_some(ERROR)).steady("GET /key/N", 2.0),
         deploy("spam from three addresses", GOOD).steady("POST /never", 0.5).clients(3),
-        deploy("a stranger's POSTs from many addresses", GOOD).busy().steady("POST /never", 20.0),
+        deploy("an attacker's POSTs from many addresses", GOOD).busy().steady("POST /never", 20.0),
         deploy("a burst, and the old one fails slower", old_fails_slower).during(5.0..6.5, "POST /never", 200.0),
         deploy("one thread and a report", GOOD).threads(1).steady("GET /", 1.0).one_visitor("GET /report"),
         deploy("a cold cache for 20 s", |visit| (visit.at_suspect("GET /p") && visit.time < 20.0).then_some(slow(3.0)))
@@ -317,7 +334,7 @@ fn good_release_stays() {
             .with(|one| one.shares_processor = true),
         deploy("both take 3 s", |_| Some(slow(3.0))).steady("GET /", 1.0),
         deploy("the old one is broken", |visit| (visit.program == 1).then_some(ERROR)).busy().steady("GET /never", 1.0),
-        stranger("a stranger takes all threads for 20 s", 23.0),
+        attacked("an attacker takes all threads for 20 s", 23.0),
     ];
     expect(100, |record, _| matches!(record.watch, Some(WatchState::Kept(_))).then_some(record.ended), &scenarios);
 }
@@ -325,7 +342,7 @@ fn good_release_stays() {
 /// scrimp cannot tell this from a hang. The deploy guide says so.
 #[test]
 fn good_release_that_answers_nothing_for_the_deadline_is_undone() {
-    let stalls = deploy("a stranger takes all threads for 60 s", |visit| visit.is("POST").then_some(slow(60.0)));
+    let stalls = deploy("an attacker takes all threads for 60 s", |visit| visit.is("POST").then_some(slow(60.0)));
     let scenarios = [stalls.busy().during(3.0..3.5, "POST /export", 40.0)];
     expect(90, |record, _| matches!(record.watch, Some(WatchState::Undone(_))).then_some(record.ended), &scenarios);
 }
@@ -333,7 +350,10 @@ fn good_release_that_answers_nothing_for_the_deadline_is_undone() {
 /// Returns when the last balancer found program 0 broken, if none has blamed another one.
 fn ejection(record: &Record, balancers: usize) -> Option<f64> {
     let is_right = record.broken.keys().copied().eq((0..balancers).map(|balancer| (0, balancer)));
-    record.broken.values().copied().reduce(f64::max).filter(|_| is_right && record.ejected_max == 1)
+    if !is_right || record.ejected_max != 1 {
+        return None;
+    }
+    record.broken.values().copied().reduce(f64::max)
 }
 
 #[test]
@@ -357,14 +377,14 @@ fn broken_backend_is_ejected() {
     ];
     expect(
         90,
-        |record, balancers| ejection(record, balancers).filter(|_| record.failed <= 50 * balancers as u32),
+        |record, balancers| if record.failed <= 50 * balancers as u32 { ejection(record, balancers) } else { None },
         &scenarios,
     );
     // A stranger's errors can stop a split. The path is then named.
     expect(
         100,
         |record, balancers| ejection(record, balancers).or_else(|| Some(record.first_symptom.as_ref()?.0)),
-        &[two("fails beside a stranger's errors", POSTS_FAIL)
+        &[two("fails alongside an attacker's errors", POSTS_FAIL)
             .steady("POST /cart", 2.0)
             .steady("POST /never", 5.0)
             .lasting(120.0)],
@@ -374,14 +394,15 @@ fn broken_backend_is_ejected() {
 #[test]
 fn mended_backend_returns() {
     let scenarios = [
-        site("after a page check", 2, |visit| ALL_FAILS(visit).filter(|_| visit.time < 30.0))
+        site("after a page check", 2, |visit| if visit.time < 30.0 { ALL_FAILS(visit) } else { None })
             .steady("GET /", 2.0)
             .lasting(45.0),
-        site("after a split", 2, |visit| POSTS_FAIL(visit).filter(|_| visit.time < 30.0))
+        site("after a split", 2, |visit| if visit.time < 30.0 { POSTS_FAIL(visit) } else { None })
             .steady("POST /", 10.0)
             .lasting(100.0),
     ];
-    expect(90, |record, balancers| ejection(record, balancers).filter(|_| !record.has_problem), &scenarios);
+
+    expect(90, |record, balancers| if record.has_problem { None } else { ejection(record, balancers) }, &scenarios);
 }
 
 #[test]
@@ -410,13 +431,14 @@ fn good_backend_stays() {
     ];
     expect(100, |record, _| record.broken.is_empty().then_some(0.0), &scenarios);
     let sticky = [
-        aimed("a stranger aims errors by his address")
+        aimed("an attacker aims errors by address")
             .with(|one| one.settings = |app, _| app.policy = Some(PolicyName::Hash)),
-        aimed("a stranger aims errors by his cookie")
+        aimed("an attacker aims errors by cookie")
             .with(|one| one.settings = |app, _| app.policy = Some(PolicyName::Cookie)),
     ];
-    let moves_only_him = |record: &Record| record.used.values().filter(|used| used.len() > 1).count() == 1;
-    expect(100, |record, _| (record.broken.is_empty() && moves_only_him(record)).then_some(0.0), &sticky);
+
+    let moves_only_attacker = |record: &Record| record.used.values().filter(|used| used.len() > 1).count() == 1;
+    expect(100, |record, _| (record.broken.is_empty() && moves_only_attacker(record)).then_some(0.0), &sticky);
 }
 
 #[test]
@@ -432,11 +454,12 @@ fn outage_is_named_until_it_ends() {
         site("a page of a busy site fails", 2, |visit| fails(visit, "GET /cart", ERROR)).busy().lasting(100.0),
         site("a POST fails", 1, |visit| fails(visit, "POST", ERROR)).steady("POST /cart", 1.0).lasting(160.0),
     ];
-    let named = |record: &Record, _| record.first_symptom.as_ref().map(|(time, _)| *time);
-    expect(90, |record, _| named(record, 0).filter(|time| *time < 45.0 && !record.has_problem), &scenarios);
+
+    let reported = |record: &Record, _| record.first_symptom.as_ref().map(|(time, _)| *time);
+    expect(90, |record, _| reported(record, 0).filter(|time| *time < 45.0 && !record.has_problem), &scenarios);
     expect(
         90,
-        named,
+        reported,
         &[site("one POST a minute fails", 1, POSTS_FAIL).has_worked("POST /").steady("POST /", 1.0 / 60.0)],
     );
 }
@@ -446,8 +469,9 @@ fn flood_is_named_as_an_overload() {
     let flood = |name| site(name, 1, GOOD).flood(0.0, 3.0).lasting(80.0);
     let is_overload =
         |record: &Record| matches!(record.last_symptom, Some(Symptom::Full { .. } | Symptom::PilingUp { .. }));
-    let named = |record: &Record, _| Some(record.first_symptom.as_ref().filter(|_| is_overload(record))?.0);
-    expect(100, named, &[flood("requests pile up"), flood("requests find no room").limited()]);
+
+    let reported = |record: &Record, _| if is_overload(record) { Some(record.first_symptom.as_ref()?.0) } else { None };
+    expect(100, reported, &[flood("requests pile up"), flood("requests find no room").limited()]);
 }
 
 #[test]

@@ -51,7 +51,8 @@ impl SplitState {
 
 impl Suspect {
     pub(crate) fn new(endpoint: &Endpoint, watch: Option<&ProgramPair>, pages: Pages) -> Self {
-        let (load, node) = (Arc::clone(&endpoint.load), endpoint.node_name.clone());
+        let load = Arc::clone(&endpoint.load);
+        let node = endpoint.node_name.clone();
         Self { load, node, watch: watch.cloned(), counts: BTreeMap::new(), pages, check: None, split: None }
     }
 
@@ -60,8 +61,8 @@ impl Suspect {
         Arc::ptr_eq(&self.load, &endpoint.load) && self.watch.is_some() == watch.is_some()
     }
 
-    /// Whether it serves the same site on the same machine.
-    pub(crate) fn is_beside(&self, endpoint: &Endpoint) -> bool {
+    /// Returns whether `endpoint` serves the same site on the same machine as this suspect.
+    pub(crate) fn is_same_site_and_node(&self, endpoint: &Endpoint) -> bool {
         self.node == endpoint.node_name && Arc::ptr_eq(self.load.app(), endpoint.load.app())
     }
 
@@ -104,17 +105,22 @@ impl Suspect {
             IncidentKind::Late if is_watched => Some(Reason::Late),
             _ => None,
         };
-        if let Some(reason) = reason.filter(|_| !page.target.is_empty()) {
+        if let Some(reason) = reason
+            && !page.target.is_empty()
+        {
             self.pages.add(page, reason, now);
         }
         // A new program has just passed its smoke test, but requests that hang may have taken all its threads.
         if !is_watched || *kind == IncidentKind::Late {
-            test.pages.iter().for_each(|page| self.pages.add(page, Reason::MustWork, now));
+            for page in &test.pages {
+                self.pages.add(page, Reason::MustWork, now);
+            }
         }
     }
 
     fn has_worked(&self, Page { host, target, .. }: &Page) -> bool {
-        let (paths, host) = (self.load.app().good_paths(), host.as_deref().unwrap_or_default());
+        let paths = self.load.app().good_paths();
+        let host = host.as_deref().unwrap_or_default();
         paths.contains(paths.hash(host.as_bytes(), format!("GET {target}").as_bytes()))
     }
 
@@ -126,7 +132,11 @@ impl Suspect {
         now: Instant,
     ) {
         let is_decided = self.watch.is_some() && self.pages.outlier().is_some();
-        let Some(entry) = self.pages.next(now).filter(|_| self.check.is_none() && !is_decided) else { return };
+        if self.check.is_some() || is_decided {
+            return;
+        }
+        let Some(entry) = self.pages.next(now) else { return };
+
         let watch = self.watch.as_ref();
         let plan = Plan {
             page: Arc::clone(&entry.page),
@@ -151,8 +161,15 @@ impl Suspect {
 
     /// Ends a split that has proved the backend broken, or whose time is over. In a watch, the deploy reads the scores.
     pub(crate) fn judge_split(&mut self, random: &mut Rng, now: Instant) {
-        let Some(state) = self.split.as_mut().filter(|_| self.watch.is_none()) else { return };
-        state.ejection.take_if(|_| now >= state.begins);
+        if self.watch.is_some() {
+            return;
+        }
+
+        let Some(state) = &mut self.split else { return };
+        if now >= state.begins {
+            state.ejection = None;
+        }
+
         let scores = state.split.scores();
         let Some((section, score)) = scores.iter().max_by_key(|(_, score)| **score) else { return };
         if sum(&scores).max(*score) >= BROKEN_SCORE {
@@ -176,13 +193,17 @@ impl Suspect {
 
     /// Returns why the pools should give it no visitors. In a watch, its node moves them.
     pub(crate) fn outlier(&self) -> Option<Outlier> {
+        if self.watch.is_some() {
+            return None;
+        }
+
         let proofs = self.pages.outlier().into_iter().chain(self.split.iter().flat_map(|state| &state.ejection));
         let avoided = self.check.iter().filter(|check| check.avoids).map(|check| Outlier {
             severity: Severity::Unproven,
             since: check.began,
             reason: format!("GET {} is slow", check.page()),
         });
-        proofs.cloned().chain(avoided).min().filter(|_| self.watch.is_none())
+        proofs.cloned().chain(avoided).min()
     }
 
     /// Returns the report for its node, if it is the new program of a watch.
@@ -196,15 +217,15 @@ impl Suspect {
             _ => CheckState::Normal,
         };
         let scores = self.split.as_ref().map(|state| state.split.scores()).unwrap_or_default();
-        let short = |score: i32| score.clamp(i16::MIN.into(), i16::MAX.into()) as i16;
+        let saturate = |score: i32| score.clamp(i16::MIN.into(), i16::MAX.into()) as i16;
         let mut counts = self.counts.clone();
         for (section, score) in &scores {
-            counts.entry(section.clone()).or_default().score = short(*score);
+            counts.entry(section.clone()).or_default().score = saturate(*score);
         }
         let mut sections = Vec::from_iter(counts);
         sections.sort_by_key(|(_, counts)| Reverse(SectionCounts { score: counts.score.max(0), ..*counts }));
         let requests = self.load.requests.load(Ordering::Relaxed).try_into().unwrap_or(u32::MAX);
-        Some(TakeoverTraffic { port, sequence, requests, score: short(sum(&scores)), check, sections })
+        Some(TakeoverTraffic { port, sequence, requests, score: saturate(sum(&scores)), check, sections })
     }
 }
 

@@ -119,26 +119,28 @@ fn program_at(port: u16) -> usize {
 impl<'a> World<'a> {
     pub(super) fn run(scenario: &'a Scenario, balancers: usize, seed: u64) -> Record {
         fastrand::seed(seed);
-        let balancer = |_| {
-            let (inputs, pools, queue, offer, asked) = Default::default();
-            Balancer { judge: Judge::new(fastrand::u64(..)), inputs, pools, queue, offer, asked }
+
+        let balancer = |_| Balancer {
+            judge: Judge::new(fastrand::u64(..)),
+            inputs: PoolInputs::default(),
+            pools: Pools::default(),
+            queue: VecDeque::new(),
+            offer: None,
+            asked: BTreeSet::new(),
         };
-        let (numbers, events, jobs, cookies, watch, reports, record) = Default::default();
-        let (balancers, start) = ((0..balancers).map(balancer).collect(), Instant::now());
-        let programs = (0..scenario.programs).map(|_| Program::default()).collect();
         let mut world = Self {
             scenario,
-            start,
+            start: Instant::now(),
             time: -WARM_UP,
-            numbers,
-            events,
-            balancers,
-            programs,
-            jobs,
-            cookies,
-            watch,
-            reports,
-            record,
+            numbers: 0,
+            events: BTreeMap::new(),
+            balancers: (0..balancers).map(balancer).collect(),
+            programs: (0..scenario.programs).map(|_| Program::default()).collect(),
+            jobs: HashMap::new(),
+            cookies: HashMap::new(),
+            watch: None,
+            reports: BTreeMap::new(),
+            record: Record::default(),
         };
         for index in 0..world.balancers.len() {
             world.compute_pools(index);
@@ -163,7 +165,7 @@ impl<'a> World<'a> {
     fn is_over(&self) -> bool {
         self.record.is_refused
             || matches!(self.record.watch, Some(WatchState::Kept(_) | WatchState::Undone(_)))
-            || !self.scenario.is_deploy && self.time >= self.scenario.seconds
+            || (!self.scenario.is_deploy && self.time >= self.scenario.seconds)
     }
 
     fn at(&self, time: f64) -> Instant {
@@ -185,7 +187,9 @@ impl<'a> World<'a> {
             Event::Late(job) => {
                 if let Some((_, Job::Visitor(request, lease, split))) = self.jobs.get(&job) {
                     request.report(lease.backend(), IncidentKind::Late);
-                    split.iter().for_each(SplitRequest::record_late);
+                    if let Some(split) = split {
+                        split.record_late();
+                    }
                 }
             }
             Event::GiveUp(job) => self.end_job(job, None),
@@ -233,14 +237,17 @@ impl<'a> World<'a> {
         let mut members: Vec<Member> = (0..self.balancers.len()).map(|id| member(id, Role::Balancer, &[])).collect();
         if let Some((_, old_serves)) = self.balancers[index].offer {
             let apps = [(old_serves.into(), AppState::Ready), ((!old_serves).into(), AppState::Draining)];
-            let (mut backend, deadline_seconds) = (member(11, Role::Backend, &apps), self.scenario.deadline);
+            let mut backend = member(11, Role::Backend, &apps);
+            let deadline_seconds = self.scenario.deadline;
             backend.deploys.watched.push(Takeover { old: self.app(1).port, new: self.app(0).port, deadline_seconds });
             members.push(backend);
         } else {
             let running = usize::from(self.scenario.is_deploy)..self.programs.len();
             members.extend(running.map(|at| member(10 + at, Role::Backend, &[(at, AppState::Ready)])));
         }
-        let (roster, now) = (Roster { cluster: "c".parse().unwrap(), me: NodeId(index as u64), members }, self.now());
+
+        let roster = Roster { cluster: "c".parse().unwrap(), me: NodeId(index as u64), members };
+        let now = self.now();
         let Balancer { pools, inputs, .. } = &mut self.balancers[index];
         *pools = pools.next(&roster, inputs, now);
     }
@@ -252,10 +259,9 @@ impl<'a> World<'a> {
         }
         self.after(-(1.0 - fastrand::f64()).ln() / stream.rate, Event::Arrival(index));
         let number = fastrand::u16(..stream.clients);
-        let (client, balancer) = (
-            IpAddr::from([9, index as u8, (number >> 8) as u8, number as u8]),
-            fastrand::usize(..self.balancers.len()),
-        );
+        let client = IpAddr::from([9, index as u8, (number >> 8) as u8, number as u8]);
+        let balancer = fastrand::usize(..self.balancers.len());
+
         let line = stream.line.replace('N', &fastrand::u32(..).to_string());
         for line in [&*line, "GET /static/a", "GET /static/b", "GET /static/c"].iter().take(1 + stream.assets) {
             let visit = Visit { line: (*line).to_owned(), has_cookies: true, is_first_try: true, ..Visit::default() };
@@ -284,8 +290,12 @@ impl<'a> World<'a> {
             let Some(choice) = pool.pick_for_request(request.client, cookie, section.as_ref(), &[]) else {
                 return self.balancers[index].queue.push_front(request);
             };
-            let cookie = choice.lease.backend().cookie.filter(|_| choice.sets_cookie);
-            self.cookies.extend(cookie.map(|cookie| (request.client, cookie)));
+
+            if choice.sets_cookie
+                && let Some(cookie) = choice.lease.backend().cookie
+            {
+                self.cookies.insert(request.client, cookie);
+            }
             self.attempt(request, choice.lease, choice.split);
         }
     }
@@ -327,7 +337,9 @@ impl<'a> World<'a> {
     /// Ends a job with a response, or with a timeout.
     fn end_job(&mut self, number: u64, status: Option<u16>) {
         let Some((sent, job)) = self.jobs.remove(&number) else { return };
-        let (took, now) = (Duration::from_secs_f64(self.time - sent), self.now());
+        let took = Duration::from_secs_f64(self.time - sent);
+        let now = self.now();
+
         match job {
             Job::Check(index, question) => {
                 let answer = status.map_or(Answer::TimedOut(took), |status| answer_of(status, took));
@@ -349,19 +361,25 @@ impl<'a> World<'a> {
 
     /// Does what the proxy does with a response.
     fn respond(&mut self, request: Request, lease: &Lease, split: Option<SplitRequest>, status: u16, took: Duration) {
-        let (backend, has_failed) = (lease.backend(), status >= 500);
+        let backend = lease.backend();
+        let has_failed = status >= 500;
         backend.load.record_response(status, self.now(), took);
-        split.into_iter().for_each(|split| split.finish(has_failed));
+        if let Some(split) = split {
+            split.finish(has_failed);
+        }
+
         if has_failed {
             lease.record_error(self.now());
             request.report(backend, IncidentKind::Failed);
         } else if status < 400 {
             backend.load.app().good_paths().record(request.hash(backend), || took < QUICK);
-            request.failed.iter().for_each(|(first, kind)| request.report(first, *kind));
+            if let Some((first, kind)) = &request.failed {
+                request.report(first, *kind);
+            }
         }
         let may_repeat = (has_failed || status == 404) && request.failed.is_none() && request.visit.is("GET");
-        match backend.load.other_program().filter(|_| may_repeat) {
-            Some(other) => {
+        match backend.load.other_program() {
+            Some(other) if may_repeat => {
                 let kind = if has_failed { IncidentKind::Regressed } else { IncidentKind::Missing };
                 let visit = Visit { is_first_try: false, ..request.visit };
                 self.attempt(
@@ -370,7 +388,7 @@ impl<'a> World<'a> {
                     None,
                 );
             }
-            None => self.record.failed += u32::from(has_failed),
+            _ => self.record.failed += u32::from(has_failed),
         }
     }
 
@@ -387,18 +405,24 @@ impl<'a> World<'a> {
             let program = program_at(question.target.1.port());
             assert!(self.balancers[index].asked.insert(program), "a backend has two page checks at a time");
             self.record.questions += 1;
-            let (line, has_cookies) = (format!("GET {}", question.page.target), !question.page.headers.is_empty());
-            let (visit, timeout) = (Visit { line, has_cookies, ..Visit::default() }, question.timeout.as_secs_f64());
+
+            let line = format!("GET {}", question.page.target);
+            let visit = Visit { line, has_cookies: !question.page.headers.is_empty(), ..Visit::default() };
+            let timeout = question.timeout.as_secs_f64();
             self.send(program, visit, Job::Check(index, question), timeout);
         }
-        if let Some((_, traffic)) = decisions.reports.pop_first().filter(|_| fastrand::f64() > LOSS) {
+
+        if let Some((_, traffic)) = decisions.reports.pop_first()
+            && fastrand::f64() > LOSS
+        {
             self.after(0.3 * fastrand::f64(), Event::Report(index, TrafficReport::Counted(traffic)));
         }
         self.forward(index);
     }
 
     fn note_findings(&mut self, index: usize) {
-        let (pools, record) = (&self.balancers[index].pools, &mut self.record);
+        let pools = &self.balancers[index].pools;
+        let record = &mut self.record;
         for ((_, address), _) in pools.findings.outliers.iter().filter(|(_, one)| one.severity != Severity::Unproven) {
             record.broken.entry((program_at(address.port()), index)).or_insert(self.time);
         }
@@ -411,7 +435,10 @@ impl<'a> World<'a> {
 
     /// Runs the smoke test of the new program, which has no other requests yet.
     fn smoke_test(&mut self) {
-        let (mut trial, mut program, mut time) = (SmokeTrial::new(self.at(self.scenario.deadline.into())), 0, 0.0);
+        let mut trial = SmokeTrial::new(self.at(self.scenario.deadline.into()));
+        let mut program = 0;
+        let mut time = 0.0;
+
         loop {
             let reply = self.scenario.reply(&Visit { line: "GET /".to_owned(), program, time, ..Visit::default() });
             let took = Duration::from_secs_f64(reply.seconds.min(PATIENCE));
@@ -458,7 +485,11 @@ impl Request {
                 host: Some(HOST.to_owned()),
                 path: path.to_owned(),
                 target: if method == "GET" { path.to_owned() } else { String::new() },
-                headers: Vec::from_iter((kind == IncidentKind::Regressed).then(|| ("cookie".into(), "a=b".into()))),
+                headers: if kind == IncidentKind::Regressed {
+                    vec![("cookie".into(), "a=b".into())]
+                } else {
+                    Vec::new()
+                },
                 timeout: Duration::ZERO,
             };
             (method.to_owned(), page)
