@@ -1,6 +1,7 @@
-//! Names a path that has worked and now keeps failing, also if no page check can ask for it. This module does no I/O.
+//! Reports a path that used to work and now keeps failing, even if no page check can request it.
+//! This module does no I/O.
 //!
-//! A stranger can cause these counts. So they lead to a message, and never to an action.
+//! Any client can cause these failure counts. So they only lead to a message, and never to an ejection or a rollback.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -17,9 +18,10 @@ use crate::rules::{ALARM_CLIENTS, ALARM_FAILURES, ALARM_TIME_MAX, CALM, DEADLINE
 #[derive(Debug, Default)]
 pub(crate) struct Alarms(BTreeMap<usize, (Arc<AppLoad>, BTreeMap<PathHash, Alarm>)>);
 
+/// The recent failures of one path.
 #[derive(Debug, Clone)]
 struct Alarm {
-    /// The place, the description and the time of the last failure.
+    /// The application and node at which the path last failed.
     backend: (AppName, NodeName),
     symptom: Symptom,
     failed_at: Instant,
@@ -27,8 +29,9 @@ struct Alarm {
     since: Instant,
     failures: u32,
     successes: u32,
-    /// The clients that have failed since the last success.
+    /// The clients whose requests have failed since the last success.
     clients: BTreeSet<ClientBucket>,
+    /// Whether the path is reported as a problem.
     is_raised: bool,
 }
 
@@ -38,15 +41,18 @@ impl Alarms {
         let Incident { method, page, path, .. } = incident;
         let site = endpoint.load.app();
         let (_, alarms) = self.0.entry(Arc::as_ptr(site).addr()).or_insert_with(|| (Arc::clone(site), BTreeMap::new()));
+
         let has_worked = alarms.contains_key(path) || site.good_paths().contains(*path);
         if !has_worked || !matches!(incident.kind, IncidentKind::Failed | IncidentKind::TimedOut) {
             return;
         }
+
         let symptom = Symptom::PageFails(format!("{method} {page} keeps failing"));
         let backend = (app.clone(), endpoint.node_name.clone());
         let mut alarm = match alarms.remove(path) {
             Some(alarm) => Alarm { backend, symptom, failed_at: now, ..alarm },
             None => {
+                // Discard the successes from before the first failure.
                 site.good_paths().take_successes(*path);
                 Alarm {
                     backend,
@@ -60,32 +66,41 @@ impl Alarms {
                 }
             }
         };
+
         alarm.failures = alarm.failures.saturating_add(incident.count);
         alarm.clients.insert(ClientBucket::of(incident.client));
+
+        // If the table is full, evict the alarm with the oldest failure, preferring those that are not raised.
         if alarms.len() >= SECTIONS_MAX {
             let evicted =
                 alarms.iter().min_by_key(|(_, alarm)| (alarm.is_raised, alarm.failed_at)).map(|(path, _)| *path);
             alarms.retain(|path, _| Some(*path) != evicted);
         }
+
         alarms.insert(*path, alarm);
     }
 
-    /// Counts the new successes. Adds each path that is a problem to `symptoms`, which has those of the page checks.
+    /// Counts the new successes, and appends each path that is a problem to `symptoms`. On entry, `symptoms` must hold
+    /// the symptoms from the page checks.
     pub(crate) fn update(&mut self, symptoms: &mut Vec<((AppName, NodeName), Symptom)>, now: Instant) {
         self.0.retain(|_, (site, alarms)| {
-            // A page check notices the end of an outage at once. These counts would prolong it.
+            // Drop the alarms of backends for which a page check already reports a symptom. The check notices a
+            // recovery at once, while the failure counts would keep the problem open for longer.
             alarms.retain(|_, alarm| symptoms.iter().all(|(backend, _)| *backend != alarm.backend));
             alarms.retain(|path, alarm| alarm.update(site.good_paths().take_successes(*path), now));
-            // No backend is left if only this table has the site.
+
+            // Forget a site if this table holds the last reference to it, because it has no backends left.
             !alarms.is_empty() && Arc::strong_count(site) > 1
         });
+
         let raised = self.0.values().flat_map(|(_, alarms)| alarms.values()).filter(|alarm| alarm.is_raised);
         symptoms.extend(raised.map(|alarm| (alarm.backend.clone(), alarm.symptom.clone())));
     }
 }
 
 impl Alarm {
-    /// Returns whether the path still counts as failing.
+    /// Adds the new `successes`, and raises the alarm if the failures warrant it. Returns `false` if the alarm can be
+    /// dropped.
     fn update(&mut self, successes: u32, now: Instant) -> bool {
         self.successes = self.successes.saturating_add(successes);
         if successes > 0 {
@@ -98,6 +113,7 @@ impl Alarm {
             // Reset the counts, so that the failures of a long outage do not delay noticing the recovery.
             *self = Self { since: now, failures: 0, successes: 0, is_raised: true, ..self.clone() };
         }
+
         let is_rare = self.successes / 2 > self.failures.max(ALARM_FAILURES);
         let has_recovered = self.clients.is_empty() && now >= self.failed_at + CALM;
         !is_rare && !has_recovered && now < self.failed_at + ALARM_TIME_MAX

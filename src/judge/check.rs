@@ -1,7 +1,8 @@
-//! A page check asks a reference and then the suspect for one page, round after round. This module does no I/O.
+//! A page check requests one page from a reference and then from the suspect, round after round.
+//! This module does no I/O.
 //!
-//! A suspect that is worse once loses its visitors to the reference. So a mere backlog drains, and the reference must prove
-//! that it can carry the same load.
+//! Once the suspect has done worse, its visitors go to the reference. This lets a mere backlog drain, and makes the
+//! reference prove that it can carry the same load.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -17,12 +18,15 @@ pub(crate) struct Plan {
     pub(crate) page: Arc<Page>,
     pub(crate) suspect: EndpointKey,
     pub(crate) reference: Option<EndpointKey>,
-    /// Whether the page must work, so that the suspect is asked alone if no reference serves it.
+    /// Whether the page is expected to work. If no reference serves such a page, it is requested from the suspect
+    /// alone.
     pub(crate) must_work: bool,
-    /// Whether the suspect is the new program of a watch. Other suspects lose their visitors only if they are slow.
+    /// Whether the suspect is the new program of a watched deploy. It then loses its visitors after any worse result,
+    /// while other suspects lose them only if they are slow.
     pub(crate) is_watched: bool,
-    /// The suspect is broken after this many rounds, or after the `deadline`.
+    /// The suspect is broken after doing worse in this many rounds.
     pub(crate) rounds: u32,
+    /// The suspect is also broken after doing worse for this long.
     pub(crate) deadline: Duration,
 }
 
@@ -30,10 +34,11 @@ pub(crate) struct Plan {
 #[derive(Debug)]
 pub(crate) enum Conclusion {
     Works,
-    /// The suspect is worse than the reference. The text says how, as in `GET /cart answers 500`.
+    /// The suspect is worse than the reference. The message says how, as in `GET /cart answers 500`.
     Broken(String),
     /// The suspect fails the page, and no reference has proved to be better.
     Fails(Answer),
+    /// The check has proved nothing, for example because the reference did not serve the page.
     Unknown,
 }
 
@@ -44,7 +49,7 @@ pub(crate) struct Check {
     step: Step,
     /// When the request of this step is due.
     due: Instant,
-    /// When it was sent.
+    /// When the request of this step was sent. `None` if no request is in flight.
     sent: Option<Instant>,
     /// The rounds in which the suspect was worse.
     worse: Option<Streak>,
@@ -52,14 +57,17 @@ pub(crate) struct Check {
     pub(crate) avoids: bool,
 }
 
+/// Where the next request of a check goes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Step {
     Reference,
-    /// The suspect is slow if it takes longer than this.
+    /// The request goes to the suspect, which counts as slow if it takes longer than this.
     Suspect(Duration),
+    /// The request goes to the suspect, and there is no reference to compare with.
     Alone,
 }
 
+/// Consecutive rounds in which the suspect did worse than the reference.
 #[derive(Debug)]
 struct Streak {
     since: Instant,
@@ -77,12 +85,12 @@ impl Check {
         &self.plan.page
     }
 
-    /// Whether it can still prove the suspect broken.
+    /// Returns whether the check still compares with a reference, which it needs to prove the suspect broken.
     pub(crate) fn has_reference(&self) -> bool {
         self.step != Step::Alone
     }
 
-    /// Returns the backend that this step asks.
+    /// Returns the backend that gets the request of the current step.
     pub(crate) fn target(&self) -> &EndpointKey {
         match &self.plan.reference {
             Some(reference) if self.step == Step::Reference => reference,
@@ -90,13 +98,14 @@ impl Check {
         }
     }
 
-    /// Returns since when the next request is due. `has_visitors` says whether the suspect still gets some.
+    /// Returns the time since which the next request is due, or `None` if it is not. `has_visitors` says whether the
+    /// suspect still gets visitors: once it is avoided, the check waits until it gets none.
     pub(crate) fn due_since(&self, has_visitors: bool, now: Instant) -> Option<Instant> {
         let must_wait = self.sent.is_some() || (self.avoids && has_visitors);
         (!must_wait && now >= self.due).then_some(self.due)
     }
 
-    /// Notes that the request is sent. Returns its timeout.
+    /// Records that the request of the current step is being sent. Returns its timeout.
     pub(crate) fn send(&mut self, now: Instant) -> Duration {
         self.sent = Some(now);
         match self.step {
@@ -106,12 +115,14 @@ impl Check {
         }
     }
 
-    /// Lets time pass.
+    /// Handles the timers of the check. Returns the conclusion if the check has finished.
     pub(crate) fn tick(&mut self, now: Instant) -> Option<Conclusion> {
         match (self.step, self.sent) {
-            // The time for connecting is not known yet, so a far backend gets as long as a reference.
+            // Avoid a suspect whose response is overdue. The network latency is not known before the response, so allow
+            // a distant backend at least the reference's timeout.
             (Step::Suspect(slow), Some(sent)) => self.avoids |= now >= sent + slow.max(REFERENCE_TIMEOUT),
-            // The reference has a long check of its own, or the suspect cannot be ejected.
+            // Give up comparing if the request could not be sent for too long: the reference is busy with a long check
+            // of its own, or the suspect cannot be ejected.
             (Step::Reference | Step::Suspect(_), None) if now >= self.due + 2 * REFERENCE_TIMEOUT => {
                 return self.continue_alone();
             }
@@ -120,11 +131,13 @@ impl Check {
         None
     }
 
-    /// Takes the answer to its request.
+    /// Records the result of the request in flight. Returns the conclusion if the check has finished.
     pub(crate) fn answer(&mut self, answer: Answer, now: Instant) -> Option<Conclusion> {
         let sent = self.sent.take()?;
         self.due = now;
-        // The `/` of an API may be 404, and still shows whether the program works.
+
+        // For the smoke test, count 4xx as served: an API may respond to `/` with 404, which still shows that the
+        // program works.
         let served_below = if self.plan.page.is_smoke_test() { 500 } else { 400 };
         match (self.step, answer) {
             (Step::Reference, Answer::Status(status, took)) if status < served_below => {
@@ -142,8 +155,10 @@ impl Check {
 
     fn record_worse(&mut self, last: Answer, sent: Instant) -> Option<Conclusion> {
         self.avoids |= self.plan.is_watched || matches!(last, Answer::Status(..500, _) | Answer::TimedOut(_));
+
         let (since, rounds) = self.worse.as_ref().map_or((sent, 1), |streak| (streak.since, streak.rounds + 1));
         self.worse = Some(Streak { since, rounds, last });
+
         self.step = Step::Reference;
         self.due = self.due.max(sent + ROUND_PAUSE);
 
@@ -162,6 +177,7 @@ impl Check {
         (since + self.plan.deadline).saturating_duration_since(now)
     }
 
+    /// Returns the conclusion that the suspect is broken, or `None` if it has not done worse yet.
     fn proof(&self) -> Option<Conclusion> {
         let page = &self.plan.page;
         Some(Conclusion::Broken(match &self.worse.as_ref()?.last {

@@ -23,26 +23,27 @@ use crate::rules::{BROKEN_SCORE, OVERTIME, OVERTIME_SCORE, REPORT_TIMEOUT, ROUND
 pub struct SmokeTrial {
     deadline: Instant,
     has_retried: bool,
-    /// The last answer of the new program, while the old one is asked.
+    /// The failed result of the new program. It is set while the old program is tested for comparison.
     failure: Option<Answer>,
 }
 
-/// The step after an answer in a [`SmokeTrial`].
+/// The next step after a response in a [`SmokeTrial`].
 #[derive(Debug, PartialEq, Eq)]
 pub enum SmokeStep {
-    /// Ask the new program again, after this pause.
+    /// Request the page from the new program again, after this delay.
     Retry(Duration),
-    /// Ask the old program. If there is none, answer with [`Answer::NotSent`].
+    /// Request the page from the old program. If there is none, pass [`Answer::NotSent`] as the result.
     AskOld,
-    /// The page works, or both programs answer it with 4xx.
+    /// The page works, or both programs respond with 4xx.
     Passed,
-    /// The new program gives this answer, and the old one is no better. The deploy may be its repair.
+    /// The new program fails with this result, but the old one fails too. The deploy continues, because it may be the
+    /// fix.
     NoWorse(Answer),
-    /// The new program gives this answer, and the old one a better one.
+    /// The new program fails with this result, and the old one does better. The deploy must stop.
     Refused(Answer),
 }
 
-/// The classes of answers in a smoke test, the best first.
+/// The classes of results in a smoke test, the best first.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 enum Class {
     Served,
@@ -67,14 +68,18 @@ impl SmokeTrial {
         Self { deadline, has_retried: false, failure: None }
     }
 
-    /// Takes the answer to the last request.
+    /// Records the result of the last request, and returns the next step.
     pub fn answer(&mut self, answer: Answer, now: Instant) -> SmokeStep {
         let class = Class::of(&answer);
         let is_starting = matches!(answer, Answer::Status(503, _) | Answer::TimedOut(_));
+
         match self.failure.take() {
+            // `answer` comes from the old program.
             Some(new) if Class::of(&new) > class => SmokeStep::Refused(new),
             Some(new) if class == Class::Failure => SmokeStep::NoWorse(new),
             Some(_) => SmokeStep::Passed,
+
+            // `answer` comes from the new program.
             None if class == Class::Served => SmokeStep::Passed,
             None if is_starting && now < self.deadline => SmokeStep::Retry(ROUND_PAUSE),
             None if !is_starting && !self.has_retried => {
@@ -94,11 +99,11 @@ impl SmokeTrial {
 pub enum WatchState {
     /// The new program gets the visitors.
     Watching,
-    /// The old program gets them, until a page check has ended.
+    /// The old program gets the visitors until a page check has finished.
     OldServes,
-    /// The new program stays. The text has the counts, and says what was not judged.
+    /// The new program stays. The message has the request counts, and says what was not judged.
     Kept(String),
-    /// The new program is broken. The text names the page.
+    /// The new program is broken and must be rolled back. The message says which page fails.
     Undone(String),
 }
 
@@ -107,8 +112,10 @@ pub enum WatchState {
 pub struct Watch {
     apps: Vec<WatchedApp>,
     ends: Instant,
+    /// Maximum time by which the watch is extended past `ends`.
     overtime: Duration,
-    /// When a score was last high enough for overtime. It falls for a moment with each open request of the old program.
+    /// When a split's score was last high enough to extend the watch. The time is kept because the score dips briefly
+    /// with each request in flight to the old program.
     scored_at: Option<Instant>,
     /// The balancers that have reported at any time.
     counting: BTreeSet<NodeName>,
@@ -118,12 +125,13 @@ pub struct Watch {
 struct WatchedApp {
     /// The application at the port of the new program.
     app: App,
-    /// The newest report of each run of a balancer, and when it came. It stays when the balancer dies or is upgraded.
+    /// The newest report of each balancer process, and when it arrived. It is kept when the balancer dies or is
+    /// upgraded.
     reports: BTreeMap<NodeId, (TakeoverTraffic, Instant)>,
 }
 
 impl Watch {
-    /// Watches these applications of a new program until `ends`. A page check can take the time `deadline`.
+    /// Watches these applications of a new program until `ends`. `deadline` is the maximum duration of a page check.
     pub fn new(apps: impl IntoIterator<Item = App>, ends: Instant, deadline: Duration) -> Self {
         let apps = apps.into_iter().map(|app| WatchedApp { app, reports: BTreeMap::new() }).collect();
         Self {
@@ -135,7 +143,7 @@ impl Watch {
         }
     }
 
-    /// Takes the newest report of each active balancer.
+    /// Records the newest report of each active balancer, and returns the state of the watch.
     pub fn update(&mut self, balancers: &BTreeMap<NodeId, (NodeName, TrafficReport)>, now: Instant) -> WatchState {
         for (run, (name, report)) in balancers {
             let TrafficReport::Counted(counted) = report else { continue };
@@ -148,9 +156,11 @@ impl Watch {
                 }
             }
         }
+
         if let Some(proof) = self.apps.iter().find_map(WatchedApp::proof) {
             return WatchState::Undone(proof);
         }
+
         let reports = self.apps.iter().flat_map(|app| app.reports.values());
         let fresh_reports = reports.filter(|(_, arrived)| now < *arrived + REPORT_TIMEOUT);
         let check = fresh_reports.map(|(traffic, _)| &traffic.check).max();
@@ -174,15 +184,17 @@ impl Watch {
         self.apps.iter().map(WatchedApp::requests).sum()
     }
 
-    /// Returns the sum of one count in all reported sections.
+    /// Returns the sum over all reported sections of the counter that `count` selects.
     pub fn sum(&self, count: fn(SectionCounts) -> u16) -> u64 {
         self.apps.iter().flat_map(WatchedApp::sections).map(|(_, counts)| u64::from(count(counts))).sum()
     }
 
     fn summary(&self, balancers: &BTreeMap<NodeId, (NodeName, TrafficReport)>) -> String {
+        // If no balancer has reported, the request counts of HTTP applications are unknown, not zero.
         let is_blind = self.counting.is_empty() && !balancers.is_empty();
         let known = self.apps.iter().filter(|app| !is_blind || !app.is_http());
         let mut notes: Vec<String> = known.map(WatchedApp::summary).collect();
+
         let has_http = self.apps.iter().any(WatchedApp::is_http);
         for (name, report) in balancers.values().filter(|(name, _)| has_http && !self.counting.contains(name)) {
             let why = if *report == TrafficReport::Unseen { "is in generate mode" } else { "did not report" };
@@ -208,7 +220,7 @@ impl WatchedApp {
         self.traffic().map(|traffic| u64::from(traffic.requests)).sum()
     }
 
-    /// Returns the sum of each section, the worst first.
+    /// Returns the counts of each section, summed over all balancers, the worst section first.
     fn sections(&self) -> Vec<(&Section, SectionCounts)> {
         let mut sums: BTreeMap<&Section, SectionCounts> = BTreeMap::new();
         for (section, counts) in self.traffic().flat_map(|traffic| &traffic.sections) {
@@ -220,6 +232,7 @@ impl WatchedApp {
             sum.old_failed = sum.old_failed.saturating_add(counts.old_failed);
             sum.old_late = sum.old_late.saturating_add(counts.old_late);
         }
+
         let mut sections = Vec::from_iter(sums);
         sections.sort_by_key(|(_, counts)| Reverse(*counts));
         sections
@@ -231,6 +244,7 @@ impl WatchedApp {
         self.sections().first().map_or(total, |(_, worst)| total.max(worst.score.into()))
     }
 
+    /// Returns the message that explains why the new program is broken, or `None` if that is not proved.
     fn proof(&self) -> Option<String> {
         let name = &self.app.name;
         let lines = self.lines();

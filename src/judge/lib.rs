@@ -1,16 +1,18 @@
 //! Decides who is to blame when requests fail: a new release, one backend, or the whole site.
 //!
-//! Any client can send requests that fail, so counts prove nothing. An action needs a comparison with a *reference* at the
-//! same time, as in canary analysis. The reference is the old program in a watch, and otherwise another backend.
+//! Any client can send requests that fail, so error counts prove nothing. Before acting, scrimp compares the *suspect*
+//! with a *reference* at the same time, as in canary analysis. While a deploy is watched, the reference is the old
+//! program. Otherwise it is another backend.
 //!
-//! | part | asks | leads to |
+//! | part | method | result |
 //! |---|---|---|
-//! | `check` | the same GET of the reference and the suspect | an ejection or a rollback |
-//! | [`Split`](scrimp_model::outlier::Split) | nothing: a coin divides the visitors' requests | the same |
-//! | `check`, without a reference | a page that must work | a problem |
-//! | `alarm`, `overload` | nothing: they count | a problem |
+//! | `check` | sends the same GET to the reference and the suspect | an ejection or a rollback |
+//! | [`Split`](scrimp_model::outlier::Split) | divides the visitors' requests at random | an ejection or a rollback |
+//! | `check`, without a reference | requests a page that must work | a reported problem |
+//! | `alarm`, `overload` | count the visitors' requests | a reported problem |
 //!
-//! Each balancer has a [`Judge`], and ejects on its own. In a watch it only reports, and the backend decides: see [`deploy`].
+//! Each balancer has a [`Judge`], and ejects backends on its own. While a deploy is watched, the balancer only reports,
+//! and the backend decides: see [`deploy`].
 //!
 //! This module does no I/O.
 
@@ -44,8 +46,12 @@ use suspect::Suspect;
 
 /// Interval at which [`Judge::update`] must be called.
 pub const INTERVAL: Duration = Duration::from_millis(250);
-/// Maximum number of open questions, and of those at one node. So a node whose applications hang delays no other.
+
+/// Maximum number of page check requests in flight.
 const QUESTIONS_MAX: usize = 32;
+
+/// Maximum number of page check requests in flight to one node, so that a node whose applications hang does not delay
+/// the checks of other nodes.
 const QUESTIONS_AT_NODE_MAX: usize = 8;
 
 /// The report for each node that watches a deploy.
@@ -56,9 +62,9 @@ pub type WatchReports = BTreeMap<NodeId, Vec<TakeoverTraffic>>;
 pub struct Question {
     /// The backend that is checked.
     suspect: EndpointKey,
-    /// The backend to ask. It has no other question open.
+    /// The backend to send the request to: the suspect or its reference. It has no other page check request in flight.
     pub target: EndpointKey,
-    /// The page to ask for.
+    /// The page to request.
     pub page: Arc<Page>,
     /// The timeout.
     pub timeout: Duration,
@@ -67,11 +73,11 @@ pub struct Question {
 /// The result of [`Judge::update`].
 #[derive(Debug)]
 pub struct Decisions {
-    /// The input of the next pools.
+    /// The outliers, splits and symptoms, from which the next snapshot of the pools is computed.
     pub findings: Findings,
     /// The requests to send now.
     pub questions: Vec<Question>,
-    /// The feedback for the backends.
+    /// The traffic reports to send to the nodes that watch a deploy.
     pub reports: WatchReports,
 }
 
@@ -84,6 +90,7 @@ pub struct Judge {
     alarms: Alarms,
     overloads: Overloads,
     random: Rng,
+    /// The number of calls of `update`. It is the sequence number of the reports.
     updates: u32,
 }
 
@@ -96,7 +103,8 @@ struct InFlight {
 }
 
 impl Judge {
-    /// Creates a judge. `seed` decides the coins of splits, so clients must not be able to guess it.
+    /// Creates a judge. `seed` determines how splits divide requests at random, so clients must not be able to guess
+    /// it.
     #[must_use]
     pub fn new(seed: u64) -> Self {
         Self {
@@ -109,7 +117,7 @@ impl Judge {
         }
     }
 
-    /// Takes the result of a question. Call [`Judge::update`] afterwards.
+    /// Records the result of a page check request. Call [`Judge::update`] afterwards.
     pub fn answer(&mut self, question: &Question, answer: Answer, now: Instant) {
         self.in_flight.remove(&question.target);
         if let Some(suspect) = self.suspects.get_mut(&question.suspect) {
@@ -117,7 +125,8 @@ impl Judge {
         }
     }
 
-    /// Takes the incidents that the backends of `pools` have had since the last call, and decides.
+    /// Takes the incidents (such as failed or late requests) that the backends of `pools` have had since the last call,
+    /// and returns the resulting decisions.
     pub fn update(&mut self, pools: &Pools, now: Instant) -> Decisions {
         self.updates = self.updates.saturating_add(1);
         self.sync_suspects(pools);
@@ -130,16 +139,21 @@ impl Judge {
                 suspect.suspend();
                 continue;
             };
+
             suspect.pages.expire(endpoint.smoke_test.as_deref(), now);
             suspect.advance_check(|check| check.tick(now), now);
             suspect.begin_check(key, |page| find_peer(pools, endpoint, page, &mut self.random, now), now);
             suspect.judge_split(&mut self.random, now);
+
             findings.outliers.extend(suspect.outlier().map(|outlier| (key.clone(), outlier)));
             findings.splits.extend(suspect.split(now).map(|split| (key.clone(), Arc::clone(split))));
             symptoms.extend(suspect.pages.symptoms().map(|symptom| ((key.0.clone(), suspect.node.clone()), symptom)));
         }
+
         self.alarms.update(&mut symptoms, now);
         symptoms.extend(self.overloads.update(pools, now));
+
+        // Keep only the worst symptom of each application on each machine, which sorts first.
         symptoms.sort();
         for (machine, symptom) in symptoms {
             findings.symptoms.entry(machine).or_insert(symptom);
@@ -160,6 +174,7 @@ impl Judge {
                 self.suspects.insert(key.clone(), Suspect::new(endpoint, watch, pages));
             }
         }
+
         self.suspects.retain(|key, _| pools.endpoints.contains_key(key));
     }
 
@@ -168,10 +183,14 @@ impl Judge {
         for (key, endpoint) in http_endpoints(pools) {
             incidents.extend(endpoint.load.take_incidents().into_iter().map(|incident| (key, endpoint, incident)));
         }
-        // The order of a hash map would make a simulation unrepeatable.
+
+        // Sort the incidents, because the order of a hash map would make simulations irreproducible.
         incidents.sort_by_key(|(key, ..)| *key);
+
         for (key, endpoint, incident) in incidents {
             self.alarms.record(&incident, &key.0, endpoint, now);
+
+            // During a watch, the incidents of the old program are recorded with the new one, which is the suspect.
             let successor = pools.watched.iter().find(|pair| is_same(&pair.old, endpoint)).map(|pair| pair.new.key());
             let Some(suspect) = self.suspects.get_mut(successor.as_ref().unwrap_or(key)) else { continue };
             if suspect.watch.is_some() {
@@ -192,6 +211,7 @@ impl Judge {
             due.extend(check.due_since(has_visitors, now).map(|since| (since, key, check)));
         }
         due.sort_by_key(|(since, ..)| *since);
+
         let mut questions = Vec::new();
         for (_, suspect, check) in due {
             let target = check.target().clone();
@@ -213,16 +233,18 @@ impl Judge {
         questions
     }
 
-    /// Returns the reports, each short enough for a datagram.
+    /// Returns the report for each node that watches a deploy, shortened to fit into a datagram.
     fn reports(&self) -> WatchReports {
         let mut reports = WatchReports::new();
         for (pair, suspect) in self.suspects.values().filter_map(|suspect| Some((suspect.watch.as_ref()?, suspect))) {
             reports.entry(pair.new.node).or_default().extend(suspect.report(self.updates));
         }
+
         for apps in reports.values_mut() {
             if let Some(broken) = apps.iter().find(|app| matches!(app.check, CheckState::Broken(_))) {
                 *apps = vec![broken.clone()];
             }
+
             let share = REPORTED_SECTIONS_MAX / apps.len().max(1);
             for app in apps {
                 app.sections.truncate(share);
@@ -240,8 +262,7 @@ fn is_same(backend: &Backend, endpoint: &Endpoint) -> bool {
     Arc::ptr_eq(&backend.load, &endpoint.load)
 }
 
-/// Whether the health checks leave an endpoint to the judge. A busy one may be busy because its pages hang. In a watch, the
-/// new program is judged also while the old one serves, and the old one is only the reference.
+/// Returns whether an endpoint is judged, which requires that the health checks have not already taken it out of use.
 fn is_judged(pools: &Pools, endpoint: &Endpoint, suspect: &Suspect) -> bool {
     // In a watch, the new program is judged even while the old one serves. The old one is only the reference.
     let is_in_use = endpoint.condition.app_state == AppState::Ready || suspect.watch.is_some();
@@ -251,11 +272,13 @@ fn is_judged(pools: &Pools, endpoint: &Endpoint, suspect: &Suspect) -> bool {
     is_in_use && endpoint.condition.health() <= BackendHealth::Busy && !is_reference()
 }
 
-/// Returns the best other backend of the pool that has `page`. So no other site learns of a visitor's path.
+/// Returns the healthiest other backend that can be the reference for `page`, or `None` if there is none. It must be in
+/// the pool that serves the page, so that a visitor's path does not leak to another site.
 fn find_peer(pools: &Pools, suspect: &Endpoint, page: &Page, random: &mut Rng, now: Instant) -> Option<EndpointKey> {
     let Some(PortRoutes::Http(routes)) = pools.stream(suspect.listen) else { return None };
     let host = page.host.as_deref().or(suspect.smoke_test.as_ref()?.host.as_deref());
     let pool = routes.route(host.unwrap_or_default(), &RequestPath::read(&page.path)).ok()??;
+
     let is_peer = |other: &&Arc<Backend>| {
         let allows_page_checks = other.settings.smoke_test.as_ref().is_none_or(|pages| !pages.is_empty());
         allows_page_checks && !is_same(other, suspect) && Arc::ptr_eq(other.load.app(), suspect.load.app())
@@ -263,5 +286,6 @@ fn find_peer(pools: &Pools, suspect: &Endpoint, page: &Page, random: &mut Rng, n
     let rank = |peer: &&Arc<Backend>| {
         (pools.findings.outliers.contains_key(&peer.key()), peer.load.recent_errors(now), random.u32(..))
     };
+
     pool.all_backends().chain(&pool.ejection.ejected).filter(is_peer).min_by_key(rank).map(|peer| peer.key())
 }

@@ -1,8 +1,10 @@
-//! Names the HTTP applications that get more requests than they can answer. No verdict reads that.
+//! Finds the HTTP applications that get more requests than they can handle. An overload is only reported, and never
+//! causes an ejection or a rollback.
 //! This module does no I/O.
 //!
-//! With `connections`, the balancer turns requests away. Without it, they pile up at a machine, and most responses are slow.
-//! If the responses are quick or none comes, the other requests hang, and page checks judge that.
+//! With a `connections` limit, the balancer rejects the excess requests. Without one, they pile up at a machine, and
+//! most responses are slow. If requests pile up while responses are quick or absent, some requests hang. That is no
+//! overload, and is left to the page checks.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -14,16 +16,22 @@ use scrimp_model::name::{AppName, NodeName};
 use scrimp_model::outlier::Symptom;
 use scrimp_model::pool::{Endpoint, EndpointKey, Pools};
 
-/// The time for which requests are counted together.
+/// Length of one step: the window over which requests are counted.
 const STEP: Duration = Duration::from_secs(5);
-/// An application is full in a step in which it turns away more than this share of its requests.
+
+/// An application is full in a step in which more than this percentage of its requests is rejected.
 const TURNED_AWAY_PERCENT: u64 = 10;
-/// The steps in a row after which a full application is named, and one whose requests pile up.
+
+/// Number of consecutive steps after which a full application is reported.
 const FULL_STEPS: u32 = 6;
+
+/// Number of consecutive steps after which a machine whose requests pile up is reported.
 const PILING_STEPS: u32 = 4;
-/// A machine with fewer requests in a step is not judged.
+
+/// Minimum number of requests in a step for them to count as piling up at a machine.
 const REQUESTS_MIN: u64 = 5;
-/// Requests pile up at a machine that answers less than this share of them.
+
+/// Requests pile up at a machine that responds to less than this percentage of them within a step.
 const ANSWERED_PERCENT: u64 = 50;
 
 #[derive(Debug, Default)]
@@ -31,16 +39,18 @@ pub(crate) struct Overloads {
     stepped: Option<Instant>,
     /// The counters of each backend at the last step.
     totals: HashMap<EndpointKey, Flow>,
-    /// By machine, so that a deploy does not interrupt it.
+    /// The history of each application on each machine. It is not keyed by endpoint, so that a deploy does not reset
+    /// it.
     trends: BTreeMap<(AppName, NodeName), Trend>,
 }
 
+/// Request counters, either as totals or for one step.
 #[derive(Debug, Clone, Copy, Default)]
 struct Flow {
     came: u64,
     answered: u64,
     slow: u64,
-    /// This one counts for the whole site.
+    /// The rejected requests of the whole site, not only of this backend.
     turned_away: u64,
 }
 
@@ -48,13 +58,14 @@ struct Flow {
 struct Trend {
     full_steps: u32,
     piling_steps: u32,
-    /// Whether most responses were slow since just before these steps. Later, clients may give up before each response.
+    /// Whether most responses were slow at some point since just before requests began to pile up. This is remembered
+    /// because clients may later give up before any response arrives.
     was_slow: bool,
     symptom: Option<Symptom>,
 }
 
 impl Overloads {
-    /// Takes a step if one is due. Returns the symptom of each machine that is overloaded.
+    /// Evaluates the counters if a [`STEP`] has passed. Returns the symptom of each machine that is overloaded.
     pub(crate) fn update(
         &mut self,
         pools: &Pools,
@@ -64,6 +75,7 @@ impl Overloads {
             self.stepped = Some(now);
             self.step(pools);
         }
+
         self.trends.iter().filter_map(|(machine, trend)| Some((machine.clone(), trend.symptom.clone()?)))
     }
 
@@ -78,13 +90,16 @@ impl Overloads {
             let (flow, _) = machines
                 .entry((key.0.clone(), endpoint.node_name.clone()))
                 .or_insert_with(|| (Flow::default(), endpoint));
+
             flow.came += total.came.saturating_sub(before.came);
             flow.answered += total.answered.saturating_sub(before.answered);
             flow.slow += total.slow.saturating_sub(before.slow);
             flow.turned_away = flow.turned_away.max(total.turned_away.saturating_sub(before.turned_away));
+
             *admitted.entry(Arc::as_ptr(endpoint.load.app())).or_default() += total.came.saturating_sub(before.came);
             self.totals.insert(key.clone(), total);
         }
+
         self.trends.retain(|machine, _| machines.contains_key(machine));
         for (machine, (flow, endpoint)) in machines {
             let admitted = admitted.get(&Arc::as_ptr(endpoint.load.app())).copied().unwrap_or_default();
@@ -105,7 +120,8 @@ impl Flow {
 }
 
 impl Trend {
-    /// Takes the machine's `flow` of one step. `admitted` are the requests that all machines of the site got.
+    /// Updates the trend with the machine's `flow` of one step. `admitted` is the number of requests that all machines
+    /// of the site got in that step.
     fn step(&mut self, flow: Flow, admitted: u64, Endpoint { settings, .. }: &Endpoint) {
         let turned_away = flow.turned_away * 100 / (flow.turned_away + admitted).max(1);
         let is_full = turned_away > TURNED_AWAY_PERCENT && settings.limits.connections.is_some();

@@ -11,7 +11,8 @@ use scrimp_model::smoke::{Answer, Page, SmokeTest};
 use crate::check::Conclusion;
 use crate::rules::{ALARM_TIME_MAX, FAILURES_ALONE, REST};
 
-/// A page of the smoke test has an entry of its own. The pages of visitors share one for each section.
+/// Identifies an entry of the queue. Each page of the smoke test has its own entry, while the pages that visitors
+/// request share one entry per section.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 enum PageKey {
     SmokeTest(String),
@@ -27,14 +28,14 @@ impl PageKey {
     }
 }
 
-/// The reason for a check, the most urgent first. A stranger can cause only the last one with paths of his own.
+/// The reason for a page check, the most urgent first. An attacker who makes up paths can cause only `Late`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Reason {
     /// The new program has failed the page, and the old one has served it.
     Regressed,
-    /// The page has worked, or belongs to the smoke test.
+    /// The page has worked before, or belongs to the smoke test.
     MustWork,
-    /// The new program has answered it late.
+    /// The new program has responded late to a request for the page.
     Late,
 }
 
@@ -45,9 +46,10 @@ pub(crate) struct Entry {
     pub(crate) reason: Option<Reason>,
     /// When a visitor last caused a check.
     reported: Instant,
+    /// The earliest time for the next check.
     rests_until: Instant,
     pub(crate) broken: Option<Outlier>,
-    /// The number of failures without a reference, and the last one.
+    /// The number of failed checks in which no reference served the page, and the result of the latest.
     failures: Option<(u32, Answer)>,
 }
 
@@ -73,7 +75,8 @@ impl Entry {
 pub(crate) struct Pages(BTreeMap<PageKey, Entry>);
 
 impl Pages {
-    /// Asks for a check of `page`. It replaces a page that is less urgent.
+    /// Queues a check of `page`. It replaces a less urgent page of the same section. If the queue is full, it evicts a
+    /// less urgent page, or is dropped if there is none.
     pub(crate) fn add(&mut self, page: &Page, reason: Reason, now: Instant) {
         let key = PageKey::of(page);
         if !self.0.contains_key(&key) && !page.is_smoke_test() && self.0.len() >= SECTIONS_MAX {
@@ -81,6 +84,7 @@ impl Pages {
                 |entry: &Entry| entry.broken.is_none() && reason < entry.reason.unwrap_or(Reason::Late);
             let Some(_) = self.0.extract_if(.., |_, entry| is_less_urgent(entry)).next() else { return };
         }
+
         let new = || Entry::new(Arc::new(page.clone()), reason, now);
         let known = self.0.entry(key).or_insert_with(new);
         known.reported = now;
@@ -89,7 +93,8 @@ impl Pages {
         }
     }
 
-    /// Forgets the pages that need no check any more. `test` is the backend's present smoke test.
+    /// Forgets the pages that need no more checks. `test` is the backend's current smoke test, or `None` if page checks
+    /// are off.
     pub(crate) fn expire(&mut self, test: Option<&SmokeTest>, now: Instant) {
         let Some(test) = test else { return self.0.clear() };
         self.0.retain(|key, entry| match key {
@@ -99,7 +104,8 @@ impl Pages {
         });
     }
 
-    /// Returns the pages for the next program on the same machine. Only a check ends their problems, and not a deploy.
+    /// Returns the pages that the next program on the same machine inherits, so that their problems are resolved by a
+    /// successful check and not by a mere deploy.
     pub(crate) fn for_next_program(&self) -> Self {
         let mut pages = self.0.clone();
         pages.retain(|_, entry| entry.reason == Some(Reason::MustWork));
@@ -109,18 +115,19 @@ impl Pages {
         Self(pages)
     }
 
-    /// Returns the most urgent page that does not rest. Equal ones take turns, and known problems come last.
+    /// Returns the most urgent page whose check is due. Equally urgent pages take turns, and those that are already
+    /// reported as a problem come last.
     pub(crate) fn next(&self, now: Instant) -> Option<&Entry> {
         let due = self.0.values().filter(|entry| entry.reason.is_some() && now >= entry.rests_until);
         due.min_by_key(|entry| (entry.reason, entry.symptom().is_some(), entry.rests_until))
     }
 
-    /// Whether a regression waits for its check.
+    /// Returns whether a page that the new program failed and the old one served is queued for a check.
     pub(crate) fn has_regression(&self) -> bool {
         self.0.values().any(|entry| entry.reason == Some(Reason::Regressed))
     }
 
-    /// Takes the result of a check of `page`. A page is checked again until it works.
+    /// Records the result of a check of `page`. A failing page is checked again until it works.
     pub(crate) fn conclude(&mut self, page: &Arc<Page>, conclusion: Conclusion, now: Instant) {
         let is_checked_page = |entry: &Entry| Arc::ptr_eq(&entry.page, page);
 
@@ -148,6 +155,7 @@ impl Pages {
             }
             Conclusion::Unknown => {}
         }
+
         entry.rests_until = now + REST;
         if entry.broken.is_none() && entry.failures.is_none() {
             entry.reason = None;
@@ -159,7 +167,7 @@ impl Pages {
         self.0.values().filter_map(|entry| entry.broken.as_ref()).min()
     }
 
-    /// Returns the symptoms of the pages that no reference serves either.
+    /// Returns the symptoms of the pages that fail at this backend, and that no reference serves.
     pub(crate) fn symptoms(&self) -> impl Iterator<Item = Symptom> {
         self.0.values().filter_map(Entry::symptom)
     }

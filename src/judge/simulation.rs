@@ -1,7 +1,7 @@
 //! Runs each scenario with one and with two balancers, and prints a table of the results.
 //!
-//! `cargo test` uses 1 seed, `tests/run` 5, and `tests/run long` 100. The model has no health checks. It has no redirects
-//! and no headers either: `tests/e2e/monitoring/verdicts.rs` tests those with real programs.
+//! `cargo test` uses 1 seed, `tests/run` 5, and `tests/run long` 100. The model has no health checks, redirects or
+//! headers: `tests/e2e/monitoring/verdicts.rs` tests those with real programs.
 
 mod world;
 
@@ -18,13 +18,14 @@ use crate::deploy::WatchState;
 /// The seconds of good traffic before the deploy or the fault, which is at time 0.
 const WARM_UP: f64 = 20.0;
 const ALWAYS: Range<f64> = -WARM_UP..f64::MAX;
-/// The pages that a program with four threads serves in a second.
+
+/// The number of pages that a program with four threads serves per second.
 const CAPACITY: f64 = 20.0;
 
 /// A request as a program sees it.
 #[derive(Debug, Clone, Default)]
 struct Visit {
-    /// Such as `GET /cart`.
+    /// The method and the target, such as `GET /cart`.
     line: String,
     has_cookies: bool,
     is_first_try: bool,
@@ -42,7 +43,7 @@ impl Visit {
         self.program == 0 && self.is(start)
     }
 
-    /// Like [`Visit::at_suspect`] for all requests but those of the smoke test, and only for a `share` of them.
+    /// Returns `true` for a random `share` of the suspect's requests, but never for the page of the smoke test.
     fn is_unlucky(&self, share: f64) -> bool {
         self.program == 0 && self.line != "GET /" && fastrand::f64() < share
     }
@@ -68,7 +69,7 @@ const fn slow(seconds: f64) -> Reply {
 
 /// Poisson arrivals of one request. The first comes at the start of `time`.
 struct Stream {
-    /// `N` stands for a random number.
+    /// The method and the target of the request. `N` is replaced by a random number.
     line: &'static str,
     rate: f64,
     time: Range<f64>,
@@ -76,19 +77,19 @@ struct Stream {
     assets: usize,
 }
 
-/// Returns the reply from time 0 on, or `None` for the usual one.
+/// Returns a program's reply to a visit from time 0 on, or `None` for the usual reply.
 type Fault = fn(&Visit) -> Option<Reply>;
 
 struct Scenario {
     name: &'static str,
     fault: Fault,
     is_deploy: bool,
-    /// The length of the watch, or of the run.
+    /// The duration of the watch in a deploy scenario, and otherwise that of the whole run.
     seconds: f64,
     deadline: u16,
     programs: usize,
     threads: usize,
-    /// A program answers 500 while this many requests wait for a thread.
+    /// A program responds with 500 while this many requests wait for a thread.
     backlog: usize,
     shares_processor: bool,
     settings: fn(&mut AppSettings, usize),
@@ -174,7 +175,7 @@ impl Scenario {
         self.during(start..f64::MAX, "GET /search/N", factor * CAPACITY)
     }
 
-    /// Sets `connections` as the guide says.
+    /// Limits `connections`, as `guides/flood.md` recommends.
     fn limited(self) -> Self {
         Self { settings: |settings, _| settings.limits.connections = NonZeroU32::new(8), ..self }
     }
@@ -188,7 +189,8 @@ impl Scenario {
     }
 }
 
-/// Runs the scenarios. `verdict` returns the time of the right result, and must do so for `percent` of the seeds.
+/// Runs the scenarios, and asserts that at least `percent` of the seeds give the right result. `verdict` gets the
+/// record and the number of balancers, and returns the time of the right result, or `None` for a wrong one.
 fn expect(percent: usize, verdict: impl Fn(&Record, usize) -> Option<f64>, scenarios: &[Scenario]) {
     let seeds = short_or_full(quick_or_usual(1, 5), 100);
     let mut wrong = Vec::new();
@@ -207,11 +209,13 @@ fn expect(percent: usize, verdict: impl Fn(&Record, usize) -> Option<f64>, scena
                 example = format!("{} with {balancers} balancers, seed {seed}: {record:?}", scenario.name);
             }
         }
+
         let right = times.len();
         let [time, failed] = [times, failed].map(|mut values| {
             values.sort_unstable();
             values.get(values.len() / 2).copied().unwrap_or_default()
         });
+
         println!(
             "{right:3} of {seeds} right, medians {time:3} s and {failed:4} failed, {balancers} lb: {}",
             scenario.name
@@ -221,6 +225,7 @@ fn expect(percent: usize, verdict: impl Fn(&Record, usize) -> Option<f64>, scena
             wrong.push(example);
         }
     }
+
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
 }
 
@@ -250,6 +255,7 @@ fn release_that_fails_its_smoke_test_is_refused() {
 fn bad_release_is_undone() {
     let node_hangs: Fault = |visit| visit.at_suspect("GET /cart").then_some(Reply { takes_thread: false, ..HANG });
     let with_slow_pages = |name, fault| deploy(name, fault).busy().threads(32).steady("GET /reportN", 1.0);
+
     let scenarios = [
         deploy("500 on one page, one visitor", CART_FAILS).one_visitor("GET /cart"),
         deploy("500 on one page, busy", CART_FAILS).busy(),
@@ -275,6 +281,7 @@ fn bad_release_is_undone() {
         deploy("all POSTs fail at 1/s", POSTS_FAIL).steady("POST /cart", 1.0),
         deploy("all POSTs of one client fail", POSTS_FAIL).steady("GET /", 5.0).steady("POST /api", 5.0).clients(1),
     ];
+
     expect(90, |record, _| matches!(record.watch, Some(WatchState::Undone(_))).then_some(record.ended), &scenarios);
 }
 
@@ -336,18 +343,22 @@ fn good_release_stays() {
         deploy("the old one is broken", |visit| (visit.program == 1).then_some(ERROR)).busy().steady("GET /never", 1.0),
         attacked("an attacker takes all threads for 20 s", 23.0),
     ];
+
     expect(100, |record, _| matches!(record.watch, Some(WatchState::Kept(_))).then_some(record.ended), &scenarios);
 }
 
-/// scrimp cannot tell this from a hang. The deploy guide says so.
+/// scrimp cannot distinguish a good release that an attacker has stalled from one that hangs. The deploy guide
+/// documents this.
 #[test]
 fn good_release_that_answers_nothing_for_the_deadline_is_undone() {
     let stalls = deploy("an attacker takes all threads for 60 s", |visit| visit.is("POST").then_some(slow(60.0)));
     let scenarios = [stalls.busy().during(3.0..3.5, "POST /export", 40.0)];
+
     expect(90, |record, _| matches!(record.watch, Some(WatchState::Undone(_))).then_some(record.ended), &scenarios);
 }
 
-/// Returns when the last balancer found program 0 broken, if none has blamed another one.
+/// Returns when the last balancer found program 0 broken. Returns `None` unless all balancers have blamed that program,
+/// and only that one.
 fn ejection(record: &Record, balancers: usize) -> Option<f64> {
     let is_right = record.broken.keys().copied().eq((0..balancers).map(|balancer| (0, balancer)));
     if !is_right || record.ejected_max != 1 {
@@ -375,12 +386,15 @@ fn broken_backend_is_ejected() {
         site("fails only POSTs", 2, POSTS_FAIL).steady("GET /", 1.5).steady("POST /cart", 0.5),
         site("is one of ten", 10, POSTS_FAIL).steady("POST /cart", 20.0).lasting(90.0),
     ];
+
     expect(
         90,
         |record, balancers| if record.failed <= 50 * balancers as u32 { ejection(record, balancers) } else { None },
         &scenarios,
     );
-    // A stranger's errors can stop a split. The path is then named.
+
+    // An attacker's errors can keep a split from reaching a verdict. The failing path must then be reported as a
+    // problem instead.
     expect(
         100,
         |record, balancers| ejection(record, balancers).or_else(|| Some(record.first_symptom.as_ref()?.0)),
@@ -410,6 +424,7 @@ fn at_most_half_of_the_backends_are_ejected() {
     let scenarios = [site("three of four fail", 4, |visit| (visit.program < 3).then_some(ERROR))
         .steady("GET /", 5.0)
         .lasting(60.0)];
+
     let is_right = |record: &Record, balancers| record.broken.len() == 3 * balancers && record.ejected_max == 2;
     expect(100, |record, balancers| is_right(record, balancers).then_some(0.0), &scenarios);
 }
@@ -429,7 +444,9 @@ fn good_backend_stays() {
         site("a weak machine", 2, |visit| visit.at_suspect("").then_some(slow(0.6))).flood(0.0, 1.0).lasting(120.0),
         site("long reports", 2, GOOD).threads(1).steady("GET /", 2.0).steady("GET /report", 0.02),
     ];
+
     expect(100, |record, _| record.broken.is_empty().then_some(0.0), &scenarios);
+
     let sticky = [
         aimed("an attacker aims errors by address")
             .with(|one| one.settings = |app, _| app.policy = Some(PolicyName::Hash)),
@@ -446,6 +463,7 @@ fn outage_is_named_until_it_ends() {
     fn fails(visit: &Visit, start: &str, reply: Reply) -> Option<Reply> {
         (visit.is(start) && visit.time < 90.0).then_some(reply)
     }
+
     let quiet = |name, fault| site(name, 1, fault).has_worked("GET /cart").one_visitor("GET /cart").lasting(130.0);
     let scenarios = [
         quiet("the database is down", |visit| fails(visit, "", ERROR)),
@@ -478,10 +496,12 @@ fn flood_is_named_as_an_overload() {
 fn harmless_errors_are_no_problem_and_cause_few_checks() {
     let needs_query: Fault =
         |visit| visit.is("GET /find").then(|| if visit.is("GET /find?") { slow(3.0) } else { ERROR });
+
     let scenarios = [
         site("a crawler at pages that never worked", 1, GOOD).steady("GET /", 0.1).steady("GET /neverN", 10.0),
         site("a slow page that needs its query", 1, needs_query).steady("GET /find?N", 0.5),
     ];
+
     let is_calm =
         |record: &Record, balancers| record.first_symptom.is_none() && record.questions as usize <= 125 * balancers;
     expect(100, |record, balancers| is_calm(record, balancers).then_some(0.0), &scenarios);

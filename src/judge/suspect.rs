@@ -18,13 +18,14 @@ use crate::check::{Check, Conclusion, Plan};
 use crate::pages::{Pages, Reason};
 use crate::rules::{BROKEN_SCORE, CALM, DEADLINE, EJECTION, ROUNDS, SPLIT_TIME};
 
+/// The evidence against one backend: its page checks and its split (an A/B test with the visitors' requests).
 #[derive(Debug)]
 pub(crate) struct Suspect {
     load: Arc<Load>,
     pub(crate) node: NodeName,
-    /// Set for the new program of a watch.
+    /// The old and the new program, if this backend is the new program of a watched deploy.
     pub(crate) watch: Option<ProgramPair>,
-    /// The incidents of both programs of that watch.
+    /// The incidents of the old and the new program during a watched deploy.
     counts: BTreeMap<Section, SectionCounts>,
     pub(crate) pages: Pages,
     pub(crate) check: Option<Check>,
@@ -34,11 +35,12 @@ pub(crate) struct Suspect {
 #[derive(Debug)]
 struct SplitState {
     split: Arc<Split>,
-    /// When it begins. Until then, the backend is ejected because of the last split.
+    /// When the split begins. Until then, the backend stays ejected because of the previous split.
     begins: Instant,
     ejection: Option<Outlier>,
     /// The number of splits in a row that have ejected the backend.
     ejections: u32,
+    /// When the split stops diverting requests, unless another request fails first.
     pauses_at: Instant,
 }
 
@@ -56,7 +58,7 @@ impl Suspect {
         Self { load, node, watch: watch.cloned(), counts: BTreeMap::new(), pages, check: None, split: None }
     }
 
-    /// Whether its evidence is about this program, and against the same kind of reference.
+    /// Returns whether the evidence still applies: `endpoint` is the same program, and no watch has begun or ended.
     pub(crate) fn is_about(&self, endpoint: &Endpoint, watch: Option<&ProgramPair>) -> bool {
         Arc::ptr_eq(&self.load, &endpoint.load) && self.watch.is_some() == watch.is_some()
     }
@@ -66,13 +68,13 @@ impl Suspect {
         self.node == endpoint.node_name && Arc::ptr_eq(self.load.app(), endpoint.load.app())
     }
 
-    /// Ends the check and the split, because the backend is out of use.
+    /// Aborts the page check and the split. Call it while the backend is out of use.
     pub(crate) fn suspend(&mut self) {
         self.check = None;
         self.split = None;
     }
 
-    /// Counts an incident for the report of a watch.
+    /// Counts an incident for the report of a watch. `is_old` means that the old program had the incident.
     pub(crate) fn count(&mut self, incident: &Incident, is_old: bool) {
         let section = Section::of(&incident.method, &incident.page.path).or_rest(&self.counts);
         let mut counts = self.counts.get(&section).copied().unwrap_or_default();
@@ -84,11 +86,12 @@ impl Suspect {
             (IncidentKind::Missing, false) => &mut counts.missing,
             (IncidentKind::Missing | IncidentKind::Regressed, _) => return,
         };
+
         *count = count.saturating_add(incident.count.try_into().unwrap_or(u16::MAX));
         self.counts.insert(section, counts);
     }
 
-    /// Opens the split and the page checks that an incident calls for.
+    /// Starts the split and queues the page checks that an incident calls for.
     pub(crate) fn investigate(&mut self, incident: &Incident, endpoint: &Endpoint, random: &mut Rng, now: Instant) {
         let Incident { kind, method, page, client, .. } = incident;
         if *kind == IncidentKind::Failed {
@@ -96,6 +99,7 @@ impl Suspect {
             state.split.open(&Section::of(method, &page.path), 0, Some(*client));
             state.pauses_at = state.pauses_at.max(now + CALM);
         }
+
         let Some(test) = &endpoint.smoke_test else { return };
         let is_watched = self.watch.is_some();
         let reason = match kind {
@@ -110,7 +114,9 @@ impl Suspect {
         {
             self.pages.add(page, reason, now);
         }
-        // A new program has just passed its smoke test, but requests that hang may have taken all its threads.
+
+        // Also run the smoke test. In a watch, do so only after a late request: the new program has just passed the
+        // test, but hanging requests may have taken all its threads since.
         if !is_watched || *kind == IncidentKind::Late {
             for page in &test.pages {
                 self.pages.add(page, Reason::MustWork, now);
@@ -124,7 +130,8 @@ impl Suspect {
         paths.contains(paths.hash(host.as_bytes(), format!("GET {target}").as_bytes()))
     }
 
-    /// Begins the next page check if none runs. `find_peer` returns another backend that should serve a page.
+    /// Begins the next page check, unless one is running. `find_peer` returns another backend that should serve a page,
+    /// to be used as the reference.
     pub(crate) fn begin_check(
         &mut self,
         key: &EndpointKey,
@@ -147,10 +154,11 @@ impl Suspect {
             rounds: if entry.broken.is_some() { 1 } else { ROUNDS },
             deadline: watch.map_or(DEADLINE, |pair| Duration::from_secs(pair.takeover.deadline_seconds.into())),
         };
+
         self.check = Some(Check::begin(plan, now));
     }
 
-    /// Lets the check take a step, which may end it.
+    /// Applies `step` to the running page check, if any, and records the conclusion if the check has finished.
     pub(crate) fn advance_check(&mut self, step: impl FnOnce(&mut Check) -> Option<Conclusion>, now: Instant) {
         if let Some(conclusion) = self.check.as_mut().and_then(step)
             && let Some(check) = self.check.take()
@@ -159,7 +167,8 @@ impl Suspect {
         }
     }
 
-    /// Ends a split that has proved the backend broken, or whose time is over. In a watch, the deploy reads the scores.
+    /// Ejects the backend if its split has proved it broken, and drops a split whose time is over. Does nothing in a
+    /// watch, where the backend's node evaluates the scores.
     pub(crate) fn judge_split(&mut self, random: &mut Rng, now: Instant) {
         if self.watch.is_some() {
             return;
@@ -172,7 +181,9 @@ impl Suspect {
 
         let scores = state.split.scores();
         let Some((section, score)) = scores.iter().max_by_key(|(_, score)| **score) else { return };
+
         if sum(&scores).max(*score) >= BROKEN_SCORE {
+            // Prepare the split that follows the ejection. It starts one failure short of the next ejection.
             let reason = format!("it fails requests for {section} that another backend serves");
             *state = SplitState {
                 ejection: Some(Outlier { severity: Severity::Requests, since: now, reason }),
@@ -185,13 +196,14 @@ impl Suspect {
         }
     }
 
-    /// Returns the split in which requests take part now.
+    /// Returns the split that currently divides requests, or `None` if there is none or it is paused.
     pub(crate) fn split(&self, now: Instant) -> Option<&Arc<Split>> {
         let is_running = |state: &&SplitState| self.watch.is_some() || (state.begins..state.pauses_at).contains(&now);
         self.split.as_ref().filter(is_running).map(|state| &state.split)
     }
 
-    /// Returns why the pools should give it no visitors. In a watch, its node moves them.
+    /// Returns why the pools should send this backend no visitors, or `None` if they may. Always `None` in a watch,
+    /// where the backend's node moves the visitors.
     pub(crate) fn outlier(&self) -> Option<Outlier> {
         if self.watch.is_some() {
             return None;
@@ -206,9 +218,10 @@ impl Suspect {
         proofs.cloned().chain(avoided).min()
     }
 
-    /// Returns the report for its node, if it is the new program of a watch.
+    /// Returns the traffic report for the backend's node, or `None` unless the backend is the new program of a watch.
     pub(crate) fn report(&self, sequence: u32) -> Option<TakeoverTraffic> {
         let port = self.watch.as_ref()?.takeover.new;
+
         let check = match (self.pages.outlier(), &self.check) {
             (Some(outlier), _) => CheckState::Broken(outlier.reason.clone().into()),
             (_, Some(check)) if check.avoids => CheckState::Avoided,
@@ -216,14 +229,17 @@ impl Suspect {
             _ if self.pages.has_regression() => CheckState::Checked,
             _ => CheckState::Normal,
         };
+
         let scores = self.split.as_ref().map(|state| state.split.scores()).unwrap_or_default();
         let saturate = |score: i32| score.clamp(i16::MIN.into(), i16::MAX.into()) as i16;
         let mut counts = self.counts.clone();
         for (section, score) in &scores {
             counts.entry(section.clone()).or_default().score = saturate(*score);
         }
+
         let mut sections = Vec::from_iter(counts);
         sections.sort_by_key(|(_, counts)| Reverse(SectionCounts { score: counts.score.max(0), ..*counts }));
+
         let requests = self.load.requests.load(Ordering::Relaxed).try_into().unwrap_or(u32::MAX);
         Some(TakeoverTraffic { port, sequence, requests, score: saturate(sum(&scores)), check, sections })
     }

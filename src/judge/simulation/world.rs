@@ -20,11 +20,16 @@ use crate::deploy::{SmokeStep, SmokeTrial, Watch, WatchState};
 use crate::{INTERVAL, Judge, Question};
 
 const HOST: &str = "shop.example";
-/// The port of the first program. That one is the suspect.
+
+/// The port of program 0, which is the suspect. The other programs use the following ports.
 const FIRST_PORT: u16 = 8000;
-/// The seconds after which a visitor gives up, and after which a balancer turns a queued one away.
+
+/// The seconds after which a visitor gives up.
 const PATIENCE: f64 = 10.0;
+
+/// The seconds after which a balancer rejects a queued request.
 const HOLD: f64 = 5.0;
+
 /// The share of lost datagrams. A lost offer is repeated after a second.
 const LOSS: f64 = 0.05;
 
@@ -49,7 +54,7 @@ pub(super) struct Record {
 }
 
 enum Event {
-    /// A visitor of this stream comes.
+    /// A visitor arrives from the stream with this index.
     Arrival(usize),
     Late(u64),
     GiveUp(u64),
@@ -59,7 +64,7 @@ enum Event {
     Deploy,
     Takeover,
     WatchTick,
-    /// A balancer hears that the old or the new program serves.
+    /// A balancer receives an offer: the balancer's index, the offer's version, and whether the old program serves.
     Offer(usize, u64, bool),
     Report(usize, TrafficReport),
 }
@@ -69,7 +74,7 @@ struct Request {
     client: IpAddr,
     visit: Visit,
     came: f64,
-    /// The program that has failed it, and how.
+    /// The program at which the first attempt has failed, and how.
     failed: Option<(Arc<Backend>, IncidentKind)>,
 }
 
@@ -92,7 +97,7 @@ struct Balancer {
     queue: VecDeque<Request>,
     /// The version of the watched offer, and whether the old program serves in it.
     offer: Option<(u64, bool)>,
-    /// The programs with an open question.
+    /// The programs with a page check request in flight.
     asked: BTreeSet<usize>,
 }
 
@@ -100,6 +105,7 @@ pub(super) struct World<'a> {
     scenario: &'a Scenario,
     start: Instant,
     time: f64,
+    /// A counter that orders simultaneous events, and provides the ids of jobs and the versions of offers.
     numbers: u64,
     events: BTreeMap<(Instant, u64), (f64, Event)>,
     balancers: Vec<Balancer>,
@@ -142,6 +148,7 @@ impl<'a> World<'a> {
             reports: BTreeMap::new(),
             record: Record::default(),
         };
+
         for index in 0..world.balancers.len() {
             world.compute_pools(index);
             world.after(fastrand::f64(), Event::Tick(index));
@@ -152,11 +159,13 @@ impl<'a> World<'a> {
         if scenario.is_deploy {
             world.after(WARM_UP, Event::Deploy);
         }
+
         while !world.is_over() {
             let (_, (time, event)) = world.events.pop_first().unwrap();
             world.time = time;
             world.handle(event);
         }
+
         let mut findings = world.balancers.iter().map(|balancer| &balancer.pools.findings);
         let has_problem = findings.any(|one| !one.symptoms.is_empty() || !one.outliers.is_empty());
         Record { ended: world.time, has_problem, ..world.record }
@@ -234,6 +243,7 @@ impl<'a> World<'a> {
             offer: Some(Arc::new(Offer::new(apps.iter().map(|(at, state)| (self.app(*at), *state)).collect()))),
             ..Member::new(NodeId(id as u64), ([10, 0, 0, id as u8 + 1], 7377).into())
         };
+
         let mut members: Vec<Member> = (0..self.balancers.len()).map(|id| member(id, Role::Balancer, &[])).collect();
         if let Some((_, old_serves)) = self.balancers[index].offer {
             let apps = [(old_serves.into(), AppState::Ready), ((!old_serves).into(), AppState::Draining)];
@@ -258,6 +268,7 @@ impl<'a> World<'a> {
             return;
         }
         self.after(-(1.0 - fastrand::f64()).ln() / stream.rate, Event::Arrival(index));
+
         let number = fastrand::u16(..stream.clients);
         let client = IpAddr::from([9, index as u8, (number >> 8) as u8, number as u8]);
         let balancer = fastrand::usize(..self.balancers.len());
@@ -276,7 +287,7 @@ impl<'a> World<'a> {
         self.forward(balancer);
     }
 
-    /// Sends the queued requests of a balancer, as far as there is room.
+    /// Sends the queued requests of a balancer, until the backends are at their connection limit.
     fn forward(&mut self, index: usize) {
         let pool = Arc::clone(&self.balancers[index].pools.routes[0].pool);
         while let Some(request) = self.balancers[index].queue.pop_front() {
@@ -284,6 +295,7 @@ impl<'a> World<'a> {
                 pool.backends[0].load.app().record_turned_away(self.now());
                 continue;
             }
+
             let (method, path) = request.visit.line.split_once(' ').unwrap();
             let section = pool.ejection.has_splits().then(|| Section::of(method, path));
             let cookie = self.cookies.get(&request.client).copied();
@@ -311,6 +323,7 @@ impl<'a> World<'a> {
         let number = self.numbers;
         self.jobs.insert(number, (self.time, job));
         self.after(timeout, Event::GiveUp(number));
+
         if self.programs[program].queue.len() >= self.scenario.backlog {
             self.after(0.001, Event::Done(program, number, Reply { status: 500, seconds: 0.0, takes_thread: false }));
         } else {
@@ -326,6 +339,7 @@ impl<'a> World<'a> {
         {
             let reply = self.scenario.reply(&Visit { program, time: self.time, ..visit });
             self.programs[program].running += usize::from(reply.takes_thread);
+
             let running: usize = self.programs.iter().map(|program| program.running).sum();
             let slowdown =
                 if self.scenario.shares_processor { running as f64 / self.scenario.threads as f64 } else { 1.0 };
@@ -334,7 +348,7 @@ impl<'a> World<'a> {
         }
     }
 
-    /// Ends a job with a response, or with a timeout.
+    /// Finishes a job with a response, or with a timeout if `status` is `None`.
     fn end_job(&mut self, number: u64, status: Option<u16>) {
         let Some((sent, job)) = self.jobs.remove(&number) else { return };
         let took = Duration::from_secs_f64(self.time - sent);
@@ -359,7 +373,7 @@ impl<'a> World<'a> {
         }
     }
 
-    /// Does what the proxy does with a response.
+    /// Handles a response as the proxy does: records it, and retries a failed GET at the other program of a watch.
     fn respond(&mut self, request: Request, lease: &Lease, split: Option<SplitRequest>, status: u16, took: Duration) {
         let backend = lease.backend();
         let has_failed = status >= 500;
@@ -377,6 +391,7 @@ impl<'a> World<'a> {
                 request.report(first, *kind);
             }
         }
+
         let may_repeat = (has_failed || status == 404) && request.failed.is_none() && request.visit.is("GET");
         match backend.load.other_program() {
             Some(other) if may_repeat => {
@@ -396,11 +411,13 @@ impl<'a> World<'a> {
         let now = self.now();
         let Balancer { judge, pools, inputs, .. } = &mut self.balancers[index];
         let mut decisions = judge.update(pools, now);
+
         if *inputs.findings != decisions.findings {
             inputs.findings = Arc::new(decisions.findings);
             self.compute_pools(index);
             self.note_findings(index);
         }
+
         for question in decisions.questions {
             let program = program_at(question.target.1.port());
             assert!(self.balancers[index].asked.insert(program), "a backend has two page checks at a time");
@@ -417,6 +434,7 @@ impl<'a> World<'a> {
         {
             self.after(0.3 * fastrand::f64(), Event::Report(index, TrafficReport::Counted(traffic)));
         }
+
         self.forward(index);
     }
 
@@ -426,6 +444,7 @@ impl<'a> World<'a> {
         for ((_, address), _) in pools.findings.outliers.iter().filter(|(_, one)| one.severity != Severity::Unproven) {
             record.broken.entry((program_at(address.port()), index)).or_insert(self.time);
         }
+
         record.ejected_max = record.ejected_max.max(pools.routes[0].pool.ejection.ejected.len());
         if let Some(symptom) = pools.findings.symptoms.values().min() {
             record.first_symptom.get_or_insert_with(|| (self.time, symptom.clone()));
@@ -444,6 +463,7 @@ impl<'a> World<'a> {
             let took = Duration::from_secs_f64(reply.seconds.min(PATIENCE));
             time += took.as_secs_f64();
             let answer = if reply.seconds > PATIENCE { Answer::TimedOut(took) } else { answer_of(reply.status, took) };
+
             match trial.answer(answer, self.at(time)) {
                 SmokeStep::Retry(pause) => time += pause.as_secs_f64(),
                 SmokeStep::AskOld => program = 1,
@@ -457,18 +477,20 @@ impl<'a> World<'a> {
     fn advance_watch(&mut self) {
         let now = self.now();
         let state = self.watch.as_mut().map(|watch| watch.update(&self.reports, now));
+
         if state != self.record.watch {
             for index in 0..self.balancers.len() {
                 let delay = 0.3 * fastrand::f64() + if fastrand::f64() < LOSS { 1.0 } else { 0.0 };
                 self.after(delay, Event::Offer(index, self.numbers, state == Some(WatchState::OldServes)));
             }
         }
+
         self.record.watch = state;
         self.after(0.1, Event::WatchTick);
     }
 }
 
-/// In this model, 502 stands for a broken response.
+/// Converts a status to the result of a page check. In this model, 502 stands for a broken response.
 fn answer_of(status: u16, took: Duration) -> Answer {
     if status == 502 { Answer::Broken("connection closed".to_owned()) } else { Answer::Status(status, took) }
 }
