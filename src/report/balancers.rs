@@ -164,7 +164,11 @@ impl OtherBalancer {
     /// Combines a member with its state. Returns `None` if the member is not known to be a balancer.
     #[must_use]
     pub fn new(member: &Member, state: Option<Arc<BalancerState>>) -> Option<Self> {
-        let name = member.name.clone().filter(|_| member.role == Some(Role::Balancer))?;
+        if member.role != Some(Role::Balancer) {
+            return None;
+        }
+
+        let name = member.name.clone()?;
         let Member { id, address, state: membership, reach, is_stopping, .. } = *member;
         Some(Self { id, name, address, membership, reach, is_stopping, state })
     }
@@ -269,7 +273,9 @@ mod tests {
         use crate::failover::Reachability;
         use scrimp_model::shared_settings::SharedValue;
         use scrimp_model::testing::{Growth, check_format, check_json};
-        let (address, since) = (SocketAddr::from(([10, 0, 0, 2], 80)), SystemTime::UNIX_EPOCH);
+
+        let address = SocketAddr::from(([10, 0, 0, 2], 80));
+        let since = SystemTime::UNIX_EPOCH;
         let state = BalancerState {
             readiness: Readiness::Ready,
             certificates: ["a.example".parse().unwrap()].into(),
@@ -293,7 +299,9 @@ mod tests {
         let mut known = check_json::<BalancerState>("balancer-state.json");
         let newer =
             ["ready", "Unset", "reached"].iter().fold(state.to_json(), |json, variant| json.replace(variant, "newer"));
-        (known.readiness, known.settings, known.failover.probes) = Default::default();
+        known.readiness = Readiness::default();
+        known.settings.clear();
+        known.failover.probes.clear();
         assert_eq!(BalancerState::from_json(newer.as_bytes()), Ok(known));
     }
 }

@@ -60,7 +60,7 @@ pub fn log(lines: Vec<Line>, events: &EventLog) {
         if is_bad { warn!("{text}") } else { info!("{text}") }
     }
     if more > 0 {
-        info!("and {more} more changes: `scrimp status` shows the present state");
+        info!("and {more} more changes: `scrimp status` shows the current state");
     }
 }
 
@@ -92,6 +92,29 @@ struct Known<S> {
     window_start: Instant,
 }
 
+impl<S: Copy + PartialEq> Known<S> {
+    fn new(now: Instant) -> Self {
+        Self { logged: None, logged_at: now, current: None, changes: 0, lines: 0, window_start: now }
+    }
+
+    fn is_window_over(&self, now: Instant) -> bool {
+        now.saturating_duration_since(self.window_start) >= WINDOW
+    }
+
+    /// Records the current state, and starts a new window of the rate limit if the last one is over.
+    fn observe(&mut self, state: Option<S>, now: Instant) {
+        if self.current != state {
+            self.changes += 1;
+        }
+        self.current = state;
+
+        if self.is_window_over(now) {
+            self.window_start = now;
+            self.lines = 0;
+        }
+    }
+}
+
 impl<K, S> Default for ChangeLog<K, S> {
     fn default() -> Self {
         Self(HashMap::new())
@@ -108,25 +131,15 @@ impl<K: Clone + Eq + Hash, S: Copy + PartialEq> ChangeLog<K, S> {
         now: Instant,
         describe: impl Fn(&K, &Change<S>) -> Option<Line>,
     ) -> (Vec<Line>, Option<Instant>) {
-        let present: HashSet<&K> = states.iter().map(|(key, _)| key).collect();
-        let gone: Vec<K> = self.0.keys().filter(|key| !present.contains(key)).cloned().collect();
+        let current: HashSet<&K> = states.iter().map(|(key, _)| key).collect();
+        let gone: Vec<K> = self.0.keys().filter(|key| !current.contains(key)).cloned().collect();
         let states = states.into_iter().map(|(key, state)| (key, Some(state)));
-        let (mut lines, mut due) = (Vec::new(), None);
+
+        let mut lines = Vec::new();
+        let mut due = None;
         for (key, state) in states.chain(gone.into_iter().map(|key| (key, None))) {
-            let known = self.0.entry(key.clone()).or_insert(Known {
-                logged: None,
-                logged_at: now,
-                current: None,
-                changes: 0,
-                lines: 0,
-                window_start: now,
-            });
-            if std::mem::replace(&mut known.current, state) != state {
-                known.changes += 1;
-            }
-            if now.saturating_duration_since(known.window_start) >= WINDOW {
-                (known.window_start, known.lines) = (now, 0);
-            }
+            let known = self.0.entry(key.clone()).or_insert_with(|| Known::new(now));
+            known.observe(state, now);
             if state == known.logged {
                 continue;
             }
@@ -143,12 +156,15 @@ impl<K: Clone + Eq + Hash, S: Copy + PartialEq> ChangeLog<K, S> {
                 lines.push(line);
                 known.lines += 1;
             }
-            (known.logged, known.logged_at, known.changes) = (state, now, 0);
+
+            known.logged = state;
+            known.logged_at = now;
+            known.changes = 0;
         }
         // Remember things that have disappeared until their window is over: they may come back at once.
         self.0.retain(|_, known| {
-            let is_over = now.saturating_duration_since(known.window_start) >= WINDOW || known.lines == 0;
-            known.current.is_some() || known.logged.is_some() || !is_over
+            let has_recent_lines = !known.is_window_over(now) && known.lines > 0;
+            known.current.is_some() || known.logged.is_some() || has_recent_lines
         });
         (lines, due)
     }
@@ -170,7 +186,8 @@ mod tests {
 
     #[test]
     fn thing_that_disappears_again_and_again_gets_few_lines() {
-        let (mut log, start) = (ChangeLog::default(), Instant::now());
+        let mut log = ChangeLog::default();
+        let start = Instant::now();
         let mut logged = Vec::new();
         for second in 0..59 {
             let states = if second % 2 == 0 { vec![('a', 1), ('b', 1)] } else { vec![('b', 1)] };
@@ -186,7 +203,8 @@ mod tests {
 
     #[test]
     fn change_without_a_line_does_not_count() {
-        let (mut log, start) = (ChangeLog::default(), Instant::now());
+        let mut log = ChangeLog::default();
+        let start = Instant::now();
         for state in 0..100 {
             assert_eq!(texts(log.update(vec![('a', state)], start, |_, _| None)), (vec![], None));
         }

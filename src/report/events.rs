@@ -87,8 +87,14 @@ impl Event {
 
 impl From<EventView> for Event {
     fn from(EventView { number, at, bad, node, text, deploy }: EventView) -> Self {
-        let (node, deploy) = (node.as_deref().map(cut), deploy.map(Box::new));
-        Self { number, at: at.get(), is_bad: bad, node, text: cut(&text), deploy }
+        Self {
+            number,
+            at: at.get(),
+            is_bad: bad,
+            node: node.as_deref().map(cut),
+            text: cut(&text),
+            deploy: deploy.map(Box::new),
+        }
     }
 }
 
@@ -117,10 +123,17 @@ impl EventLog {
     pub fn restore(&self, saved: EventsView, is_upgrade: bool) {
         let mut events = self.0.lock();
         let first = saved.events.first().and_then(|event| u32::try_from(event.number).ok()).unwrap_or(0);
-        let (count, restored_since) = (first.saturating_sub(1).into(), Some(saved.since.get()));
-        let own = std::mem::replace(&mut *events, Events { count, restored_since, ..Events::default() }).kept;
+        let empty = Events {
+            count: first.saturating_sub(1).into(),
+            restored_since: Some(saved.since.get()),
+            ..Events::default()
+        };
+        let own = std::mem::replace(&mut *events, empty).kept;
+
         let own = own.into_iter().filter(|event| event.is_bad || !is_upgrade);
-        saved.events.into_iter().map(Event::from).chain(own).for_each(|event| events.push(event));
+        for event in saved.events.into_iter().map(Event::from).chain(own) {
+            events.push(event);
+        }
     }
 
     /// Returns the events after the one with the number `after`, the oldest first. `started` is the start of the node.
@@ -177,7 +190,8 @@ mod tests {
 
     #[test]
     fn events_stay_for_a_day() {
-        let (log, start) = (EventLog::default(), SystemTime::UNIX_EPOCH + 1000 * HOUR);
+        let log = EventLog::default();
+        let start = SystemTime::UNIX_EPOCH + 1000 * HOUR;
         for hour in 0..30 {
             log.add(start + hour * HOUR, hour == 7, Some("web-1"), &format!("event {hour}"));
         }
@@ -197,14 +211,18 @@ mod tests {
 
     #[test]
     fn restored_events_keep_their_numbers() {
-        let (old, start) = (EventLog::default(), SystemTime::UNIX_EPOCH + 1000 * HOUR);
-        (0..30).for_each(|hour| old.add(start + hour * HOUR, hour == 20, Some("web-1"), "old"));
+        let old = EventLog::default();
+        let start = SystemTime::UNIX_EPOCH + 1000 * HOUR;
+        for hour in 0..30 {
+            old.add(start + hour * HOUR, hour == 20, Some("web-1"), "old");
+        }
         let now = start + 30 * HOUR;
         old.add_deploy(now, "web-1", "old", DeployView { app: "web".parse().unwrap(), outcome: DeployOutcome::Failed });
         let saved = old.view(0, start, now);
         for (is_upgrade, expected) in [(false, &[(32, false), (33, true)][..]), (true, &[(32, true)])] {
             let new = EventLog::default();
-            [false, true].into_iter().for_each(|is_bad| new.add(now, is_bad, None, "new"));
+            new.add(now, false, None, "new");
+            new.add(now, true, None, "new");
             new.restore(serde_json::from_str(&serde_json::to_string(&saved).unwrap()).unwrap(), is_upgrade);
             let view = new.view(0, now, now);
             let (restored, own) = view.events.split_at(saved.events.len());
@@ -215,7 +233,8 @@ mod tests {
 
     #[test]
     fn size_of_all_events_is_limited() {
-        let (log, start) = (EventLog::default(), SystemTime::UNIX_EPOCH + 1000 * HOUR);
+        let log = EventLog::default();
+        let start = SystemTime::UNIX_EPOCH + 1000 * HOUR;
         for second in 0..10_000 {
             log.add(start + Duration::from_secs(second), false, None, &"ä".repeat(1000));
         }

@@ -89,23 +89,28 @@ impl FailedRequests {
     /// Returns the requests, the oldest first.
     #[must_use]
     pub fn list(&self) -> Vec<FailedRequest> {
-        let mut all: Vec<_> = self.0.lock().apps.values().flat_map(BTreeMap::values).flatten().cloned().collect();
-        all.sort_by_key(|(number, _)| *number);
-        all.into_iter().map(|(_, request)| request).collect()
+        let mut numbered: Vec<_> = self.0.lock().apps.values().flat_map(BTreeMap::values).flatten().cloned().collect();
+        numbered.sort_by_key(|(number, _)| *number);
+        numbered.into_iter().map(|(_, request)| request).collect()
     }
 }
 
 impl Table {
-    /// Removes one request. Among equals, the oldest one goes.
-    fn make_room(&mut self) -> Option<()> {
+    /// Evicts the oldest request of the client with the most entries, in the application with the most entries. Ties
+    /// go against the one with the oldest request.
+    fn make_room(&mut self) {
         let oldest = |requests: &OfClient| Reverse(requests.front().map(|(number, _)| *number));
-        let clients = self.apps.values_mut().max_by_key(|clients| {
+        let largest_app = self.apps.values_mut().max_by_key(|clients| {
             (clients.values().map(VecDeque::len).sum::<usize>(), clients.values().map(oldest).max())
-        })?;
-        clients.values_mut().max_by_key(|requests| (requests.len(), oldest(requests)))?.pop_front();
+        });
+        let Some(clients) = largest_app else { return };
+        let Some(requests) = clients.values_mut().max_by_key(|requests| (requests.len(), oldest(requests))) else {
+            return;
+        };
+        requests.pop_front();
+
         clients.retain(|_, requests| !requests.is_empty());
         self.apps.retain(|_, clients| !clients.is_empty());
-        Some(())
     }
 }
 
@@ -117,10 +122,9 @@ mod tests {
 
     fn add(all: &FailedRequests, app: &str, client: u8, id: &str) {
         let [method, host, path, id] = ["GET", "a.example", "/", id].map(str::to_owned);
-        let (at, app) = (SystemTime::now().into(), app.parse().unwrap());
         let request = FailedRequest {
-            at,
-            app,
+            at: SystemTime::now().into(),
+            app: app.parse().unwrap(),
             method,
             host,
             path,
@@ -137,8 +141,13 @@ mod tests {
     fn neither_a_client_nor_an_application_pushes_out_the_others() {
         let all = FailedRequests::default();
         add(&all, "shop", 1, "customer");
-        (0..1000).for_each(|_| add(&all, "shop", 2, "crawler"));
-        (0..1000).for_each(|number| add(&all, "blog", (number % 250) as u8, &number.to_string()));
+        for _ in 0..1000 {
+            add(&all, "shop", 2, "crawler");
+        }
+        for number in 0..1000 {
+            add(&all, "blog", (number % 250) as u8, &number.to_string());
+        }
+
         let ids: Vec<String> = all.list().into_iter().map(|request| request.id).collect();
         assert_eq!((ids.len(), ids[0].as_str(), ids[99].as_str()), (100, "customer", "999"));
         assert_eq!(ids.iter().filter(|id| *id == "crawler").count(), 49);

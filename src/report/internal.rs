@@ -46,7 +46,7 @@ impl UseReport {
     #[must_use]
     pub fn problem(&self) -> Option<Problem> {
         let Self { app, node, state } = self;
-        let (text, remedy) = match state {
+        let (text, hint) = match state {
             Availability::Ready | Availability::Stopping => return None,
             Availability::Failing | Availability::NotReady => (
                 format!("{app} is not ready, so connections to it are refused"),
@@ -63,13 +63,13 @@ impl UseReport {
             ),
             Availability::NotAllowed => (
                 format!("{node} is not allowed to use {app}"),
-                format!("if it shall, run `scrimp invite --renew {node} --use {app}` on a balancer"),
+                format!("to allow it, run `scrimp invite --renew {node} --use {app}` on a balancer"),
             ),
         };
         let problem = match state {
             Availability::NotAllowed => Problem::new(node, text),
             _ => Problem::new(app, text).alerts_as(format_args!("application {app}")),
         };
-        Some(problem.with_remedy(remedy))
+        Some(problem.with_remedy(hint))
     }
 }

@@ -449,8 +449,9 @@ pub struct JoinReport {
 impl JoinReport {
     /// Returns the problems of balancers with the applications of this node, each with the name of the balancer.
     pub fn offer_problems(&self) -> impl Iterator<Item = (&NodeName, &OfferProblem)> {
-        let all = self.feedback.iter();
-        all.flat_map(|(balancer, feedback)| feedback.problems.iter().map(move |problem| (balancer, problem)))
+        self.feedback
+            .iter()
+            .flat_map(|(balancer, feedback)| feedback.problems.iter().map(move |problem| (balancer, problem)))
     }
 }
 
@@ -536,8 +537,8 @@ pub struct RemoteFailure(Remark, Option<Remark>);
 
 impl<T: Into<Failure>> From<T> for RemoteFailure {
     fn from(failure: T) -> Self {
-        let (text, remedy) = failure.into().into_parts();
-        Self(text.into(), remedy.map(Into::into))
+        let (text, hint) = failure.into().into_parts();
+        Self(text.into(), hint.map(Into::into))
     }
 }
 
@@ -614,9 +615,13 @@ pub fn list_names(mut names: impl Iterator<Item = impl fmt::Display>) -> String 
 /// Joins the descriptions of failures, and keeps the first remedy. Returns `None` if there are none.
 #[must_use]
 pub fn list_errors(errors: &[Failure]) -> Option<Failure> {
+    if errors.is_empty() {
+        return None;
+    }
+
     let text = Vec::from_iter(errors.iter().map(Failure::description)).join("; ");
-    let remedy = errors.iter().find_map(Failure::remedy).map(str::to_owned);
-    (!errors.is_empty()).then(|| (text, remedy).into())
+    let hint = errors.iter().find_map(Failure::remedy).map(str::to_owned);
+    Some((text, hint).into())
 }
 
 /// A text for people, perhaps from another machine. It has no control characters and at most 400
@@ -764,7 +769,9 @@ pub struct CertificateReport {
 impl CertificateReport {
     /// Sets the problem. A waiting name then counts as failed, and a held one as overdue.
     pub fn set_problem(&mut self, text: String, remedy: Option<String>) {
-        (self.problem, self.remedy) = (Some(text), remedy);
+        self.problem = Some(text);
+        self.remedy = remedy;
+
         self.state = match std::mem::take(&mut self.state) {
             CertificateState::Waiting { reason } => CertificateState::Failed { reason },
             CertificateState::Held { renews } => CertificateState::Overdue { renews },
@@ -979,10 +986,11 @@ impl ProgramReport {
             1 => ", started again once".to_owned(),
             count => format!(", started again {count} times"),
         };
-        let left = self.next_start.map(|next| next.get().duration_since(now).unwrap_or_default().as_secs());
-        let next = left.map_or_else(String::new, |left| format!(", next start in {left} s"));
-        let remedy = "read its log, and correct the program or its command";
-        Some(self.failure.as_ref()?.reword(|text| format!("{text}{restarts}{next}")).or_remedy(remedy))
+        let seconds = self.next_start.map(|next| next.get().duration_since(now).unwrap_or_default().as_secs());
+        let next = seconds.map_or_else(String::new, |seconds| format!(", next start in {seconds} s"));
+
+        let hint = "read its log, and correct the program or its command";
+        Some(self.failure.as_ref()?.reword(|text| format!("{text}{restarts}{next}")).or_remedy(hint))
     }
 }
 

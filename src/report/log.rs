@@ -72,9 +72,10 @@ fn log_panics() {
         };
         let thread = std::thread::current();
         let thread = thread.name().unwrap_or("without a name");
-        let place = panic.location().map(ToString::to_string).unwrap_or_default();
+        let location = panic.location().map(ToString::to_string).unwrap_or_default();
         let reason = panic.payload_as_str().unwrap_or("no reason given");
-        tracing::error!("thread {thread} panicked at {place}: {reason}{more}");
+        tracing::error!("thread {thread} panicked at {location}: {reason}{more}");
+
         if Backtrace::capture().status() == BacktraceStatus::Captured {
             print_backtrace(panic);
         }
@@ -147,8 +148,8 @@ const PIECE_BYTES: usize = 4096;
 fn write_within(limit: Duration, out: impl AsFd, mut bytes: &[u8]) -> Result<(), Errno> {
     let deadline = Instant::now() + limit;
     while !bytes.is_empty() {
-        let left = deadline.saturating_duration_since(Instant::now());
-        let timeout = Timespec { tv_sec: 0, tv_nsec: left.subsec_nanos().into() };
+        let remaining = deadline.saturating_duration_since(Instant::now());
+        let timeout = Timespec { tv_sec: 0, tv_nsec: remaining.subsec_nanos().into() };
         let written = match poll(&mut [PollFd::new(&out, PollFlags::OUT)], Some(&timeout)) {
             Ok(0) => return Err(Errno::AGAIN),
             Ok(_) => rustix::io::write(&out, &bytes[..bytes.len().min(PIECE_BYTES)]),

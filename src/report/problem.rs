@@ -274,10 +274,18 @@ pub struct Summary {
 pub struct Board {
     /// The kinds, in the order in which they got their present problems.
     sections: Mutex<Vec<Section>>,
-    /// The problems of [`Kind::note`], each with the time at which it ends.
-    notes: Mutex<Vec<(Kind, Problem, Instant)>>,
+    /// The problems of [`Kind::note`].
+    notes: Mutex<Vec<Note>>,
     impacts: watch::Sender<Arc<Vec<Impact>>>,
     events: Arc<EventLog>,
+}
+
+/// A single event that is shown as a problem for [`NOTE_SHOWN`].
+#[derive(Debug)]
+struct Note {
+    kind: Kind,
+    problem: Problem,
+    expires: Instant,
 }
 
 impl Board {
@@ -326,24 +334,26 @@ impl Board {
 
     fn note_at(&self, kind: Kind, subject: &str, problem: impl FnOnce() -> Problem, now: Instant) {
         let mut notes = self.notes.lock();
-        let shown = || notes.iter().filter(|(other, ..)| other.name == kind.name);
-        if shown().count() < SHOWN_MAX && shown().all(|(_, shown, _)| shown.subject != subject) {
-            notes.push((kind, problem(), now + NOTE_SHOWN));
+        let shown = || notes.iter().filter(|note| note.kind.name == kind.name);
+        if shown().count() < SHOWN_MAX && shown().all(|note| note.problem.subject != subject) {
+            notes.push(Note { kind, problem: problem(), expires: now + NOTE_SHOWN });
             self.show_notes(&notes, kind, now);
         }
     }
 
-    fn show_notes(&self, notes: &[(Kind, Problem, Instant)], kind: Kind, now: Instant) {
-        let shown = notes.iter().filter(|(other, ..)| other.name == kind.name);
-        self.set_at(kind, shown.map(|(_, problem, _)| problem.clone()), |_| None, now);
+    fn show_notes(&self, notes: &[Note], kind: Kind, now: Instant) {
+        let shown = notes.iter().filter(|note| note.kind.name == kind.name);
+        self.set_at(kind, shown.map(|note| note.problem.clone()), |_| None, now);
     }
 
     /// Logs the lines that were delayed and are due at `now`. Returns when to call this again, or `None` if no line
     /// waits.
     pub fn log_due(&self, now: Instant) -> Option<Instant> {
         let mut notes = self.notes.lock();
-        let ended: Vec<_> = notes.extract_if(.., |(.., end)| *end <= now).collect();
-        ended.into_iter().for_each(|(kind, ..)| self.show_notes(&notes, kind, now));
+        let expired: Vec<_> = notes.extract_if(.., |note| note.expires <= now).collect();
+        for note in expired {
+            self.show_notes(&notes, note.kind, now);
+        }
         drop(notes);
         self.announce(self.sections.lock(), now)
     }
@@ -413,8 +423,11 @@ impl Board {
 
 /// Returns the first [`KEPT_MAX`] problems with distinct sentences, and the number of further problems.
 fn distinct(problems: impl IntoIterator<Item = Problem>) -> (Vec<Problem>, usize) {
-    let (mut problems, mut seen) = (problems.into_iter().fuse(), HashSet::new());
-    // Two nodes with the same name have equal sentences, and each must get its feedback.
+    let mut problems = problems.into_iter().fuse();
+    let mut seen = HashSet::new();
+
+    // Also compare the affected node: two nodes with the same name cause equal messages, and each must get its
+    // feedback.
     let node = |problem: &Problem| match problem.impact {
         Some(Impact::Offer(node, _)) => Some(node),
         _ => None,
@@ -535,7 +548,8 @@ mod tests {
 
     #[test]
     fn delayed_problem_is_shown_only_when_it_has_lasted() {
-        let (board, start) = (Board::default(), Instant::now());
+        let board = Board::default();
+        let start = Instant::now();
         for (percent, now) in [(98, start), (99, start + SECOND * 5)] {
             board.set_at(DISK.shown_after(SECOND * 9), [full(percent)], |_| None, now);
         }
@@ -548,7 +562,8 @@ mod tests {
 
     #[test]
     fn notes_are_bounded_and_end_by_themselves() {
-        let (board, start) = (Board::default(), Instant::now());
+        let board = Board::default();
+        let start = Instant::now();
         for subject in (0..100).map(|number| (number / 2).to_string()) {
             board.note_at(DISK, &subject, || Problem::new(&subject, format!("{subject} is refused")), start);
         }
@@ -606,7 +621,9 @@ mod tests {
 
     #[test]
     fn delay_holds_back_log_and_feedback_but_not_the_status() {
-        let (board, start, kind) = (Board::default(), Instant::now(), DISK.logged_after(SECOND));
+        let board = Board::default();
+        let start = Instant::now();
+        let kind = DISK.logged_after(SECOND);
         let impact = Impact::ClosedPort { port: Port::new(80).unwrap(), transport: Transport::Http };
         let set = |is_closed: bool, seconds: u32| {
             let problem = is_closed.then(|| Problem::new(80, "closed").with_impact(impact.clone()));
@@ -636,7 +653,8 @@ mod tests {
 
     #[test]
     fn flapping_problem_gets_few_lines_and_a_true_last_one() {
-        let (board, start) = (Board::default(), Instant::now());
+        let board = Board::default();
+        let start = Instant::now();
         for second in 0..=50 {
             board.set_at(
                 DISK,
@@ -652,7 +670,9 @@ mod tests {
 
     #[test]
     fn oldest_kind_comes_first() {
-        let (board, other) = (Board::default(), Kind::new("other", Alerting::Never));
+        let board = Board::default();
+        let other = Kind::new("other", Alerting::Never);
+
         board.set(DISK, None);
         board.set(other, [Problem::new("a", "first")]);
         board.set(DISK, [Problem::new("a", "second")]);

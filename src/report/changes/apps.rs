@@ -88,14 +88,16 @@ fn update_reasons(
     apps: &[LocalAppReport],
     now: Instant,
 ) -> (Vec<Line>, Option<Instant>) {
-    let (mut lines, mut due) = (Vec::new(), None);
+    let mut lines = Vec::new();
+    let mut due = None;
     let mut last = std::mem::take(known);
     for report in apps.iter().filter(|report| report.state != AppState::Ready) {
         let Some(reason) = &report.reason else { continue };
         let first = || Reason { logged: reason.clone(), newest: reason.clone(), since: now };
         let mut entry = last.remove(&app_key(report)).unwrap_or_else(first);
         if entry.newest != *reason {
-            (entry.newest, entry.since) = (reason.clone(), now);
+            entry.newest = reason.clone();
+            entry.since = now;
         }
         if entry.newest != entry.logged {
             let settled_at = entry.since + REASON_SETTLE;
@@ -128,7 +130,7 @@ fn update_app_states(
         let place = if *port == SOCKET_PORT { "its socket".to_owned() } else { format!("port {port}") };
         Some(match (change.last, change.now?) {
             (None, true) => Line::good(format!("{name} on {place} is ready{note}")),
-            (Some(_), true) => Line::good(format!("{name} answers on {place} after {} s", change.after.as_secs())),
+            (Some(_), true) => Line::good(format!("{name} responds on {place} after {} s", change.after.as_secs())),
             (None, false) => Line::bad(format!("{name} is not ready: {reason}")),
             (Some(_), false) => Line::bad(format!("{name} is not ready any more: {reason}")),
         })
@@ -162,14 +164,17 @@ mod tests {
             reason: None,
             since: None,
         }];
-        let (mut log, start) = (AppLog::default(), Instant::now());
+
+        let mut log = AppLog::default();
+        let start = Instant::now();
         let lines = [start, start + START_TIMEOUT].map(|now| texts(&update_apps(&mut log, &reports, now).0));
         assert_eq!(lines.concat(), ["web on its socket is ready"]);
     }
 
     /// Returns the lines after each update with a reason for which the application is not ready, or `None` if it is.
     fn app_lines(steps: impl IntoIterator<Item = (u64, Option<&'static str>)>) -> Vec<String> {
-        let (mut log, start) = (AppLog::default(), Instant::now());
+        let mut log = AppLog::default();
+        let start = Instant::now();
         let step = |(second, reason): (u64, Option<&str>)| {
             let report = LocalAppReport {
                 has_wrong_status: false,
@@ -195,7 +200,7 @@ mod tests {
                 "web on port 8080 is ready",
                 "web is not ready any more: connection refused",
                 "web is still not ready: GET /up answered 404",
-                "web answers on port 8080 after 60 s"
+                "web responds on port 8080 after 60 s"
             ]
         );
         let alternating = (0..600).map(|second| (second, if second % 6 < 3 { refused } else { missing }));

@@ -67,8 +67,10 @@ impl KnownDeploys {
             let (Some(name), last) = (&member.name, member.deploys.last.as_ref()) else { continue };
             let number = last.map(|last| last.number);
             self.0.insert(member.id, number);
-            if before.get(&member.id).is_some_and(|known| *known != number) {
-                ended.extend(last.map(|last| (name, last)));
+
+            let is_new = before.get(&member.id).is_some_and(|known| *known != number);
+            if is_new && let Some(last) = last {
+                ended.push((name, last));
             }
         }
         ended

@@ -23,8 +23,8 @@ pub async fn run(
     let mut members = MemberLog::default();
     let mut was_alone = true;
     loop {
-        let now = roster.get_and_update();
-        let (lines, due) = update_members(&mut members, &now, Instant::now());
+        let current = roster.get_and_update();
+        let (lines, due) = update_members(&mut members, &current, Instant::now());
         changes::log(lines, &events);
         let is_alone = join.get_and_update().alone;
         if is_alone && !was_alone {
@@ -131,7 +131,9 @@ mod tests {
     fn each_change_is_logged_once() {
         use MemberState::{Alive, Down, Left, Suspect};
         use Reach::{Answers, Silent, Unknown};
-        let (mut known, start) = (MemberLog::default(), Instant::now());
+
+        let mut known = MemberLog::default();
+        let start = Instant::now();
         let mut logged = Vec::new();
         let steps = [
             (Alive, Unknown),
@@ -173,9 +175,12 @@ mod tests {
 
     #[test]
     fn flapping_member_gets_few_lines_and_a_true_last_one() {
-        let (mut known, start) = (MemberLog::default(), Instant::now());
+        let mut known = MemberLog::default();
+        let start = Instant::now();
         let mut logged = Vec::new();
-        let (mut due, mut last) = (None, Reach::Answers);
+        let mut due = None;
+        let mut last = Reach::Answers;
+
         // Member n1 changes every second for ten minutes. Member n2 joins after five.
         for second in 0..600_u32 {
             last = if second % 2 == 0 { Reach::Answers } else { Reach::Silent };
@@ -201,7 +206,9 @@ mod tests {
 
     #[test]
     fn members_without_a_name_are_not_logged() {
-        let (mut known, now) = (MemberLog::default(), Instant::now());
+        let mut known = MemberLog::default();
+        let now = Instant::now();
+
         let mut nameless = roster(&[(1, MemberState::Alive, Reach::Unknown)]);
         nameless.members[0].name = None;
         assert_eq!(update_members(&mut known, &nameless, now).0, []);

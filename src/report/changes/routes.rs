@@ -24,7 +24,9 @@ pub async fn run(
     events: Arc<EventLog>,
     stop: CancellationToken,
 ) {
-    let (mut route_log, mut offer_log) = Default::default();
+    let mut route_log = RouteLog::default();
+    let mut offer_log = OfferLog::default();
+
     loop {
         let due = {
             let now = Instant::now();
@@ -68,7 +70,28 @@ enum Service {
     Closed,
 }
 
-type RouteLog = ChangeLog<(Port, Transport, Option<DomainPattern>, PathPrefix), Service>;
+type RouteKey = (Port, Transport, Option<DomainPattern>, PathPrefix);
+type RouteLog = ChangeLog<RouteKey, Service>;
+
+impl Service {
+    /// Returns the state of `route`. Without `listeners`, its port counts as open.
+    fn of(route: &Route, listeners: Option<&[ListenReport]>) -> Self {
+        let is_its_port = |listener: &ListenReport| {
+            listener.port == route.listen
+                && (listener.transport == Transport::Udp) == (route.transport == Transport::Udp)
+        };
+        let is_open = listeners
+            .is_none_or(|listeners| listeners.iter().any(|listener| is_its_port(listener) && listener.error.is_none()));
+
+        match &*route.pool {
+            _ if !is_open => Self::Closed,
+            pool if pool.is_in_maintenance() => Self::Maintenance,
+            pool if pool.backends.is_empty() => Self::NoBackend,
+            pool if pool.is_last_resort => Self::LastResort,
+            _ => Self::Served,
+        }
+    }
+}
 
 /// Returns the lines about routes to log now, and when to call this again at the latest.
 fn update_routes(
@@ -78,34 +101,14 @@ fn update_routes(
     now: Instant,
 ) -> (Vec<Line>, Option<Instant>) {
     let key = |route: &Route| (route.listen, route.transport, route.domain.clone(), route.path.clone());
-    let is_open = |route: &Route| {
-        let is_port = |one: &ListenReport| {
-            one.port == route.listen && (one.transport == Transport::Udp) == (route.transport == Transport::Udp)
-        };
-        listeners.is_none_or(|all| all.iter().any(|one| is_port(one) && one.error.is_none()))
-    };
-    let state = |route: &Route| match &*route.pool {
-        _ if !is_open(route) => Service::Closed,
-        pool if pool.is_in_maintenance() => Service::Maintenance,
-        pool if pool.backends.is_empty() => Service::NoBackend,
-        pool if pool.is_last_resort => Service::LastResort,
-        _ => Service::Served,
-    };
-    // A copy on port 443 says nothing new about its backends.
+
+    // Skip the automatic HTTPS copies of routes on port 443: they have the same backends as the originals.
     let routes: Vec<&Route> = routes.iter().filter(|route| route.https != AutoHttps::Copy).collect();
-    log.update(routes.iter().map(|route| (key(route), state(route))).collect(), now, |at, change| {
+    let states = routes.iter().map(|route| (key(route), Service::of(route, listeners))).collect();
+
+    log.update(states, now, |at, change| {
         let backends = || routes.iter().find(|route| key(route) == *at).map(|route| node_names(&route.pool));
-        let (port, transport, domain, path) = at;
-        let path = path.as_str().trim_end_matches('/');
-        // Port 80 stands for HTTPS too.
-        let is_website = *transport == Transport::Http && *port == HTTP_PORT;
-        let port = if *transport == Transport::Udp { format!("UDP port {port}") } else { format!("port {port}") };
-        // With and without a verb in the middle.
-        let (name, on_port) = match domain {
-            Some(domain) if is_website => (format!("{domain}{path}"), String::new()),
-            Some(domain) => (format!("{domain}{path}"), format!(" on {port}")),
-            None => (format!("{port}{path}"), String::new()),
-        };
+        let (name, on_port) = route_name(at);
         match (change.last, change.now) {
             (_, Some(Service::Served)) => Some(Line::good(format!("{name} is served{on_port} by {}", backends()?))),
             (_, Some(Service::LastResort)) => Some(Line::bad(format!(
@@ -119,6 +122,21 @@ fn update_routes(
             _ => None,
         }
     })
+}
+
+/// Returns a route's name for the log, and a suffix such as " on port 8080", which may be empty. They are separate so
+/// that a verb can go between them.
+fn route_name((port, transport, domain, path): &RouteKey) -> (String, String) {
+    let path = path.as_str().trim_end_matches('/');
+    // Leave out port 80 for a website, because its route also stands for HTTPS on port 443.
+    let is_website = *transport == Transport::Http && *port == HTTP_PORT;
+    let port = if *transport == Transport::Udp { format!("UDP port {port}") } else { format!("port {port}") };
+
+    match domain {
+        Some(domain) if is_website => (format!("{domain}{path}"), String::new()),
+        Some(domain) => (format!("{domain}{path}"), format!(" on {port}")),
+        None => (format!("{port}{path}"), String::new()),
+    }
 }
 
 type OfferLog = ChangeLog<EndpointKey, AppState>;
@@ -135,7 +153,8 @@ fn update_offers(log: &mut OfferLog, pools: &Pools, now: Instant) -> (Vec<Line>,
     });
     let states = shown.map(|(key, endpoint)| (key.clone(), endpoint.condition.app_state.shown()));
     log.update(states.collect(), now, |key, change| {
-        let (app, node) = (&key.0, &pools.endpoints.get(key)?.node_name);
+        let app = &key.0;
+        let node = &pools.endpoints.get(key)?.node_name;
         let line = match (change.last, change.now?) {
             (_, AppState::Draining) => Line::good(format!("{node} drains {app}: it gets no new requests")),
             (Some(AppState::Draining), AppState::Ready) => Line::good(format!("{node} offers {app} again")),
@@ -171,12 +190,15 @@ mod tests {
     fn route_is_served_only_if_its_port_is_open_everywhere() {
         let backend = ([10, 0, 0, 1], 8080).into();
         let mut roster = Roster::of_one(backend, Protocol::Http, Port::new(80).unwrap(), Reach::Answers);
-        roster.members.iter_mut().for_each(|member| member.name = Some("n2".parse().unwrap()));
+        for member in &mut roster.members {
+            member.name = Some("n2".parse().unwrap());
+        }
         let pools = Pools::default().next(&roster, &PoolInputs::default(), Instant::now());
         let mut log = RouteLog::default();
         let mut update = |error: Option<&str>| {
             let addresses = vec!["[::]:80".parse().unwrap()];
-            let (port, error) = (Port::new(80).unwrap(), error.map(str::to_owned));
+            let port = Port::new(80).unwrap();
+            let error = error.map(str::to_owned);
             let report = ListenReport { port, transport: Transport::Http, addresses, error: error.map(Into::into) };
             texts(&update_routes(&mut log, &pools.routes, Some(&[report]), Instant::now()).0)
         };

@@ -75,13 +75,15 @@ mod tests {
 
     #[test]
     fn kind_and_name_make_the_subject() {
-        let (board, web) = (Board::default(), Problem::new("web on port 80", "down").alerts_as("web"));
+        let board = Board::default();
+        let web = Problem::new("web on port 80", "down").alerts_as("web");
         board.set(Kind::new("a", Alerting::Never), [web.clone()]);
         board.set(Kind::new("b", Alerting::Site(Harm::Down)), [web.clone()]);
         board.set(Kind::new("c", Alerting::Shared("offer of")), [web.clone()]);
         board.set(Kind::new("d", Alerting::Local("ports")).logged_after(Duration::from_hours(1)), [web]);
         let findings = board.findings(&"lb".parse().unwrap(), Instant::now());
-        let found: Vec<_> = findings.iter().map(|one| format!("{} {}", one.subject, one.is_tentative)).collect();
+        let found: Vec<_> =
+            findings.iter().map(|finding| format!("{} {}", finding.subject, finding.is_tentative)).collect();
         assert_eq!(found, ["web false", "offer of web false", "ports of balancer lb true"]);
     }
 }

@@ -311,7 +311,7 @@ fn applications_and_routes_that_come_and_go_are_logged() {
     wait_line(&backend, &[" WARN web is not ready any more: ", &own.to_string(), "refused"]);
     wait_line(&lb, &[&format!(" WARN web.example on port {} has no ", at.port())]);
     let _program = TcpListener::bind(own).unwrap();
-    wait_line(&backend, &[&format!(" INFO web answers on port {} after ", own.port())]);
+    wait_line(&backend, &[&format!(" INFO web responds on port {} after ", own.port())]);
     eventually("the route is served again", || lb.log().matches("web.example is served on port").count() == 2);
 }
 
