@@ -1,7 +1,8 @@
 //! The state that the balancers of a cluster share. Each balancer publishes one [`BalancerState`], and has a copy of
 //! the state of each other balancer. A change reaches the others within about a second.
 //!
-//! A part adds a field to [`BalancerState`], and is the only one that writes it:
+//! A part of the node that needs to share something adds a field to [`BalancerState`], and is the only writer of that
+//! field:
 //!
 //! ```text
 //! balancers.publish(|state| state.readiness = Readiness::Ready);
@@ -10,9 +11,10 @@
 //! for other in others.get_and_update().iter().filter(|other| other.is_present()) { … }
 //! ```
 //!
-//! The state travels as JSON, so versions may differ: a missing field gets its default, and an unknown one is skipped.
-//! The others may also see the default before a part has set its field. All fields together must fit into 64 KiB, so
-//! each part limits its own. An upgrade passes the state on to the new process. This module does no I/O.
+//! The state is sent as JSON, so that versions may differ: a missing field gets its default, and an unknown one is
+//! skipped. Other balancers may also see the default before a part has set its field. All fields together must fit into
+//! 64 KiB, so each part limits its own. An upgrade passes the state on to the new process.
+//! This module does no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -34,7 +36,9 @@ use crate::problem::{Alerting, Kind};
 
 /// A balancer is silent and has not left. The subject is its name.
 pub const SILENT_BALANCER: Kind = Kind::new("silent-balancer", Alerting::Balancer);
-/// Time after [`Silence::since`] at which a [`SILENT_BALANCER`] problem ends by itself. Nothing has recovered.
+
+/// Time after [`Silence::since`] at which a [`SILENT_BALANCER`] problem expires, even though the balancer has not
+/// returned.
 pub const SILENCE_KEPT: Duration = Duration::from_secs(3600);
 
 /// The state that a balancer shares with the other balancers. It holds no secret.
@@ -47,22 +51,24 @@ pub struct BalancerState {
     /// The names of the certificates that it serves, at most 16 KiB of them.
     #[serde(with = "wire::parts")]
     pub certificates: BTreeSet<DomainPattern>,
-    /// Its settings in which all balancers must agree, in their [brief](SharedSetting::brief) form.
+    /// The settings on which all balancers must agree, in their [brief](SharedSetting::brief) form.
     #[serde(with = "wire::parts")]
     pub settings: Vec<SharedSetting>,
-    /// The balancers that it misses.
+    /// The other balancers that this one has seen fall silent.
     pub silences: Silences,
-    /// Its alerts. `None` while it knows no balancer with a webhook.
+    /// The balancer's alerts. `None` while it knows no balancer with a webhook.
     pub alerts: Option<AlertState>,
-    /// Whether it has learned which backends were removed. After an upgrade, the new process need not wait for that.
+    /// Whether the balancer has loaded the list of removed backends. If so, its new process need not wait for that list
+    /// after an upgrade.
     pub knows_removals: bool,
-    /// Whether it is in generate mode. Then nginx or HAProxy serves on after it has left.
+    /// Whether the balancer is in generate mode. If so, nginx or HAProxy keeps serving after the balancer has left.
     pub generates: bool,
-    /// Whether it wants its clients to move to other balancers: after a stop signal, `scrimp drain` or a notice.
+    /// Whether the balancer wants its clients to move to other balancers: after a stop signal, `scrimp drain` or a
+    /// termination notice.
     pub is_leaving: bool,
-    /// Whether its status has a problem.
+    /// Whether the balancer's status lists any problem.
     pub has_problems: bool,
-    /// Its part in the failover.
+    /// The balancer's addresses and probe results for the failover.
     pub failover: FailoverState,
 }
 
@@ -121,19 +127,20 @@ impl Default for Readiness {
     }
 }
 
-/// The memory of a balancer about others that fell silent. It goes by names, because a restart changes the id.
+/// A balancer's record of the other balancers that fell silent. It is keyed by name, because a restart changes the
+/// node id.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Silences {
     /// The balancers that fell silent without leaving, and that nothing has replaced.
     pub silent: BTreeMap<NodeName, Silence>,
-    /// When each other balancer was first seen. This tells a new balancer from one that has only restarted.
+    /// When each other balancer was first seen. This distinguishes a new balancer from one that has only restarted.
     pub joined: BTreeMap<NodeName, SystemTime>,
 }
 
 /// A balancer that fell silent without leaving.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Silence {
-    /// Its node id at that time.
+    /// The balancer's node id when it fell silent.
     pub id: NodeId,
     /// Its address for gossip.
     pub address: SocketAddr,
@@ -141,22 +148,22 @@ pub struct Silence {
     pub since: SystemTime,
 }
 
-/// One run of another balancer, as this one sees it.
+/// One process of another balancer, as this balancer sees it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct OtherBalancer {
-    /// Identifies the run.
+    /// Identifies the process. It changes with each restart.
     pub id: NodeId,
-    /// Its name. After a restart, the old run may still be listed with the same name.
+    /// The balancer's name. After a restart, the old process may still be listed with the same name.
     pub name: NodeName,
     /// Its address for gossip.
     pub address: SocketAddr,
     /// Its state in the gossip.
     pub membership: MemberState,
-    /// Whether it answers the echo requests of this balancer.
+    /// Whether the other balancer responds to this balancer's echo requests.
     pub reach: Reach,
     /// Whether it has announced that it is about to stop.
     pub is_stopping: bool,
-    /// Its newest state that has arrived, or `None` before the first. The last one stays after it is gone.
+    /// The newest state received from the balancer, or `None` before the first. It is kept after the balancer is gone.
     pub state: Option<Arc<BalancerState>>,
 }
 
@@ -173,7 +180,8 @@ impl OtherBalancer {
         Some(Self { id, name, address, membership, reach, is_stopping, state })
     }
 
-    /// Whether it runs: it has not left and is not silent. Echo replies outweigh the verdict of the gossip.
+    /// Returns whether the balancer is running: it has not left and is not silent. Echo replies take precedence over
+    /// its state in the gossip.
     #[must_use]
     pub fn is_present(&self) -> bool {
         match (self.membership, self.reach) {
@@ -183,7 +191,7 @@ impl OtherBalancer {
         }
     }
 
-    /// Returns whether it is ready, or `None` if it is present but its state has not arrived.
+    /// Returns the balancer's readiness, or `None` if it is running but its state has not arrived yet.
     #[must_use]
     pub fn readiness(&self) -> Option<Readiness> {
         match self.membership {
@@ -193,14 +201,14 @@ impl OtherBalancer {
         }
     }
 
-    /// Whether it is present, and has said that it is ready.
+    /// Returns whether the balancer is running, and has reported that it is ready.
     #[must_use]
     pub fn is_ready(&self) -> bool {
         self.readiness() == Some(Readiness::Ready)
     }
 }
 
-/// A handle to the state of this balancer and to the copies of the others' states.
+/// A handle to this balancer's shared state, and to the latest known states of the other balancers.
 #[derive(Debug, Clone, Default)]
 pub struct Balancers {
     own: watch::Sender<Arc<BalancerState>>,
@@ -208,12 +216,14 @@ pub struct Balancers {
 }
 
 impl Balancers {
-    /// Changes the state of this balancer. If it is the same as before, nothing is sent. Each other balancer fetches
-    /// each change over TCP, so keep counters and clocks out of it. `change` must not use this handle.
+    /// Changes the state of this balancer. If it is the same as before, nothing is sent. Every other balancer fetches
+    /// each change over TCP, so keep counters and clocks out of the state. `change` must not use this handle, which is
+    /// locked during the call.
     pub fn publish(&self, change: impl FnOnce(&mut BalancerState)) {
         self.own.send_if_modified(|last| {
             let mut next = BalancerState::clone(last);
             change(&mut next);
+
             let is_new = **last != next;
             if is_new {
                 *last = Arc::new(next);
@@ -234,7 +244,7 @@ impl Balancers {
         self.others.subscribe()
     }
 
-    /// Replaces the other balancers. The exchange of states calls this.
+    /// Replaces the list of other balancers. Called by the task that exchanges states with them.
     pub fn set_others(&self, others: Vec<OtherBalancer>) {
         self.others.send_if_new(Arc::new(others));
     }
@@ -264,6 +274,7 @@ mod tests {
         let own = balancers.own();
         balancers.publish(|state| state.readiness = Readiness::default());
         assert!(!own.has_changed().unwrap());
+
         balancers.publish(|state| state.readiness = Readiness::Ready);
         assert!(own.has_changed().unwrap());
     }
@@ -295,7 +306,9 @@ mod tests {
                 ..FailoverState::default()
             },
         };
+
         check_format("balancer-state.json", Growth::Json, state.to_json(), |json| BalancerState::from_json(json).ok());
+
         let mut known = check_json::<BalancerState>("balancer-state.json");
         let newer =
             ["ready", "Unset", "reached"].iter().fold(state.to_json(), |json, variant| json.replace(variant, "newer"));

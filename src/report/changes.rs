@@ -14,14 +14,18 @@ use tracing::{info, warn};
 
 use crate::events::EventLog;
 
-/// Maximum number of log lines about one thing within [`WINDOW`]. If its state changes more often, the next line comes
-/// when the window is over, with the state at that time.
+/// Maximum number of log lines about one subject (such as a member or a route) within [`WINDOW`]. If its state changes
+/// more often, the next line is logged when the window is over, with the state at that time.
 pub const LINES_MAX: u8 = 6;
-/// The period in which log lines about one thing are counted.
+
+/// The window of the rate limit [`LINES_MAX`].
 pub const WINDOW: Duration = Duration::from_secs(60);
+
 /// Maximum number of lines for changes that are noticed at the same time, for example at the start.
 const LINES_AT_ONCE: usize = 20;
-/// Time between a change of applications or routes and its line. Shorter changes are not logged.
+
+/// Delay between a change of applications or routes and its log line. A change that is undone within this time is not
+/// logged.
 const SETTLE: Duration = Duration::from_millis(500);
 
 /// A line for the log.
@@ -31,7 +35,7 @@ pub struct Line {
     pub is_bad: bool,
     /// The sentence.
     pub text: String,
-    /// The name of the member that it is about.
+    /// The name of the member that the line is about.
     pub node: Option<String>,
 }
 
@@ -52,13 +56,15 @@ impl Line {
     }
 }
 
-/// Logs lines, and adds them to the events that the admin API shows. If there are too many, the last line counts the others.
+/// Logs lines, and adds them to the events that the admin API shows. After 20 lines, one more line only counts the
+/// rest.
 pub fn log(lines: Vec<Line>, events: &EventLog) {
     let more = lines.len().saturating_sub(LINES_AT_ONCE);
     for Line { is_bad, text, node } in lines.into_iter().take(LINES_AT_ONCE) {
         events.add(SystemTime::now(), is_bad, node.as_deref(), &text);
         if is_bad { warn!("{text}") } else { info!("{text}") }
     }
+
     if more > 0 {
         info!("and {more} more changes: `scrimp status` shows the current state");
     }
@@ -66,21 +72,21 @@ pub fn log(lines: Vec<Line>, events: &EventLog) {
 
 /// A change to log.
 pub struct Change<S> {
-    /// The state in the last line, or `None` if there was no line since the thing appeared.
+    /// The state that was logged last, or `None` if nothing was logged since the subject appeared.
     pub last: Option<S>,
-    /// The present state, or `None` if the thing has disappeared.
+    /// The current state, or `None` if the subject has disappeared.
     pub now: Option<S>,
-    /// Time since the last line.
+    /// Time since the last logged state.
     pub after: Duration,
 }
 
-/// The states of things of one kind, at present and in the log.
+/// Tracks the current and the last logged state `S` of each subject `K`, and limits the rate of lines about each.
 #[derive(Debug)]
 pub struct ChangeLog<K, S>(HashMap<K, Known<S>>);
 
 #[derive(Debug)]
 struct Known<S> {
-    /// The state in the last line.
+    /// The state that was logged last.
     logged: Option<S>,
     logged_at: Instant,
     /// The state at the last update.
@@ -122,9 +128,9 @@ impl<K, S> Default for ChangeLog<K, S> {
 }
 
 impl<K: Clone + Eq + Hash, S: Copy + PartialEq> ChangeLog<K, S> {
-    /// Compares the present states with the last ones, and returns the lines to log now. If lines were held back, also returns
-    /// when to call this again even if nothing changes until then. `describe` returns `None` for a change that is not
-    /// worth a line.
+    /// Compares the current `states` with those logged last, and returns the lines to log now. If the rate limit has
+    /// delayed lines, also returns when to call this again even if nothing changes. `describe` returns `None` for a
+    /// change that is not worth a line.
     pub fn update(
         &mut self,
         states: Vec<(K, S)>,
@@ -143,11 +149,13 @@ impl<K: Clone + Eq + Hash, S: Copy + PartialEq> ChangeLog<K, S> {
             if state == known.logged {
                 continue;
             }
+
             if known.lines >= LINES_MAX {
                 let window_end = known.window_start + WINDOW;
                 due = Some(due.map_or(window_end, |due: Instant| due.min(window_end)));
                 continue;
             }
+
             let after = now.saturating_duration_since(known.logged_at);
             if let Some(mut line) = describe(&key, &Change { last: known.logged, now: state, after }) {
                 if known.changes > 1 {
@@ -161,11 +169,14 @@ impl<K: Clone + Eq + Hash, S: Copy + PartialEq> ChangeLog<K, S> {
             known.logged_at = now;
             known.changes = 0;
         }
-        // Remember things that have disappeared until their window is over: they may come back at once.
+
+        // Remember a subject that has disappeared until its window is over, so that the rate limit still applies if it
+        // comes back.
         self.0.retain(|_, known| {
             let has_recent_lines = !known.is_window_over(now) && known.lines > 0;
             known.current.is_some() || known.logged.is_some() || has_recent_lines
         });
+
         (lines, due)
     }
 }
@@ -196,7 +207,8 @@ mod tests {
             logged.extend(lines);
         }
         assert_eq!(logged, ["a ->1", "b ->1", "a 1>-", "a ->1", "a 1>-", "a ->1", "a 1>-"]);
-        // The last line is true, so nothing follows until the next change.
+
+        // The last line matches the current state, so nothing more is logged when the window is over.
         assert_eq!(texts(log.update(vec![('b', 1)], start + WINDOW, describe)), (vec![], None));
         assert_eq!(log.0.len(), 1, "a thing that has disappeared is forgotten");
     }
@@ -208,6 +220,7 @@ mod tests {
         for state in 0..100 {
             assert_eq!(texts(log.update(vec![('a', state)], start, |_, _| None)), (vec![], None));
         }
+
         let after = Duration::from_secs(3);
         let line = |_: &char, change: &Change<u8>| Some(Line::bad(format!("after {:?}", change.after)));
         assert_eq!(texts(log.update(vec![('a', 200)], start + after, line)), (vec!["after 3s".to_owned()], None));

@@ -9,10 +9,10 @@ use scrimp_model::name::AppName;
 use scrimp_sys::time::Time;
 use serde::{Deserialize, Serialize};
 
-/// `GET /v1/events`.
+/// The response of `GET /v1/events`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EventsView {
-    /// The beginning of the period whose events are complete.
+    /// The time from which the list of events is complete.
     pub since: Time,
     /// The events, the oldest first.
     #[serde(with = "scrimp_model::wire::parts")]
@@ -22,34 +22,36 @@ pub struct EventsView {
 /// A change in the cluster or of this node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EventView {
-    /// Counts the events of this node, also across upgrades and restarts.
+    /// The event's sequence number on this node. It continues across upgrades and restarts.
     pub number: u64,
     /// When it was noticed.
     pub at: Time,
     /// Whether it is a change for the worse.
     pub bad: bool,
-    /// The name of the member that it is about.
+    /// The name of the member that the event is about.
     pub node: Option<String>,
     /// A sentence, as in the log.
     pub text: String,
-    /// The deploy whose end it reports. `None` for all other events.
+    /// The deploy whose outcome the event reports. `None` for all other events.
     pub deploy: Option<DeployView>,
 }
 
-/// The end of a deploy of one application.
+/// The outcome of a deploy of one application.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DeployView {
     /// The application.
     pub app: AppName,
-    /// How the deploy has ended.
+    /// How the deploy has finished.
     pub outcome: DeployOutcome,
 }
 
 /// How long events are kept.
 const KEPT: Duration = Duration::from_secs(24 * 3600);
+
 /// Maximum size of all events. Older ones are dropped.
 const BYTES_MAX: usize = 32 * 1024;
-/// Maximum length of a text.
+
+/// Maximum length of an event's text. Longer ones are truncated.
 const TEXT_BYTES_MAX: usize = 400;
 
 /// The events of the last day. The parts of the node add to it, and the admin API shows it.
@@ -62,9 +64,9 @@ struct Events {
     /// The number of the last event.
     count: u64,
     bytes: usize,
-    /// The time of the newest event that was dropped for want of room.
+    /// The time of the newest event that was dropped because of [`BYTES_MAX`].
     dropped: Option<SystemTime>,
-    /// The beginning of the events that were restored from an earlier process.
+    /// The time from which the events restored from an earlier process are complete.
     restored_since: Option<SystemTime>,
 }
 
@@ -108,7 +110,7 @@ impl EventLog {
         self.push(at, is_bad, node, text, None);
     }
 
-    /// Adds the event for the end of a deploy on the member `node`.
+    /// Adds the event for a finished deploy on the member `node`.
     pub fn add_deploy(&self, at: SystemTime, node: &str, text: &str, deploy: DeployView) {
         self.push(at, deploy.outcome != DeployOutcome::Succeeded, Some(node), text, Some(Box::new(deploy)));
     }
@@ -118,8 +120,9 @@ impl EventLog {
         self.0.lock().push(event);
     }
 
-    /// Puts the events of an earlier process before those of this one, whose numbers then continue theirs. After an
-    /// upgrade, this process's good events so far are dropped: they only repeat which members and routes there are.
+    /// Inserts the events of an earlier process before those of this process, which are renumbered to follow them.
+    /// After an upgrade, only the warnings among this process's events are kept: the rest merely repeat the existing
+    /// members and routes.
     pub fn restore(&self, saved: EventsView, is_upgrade: bool) {
         let mut events = self.0.lock();
         let first = saved.events.first().and_then(|event| u32::try_from(event.number).ok()).unwrap_or(0);
@@ -140,10 +143,13 @@ impl EventLog {
     pub fn view(&self, after: u64, started: SystemTime, now: SystemTime) -> EventsView {
         let mut events = self.0.lock();
         events.drop_old(now);
-        // A higher number comes from an older process of this node, whose events had their own numbers.
+
+        // Return all events if `after` is beyond the last number: the caller got it from an earlier process with its
+        // own numbering.
         let after = if after > events.count { 0 } else { after };
         let started = events.restored_since.map_or(started, |since| since.min(started));
         let since = [now.checked_sub(KEPT), events.dropped].into_iter().flatten().fold(started, SystemTime::max);
+
         let view = |event: &Event| EventView {
             number: event.number,
             at: event.at.into(),
@@ -173,6 +179,7 @@ impl Events {
             if !is_full && now.duration_since(first.at).unwrap_or_default() < KEPT {
                 return;
             }
+
             if is_full {
                 self.dropped = Some(first.at);
             }
@@ -195,10 +202,12 @@ mod tests {
         for hour in 0..30 {
             log.add(start + hour * HOUR, hour == 7, Some("web-1"), &format!("event {hour}"));
         }
+
         let view = log.view(0, start, start + 30 * HOUR);
         assert_eq!((view.events.len(), view.events[0].text.as_str()), (23, "event 7"));
         assert!(view.events[0].bad && !view.events[1].bad);
         assert_eq!(view.since, (start + 6 * HOUR).into());
+
         let last = view.events[22].number;
         assert_eq!(log.view(last - 1, start, start + 30 * HOUR).events.len(), 1);
         assert_eq!(log.view(last, start, start + 30 * HOUR).events, []);
@@ -219,11 +228,13 @@ mod tests {
         let now = start + 30 * HOUR;
         old.add_deploy(now, "web-1", "old", DeployView { app: "web".parse().unwrap(), outcome: DeployOutcome::Failed });
         let saved = old.view(0, start, now);
+
         for (is_upgrade, expected) in [(false, &[(32, false), (33, true)][..]), (true, &[(32, true)])] {
             let new = EventLog::default();
             new.add(now, false, None, "new");
             new.add(now, true, None, "new");
             new.restore(serde_json::from_str(&serde_json::to_string(&saved).unwrap()).unwrap(), is_upgrade);
+
             let view = new.view(0, now, now);
             let (restored, own) = view.events.split_at(saved.events.len());
             assert_eq!((view.since, restored), (saved.since, &saved.events[..]));
@@ -238,6 +249,7 @@ mod tests {
         for second in 0..10_000 {
             log.add(start + Duration::from_secs(second), false, None, &"ä".repeat(1000));
         }
+
         let view = log.view(0, start, start + 3 * HOUR);
         let bytes: usize = view.events.iter().map(|event| event.text.len()).sum();
         assert!((BYTES_MAX / 2..BYTES_MAX).contains(&bytes), "{bytes}");

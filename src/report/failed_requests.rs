@@ -12,10 +12,11 @@ use serde::{Deserialize, Serialize};
 
 /// The number of requests that are kept.
 const KEPT: usize = 100;
-/// The status of a request that its client has given up, as in nginx's log.
+
+/// The status recorded for a request that its client has aborted, as in nginx's log.
 pub const ABANDONED: u16 = 499;
 
-/// The end of a failed request, as its client has seen it.
+/// The outcome of a failed or slow request, as its client saw it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum RequestOutcome {
@@ -43,13 +44,13 @@ pub struct FailedRequest {
     pub method: String,
     /// Its host, without the port.
     pub host: String,
-    /// Its path, without the query, and cut after 100 characters.
+    /// The request's path, without the query, and truncated to 100 characters.
     pub path: String,
     /// The status of the backend or of the balancer, or [`ABANDONED`].
     pub status: u16,
-    /// The node of the last backend that has failed it, if there was one.
+    /// The node of the last backend at which the request failed, if there was one.
     pub backend: Option<NodeName>,
-    /// How long it has waited for a backend and its response, in milliseconds.
+    /// How long the request waited for a backend and its response, in milliseconds.
     pub duration_ms: u64,
     /// Whether the request failed for its client, or was saved.
     #[serde(default)]
@@ -58,12 +59,12 @@ pub struct FailedRequest {
     pub id: String,
 }
 
-/// The last 100 failed requests. The application with the most makes room for a new one, at the cost of its client with
-/// the most. So neither an application nor a client can push out the others.
+/// The last 100 failed requests. When the list is full, the application with the most entries loses one, taken from its
+/// client with the most entries. So neither one application nor one client can evict all others.
 #[derive(Debug, Default)]
 pub struct FailedRequests(Mutex<Table>);
 
-/// The requests of one client with their numbers, the oldest first. Never empty.
+/// The requests of one client with their sequence numbers, the oldest first. Never empty.
 type OfClient = VecDeque<(u64, FailedRequest)>;
 
 #[derive(Debug, Default)]
@@ -79,8 +80,10 @@ impl FailedRequests {
         let mut table = self.0.lock();
         table.added += 1;
         let number = table.added;
+
         let clients = table.apps.entry(request.app.clone()).or_default();
         clients.entry(ClientBucket::of(client)).or_default().push_back((number, request));
+
         if number > KEPT as u64 {
             table.make_room();
         }

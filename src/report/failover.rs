@@ -13,22 +13,24 @@ use crate::{Counter, Remark};
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct FailoverState {
-    /// Its own public addresses, never the floating one. Empty without `[lb.dns]` and `[lb.floating-ip]`.
+    /// The balancer's own public addresses, never the floating one. Empty without `[lb.dns]` and `[lb.floating-ip]`.
     pub public_addresses: Vec<IpAddr>,
-    /// Whether it serves a site with a certificate at port 443.
+    /// Whether the balancer serves a site with a certificate at port 443.
     pub serves_https: bool,
-    /// A digest for each application of which it reaches a ready backend. `None` without a floating address, or above 512.
+    /// A digest for each application of which the balancer reaches a ready backend. `None` without a floating address,
+    /// or if there are more than 512.
     pub apps: Option<BTreeSet<u32>>,
-    /// The results of its probes of the other balancers and the floating addresses. A port without a result yet is missing.
+    /// The results of the balancer's probes of the other balancers and the floating addresses. A port is missing until
+    /// it has a result.
     #[serde(rename = "probed_ports", deserialize_with = "known_results")]
     pub probes: BTreeMap<SocketAddr, Reachability>,
-    /// The id of its machine at the provider of the floating address, once it is known.
+    /// The id of the balancer's machine at the provider of the floating address, once it is known.
     pub machine: Option<Remark>,
-    /// Whether its last call of a provider got no answer.
+    /// Whether the balancer's last call to a provider's API got no response.
     pub misses_provider: bool,
 }
 
-/// Leaves out the results that only a newer version has.
+/// Deserializes the probe results, and skips those that only a newer version of scrimp knows.
 fn known_results<'de, D: serde::Deserializer<'de>>(input: D) -> Result<BTreeMap<SocketAddr, Reachability>, D::Error> {
     Ok(BTreeMap::deserialize(input)?.into_iter().filter_map(|(port, Variant(result))| Some((port, result?))).collect())
 }
@@ -37,7 +39,7 @@ fn known_results<'de, D: serde::Deserializer<'de>>(input: D) -> Result<BTreeMap<
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Reachability {
-    /// The balancer has answered within the last 10 s, ready or not.
+    /// The probed balancer has responded within the last 10 s, whether it is ready or not.
     Reached,
     /// All probes of the last 10 s have failed.
     Unreached,
@@ -46,13 +48,13 @@ pub enum Reachability {
 /// The floating address or a DNS name, and the machines to which it leads clients.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FailoverReport {
-    /// The floating address, or the name.
+    /// The floating address, or the DNS name.
     pub target: String,
     /// Whether `target` is the floating address.
     pub is_floating: bool,
     /// The provider, as configured, without secrets.
     pub provider: String,
-    /// Whether the provider answers, and accepts the token.
+    /// Whether the provider's API responds, and accepts the token.
     pub ok: bool,
     /// When `destinations` were read. `None` before the first successful read.
     pub read_at: Option<Time>,
@@ -62,16 +64,16 @@ pub struct FailoverReport {
     pub destinations: Vec<Destination>,
 }
 
-/// The holder of the floating address, or one record.
+/// A machine to which clients are sent: the holder of the floating address, or the target of one DNS record.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Destination {
-    /// The address in the record, or the holder's own address if the provider tells it.
+    /// The address in the DNS record, or the holder's own address if the provider reports it.
     pub address: Option<IpAddr>,
     /// The provider's id of the holder. `None` for a record.
     pub machine: Option<Remark>,
-    /// The name of the balancer. `None` if no known balancer has the address or the machine.
+    /// The name of the balancer at this destination. `None` if no known balancer has this address or machine id.
     pub balancer: Option<String>,
-    /// Whether scrimp may change it. It never changes a record without a mark.
+    /// Whether scrimp may change this destination. It never changes a DNS record that is not marked as its own.
     pub is_managed: bool,
 }
 

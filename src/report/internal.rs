@@ -4,23 +4,23 @@ use scrimp_model::name::{AppName, NodeName};
 
 use crate::problem::Problem;
 
-/// Whether a node can connect to an internal application through one balancer, the best state first. The tunnel sends
-/// these numbers.
+/// Whether a node can connect to an internal application through one balancer, the best state first. The discriminants
+/// are part of the tunnel's wire format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Availability {
     /// A backend is ready.
     Ready = 0,
-    /// Like `Ready`, but this balancer stops, so the node prefers the others.
+    /// Like `Ready`, but this balancer is stopping, so the node prefers other balancers.
     Stopping = 1,
     /// The balancer has backends, but cannot reach them. A connection may still succeed.
     Failing = 2,
-    /// The node or the backends have as many connections as they may.
+    /// The node or the backends have reached their connection limit.
     Full = 3,
-    /// A machine offers the application, but it starts or drains.
+    /// A machine offers the application, but it is starting or draining.
     NotReady = 4,
-    /// No machine with the right to do so offers the application.
+    /// No machine that has permission to offer the application does so.
     NotOffered = 5,
-    /// The node's pass does not allow it.
+    /// The node's invitation does not permit it to use the application.
     NotAllowed = 6,
 }
 
@@ -35,14 +35,15 @@ impl Availability {
 pub struct UseReport {
     /// The internal application.
     pub app: AppName,
-    /// The node that uses it.
+    /// The node that uses the application.
     pub node: NodeName,
-    /// Whether it can.
+    /// Whether the node can connect to the application.
     pub state: Availability,
 }
 
 impl UseReport {
-    /// Returns why connections are refused, or `None` if they are not. Its subject is the application, or the node that lacks the right.
+    /// Returns why connections are refused, or `None` if they are not. The problem's subject is the application, or the
+    /// node if it lacks permission.
     #[must_use]
     pub fn problem(&self) -> Option<Problem> {
         let Self { app, node, state } = self;
@@ -66,6 +67,7 @@ impl UseReport {
                 format!("to allow it, run `scrimp invite --renew {node} --use {app}` on a balancer"),
             ),
         };
+
         let problem = match state {
             Availability::NotAllowed => Problem::new(node, text),
             _ => Problem::new(app, text).alerts_as(format_args!("application {app}")),

@@ -1,7 +1,8 @@
 //! Counters and reports of all parts of the program.
 //!
-//! This module depends on none of them, so that `admin` can show all of them without depending on them either. Reports
-//! that can be serialized are part of the JSON of the admin API. This module does no I/O.
+//! This crate does not depend on the parts that it describes, so `admin` can show their reports without depending on
+//! them either. Reports that can be serialized are part of the JSON of the admin API.
+//! This module does no I/O.
 
 pub mod balancers;
 pub mod changes;
@@ -85,7 +86,7 @@ impl Gauge {
 /// Maximum number of applications in [`AppCounters`].
 const APPS_MAX: usize = 1000;
 
-/// Counts rare events by application. The first 1000 applications are counted.
+/// Counts rare events by application. Only the first 1000 applications are counted, which bounds the memory.
 #[derive(Debug, Default)]
 pub struct AppCounters(Mutex<BTreeMap<AppName, u64>>);
 
@@ -126,25 +127,26 @@ pub struct GossipCounters {
     pub dropped_replayed: Counter,
     /// Datagrams dropped: decrypted, but not a valid message.
     pub dropped_invalid: Counter,
-    /// Datagrams dropped: meant for another run of this node, or recorded before it was started.
+    /// Datagrams dropped: addressed to an earlier process of this node, or captured before this process started and
+    /// replayed.
     pub dropped_misaddressed: Counter,
     /// Datagrams dropped: their sender reported too many members.
     pub dropped_excess: Counter,
-    /// How often this node has started a new incarnation: the others took it for down or for another node, or it was
-    /// cut off and joined again.
+    /// How often this node has started a new incarnation in the gossip. It does so when other members declare it down
+    /// or mistake it for another node, and when it rejoins after a partition.
     pub renewals: Counter,
     /// Offers received over TCP because they do not fit a datagram.
     pub offers_pulled: Counter,
-    /// Offers that could not be sent over TCP. The balancer asks again.
+    /// Offers that could not be sent over TCP. The balancer retries the pull.
     pub offer_pulls_failed: Counter,
-    /// TCP connections closed without an answer: they sent no valid request in time.
+    /// TCP connections closed without a response, because they sent no valid request in time.
     pub connections_refused: Counter,
 }
 
 /// Counters of the seed stores.
 #[derive(Debug, Default)]
 pub struct SeedCounters {
-    /// Lists read from a store.
+    /// Successful reads of a store's list of seeds.
     pub reads: Counter,
     /// Reads that failed.
     pub read_failures: Counter,
@@ -169,16 +171,16 @@ pub struct ProxyCounters {
     pub accept_failures: Counter,
     /// Client connections closed at once: no slot was free, and too many clients waited for one.
     pub connections_refused: Counter,
-    /// Client connections and TLS handshakes ended to make room for another client.
+    /// Client connections and TLS handshakes that were evicted to make room for another client.
     pub connections_ended: Counter,
-    /// Client connections ended because the memory budget was exceeded.
+    /// Client connections that were evicted because the memory budget was exceeded.
     pub memory_evictions: Counter,
     /// The memory budget for clients, in bytes.
     pub memory_limit: Gauge,
     /// The part of the memory budget that is in use, in bytes.
     pub memory_used: Gauge,
-    /// HTTP/2 requests refused with the advice to repeat them: there were too few backend connections, and the client
-    /// had many requests open.
+    /// HTTP/2 requests that were refused in a way that lets the client retry, because backend connections were scarce
+    /// and the client had many requests open.
     pub requests_refused: Counter,
     /// Successful TLS handshakes with clients.
     pub tls_handshakes: Counter,
@@ -190,9 +192,11 @@ pub struct ProxyCounters {
     pub proxy_header_failures: Counter,
     /// Client connections closed because the pool was empty (TCP).
     pub empty_pool: Counter,
-    /// Requests, connections and datagrams that the setting `clients` of their application has refused or ended.
+    /// Requests, connections and datagrams that were rejected or closed because their application's setting `clients`
+    /// does not allow the client.
     pub forbidden: Counter,
-    /// HTTP requests that a key of their application has refused or redirected. The index is the [`RuleStep`].
+    /// HTTP requests that the proxy rejected or redirected because of a setting of their application. The index is the
+    /// [`RuleStep`].
     pub rule_answers: [Counter; RuleStep::ALL.len()],
     /// HTTP requests received.
     pub requests: Counter,
@@ -208,25 +212,26 @@ pub struct ProxyCounters {
     pub gateway_timeout: Counter,
     /// Responses 508 of the proxy: the request has passed too many balancers.
     pub loops: Counter,
-    /// Responses 5xx of the proxy by application, because its backends could not answer.
+    /// Responses 5xx of the proxy by application, sent because no backend could respond.
     pub unanswered: AppCounters,
-    /// Requests for paths with the key `cache`. The index is the [`CacheResult`].
+    /// Requests for paths that have the setting `cache`. The index is the [`CacheResult`].
     pub cache: [AppCounters; CacheResult::ALL.len()],
     /// The last requests that a client saw fail.
     pub failed_requests: failed_requests::FailedRequests,
-    /// The last requests that a later attempt has saved. They have their own list, so that they push out no failed one.
+    /// The last requests that failed at first, but succeeded on a retry. They have their own list, so that they do not
+    /// evict the requests that a client saw fail.
     pub saved_requests: failed_requests::FailedRequests,
-    /// The last slow requests, in a list of their own for the same reason.
+    /// The last slow requests. They have their own list, so that they do not evict the requests that a client saw fail.
     pub slow_requests: failed_requests::FailedRequests,
-    /// Attempts that were repeated on another backend.
+    /// Attempts that were retried on another backend.
     pub retries: Counter,
     /// Failed connects to backends.
     pub connect_failures: Counter,
-    /// Connections cut because their backend was removed.
+    /// Connections that were closed because their backend was removed.
     pub killed: Counter,
-    /// Connections and responses that the backend broke off.
+    /// Connections and responses that the backend aborted.
     pub broken: Counter,
-    /// Tasks that panicked. Each is a defect, and has ended one connection of HTTP/1.1 or TCP, or one HTTP/2 request.
+    /// Tasks that panicked. Each panic is a bug, and has aborted one HTTP/1.1 or TCP connection, or one HTTP/2 request.
     pub panics: Counter,
     /// Lines of the request log that could not be written.
     pub request_log_lost: Counter,
@@ -236,7 +241,7 @@ pub struct ProxyCounters {
     pub bytes_out: Counter,
     /// UDP flows started.
     pub udp_flows: Counter,
-    /// UDP flows ended.
+    /// UDP flows closed.
     pub udp_flows_closed: Counter,
     /// Datagrams forwarded to backends.
     pub udp_in: Counter,
@@ -248,20 +253,20 @@ pub struct ProxyCounters {
     pub udp_no_backend: Counter,
     /// Datagrams dropped: the network did not accept them, since they were too long or too many.
     pub udp_unsent: Counter,
-    /// Datagrams dropped: their source address cannot be answered.
+    /// Datagrams dropped: no reply could be sent to their source address.
     pub udp_unanswerable: Counter,
 }
 
-/// How a request for a path with the key `cache` was answered.
+/// How the cache handled a request for a path that has the setting `cache`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CacheResult {
-    /// With a fresh copy.
+    /// The client got a fresh cached response.
     Hit,
-    /// With a stale copy, because no backend could answer in time.
+    /// The client got a stale cached response, because no backend could respond in time.
     Stale,
-    /// Without a copy, although the request is anonymous.
+    /// The request was anonymous and so could use the cache, but no cached response was available.
     Miss,
-    /// Without a copy, because the request is not anonymous.
+    /// The request bypassed the cache, because it was not anonymous.
     Bypass,
 }
 
@@ -269,33 +274,33 @@ impl CacheResult {
     /// All results.
     pub const ALL: [Self; 4] = [Self::Hit, Self::Stale, Self::Miss, Self::Bypass];
 
-    /// Returns its name in the request log and in metrics.
+    /// Returns the name used in the request log and in metrics.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         ["hit", "stale", "miss", "bypass"][self as usize]
     }
 }
 
-/// A key of an application that can answer an HTTP request in place of a backend.
+/// A setting of an application that can make the proxy respond to an HTTP request itself, without a backend.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RuleStep {
     /// A redirect to the canonical domain.
     Canonical,
-    /// Status 403.
+    /// Status 403 for a client address that is not allowed.
     Clients,
-    /// Status 429.
+    /// Status 429 for a client that exceeds the rate limit.
     Rate,
     /// Status 401, or 429 after too many wrong passwords.
     Users,
-    /// The redirect or refusal of a login server, or status 503 if that does not answer.
+    /// The redirect or refusal of a login server, or status 503 if the login server does not respond.
     Auth,
-    /// Status 404.
+    /// Status 404 for a path with a dotfile.
     Dotfiles,
     /// The fixed response of a rule.
     Respond,
     /// The redirect of a rule.
     Redirect,
-    /// Status 413.
+    /// Status 413 for a request body that is too large.
     MaxBody,
     /// The redirect that adds a slash, or status 400 for a path that leaves the prefix.
     StripPath,
@@ -304,7 +309,7 @@ pub enum RuleStep {
 }
 
 impl RuleStep {
-    /// All steps, in the order in which a request meets them.
+    /// All steps, in the order in which they are applied to a request.
     pub const ALL: [Self; 11] = [
         Self::Canonical,
         Self::Clients,
@@ -360,19 +365,19 @@ pub struct StoreReport {
     pub url: String,
     /// Whether the last access succeeded.
     pub ok: bool,
-    /// When the store answered last.
+    /// When the store was last accessed successfully.
     pub last_ok: Option<Time>,
     /// The error of the last access, if it failed.
     pub error: Option<Failure>,
-    /// A code for the kind of `error`. The log repeats a failure only when this changes.
+    /// A code for the kind of `error`. A repeated failure is logged again only if this code changes.
     #[serde(skip)]
     pub error_code: Option<u8>,
-    /// The number of seeds in the last answer.
+    /// The number of seeds in the store's last response.
     pub seeds: usize,
-    /// The addresses of a fixed host. Empty for all other stores.
+    /// The resolved addresses, if the seed is a fixed host. Empty for all other stores.
     #[serde(skip)]
     pub addresses: Vec<SocketAddr>,
-    /// Whether a node has answered at the address of a fixed host. `None` for all other stores.
+    /// Whether a node has responded at the seed's address, if the seed is a fixed host. `None` for all other stores.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub contact: Option<Contact>,
 }
@@ -383,9 +388,9 @@ pub struct StoreReport {
 pub enum Contact {
     /// The address leads to this node.
     Itself,
-    /// Another node has answered there.
+    /// Another node has responded at the address.
     Answered,
-    /// No node has answered there, or that node is down or has left.
+    /// No node has responded at the address, or the node there is down or has left.
     Silent,
 }
 
@@ -428,7 +433,7 @@ pub struct JoinReport {
     /// The results for all seeds that were tried while alone.
     #[serde(default)]
     pub contacts: Vec<ContactReport>,
-    /// The addresses at which a node has answered a request to join, each with the address of that member.
+    /// The addresses at which a node has responded to a join request, each with that member's own address.
     #[serde(skip)]
     pub answered: BTreeMap<SocketAddr, SocketAddr>,
     /// Problems between this node and others.
@@ -437,11 +442,12 @@ pub struct JoinReport {
     /// The feedback of each active balancer about the applications of this node.
     #[serde(skip)]
     pub feedback: BTreeMap<NodeName, OfferFeedback>,
-    /// The active balancers that have confirmed an offer of this node. Without applications, all of them.
+    /// The active balancers that have confirmed an offer of this node. If this node has no applications, all active
+    /// balancers.
     #[serde(skip)]
     pub has_offer: BTreeSet<NodeName>,
-    /// The name and the [`OfferFeedback::traffic`] of each active balancer. It is kept by id and is not in `feedback`,
-    /// because a balancer counts from zero after an upgrade.
+    /// The name and the [`OfferFeedback::traffic`] of each active balancer. Unlike `feedback`, it is keyed by node id
+    /// and not by name, because a balancer's new process counts from zero after an upgrade.
     #[serde(skip)]
     pub traffic: BTreeMap<NodeId, (NodeName, TrafficReport)>,
 }
@@ -455,17 +461,17 @@ impl JoinReport {
     }
 }
 
-/// Report of a balancer to a backend about its offer.
+/// A balancer's report to a backend about that backend's offer.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OfferFeedback {
     /// The problems of the balancer with the applications.
     #[serde(serialize_with = "wire::parts::serialize", deserialize_with = "count_unknown")]
     pub problems: Vec<OfferProblem>,
-    /// `None` while the balancer may send new requests to the backend. After the backend has begun to drain: how many
-    /// requests, connections and UDP flows are still open there. In generate mode, how many nginx workers may still
-    /// have some. While the last backend of a route still serves, only those count that would not end soon.
+    /// How many requests, connections and UDP flows are still open at a draining backend. `None` while the balancer may
+    /// send it new requests. In generate mode, this is the number of nginx workers that may still have some open. If
+    /// the backend still serves because it is the last of its route, only those are counted that would not finish soon.
     pub open: Option<u32>,
-    /// The applications that have no part in `open`.
+    /// The applications that contribute nothing to `open`.
     pub idle: IdleApps,
     /// The traffic of the applications that the backend watches during a deploy.
     #[serde(with = "wire::part")]
@@ -474,13 +480,15 @@ pub struct OfferFeedback {
     pub floating: Vec<(IpAddr, IpAddr)>,
 }
 
-/// Reads a problem of a newer version as one that did not fit into the message.
+/// Deserializes a list of problems. A problem that only a newer version knows becomes `More(1)`, so that it is still
+/// counted.
 fn count_unknown<'de, D: serde::Deserializer<'de>>(input: D) -> Result<Vec<OfferProblem>, D::Error> {
     Ok(Vec::deserialize(input)?.into_iter().map(|wire::Part(known)| known.unwrap_or(OfferProblem::More(1))).collect())
 }
 
 impl OfferFeedback {
-    /// Returns [`OfferFeedback::open`], but 0 if the applications with these names have no part in it. No names mean all.
+    /// Returns [`OfferFeedback::open`], or 0 if all applications in `names` are idle. An empty `names` means all
+    /// applications.
     #[must_use]
     pub fn open_at(&self, names: &[AppName]) -> Option<u32> {
         let are_idle = !names.is_empty() && names.iter().all(|name| self.idle.0 & IdleApps::bit(name) != 0);
@@ -488,13 +496,13 @@ impl OfferFeedback {
     }
 }
 
-/// Applications at which nothing is open, as one bit for each hash of a name. If a busy application has the same bit as an
-/// idle one, both count as busy. By default, all are busy.
+/// The set of applications that have no open requests, as a 64-bit mask indexed by a hash of the name. If a busy
+/// application shares its bit with an idle one, both count as busy. By default, all are busy.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct IdleApps(u64);
 
 impl IdleApps {
-    /// Returns the set without the `busy` applications.
+    /// Returns the set in which all applications are idle except the `busy` ones.
     pub fn all_but<'a>(busy: impl IntoIterator<Item = &'a AppName>) -> Self {
         Self(busy.into_iter().fold(u64::MAX, |bits, name| bits & !Self::bit(name)))
     }
@@ -510,8 +518,8 @@ impl IdleApps {
     }
 }
 
-/// A problem of a balancer with the applications that a backend offers. Balancers send these to the backend.
-/// Its text continues a sentence that begins with the name of the balancer.
+/// A balancer's problem with the applications that a backend offers. Balancers send these to the backend. The message
+/// has no subject, so put the name of the balancer in front of it.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, thiserror::Error)]
 #[error("{}", self.failure())]
 pub enum OfferProblem {
@@ -523,15 +531,16 @@ pub enum OfferProblem {
     NotFetched(RemoteFailure),
     /// The number of further problems, which did not fit into the message.
     More(u32),
-    /// The application at this address answers nothing. It may only be busy, so this rolls back no restart.
+    /// The application at this address does not respond. It may only be busy, so this does not roll back a restart.
     Silent(AppName, SocketAddr),
-    /// This database gets no connections, because that machine has it. With `None`, the balancers have chosen none.
+    /// This database gets no connections here, because the balancers use the given machine for it. `None` means that
+    /// they have not chosen a machine.
     Waits(AppName, Option<NodeName>),
-    /// The application answers 503, because no application offers its login server.
+    /// The balancer responds with 503 for this application, because no application offers its login server.
     NoLoginServer(AppName, scrimp_model::name::Hostname),
 }
 
-/// A [`Failure`] on its way to another machine: its description and its remedy.
+/// A [`Failure`] in the form in which it is sent to another machine: its description and its hint.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct RemoteFailure(Remark, Option<Remark>);
 
@@ -549,7 +558,7 @@ impl RemoteFailure {
 }
 
 impl OfferProblem {
-    /// Returns the text with its remedy.
+    /// Returns the message, with a hint if there is one.
     #[must_use]
     pub fn failure(&self) -> Failure {
         match self {
@@ -579,8 +588,8 @@ impl OfferProblem {
         }
     }
 
-    /// Returns whether the balancer cannot connect to `app` at its port. During a restart, an old and a new program serve
-    /// one application at two ports.
+    /// Returns whether the balancer cannot connect to `app` at its port. The port is compared because during a restart,
+    /// an old and a new program serve the same application at different ports.
     #[must_use]
     pub fn is_unreachable(&self, app: &App) -> bool {
         matches!(self, Self::Unreachable(name, address, _) if *name == app.name && address.port() == app.port.get())
@@ -612,7 +621,7 @@ pub fn list_names(mut names: impl Iterator<Item = impl fmt::Display>) -> String 
     }
 }
 
-/// Joins the descriptions of failures, and keeps the first remedy. Returns `None` if there are none.
+/// Joins the descriptions of failures into one failure, with the first hint. Returns `None` if `errors` is empty.
 #[must_use]
 pub fn list_errors(errors: &[Failure]) -> Option<Failure> {
     if errors.is_empty() {
@@ -624,8 +633,8 @@ pub fn list_errors(errors: &[Failure]) -> Option<Failure> {
     Some((text, hint).into())
 }
 
-/// A text for people, perhaps from another machine. It has no control characters and at most 400
-/// bytes; a longer text is cut.
+/// A message for users that may come from another machine. Control characters are replaced by spaces, and it is
+/// truncated to 400 bytes.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(from = "String", into = "String")]
 pub struct Remark(String);
@@ -657,7 +666,7 @@ impl fmt::Display for Remark {
 pub struct KeyReport {
     /// The keys of this node, the preferred one first. Empty if it runs without a key.
     pub own: Vec<KeyId>,
-    /// The keys of other members, as far as their last datagrams told them.
+    /// The keys of other members, as reported in their last datagrams.
     pub members: BTreeMap<NodeId, MemberKeys>,
     /// The former members whose keys this node no longer accepts.
     pub expelled: BTreeSet<NodeId>,
@@ -666,9 +675,9 @@ pub struct KeyReport {
 /// The cluster keys of another node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MemberKeys {
-    /// The key with which it encrypts datagrams to this node.
+    /// The key with which the other node encrypts its datagrams to this node.
     pub sealed_with: KeyId,
-    /// The keys that it accepts, the preferred one first.
+    /// The keys that the other node accepts, the preferred one first.
     pub opens: Vec<KeyId>,
 }
 
@@ -686,7 +695,7 @@ pub struct ListenReport {
 }
 
 impl ListenReport {
-    /// Returns the addresses at which the port is open, without the port.
+    /// Returns the IP addresses at which the port is open, separated by commas.
     #[must_use]
     pub fn hosts(&self) -> String {
         let host = |address: &SocketAddr| match address.ip() {
@@ -710,16 +719,16 @@ pub struct ConfigReport {
     /// The changed settings that only a restart applies.
     #[serde(default)]
     pub needs_restart: Vec<String>,
-    /// The files, with their content when they were last in use.
+    /// The configuration files, each with the content that was last applied.
     #[serde(skip)]
     pub files: Vec<(PathBuf, Vec<u8>)>,
-    /// Whether a change of `[program]` does not concern this node, which is a balancer.
+    /// Whether changes of `[program]` are ignored, because this node is a balancer.
     #[serde(skip)]
     pub ignores_program: bool,
-    /// The applications in the configuration of a balancer. Only a backend can offer them.
+    /// The applications in a balancer's configuration. They are ignored, because only a backend can offer applications.
     #[serde(skip)]
     pub ignored_apps: Vec<AppName>,
-    /// Whether the configuration of a balancer has a `[[use]]`. Only a backend opens its port.
+    /// Whether a balancer's configuration has a `[[use]]`. It is ignored, because only a backend opens such a port.
     #[serde(skip)]
     pub ignores_uses: bool,
 }
@@ -727,7 +736,7 @@ pub struct ConfigReport {
 /// An invitation that was not used yet.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct InvitationReport {
-    /// 8 hex digits that name it in the log and in commands. They are no secret.
+    /// 8 hex digits that identify the invitation in the log and in commands. They are not secret.
     pub id: String,
     /// When it expires.
     pub expires: Time,
@@ -742,32 +751,34 @@ pub struct HttpsCounters {
     pub failed: Counter,
 }
 
-/// A certificate for clients.
+/// A TLS certificate that a balancer serves to clients.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CertificateReport {
-    /// The file of the chain. Empty if this balancer gets the certificate by itself.
+    /// The file with the certificate chain. Empty if this balancer gets the certificate through ACME.
     pub file: String,
-    /// Its DNS names.
+    /// The certificate's DNS names.
     pub names: Vec<String>,
-    /// The last moment at which it is valid. `None` if this process may not read the file, but nginx may.
+    /// When the certificate expires. `None` if only nginx, and not this process, may read the file.
     pub expires: Option<Time>,
-    /// The state. In JSON, `state` has its name, and its fields stand beside the others.
+    /// The state. In JSON it is flattened: `state` has the name of the variant, and the variant's fields are added to
+    /// this object.
     #[serde(flatten)]
     pub state: CertificateState,
-    /// Why port 80 does not redirect to HTTPS although there is a certificate, if this balancer gets it by itself.
+    /// Why port 80 does not redirect to HTTPS although there is a certificate. Set only for certificates from ACME.
     pub no_redirect: Option<String>,
     /// Whether its private key comes from an old cluster key, which must stay in the key file until the renewal.
     #[serde(default)]
     pub needs_old_key: bool,
-    /// Why clients refuse it now or soon, or why a restart would fail. Set it with [`CertificateReport::set_problem`].
+    /// Why clients reject the certificate now or soon, or why a restart would fail. Set it with
+    /// [`CertificateReport::set_problem`].
     pub problem: Option<String>,
-    /// The remedy for the problem.
+    /// A hint on how to fix the problem.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub remedy: Option<String>,
 }
 
 impl CertificateReport {
-    /// Sets the problem. A waiting name then counts as failed, and a held one as overdue.
+    /// Sets the problem and its hint. The state `Waiting` then becomes `Failed`, and `Held` becomes `Overdue`.
     pub fn set_problem(&mut self, text: String, remedy: Option<String>) {
         self.problem = Some(text);
         self.remedy = remedy;
@@ -791,7 +802,7 @@ impl CertificateReport {
     }
 }
 
-/// The state of a certificate for clients. All states but the first belong to automatic HTTPS.
+/// The state of a TLS certificate for clients. All states except `File` belong to automatic HTTPS.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "state", rename_all = "kebab-case")]
 pub enum CertificateState {
@@ -800,7 +811,7 @@ pub enum CertificateState {
     File,
     /// No certificate is ordered, because the CA would refuse the names.
     LeftOut {
-        /// Why the CA would refuse them.
+        /// Why the CA would refuse the names.
         #[serde(rename = "missing_reason")]
         reason: String,
     },
@@ -812,7 +823,7 @@ pub enum CertificateState {
     },
     /// The name has no certificate, and has a problem.
     Failed {
-        /// Why it has none.
+        /// Why the name has no certificate.
         #[serde(rename = "missing_reason")]
         reason: String,
     },
@@ -863,26 +874,28 @@ pub struct GenerateReport {
     pub ok: bool,
     /// When the file was last confirmed to be current and in use.
     pub last_ok: Option<Time>,
-    /// Why the newest configuration is not in use, if so. The last good file remains.
+    /// Why the newest configuration is not in use, if so. The last good file stays in place.
     pub error: Option<Failure>,
     /// Whether the error is that nginx or HAProxy is not running.
     #[serde(skip)]
     pub is_down: bool,
-    /// Whether the file leaves out port 443, because another program has it.
+    /// Whether the file leaves out port 443, because another program listens there.
     #[serde(skip)]
     pub lacks_https: bool,
     /// Applications and sites that are not served although the newest configuration is in use.
     #[serde(default)]
     pub warnings: Vec<Failure>,
-    /// The backends that nginx or HAProxy may use without scrimp.
+    /// The backends to which nginx or HAProxy may connect directly, without scrimp's tunnel.
     #[serde(skip)]
     pub direct: Arc<DirectBackends>,
 }
 
-/// The passes of the backends that generated files reach on the direct path.
+/// The passes (name and permissions) of the invited backends to which the generated configuration connects directly,
+/// without the tunnel.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct DirectBackends {
-    /// The passes in the file in use, and in the next one. `None` while the file is from an earlier run.
+    /// The passes of the backends in the current file and in the next one. `None` while the file is still from an
+    /// earlier scrimp process, so that its backends are unknown.
     pub in_file: Option<Vec<Arc<Pass>>>,
     /// The passes that are only in earlier files, which old workers may still use.
     pub in_old_workers: Vec<Arc<Pass>>,
@@ -893,7 +906,7 @@ pub struct DirectBackends {
 pub enum Reaction {
     /// The node takes no new requests.
     Drain,
-    /// The node serves as before, because no other node could.
+    /// The node keeps serving, because no other node could take over.
     ServeOn,
     /// The node takes a tenth of its share of the requests.
     ReduceWeight,
@@ -901,12 +914,12 @@ pub enum Reaction {
     Wait,
 }
 
-/// The notices that this machine stops or pauses.
+/// The cloud's termination notices for this machine, which announce that it will stop or pause.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct NoticeReport {
     /// A sentence about the most important notice and the reaction.
     pub text: Option<String>,
-    /// The reaction to that notice. `None` if no notice stands.
+    /// The reaction to the most important notice. `None` if there is no notice.
     pub reaction: Option<Reaction>,
     /// Whether the machine stops within seconds.
     pub stops_soon: bool,
@@ -915,7 +928,7 @@ pub struct NoticeReport {
 /// The programs of a backend.
 #[derive(Debug, Clone, Default)]
 pub struct ProgramsReport {
-    /// The state of each, in the order of their starts.
+    /// The state of each program, in the order in which they were started.
     pub programs: Vec<watch::Receiver<ProgramReport>>,
     /// The version of the launcher, if an upgrade has left it running.
     pub old_launcher: Option<String>,
@@ -951,34 +964,35 @@ impl ProgramState {
 pub struct ProgramReport {
     /// Its name.
     pub name: String,
-    /// The first word of its command. The arguments may be secret.
+    /// The first word of the command. The arguments are left out, because they may contain secrets.
     #[serde(default)]
     pub command: String,
     /// Its state.
     #[serde(default, with = "wire::part")]
     pub state: ProgramState,
-    /// The status with which it has last exited by itself.
+    /// The status with which the program last exited on its own.
     pub last_exit_status: Option<u8>,
     /// Its process id; `None` while it does not run.
     pub pid: Option<u32>,
-    /// How it failed last, as a sentence. `None` after it has run well for a while.
+    /// How the program last failed, as a sentence. `None` once it has run well for a while.
     pub failure: Option<Failure>,
-    /// How often it was started again since it ran well.
+    /// How often the program has been restarted since it last ran well.
     pub restarts: u32,
-    /// When it is started again, if it waits for that.
+    /// When the program will be restarted, if it is waiting for that.
     pub next_start: Option<Time>,
     /// The step of `scrimp restart`, as a sentence. `None` if no restart is in progress.
     pub progress: Option<String>,
-    /// The release of its last start. Left out of the JSON if that has no name.
+    /// The release with which the program was last started. `None` if the release has no name.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub release: Option<Release>,
-    /// Whether its process is that of a failed restart, which had no rollback. Left out of the JSON if not.
+    /// Whether the running process comes from a restart that failed and was not rolled back. Left out of the JSON if
+    /// false.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_failed_trial: bool,
 }
 
 impl ProgramReport {
-    /// Returns a sentence about the last failure and its consequence.
+    /// Describes the last failure and the restarts that follow from it. Returns `None` if there is no recent failure.
     #[must_use]
     pub fn problem(&self, now: SystemTime) -> Option<Failure> {
         let restarts = match self.restarts {
@@ -1001,28 +1015,28 @@ pub struct LocalAppReport {
     pub app: App,
     /// The address for its health checks, if it is configured.
     pub address: Option<IpAddr>,
-    /// The address at which it was last found. `None` before that.
+    /// The address at which the application was last found to listen. `None` if it was never found.
     pub location: Option<Location>,
     /// Its state, as announced to others.
     pub state: AppState,
     /// Why it is not ready, if so.
     pub reason: Option<Failure>,
-    /// Whether it is down because its health check answers with a wrong status.
+    /// Whether the application is down because it responds to its health check with an unexpected status.
     pub has_wrong_status: bool,
     /// When the announced state last changed. `None` before it is announced.
     pub since: Option<Time>,
 }
 
-/// A list of backends that run no scrimp, or of the containers of a backend.
+/// The state of one source of service discovery: a list of backends that run no scrimp, or the containers of a backend.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ListReport {
-    /// The application. `None` for containers, whose labels name their applications.
+    /// The application. `None` for containers, whose labels specify their applications.
     pub app: Option<AppName>,
     /// The source of the list.
     pub source: String,
     /// Number of backends in the last good list.
     pub backends: usize,
-    /// When that list was read. `None` before the first one.
+    /// When the last good list was read. `None` before the first one.
     pub read_at: Option<Time>,
     /// The problem of the source or of its newest list.
     pub problem: Option<Failure>,
@@ -1048,6 +1062,7 @@ mod tests {
         let app = |name: &str, number| App::new(name.parse().unwrap(), Protocol::Http, port(number), port(80));
         let reason = "see 10.0.0.1:9000: it works".to_owned().into();
         let problem = OfferProblem::Unreachable("web".parse().unwrap(), ([10, 0, 0, 1], 8080).into(), reason);
+
         assert!(problem.is_unreachable(&app("web", 8080)));
         assert!(!problem.is_unreachable(&app("web", 9000)) && !problem.is_unreachable(&app("api", 8080)));
     }

@@ -3,8 +3,8 @@
 //! Lines can contain text from the network. Control characters in messages and values are escaped in every format, so
 //! that such text cannot forge further lines.
 //!
-//! A line that cannot be written (full disk, closed pipe, hanging reader) is dropped and counted. A thread waits for at
-//! most 100 ms, and it never fails.
+//! A line that cannot be written (full disk, closed pipe, hanging reader) is dropped and counted. Logging blocks a
+//! thread for at most 100 ms, and never returns an error.
 
 use std::backtrace::{Backtrace, BacktraceStatus};
 use std::collections::HashMap;
@@ -58,11 +58,13 @@ pub fn init(format: LogFormat, filter: &str) -> Result<(), String> {
     Ok(())
 }
 
-/// Logs panics, at most one per second: a defect may concern every request. Rust's own hook writes to standard error
-/// directly and would wait for a hanging reader. It is only used for backtraces, if `RUST_BACKTRACE` is set.
+/// Installs a panic hook that logs at most one panic per second, because a bug may hit every request. Rust's default
+/// hook writes to standard error directly and would block on a hanging reader. So it is called only to print a
+/// backtrace, if `RUST_BACKTRACE` is set.
 fn log_panics() {
     let print_backtrace = panic::take_hook();
     let limiter = Mutex::new(Limiter::new(Duration::from_secs(1)));
+
     panic::set_hook(Box::new(move |panic| {
         let passed = limiter.lock().pass("panic", Instant::now());
         let more = match passed {
@@ -70,6 +72,7 @@ fn log_panics() {
             Some(0) => String::new(),
             Some(suppressed) => format!(" ({suppressed} more panics since the last such message)"),
         };
+
         let thread = std::thread::current();
         let thread = thread.name().unwrap_or("without a name");
         let location = panic.location().map(ToString::to_string).unwrap_or_default();
@@ -91,7 +94,7 @@ pub fn complain(message: impl fmt::Display) {
 /// Number of log lines that could not be written.
 static LOST_LINES: AtomicU64 = AtomicU64::new(0);
 
-/// The kernel's error number for the last line, or 0 if that line was written.
+/// The errno with which writing the last log line failed, or 0 if that line was written.
 static LAST_ERROR: AtomicI32 = AtomicI32::new(0);
 
 /// Returns how many log lines could not be written.
@@ -123,10 +126,12 @@ impl io::Write for StandardError {
             let timeout = if LAST_ERROR.load(Ordering::Relaxed) == 0 { WRITE_TIMEOUT } else { Duration::ZERO };
             write_within(timeout, stderr, line)
         };
+
         if outcome.is_err() {
             LOST_LINES.fetch_add(1, Ordering::Relaxed);
         }
         LAST_ERROR.store(outcome.err().map_or(0, Errno::raw_os_error), Ordering::Relaxed);
+
         #[cfg(debug_assertions)]
         panic_for_test(line);
         Ok(line.len())
@@ -137,14 +142,15 @@ impl io::Write for StandardError {
     }
 }
 
-/// Timeout for writing a line. It is short because the gossip logs too, and other nodes suspect it if it is blocked.
+/// Timeout for writing a line. It is short because the gossip task logs too, and other nodes would suspect this one of
+/// being down while that task is blocked.
 const WRITE_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// Maximum number of bytes in one write. A pipe that is ready accepts `PIPE_BUF` bytes without blocking, which is 4096
 /// on Linux.
 const PIECE_BYTES: usize = 4096;
 
-/// Writes all of `bytes`. Fails with `AGAIN` if that takes longer than `limit`.
+/// Writes all of `bytes`. Fails with `AGAIN` if that takes longer than `limit`, which must be less than a second.
 fn write_within(limit: Duration, out: impl AsFd, mut bytes: &[u8]) -> Result<(), Errno> {
     let deadline = Instant::now() + limit;
     while !bytes.is_empty() {
@@ -155,6 +161,7 @@ fn write_within(limit: Duration, out: impl AsFd, mut bytes: &[u8]) -> Result<(),
             Ok(_) => rustix::io::write(&out, &bytes[..bytes.len().min(PIECE_BYTES)]),
             Err(error) => Err(error),
         };
+
         match written {
             Ok(count) => bytes = &bytes[count..],
             Err(Errno::INTR) => {}
@@ -164,14 +171,16 @@ fn write_within(limit: Duration, out: impl AsFd, mut bytes: &[u8]) -> Result<(),
     Ok(())
 }
 
-/// Panics at the first line that contains the text of `SCRIMP_TEST_PANIC`. With it, tests make a thread or a task of a
-/// real node fail. Release builds do not have it.
+/// Panics at the first log line that contains the value of `SCRIMP_TEST_PANIC`. Tests use this to crash a chosen thread
+/// or task of a real node. It exists only in debug builds.
 #[cfg(debug_assertions)]
 #[expect(clippy::disallowed_methods, reason = "a test sets this variable")]
 fn panic_for_test(line: &[u8]) {
     use parking_lot::Mutex;
     use std::sync::LazyLock;
+
     static TEXT: LazyLock<Mutex<Option<String>>> = LazyLock::new(|| Mutex::new(env::var("SCRIMP_TEST_PANIC").ok()));
+
     let is_in_line = |text: &mut String| String::from_utf8_lossy(line).contains(text.as_str());
     let text = TEXT.lock().take_if(is_in_line);
     assert!(text.is_none(), "requested by SCRIMP_TEST_PANIC");
@@ -199,8 +208,9 @@ impl Look {
     }
 }
 
-/// Returns whether standard error leads to the journal. Child processes of a service inherit `JOURNAL_STREAM` even if
-/// their output goes elsewhere, so compare the device and the inode in it.
+/// Returns whether standard error is connected to systemd's journal. Child processes of a service inherit
+/// `JOURNAL_STREAM` even if their output goes elsewhere, so this compares the variable's device and inode with those of
+/// standard error.
 #[must_use]
 #[expect(clippy::disallowed_methods, reason = "systemd sets this variable")]
 pub fn is_journal() -> bool {
@@ -221,6 +231,7 @@ where
         .with_max_level(LevelFilter::TRACE)
         .with_ansi(look == Look::Colours)
         .with_writer(writer);
+
     Ok(match look {
         Look::Json => Box::new(builder.json().flatten_event(true).finish().with(filter)),
         Look::Journal => {
@@ -236,7 +247,8 @@ where
 /// Parses a filter. This uses `Targets` and not `EnvFilter`, whose regular expressions need a megabyte of memory.
 fn parse(filter: &str) -> Result<Targets, String> {
     let filter = if filter.trim().is_empty() { "info" } else { filter };
-    // A part of scrimp is a crate, so the target of `scrimp::gossip` is `scrimp_gossip`.
+    // Rewrite `scrimp::gossip` to `scrimp_gossip`: each part of scrimp is a crate, and log targets use the crate's
+    // name.
     format!("{QUIET},info,{}", filter.replace("scrimp::", "scrimp_")).parse().map_err(|error| {
         let shown: String = filter.chars().take(200).collect();
         format!(
@@ -263,7 +275,7 @@ struct Escaping<'a, W>(&'a mut W);
 #[must_use]
 pub fn escape(text: &str) -> String {
     let mut escaped = String::new();
-    // A write to a string cannot fail.
+    // Ignore the result: a write to a string cannot fail.
     let _ = Escaping(&mut escaped).write_str(text);
     escaped
 }
@@ -281,8 +293,8 @@ impl<W: fmt::Write> fmt::Write for Escaping<'_, W> {
 
 /// Formats text lines: time, level, sentence, fields.
 ///
-/// Lines for developers also name the module, in front of the sentence. So do lines of libraries, which make no sense
-/// without it.
+/// Debug and trace lines also show the module in front of the message. So do lines from libraries, which are hard to
+/// understand without it.
 struct TextLines<T> {
     with_module: Lines<tracing_subscriber::fmt::format::Full, T>,
     plain: Lines<tracing_subscriber::fmt::format::Full, T>,
@@ -313,6 +325,7 @@ where
             };
             write!(writer, "<{priority}>")?;
         }
+
         let is_for_operators = level <= Level::INFO && event.metadata().target().starts_with("scrimp");
         let lines = if is_for_operators { &self.plain } else { &self.with_module };
         lines.format_event(context, writer, event)
@@ -321,10 +334,11 @@ where
 
 /// Limits how often events of the same kind are logged. The caller passes the current time.
 ///
-/// Kinds are constants of the program, so their number is limited.
+/// A kind is a `&'static str`, so the table of kinds cannot grow without bound.
 #[derive(Debug)]
 pub struct Limiter {
     interval: Duration,
+    /// For each kind: when it was last logged, and how many events were suppressed since.
     kinds: HashMap<&'static str, (Instant, u64)>,
 }
 
@@ -397,6 +411,7 @@ mod tests {
             let error: &(dyn std::error::Error + 'static) = &io::Error::other(evil);
             tracing::error!(error, "failed");
         };
+
         for look in [Look::Plain, Look::Journal, Look::Json, Look::Colours] {
             let text = logged(look, "info", all);
             assert_eq!(text.lines().count(), 2, "{look:?}: {text:?}");
@@ -412,12 +427,15 @@ mod tests {
     fn each_format_has_its_expected_form() {
         let say = || tracing::info!(members = 3, "joined the cluster");
         assert_eq!(logged(Look::Journal, "info", say), "<6>joined the cluster members=3\n");
+
         let plain = logged(Look::Plain, "info", say);
         let (time, line) = plain.split_once(' ').unwrap();
         assert!(time.starts_with("20") && time.ends_with('Z'), "{plain}");
         assert_eq!(line, " INFO joined the cluster members=3\n");
+
         let debug = logged(Look::Journal, "debug", || tracing::debug!("details"));
         assert_eq!(debug, "<7>scrimp_report::log::tests: details\n", "lines for developers name the module");
+
         assert!(logged(Look::Colours, "info", say).contains('\u{1b}'));
         let json: serde_json::Value = serde_json::from_str(&logged(Look::Json, "info", say)).unwrap();
         assert_eq!(
@@ -434,6 +452,7 @@ mod tests {
             tracing::debug!(target: "hyper_util::y", "theirs");
             tracing::warn!(target: "aws_sigv4", "their warning");
         };
+
         let text = logged(Look::Plain, "debug", say);
         assert!(text.contains("ours") && text.contains("their warning") && !text.contains("theirs"), "{text}");
         assert!(logged(Look::Plain, "info,hyper=debug", say).contains("hyper_util"));
@@ -462,9 +481,11 @@ mod tests {
         let start = Instant::now();
         let mut limiter = Limiter::default();
         assert_eq!(limiter.pass("key", start), Some(0));
+
         for second in 1..60 {
             assert_eq!(limiter.pass("key", start + Duration::from_secs(second)), None);
         }
+
         assert_eq!(limiter.pass("other", start), Some(0), "kinds are limited separately");
         assert_eq!(limiter.pass("key", start + Duration::from_secs(60)), Some(59));
         assert_eq!(limiter.pass("key", start + Duration::from_secs(61)), None);

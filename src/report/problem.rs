@@ -1,7 +1,8 @@
 //! The problems of this node, on one board. The status, the status page, the events, the log, the metric
 //! `scrimp_problems` and the feedback to backends all read the board.
 //!
-//! A part declares a [`Kind`] in the file that finds the problem, and sets all present problems of that kind:
+//! A part of the node declares a [`Kind`] in the file that finds the problem, and sets all current problems of that
+//! kind:
 //!
 //! ```text
 //! const DISK_FULL: Kind = Kind::new("disk-full", Alerting::Local("disk"));
@@ -9,8 +10,8 @@
 //! DISK_FULL.set(is_full.then(|| Problem::new(path, format!("{path} is full")).with_remedy("free some space")));
 //! ```
 //!
-//! The log has one line when a problem appears and one when it ends, within the limits of [`changes`]. Like the log,
-//! the board belongs to the process, because a process runs one node.
+//! The log has one line when a problem appears and one when it is resolved, within the rate limits of [`changes`]. Like
+//! the log, the board is global to the process, because a process runs only one node.
 
 mod alerting;
 
@@ -37,9 +38,11 @@ use crate::events::EventLog;
 
 /// Maximum number of problems of one kind on the board. Further ones are only counted.
 const KEPT_MAX: usize = 4096;
+
 /// Maximum number of problems of one kind in a [`Summary`].
 const SHOWN_MAX: usize = 10;
-/// Maximum length of a subject, a text and a remedy. Longer ones are cut.
+
+/// Maximum length of a problem's subject, text and hint. Longer ones are truncated.
 const TEXT_BYTES_MAX: usize = 2000;
 
 /// How long the status shows a problem of [`Kind::note`].
@@ -52,7 +55,8 @@ pub fn board() -> &'static Arc<Board> {
     &BOARD
 }
 
-/// A kind of problem. Kinds are constants, so their number is limited. One part sets all problems of a kind.
+/// A kind of problem. Kinds are constants, so their number is limited. All problems of a kind must be set from one
+/// place, because each call of [`Kind::set`] replaces them all.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Kind {
     name: &'static str,
@@ -83,7 +87,7 @@ impl Kind {
         Self { show_delay: delay, ..self.logged_after(delay) }
     }
 
-    /// Keeps the problems out of the log and the events. Use it if the log has the event that causes them.
+    /// Keeps the problems out of the log and the events. Use it if their cause is already logged elsewhere.
     #[must_use]
     pub const fn not_logged(self) -> Self {
         Self { log_delay: None, ..self }
@@ -94,13 +98,14 @@ impl Kind {
         board().set(self, problems);
     }
 
-    /// Shows a single event, such as a refusal, as a problem for a minute. Further ones change nothing meanwhile if they have
-    /// the same `subject`, or if 10 are shown. So an attacker may cause any number of them.
+    /// Shows a single event, such as a refusal, as a problem for a minute. During that time, a further event is ignored
+    /// if it has the same `subject`, or if 10 are already shown. So this is safe for events that an attacker can cause
+    /// at will.
     pub fn note(self, subject: impl fmt::Display, problem: impl FnOnce() -> Problem) {
         board().note_at(self, &subject.to_string(), problem, Instant::now());
     }
 
-    /// Ends all problems of this kind on the board of this node.
+    /// Resolves all problems of this kind on the board of this node.
     pub fn clear(self) {
         self.set(None);
     }
@@ -108,10 +113,10 @@ impl Kind {
 
 /// Something that the operator should look at. It is displayed as `TEXT` or `TEXT. What to do: REMEDY`.
 ///
-/// The text is one short sentence, and the remedy is another: at most 18 words each, apart from a quoted error.
-/// `tests/parts/docs/words.rs` checks that in each function that creates a problem.
+/// Write the text and the hint (`remedy`) as one short sentence each: at most 18 words, apart from a quoted error.
 ///
-/// An error that knows its remedy is a [`Failure`]. With [`Failure::context`], its remedy becomes that of the problem.
+/// An error that comes with a hint is a [`Failure`]. Wrap it with [`Failure::context`], and its hint becomes that of
+/// the problem.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Problem {
     subject: String,
@@ -123,12 +128,13 @@ pub struct Problem {
     reporter: Option<NodeName>,
     /// The name in the subject of its alert, if that is not `subject`.
     alert_name: Option<String>,
+    /// Whether another problem quotes this one as its cause. See [`Problem::quoted`].
     is_quoted: bool,
 }
 
 impl Problem {
-    /// Creates a problem. `subject` names the affected application, file, port or node. A problem with the same
-    /// kind and subject as before is the same problem, even if its text has changed.
+    /// Creates a problem. `subject` is the affected application, file, port or node. A problem with the same kind and
+    /// subject as before is the same problem, even if its text has changed.
     #[must_use]
     pub fn new(subject: impl fmt::Display, failure: impl Into<Failure>) -> Self {
         let failure = failure.into();
@@ -144,32 +150,33 @@ impl Problem {
         }
     }
 
-    /// Adds what the operator should do, unless a quoted error has said it.
+    /// Adds a hint on what the operator should do, unless the problem already has one from its [`Failure`].
     #[must_use]
     pub fn with_remedy(self, remedy: impl Into<String>) -> Self {
         Self { remedy: self.remedy.or_else(|| Some(cut(remedy.into()))), ..self }
     }
 
-    /// Tells the affected backends about the problem.
+    /// Makes the balancer notify the affected backends of the problem.
     #[must_use]
     pub fn with_impact(self, impact: Impact) -> Self {
         Self { impact: Some(impact), ..self }
     }
 
-    /// Gives the name for the subject of its alert, if that is only a part of the problem's subject: `web` for
+    /// Sets the name used in the subject of the problem's alert, if it differs from the problem's subject: `web` for
     /// `web on port 80`. See [`Alerting`].
     #[must_use]
     pub fn alerts_as(self, name: impl fmt::Display) -> Self {
         Self { alert_name: Some(cut(name.to_string())), ..self }
     }
 
-    /// Keeps the problem out of the status if another one quotes it as its cause. The log and the backends still get it.
+    /// If `is_quoted`, hides the problem from the status, because another problem quotes it as its cause. It is still
+    /// logged and sent to the backends.
     #[must_use]
     pub fn quoted(self, is_quoted: bool) -> Self {
         Self { is_quoted, ..self }
     }
 
-    /// Names the other node that has reported the problem.
+    /// Records that another node has reported the problem.
     #[must_use]
     pub fn reported_by(self, node: &NodeName) -> Self {
         Self { reporter: Some(node.clone()), ..self }
@@ -202,13 +209,13 @@ impl Problem {
         &self.subject
     }
 
-    /// Returns the usual log line for the end of the problem: "resolved: TEXT".
+    /// Returns the default log line for when the problem is resolved: "resolved: TEXT".
     #[must_use]
     pub fn no_longer(&self) -> String {
         format!("resolved: {}", self.text)
     }
 
-    /// Returns how the problem affects backends, or `None` if they are not told about it.
+    /// Returns how the problem affects backends, or `None` if they are not notified of it.
     #[must_use]
     pub fn impact(&self) -> Option<&Impact> {
         self.impact.as_ref()
@@ -229,12 +236,14 @@ fn cut(mut text: String) -> String {
     text
 }
 
-/// How a problem of a balancer affects backends. The balancer tells them in its feedback.
+/// How a problem of a balancer affects backends. The balancer notifies them in its feedback.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Impact {
-    /// The offer of one node is not served. The node is told at once, because its reload waits for the answer.
+    /// The offer of one node is not served. The node is notified at once, because its reload waits for the balancer's
+    /// reply.
     Offer(NodeId, OfferProblem),
-    /// A listen port is not open. The nodes that offer applications on it are told after the kind's delay for the log.
+    /// A listen port is not open. The nodes that offer applications on it are notified once the problem has lasted long
+    /// enough to be logged.
     ClosedPort {
         /// The port.
         port: Port,
@@ -252,7 +261,7 @@ pub struct ProblemView {
     pub subject: String,
     /// The description of the problem.
     pub text: String,
-    /// The remedy. `None` if none is known.
+    /// A hint on how to fix the problem. `None` if none is known.
     pub remedy: Option<String>,
     /// When the node noticed it.
     pub since: Time,
@@ -261,7 +270,7 @@ pub struct ProblemView {
 /// The content of the board. The kind that has had problems for the longest time comes first.
 #[derive(Debug, Default)]
 pub struct Summary {
-    /// A sentence for each of `details`, and one for each kind that counts its further problems.
+    /// One sentence for each problem in `details`. A kind with further problems gets another sentence that counts them.
     pub sentences: Vec<String>,
     /// The first 10 problems of each kind.
     pub details: Vec<ProblemView>,
@@ -269,10 +278,10 @@ pub struct Summary {
     pub counts: BTreeMap<&'static str, usize>,
 }
 
-/// The present problems of a node.
+/// The current problems of a node.
 #[derive(Debug, Default)]
 pub struct Board {
-    /// The kinds, in the order in which they got their present problems.
+    /// One section for each kind. The kind that has had problems for the longest time comes first.
     sections: Mutex<Vec<Section>>,
     /// The problems of [`Kind::note`].
     notes: Mutex<Vec<Note>>,
@@ -289,15 +298,15 @@ struct Note {
 }
 
 impl Board {
-    /// Replaces the problems of a kind. Problems that are missing from `problems` have ended. Equal sentences count as
-    /// one problem.
+    /// Replaces the problems of a kind. Those that are missing from `problems` count as resolved. Problems with equal
+    /// messages count as one.
     pub fn set(&self, kind: Kind, problems: impl IntoIterator<Item = Problem>) {
         self.set_with_endings(kind, problems, |ended| Some(ended.no_longer()));
     }
 
-    /// Like [`Board::set`]. `ending` returns the log line for a problem that has ended, for example "port 80 is open
-    /// now". With `None` nothing is logged, as for a problem whose subject is gone.
-    /// `ending` must not use the board.
+    /// Like [`Board::set`], but `ending` returns the log line for a resolved problem, for example "port 80 is open
+    /// now". If it returns `None`, nothing is logged, which suits a problem whose subject is gone. `ending` must not
+    /// use the board, which is locked during the call.
     pub fn set_with_endings(
         &self,
         kind: Kind,
@@ -316,19 +325,23 @@ impl Board {
     ) {
         let (problems, left_out) = distinct(problems);
         let mut sections = self.sections.lock();
+
         let index = sections.iter().position(|section| section.kind.name == kind.name).unwrap_or_else(|| {
             sections.push(Section::new(kind));
             sections.len() - 1
         });
+
         let section = &mut sections[index];
         section.left_out = left_out;
         let was_empty = section.entries.is_empty();
         if !section.entries.iter().map(|entry| &entry.problem).eq(&problems) {
             section.replace(problems, ending, now);
             if was_empty {
+                // Move the section to the end, so that the sections stay ordered by the age of their problems.
                 sections[index..].rotate_left(1);
             }
         }
+
         self.announce(sections, now);
     }
 
@@ -346,8 +359,8 @@ impl Board {
         self.set_at(kind, shown.map(|note| note.problem.clone()), |_| None, now);
     }
 
-    /// Logs the lines that were delayed and are due at `now`. Returns when to call this again, or `None` if no line
-    /// waits.
+    /// Expires old notes, and logs the delayed lines that are due at `now`. Returns when to call this again, or `None`
+    /// if no line is pending.
     pub fn log_due(&self, now: Instant) -> Option<Instant> {
         let mut notes = self.notes.lock();
         let expired: Vec<_> = notes.extract_if(.., |note| note.expires <= now).collect();
@@ -355,12 +368,15 @@ impl Board {
             self.show_notes(&notes, note.kind, now);
         }
         drop(notes);
+
         self.announce(self.sections.lock(), now)
     }
 
+    /// Logs the lines that are due, and publishes the impacts for the backends. Returns when the next line is due.
     fn announce(&self, mut sections: MutexGuard<'_, Vec<Section>>, now: Instant) -> Option<Instant> {
         let is_due = |section: &Section| section.due.is_some_and(|due| due <= now);
         let mut lines = Vec::new();
+
         if sections.iter().any(is_due) {
             for section in sections.iter_mut().filter(|section| is_due(section)) {
                 lines.push(section.lines(now));
@@ -368,8 +384,10 @@ impl Board {
             let impacts: Vec<Impact> = sections.iter().flat_map(|section| section.impacts(now)).collect();
             self.impacts.send_if_new(Arc::new(impacts));
         }
+
         let due = sections.iter().filter_map(|section| section.due).min();
-        // Writing to the log can take 100 ms, and other threads use the board too.
+
+        // Release the lock before logging: a write to the log can take 100 ms, and other threads use the board too.
         drop(sections);
         for lines in lines {
             changes::log(lines, &self.events);
@@ -377,7 +395,7 @@ impl Board {
         due
     }
 
-    /// Returns the present problems.
+    /// Returns the current problems.
     #[must_use]
     pub fn summary(&self) -> Summary {
         self.summary_at(Instant::now())
@@ -391,6 +409,7 @@ impl Board {
             };
             let count = section.entries.iter().filter(is_shown).count() + section.left_out;
             summary.counts.insert(section.kind.name, count);
+
             for Entry { problem, since, .. } in section.entries.iter().filter(is_shown).take(SHOWN_MAX) {
                 summary.sentences.push(problem.to_string());
                 summary.details.push(ProblemView {
@@ -401,6 +420,7 @@ impl Board {
                     since: *since,
                 });
             }
+
             if count > SHOWN_MAX {
                 summary.sentences.push(format!("and {} more problems like these", count - SHOWN_MAX));
             }
@@ -408,7 +428,7 @@ impl Board {
         summary
     }
 
-    /// Returns what the backends must be told about the present problems.
+    /// Subscribes to the effects of the current problems on backends, of which the balancer must notify them.
     #[must_use]
     pub fn impacts(&self) -> watch::Receiver<Arc<Vec<Impact>>> {
         self.impacts.subscribe()
@@ -432,12 +452,13 @@ fn distinct(problems: impl IntoIterator<Item = Problem>) -> (Vec<Problem>, usize
         Some(Impact::Offer(node, _)) => Some(node),
         _ => None,
     };
+
     let kept =
         problems.by_ref().filter(|problem| seen.insert((problem.to_string(), node(problem)))).take(KEPT_MAX).collect();
     (kept, problems.count())
 }
 
-/// Identifies a problem within its kind: its subject, and how many problems before it have that subject too.
+/// Identifies a problem within its kind: its subject, and its index among the problems with that subject.
 type Key = (String, usize);
 
 /// A problem on the board.
@@ -445,7 +466,9 @@ type Key = (String, usize);
 struct Entry {
     key: Key,
     problem: Problem,
+    /// When the problem appeared, for measuring its age.
     began: Instant,
+    /// When the problem appeared, as wall-clock time for display.
     since: Time,
 }
 
@@ -456,9 +479,9 @@ struct Section {
     entries: Vec<Entry>,
     /// The number of problems beyond [`KEPT_MAX`].
     left_out: usize,
-    /// The revisions of the problems in the log.
+    /// Tracks which revision of each problem was logged last, and limits the rate of log lines.
     log: ChangeLog<Key, u64>,
-    /// The log lines for problems that have ended, and when they ended.
+    /// The pending log lines for resolved problems, each with the time at which the problem was resolved.
     endings: HashMap<Key, (String, Instant)>,
     /// When [`Section::lines`] may have something to log.
     due: Option<Instant>,
@@ -469,17 +492,22 @@ impl Section {
         Self { kind, entries: Vec::new(), left_out: 0, log: ChangeLog::default(), endings: HashMap::new(), due: None }
     }
 
+    /// Replaces the problems. Those that were there before keep their start time, and resolved ones get a pending log
+    /// line.
     fn replace(&mut self, problems: Vec<Problem>, ending: impl Fn(&Problem) -> Option<String>, now: Instant) {
         let mut last: HashMap<Key, Entry> = self.entries.drain(..).map(|entry| (entry.key.clone(), entry)).collect();
         let mut counts: HashMap<String, usize> = HashMap::new();
+
         for problem in problems {
             let count = counts.entry(problem.subject.clone()).or_default();
             let key = (problem.subject.clone(), *count);
             *count += 1;
+
             let known = last.remove(&key).map(|entry| (entry.began, entry.since));
             let (began, since) = known.unwrap_or_else(|| (now, SystemTime::now().into()));
             self.entries.push(Entry { key, problem, began, since });
         }
+
         for (key, entry) in last {
             if self.has_lasted(&entry, now)
                 && self.endings.len() < KEPT_MAX
@@ -489,6 +517,7 @@ impl Section {
                 self.endings.insert(key, (format!("{line}, after {seconds} s"), now));
             }
         }
+
         self.due = Some(now);
     }
 
@@ -503,12 +532,16 @@ impl Section {
             self.entries.iter().partition(|entry| self.has_lasted(entry, now));
         let revisions = lasting.iter().map(|entry| (entry.key.clone(), entry.problem.revision)).collect();
         let problems: HashMap<&Key, &Problem> = lasting.iter().map(|entry| (&entry.key, &entry.problem)).collect();
+
         let (lines, held_until) = self.log.update(revisions, now, |key, change| match change.now {
             Some(_) => Some(Line::bad(problems.get(key)?.to_string())),
             None => Some(Line::good(self.endings.get(key)?.0.clone())),
         });
-        // The rate limit holds a line back for at most one window.
+
+        // Keep the lines of resolved problems only while the rate limit may still delay them, which is for at most one
+        // window.
         self.endings.retain(|_, (_, ended)| held_until.is_some() && now <= *ended + changes::WINDOW);
+
         let delayed_until = new.iter().filter_map(|entry| Some(entry.began + self.kind.log_delay?));
         self.due = delayed_until.chain(held_until).min();
         lines
@@ -553,6 +586,7 @@ mod tests {
         for (percent, now) in [(98, start), (99, start + SECOND * 5)] {
             board.set_at(DISK.shown_after(SECOND * 9), [full(percent)], |_| None, now);
         }
+
         let shown = |seconds: u32| {
             let summary = board.summary_at(start + SECOND * seconds);
             (summary.counts["disk"], summary.sentences.len())
@@ -567,6 +601,7 @@ mod tests {
         for subject in (0..100).map(|number| (number / 2).to_string()) {
             board.note_at(DISK, &subject, || Problem::new(&subject, format!("{subject} is refused")), start);
         }
+
         let count = |now| {
             board.log_due(now);
             board.summary_at(now).counts["disk"]
@@ -581,12 +616,14 @@ mod tests {
         let earlier = Time::from(SystemTime::UNIX_EPOCH);
         board.sections.lock()[0].entries[0].since = earlier;
         board.set(DISK, [full(99), full(99)]);
+
         let Summary { sentences, details, counts } = board.summary();
         assert_eq!(sentences, ["/var is 99 % full. What to do: free some space"]);
         let json = serde_json::json!([{"kind": "disk", "subject": "/var", "text": "/var is 99 % full",
             "remedy": "free some space", "since": earlier}]);
         assert_eq!(serde_json::to_value(details).unwrap(), json);
         assert_eq!(counts["disk"], 1);
+
         board.set(DISK, None);
         assert_eq!((board.summary().sentences.len(), board.summary().counts["disk"]), (0, 0));
         let [began, ended] = <[String; 2]>::try_from(logged(&board)).unwrap();
@@ -630,13 +667,16 @@ mod tests {
             board.set_at(kind, problem, |_| Some("open".to_owned()), start + SECOND * seconds);
         };
         let impacts = || scrimp_sys::watch::Watched::get(&board.impacts()).len();
+
         set(true, 0);
         assert_eq!((board.summary().sentences.len(), impacts()), (1, 0));
+
         set(false, 0);
         set(true, 5);
         assert_eq!(board.log_due(start + SECOND * 5), Some(start + SECOND * 6));
         assert_eq!(logged(&board), [""; 0]);
         assert_eq!((board.log_due(start + SECOND * 6), impacts()), (None, 1));
+
         set(false, 8);
         assert_eq!(impacts(), 0);
         assert_eq!(logged(&board), ["closed", "open, after 3 s"]);
@@ -663,6 +703,7 @@ mod tests {
                 start + SECOND * second,
             );
         }
+
         assert_eq!(logged(&board).len(), usize::from(LINES_MAX));
         assert_eq!(board.log_due(start + WINDOW), None);
         assert!(logged(&board).last().unwrap().starts_with("/var is 99 % full"), "{:?}", logged(&board));
@@ -677,6 +718,7 @@ mod tests {
         board.set(other, [Problem::new("a", "first")]);
         board.set(DISK, [Problem::new("a", "second")]);
         board.set(other, [Problem::new("a", "first"), Problem::new("a", "same subject")]);
+
         assert_eq!(board.summary().sentences, ["first", "same subject", "second"]);
     }
 
@@ -684,11 +726,13 @@ mod tests {
     fn list_of_similar_problems_is_limited() {
         let board = Board::default();
         let problems = |count: usize| (0..count).map(|i| Problem::new(i, format!("{i} {}", "ä".repeat(1100))));
+
         board.set(DISK, problems(500));
         let all = board.summary().sentences;
         assert_eq!(all.len(), SHOWN_MAX + 1);
         assert!(all.last().unwrap().contains("490 more"), "{all:?}");
         assert!(all[0].len() <= TEXT_BYTES_MAX);
+
         board.set(DISK, problems(KEPT_MAX + 7));
         assert_eq!(board.sections.lock()[0].entries.len(), KEPT_MAX);
         assert_eq!(board.summary().counts["disk"], KEPT_MAX + 7);

@@ -1,4 +1,4 @@
-//! The requests that the admin API passes to other parts of the node. Each has a channel for its answer.
+//! The requests that the admin API passes to other parts of the node. Each has a channel for its reply.
 
 use std::time::Duration;
 
@@ -8,9 +8,9 @@ use tokio::sync::oneshot;
 /// A request that only a backend can fulfil.
 #[derive(Debug)]
 pub struct BackendRequest {
-    /// The change that it asks for.
+    /// The requested change.
     pub action: BackendAction,
-    /// The scope of a drain, or of its end, on a balancer.
+    /// For a drain or undrain of a balancer: which of its parts are affected.
     pub scope: Scope,
     /// The applications to drain or to offer again. Empty means all.
     pub apps: Vec<AppName>,
@@ -20,7 +20,7 @@ pub struct BackendRequest {
     pub limit: Duration,
     /// For a restart: how long to judge the responses of the new program.
     pub watch: Option<Duration>,
-    /// For the end of a drain: whether a database may replace a machine that is down.
+    /// For an undrain: whether this node's database may take over from one on a machine that is down.
     pub is_forced: bool,
     /// Receives a sentence about the result.
     pub answer: BackendAnswer,
@@ -29,21 +29,21 @@ pub struct BackendRequest {
 /// The parts of a balancer that a drain applies to. A backend has only applications.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Scope {
-    /// Its floating address or DNS records, and then its applications.
+    /// The balancer's floating address or DNS records, and then its applications.
     All,
-    /// `apps=web` or `for=restart`: only its applications.
+    /// `apps=web` or `for=restart`: only the balancer's applications.
     Apps,
-    /// `for=failover`: only its floating address or DNS records.
+    /// `for=failover`: only the balancer's floating address or DNS records.
     Failover,
 }
 
 /// Receives the result of a [`BackendRequest`].
 pub type BackendAnswer = oneshot::Sender<Result<String, BackendError>>;
 
-/// Why a [`BackendRequest`] did not succeed. The texts are for the user.
+/// Why a [`BackendRequest`] did not succeed. The messages are for the user.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum BackendError {
-    /// The change is not possible, or was taken back.
+    /// The change is not possible, or was rolled back.
     #[error("{0}")]
     Failed(String),
     /// The change was made, but the balancers or the applications were not ready at the deadline.
@@ -56,9 +56,9 @@ pub enum BackendError {
 pub enum BackendAction {
     /// `POST /v1/drain`: take the applications out of use until [`BackendAction::Undrain`].
     Drain,
-    /// `POST /v1/drain?for=restart`: take them out of use for the time of a restart.
+    /// `POST /v1/drain?for=restart`: take the applications out of use for the duration of a restart.
     Pause,
-    /// `POST /v1/undrain`: offer them again.
+    /// `POST /v1/undrain`: offer the applications again.
     Undrain,
     /// `POST /v1/undrain?for=restart`: end a [`BackendAction::Pause`], but not a [`BackendAction::Drain`].
     Resume,
@@ -66,7 +66,7 @@ pub enum BackendAction {
     Restart,
 }
 
-/// A command about the list of removals.
+/// A command that changes the list of removed backends.
 #[derive(Debug)]
 pub enum RemovalAction {
     /// `POST /v1/remove`: remove the backends with a name, or a reusable invitation.
@@ -76,16 +76,17 @@ pub enum RemovalAction {
         /// Whether to accept a name that the balancer has not seen.
         is_forced: bool,
     },
-    /// `POST /v1/admit`: remove these names, and use all other invited backends although the list is not loaded.
+    /// `POST /v1/admit`: remove the backends with these names, and use all other invited backends even though the list
+    /// of removals could not be loaded.
     Admit(Vec<NodeName>),
 }
 
 /// A request that only a balancer can fulfil.
 #[derive(Debug)]
 pub struct RemovalRequest {
-    /// The change that it asks for.
+    /// The requested change.
     pub action: RemovalAction,
-    /// Receives the text for the user. It is an error if the removal was refused or is incomplete.
+    /// Receives the message for the user. It is an error if the removal was refused or is incomplete.
     pub answer: oneshot::Sender<Result<String, String>>,
 }
 
@@ -100,21 +101,21 @@ pub struct DeployRequest {
     pub limit: Duration,
     /// See [`BackendRequest::watch`].
     pub watch: Option<Duration>,
-    /// Receives the text for the user.
+    /// Receives the message for the user.
     pub answer: oneshot::Sender<Result<String, String>>,
 }
 
-/// The answer to [`DeployStep::Prepare`] if the backend runs the candidate already.
+/// The reply to [`DeployStep::Prepare`] if the backend already runs the site as it is to be deployed.
 pub const UNCHANGED: &str = "unchanged";
 
 /// A step of `POST /v1/deploy`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DeployStep {
-    /// Checks the candidate, and opens its ports of `[[use]]`.
+    /// Checks the candidate (the new version of the site), and opens its `[[use]]` ports.
     Prepare,
-    /// Runs the candidate.
+    /// Runs the candidate (the new version of the site).
     Apply,
-    /// Runs the saved site.
+    /// Runs the site as it is saved on disk.
     Finish,
 }
 

@@ -1,4 +1,4 @@
-//! Logs when the applications of this node start and stop answering their health checks.
+//! Logs when the applications of this node start and stop passing their health checks.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -17,10 +17,10 @@ use crate::LocalAppReport;
 use crate::changes::{self, ChangeLog, Line, SETTLE};
 use crate::events::EventLog;
 
-/// Time for a program that starts together with this node to answer. It is not logged as failing before.
+/// Time that a program that starts together with this node has to become ready, before it is logged as failing.
 const START_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Logs when applications of this node start and stop answering their health checks, until `stop`. `starts_program` says
+/// Logs when applications of this node start and stop passing their health checks, until `stop`. `starts_program` says
 /// whether their program starts together with this node.
 pub async fn run(
     mut apps: watch::Receiver<Arc<Vec<LocalAppReport>>>,
@@ -34,15 +34,18 @@ pub async fn run(
         let all_ready = apps.wait_for(|apps| !apps.is_empty() && apps.iter().all(is_ready));
         let _ = stop.run_until_cancelled(tokio::time::timeout(START_TIMEOUT, all_ready)).await;
     }
+
     loop {
         let (lines, due) = update_apps(&mut log, &apps.get_and_update(), Instant::now());
         changes::log(lines, &events);
+
         tokio::select! {
             changed = apps.changed() => if changed.is_err() { return },
             () = sleep_until(due) => {}
             () = stop.cancelled() => return,
         }
-        // An application that starts together with this node needs a moment.
+
+        // Wait before logging, so that an application that is just starting is not logged as failing.
         if stop.run_until_cancelled(tokio::time::sleep(SETTLE)).await.is_none() {
             return;
         }
@@ -57,9 +60,9 @@ type AppKey = (AppName, Port);
 /// The applications of this node as the log describes them.
 #[derive(Default)]
 struct AppLog {
-    /// Whether they are ready.
+    /// Whether each application is ready.
     states: ChangeLog<AppKey, bool>,
-    /// Why they are not ready.
+    /// Why each unready application is not ready.
     reasons: HashMap<AppKey, Reason>,
 }
 
@@ -82,7 +85,7 @@ fn update_apps(log: &mut AppLog, apps: &[LocalAppReport], now: Instant) -> (Vec<
     (lines, states_due.into_iter().chain(reasons_due).min())
 }
 
-/// Returns a line for each application that is still not ready, but for another reason than the log says.
+/// Returns a line for each application that is still not ready, but for a different reason than the one logged last.
 fn update_reasons(
     known: &mut HashMap<AppKey, Reason>,
     apps: &[LocalAppReport],
@@ -91,14 +94,17 @@ fn update_reasons(
     let mut lines = Vec::new();
     let mut due = None;
     let mut last = std::mem::take(known);
+
     for report in apps.iter().filter(|report| report.state != AppState::Ready) {
         let Some(reason) = &report.reason else { continue };
         let first = || Reason { logged: reason.clone(), newest: reason.clone(), since: now };
         let mut entry = last.remove(&app_key(report)).unwrap_or_else(first);
+
         if entry.newest != *reason {
             entry.newest = reason.clone();
             entry.since = now;
         }
+
         if entry.newest != entry.logged {
             let settled_at = entry.since + REASON_SETTLE;
             if now >= settled_at {
@@ -108,6 +114,7 @@ fn update_reasons(
                 due = due.into_iter().chain([settled_at]).min();
             }
         }
+
         known.insert(app_key(report), entry);
     }
     (lines, due)
@@ -120,14 +127,16 @@ fn update_app_states(
     now: Instant,
 ) -> (Vec<Line>, Option<Instant>) {
     let is_ready = |report: &LocalAppReport| report.state == AppState::Ready;
-    // Without a reason, the first check has not ended yet.
+    // Skip applications that are not ready and have no reason: their first health check has not finished yet.
     let checked = || apps.iter().filter(|report| is_ready(report) || report.reason.is_some());
+
     log.update(checked().map(|report| (app_key(report), is_ready(report))).collect(), now, |at, change| {
         let report = checked().find(|report| app_key(report) == *at)?;
         let reason = report.reason.clone().unwrap_or_default();
         let (name, port) = at;
         let note = report.app.tls_note().map_or_else(String::new, |note| format!("; {note}"));
         let place = if *port == SOCKET_PORT { "its socket".to_owned() } else { format!("port {port}") };
+
         Some(match (change.last, change.now?) {
             (None, true) => Line::good(format!("{name} on {place} is ready{note}")),
             (Some(_), true) => Line::good(format!("{name} responds on {place} after {} s", change.after.as_secs())),
@@ -171,7 +180,8 @@ mod tests {
         assert_eq!(lines.concat(), ["web on its socket is ready"]);
     }
 
-    /// Returns the lines after each update with a reason for which the application is not ready, or `None` if it is.
+    /// Runs one update for each step, and returns all logged lines. A step is a time in seconds and the reason why the
+    /// application is not ready, or `None` if it is.
     fn app_lines(steps: impl IntoIterator<Item = (u64, Option<&'static str>)>) -> Vec<String> {
         let mut log = AppLog::default();
         let start = Instant::now();
@@ -194,6 +204,7 @@ mod tests {
     fn changed_reason_of_an_application_is_logged() {
         let (refused, missing) = (Some("connection refused"), Some("GET /up answered 404"));
         let steps = [(0, None), (60, refused), (70, missing), (75, missing), (80, missing), (90, missing), (120, None)];
+
         assert_eq!(
             app_lines(steps),
             [
@@ -203,6 +214,7 @@ mod tests {
                 "web responds on port 8080 after 60 s"
             ]
         );
+
         let alternating = (0..600).map(|second| (second, if second % 6 < 3 { refused } else { missing }));
         assert_eq!(app_lines(alternating), ["web is not ready: connection refused"]);
     }

@@ -31,13 +31,14 @@ pub async fn run(mut roster: watch::Receiver<Arc<Roster>>, events: Arc<EventLog>
             };
             log(node, deploy, &details, &events);
         }
+
         if !matches!(closed.run_until_cancelled(roster.changed()).await, Some(Ok(()))) {
             return;
         }
     }
 }
 
-/// Logs the end of a deploy on `node`, and adds one event for each of its applications.
+/// Logs the outcome of a deploy on `node`, and adds one event for each of its applications.
 pub fn log(node: &NodeName, deploy: &Deploy, details: &str, events: &EventLog) {
     let outcome = deploy.outcome;
     let ending = match outcome {
@@ -46,6 +47,7 @@ pub fn log(node: &NodeName, deploy: &Deploy, details: &str, events: &EventLog) {
         DeployOutcome::Failed => "failed",
     };
     let release = deploy.release.as_ref().map(|release| format!(" (release {release})")).unwrap_or_default();
+
     for app in &deploy.apps {
         let text = format!("the deploy of {app}{release} on {node} {ending}: {}", details.replace("\n ", ";"));
         events.add_deploy(SystemTime::now(), node.as_str(), &text, DeployView { app: app.clone(), outcome });
@@ -58,8 +60,8 @@ pub fn log(node: &NodeName, deploy: &Deploy, details: &str, events: &EventLog) {
 struct KnownDeploys(HashMap<NodeId, Option<u32>>);
 
 impl KnownDeploys {
-    /// Returns the deploys that have ended since the last call. The first record of a member has none: its last deploy
-    /// may be days old.
+    /// Returns the deploys that have finished since the last call. Skips the last deploy of a member that is seen for
+    /// the first time, because it may be days old.
     fn update<'a>(&mut self, roster: &'a Roster) -> Vec<(&'a NodeName, &'a Deploy)> {
         let before = std::mem::take(&mut self.0);
         let mut ended = Vec::new();
@@ -90,6 +92,7 @@ mod tests {
         let mut roster =
             Roster::of_one(([10, 0, 0, 1], 80).into(), Protocol::Http, Port::new(80).unwrap(), Reach::Answers);
         let mut known = KnownDeploys::default();
+
         let news = [7, 7, 8, 8, 9].map(|number| {
             roster.members[1].deploys.last = Some(Deploy {
                 reason: None,
@@ -101,6 +104,7 @@ mod tests {
             });
             known.update(&roster).len()
         });
+
         assert_eq!(news, [0, 0, 1, 0, 1]);
     }
 }

@@ -1,4 +1,4 @@
-//! Logs members that join, leave, stop answering or come back.
+//! Logs members that join, leave, stop responding or come back.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -22,10 +22,12 @@ pub async fn run(
 ) {
     let mut members = MemberLog::default();
     let mut was_alone = true;
+
     loop {
         let current = roster.get_and_update();
         let (lines, due) = update_members(&mut members, &current, Instant::now());
         changes::log(lines, &events);
+
         let is_alone = join.get_and_update().alone;
         if is_alone && !was_alone {
             let text =
@@ -33,6 +35,7 @@ pub async fn run(
             changes::log(vec![Line::bad(text.to_owned())], &events);
         }
         was_alone = is_alone;
+
         tokio::select! {
             changed = roster.changed() => if changed.is_err() { return },
             changed = join.changed() => if changed.is_err() { return },
@@ -46,11 +49,11 @@ pub async fn run(
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Status {
     Alive,
-    /// The gossip suspects the member, because it did not answer another member.
+    /// The gossip suspects the member, because it did not respond to another member.
     Suspect,
-    /// The member does not answer this node's probes.
+    /// The member does not respond to this node's probes.
     Silent,
-    /// The member is down according to the gossip, but answers this node's probes.
+    /// The member is down according to the gossip, but responds to this node's probes.
     DownButAnswers,
     Down,
     Left,
@@ -73,7 +76,7 @@ type MemberLog = ChangeLog<NodeId, Status>;
 
 /// Returns the lines about other members to log now, and when to call this again at the latest.
 fn update_members(log: &mut MemberLog, roster: &Roster, now: Instant) -> (Vec<Line>, Option<Instant>) {
-    // A member has no name until its record has arrived. Its first line is logged then.
+    // Skip members without a name. They are logged once their record, which has the name, has arrived.
     let others = || roster.members.iter().filter(|member| member.id != roster.me && member.name.is_some());
     log.update(others().map(|member| (member.id, Status::of(member))).collect(), now, |id, change| {
         let member = others().find(|member| member.id == *id)?;
@@ -81,7 +84,7 @@ fn update_members(log: &mut MemberLog, roster: &Roster, now: Instant) -> (Vec<Li
     })
 }
 
-/// Builds the line for a member. `last` is the status in the line before, or `None` if this is the first one.
+/// Builds the log line for a member. `last` is the status that was logged last, or `None` for the member's first line.
 fn member_line(member: &Member, last: Option<Status>, now: Status) -> Line {
     let change = match (last, now) {
         (None, Status::Alive) => "joined",
@@ -98,6 +101,7 @@ fn member_line(member: &Member, last: Option<Status>, now: Status) -> Line {
         (_, Status::Down) => "is down",
         (_, Status::Left) => "left",
     };
+
     let role = member.role.map_or("member", Role::as_str);
     let name = member.name.as_ref().map_or("?", |name| name.as_str());
     let is_bad = matches!(now, Status::Silent | Status::DownButAnswers | Status::Down);
@@ -150,11 +154,13 @@ mod tests {
             (Suspect, Answers),
             (Left, Silent),
         ];
+
         for (minute, (state, reach)) in (0..).zip(steps) {
             let (lines, due) = update_members(&mut known, &roster(&[(1, state, reach)]), start + WINDOW * minute);
             logged.extend(texts(&lines));
             assert_eq!(due, None);
         }
+
         let silent = "does not answer this node's probes: new requests go to other backends if there are any";
         assert_eq!(
             logged,
@@ -192,9 +198,11 @@ mod tests {
             due = next;
             logged.extend(texts(&lines));
         }
+
         assert!(logged.iter().any(|text| text.contains("n2")), "the join of n2 was not logged: {logged:?}");
         assert!(logged.len() <= 10 * usize::from(LINES_MAX) + 2, "{} lines: {logged:?}", logged.len());
         assert!(logged.iter().any(|text| text.contains(" changes since the last message about it)")), "{logged:?}");
+
         // The last state of n1 is logged when the window is over.
         let members = roster(&[(1, MemberState::Alive, last), (2, MemberState::Alive, Reach::Answers)]);
         if let Some(due) = due {
@@ -212,6 +220,7 @@ mod tests {
         let mut nameless = roster(&[(1, MemberState::Alive, Reach::Unknown)]);
         nameless.members[0].name = None;
         assert_eq!(update_members(&mut known, &nameless, now).0, []);
+
         let named = roster(&[(1, MemberState::Down, Reach::Unknown)]);
         assert_eq!(update_members(&mut known, &named, now).0.len(), 1);
     }

@@ -16,8 +16,8 @@ use crate::changes::{self, ChangeLog, Line, SETTLE};
 use crate::events::EventLog;
 use crate::{ListenReport, list_names};
 
-/// Logs when routes get their first backend or lose their last one, and when applications of backends drain or stop
-/// answering, until `stop`. `listeners` is `None` if nginx has the ports.
+/// Logs when routes get their first backend or lose their last one, and when applications of backends drain or fail
+/// their health checks, until `stop`. `listeners` is `None` in generate mode, where nginx or HAProxy owns the ports.
 pub async fn run(
     mut pools: watch::Receiver<Arc<Pools>>,
     mut listeners: Option<watch::Receiver<Arc<Vec<ListenReport>>>>,
@@ -33,12 +33,16 @@ pub async fn run(
             let pools = pools.get_and_update();
             let listeners = listeners.as_mut().map(Watched::get_and_update);
             let listeners = listeners.as_ref().map(|listeners| listeners.as_slice());
+
             let (lines, routes_due) = update_routes(&mut route_log, &pools.routes, listeners, now);
             changes::log(lines, &events);
+
             let (lines, offers_due) = update_offers(&mut offer_log, &pools, now);
             changes::log(lines, &events);
+
             [routes_due, offers_due].into_iter().flatten().min()
         };
+
         let listeners_changed = async {
             match &mut listeners {
                 Some(listeners) => listeners.changed().await,
@@ -51,7 +55,8 @@ pub async fn run(
             () = sleep_until(due) => {}
             () = stop.cancelled() => return,
         }
-        // A port may fail for a moment because its last user is just closing it.
+
+        // Wait before logging: opening a port may fail for a moment while its previous owner is closing it.
         if stop.run_until_cancelled(tokio::time::sleep(SETTLE)).await.is_none() {
             return;
         }
@@ -62,11 +67,11 @@ pub async fn run(
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Service {
     Served,
-    /// All of its backends are suspected or down, and get requests nevertheless.
+    /// All backends of the route are suspected or down, but get requests anyway.
     LastResort,
     NoBackend,
     Maintenance,
-    /// Its listen port is not open at all addresses, which is a problem of its own.
+    /// The route's listen port is not open at all addresses. That is reported as a separate problem.
     Closed,
 }
 
@@ -147,11 +152,14 @@ fn update_offers(log: &mut OfferLog, pools: &Pools, now: Instant) -> (Vec<Line>,
     let in_use = pools.endpoints.iter().filter(|(_, endpoint)| !is_draining(endpoint));
     let in_use: HashSet<_> =
         in_use.map(|((app, address), endpoint)| (app, endpoint.shown_address(*address).ip(), endpoint.node)).collect();
-    // A port that drains while another one takes over is part of a deploy, which has its own event.
+
+    // Skip a draining port if the same application has another port in use on that node. That is a deploy, which is
+    // logged separately.
     let shown = pools.endpoints.iter().filter(|((app, address), endpoint)| {
         !is_draining(endpoint) || !in_use.contains(&(app, endpoint.shown_address(*address).ip(), endpoint.node))
     });
     let states = shown.map(|(key, endpoint)| (key.clone(), endpoint.condition.app_state.shown()));
+
     log.update(states.collect(), now, |key, change| {
         let app = &key.0;
         let node = &pools.endpoints.get(key)?.node_name;
@@ -162,7 +170,7 @@ fn update_offers(log: &mut OfferLog, pools: &Pools, now: Instant) -> (Vec<Line>,
             (Some(AppState::Ready), AppState::Starting) => {
                 Line::bad(format!("{app} of {node} fails its health check: `scrimp status` on {node} says why"))
             }
-            // The line about the member or the route says enough.
+            // Log no other changes: the lines about the member or the route already cover them.
             _ => return None,
         };
         Some(line.about(node))
@@ -194,6 +202,7 @@ mod tests {
             member.name = Some("n2".parse().unwrap());
         }
         let pools = Pools::default().next(&roster, &PoolInputs::default(), Instant::now());
+
         let mut log = RouteLog::default();
         let mut update = |error: Option<&str>| {
             let addresses = vec!["[::]:80".parse().unwrap()];
@@ -202,6 +211,7 @@ mod tests {
             let report = ListenReport { port, transport: Transport::Http, addresses, error: error.map(Into::into) };
             texts(&update_routes(&mut log, &pools.routes, Some(&[report]), Instant::now()).0)
         };
+
         assert_eq!(update(Some("port 80 is taken at 0.0.0.0")), [""; 0]);
         assert_eq!(update(None), ["port 80 is served by n2"]);
     }

@@ -7,31 +7,34 @@ use scrimp_model::name::NodeName;
 
 use super::{Board, Problem};
 
-/// Whether a lasting problem is sent to the user, and with which others it shares one alert. Only balancers send.
+/// Whether a lasting problem causes an alert, and which problems share one alert. Only balancers send alerts.
 ///
 /// The *name* of a problem is its subject, or the value given to [`Problem::alerts_as`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Alerting {
-    /// No alert. The problem is part of a planned step, or the cluster makes up for it, or another kind reports its harm.
+    /// No alert: the problem is part of a planned operation, the cluster compensates for it, or another kind of problem
+    /// reports its effect.
     Never,
-    /// The visitors of the site with this name suffer this harm.
+    /// The problem harms the visitors of a site in the given way. The problem's name is the name of the site.
     Site(Harm),
-    /// The balancer with this name is silent.
+    /// A balancer is silent. The problem's name is the name of that balancer.
     Balancer,
-    /// Each balancer may find the same problem. With `certificate`, the subject is `certificate NAME`.
+    /// Several balancers may find the same problem, and share one alert. `Shared("certificate")` gives the subject
+    /// `certificate NAME`.
     Shared(&'static str),
-    /// The problem concerns only this balancer. With `ports`, the subject is `ports of balancer NODE`.
+    /// The problem concerns only this balancer. `Local("ports")` gives the subject `ports of balancer NODE`.
     Local(&'static str),
 }
 
-/// A present problem that causes an alert if it lasts.
+/// A current problem that causes an alert if it lasts.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Finding {
     /// The subject of the alert.
     pub subject: Subject,
-    /// The text and the remedy.
+    /// The problem's text and its hint.
     pub sentence: String,
-    /// Whether it is too young for the log. Such problems are normal for a moment, however short `after` is.
+    /// Whether the problem has not yet lasted long enough to be logged. It may still be a normal transient, so it must
+    /// not cause an alert even if the configured delay `after` is shorter.
     pub is_tentative: bool,
 }
 
@@ -50,7 +53,7 @@ impl Alerting {
 }
 
 impl Board {
-    /// Returns the present problems that cause alerts. `node` is the name of this node.
+    /// Returns the current problems that cause alerts. `node` is the name of this node.
     #[must_use]
     pub fn findings(&self, node: &NodeName, now: Instant) -> Vec<Finding> {
         let sections = self.sections.lock();
@@ -81,6 +84,7 @@ mod tests {
         board.set(Kind::new("b", Alerting::Site(Harm::Down)), [web.clone()]);
         board.set(Kind::new("c", Alerting::Shared("offer of")), [web.clone()]);
         board.set(Kind::new("d", Alerting::Local("ports")).logged_after(Duration::from_hours(1)), [web]);
+
         let findings = board.findings(&"lb".parse().unwrap(), Instant::now());
         let found: Vec<_> =
             findings.iter().map(|finding| format!("{} {}", finding.subject, finding.is_tentative)).collect();
