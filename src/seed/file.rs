@@ -16,13 +16,38 @@ use scrimp_sys::state_file::write_atomic;
 
 use super::{
     Blocking, COLLECTED_BYTES_MAX, Collection, FetchResult, InvalidObject, ListedObject, Listing, OBJECT_BYTES_MAX,
-    OBJECTS_MAX, RETRIED, SeedError, SeedErrorKind, SeedObject, file_name_of, node_of,
+    OBJECTS_MAX, RETRY_HINT, SeedError, SeedErrorKind, SeedObject, file_name_of, node_of,
 };
 
 /// Maximum number of directory entries that one read looks at. A seeds directory normally has fewer than ten.
 const ENTRIES_MAX: usize = 4096;
 
-/// A directory of objects.
+/// The mode of an object. All users may read it: see [`enter`].
+const FILE_MODE: u32 = 0o644;
+
+/// The mode of a directory that scrimp creates in the store.
+const DIRECTORY_MODE: u32 = 0o755;
+
+/// A kind of access to the store.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Operation {
+    Read,
+    Write,
+    Remove,
+}
+
+impl Operation {
+    /// Returns the verb for error messages, as in "cannot read".
+    fn verb(self) -> &'static str {
+        match self {
+            Self::Read => "read",
+            Self::Write => "write",
+            Self::Remove => "remove",
+        }
+    }
+}
+
+/// A seed store that keeps each object as a file below a directory.
 #[derive(Debug)]
 pub(super) struct FileStore {
     /// The configured directory. It must exist: if a shared disk is not mounted, a new directory in its place would be
@@ -40,20 +65,21 @@ impl FileStore {
     }
 
     pub(super) async fn list(&self) -> Result<Listing, SeedError> {
-        self.work_in("read", self.directory.clone(), None, list).await
+        self.work_in(Operation::Read, self.directory.clone(), None, list).await
     }
 
     pub(super) async fn read(&self, node: &NodeName) -> FetchResult {
-        let (name, node) = (file_name_of(node), node.clone());
+        let name = file_name_of(node);
+        let node = node.clone();
         let read = move |directory: &Resolved| Ok(Some(SeedObject::read(&node, &read(directory, &node)?)));
-        self.work_in("read", self.directory.clone(), Some(name), read).await
+        self.work_in(Operation::Read, self.directory.clone(), Some(name), read).await
     }
 
     pub(super) async fn remove(&self, collection: Collection, node: &NodeName) -> Result<(), SeedError> {
         let name = file_name_of(node);
         let file = Some(name.clone());
         let remove = move |directory: &Resolved| fs::remove_file(directory.stable_path().join(name));
-        self.work_in("remove", self.directory_of(collection), file, remove).await
+        self.work_in(Operation::Remove, self.directory_of(collection), file, remove).await
     }
 
     pub(super) async fn read_from(
@@ -61,13 +87,17 @@ impl FileStore {
         collection: Collection,
         node: &NodeName,
     ) -> Result<Option<Vec<u8>>, SeedError> {
-        let (name, node) = (file_name_of(node), node.clone());
+        let name = file_name_of(node);
+        let node = node.clone();
         let read = move |directory: &Resolved| read_up_to(directory, &node, COLLECTED_BYTES_MAX).map(Some);
-        self.work_in("read", self.directory_of(collection), Some(name), read).await
+        self.work_in(Operation::Read, self.directory_of(collection), Some(name), read).await
     }
 
-    pub(super) async fn names(&self, collection: Collection) -> Result<Vec<(SystemTime, NodeName)>, SeedError> {
-        self.work_in("read", self.directory_of(collection), None, names).await
+    pub(super) async fn list_collection(
+        &self,
+        collection: Collection,
+    ) -> Result<Vec<(SystemTime, NodeName)>, SeedError> {
+        self.work_in(Operation::Read, self.directory_of(collection), None, list_collection).await
     }
 
     /// Replaces a file atomically: readers see either the old content or the new one, even after a power failure.
@@ -79,32 +109,36 @@ impl FileStore {
     ) -> Result<(), SeedError> {
         let name = file_name_of(node);
         let file = Some(name.clone());
-        let write = move |directory: &Resolved| write_atomic(&directory.stable_path().join(name), &bytes, 0o644);
-        self.work_in("write", self.directory_of(collection), file, write).await
+        let write = move |directory: &Resolved| write_atomic(&directory.stable_path().join(name), &bytes, FILE_MODE);
+        self.work_in(Operation::Write, self.directory_of(collection), file, write).await
     }
 
     /// Runs `work` in a directory of the store. The `operation` "write" creates missing directories. For the others, a
     /// missing directory or file gives the default. `file` is the name for errors.
     async fn work_in<T: Default + Send + 'static>(
         &self,
-        operation: &'static str,
+        operation: Operation,
         directory: PathBuf,
         file: Option<String>,
         work: impl FnOnce(&Resolved) -> io::Result<T> + Send + 'static,
     ) -> Result<T, SeedError> {
-        let (root, is_write) = (self.root.clone(), operation == "write");
+        let root = self.root.clone();
+        let is_write = operation == Operation::Write;
+        let purpose = if operation == Operation::Read { Purpose::Read } else { Purpose::Write };
+
         let run = move || {
             check_exists(&root)?;
-            let top = Resolved::new(&root, if operation == "read" { Purpose::Read } else { Purpose::Write });
-            let opened =
-                top.and_then(|top| directory.iter().try_fold(top, |above, name| enter(&above, name, is_write)));
+
+            let opened = Resolved::new(&root, purpose)
+                .and_then(|top| directory.iter().try_fold(top, |parent, name| enter(&parent, name, is_write)));
             match opened.and_then(|opened| work(&opened)) {
+                Ok(value) => Ok(value),
                 Err(error) if is_absent(&error) && !is_write => Ok(T::default()),
-                outcome => outcome.map_err(|error| {
+                Err(error) => {
                     let mut path = root.join(directory);
                     path.extend(file);
-                    explain(operation, &path, &error)
-                }),
+                    Err(explain(operation, &path, &error))
+                }
             }
         };
         self.disk.run(run).await
@@ -130,7 +164,9 @@ fn check_exists(root: &Path) -> Result<(), SeedError> {
 }
 
 fn list(directory: &Resolved) -> io::Result<Listing> {
-    let (mut listing, entries) = (Listing::default(), fs::read_dir(directory.stable_path())?);
+    let entries = fs::read_dir(directory.stable_path())?;
+    let mut listing = Listing::default();
+
     let mut candidates: Vec<(SystemTime, NodeName)> = Vec::new();
     for entry in entries.take(ENTRIES_MAX) {
         let path = entry?.path();
@@ -158,14 +194,15 @@ fn list(directory: &Resolved) -> io::Result<Listing> {
     Ok(listing)
 }
 
-/// Returns the objects of a collection, the newest first.
-fn names(directory: &Resolved) -> io::Result<Vec<(SystemTime, NodeName)>> {
+/// Returns the modification time and the name of each object in `directory`, newest first.
+fn list_collection(directory: &Resolved) -> io::Result<Vec<(SystemTime, NodeName)>> {
     let mut files: Vec<(SystemTime, NodeName)> = fs::read_dir(directory.stable_path())?
         .take(ENTRIES_MAX)
         .filter_map(|entry| {
             let entry = entry.ok()?;
             let node = node_of(&entry.file_name().to_string_lossy())?;
-            Some((entry.metadata().ok().filter(fs::Metadata::is_file)?.modified().ok()?, node))
+            let metadata = entry.metadata().ok().filter(fs::Metadata::is_file)?;
+            Some((metadata.modified().ok()?, node))
         })
         .collect();
     files.sort_by(|one, other| other.cmp(one));
@@ -183,20 +220,25 @@ fn read_up_to(directory: &Resolved, node: &NodeName, bytes_max: usize) -> io::Re
     Ok(bytes)
 }
 
-/// Opens a directory in `above`, and with `may_create` creates it if it is missing. Other users may read it and the objects,
-/// which hold no secrets: another node on this machine or on the same disk may run as another user.
-fn enter(above: &Resolved, name: &OsStr, may_create: bool) -> io::Result<Resolved> {
-    match above.below(name.as_ref()) {
+/// Opens the directory `name` in `parent`. If it is missing and `may_create` is set, creates it.
+///
+/// All users may read a new directory, because another node that shares the disk may run as another user. The objects
+/// hold no secrets.
+fn enter(parent: &Resolved, name: &OsStr, may_create: bool) -> io::Result<Resolved> {
+    match parent.below(name.as_ref()) {
         Err(error) if may_create && is_absent(&error) => {}
         outcome => return outcome,
     }
-    match fs::create_dir(above.stable_path().join(name)) {
-        // Another node was faster.
-        Err(error) if error.kind() == ErrorKind::AlreadyExists => above.below(name.as_ref()),
-        created => {
-            let directory = created.and_then(|()| above.below(name.as_ref()))?;
-            fs::set_permissions(directory.stable_path(), Permissions::from_mode(0o755)).map(|()| directory)
+
+    match fs::create_dir(parent.stable_path().join(name)) {
+        Ok(()) => {
+            let directory = parent.below(name.as_ref())?;
+            fs::set_permissions(directory.stable_path(), Permissions::from_mode(DIRECTORY_MODE))?;
+            Ok(directory)
         }
+        // Another node has created the directory in the meantime, so just open it.
+        Err(error) if error.kind() == ErrorKind::AlreadyExists => parent.below(name.as_ref()),
+        Err(error) => Err(error),
     }
 }
 
@@ -204,9 +246,9 @@ fn is_absent(error: &io::Error) -> bool {
     error.kind() == ErrorKind::NotFound
 }
 
-/// Adds what to do to a file error. `operation` is a verb such as "read".
-fn explain(operation: &str, path: &Path, error: &io::Error) -> SeedError {
-    let (kind, remedy) = match error.kind() {
+/// Converts an I/O error on `path` into a [`SeedError`] that suggests a fix.
+fn explain(operation: Operation, path: &Path, error: &io::Error) -> SeedError {
+    let (kind, hint) = match error.kind() {
         _ if is_refusal(error) => (SeedErrorKind::Forbidden, "find out who can write to the store"),
         ErrorKind::PermissionDenied => {
             (SeedErrorKind::Forbidden, "give the user that scrimp runs as permission to read and write it")
@@ -220,9 +262,9 @@ fn explain(operation: &str, path: &Path, error: &io::Error) -> SeedError {
             "check that the store is a directory that has only files, or use another directory",
         ),
         ErrorKind::StorageFull | ErrorKind::QuotaExceeded => (SeedErrorKind::Failing, "free some disk space"),
-        _ => (SeedErrorKind::Failing, RETRIED),
+        _ => (SeedErrorKind::Failing, RETRY_HINT),
     };
     // The remedy of a refused path does not fit a store.
     let error = Failure::of(error).description();
-    SeedError::new(kind, Failure::new(format!("cannot {operation} {}: {error}", path.display()), remedy))
+    SeedError::new(kind, Failure::new(format!("cannot {} {}: {error}", operation.verb(), path.display()), hint))
 }

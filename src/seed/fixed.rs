@@ -34,9 +34,9 @@ impl FixedStore {
     }
 
     async fn resolve(&self, name: String, port: u16) -> Result<Vec<SocketAddr>, SeedError> {
-        let asked = name.clone();
-        let answer = self.resolver.run(move || {
-            (asked.as_str(), port).to_socket_addrs().map(|all| all.take(ADDRESSES_MAX).collect::<Vec<_>>())
+        let host = name.clone();
+        let lookup = self.resolver.run(move || {
+            (host.as_str(), port).to_socket_addrs().map(|found| found.take(ADDRESSES_MAX).collect::<Vec<_>>())
         });
         let unreachable = |problem: &str| {
             SeedError::new(
@@ -47,7 +47,8 @@ impl FixedStore {
                 ),
             )
         };
-        match timeout(RESOLVE_TIMEOUT, answer).await {
+
+        match timeout(RESOLVE_TIMEOUT, lookup).await {
             Ok(Ok(mut addresses)) => {
                 addresses.dedup();
                 Ok(addresses)

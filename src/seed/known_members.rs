@@ -85,22 +85,31 @@ impl KnownMembers {
         closed: CancellationToken,
     ) {
         let mut list = MemberList::new(&known.get(), Instant::now());
-        let mut writer = Writer { file: self.0, written: list.members(), count: 0, last: Instant::now() };
+        let mut writer = Writer { file: self.0, written: list.members(), recent_writes: 0, last_write: Instant::now() };
+
+        // The loop makes one more pass after it is stopped, to save the final state.
         let mut is_running = true;
         loop {
             list.update(&roster.get_and_update(), Instant::now());
             let members = list.members();
             known.send_replace(members.clone());
-            let pause = writer.write(&members).await;
+
+            let backoff = writer.write(&members).await;
             if !is_running {
                 return;
             }
             let is_written = writer.written == members;
-            let next_change = async {
-                sleep(pause).await;
-                !is_written || !matches!(timeout(UPDATE_INTERVAL, roster.changed()).await, Ok(Err(_)))
+            let should_continue = async {
+                sleep(backoff).await;
+                if !is_written {
+                    // Retry the failed write without waiting for a change.
+                    return true;
+                }
+
+                let is_roster_closed = matches!(timeout(UPDATE_INTERVAL, roster.changed()).await, Ok(Err(_)));
+                !is_roster_closed
             };
-            is_running = closed.run_until_cancelled(next_change).await == Some(true);
+            is_running = closed.run_until_cancelled(should_continue).await == Some(true);
         }
     }
 }
@@ -109,9 +118,9 @@ impl KnownMembers {
 struct Writer {
     file: StateFile,
     written: Vec<KnownMember>,
-    /// The number of writes since the last [`QUIET`] time.
-    count: u32,
-    last: Instant,
+    /// The number of writes since the last gap of [`QUIET`] between two writes. It determines the backoff.
+    recent_writes: u32,
+    last_write: Instant,
 }
 
 impl Writer {
@@ -121,7 +130,9 @@ impl Writer {
             STATE_DIRECTORY.clear();
             return WRITE_BACKOFF.initial;
         }
-        let (file, text) = (self.file.clone(), members.iter().map(|member| format!("{member}\n")).collect::<String>());
+
+        let file = self.file.clone();
+        let text: String = members.iter().map(|member| format!("{member}\n")).collect();
         let outcome = spawn_blocking(move || file.write_durably(&text)).await.map_err(io::Error::other).flatten();
         if outcome.is_ok() {
             self.written = members.to_vec();
@@ -133,9 +144,10 @@ impl Writer {
                     "let the user of scrimp write there, or set the variable STATE_DIRECTORY to another directory",
                 )
         }));
-        self.count = if self.last.elapsed() < QUIET { self.count.saturating_add(1) } else { 0 };
-        self.last = Instant::now();
-        WRITE_BACKOFF.delay(self.count)
+
+        self.recent_writes = if self.last_write.elapsed() < QUIET { self.recent_writes.saturating_add(1) } else { 0 };
+        self.last_write = Instant::now();
+        WRITE_BACKOFF.delay(self.recent_writes)
     }
 }
 

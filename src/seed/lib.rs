@@ -67,6 +67,15 @@ const PRUNE_TIMEOUT: Duration = Duration::from_secs(120);
 /// Timeout for writing or removing one object.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(8);
 
+/// Maximum length of the name of an [`InvalidObject`], in characters.
+const NAME_CHARS_MAX: usize = 120;
+
+/// Maximum length of the problem of an [`InvalidObject`], in characters.
+const PROBLEM_CHARS_MAX: usize = 200;
+
+/// Maximum length of the description in a [`SeedError`], in characters.
+const ERROR_CHARS_MAX: usize = 600;
+
 /// Data that balancers keep in a store. Each balancer writes one object, `clusters/CLUSTER/COLLECTION/NODE.json`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Collection {
@@ -217,14 +226,18 @@ impl SeedStore {
         own: Option<&NodeName>,
     ) -> Result<Vec<(NodeName, Vec<u8>)>, SeedError> {
         let read = async {
-            let (copies, mut names): (Vec<_>, Vec<_>) =
-                self.names(collection).await?.into_iter().map(|(_, name)| name).partition(is_copy);
+            let listed = self.list_collection(collection).await?;
+            let (backups, mut names): (Vec<_>, Vec<_>) = listed.into_iter().map(|(_, name)| name).partition(is_backup);
+
             let older = names.split_off(names.len().min(COLLECTED_OBJECTS_MAX));
             names.extend(older.into_iter().find(|name| Some(name) == own));
-            names.extend(copies.into_iter().take(COLLECTED_OBJECTS_MAX));
+            names.extend(backups.into_iter().take(COLLECTED_OBJECTS_MAX));
+
             let mut objects = Vec::new();
             for name in names {
-                objects.extend(self.read_from(collection, &name).await?.map(|bytes| (name, bytes)));
+                if let Some(bytes) = self.read_from(collection, &name).await? {
+                    objects.push((name, bytes));
+                }
             }
             Ok(objects)
         };
@@ -242,16 +255,21 @@ impl SeedStore {
             version: u64,
         }
         let prune = async {
-            let (mut newest, mut removed) = (Vec::new(), Vec::new());
-            for (written, name) in self.names(collection).await?.into_iter().filter(|(_, name)| !is_copy(name)) {
-                let format = self
-                    .read_from(collection, &name)
-                    .await?
-                    .and_then(|json| serde_json::from_slice::<Format>(&json).ok());
+            let listed = self.list_collection(collection).await?;
+            let mut newest_formats = Vec::new();
+            let mut removed = Vec::new();
+
+            for (written, name) in listed.into_iter().filter(|(_, name)| !is_backup(name)) {
+                let json = self.read_from(collection, &name).await?;
+                let format = json.and_then(|json| serde_json::from_slice::<Format>(&json).ok());
+                if newest_formats.len() < COLLECTED_OBJECTS_MAX {
+                    newest_formats.push(format);
+                    continue;
+                }
+
                 let is_old = written.elapsed().is_ok_and(|age| age > COLLECTED_AGE_MIN);
-                if newest.len() < COLLECTED_OBJECTS_MAX {
-                    newest.push(format);
-                } else if is_old && format.is_some() && newest.iter().all(|newer| *newer == format) {
+                let is_superseded = format.is_some() && newest_formats.iter().all(|newer| *newer == format);
+                if is_old && is_superseded {
                     self.remove(collection, &name).await?;
                     removed.push(name);
                 }
@@ -261,11 +279,11 @@ impl SeedStore {
         timeout(PRUNE_TIMEOUT, prune).await.unwrap_or_else(|_| Err(SeedError::slow(PRUNE_TIMEOUT)))
     }
 
-    /// Returns the objects of a collection with the times of their writes, the newest first.
-    async fn names(&self, collection: Collection) -> Result<Vec<(SystemTime, NodeName)>, SeedError> {
+    /// Returns the write time and the name of each object in a collection, newest first.
+    async fn list_collection(&self, collection: Collection) -> Result<Vec<(SystemTime, NodeName)>, SeedError> {
         match &self.0 {
-            Kind::S3(store) => Box::pin(store.names(collection)).await,
-            Kind::File(store) => store.names(collection).await,
+            Kind::S3(store) => Box::pin(store.list_collection(collection)).await,
+            Kind::File(store) => store.list_collection(collection).await,
             Kind::Fixed(_) => Ok(Vec::new()),
         }
     }
@@ -389,7 +407,7 @@ pub struct InvalidObject {
 
 impl InvalidObject {
     fn new(name: &str, problem: &str) -> Self {
-        Self { name: printable(name, 120), problem: printable(problem, 200) }
+        Self { name: printable(name, NAME_CHARS_MAX), problem: printable(problem, PROBLEM_CHARS_MAX) }
     }
 }
 
@@ -398,7 +416,8 @@ fn node_of(file_name: &str) -> Option<NodeName> {
     file_name.strip_suffix(".json")?.parse().ok()
 }
 
-fn is_copy(name: &NodeName) -> bool {
+/// Returns whether `name` belongs to the backup of an unreadable object: see [`UNREADABLE_PREFIX`].
+fn is_backup(name: &NodeName) -> bool {
     name.as_str().starts_with(UNREADABLE_PREFIX)
 }
 
@@ -459,17 +478,17 @@ pub enum SeedErrorKind {
 
 impl SeedError {
     fn new(kind: SeedErrorKind, failure: impl Into<Failure>) -> Self {
-        Self { kind, failure: failure.into().reword(|text| printable(&text, 600)) }
+        Self { kind, failure: failure.into().reword(|text| printable(&text, ERROR_CHARS_MAX)) }
     }
 
     fn slow(limit: Duration) -> Self {
-        let message = Failure::new(format!("the seed store did not respond within {} s", limit.as_secs()), RETRIED);
+        let message = Failure::new(format!("the seed store did not respond within {} s", limit.as_secs()), RETRY_HINT);
         Self::new(SeedErrorKind::Slow, message)
     }
 }
 
-/// The remedy for problems that may be temporary.
-const RETRIED: &str = "check the store if this lasts, since a running node retries by itself";
+/// The suggested fix for errors that may be temporary.
+const RETRY_HINT: &str = "check the store if this lasts, since a running node retries by itself";
 
 /// Makes text from a store or its library safe for one line of a log: replaces control characters and cuts the text
 /// after `chars_max` characters.
@@ -490,7 +509,8 @@ pub struct StoreContent {
 pub async fn read_all(urls: &[SeedUrl], cluster: &ClusterName) -> Vec<StoreContent> {
     let mut reads = JoinSet::new();
     for (index, url) in urls.iter().enumerate() {
-        let (store, url) = (SeedStore::open(url, cluster), url.clone());
+        let store = SeedStore::open(url, cluster);
+        let url = url.clone();
         reads.spawn(async move { (index, StoreContent { result: store.list().await, url }) });
     }
     let mut contents = reads.join_all().await;

@@ -37,7 +37,11 @@ impl SeedObject {
         }
         scrimp_model::wire::decode_stored::<serde::de::IgnoredAny>(bytes, 1)?;
         let object: Self = serde_json::from_slice(bytes).map_err(|error| error.to_string())?;
-        if object.node == *node { Ok(object) } else { Err(format!("the object is for another node, {}", object.node)) }
+
+        if object.node != *node {
+            return Err(format!("the object is for another node, {}", object.node));
+        }
+        Ok(object)
     }
 
     /// Returns the JSON form.

@@ -44,9 +44,11 @@ impl StoredRemovals {
     #[must_use]
     pub fn proven(self, cluster: &ClusterName, keys: &[ClusterKey]) -> Removals {
         self.select(|List { key, names, proof }| {
-            let proof = proof.as_ref().and_then(|proof| BASE64_URL_SAFE_NO_PAD.decode(proof).ok());
-            let pair = proof.zip(proof_key(cluster, keys, *key));
-            pair.is_some_and(|(proof, secret)| hmac::verify(&secret, &proven_text(names), &proof).is_ok())
+            let Some(proof) = proof else { return false };
+            let Ok(tag) = BASE64_URL_SAFE_NO_PAD.decode(proof) else { return false };
+            let Some(secret) = proof_key(cluster, keys, *key) else { return false };
+
+            hmac::verify(&secret, &proven_text(names), &tag).is_ok()
         })
     }
 
@@ -56,7 +58,12 @@ impl StoredRemovals {
     /// If the list of one of `keys` has a wrong proof.
     pub fn verified(self, cluster: &ClusterName, keys: &[ClusterKey]) -> Result<Removals, String> {
         let claimed = self.clone().select(|list| keys.iter().any(|key| key.id() == list.key));
-        Some(self.proven(cluster, keys)).filter(|proven| *proven == claimed).ok_or_else(|| wire::DAMAGED.to_owned())
+        let proven = self.proven(cluster, keys);
+        if proven != claimed {
+            return Err(wire::DAMAGED.to_owned());
+        }
+
+        Ok(proven)
     }
 
     /// Returns all lists. Use this only for the node's own state directory.
@@ -84,13 +91,14 @@ impl StoredRemovals {
     /// # Errors
     /// If it is malformed, has too many lists or has another version.
     pub fn from_json(json: &[u8]) -> Result<Self, String> {
-        // Each list has two braces, and no name has one. A parsed list takes many times the memory of its text.
-        json.iter()
-            .filter(|byte| **byte == b'{')
-            .nth(2 * LISTS_MAX + 1)
-            .is_none()
-            .then_some(())
-            .ok_or(wire::DAMAGED)?;
+        // Limit the number of lists before parsing, because a parsed list takes many times the memory of its JSON.
+        // Counting `{` is enough: the document opens with one, each list has two, and names cannot contain any.
+        let braces_max = 1 + 2 * LISTS_MAX;
+        let has_too_many_lists = json.iter().filter(|byte| **byte == b'{').nth(braces_max).is_some();
+        if has_too_many_lists {
+            return Err(wire::DAMAGED.to_owned());
+        }
+
         wire::decode_stored(json, VERSION)
     }
 }
@@ -112,7 +120,8 @@ mod tests {
     #[test]
     fn proof_holds_only_for_its_key_cluster_and_content() {
         let [old, new] = [1, 2].map(|byte| ClusterKey([byte; 32]));
-        let (both, cluster) = ([new.clone(), old.clone()], "default".parse().unwrap());
+        let both = [new.clone(), old.clone()];
+        let cluster = "default".parse().unwrap();
         let [of_old, of_new] = [&old, &new].map(|key| Removals::of(key.id(), [("web-1".parse().unwrap(), 2)]));
         let mut all = of_old.clone();
         all.merge(&of_new);

@@ -34,7 +34,7 @@ use tokio::time::timeout;
 use super::url::S3Url;
 use super::{
     COLLECTED_BYTES_MAX, Collection, Content, FetchResult, InvalidObject, ListedObject, Listing, OBJECT_BYTES_MAX,
-    OBJECTS_MAX, RETRIED, SeedError, SeedErrorKind, SeedObject, file_name_of, node_of,
+    OBJECTS_MAX, RETRY_HINT, SeedError, SeedErrorKind, SeedObject, file_name_of, node_of,
 };
 
 /// Maximum number of pages in one listing. A page has up to 1,000 keys; a seeds prefix normally has fewer than ten.
@@ -49,6 +49,9 @@ const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(3);
 const METADATA_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for one operation with all its attempts.
 const OPERATION_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Maximum length of the store's own message in an error, in characters.
+const MESSAGE_CHARS_MAX: usize = 200;
 
 /// The seed objects of one cluster in an S3 bucket.
 #[derive(Debug)]
@@ -65,8 +68,16 @@ pub(super) struct S3Store {
 
 #[derive(Debug, Clone)]
 struct CachedObject {
-    tag: String,
+    etag: String,
     object: Content,
+}
+
+/// A seed object that a listing has shown, before its content is fetched.
+#[derive(Clone)]
+struct Candidate {
+    node: NodeName,
+    /// The object's ETag, or an empty string if the store reports none.
+    etag: String,
 }
 
 impl S3Store {
@@ -80,14 +91,17 @@ impl S3Store {
         let bucket = self.bucket().await?;
         let mut listing = Listing::default();
         let mut candidates = Vec::new();
-        let mut stored: HashMap<NodeName, SystemTime> = HashMap::new();
+        let mut write_times: HashMap<NodeName, SystemTime> = HashMap::new();
+
         for object in self.check_credentials(bucket.keys(&self.location.directory).await)? {
             let key = object.key.unwrap_or_default();
             let name = key.strip_prefix(&self.location.directory).unwrap_or_default();
             match node_of(name) {
                 Some(node) if object.size.is_some_and(|size| size <= OBJECT_BYTES_MAX as i64) => {
-                    stored.extend(object.last_modified.and_then(|time| Some((node.clone(), time.try_into().ok()?))));
-                    candidates.push((node, object.e_tag.unwrap_or_default()));
+                    if let Some(time) = object.last_modified.and_then(|time| time.try_into().ok()) {
+                        write_times.insert(node.clone(), time);
+                    }
+                    candidates.push(Candidate { node, etag: object.e_tag.unwrap_or_default() });
                 }
                 Some(_) => listing.invalid.push(InvalidObject::new(name, "larger than 64 KiB")),
                 // Some tools create an empty object for the prefix itself.
@@ -100,7 +114,7 @@ impl S3Store {
         for (node, cached) in &objects {
             match &cached.object {
                 Ok(object) => {
-                    let stored_at = stored.get(node).copied().unwrap_or(object.written_at);
+                    let stored_at = write_times.get(node).copied().unwrap_or(object.written_at);
                     listing.objects.push(ListedObject { object: object.clone(), stored_at });
                 }
                 Err(problem) => listing.invalid.push(InvalidObject::new(&file_name_of(node), problem)),
@@ -123,8 +137,11 @@ impl S3Store {
         self.check_credentials(self.bucket().await?.get(self.key(collection, node), COLLECTED_BYTES_MAX).await)
     }
 
-    /// Returns the objects of a collection, the newest first.
-    pub(super) async fn names(&self, collection: Collection) -> Result<Vec<(SystemTime, NodeName)>, SeedError> {
+    /// Returns the write time and the name of each object in a collection, newest first.
+    pub(super) async fn list_collection(
+        &self,
+        collection: Collection,
+    ) -> Result<Vec<(SystemTime, NodeName)>, SeedError> {
         let directory = self.location.directory_of(collection);
         let objects = self.check_credentials(self.bucket().await?.keys(&directory).await)?;
         let entry = |object: Object| {
@@ -158,21 +175,25 @@ impl S3Store {
     async fn contents(
         &self,
         bucket: &Arc<Bucket>,
-        candidates: Vec<(NodeName, String)>,
+        candidates: Vec<Candidate>,
     ) -> Result<HashMap<NodeName, CachedObject>, SeedError> {
         let mut contents = HashMap::new();
         let mut missing = Vec::new();
-        for (node, tag) in candidates {
-            match self.cache.lock().get(&node).filter(|cached| !tag.is_empty() && cached.tag == tag) {
-                Some(cached) => drop(contents.insert(node, cached.clone())),
-                None => missing.push((node, tag)),
+        for candidate in candidates {
+            match self.cache.lock().get(&candidate.node) {
+                Some(cached) if !candidate.etag.is_empty() && cached.etag == candidate.etag => {
+                    contents.insert(candidate.node, cached.clone());
+                }
+                _ => missing.push(candidate),
             }
         }
         let mut failure = None;
         for batch in missing.chunks(FETCHES_MAX) {
-            for (node, tag, fetched) in fetch_all(bucket, batch).await {
+            for (Candidate { node, etag }, fetched) in fetch_all(bucket, batch).await {
                 match fetched {
-                    Ok(Some(object)) => drop(contents.insert(node, CachedObject { tag, object })),
+                    Ok(Some(object)) => {
+                        contents.insert(node, CachedObject { etag, object });
+                    }
                     Ok(None) => {}
                     Err(error) => failure = Some(error),
                 }
@@ -206,13 +227,14 @@ impl S3Store {
     }
 }
 
-async fn fetch_all(bucket: &Arc<Bucket>, batch: &[(NodeName, String)]) -> Vec<(NodeName, String, FetchResult)> {
+/// Fetches all objects of `batch` concurrently.
+async fn fetch_all(bucket: &Arc<Bucket>, batch: &[Candidate]) -> Vec<(Candidate, FetchResult)> {
     let mut fetches = JoinSet::new();
-    for (node, tag) in batch.iter().cloned() {
+    for candidate in batch.iter().cloned() {
         let bucket = Arc::clone(bucket);
         fetches.spawn(async move {
-            let fetched = bucket.fetch(&node).await;
-            (node, tag, fetched)
+            let fetched = bucket.fetch(&candidate.node).await;
+            (candidate, fetched)
         });
     }
     fetches.join_all().await
@@ -320,7 +342,7 @@ impl Bucket {
             Ok(Ok(bytes)) => Ok(Some(bytes)),
             Ok(Err(error)) => {
                 let problem =
-                    Failure::new(format!("closed the connection in the middle of a response: {error}"), RETRIED);
+                    Failure::new(format!("closed the connection in the middle of a response: {error}"), RETRY_HINT);
                 Err(self.location.error(SeedErrorKind::Failing, problem))
             }
             Err(_) => Err(SeedError::slow(OPERATION_TIMEOUT)),
@@ -428,8 +450,9 @@ impl Location {
     fn explain_response<E: ProvideErrorMetadata>(&self, operation: &str, error: &SdkError<E>) -> SeedError {
         let response = error.raw_response();
         let status = response.map_or(0, |response| response.status().as_u16());
-        // A long message would push the remedy beyond the length limit of the error.
-        let message = crate::printable(error.message().unwrap_or("no reason given"), 200);
+
+        // Shorten the store's message, so that it cannot push the suggested fix beyond the length limit of the error.
+        let message = crate::printable(error.message().unwrap_or("no reason given"), MESSAGE_CHARS_MAX);
         let details = format!("{} ({status}: {message})", error.code().unwrap_or("error"));
         let bucket = &self.url.bucket;
         match (error.code().unwrap_or_default(), status) {
@@ -465,7 +488,8 @@ impl Location {
             ("" | "NotFound", 400..=499) if error.message().is_none() => {
                 self.error(SeedErrorKind::Settings, Failure::new(format!("{NOT_S3}: {details}"), CHECK_ENDPOINT))
             }
-            _ => self.error(SeedErrorKind::Failing, Failure::new(format!("failed to {operation}: {details}"), RETRIED)),
+            _ => self
+                .error(SeedErrorKind::Failing, Failure::new(format!("failed to {operation}: {details}"), RETRY_HINT)),
         }
     }
 
@@ -506,7 +530,7 @@ impl Location {
         let is_timeout = matches!(error, SdkError::TimeoutError(_))
             || matches!(error, SdkError::DispatchFailure(failure) if failure.is_timeout());
         if is_timeout && !chain.contains("connect") {
-            let problem = Failure::new(format!("took too long to {operation}: {cause}"), RETRIED);
+            let problem = Failure::new(format!("took too long to {operation}: {cause}"), RETRY_HINT);
             return self.error(SeedErrorKind::Slow, problem);
         }
         let problem = Failure::new(format!("cannot be reached: {cause}"), connection_hint(&chain));
@@ -515,7 +539,8 @@ impl Location {
 
     fn no_credentials(&self, cause: &str) -> Failure {
         if let Some(file) = &self.url.credentials {
-            let (file, profile) = (file.display(), self.url.profile.as_deref().unwrap_or("default"));
+            let file = file.display();
+            let profile = self.url.profile.as_deref().unwrap_or("default");
             return Failure::new(
                 format!("was not contacted: no credentials in {file} (credentials= in the seed's address): {cause}"),
                 format!(

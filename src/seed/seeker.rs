@@ -18,7 +18,7 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, trace, warn};
 
-use super::{Listing, SeedError, SeedObject, SeedStore, SeedUrl};
+use super::{ListedObject, Listing, SeedError, SeedObject, SeedStore, SeedUrl};
 
 /// The poll intervals and backoffs for reading and writing seed stores. Average intervals get a jitter of ±20 %.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -76,29 +76,29 @@ impl Pace {
     fn after_read(&self, role: Role, is_alone: bool, reads_alone: u32, rng: &mut fastrand::Rng) -> Duration {
         match (is_alone, role) {
             (true, _) => full_jitter(self.alone_first, self.alone_max, reads_alone, rng),
-            (false, Role::Balancer) => about(self.balancer, rng),
-            (false, Role::Backend) => about(self.backend, rng),
+            (false, Role::Balancer) => jittered(self.balancer, rng),
+            (false, Role::Backend) => jittered(self.backend, rng),
         }
     }
 
     /// Like [`Pace::after_read`], for a backend that has had a balancer, and now has none.
     fn after_loss(&self, reads_alone: u32, rng: &mut fastrand::Rng) -> Duration {
         let delay = self.after_read(Role::Backend, true, reads_alone, rng);
-        if reads_alone < self.lost_reads { delay.min(about(self.lost_max, rng)) } else { delay }
+        if reads_alone < self.lost_reads { delay.min(jittered(self.lost_max, rng)) } else { delay }
     }
 
-    /// Like [`Pace::after_read`], for a balancer whose store charges for each read. `reads` counts those since it has
-    /// lost or found the others. One that stays alone may be the only machine.
-    fn in_bucket(&self, is_alone: bool, reads: u32, rng: &mut fastrand::Rng) -> Duration {
+    /// Like [`Pace::after_read`], for a balancer whose store charges for each read. `reads` counts the reads since
+    /// `is_alone` last changed. A balancer that stays alone slows down too, because it may be the only machine.
+    fn after_metered_read(&self, is_alone: bool, reads: u32, rng: &mut fastrand::Rng) -> Duration {
         if is_alone && reads < self.lost_reads {
             return self.after_read(Role::Balancer, true, reads, rng);
         }
-        about(Backoff::new(self.balancer, self.settled).delay(reads), rng)
+        jittered(Backoff::new(self.balancer, self.settled).delay(reads), rng)
     }
 
     /// Shortens the `usual` delay if the last attempts have failed, for the time `failing_for`.
     fn with_retry(&self, usual: Duration, failing_for: Option<Duration>, rng: &mut fastrand::Rng) -> Duration {
-        failing_for.map_or(usual, |outage| about(self.retry_first + outage / 4, rng).min(usual))
+        failing_for.map_or(usual, |outage| jittered(self.retry_first + outage / 4, rng).min(usual))
     }
 }
 
@@ -107,8 +107,12 @@ impl Pace {
 struct Outage(Option<Instant>);
 
 impl Outage {
-    fn note(&mut self, has_succeeded: bool) {
-        self.0 = (!has_succeeded).then(|| self.0.unwrap_or_else(Instant::now));
+    fn record(&mut self, has_succeeded: bool) {
+        if has_succeeded {
+            self.0 = None;
+        } else if self.0.is_none() {
+            self.0 = Some(Instant::now());
+        }
     }
 
     fn length(&self) -> Option<Duration> {
@@ -116,9 +120,9 @@ impl Outage {
     }
 }
 
-/// Adds jitter: returns a random duration between 80 and 120 % of `pause`.
-fn about(pause: Duration, rng: &mut fastrand::Rng) -> Duration {
-    pause.mul_f64(0.8 + 0.4 * rng.f64())
+/// Adds jitter: returns a random duration between 80 and 120 % of `delay`.
+fn jittered(delay: Duration, rng: &mut fastrand::Rng) -> Duration {
+    delay.mul_f64(0.8 + 0.4 * rng.f64())
 }
 
 /// Returns an exponential backoff with full jitter: a random duration between zero and `min(longest, first * 2^tries)`.
@@ -169,13 +173,13 @@ impl Seeker {
         self.report.send_replace(Arc::new(SeedReport { stores: self.urls.iter().map(unread).collect() }));
         let mut tasks = JoinSet::new();
         for (index, url) in self.urls.iter().enumerate() {
-            let random_seed = self.id.0 ^ (index as u64).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+            let random_seed = self.id.0 ^ (index as u64).wrapping_mul(GOLDEN_RATIO);
             debug!(store = %url, random_seed, "seed store opened");
             let task = Arc::new(StoreTask {
                 index,
                 url: url.to_string(),
                 store: SeedStore::open(url, &self.cluster),
-                is_bucket: matches!(url, SeedUrl::S3(_)),
+                is_metered: matches!(url, SeedUrl::S3(_)),
                 me: self.me.clone(),
                 role: self.role,
                 pace: self.pace,
@@ -184,8 +188,7 @@ impl Seeker {
                 status: Mutex::default(),
                 shutdown: shutdown.clone(),
             });
-            let (publish, alone, found) = (publish.clone(), alone.clone(), found.clone());
-            tasks.spawn(task.run(publish, alone, found, random_seed));
+            tasks.spawn(task.run(publish.clone(), alone.clone(), found.clone(), random_seed));
         }
         tokio::select! {
             // Check for shutdown first: all tasks end then, and none of them has failed.
@@ -202,10 +205,15 @@ impl Seeker {
 const FIRST_WRITE_TIMEOUT: Duration = Duration::from_millis(500);
 /// Timeout for removing the stale objects of one store. The next search removes the rest.
 const PRUNE_TIMEOUT: Duration = Duration::from_secs(8);
-/// How many of the newest addresses come first in each list. The others rotate through the positions after them.
-const FIRST: usize = 8;
+
+/// How many of the newest addresses always lead the list for the gossip. Older addresses take turns behind them.
+const LEADING_ADDRESSES: usize = 8;
+
 /// Timeout for removing this node's object. At shutdown, a write in progress may take half of it.
 const REMOVE_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// 2^64 divided by the golden ratio. Multiplying by it spreads the index of a store over all bits of a random seed.
+const GOLDEN_RATIO: u64 = 0x9e37_79b9_7f4a_7c15;
 
 /// Reads and writes one store.
 struct StoreTask {
@@ -213,7 +221,8 @@ struct StoreTask {
     index: usize,
     url: String,
     store: SeedStore,
-    is_bucket: bool,
+    /// Whether the store charges for each read. Balancers poll such a store less often.
+    is_metered: bool,
     me: NodeName,
     role: Role,
     pace: Pace,
@@ -226,12 +235,25 @@ struct StoreTask {
 /// The times in which this node was alone.
 #[derive(Default)]
 struct Isolation {
-    /// The reads since this node became alone.
-    reads: u32,
-    /// The reads since it has found others.
-    reads_since: u32,
-    /// Whether it has ever not been alone.
+    /// The number of reads since this node became alone. Zero while it knows other members.
+    reads_alone: u32,
+    /// The number of reads since this node found other members. Zero while it is alone.
+    reads_joined: u32,
+    /// Whether this node has ever known another member.
     had_members: bool,
+}
+
+impl Isolation {
+    fn count_read(&mut self, is_alone: bool) {
+        if is_alone {
+            self.reads_alone = self.reads_alone.saturating_add(1);
+            self.reads_joined = 0;
+        } else {
+            self.reads_alone = 0;
+            self.reads_joined = self.reads_joined.saturating_add(1);
+            self.had_members = true;
+        }
+    }
 }
 
 /// What the node has learned about a store so far.
@@ -283,8 +305,12 @@ impl StoreTask {
         trace!("started: reader of seeds");
         // Write before the first read: of two balancers that start together, at least one then finds the other.
         let _ = timeout(FIRST_WRITE_TIMEOUT, first_write.cancelled()).await;
-        let (mut reads, mut isolation, mut outage) = (0, Isolation::default(), Outage::default());
-        let mut next_prune = Instant::now() + about(self.pace.prune, &mut rng);
+
+        let mut reads = 0;
+        let mut isolation = Isolation::default();
+        let mut outage = Outage::default();
+        let mut next_prune = Instant::now() + jittered(self.pace.prune, &mut rng);
+
         while !self.shutdown.is_cancelled() && !found.is_closed() {
             let was_written = self.status.lock().was_written;
             let listing = tokio::select! {
@@ -305,17 +331,17 @@ impl StoreTask {
                 // Do not prune while alone: this node may be the broken one.
                 if own.is_some() && !alone.get() && Instant::now() >= next_prune {
                     self.prune(listing).await;
-                    next_prune = Instant::now() + about(self.pace.prune, &mut rng);
+                    next_prune = Instant::now() + jittered(self.pace.prune, &mut rng);
                 }
             }
             reads = reads.wrapping_add(1);
-            outage.note(listing.is_ok());
-            self.pause(&mut alone, &mut isolation, &outage, &mut rng).await;
+            outage.record(listing.is_ok());
+            self.wait_for_next_read(&mut alone, &mut isolation, &outage, &mut rng).await;
         }
     }
 
-    /// Waits until the next read is due. If this node becomes alone, that is immediately.
-    async fn pause(
+    /// Waits until the next read is due. Returns early at shutdown, and when this node becomes alone.
+    async fn wait_for_next_read(
         &self,
         alone: &mut watch::Receiver<bool>,
         isolation: &mut Isolation,
@@ -324,22 +350,28 @@ impl StoreTask {
     ) {
         loop {
             let is_alone = alone.get_and_update();
-            let pause = if is_alone && isolation.had_members && self.role == Role::Backend {
-                self.pace.after_loss(isolation.reads, rng)
-            } else if self.is_bucket && self.role == Role::Balancer {
-                self.pace.in_bucket(is_alone, if is_alone { isolation.reads } else { isolation.reads_since }, rng)
-            } else {
-                self.pace.after_read(self.role, is_alone, isolation.reads, rng)
-            };
-            let pause = self.pace.with_retry(pause, outage.length().filter(|_| !is_alone), rng);
-            isolation.reads = if is_alone { isolation.reads.saturating_add(1) } else { 0 };
-            isolation.reads_since = if is_alone { 0 } else { isolation.reads_since.saturating_add(1) };
-            isolation.had_members |= !is_alone;
+            let usual = self.poll_interval(is_alone, isolation, rng);
+            let failing_for = if is_alone { None } else { outage.length() };
+            let delay = self.pace.with_retry(usual, failing_for, rng);
+            isolation.count_read(is_alone);
+
             tokio::select! {
-                () = sleep(pause) => return,
+                () = sleep(delay) => return,
                 () = self.shutdown.cancelled() => return,
                 Ok(()) = alone.changed() => if alone.get() { return },
             }
+        }
+    }
+
+    /// Returns the delay until the next read, without the shortening for a retry.
+    fn poll_interval(&self, is_alone: bool, isolation: &Isolation, rng: &mut fastrand::Rng) -> Duration {
+        match self.role {
+            Role::Backend if is_alone && isolation.had_members => self.pace.after_loss(isolation.reads_alone, rng),
+            Role::Balancer if self.is_metered => {
+                let reads = if is_alone { isolation.reads_alone } else { isolation.reads_joined };
+                self.pace.after_metered_read(is_alone, reads, rng)
+            }
+            role => self.pace.after_read(role, is_alone, isolation.reads_alone, rng),
         }
     }
 
@@ -349,7 +381,9 @@ impl StoreTask {
         let Some(own) = own else { return };
         let mut objects = listing.objects.iter().map(|stored| &stored.object);
         let Some(other) = objects.find(|object| object.node == self.me && object.epoch != own.epoch) else { return };
-        if !std::mem::replace(&mut self.status.lock().is_conflict_logged, true) {
+
+        let was_logged = std::mem::replace(&mut self.status.lock().is_conflict_logged, true);
+        if !was_logged {
             warn!(
                 store = %self.url, node = %self.me, addresses = ?other.addresses,
                 "another balancer uses this node's name, and both write the same seed object; give each its own node.name"
@@ -359,9 +393,9 @@ impl StoreTask {
 
     /// Removes the objects of balancers that vanished long ago.
     async fn prune(&self, listing: &Listing) {
-        let prune = self
-            .store
-            .prune(listing, |stored| stored.object.node != self.me && listing.lag(stored) > self.pace.forget_after);
+        let is_stale =
+            |stored: &ListedObject| stored.object.node != self.me && listing.lag(stored) > self.pace.forget_after;
+        let prune = self.store.prune(listing, is_stale);
         let removed = tokio::select! {
             removed = timeout(PRUNE_TIMEOUT, prune) => removed,
             () = self.shutdown.cancelled() => return,
@@ -387,19 +421,19 @@ impl StoreTask {
         let mut last = publish.get_and_update();
         let mut outage = Outage::default();
         if let Some(object) = &last {
-            outage.note(self.write(object).await);
+            outage.record(self.write(object).await);
         }
         first_write.cancel();
         loop {
-            let pause = self.pace.with_retry(about(self.pace.refresh, &mut rng), outage.length(), &mut rng);
+            let delay = self.pace.with_retry(jittered(self.pace.refresh, &mut rng), outage.length(), &mut rng);
             tokio::select! {
-                () = sleep(pause), if last.is_some() => {}
+                () = sleep(delay), if last.is_some() => {}
                 Ok(()) = publish.changed() => outage = Outage::default(),
                 () = self.shutdown.cancelled() => break,
             }
             let next = publish.get_and_update();
             match (&next, &last) {
-                (Some(object), _) => outage.note(self.write(object).await),
+                (Some(object), _) => outage.record(self.write(object).await),
                 (None, Some(object)) => self.remove_own(object).await,
                 (None, None) => {}
             }
@@ -451,7 +485,7 @@ impl StoreTask {
                 if !status.was_read {
                     // A fixed address is known without an answer.
                     let state =
-                        if self.store.keeps_objects() { "seed store answers" } else { "asking this seed for members" };
+                        if self.store.keeps_objects() { "seed store responds" } else { "asking this seed for members" };
                     info!(store = %self.url, seeds, "{state}");
                 }
             }
@@ -461,7 +495,10 @@ impl StoreTask {
         status.was_read |= seeds.is_some();
         status.read_error = listing.as_ref().err().cloned();
         self.update_report(&status, seeds);
-        if let Some(listing) = listing.as_ref().ok().filter(|_| !self.store.keeps_objects()) {
+
+        if let Ok(listing) = listing
+            && !self.store.keeps_objects()
+        {
             self.change_report(|store| store.addresses.clone_from(&listing.fixed));
         }
     }
@@ -510,22 +547,23 @@ impl StoreTask {
 /// time.
 fn addresses(listing: &Listing, own: Option<&SeedObject>, turn: usize) -> Vec<SocketAddr> {
     let objects = listing.objects.iter().flat_map(|stored| stored.object.addresses.iter().enumerate());
-    let mut all: Vec<(usize, SocketAddr)> = objects.map(|(nth, address)| (nth, *address)).collect();
-    all.sort_by_key(|(nth, _)| *nth);
+    let mut ranked: Vec<(usize, SocketAddr)> = objects.map(|(nth, address)| (nth, *address)).collect();
+    ranked.sort_by_key(|(nth, _)| *nth);
+
     let mut seen: HashSet<SocketAddr> = own.into_iter().flat_map(|own| own.addresses.iter().copied()).collect();
-    let all = all.into_iter().map(|(_, address)| address).chain(listing.fixed.iter().copied());
-    let mut all: Vec<SocketAddr> = all.filter(|address| seen.insert(*address)).collect();
-    if let Some((_, rest)) = all.split_at_mut_checked(FIRST)
+    let candidates = ranked.into_iter().map(|(_, address)| address).chain(listing.fixed.iter().copied());
+    let mut unique: Vec<SocketAddr> = candidates.filter(|address| seen.insert(*address)).collect();
+
+    if let Some((_, rest)) = unique.split_at_mut_checked(LEADING_ADDRESSES)
         && !rest.is_empty()
     {
-        rest.rotate_left(turn.wrapping_mul(FIRST) % rest.len());
+        rest.rotate_left(turn.wrapping_mul(LEADING_ADDRESSES) % rest.len());
     }
-    all
+    unique
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::ListedObject;
     use super::*;
 
     fn object(node: &str, addresses: &[&str], seconds_ago: u64) -> SeedObject {
@@ -539,12 +577,14 @@ mod tests {
 
     #[test]
     fn pauses_while_alone_are_random_up_to_a_growing_limit() {
-        let (pace, mut rng) = (Pace::default(), fastrand::Rng::with_seed(7));
+        let pace = Pace::default();
+        let mut rng = fastrand::Rng::with_seed(7);
         let mut pauses = |reads| -> Vec<Duration> {
             (0..1000).map(|_| pace.after_read(Role::Backend, true, reads, &mut rng)).collect()
         };
         for (reads, most) in [(0, 250), (1, 500), (5, 8_000), (6, 15_000), (60, 15_000), (u32::MAX, 15_000)] {
-            let (pauses, most) = (pauses(reads), Duration::from_millis(most));
+            let pauses = pauses(reads);
+            let most = Duration::from_millis(most);
             assert!(pauses.iter().all(|pause| *pause <= most), "{reads}");
             assert!(pauses.iter().any(|pause| *pause < most / 20), "{reads}: no short pause");
             assert!(pauses.iter().any(|pause| *pause > most * 19 / 20), "{reads}: no long pause");
@@ -553,7 +593,9 @@ mod tests {
 
     #[test]
     fn pauses_after_the_loss_of_all_balancers_are_short_for_ten_minutes() {
-        let (pace, mut rng) = (Pace::default(), fastrand::Rng::with_seed(7));
+        let pace = Pace::default();
+        let mut rng = fastrand::Rng::with_seed(7);
+
         let pauses: Vec<Duration> = (0..400).map(|reads| pace.after_loss(reads, &mut rng)).collect();
         let short = pauses.iter().take_while(|pause| **pause <= Duration::from_secs(3));
         assert!((540..=660).contains(&short.sum::<Duration>().as_secs()), "{pauses:?}");
@@ -561,7 +603,9 @@ mod tests {
 
     #[test]
     fn pauses_with_members_differ_by_role() {
-        let (pace, mut rng) = (Pace::default(), fastrand::Rng::with_seed(7));
+        let pace = Pace::default();
+        let mut rng = fastrand::Rng::with_seed(7);
+
         for _ in 0..1000 {
             let balancer = pace.after_read(Role::Balancer, false, 0, &mut rng).as_secs_f64();
             assert!((12.0..=18.0).contains(&balancer), "{balancer}");
@@ -572,7 +616,9 @@ mod tests {
 
     #[test]
     fn retry_follows_after_a_quarter_of_the_outage() {
-        let (pace, mut rng) = (Pace::default(), fastrand::Rng::with_seed(7));
+        let pace = Pace::default();
+        let mut rng = fastrand::Rng::with_seed(7);
+
         for (outage, seconds) in
             [(None, 600.0..=600.0), (Some(0), 0.8..=1.2), (Some(36), 8.0..=12.0), (Some(9000), 600.0..=600.0)]
         {
@@ -610,13 +656,15 @@ mod tests {
                 .collect();
             let listing = listing(many);
             let all = addresses(&listing, None, 0);
-            let mut tried = HashSet::new();
+
             for turn in (usize::MAX - 2)..=usize::MAX {
                 assert_eq!(addresses(&listing, None, turn).len(), all.len(), "an address is missing in turn {turn}");
             }
-            for turn in 0..all.len().div_ceil(FIRST) {
+
+            let mut tried = HashSet::new();
+            for turn in 0..all.len().div_ceil(LEADING_ADDRESSES) {
                 let found = addresses(&listing, None, turn);
-                assert_eq!(found[..all.len().min(FIRST)], all[..all.len().min(FIRST)]);
+                assert_eq!(found[..all.len().min(LEADING_ADDRESSES)], all[..all.len().min(LEADING_ADDRESSES)]);
                 tried.extend(found.into_iter().take(TRIED));
             }
             assert_eq!(tried.len(), all.len(), "not all of {count} addresses were tried");
@@ -656,7 +704,7 @@ mod tests {
         let mut reads_of_balancer = |is_alone| {
             let mut time = Duration::ZERO;
             let polls = (0..).take_while(|reads| {
-                time += pace.in_bucket(is_alone, *reads, &mut rng);
+                time += pace.after_metered_read(is_alone, *reads, &mut rng);
                 time < day
             });
             // The certificates, the removals and the routes are read each hour.

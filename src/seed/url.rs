@@ -47,6 +47,18 @@ pub struct SeedUrlError {
 
 const KEYS: [&str; 4] = ["region", "endpoint", "profile", "credentials"];
 const URL_BYTES_MAX: usize = 2048;
+const PREFIX_BYTES_MAX: usize = 512;
+const REGION_BYTES_MAX: usize = 40;
+
+/// The port that error messages suggest for an address without one.
+const DEFAULT_GOSSIP_PORT: u16 = 7377;
+
+/// The hint that lists all forms of a seed URL.
+const FORMS: &str = "write s3://BUCKET/PREFIX, file:///DIR or HOST:PORT";
+
+/// The error for a URL that seems to contain a secret.
+const NO_KEYS: &str = "access keys must not be in the address, because logs show it; \
+                       put them into a file and name it: credentials=/etc/scrimp/s3.credentials";
 
 impl FromStr for SeedUrl {
     type Err = SeedUrlError;
@@ -76,11 +88,11 @@ impl fmt::Display for S3Url {
         }
         let credentials = self.credentials.as_ref().map(|path| path.display().to_string());
         let values = [&self.region, &self.endpoint, &self.profile, &credentials];
-        let mut sign = '?';
+        let mut separator = '?';
         for (key, value) in KEYS.iter().zip(values) {
             if let Some(value) = value {
-                write!(f, "{sign}{key}={}", percent_encoded(value))?;
-                sign = '&';
+                write!(f, "{separator}{key}={}", percent_encoded(value))?;
+                separator = '&';
             }
         }
         Ok(())
@@ -97,12 +109,14 @@ fn parse(text: &str) -> Result<SeedUrl, String> {
         ));
     }
     let Some((scheme, rest)) = text.split_once("://") else {
-        // The errors of a host quote parts of the text.
-        return if text.contains('@') { Err(NO_KEYS.to_owned()) } else { fixed(text) };
+        // Text with an `@` may contain a secret. Do not parse it as a host, because those errors quote parts of the
+        // text.
+        return if text.contains('@') { Err(NO_KEYS.to_owned()) } else { parse_fixed(text) };
     };
     match scheme.to_ascii_lowercase().as_str() {
         "s3" => {
-            let url = SeedUrl::S3(s3(rest)?);
+            let url = SeedUrl::S3(parse_s3(rest)?);
+
             // Printing adds percent-encoding, and the printed URL must be valid too.
             if url.to_string().len() > URL_BYTES_MAX {
                 return Err(format!(
@@ -111,7 +125,7 @@ fn parse(text: &str) -> Result<SeedUrl, String> {
             }
             Ok(url)
         }
-        "file" => file(rest),
+        "file" => parse_file(rest),
         "http" | "https" => Err(format!(
             "{scheme} addresses are not supported; for an S3-compatible store write \
              s3://BUCKET/PREFIX?endpoint={scheme}://HOST"
@@ -120,9 +134,8 @@ fn parse(text: &str) -> Result<SeedUrl, String> {
     }
 }
 
-const FORMS: &str = "write s3://BUCKET/PREFIX, file:///DIR or HOST:PORT";
-
-fn file(rest: &str) -> Result<SeedUrl, String> {
+/// Parses the part of a URL after `file://`.
+fn parse_file(rest: &str) -> Result<SeedUrl, String> {
     if rest.contains('?') {
         return Err("a directory has no settings; remove the ? and the text after it".to_owned());
     }
@@ -138,7 +151,8 @@ fn file(rest: &str) -> Result<SeedUrl, String> {
     Ok(SeedUrl::File(directory.to_owned()))
 }
 
-fn fixed(text: &str) -> Result<SeedUrl, String> {
+/// Parses `HOST:PORT`. Each common mistake gets its own error message.
+fn parse_fixed(text: &str) -> Result<SeedUrl, String> {
     if let Ok(address) = text.parse::<SocketAddr>() {
         let port = Port::new(address.port()).ok_or("port 0 cannot be reached; use 1 to 65535")?;
         let ip = address.ip();
@@ -148,7 +162,7 @@ fn fixed(text: &str) -> Result<SeedUrl, String> {
         return Ok(SeedUrl::Fixed(Host::Ip(ip), port));
     }
     if let Ok(ip) = text.parse::<IpAddr>() {
-        return Err(format!("the gossip port is missing; write {}", SocketAddr::new(ip, 7377)));
+        return Err(format!("the gossip port is missing; write {}", SocketAddr::new(ip, DEFAULT_GOSSIP_PORT)));
     }
     let lower = text.to_ascii_lowercase();
     if let Some((scheme @ ("s3" | "file"), _)) = lower.split_once(':') {
@@ -166,16 +180,19 @@ fn fixed(text: &str) -> Result<SeedUrl, String> {
     if host.contains(':') {
         return Err(format!("an IPv6 address needs brackets; write [{host}]:{port}"));
     }
-    if host.rsplit('.').next().is_some_and(|last| last.bytes().all(|b| b.is_ascii_digit())) {
+    let ends_in_number = host.rsplit('.').next().is_some_and(|last| last.bytes().all(|b| b.is_ascii_digit()));
+    if ends_in_number {
         return Err(format!("{host:?} is not an IPv4 address, and no host name ends in a number"));
     }
     let name = host.parse().map_err(|_| format!("{host:?} is not a host name; {FORMS}"))?;
     Ok(SeedUrl::Fixed(Host::Name(name), port))
 }
 
-fn s3(rest: &str) -> Result<S3Url, String> {
+/// Parses the part of a URL after `s3://`.
+fn parse_s3(rest: &str) -> Result<S3Url, String> {
     let (location, query) = rest.split_once('?').unwrap_or((rest, ""));
-    if location.contains('@') || (location.contains(':') && query.contains('@')) {
+    let may_have_credentials = location.contains('@') || (location.contains(':') && query.contains('@'));
+    if may_have_credentials {
         return Err(NO_KEYS.to_owned());
     }
     let (bucket, prefix) = location.split_once('/').unwrap_or((location, ""));
@@ -188,9 +205,7 @@ fn s3(rest: &str) -> Result<S3Url, String> {
     Ok(url)
 }
 
-const NO_KEYS: &str = "access keys must not be in the address, because logs show it; \
-                       put them into a file and name it: credentials=/etc/scrimp/s3.credentials";
-
+/// Validates one setting from the query, and stores it in `url`.
 fn set(url: &mut S3Url, key: &str, value: String) -> Result<(), String> {
     if value.is_empty() {
         return Err(format!("setting {key} is empty; give it a value or leave it out"));
@@ -229,11 +244,12 @@ fn bucket_name(bucket: &str) -> Result<String, String> {
     if bucket.is_empty() {
         return Err("the bucket is missing; write s3://BUCKET/PREFIX".to_owned());
     }
-    let remedy = match bucket.split_once(':') {
+
+    let hint = match bucket.split_once(':') {
         Some(_) => "; a server's address is a setting: s3://BUCKET/PREFIX?endpoint=http://HOST:PORT",
         None => "",
     };
-    Err(format!("this is not a bucket's name; use 3 to 63 of a-z, 0-9, . and -{remedy}"))
+    Err(format!("this is not a bucket's name; use 3 to 63 of a-z, 0-9, . and -{hint}"))
 }
 
 fn prefix_path(prefix: &str) -> Result<String, String> {
@@ -243,36 +259,48 @@ fn prefix_path(prefix: &str) -> Result<String, String> {
             !matches!(segment, "" | "." | "..")
                 && segment.bytes().all(|b| b.is_ascii_alphanumeric() || b"-_.!*'()=+".contains(&b))
         });
-    if is_plain && prefix.len() <= 512 {
+    if is_plain && prefix.len() <= PREFIX_BYTES_MAX {
         return Ok(prefix.to_owned());
     }
-    let remedy = if prefix.contains(['&', '=']) { "; the first setting follows a ?, the others a &" } else { "" };
-    Err(format!("{prefix:?} is not a usable prefix; use segments of A-Z, a-z, 0-9, - _ . joined by /{remedy}"))
+
+    let hint = if prefix.contains(['&', '=']) { "; the first setting follows a ?, the others a &" } else { "" };
+    Err(format!("{prefix:?} is not a usable prefix; use segments of A-Z, a-z, 0-9, - _ . joined by /{hint}"))
 }
 
 fn region_name(region: String) -> Result<String, String> {
     let is_plain = region.bytes().all(|b| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'_'));
-    if is_plain && region.len() <= 40 { Ok(region) } else { Err(format!("{region:?} is not a region's name")) }
+    if is_plain && region.len() <= REGION_BYTES_MAX {
+        Ok(region)
+    } else {
+        Err(format!("{region:?} is not a region's name"))
+    }
 }
 
 fn endpoint_address(endpoint: &str) -> Result<String, String> {
-    let remedy = if endpoint.contains('?') {
+    let hint = if endpoint.contains('?') {
         "settings after the first follow a &, not a ?"
     } else {
         "write endpoint=http://HOST:PORT or https://HOST"
     };
-    let address: http::Uri = endpoint.parse().map_err(|_| format!("endpoint is not an address; {remedy}"))?;
+
+    let address: http::Uri = endpoint.parse().map_err(|_| format!("endpoint is not an address; {hint}"))?;
     if address.authority().is_some_and(|authority| authority.as_str().contains('@')) {
-        return Err(format!("endpoint must not hold a user or password; {remedy}"));
+        return Err(format!("endpoint must not hold a user or password; {hint}"));
     }
+
+    let is_http = matches!(address.scheme_str(), Some("http" | "https"));
     let is_bare = matches!(address.path(), "" | "/") && address.query().is_none();
-    // `port_u16` returns `None` also for an invalid port, so compare the authority with the bare host.
-    let has_port = address.port_u16().is_some_and(|port| port > 0);
-    match (address.scheme_str(), address.authority()) {
-        (Some("http" | "https"), Some(at)) if !at.host().is_empty() && is_bare && (has_port || at == at.host()) => {
-            Ok(endpoint.trim_end_matches('/').to_owned())
-        }
-        _ => Err(format!("endpoint {} is not the address of a server; {remedy}", shown(endpoint))),
+    let has_valid_authority = address.authority().is_some_and(|authority| {
+        // `port_u16` returns `None` for both a missing and an invalid port. Only if the port is missing does the
+        // authority equal the host.
+        let has_valid_port = address.port_u16().is_some_and(|port| port > 0);
+        !authority.host().is_empty() && (has_valid_port || authority == authority.host())
+    });
+
+    if is_http && is_bare && has_valid_authority {
+        Ok(endpoint.trim_end_matches('/').to_owned())
+    } else {
+        Err(format!("endpoint {} is not the address of a server; {hint}", shown(endpoint)))
     }
 }
 
@@ -350,9 +378,9 @@ mod tests {
 
     #[test]
     fn scheme_without_slashes_is_not_a_host() {
-        for (text, remedy) in [("fiLe:1", "write file:///1"), ("S3:bucket/Prefix", "write s3://bucket/Prefix")] {
+        for (text, hint) in [("fiLe:1", "write file:///1"), ("S3:bucket/Prefix", "write s3://bucket/Prefix")] {
             let error = text.parse::<SeedUrl>().unwrap_err().to_string();
-            assert!(error.ends_with(remedy), "{error}");
+            assert!(error.ends_with(hint), "{error}");
         }
     }
 

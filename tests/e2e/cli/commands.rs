@@ -252,7 +252,7 @@ fn status_names_a_seed_at_which_no_node_answers() {
         Some(status()).filter(|text| text.contains(&format!("{right}, 1 seed, has answered")))
     });
     assert!(text.contains(&format!("{wrong}, 1 seed, no answer from there")), "{text}");
-    assert!(!backend.log().contains("seed store answers"), "{}", backend.log());
+    assert!(!backend.log().contains("seed store responds"), "{}", backend.log());
 }
 
 #[test]
