@@ -1,6 +1,6 @@
 //! A directory as a seed store, on a local disk or on one that several machines share.
 //!
-//! Other users may write to it, so no link in it leads anywhere else.
+//! Other users may be able to write to the directory, so symbolic links that lead out of it are not followed.
 
 use std::ffi::OsStr;
 use std::fs::{self, Permissions};
@@ -53,7 +53,7 @@ pub(super) struct FileStore {
     /// The configured directory. It must exist: if a shared disk is not mounted, a new directory in its place would be
     /// seen by this machine only.
     root: PathBuf,
-    /// The directory of this cluster's objects, relative to it.
+    /// The directory of this cluster's seed objects, relative to `root`.
     directory: PathBuf,
     disk: Blocking,
 }
@@ -113,8 +113,10 @@ impl FileStore {
         self.work_in(Operation::Write, self.directory_of(collection), file, write).await
     }
 
-    /// Runs `work` in a directory of the store. The `operation` "write" creates missing directories. For the others, a
-    /// missing directory or file gives the default. `file` is the name for errors.
+    /// Opens `directory` below the store's root, and runs `work` in it on a blocking thread.
+    ///
+    /// A write creates missing directories. Other operations return `T::default()` if a directory or file is missing.
+    /// `file` is used only in error messages.
     async fn work_in<T: Default + Send + 'static>(
         &self,
         operation: Operation,
@@ -141,6 +143,7 @@ impl FileStore {
                 }
             }
         };
+
         self.disk.run(run).await
     }
 
@@ -163,6 +166,7 @@ fn check_exists(root: &Path) -> Result<(), SeedError> {
     }
 }
 
+/// Reads the newest [`OBJECTS_MAX`] seed objects in `directory`.
 fn list(directory: &Resolved) -> io::Result<Listing> {
     let entries = fs::read_dir(directory.stable_path())?;
     let mut listing = Listing::default();
@@ -172,9 +176,9 @@ fn list(directory: &Resolved) -> io::Result<Listing> {
         let path = entry?.path();
         let name = path.file_name().unwrap_or_default().to_string_lossy();
         match (node_of(&name), fs::symlink_metadata(&path)) {
-            // The file was removed since the directory was read.
+            // Skip an entry without metadata: the file was removed after the directory was read.
             (_, Err(_)) => {}
-            // Hidden files are temporary files of writes in progress.
+            // Skip hidden files: they are the temporary files of writes in progress.
             (None, _) if name.starts_with('.') => {}
             (Some(node), Ok(data)) if data.is_file() => {
                 candidates.push((data.modified().unwrap_or(SystemTime::UNIX_EPOCH), node));
@@ -182,6 +186,7 @@ fn list(directory: &Resolved) -> io::Result<Listing> {
             _ => listing.invalid.push(InvalidObject::new(&name, "not a seed object")),
         }
     }
+
     candidates.sort_by(|one, other| other.cmp(one));
     for (stored_at, node) in candidates.into_iter().take(OBJECTS_MAX) {
         match read(directory, &node).map(|bytes| SeedObject::read(&node, &bytes)) {
@@ -191,6 +196,7 @@ fn list(directory: &Resolved) -> io::Result<Listing> {
             Err(error) => listing.invalid.push(InvalidObject::new(&file_name_of(&node), &error.to_string())),
         }
     }
+
     Ok(listing)
 }
 
@@ -205,6 +211,7 @@ fn list_collection(directory: &Resolved) -> io::Result<Vec<(SystemTime, NodeName
             Some((metadata.modified().ok()?, node))
         })
         .collect();
+
     files.sort_by(|one, other| other.cmp(one));
     Ok(files)
 }
@@ -213,7 +220,7 @@ fn read(directory: &Resolved, node: &NodeName) -> io::Result<Vec<u8>> {
     read_up_to(directory, node, OBJECT_BYTES_MAX)
 }
 
-/// Reads the file of a node, but at most one byte more than an object may have, so that the caller notices larger ones.
+/// Reads at most `bytes_max + 1` bytes of the file of `node`. The extra byte lets the caller detect an oversized file.
 fn read_up_to(directory: &Resolved, node: &NodeName, bytes_max: usize) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
     directory.below(file_name_of(node).as_ref())?.open_regular()?.take(bytes_max as u64 + 1).read_to_end(&mut bytes)?;
@@ -264,7 +271,8 @@ fn explain(operation: Operation, path: &Path, error: &io::Error) -> SeedError {
         ErrorKind::StorageFull | ErrorKind::QuotaExceeded => (SeedErrorKind::Failing, "free some disk space"),
         _ => (SeedErrorKind::Failing, RETRY_HINT),
     };
-    // The remedy of a refused path does not fit a store.
+
+    // Use only the description. The error for a refused path has a hint of its own, which does not fit a seed store.
     let error = Failure::of(error).description();
     SeedError::new(kind, Failure::new(format!("cannot {} {}: {error}", operation.verb(), path.display()), hint))
 }

@@ -38,6 +38,7 @@ impl FixedStore {
         let lookup = self.resolver.run(move || {
             (host.as_str(), port).to_socket_addrs().map(|found| found.take(ADDRESSES_MAX).collect::<Vec<_>>())
         });
+
         let unreachable = |problem: &str| {
             SeedError::new(
                 SeedErrorKind::Unreachable,

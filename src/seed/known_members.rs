@@ -1,7 +1,8 @@
 //! Saves the addresses of the members, so that a node finds its cluster after a reboot while its seeds are gone.
 //!
 //! A member stays in the file when it leaves or fails: machines that shut down together see each other leave, and must
-//! find each other again. The file is only a hint: nodes without the cluster key do not answer.
+//! find each other again. The file is only a hint: a wrong address does no harm, because nodes without the cluster key
+//! cannot respond.
 
 use std::fmt;
 use std::io;
@@ -20,15 +21,19 @@ use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-/// Maximum number of addresses of each role. One that answers is enough to join.
+/// Maximum number of addresses that are saved for each role. A node needs only one live address to join.
 const PER_ROLE_MAX: usize = 8;
+
 /// A member is forgotten when it has been missing this long from a cluster that has a balancer.
 const FORGET_AFTER: Duration = Duration::from_secs(24 * 3600);
+
 /// How often the list is updated while the roster does not change.
 const UPDATE_INTERVAL: Duration = Duration::from_secs(3600);
-/// The pauses between writes. Members that keep changing cause one write in 10 s.
+
+/// The backoff between writes of the file. If the members keep changing, it is written once every 10 s.
 const WRITE_BACKOFF: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(10));
-/// Time without a write after which the backoff starts again.
+
+/// The backoff between writes is reset after this time without a write.
 const QUIET: Duration = Duration::from_secs(30);
 
 const STATE_DIRECTORY: Kind = Kind::new("state-directory", Alerting::Local("state directory"));
@@ -36,9 +41,9 @@ const STATE_DIRECTORY: Kind = Kind::new("state-directory", Alerting::Local("stat
 /// A node that is or was a member. As a line of the file, it looks like `balancer 10.0.0.1:7377`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct KnownMember {
-    /// Its role.
+    /// Whether the member is a balancer or a backend.
     pub role: Role,
-    /// Its address for gossip.
+    /// The member's gossip address.
     pub address: SocketAddr,
 }
 
@@ -64,7 +69,7 @@ impl FromStr for KnownMember {
 pub struct KnownMembers(StateFile);
 
 impl KnownMembers {
-    /// Chooses the file in the state directory.
+    /// Returns a handle to the file `members` in the state directory, without reading it.
     #[must_use]
     pub fn new(state: &StateDirectory) -> Self {
         Self(state.file("members"))
@@ -77,7 +82,8 @@ impl KnownMembers {
         text.lines().filter_map(|line| line.parse().ok()).take(2 * PER_ROLE_MAX).collect()
     }
 
-    /// Updates `known` and the file from the roster, until `closed`. `known` begins with the content of the file.
+    /// Keeps `known` and the file up to date with the roster, until `closed` is cancelled. The caller initializes
+    /// `known` with the content of the file.
     pub async fn keep(
         self,
         known: watch::Sender<Vec<KnownMember>>,
@@ -98,6 +104,7 @@ impl KnownMembers {
             if !is_running {
                 return;
             }
+
             let is_written = writer.written == members;
             let should_continue = async {
                 sleep(backoff).await;
@@ -114,7 +121,7 @@ impl KnownMembers {
     }
 }
 
-/// Writes the file, and reports a problem while that fails.
+/// Writes the file of known members, and reports a problem as long as the writes fail.
 struct Writer {
     file: StateFile,
     written: Vec<KnownMember>,
@@ -124,7 +131,7 @@ struct Writer {
 }
 
 impl Writer {
-    /// Writes the file if `members` differ from its content. Returns the pause before the next call.
+    /// Writes the file if `members` differ from its content. Returns how long to wait before the next call.
     async fn write(&mut self, members: &[KnownMember]) -> Duration {
         if self.written == members {
             STATE_DIRECTORY.clear();
@@ -137,6 +144,7 @@ impl Writer {
         if outcome.is_ok() {
             self.written = members.to_vec();
         }
+
         STATE_DIRECTORY.set(outcome.err().map(|error| {
             let path = self.file.path().display();
             Problem::new(&path, format!("cannot write {path}, so this node needs its seeds after a reboot: {error}"))
@@ -166,17 +174,20 @@ impl MemberList {
         members
     }
 
-    /// Adds the active members. Where there is no room, they replace those that have been missing longest.
+    /// Adds the active members. If the list is full, they replace the members that have been missing longest.
     fn update(&mut self, roster: &Roster, now: Instant) {
         let others = roster.members.iter().filter(|member| member.id != roster.me && member.state.is_active());
         let mut active: Vec<KnownMember> =
             others.filter_map(|member| Some(KnownMember { role: member.role?, address: member.address })).collect();
-        // Prefer the members in the list, so that the file of a large cluster seldom changes.
+
+        // Prefer members that are already in the list, so that the file of a large cluster seldom changes.
         active.sort_by_key(|member| !self.0.iter().any(|(known, _)| known == member));
-        // Forget nothing without a balancer: this node may be cut off.
+
+        // While no balancer is active, this node may be cut off. Count all members as seen now, so that none expires.
         let has_balancer = roster.active(Role::Balancer) > 0;
         let earlier = std::mem::take(&mut self.0).into_iter();
         let earlier = earlier.map(|(member, seen)| (member, if has_balancer { seen } else { now }));
+
         for (member, seen) in active.into_iter().map(|member| (member, now)).chain(earlier) {
             let has_room = self.0.iter().filter(|(known, _)| known.role == member.role).count() < PER_ROLE_MAX;
             let is_new = self.0.iter().all(|(known, _)| known.address != member.address);
@@ -193,7 +204,7 @@ mod tests {
 
     use super::*;
 
-    /// Returns the roster of a backend. Each number is a port. Those below 100 are balancers.
+    /// Returns a roster as a backend sees it, with one other member for each port. Ports below 100 are balancers.
     fn roster(ports: impl IntoIterator<Item = u16>) -> Roster {
         let member = |port: u16| Member {
             role: Some(if port < 100 { Role::Balancer } else { Role::Backend }),
@@ -212,6 +223,7 @@ mod tests {
     fn missing_member_is_forgotten_only_beside_a_balancer() {
         let now = Instant::now();
         let mut list = MemberList::new(&[], now);
+
         assert_eq!(update(&mut list, [1, 2, 100], now), [1, 2, 100]);
         assert_eq!(update(&mut list, [100], now + 2 * FORGET_AFTER), [1, 2, 100]);
         assert_eq!(update(&mut list, [2], now + 2 * FORGET_AFTER), [1, 2, 100]);
@@ -222,8 +234,10 @@ mod tests {
     fn full_list_changes_only_when_one_of_its_members_is_missing() {
         let now = Instant::now();
         let mut list = MemberList::new(&[], now);
+
         let first = update(&mut list, (200..300).chain([1]), now);
         assert_eq!(first, [1, 200, 201, 202, 203, 204, 205, 206, 207]);
+
         assert_eq!(update(&mut list, 100..300, now), first);
         assert_eq!(update(&mut list, 201..300, now), [1, 201, 202, 203, 204, 205, 206, 207, 208]);
     }

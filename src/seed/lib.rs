@@ -7,9 +7,9 @@
 //! all objects.
 //!
 //! The content of a store is only a hint. A wrong address delays joining but does no other harm, because only members
-//! with the cluster key answer.
+//! with the cluster key can respond.
 //!
-//! Balancers also keep data there that must outlive them all: see [`Collection`].
+//! Balancers also use the store for data that must survive the loss of all balancers: see [`Collection`].
 //!
 //! # Layout
 //! - [`SeedUrl`]: the address of a store, as written in the configuration
@@ -17,6 +17,31 @@
 //! - [`SeedStore`]: one store of any kind (S3, directory, fixed host); each kind has its own file
 //! - [`Seeker`]: the task of a running node that reads the stores and keeps its own object fresh
 //! - [`KnownMembers`]: the members of earlier runs, for a start while all seeds are gone
+//!
+//! # Adding a kind of store
+//!
+//! The compiler finds each `match` that needs a new arm, but none of the other places.
+//!
+//! 1. **URL**, in `src/seed/url.rs`: add a variant to [`SeedUrl`], its scheme to `parse`, its arm to `Display`, and its
+//!    form to `FORMS`. `parse_fixed` lists the schemes too, for a URL without slashes. Logs show the URL, so reject
+//!    secrets in it.
+//! 2. **Store**, in a new module with `src/seed/file.rs` as its model: write `new`, `list`, `read`, `list_collection`,
+//!    `read_from`, `write_to` and `remove`. A write must be atomic, and a missing object is not an error. Each
+//!    [`SeedError`] needs a [`SeedErrorKind`] and a hint at the fix. New dependencies go into `Cargo.toml` and
+//!    `src/seed/Cargo.toml`.
+//! 3. **Dispatch**, in this file: declare the module, add a variant to `Kind`, and add its arms in [`SeedStore`], which
+//!    applies the overall timeouts. If the store is read-only, exclude it in [`SeedStore::keeps_objects`], and review
+//!    the uses of `SeedUrl::Fixed` in `src/cli/join/redeem.rs` and `src/replication/removals/wait.rs`.
+//! 4. **Polling**, in `src/seed/seeker.rs`: if the store charges for each read, set `is_metered` for it in
+//!    [`Seeker::run`].
+//! 5. **Service**, in `files` in `src/cli/service.rs`: list the local files that the store uses, such as credentials.
+//! 6. **Configuration**: it keeps seeds as strings, so there is no new setting. Add the form to `EXPECTED` and the doc
+//!    of the seeds in `src/config/cluster.rs`, to both help texts of `--seed` in `src/config/args.rs`, and to the
+//!    description of `seeds` in the schema, `deploy/schema/main.json`.
+//! 7. **Manual**: add the store to the table in `deploy/docs/seed-stores.md`, and describe its settings there.
+//! 8. **Tests**: in `tests/parts/seed.rs`, add a test like `folder_store_meets_the_contract`, and cases for invalid
+//!    URLs. Add a valid URL to `tests/fuzz/corpus/seed`. That test file and `tests/e2e/cli/bad_input.rs` quote `FORMS`.
+//!    The snapshots in `tests/e2e/cli/snapshots` and `tests/fixtures/config/invalid` quote the texts of step 6.
 
 mod file;
 mod fixed;
@@ -53,17 +78,22 @@ pub const PRUNED_MAX: usize = 16;
 
 /// Maximum size of an object in a [`Collection`]. 1,000 certificates take about 5 MB, and 50,000 removals 4 MB.
 pub const COLLECTED_BYTES_MAX: usize = 8 * 1024 * 1024;
+
 /// Maximum number of objects that are read from a [`Collection`]. The most recently written ones are read first.
 pub const COLLECTED_OBJECTS_MAX: usize = 8;
-/// The beginning of the name under which a balancer keeps its own object, if it cannot read that.
+
+/// The name prefix for backups. A balancer that cannot parse its own object saves it under such a name.
 pub const UNREADABLE_PREFIX: &str = "unreadable-";
-/// A younger object of a [`Collection`] is never pruned.
+
+/// Minimum age at which an object of a [`Collection`] can be pruned.
 const COLLECTED_AGE_MIN: Duration = Duration::from_hours(24);
 
 /// Timeout for listing a store and reading its objects. This can take several S3 operations of up to 5 s each.
 const LIST_TIMEOUT: Duration = Duration::from_secs(15);
+
 /// Timeout for pruning a collection.
 const PRUNE_TIMEOUT: Duration = Duration::from_secs(120);
+
 /// Timeout for writing or removing one object.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(8);
 
@@ -85,12 +115,12 @@ pub enum Collection {
     Certificates,
     /// The names that were removed from the cluster: see [`StoredRemovals`].
     Removals,
-    /// The routes that a balancer knows, with a proof of the cluster key.
+    /// The routes that a balancer knows, authenticated with the cluster key.
     Routes,
 }
 
 impl Collection {
-    /// Returns the name of its directory.
+    /// Returns the name of the collection's directory in a store.
     #[must_use]
     pub fn directory(self) -> &'static str {
         match self {
@@ -150,8 +180,10 @@ impl SeedStore {
                 Kind::Fixed(store) => store.list().await,
             }
         };
+
         let mut listing =
             timeout(LIST_TIMEOUT, listing).await.unwrap_or_else(|_| Err(SeedError::slow(LIST_TIMEOUT)))?;
+
         // Sort by the store's own time stamps: all objects share that clock, while a writer's clock may be years off.
         listing.objects.sort_by_key(|stored| std::cmp::Reverse((stored.stored_at, stored.object.written_at)));
         Ok(listing)
@@ -175,8 +207,8 @@ impl SeedStore {
     }
 
     /// Removes the objects of `listing` that `is_dead` selects, oldest first and at most [`PRUNED_MAX`], and returns
-    /// the names of their nodes. Objects that were written again since the listing stay. If a balancer was alive after
-    /// all, it writes its object again within a minute.
+    /// the names of their nodes. Objects that were written again since the listing stay. A wrong removal does little
+    /// harm: a live balancer writes its object again within about a minute.
     ///
     /// # Errors
     /// If one of the objects could not be removed.
@@ -191,32 +223,39 @@ impl SeedStore {
                 removed.push(stored.object.node.clone());
             }
         }
+
         Ok(removed)
     }
 
-    /// Writes an object for `node`, finds it in a listing, reads it and removes it. No balancer may have that name. Returns
-    /// the names of the other objects.
+    /// Tests the permissions on the store: writes an object for `node`, looks for it in a listing, and removes it.
+    /// `node` must not be the name of a real balancer. Returns the names of all other seed objects in the store.
     ///
     /// # Errors
     /// If one of these steps fails.
     pub async fn test_access(&self, node: &NodeName) -> Result<Vec<NodeName>, SeedError> {
-        // A node that reads the object meanwhile sends to the discard port of its own machine.
+        // Other nodes may read the test object. Its address makes them send only to their own machine's discard port.
         let addresses = vec![SocketAddr::from(([127, 0, 0, 1], 9))];
         let object = SeedObject { node: node.clone(), addresses, epoch: 0, written_at: SystemTime::now() };
         self.publish(&object).await?;
+
+        // Remove the test object even if the listing fails.
         let listing = self.list().await;
         let removed = timeout(WRITE_TIMEOUT, self.remove(Collection::Seeds, node)).await;
+
         let (own, others): (Vec<_>, Vec<_>) =
             listing?.objects.into_iter().map(|stored| stored.object.node).partition(|name| name == node);
         removed.unwrap_or_else(|_| Err(SeedError::slow(WRITE_TIMEOUT)))?;
+
         if own.is_empty() {
             let message = Failure::new("the store has accepted an object, but does not return it", "allow reading too");
             return Err(SeedError::new(SeedErrorKind::Failing, message));
         }
+
         Ok(others)
     }
 
-    /// Returns the raw objects of a collection: the newest 8 in their order, the `own` one, and up to 8 copies of unreadable ones.
+    /// Returns the raw objects of a collection: the 8 newest (newest first), then the object of the node `own` if it is
+    /// older, then up to 8 backups of unreadable objects (see [`UNREADABLE_PREFIX`]).
     ///
     /// # Errors
     /// If the store cannot be read.
@@ -241,11 +280,15 @@ impl SeedStore {
             }
             Ok(objects)
         };
+
         timeout(LIST_TIMEOUT, read).await.unwrap_or_else(|_| Err(SeedError::slow(LIST_TIMEOUT)))
     }
 
-    /// Removes the objects behind the newest 8, and returns their names. Each object includes the older ones of its format.
-    /// So damaged objects stay, and those with another format than the 8. Those of the last day stay too.
+    /// Removes the objects that are older than the 8 newest, and returns their names.
+    ///
+    /// No data is lost, because each object includes the content of older objects with the same format version. For
+    /// that reason an object stays if it is damaged, or if its version differs from that of any of the 8. Objects that
+    /// were written in the last 24 hours stay too.
     ///
     /// # Errors
     /// If the store cannot be read, or an object cannot be removed.
@@ -254,6 +297,7 @@ impl SeedStore {
         struct Format {
             version: u64,
         }
+
         let prune = async {
             let listed = self.list_collection(collection).await?;
             let mut newest_formats = Vec::new();
@@ -274,8 +318,10 @@ impl SeedStore {
                     removed.push(name);
                 }
             }
+
             Ok(removed)
         };
+
         timeout(PRUNE_TIMEOUT, prune).await.unwrap_or_else(|_| Err(SeedError::slow(PRUNE_TIMEOUT)))
     }
 
@@ -288,6 +334,7 @@ impl SeedStore {
         }
     }
 
+    /// Reads the raw object of `node` in a collection. Returns `None` if it does not exist.
     async fn read_from(&self, collection: Collection, node: &NodeName) -> Result<Option<Vec<u8>>, SeedError> {
         match &self.0 {
             Kind::S3(store) => Box::pin(store.read_from(collection, node)).await,
@@ -308,6 +355,7 @@ impl SeedStore {
                 Kind::Fixed(_) => Ok(()),
             }
         };
+
         timeout(WRITE_TIMEOUT, write).await.unwrap_or_else(|_| Err(SeedError::slow(WRITE_TIMEOUT)))
     }
 
@@ -322,9 +370,11 @@ impl SeedStore {
             }
             Ok(is_selected)
         };
+
         timeout(WRITE_TIMEOUT, removal).await.unwrap_or_else(|_| Err(SeedError::slow(WRITE_TIMEOUT)))
     }
 
+    /// Reads and parses the seed object of `node`.
     async fn read(&self, node: &NodeName) -> FetchResult {
         match &self.0 {
             Kind::S3(store) => Box::pin(store.read(node)).await,
@@ -351,7 +401,7 @@ type FetchResult = Result<Option<Content>, SeedError>;
 /// An object in a listing.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ListedObject {
-    /// The content.
+    /// The parsed seed object.
     pub object: SeedObject,
     /// When the object was written, by the store's clock, or by the writer's clock if the store gives no time.
     pub stored_at: SystemTime,
@@ -438,20 +488,22 @@ pub mod testing {
             node.as_ref().is_none_or(|node| file_name_of(node) == name),
             "the object of {name:?} would be written to another file"
         );
+
         let shown = InvalidObject::new(name, name);
         assert!(!shown.name.chars().chain(shown.problem.chars()).any(char::is_control) && shown.problem.len() <= 800);
         assert_eq!(printable(&shown.problem, 200), shown.problem);
+
         node
     }
 }
 
-/// An error while reading or writing a store. The message names the problem and a remedy.
+/// An error while reading or writing a store. The message describes the problem and suggests a fix.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{failure}")]
 pub struct SeedError {
     /// The kind of problem. Callers log a failure again only when its kind changes.
     pub kind: SeedErrorKind,
-    /// The description and the remedy.
+    /// The description and the suggested fix.
     pub failure: Failure,
 }
 
@@ -501,7 +553,7 @@ fn printable(text: &str, chars_max: usize) -> String {
 pub struct StoreContent {
     /// The URL of the store, as configured.
     pub url: SeedUrl,
-    /// Its content, or why it could not be read.
+    /// The content of the store, or why it could not be read.
     pub result: Result<Listing, SeedError>,
 }
 
@@ -513,6 +565,7 @@ pub async fn read_all(urls: &[SeedUrl], cluster: &ClusterName) -> Vec<StoreConte
         let url = url.clone();
         reads.spawn(async move { (index, StoreContent { result: store.list().await, url }) });
     }
+
     let mut contents = reads.join_all().await;
     contents.sort_by_key(|(index, _)| *index);
     contents.into_iter().map(|(_, content)| content).collect()
@@ -531,10 +584,11 @@ impl Blocking {
             drop(guard);
             result
         });
+
         match task.await {
             Ok(result) => result,
-            // Resume a panic in the caller. The other error occurs only while the runtime shuts down; nothing waits for
-            // a result then.
+            // Propagate a panic of `work` to the caller. Otherwise the task was cancelled, which happens only while the
+            // runtime shuts down. No result is needed then, so never return.
             Err(error) => match error.try_into_panic() {
                 Ok(panic) => std::panic::resume_unwind(panic),
                 Err(_) => std::future::pending().await,

@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 
 /// Maximum size of an object that is read. Objects that scrimp writes have a few hundred bytes.
 pub const OBJECT_BYTES_MAX: usize = 64 * 1024;
+
 /// Maximum number of addresses in an object. Further ones are ignored.
 pub const ADDRESSES_MAX: usize = 16;
 
@@ -35,6 +36,7 @@ impl SeedObject {
         if bytes.len() > OBJECT_BYTES_MAX {
             return Err(format!("larger than {} KiB", OBJECT_BYTES_MAX / 1024));
         }
+
         scrimp_model::wire::decode_stored::<serde::de::IgnoredAny>(bytes, 1)?;
         let object: Self = serde_json::from_slice(bytes).map_err(|error| error.to_string())?;
 
@@ -58,6 +60,7 @@ impl SeedObject {
     }
 }
 
+/// The JSON form of a [`SeedObject`], before validation.
 #[derive(Serialize, Deserialize)]
 struct Wire {
     version: u32,
@@ -74,6 +77,7 @@ impl TryFrom<Wire> for SeedObject {
         if wire.version != 1 {
             return Err(format!("unknown format version {}; this scrimp reads version 1", wire.version));
         }
+
         let mut addresses = wire.addresses;
         addresses.retain(|address| {
             let ip = address.ip();
@@ -83,6 +87,7 @@ impl TryFrom<Wire> for SeedObject {
         if addresses.is_empty() {
             return Err("the object has no usable address".to_owned());
         }
+
         let written_at = humantime::parse_rfc3339(&wire.written_at)
             .map_err(|_| "written_at is not a time like 2026-01-31T12:00:00Z".to_owned())?;
         Ok(Self { node: wire.node, addresses, epoch: wire.epoch, written_at })
@@ -118,8 +123,10 @@ mod tests {
             written_at: humantime::parse_rfc3339("2026-01-31T12:00:00Z").unwrap(),
         };
         let json = r#"{"version":1,"node":"lb-1","addresses":["10.0.0.1:7377","[2001:db8::1]:7377"],"epoch":7,"written_at":"2026-01-31T12:00:00Z"}"#;
+
         assert_eq!(String::from_utf8(object.to_json()).unwrap(), json);
         assert_eq!(SeedObject::read(&node(), json.as_bytes()).unwrap(), object);
+
         let more = json.replace("\"epoch\"", "\"later\":{\"x\":[1]},\"epoch\"");
         assert_eq!(SeedObject::read(&node(), more.as_bytes()).unwrap(), object, "unknown fields are ignored");
     }
@@ -128,6 +135,7 @@ mod tests {
     fn invalid_objects_are_refused() {
         let good = r#"{"version":1,"node":"lb-1","addresses":["10.0.0.1:7377"],"epoch":7,"written_at":"2026-01-31T12:00:00Z"}"#;
         SeedObject::read(&node(), good.as_bytes()).unwrap();
+
         for (from, to) in [
             ("\"version\":1", "\"version\":2"),
             ("lb-1", "lb-2"),
@@ -148,6 +156,7 @@ mod tests {
             let bad = good.replace(from, to);
             assert!(SeedObject::read(&node(), bad.as_bytes()).is_err(), "{bad}");
         }
+
         let huge = format!("{good}{}", " ".repeat(OBJECT_BYTES_MAX));
         assert!(SeedObject::read(&node(), huge.as_bytes()).unwrap_err().contains("64 KiB"));
     }

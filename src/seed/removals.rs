@@ -1,4 +1,4 @@
-//! The form in which balancers store and exchange their removals. This module does no I/O.
+//! The format in which balancers store and exchange the names of removed backends. This module does no I/O.
 
 use aws_lc_rs::hmac;
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine as _};
@@ -9,10 +9,12 @@ use scrimp_model::wire;
 use serde::{Deserialize, Serialize};
 
 const VERSION: u64 = 2;
+
 /// Maximum number of lists. The state directory has one for each cluster key that ever had a removal.
 const LISTS_MAX: usize = 1000;
 
-/// The removals with proofs of their origin. The JSON form:
+/// The names of removed backends, in one list for each cluster key. An HMAC (`proof`) authenticates a list. The JSON
+/// form:
 /// `{"version":2,"lists":[{"key":[1,2,3,4],"names":{"web-1":1},"proof":"…"}]}`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StoredRemovals {
@@ -25,12 +27,13 @@ pub struct StoredRemovals {
 struct List {
     key: KeyId,
     names: Generations,
-    /// An HMAC-SHA256 of the JSON of `names` under that key. So a holder of only the old key adds nothing to the new one's list.
+    /// An HMAC-SHA256 of the JSON of `names`, keyed by the cluster key that `key` identifies. After a key rotation, an
+    /// attacker who has only the old key therefore cannot add names to the new key's list.
     proof: Option<String>,
 }
 
 impl StoredRemovals {
-    /// Wraps removals. The lists of `keys` get a proof.
+    /// Converts `removals` to the stored form. A list gets a proof only if its cluster key is among `keys`.
     #[must_use]
     pub fn new(removals: &Removals, cluster: &ClusterName, keys: &[ClusterKey]) -> Self {
         let list = |(key, names): (KeyId, &Generations)| {
@@ -40,7 +43,8 @@ impl StoredRemovals {
         Self { version: VERSION, lists: removals.lists().map(list).collect() }
     }
 
-    /// Returns the lists that a holder of their key has written for this cluster, if that is one of `keys`.
+    /// Returns the removals of those lists that have a valid proof for `cluster` under one of `keys`. Skips all other
+    /// lists.
     #[must_use]
     pub fn proven(self, cluster: &ClusterName, keys: &[ClusterKey]) -> Removals {
         self.select(|List { key, names, proof }| {
@@ -52,7 +56,7 @@ impl StoredRemovals {
         })
     }
 
-    /// Like [`StoredRemovals::proven`].
+    /// Like [`StoredRemovals::proven`], but fails on an invalid proof instead of skipping its list.
     ///
     /// # Errors
     /// If the list of one of `keys` has a wrong proof.
@@ -66,7 +70,8 @@ impl StoredRemovals {
         Ok(proven)
     }
 
-    /// Returns all lists. Use this only for the node's own state directory.
+    /// Returns the removals of all lists without checking their proofs. Use this only for the node's own state
+    /// directory.
     #[must_use]
     pub fn unproven(self) -> Removals {
         self.select(|_| true)
@@ -103,11 +108,12 @@ impl StoredRemovals {
     }
 }
 
+/// Returns the bytes over which the proof of a list is computed.
 fn proven_text(names: &Generations) -> Vec<u8> {
     serde_json::to_vec(names).unwrap_or_default()
 }
 
-/// Returns the key for the proofs of the cluster key `id`, or `None` if that is not among `keys`.
+/// Derives the HMAC key from the cluster key with this `id`. Returns `None` if `keys` has no such key.
 fn proof_key(cluster: &ClusterName, keys: &[ClusterKey], id: KeyId) -> Option<hmac::Key> {
     let key = keys.iter().find(|key| key.id() == id)?;
     Some(hmac::Key::new(hmac::HMAC_SHA256, &derive(&key.0, "removals", &[cluster.as_str().as_bytes()])))
@@ -127,19 +133,23 @@ mod tests {
         all.merge(&of_new);
         let json = StoredRemovals::new(&all, &cluster, &both).to_json();
         let read = |json: &str| StoredRemovals::from_json(json.as_bytes()).unwrap();
+
         assert_eq!(read(&json).proven(&cluster, &both), all);
         assert_eq!(read(&json).proven(&cluster, &both[..1]), of_new);
         assert!(read(&json).proven(&"second".parse().unwrap(), &both).is_empty());
+
         for forged in ["\"web-2\":2", "\"web-1\":1", "\"web-1\":2,\"web-2\":1", ""] {
             assert!(read(&json.replace("\"web-1\":2", forged)).proven(&cluster, &both).is_empty(), "{forged}");
         }
+
         let many =
             |count| StoredRemovals { version: VERSION, lists: vec![read(&json).lists[0].clone(); count] }.to_json();
         assert_eq!(
             [0, 1].map(|more| StoredRemovals::from_json(many(LISTS_MAX + more).as_bytes()).is_ok()),
             [true, false]
         );
-        // The thief of the old key gives its list the id of the new one.
+
+        // An attacker who has stolen the old key labels a list with the id of the new key.
         let mut forged = StoredRemovals::new(&of_old, &cluster, &both[1..]);
         forged.lists[0].key = new.id();
         assert!(forged.proven(&cluster, &both).is_empty());
@@ -152,6 +162,7 @@ mod tests {
         let removals = Removals::of(keys[0].id(), [("web-3".parse().unwrap(), 2)]);
         let json = StoredRemovals::new(&removals, &cluster, &keys).to_json();
         let read = |text: &str| StoredRemovals::from_json(text.as_bytes()).ok()?.verified(&cluster, &keys).ok();
+
         assert_eq!(check_text("removals.json", Growth::Json, &json, read), removals);
         assert_eq!(read(&json.replace("web-3", "web-4")), None);
         assert!((0..json.len()).all(|length| read(&json[..length]).is_none()));

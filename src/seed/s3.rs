@@ -39,14 +39,19 @@ use super::{
 
 /// Maximum number of pages in one listing. A page has up to 1,000 keys; a seeds prefix normally has fewer than ten.
 const PAGES_MAX: usize = 4;
+
 /// Maximum number of objects that are fetched at the same time.
 const FETCHES_MAX: usize = 8;
+
 /// Timeout for connecting to the store.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+
 /// Timeout for one attempt of an operation. The client makes at most two.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(3);
+
 /// Timeout for getting credentials from the EC2 instance metadata service.
 const METADATA_TIMEOUT: Duration = Duration::from_secs(2);
+
 /// Timeout for one operation with all its attempts.
 const OPERATION_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -104,11 +109,12 @@ impl S3Store {
                     candidates.push(Candidate { node, etag: object.e_tag.unwrap_or_default() });
                 }
                 Some(_) => listing.invalid.push(InvalidObject::new(name, "larger than 64 KiB")),
-                // Some tools create an empty object for the prefix itself.
+                // Ignore the key of the prefix itself, which some tools create as an empty object.
                 None if name.is_empty() => {}
                 None => listing.invalid.push(InvalidObject::new(name, "not a seed object")),
             }
         }
+
         candidates.truncate(OBJECTS_MAX);
         let objects = self.contents(&bucket, candidates).await?;
         for (node, cached) in &objects {
@@ -120,6 +126,7 @@ impl S3Store {
                 Err(problem) => listing.invalid.push(InvalidObject::new(&file_name_of(node), problem)),
             }
         }
+
         *self.cache.lock() = objects;
         Ok(listing)
     }
@@ -144,6 +151,7 @@ impl S3Store {
     ) -> Result<Vec<(SystemTime, NodeName)>, SeedError> {
         let directory = self.location.directory_of(collection);
         let objects = self.check_credentials(self.bucket().await?.keys(&directory).await)?;
+
         let entry = |object: Object| {
             let written = object.last_modified.and_then(|time| time.try_into().ok()).unwrap_or_else(SystemTime::now);
             Some((written, node_of(object.key?.strip_prefix(&directory)?)?))
@@ -170,8 +178,8 @@ impl S3Store {
         self.check_credentials(removed)
     }
 
-    /// Returns the content of the `candidates` (node and ETag), from the cache where the ETag matches. Objects that
-    /// cannot be fetched are left out. If none can be fetched, this returns the last error.
+    /// Returns the content of the `candidates`, from the cache where the ETag matches. Objects that cannot be fetched
+    /// are left out. If that leaves no object at all, returns the last error.
     async fn contents(
         &self,
         bucket: &Arc<Bucket>,
@@ -187,6 +195,7 @@ impl S3Store {
                 _ => missing.push(candidate),
             }
         }
+
         let mut failure = None;
         for batch in missing.chunks(FETCHES_MAX) {
             for (Candidate { node, etag }, fetched) in fetch_all(bucket, batch).await {
@@ -199,12 +208,14 @@ impl S3Store {
                 }
             }
         }
+
         match failure {
             Some(failure) if contents.is_empty() => Err(failure),
             _ => Ok(contents),
         }
     }
 
+    /// Returns the bucket with its client, and creates the client if there is none.
     async fn bucket(&self) -> Result<Arc<Bucket>, SeedError> {
         let built = self.bucket.lock().clone();
         match built {
@@ -237,6 +248,7 @@ async fn fetch_all(bucket: &Arc<Bucket>, batch: &[Candidate]) -> Vec<(Candidate,
             (candidate, fetched)
         });
     }
+
     fetches.join_all().await
 }
 
@@ -256,6 +268,7 @@ struct Bucket {
 }
 
 impl Bucket {
+    /// Creates the client from the URL's settings and the AWS configuration. This does not contact the store.
     async fn open(mut location: Location) -> Result<Self, SeedError> {
         let url = &location.url;
         let http = http_client(url.endpoint.as_deref());
@@ -264,11 +277,12 @@ impl Bucket {
             .http_client(http.clone())
             .timeout_config(timeouts())
             .retry_config(RetryConfig::standard().with_max_attempts(2).with_initial_backoff(Duration::from_millis(200)))
-            // Not needed: objects are small, and `fetch` has its own timeout for reading the body.
+            // Stall detection is not needed: objects are small, and `get` has its own timeout for reading the body.
             .stalled_stream_protection(StalledStreamProtectionConfig::disabled());
         if let Some(profile) = &url.profile {
             loader = loader.profile_name(profile);
         }
+
         // With a custom endpoint the region hardly matters. Setting one here avoids a lookup in the instance metadata,
         // which can take seconds.
         let default_region = |url: &S3Url| url.endpoint.is_some().then(|| Region::from_static(COMPATIBLE_REGION));
@@ -276,6 +290,7 @@ impl Bucket {
             loader = loader.region(region);
         }
         let shared = loader.load().await;
+
         // The endpoint can also come from AWS_ENDPOINT_URL or from `endpoint_url` in the AWS profile.
         location.url.endpoint = location.url.endpoint.or_else(|| shared.endpoint_url().map(str::to_owned));
         let url = &location.url;
@@ -286,6 +301,7 @@ impl Bucket {
             );
             return Err(location.error(SeedErrorKind::Settings, problem));
         };
+
         let mut config = aws_sdk_s3::config::Builder::from(&shared)
             .region(region.clone())
             .credentials_provider(credentials(url, region, http).await)
@@ -295,10 +311,12 @@ impl Bucket {
             .response_checksum_validation(ResponseChecksumValidation::WhenRequired)
             // Compatible stores seldom have a host name for each bucket, so use path-style addressing.
             .force_path_style(url.endpoint.is_some());
-        // Do not set `None`: it would remove an endpoint that the SDK has read from AWS_ENDPOINT_URL_S3.
+        // Set the endpoint only if there is one. `set_endpoint_url(None)` would remove an endpoint that the SDK has
+        // read from AWS_ENDPOINT_URL_S3.
         if let Some(endpoint) = &url.endpoint {
             config = config.endpoint_url(endpoint);
         }
+
         Ok(Self { client: Client::from_conf(config.build()), location })
     }
 
@@ -314,12 +332,14 @@ impl Bucket {
             let page = self.client.list_objects_v2().bucket(&self.location.url.bucket).prefix(directory);
             let page = page.set_continuation_token(next.take()).send().await;
             let page = page.map_err(|error| self.location.explain("list", &error))?;
+
             keys.extend(page.contents.unwrap_or_default());
             next = page.next_continuation_token;
             if next.is_none() {
                 break;
             }
         }
+
         let written = |object: &Object| object.last_modified.map(|time| (time.secs(), time.subsec_nanos()));
         keys.sort_by_key(|object| Reverse(written(object)));
         Ok(keys)
@@ -338,6 +358,7 @@ impl Bucket {
             Err(error) if error.code() == Some("NoSuchKey") => return Ok(None),
             Err(error) => return Err(self.location.explain("read", &error)),
         };
+
         match timeout(OPERATION_TIMEOUT, read_body(response.body, bytes_max)).await {
             Ok(Ok(bytes)) => Ok(Some(bytes)),
             Ok(Err(error)) => {
@@ -364,7 +385,7 @@ impl Bucket {
     }
 }
 
-/// The region in the signature for a compatible store if none is configured. Such stores accept Amazon's first region.
+/// The default region for signing requests to an S3-compatible store. Such stores accept Amazon's original region.
 const COMPATIBLE_REGION: &str = "us-east-1";
 
 /// Creates the HTTP client. It loads this machine's root certificates unless the endpoint is plain `http://`.
@@ -395,9 +416,12 @@ async fn credentials(url: &S3Url, region: Region, http: SharedHttpClient) -> Sha
         let profile = url.profile.as_deref().unwrap_or("default");
         return SharedCredentialsProvider::new(credentials_file(file, profile, &settings));
     }
-    // Outside of Amazon's network the metadata service does not respond, and this must end before `OPERATION_TIMEOUT`.
+
+    // Outside of Amazon's network the metadata service never responds. Give it a short timeout, so that the search for
+    // credentials finishes within `OPERATION_TIMEOUT`.
     let metadata =
         imds::Client::builder().configure(&settings).max_attempts(2).operation_timeout(METADATA_TIMEOUT).build();
+
     let mut chain = DefaultCredentialsChain::builder().configure(settings).region(region).imds_client(metadata);
     if let Some(profile) = &url.profile {
         chain = chain.profile_name(profile);
@@ -405,7 +429,8 @@ async fn credentials(url: &S3Url, region: Region, http: SharedHttpClient) -> Sha
     SharedCredentialsProvider::new(chain.build().await)
 }
 
-// The types have moved to another crate, which would be a new dependency for these two names only.
+// `ProfileFiles` and `ProfileFileKind` are deprecated because they have moved to another crate. That crate would be a
+// new direct dependency for only these two names.
 #[allow(deprecated)]
 fn credentials_file(file: &Path, profile: &str, settings: &ProviderConfig) -> ProfileFileCredentialsProvider {
     use aws_config::profile::profile_file::{ProfileFileKind, ProfileFiles};
@@ -413,6 +438,7 @@ fn credentials_file(file: &Path, profile: &str, settings: &ProviderConfig) -> Pr
     ProfileFileCredentialsProvider::builder().configure(settings).profile_files(files).profile_name(profile).build()
 }
 
+/// Reads `body` to its end, or until more than `bytes_max` bytes have arrived.
 async fn read_body(mut body: ByteStream, bytes_max: usize) -> Result<Vec<u8>, String> {
     let mut bytes = Vec::new();
     while let Some(chunk) = body.next().await {
@@ -421,6 +447,7 @@ async fn read_body(mut body: ByteStream, bytes_max: usize) -> Result<Vec<u8>, St
             break;
         }
     }
+
     Ok(bytes)
 }
 
@@ -455,6 +482,7 @@ impl Location {
         let message = crate::printable(error.message().unwrap_or("no reason given"), MESSAGE_CHARS_MAX);
         let details = format!("{} ({status}: {message})", error.code().unwrap_or("error"));
         let bucket = &self.url.bucket;
+
         match (error.code().unwrap_or_default(), status) {
             ("NoSuchBucket", _) => self.error(
                 SeedErrorKind::Missing,
@@ -475,7 +503,7 @@ impl Location {
             ("AuthorizationHeaderMalformed" | "PermanentRedirect" | "IllegalLocationConstraintException", _)
             | (_, 301) => {
                 let region = response.and_then(|response| response.headers().get("x-amz-bucket-region"));
-                // The store must not write a part of the remedy.
+                // The header is untrusted and becomes part of the suggested fix, so accept only a plain name.
                 let region = region.filter(|region| region.parse::<NodeName>().is_ok()).unwrap_or("REGION");
                 let problem = Failure::new(
                     format!("has the bucket in another region: {details}"),
@@ -484,7 +512,8 @@ impl Location {
                 self.error(SeedErrorKind::Settings, problem)
             }
             (_, 401 | 403) => self.error(SeedErrorKind::Forbidden, self.missing_permission(operation, &details)),
-            // A real S3 service always gives a reason.
+            // A real S3 service always sends a message with an error, so this response comes from another kind of
+            // server.
             ("" | "NotFound", 400..=499) if error.message().is_none() => {
                 self.error(SeedErrorKind::Settings, Failure::new(format!("{NOT_S3}: {details}"), CHECK_ENDPOINT))
             }
@@ -527,12 +556,14 @@ impl Location {
         if chain.contains("credentials") || chain.contains("no identity") {
             return self.error(SeedErrorKind::NoCredentials, self.no_credentials(&cause));
         }
+
         let is_timeout = matches!(error, SdkError::TimeoutError(_))
             || matches!(error, SdkError::DispatchFailure(failure) if failure.is_timeout());
         if is_timeout && !chain.contains("connect") {
             let problem = Failure::new(format!("took too long to {operation}: {cause}"), RETRY_HINT);
             return self.error(SeedErrorKind::Slow, problem);
         }
+
         let problem = Failure::new(format!("cannot be reached: {cause}"), connection_hint(&chain));
         self.error(SeedErrorKind::Unreachable, problem)
     }
@@ -548,7 +579,9 @@ impl Location {
                 ),
             );
         }
-        // In this case the SDK's message lists every source that it tried and is too long to be useful.
+
+        // Omit the cause if the whole credential chain failed: the SDK then lists every source that it tried, which is
+        // too long to be useful.
         let is_long = cause.contains("no credentials found in chain");
         let cause = if is_long { String::new() } else { format!(": {cause}") };
         let profile = self.url.profile.as_ref().map(|profile| format!(" {profile}")).unwrap_or_default();
@@ -561,7 +594,7 @@ impl Location {
     }
 
     fn error(&self, kind: SeedErrorKind, problem: impl Into<Failure>) -> SeedError {
-        // The endpoint may come from AWS_ENDPOINT_URL, which is not validated.
+        // Redact the endpoint: it may come from AWS_ENDPOINT_URL, which is not validated and may contain a password.
         let store = redact::url(self.url.endpoint.as_deref().unwrap_or("Amazon's S3"));
         SeedError::new(kind, problem.into().reword(|problem| format!("{store} {problem}")))
     }
@@ -570,7 +603,7 @@ impl Location {
 const NOT_S3: &str = "sent a response that does not come from an S3 service";
 const CHECK_ENDPOINT: &str = "check the endpoint and any proxy in front of it";
 
-/// Returns the remedy for a store that cannot be reached, found from words in the SDK's error messages.
+/// Suggests a fix for a store that cannot be reached, based on keywords in the SDK's lower-case error `messages`.
 fn connection_hint(messages: &str) -> &'static str {
     if messages.contains("invalidcontenttype") {
         "write endpoint=http://…, because the server does not use TLS"

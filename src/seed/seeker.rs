@@ -28,15 +28,18 @@ pub struct Pace {
     pub alone_first: Duration,
     /// Maximum backoff between reads while the node is alone.
     pub alone_max: Duration,
-    /// Average limit of the backoff for a backend that has lost all its balancers. The site is down until it finds one.
+    /// Maximum backoff (±20 %) between reads for a backend that has lost all its balancers. It is short, because the
+    /// site is down until the backend finds a balancer.
     pub lost_max: Duration,
-    /// Number of reads after such a loss for which `lost_max` applies. Stores charge for each read.
+    /// Number of reads for which a backend that has lost all balancers polls at `lost_max`, and a lone balancer polls a
+    /// bucket at `alone_max`. Both then slow down, because stores charge for each read.
     pub lost_reads: u32,
-    /// Average poll interval of a balancer that knows other members. It goes on reading so that clusters that started
-    /// apart merge.
+    /// Average poll interval of a balancer that knows other members. It keeps polling so that two clusters that started
+    /// separately find each other and merge.
     pub balancer: Duration,
-    /// In a bucket, that interval doubles after each read up to this one. Backblaze allows 2,500 free listings a day, and two
-    /// balancers then make 960. A new balancer reads the store itself.
+    /// Maximum poll interval of a balancer for an S3 bucket. The interval starts at `balancer` and doubles after each
+    /// read. At the default, two balancers make 960 listings a day, within Backblaze's free 2,500. A new balancer does
+    /// not have to wait to be found, because it reads the store itself.
     pub settled: Duration,
     /// Average poll interval of a backend that knows other members. It is long, because a cluster can have a thousand
     /// backends and stores charge for each read.
@@ -45,10 +48,10 @@ pub struct Pace {
     pub refresh: Duration,
     /// Average interval between searches for stale objects to remove. Only balancers that know other members do this.
     pub prune: Duration,
-    /// An object is stale, and is pruned, if the newest one was written this much later.
+    /// An object is stale, and is pruned, if it is this much older than the newest object in the store.
     pub forget_after: Duration,
-    /// Average delay of the first retry after a failed read or write. It grows by a quarter of the time for which they
-    /// have failed, up to the usual interval. So the status soon shows that a store works again.
+    /// Average delay of the first retry after a failed read or write. Later retries add a quarter of the length of the
+    /// outage so far, up to the usual interval. Retrying early lets the status show soon that a store works again.
     pub retry_first: Duration,
 }
 
@@ -58,7 +61,7 @@ impl Default for Pace {
             alone_first: Duration::from_millis(250),
             alone_max: Duration::from_secs(15),
             lost_max: Duration::from_millis(2500),
-            // About 10 minutes, in which a cloud replaces a machine.
+            // This gives about 10 minutes of fast polling, which is the time in which a cloud replaces a machine.
             lost_reads: 256,
             balancer: Duration::from_secs(15),
             settled: Duration::from_secs(180),
@@ -96,7 +99,8 @@ impl Pace {
         jittered(Backoff::new(self.balancer, self.settled).delay(reads), rng)
     }
 
-    /// Shortens the `usual` delay if the last attempts have failed, for the time `failing_for`.
+    /// Returns the `usual` delay, or a shorter one for a retry. `failing_for` is the time since the attempts began to
+    /// fail, or `None` if the last attempt succeeded.
     fn with_retry(&self, usual: Duration, failing_for: Option<Duration>, rng: &mut fastrand::Rng) -> Duration {
         failing_for.map_or(usual, |outage| jittered(self.retry_first + outage / 4, rng).min(usual))
     }
@@ -139,7 +143,7 @@ pub struct Seeker {
     pub cluster: ClusterName,
     /// This node's name.
     pub me: NodeName,
-    /// The id of this run of the node. It seeds the jitter, so that nodes differ.
+    /// The id of this run of the node. It seeds the random jitter, so that nodes do not poll in step.
     pub id: NodeId,
     /// This node's role.
     pub role: Role,
@@ -171,10 +175,12 @@ impl Seeker {
     ) {
         let unread = |url: &SeedUrl| StoreReport { url: url.to_string(), ..StoreReport::default() };
         self.report.send_replace(Arc::new(SeedReport { stores: self.urls.iter().map(unread).collect() }));
+
         let mut tasks = JoinSet::new();
         for (index, url) in self.urls.iter().enumerate() {
             let random_seed = self.id.0 ^ (index as u64).wrapping_mul(GOLDEN_RATIO);
             debug!(store = %url, random_seed, "seed store opened");
+
             let task = Arc::new(StoreTask {
                 index,
                 url: url.to_string(),
@@ -190,20 +196,23 @@ impl Seeker {
             });
             tasks.spawn(task.run(publish.clone(), alone.clone(), found.clone(), random_seed));
         }
+
         tokio::select! {
-            // Check for shutdown first: all tasks end then, and none of them has failed.
+            // Check for shutdown first: tasks also finish at shutdown, which must not be mistaken for a panic.
             biased;
             () = shutdown.cancelled() => {}
-            // A task has panicked, and its store would never be read again.
+            // A task that finishes before shutdown has panicked. Return, because its store would never be read again.
             Some(_) = tasks.join_next() => return,
         }
         tasks.join_all().await;
     }
 }
 
-/// How long the first read waits for the first write. A store that accepts no writes can still be read.
+/// How long the first read of a store waits for the first write. The wait is limited, because a store in which writes
+/// hang may still be readable.
 const FIRST_WRITE_TIMEOUT: Duration = Duration::from_millis(500);
-/// Timeout for removing the stale objects of one store. The next search removes the rest.
+
+/// Timeout for removing the stale objects of one store. Any that remain are removed in the next round.
 const PRUNE_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// How many of the newest addresses always lead the list for the gossip. Older addresses take turns behind them.
@@ -232,7 +241,7 @@ struct StoreTask {
     shutdown: CancellationToken,
 }
 
-/// The times in which this node was alone.
+/// The history of this node's isolation, from which the delay between reads is chosen.
 #[derive(Default)]
 struct Isolation {
     /// The number of reads since this node became alone. Zero while it knows other members.
@@ -261,8 +270,8 @@ impl Isolation {
 struct StoreStatus {
     /// Whether a read has ever succeeded.
     was_read: bool,
-    /// Whether this run has written its object. An object of another run that is found later comes from another running
-    /// node with the same name. Before that, it can be left over from this node's last run.
+    /// Whether this run of the node has written its seed object. After that write, an object with this node's name but
+    /// another epoch proves a name conflict. Before it, such an object may be left over from this node's previous run.
     was_written: bool,
     /// The error of the last read.
     read_error: Option<SeedError>,
@@ -283,10 +292,12 @@ impl StoreTask {
         let mut rng = fastrand::Rng::with_seed(random_seed);
         let first_write = CancellationToken::new();
         let reader = Arc::clone(&self).read(publish.clone(), alone, found, first_write.clone(), rng.fork());
+
         if !self.store.keeps_objects() {
             first_write.cancel();
             return reader.await;
         }
+
         let mut tasks = JoinSet::new();
         tasks.spawn(reader);
         tasks.spawn(Arc::clone(&self).keep_written(publish, first_write, rng));
@@ -303,6 +314,7 @@ impl StoreTask {
         mut rng: fastrand::Rng,
     ) {
         trace!("started: reader of seeds");
+
         // Write before the first read: of two balancers that start together, at least one then finds the other.
         let _ = timeout(FIRST_WRITE_TIMEOUT, first_write.cancelled()).await;
 
@@ -312,28 +324,33 @@ impl StoreTask {
         let mut next_prune = Instant::now() + jittered(self.pace.prune, &mut rng);
 
         while !self.shutdown.is_cancelled() && !found.is_closed() {
+            // Check this before the read: a listing that began before the first write cannot prove a name conflict.
             let was_written = self.status.lock().was_written;
             let listing = tokio::select! {
                 listing = self.store.list() => listing,
                 () = self.shutdown.cancelled() => return,
             };
+
             let own = publish.get();
             self.record_read(&listing);
             if let Ok(listing) = &listing {
                 if was_written {
                     self.check_name_conflict(listing, own.as_ref());
                 }
+
                 let addresses = addresses(listing, own.as_ref(), reads);
                 if !addresses.is_empty() {
-                    // If the queue is full, the gossip has enough addresses to try.
+                    // Drop the addresses if the queue is full: the gossip then has enough others to try.
                     let _ = found.try_send(addresses);
                 }
+
                 // Do not prune while alone: this node may be the broken one.
                 if own.is_some() && !alone.get() && Instant::now() >= next_prune {
                     self.prune(listing).await;
                     next_prune = Instant::now() + jittered(self.pace.prune, &mut rng);
                 }
             }
+
             reads = reads.wrapping_add(1);
             outage.record(listing.is_ok());
             self.wait_for_next_read(&mut alone, &mut isolation, &outage, &mut rng).await;
@@ -400,6 +417,7 @@ impl StoreTask {
             removed = timeout(PRUNE_TIMEOUT, prune) => removed,
             () = self.shutdown.cancelled() => return,
         };
+
         match removed {
             Ok(Ok(nodes)) => {
                 for node in nodes {
@@ -424,6 +442,7 @@ impl StoreTask {
             outage.record(self.write(object).await);
         }
         first_write.cancel();
+
         loop {
             let delay = self.pace.with_retry(jittered(self.pace.refresh, &mut rng), outage.length(), &mut rng);
             tokio::select! {
@@ -431,6 +450,7 @@ impl StoreTask {
                 Ok(()) = publish.changed() => outage = Outage::default(),
                 () = self.shutdown.cancelled() => break,
             }
+
             let next = publish.get_and_update();
             match (&next, &last) {
                 (Some(object), _) => outage.record(self.write(object).await),
@@ -439,6 +459,7 @@ impl StoreTask {
             }
             last = next;
         }
+
         if let Some(object) = last {
             self.remove_own(&object).await;
         }
@@ -450,6 +471,7 @@ impl StoreTask {
         let object = SeedObject { written_at: SystemTime::now(), ..object.clone() };
         let write = self.store.publish(&object);
         tokio::pin!(write);
+
         let result = tokio::select! {
             result = &mut write => result,
             () = self.shutdown.cancelled() => match timeout_at(Instant::now() + REMOVE_TIMEOUT / 2, write).await {
@@ -457,6 +479,7 @@ impl StoreTask {
                 Err(_) => return false,
             },
         };
+
         let is_written = result.is_ok();
         self.record_write(result);
         is_written
@@ -481,9 +504,10 @@ impl StoreTask {
                 for invalid in &listing.invalid {
                     debug!(store = %self.url, object = %invalid.name, "ignored: {}", invalid.problem);
                 }
+
                 let seeds = listing.len();
                 if !status.was_read {
-                    // A fixed address is known without an answer.
+                    // Listing a fixed host does not contact it, so do not log that it responds.
                     let state =
                         if self.store.keeps_objects() { "seed store responds" } else { "asking this seed for members" };
                     info!(store = %self.url, seeds, "{state}");
@@ -491,6 +515,7 @@ impl StoreTask {
             }
             Err(_) => self.counters.read_failures.inc(),
         }
+
         let seeds = listing.as_ref().ok().map(Listing::len);
         status.was_read |= seeds.is_some();
         status.read_error = listing.as_ref().err().cloned();
@@ -512,6 +537,7 @@ impl StoreTask {
             }
             Err(_) => self.counters.write_failures.inc(),
         }
+
         status.write_error = result.err();
         self.update_report(&status, None);
     }
@@ -523,6 +549,7 @@ impl StoreTask {
             if seeds.is_some() {
                 store.last_ok = Some(SystemTime::now().into());
             }
+
             store.seeds = seeds.unwrap_or(store.seeds);
             store.ok = error.is_none() && store.last_ok.is_some();
             store.error = error.map(|error| error.failure.clone());
@@ -542,9 +569,9 @@ impl StoreTask {
 /// Returns the addresses in a listing, each once, without this node's own.
 ///
 /// The first address of each object comes before all further ones, and the newest objects come first. The gossip tries
-/// the first 16 addresses of a list. Live balancers write every minute, so theirs are among the first [`FIRST`]. In
-/// case that order is wrong, the addresses after them rotate with each `turn`, so that the gossip tries all of them in
-/// time.
+/// only the first 16 addresses of a list. Live balancers write every minute, so their addresses should be among the
+/// first [`LEADING_ADDRESSES`]. In case they are not, the remaining addresses rotate with each `turn`, so that the
+/// gossip eventually tries all of them.
 fn addresses(listing: &Listing, own: Option<&SeedObject>, turn: usize) -> Vec<SocketAddr> {
     let objects = listing.objects.iter().flat_map(|stored| stored.object.addresses.iter().enumerate());
     let mut ranked: Vec<(usize, SocketAddr)> = objects.map(|(nth, address)| (nth, *address)).collect();
@@ -582,6 +609,7 @@ mod tests {
         let mut pauses = |reads| -> Vec<Duration> {
             (0..1000).map(|_| pace.after_read(Role::Backend, true, reads, &mut rng)).collect()
         };
+
         for (reads, most) in [(0, 250), (1, 500), (5, 8_000), (6, 15_000), (60, 15_000), (u32::MAX, 15_000)] {
             let pauses = pauses(reads);
             let most = Duration::from_millis(most);
@@ -642,6 +670,7 @@ mod tests {
                 object("lb-3", &["10.0.0.3:7377", "10.0.0.2:7377"], 9),
             ])
         };
+
         let found: Vec<String> = addresses(&listing, Some(&own), 0).iter().map(ToString::to_string).collect();
         assert_eq!(found, ["10.0.0.2:7377", "10.0.0.3:7377", "10.0.0.4:7377", "10.0.0.5:7377"]);
     }
@@ -650,6 +679,7 @@ mod tests {
     fn newest_addresses_stay_first_and_others_rotate() {
         /// How many addresses of a list the gossip tries.
         const TRIED: usize = 16;
+
         for count in [1, 7, 8, 9, 16, 17, 23, 24, 25, 100, 256] {
             let many: Vec<SeedObject> = (0..count)
                 .map(|nth| object(&format!("lb-{nth}"), &[&format!("10.0.{}.{}:1", nth / 200, nth % 200 + 1)], nth))
@@ -676,6 +706,7 @@ mod tests {
         let greedy: Vec<String> = (1..=16).map(|last| format!("10.9.9.{last}:1")).collect();
         let greedy: Vec<&str> = greedy.iter().map(String::as_str).collect();
         let listing = listing(vec![object("lb-1", &greedy, 0), object("lb-2", &["10.0.0.2:1"], 500)]);
+
         assert_eq!(addresses(&listing, None, 0)[1], "10.0.0.2:1".parse().unwrap());
     }
 
@@ -684,13 +715,16 @@ mod tests {
         let mut listing = listing(vec![object("a", &["10.0.0.1:1"], 0), object("b", &["10.0.0.2:1"], 500)]);
         assert!((499..=500).contains(&listing.lag(&listing.objects[1]).as_secs()));
         assert_eq!(listing.lag(&listing.objects[0]), Duration::ZERO);
-        // The writer's clock is behind.
+
+        // The object looks old only by its writer's clock, which is behind.
         listing.objects[1].stored_at = listing.objects[0].stored_at;
         assert_eq!(listing.lag(&listing.objects[1]), Duration::ZERO);
+
         listing.objects[1].stored_at -= Duration::from_secs(500);
         listing.objects[1].object.written_at = listing.objects[0].object.written_at;
         assert_eq!(listing.lag(&listing.objects[1]), Duration::ZERO, "old by the store's clock, new by the writer's");
-        // The clock of another writer is far ahead.
+
+        // A writer whose clock is far ahead must not make the other objects look old.
         listing.objects.push(ListedObject { stored_at: SystemTime::now(), ..listing.objects[1].clone() });
         listing.objects[2].object.written_at = SystemTime::now() + Duration::from_secs(1_000_000);
         assert!(listing.lag(&listing.objects[0]) < Duration::from_secs(5));
@@ -701,15 +735,17 @@ mod tests {
         let pace = Pace::default();
         let mut rng = fastrand::Rng::with_seed(1);
         let day = Duration::from_hours(24);
+
         let mut reads_of_balancer = |is_alone| {
             let mut time = Duration::ZERO;
             let polls = (0..).take_while(|reads| {
                 time += pace.after_metered_read(is_alone, *reads, &mut rng);
                 time < day
             });
-            // The certificates, the removals and the routes are read each hour.
+            // Add the hourly listings of the three other collections: certificates, removals and routes.
             polls.count() as u64 + 3 * 24
         };
+
         let of_eight_backends = 8 * day.as_secs() / pace.backend.as_secs();
         for listings in [2 * reads_of_balancer(false) + of_eight_backends, reads_of_balancer(true)] {
             assert!(listings < 2500, "{listings}");

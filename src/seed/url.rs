@@ -45,7 +45,9 @@ pub struct SeedUrlError {
     problem: String,
 }
 
+/// The settings in the query of an `s3://` URL, in the order in which they are printed.
 const KEYS: [&str; 4] = ["region", "endpoint", "profile", "credentials"];
+
 const URL_BYTES_MAX: usize = 2048;
 const PREFIX_BYTES_MAX: usize = 512;
 const REGION_BYTES_MAX: usize = 40;
@@ -86,6 +88,7 @@ impl fmt::Display for S3Url {
         if !self.prefix.is_empty() {
             write!(f, "/{}", self.prefix)?;
         }
+
         let credentials = self.credentials.as_ref().map(|path| path.display().to_string());
         let values = [&self.region, &self.endpoint, &self.profile, &credentials];
         let mut separator = '?';
@@ -95,6 +98,7 @@ impl fmt::Display for S3Url {
                 separator = '&';
             }
         }
+
         Ok(())
     }
 }
@@ -108,11 +112,13 @@ fn parse(text: &str) -> Result<SeedUrl, String> {
             "the address is longer than {URL_BYTES_MAX} bytes or contains control characters; {FORMS}"
         ));
     }
+
     let Some((scheme, rest)) = text.split_once("://") else {
         // Text with an `@` may contain a secret. Do not parse it as a host, because those errors quote parts of the
         // text.
         return if text.contains('@') { Err(NO_KEYS.to_owned()) } else { parse_fixed(text) };
     };
+
     match scheme.to_ascii_lowercase().as_str() {
         "s3" => {
             let url = SeedUrl::S3(parse_s3(rest)?);
@@ -144,6 +150,7 @@ fn parse_file(rest: &str) -> Result<SeedUrl, String> {
             "the directory must be absolute, with three slashes in all: file:///var/lib/scrimp/seeds".to_owned()
         );
     }
+
     let directory = Path::new(rest);
     if directory.components().any(|part| part == std::path::Component::ParentDir) {
         return Err("the directory must not contain ..; write the whole path".to_owned());
@@ -161,22 +168,27 @@ fn parse_fixed(text: &str) -> Result<SeedUrl, String> {
         }
         return Ok(SeedUrl::Fixed(Host::Ip(ip), port));
     }
+
     if let Ok(ip) = text.parse::<IpAddr>() {
         return Err(format!("the gossip port is missing; write {}", SocketAddr::new(ip, DEFAULT_GOSSIP_PORT)));
     }
+
     let lower = text.to_ascii_lowercase();
     if let Some((scheme @ ("s3" | "file"), _)) = lower.split_once(':') {
         let slashes = if scheme == "s3" { "//" } else { "///" };
         let rest = redact::url(&text[scheme.len() + 1..]);
         return Err(format!("the slashes are missing; write {scheme}:{slashes}{}", rest.trim_start_matches('/')));
     }
+
     if text.contains('?') {
         return Err(format!("a host has no settings; {FORMS}"));
     }
+
     let Some((host, port)) = text.rsplit_once(':') else {
         return Err(format!("the gossip port is missing, as in HOST:7377; or {FORMS}"));
     };
     let port = port.parse().map_err(|_| format!("{port:?} is not a port; use 1 to 65535, as in HOST:7377"))?;
+
     if host.contains(':') {
         return Err(format!("an IPv6 address needs brackets; write [{host}]:{port}"));
     }
@@ -184,6 +196,7 @@ fn parse_fixed(text: &str) -> Result<SeedUrl, String> {
     if ends_in_number {
         return Err(format!("{host:?} is not an IPv4 address, and no host name ends in a number"));
     }
+
     let name = host.parse().map_err(|_| format!("{host:?} is not a host name; {FORMS}"))?;
     Ok(SeedUrl::Fixed(Host::Name(name), port))
 }
@@ -195,13 +208,16 @@ fn parse_s3(rest: &str) -> Result<S3Url, String> {
     if may_have_credentials {
         return Err(NO_KEYS.to_owned());
     }
+
     let (bucket, prefix) = location.split_once('/').unwrap_or((location, ""));
     let mut url = S3Url { bucket: bucket_name(bucket)?, prefix: prefix_path(prefix)?, ..S3Url::default() };
+
     for pair in query.split('&').filter(|pair| !pair.is_empty()) {
         let (key, value) = pair.split_once('=').ok_or("a setting has no value; write NAME=VALUE")?;
         let value = percent_decoded(value).ok_or_else(|| format!("{key} contains an invalid % code"))?;
         set(&mut url, key, value)?;
     }
+
     Ok(url)
 }
 
@@ -210,6 +226,7 @@ fn set(url: &mut S3Url, key: &str, value: String) -> Result<(), String> {
     if value.is_empty() {
         return Err(format!("setting {key} is empty; give it a value or leave it out"));
     }
+
     let is_new = match key {
         "region" => url.region.replace(region_name(value)?).is_none(),
         "endpoint" => url.endpoint.replace(endpoint_address(&value)?).is_none(),
@@ -217,13 +234,16 @@ fn set(url: &mut S3Url, key: &str, value: String) -> Result<(), String> {
         "credentials" => url.credentials.replace(absolute(value)?).is_none(),
         _ => return Err(unknown_key(key)),
     };
+
     if is_new { Ok(()) } else { Err(format!("setting {key} is given twice")) }
 }
 
+/// Returns the error message for an unknown setting, with a suggestion if `key` looks like a typo.
 fn unknown_key(key: &str) -> String {
     if is_secret(key) {
         return NO_KEYS.to_owned();
     }
+
     let is_near = |known: &str| key.contains(known) || strsim::damerau_levenshtein(known, key) <= 2;
     let nearest = KEYS.iter().find(|known| is_near(known));
     let hint = nearest.map(|known| format!("; did you mean {known}?")).unwrap_or_default();
@@ -241,6 +261,7 @@ fn bucket_name(bucket: &str) -> Result<String, String> {
     if (3..=63).contains(&bucket.len()) && is_plain && !bucket.starts_with(['.', '-']) {
         return Ok(bucket.to_owned());
     }
+
     if bucket.is_empty() {
         return Err("the bucket is missing; write s3://BUCKET/PREFIX".to_owned());
     }
@@ -306,6 +327,7 @@ fn endpoint_address(endpoint: &str) -> Result<String, String> {
 
 fn absolute(path: String) -> Result<PathBuf, String> {
     let path = PathBuf::from(path);
+
     // Do not show the value: it may be the credentials themselves.
     let error = "credentials must be the absolute path of a file, like credentials=/etc/scrimp/s3.credentials";
     if path.is_absolute() { Ok(path) } else { Err(error.to_owned()) }
@@ -360,6 +382,7 @@ mod tests {
         ] {
             assert_eq!(text.parse::<SeedUrl>().unwrap(), plain);
         }
+
         let long = "s3://bucket/a?credentials=/etc/scrimp/s3%20keys".parse().unwrap();
         let SeedUrl::S3(url) = long else { panic!("{long:?}") };
         assert_eq!(url.credentials.unwrap(), Path::new("/etc/scrimp/s3 keys"));
@@ -389,6 +412,7 @@ mod tests {
         let url = |umlauts| format!("s3://bucket/p?credentials=/{}", "\u{fc}".repeat(umlauts));
         let long: SeedUrl = url(330).parse().unwrap();
         assert_eq!(long.to_string().parse(), Ok(long));
+
         assert!(url(400).parse::<SeedUrl>().unwrap_err().to_string().contains("with % codes"));
     }
 }
