@@ -51,8 +51,8 @@ pub struct Apply {
     in_use: bool,
     /// Whether an earlier check has confirmed that nginx loads the file.
     is_loaded: bool,
-    /// Whether this run has searched nginx's configuration for servers that it ignores.
-    is_searched: bool,
+    /// Whether this run has checked the file in place, which also finds the servers that nginx ignores.
+    is_checked: bool,
     /// Warnings about the active configuration, such as servers that nginx ignores.
     warnings: Vec<Failure>,
     /// How long the last check took.
@@ -83,7 +83,7 @@ impl Apply {
                     "lb.generate.target {} is your own file, with the settings for the whole program",
                     haproxy::MAIN_FILE
                 ),
-                "use /etc/haproxy/scrimp.cfg, which HAProxy loads beside it",
+                "use /etc/haproxy/scrimp.cfg, which HAProxy loads alongside it",
             )));
         }
         Ok(Self {
@@ -95,7 +95,7 @@ impl Apply {
             counters,
             in_use: true,
             is_loaded: false,
-            is_searched: false,
+            is_checked: false,
             warnings: Vec::new(),
             check_time: Duration::ZERO,
             workers: None,
@@ -152,14 +152,22 @@ impl Apply {
 
     /// Takes the lock on the target's directory: during an upgrade, the old and the new process both write the file.
     async fn lock(&self) -> Result<File, Error> {
+        self.on_target(Target::lock).await
+    }
+
+    /// Runs a file operation on a blocking thread.
+    async fn on_target<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&Target) -> Result<T, Error> + Send + 'static,
+    ) -> Result<T, Error> {
         let target = self.target.clone();
-        blocking(move || target.lock()).await
+        blocking(move || work(&target)).await
     }
 
     async fn recover_locked(&mut self) -> Result<(), Error> {
-        let target = self.target.clone();
-        if blocking(move || target.recover()).await? {
-            // After a crash it is unknown which of the two files is in use.
+        let was_interrupted = self.on_target(Target::recover).await?;
+        if was_interrupted {
+            // After a crash it is unknown whether the old or the new file is loaded, so force a reload.
             self.in_use = false;
             tracing::warn!(
                 file = %self.target.path.display(),
@@ -187,33 +195,35 @@ impl Apply {
                 )));
             }
         }
-        if self.check.iter().any(|word| word.contains(CANDIDATE)) {
-            let _lock = self.lock().await?;
-            self.stage(text).await?;
-            let outcome = self.run_check(&self.target.candidate).await;
-            let target = self.target.clone();
-            blocking(move || target.discard()).await?;
-            return outcome.map(|_| ());
+
+        if !self.checks_candidate() {
+            return self.run_check(&self.target.path).await.map(|_| ());
         }
-        self.run_check(&self.target.path).await.map(|_| ())
+
+        let _lock = self.lock().await?;
+        self.stage(text).await?;
+        let outcome = self.run_check(&self.target.candidate).await;
+        self.on_target(Target::discard).await?;
+        outcome.map(|_| ())
     }
 
-    /// Returns the text of the present file, or `None` if there is none.
-    async fn present_text(&self) -> Option<String> {
-        let target = self.target.clone();
-        Some(String::from_utf8_lossy(&blocking(move || target.read()).await.ok()??).into_owned())
+    /// Returns the text of the file in place, or `None` if it is missing or unreadable.
+    async fn current_text(&self) -> Option<String> {
+        let bytes = self.on_target(Target::read).await.ok()??;
+        Some(String::from_utf8_lossy(&bytes).into_owned())
     }
 
     /// Returns those of the TCP `ports` that a program has, although the present file does not open them. The file opens
     /// none while nginx or HAProxy `is_down`.
     pub(crate) async fn ports_in_use(&self, mut ports: BTreeSet<Port>, is_down: bool) -> BTreeSet<Port> {
-        if !ports.is_empty() {
-            let present = self.present_text().await.filter(|_| !is_down).unwrap_or_default();
-            let opens = |port: Port| {
-                haproxy::opens(&present, port.get()) || include::has_server_on(&port.to_string(), &present)
-            };
-            ports.retain(|port| !opens(*port) && is_in_use(*port));
+        if ports.is_empty() {
+            return ports;
         }
+
+        let current = if is_down { String::new() } else { self.current_text().await.unwrap_or_default() };
+        let is_ours =
+            |port: Port| haproxy::opens(&current, port.get()) || include::has_server_on(&port.to_string(), &current);
+        ports.retain(|port| !is_ours(*port) && is_in_use(*port));
         ports
     }
 
@@ -221,9 +231,9 @@ impl Apply {
     ///
     /// # Errors
     /// If the program would refuse it.
-    pub(crate) async fn check_present_file(&self) -> Result<(), Error> {
+    pub(crate) async fn check_current_file(&self) -> Result<(), Error> {
         let _lock = self.lock().await?;
-        let Some(text) = self.present_text().await else { return Ok(()) };
+        let Some(text) = self.current_text().await else { return Ok(()) };
         self.check_alone(&text).await?;
         self.run_check(&self.target.path).await.map(|_| ())
     }
@@ -236,42 +246,44 @@ impl Apply {
         let _lock = self.lock().await?;
         // The last attempt may have failed to restore the old file.
         self.recover_locked().await?;
-        let target = self.target.clone();
-        let old = blocking(move || target.read()).await?;
+
+        let old = self.on_target(Target::read).await?;
         if old.as_deref() == Some(text.as_bytes()) {
-            // The program may not have started at boot. Only a reload shows that.
-            let is_seen = self.is_searched || self.present_workers().is_some() || !self.has_known_program();
-            if self.in_use && is_seen {
+            // The program may have failed to start at boot. If no worker is visible and nothing was checked yet, reload
+            // anyway, because only a reload reveals whether the program runs.
+            let is_state_known = self.is_checked || self.current_workers().is_some() || !self.has_known_program();
+            if self.in_use && is_state_known {
                 return self.check_again().await.map(|()| Outcome::Unchanged);
             }
             self.in_use = false;
             self.check_in_place().await?;
             self.reload().await?;
             self.commit().await?;
-        } else {
-            let outcome = self.replace(text, old.is_some()).await;
-            // The old configuration may have the same error.
-            self.is_searched &= outcome.is_ok();
-            outcome?;
+        } else if let Err(error) = self.replace(text, old.is_some()).await {
+            // The restored configuration may have the same error, so it must be checked again.
+            self.is_checked = false;
+            return Err(error);
         }
         self.in_use = true;
-        // If there are no workers now, the program was stopped since its reload. The next check reports that.
-        self.workers = self.present_workers().or_else(|| self.workers.take());
+        // If no workers are visible, the program has stopped since its reload. Keep the earlier workers in that case,
+        // so that `check_again` notices their absence and reports it.
+        self.workers = self.current_workers().or_else(|| self.workers.take());
         Ok(Outcome::Applied)
     }
 
     /// Checks that the program still runs. Checks the configuration in use too, if the last check found a problem or the
     /// program was reloaded by others.
     async fn check_again(&mut self) -> Result<(), Error> {
-        let workers = self.present_workers();
+        let workers = self.current_workers();
         if workers.is_none() && self.workers.is_some() {
             return Err(self.not_running());
         }
         let is_reloaded = workers != self.workers;
-        if self.is_searched && self.warnings.is_empty() && !is_reloaded {
+        if self.is_checked && self.warnings.is_empty() && !is_reloaded {
             return Ok(());
         }
-        self.is_searched = true;
+
+        self.is_checked = true;
         self.is_loaded &= !is_reloaded;
         match self.run_check(&self.target.path).await {
             Ok(output) => self.check_is_loaded(&output).await?,
@@ -293,13 +305,21 @@ impl Apply {
         self.recover_locked().await?;
         self.check_alone(text).await?;
         self.stage(text).await?;
-        let (checked, target) = (self.check_candidate().await, self.target.clone());
-        if checked.is_err() {
-            return blocking(move || target.discard()).await.and(checked);
+        if let Err(error) = self.check_candidate().await {
+            self.on_target(Target::discard).await?;
+            return Err(error);
         }
-        let existed = blocking(move || target.read().and_then(|old| target.swap_in().map(|()| old.is_some()))).await?;
-        let (checked, target) = (self.check_in_place().await, self.target.clone());
-        blocking(move || target.restore(existed)).await.and(checked)
+
+        let swap_in = |target: &Target| {
+            let existed = target.read()?.is_some();
+            target.swap_in()?;
+            Ok(existed)
+        };
+        let existed = self.on_target(swap_in).await?;
+
+        let checked = self.check_in_place().await;
+        self.on_target(move |target| target.restore(existed)).await?;
+        checked
     }
 
     /// Replaces the file by `text`. `existed` says whether there is an old file.
@@ -312,14 +332,16 @@ impl Apply {
         if let Err(error) = checked {
             return Err(self.reject(text, error).await);
         }
-        let target = self.target.clone();
-        blocking(move || target.swap_in()).await?;
+
+        // Step 5: swap the files, and check the new one as part of the whole configuration.
+        self.on_target(Target::swap_in).await?;
         self.counters.writes.inc();
-        let outcome = match self.check_in_place().await {
-            Ok(()) => self.reload().await,
-            error => error,
-        };
-        match outcome {
+        if let Err(error) = self.check_in_place().await {
+            return Err(self.undo(text, existed, error).await);
+        }
+
+        // Step 6: reload. If the program is not running, keep the new file for its next start.
+        match self.reload().await {
             Ok(()) => self.commit().await,
             Err(error @ Error::NotRunning(_)) => self.commit().await.and(Err(error)),
             Err(error) => Err(self.undo(text, existed, error).await),
@@ -328,8 +350,7 @@ impl Apply {
 
     /// Rolls back to the old file after `error`. Returns the error to report.
     async fn undo(&self, text: &str, existed: bool, error: Error) -> Error {
-        let target = self.target.clone();
-        match blocking(move || target.restore(existed)).await {
+        match self.on_target(move |target| target.restore(existed)).await {
             Ok(()) => self.reject(text, error).await,
             Err(second) => Error::Target(format!("{error}; restoring the old file failed as well: {second}").into()),
         }
@@ -337,23 +358,24 @@ impl Apply {
 
     /// Keeps the refused configuration for inspection, and returns `error`.
     async fn reject(&self, text: &str, error: Error) -> Error {
-        let (target, text) = (self.target.clone(), text.to_owned());
-        let _ = blocking(move || {
+        let text = text.to_owned();
+        let save = move |target: &Target| {
             target.reject(&text);
             Ok(())
-        })
-        .await;
+        };
+
+        // Ignore a failure to save: `error` is the one to report.
+        let _ = self.on_target(save).await;
         error
     }
 
     async fn stage(&self, text: &str) -> Result<(), Error> {
-        let (target, text) = (self.target.clone(), text.to_owned());
-        blocking(move || target.stage(&text)).await
+        let text = text.to_owned();
+        self.on_target(move |target| target.stage(&text)).await
     }
 
     async fn commit(&self) -> Result<(), Error> {
-        let target = self.target.clone();
-        blocking(move || target.commit()).await
+        self.on_target(Target::commit).await
     }
 
     /// Has nginx check the text without the rest of its configuration. This works for built-in templates, if the check
@@ -380,9 +402,15 @@ impl Apply {
         }
     }
 
+    /// Whether the check command has the placeholder `{candidate}`, so that it can check a file that is not in place
+    /// yet.
+    fn checks_candidate(&self) -> bool {
+        self.check.iter().any(|word| word.contains(CANDIDATE))
+    }
+
     /// Runs the check command on the new file before it replaces the old one, if the command has the placeholder.
     async fn check_candidate(&self) -> Result<(), Error> {
-        if self.check.iter().any(|word| word.contains(CANDIDATE)) {
+        if self.checks_candidate() {
             return self.run_check(&self.target.candidate).await.map(|_| ());
         }
         Ok(())
@@ -390,7 +418,7 @@ impl Apply {
 
     /// Runs the check command after the new file has replaced the old one, and checks that nginx loads the file at all.
     async fn check_in_place(&mut self) -> Result<(), Error> {
-        self.is_searched = true;
+        self.is_checked = true;
         let began = Instant::now();
         let output = self.run_check(&self.target.path).await?;
         self.check_time = began.elapsed();
@@ -401,7 +429,7 @@ impl Apply {
     /// that nginx ignores.
     async fn check_is_loaded(&mut self, output: &str) -> Result<(), Error> {
         for port in self.foreign_ports.iter().filter(|port| nginx::ignores_name_on(output, **port)) {
-            if include::has_server_on(&port.to_string(), &self.present_text().await.unwrap_or_default()) {
+            if include::has_server_on(&port.to_string(), &self.current_text().await.unwrap_or_default()) {
                 return Err(Error::Check(
                     format!("your own configuration serves one of the domains on port {port}").into(),
                 ));
@@ -409,9 +437,8 @@ impl Apply {
         }
         let ignored = nginx::ignored_names(output);
         self.warnings.clear();
-        if (!self.is_loaded || !ignored.is_empty())
-            && let Some(dump) = self.dump().await
-        {
+        let needs_dump = !self.is_loaded || !ignored.is_empty();
+        if needs_dump && let Some(dump) = self.dump().await {
             include::check_is_loaded(&dump, &self.target.path, self.block()).map_err(Error::Check)?;
             self.warnings = ignored.iter().map(|name| include::conflicting_servers(&dump, name)).collect();
         }
@@ -444,7 +471,8 @@ impl Apply {
     async fn reload(&mut self) -> Result<(), Error> {
         // Until the reload has succeeded, it is unknown which configuration is running. `apply` sets this again.
         self.in_use = false;
-        let mut workers = self.present_workers();
+
+        let mut workers = self.current_workers();
         match &self.reload {
             Some(words) => program::run(words).await.map(|_| ()).map_err(|error| self.reload_error(&error))?,
             None => haproxy::reload(&self.target.path)?,
@@ -463,8 +491,8 @@ impl Apply {
     ///
     /// `nginx -s reload` succeeds as soon as the signal is sent. Only new worker processes prove that the new
     /// configuration was loaded.
-    fn present_workers(&self) -> Option<Workers> {
-        self.has_known_program().then(|| Workers::running(&self.program))?
+    fn current_workers(&self) -> Option<Workers> {
+        if self.has_known_program() { Workers::running(&self.program) } else { None }
     }
 
     /// Whether the program that loads the file is known, so that its workers can be recognized.
@@ -487,42 +515,43 @@ impl Apply {
 
     fn not_running(&self) -> Error {
         let name = self.program.name();
-        let remedy = format!("start it (systemctl start {}), and it will load the newest file", name.to_lowercase());
-        Error::NotRunning(Failure::new(format!("{name} is not running"), remedy))
+        let hint = format!("start it (systemctl start {}), and it will load the newest file", name.to_lowercase());
+        Error::NotRunning(Failure::new(format!("{name} is not running"), hint))
     }
 
     /// Returns the error's message with what to do, if that is known.
     fn explain(&self, error: &ProgramError) -> Failure {
         let is_haproxy = matches!(self.program, Program::Haproxy(_));
-        let (text, remedy) = match error {
+        let (message, hint) = match error {
             ProgramError::Failed { command, status, output } => {
                 let output = if is_haproxy { haproxy::shorten(output) } else { nginx::shorten(output) };
-                let remedy =
+                let hint =
                     if is_haproxy { haproxy::remedy(&output) } else { nginx::remedy(&output, &self.target.path) };
-                (ProgramError::Failed { command: command.clone(), status: *status, output }.to_string(), remedy)
+                (ProgramError::Failed { command: command.clone(), status: *status, output }.to_string(), hint)
             }
-            ProgramError::Missing(program) if is_nginx(program) => (
-                error.to_string(),
-                Some(
-                    "nginx is not installed: apt-get install nginx (and libnginx-mod-stream for TCP and UDP applications)",
-                ),
-            ),
-            ProgramError::Missing(program) if program == "haproxy" => {
-                (error.to_string(), Some("HAProxy is not installed: apt-get install haproxy"))
-            }
-            ProgramError::Missing(_) => {
-                (error.to_string(), Some("install it, or correct lb.generate.check and lb.generate.reload"))
-            }
+            ProgramError::Missing(program) => (error.to_string(), Some(install_hint(program))),
             _ => (error.to_string(), None),
         };
-        match remedy {
-            Some(remedy) => Failure::new(shorten(&text), remedy),
-            None => shorten(&text).into(),
+
+        match hint {
+            Some(hint) => Failure::new(shorten(&message), hint),
+            None => shorten(&message).into(),
         }
     }
 }
 
-/// Whether a program has the TCP port, on IPv4 or IPv6.
+/// Returns the suggested fix for a check or reload command whose `program` does not exist.
+fn install_hint(program: &str) -> &'static str {
+    if is_nginx(program) {
+        "nginx is not installed: apt-get install nginx (and libnginx-mod-stream for TCP and UDP applications)"
+    } else if program == "haproxy" {
+        "HAProxy is not installed: apt-get install haproxy"
+    } else {
+        "install it, or correct lb.generate.check and lb.generate.reload"
+    }
+}
+
+/// Whether any program listens on the TCP port, on IPv4 or IPv6.
 fn is_in_use(port: Port) -> bool {
     let is_in_use = |ip| match TcpListener::bind((ip, port.get())).map_err(|error| error.kind()) {
         Err(ErrorKind::AddrInUse) => true,

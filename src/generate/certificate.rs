@@ -84,12 +84,13 @@ pub fn with_ca_bundle(tls: &BackendTls) -> Result<BackendTls, Error> {
 /// # Errors
 /// If the key is elsewhere. The message has the command that creates a symbolic link.
 pub fn check_haproxy_key(files: &Certificate) -> Result<(), Error> {
-    let mut beside = files.chain.clone().into_os_string();
-    beside.push(".key");
-    let beside = PathBuf::from(beside);
+    let mut key_path = files.chain.clone().into_os_string();
+    key_path.push(".key");
+    let key_path = PathBuf::from(key_path);
+
     let real = |path: &Path| path.canonicalize().ok();
-    let is_found = [&files.chain, &beside].into_iter().any(|path| {
-        // This process may have no permission to look there.
+    let is_found = [&files.chain, &key_path].into_iter().any(|path| {
+        // Compare the paths as written first: this process may lack the permission to resolve them.
         *path == files.key || matches!((real(path), real(&files.key)), (Some(path), Some(key)) if path == key)
     });
     if is_found {
@@ -99,7 +100,7 @@ pub fn check_haproxy_key(files: &Certificate) -> Result<(), Error> {
         format!(
             "HAProxy looks for the key of {0} in {1}: ln -s {2} {1}",
             files.chain.display(),
-            beside.display(),
+            key_path.display(),
             files.key.display()
         )
         .into(),

@@ -81,9 +81,17 @@ impl Declaration {
     pub(crate) fn missing_keys(&self, route: &Route) -> BTreeSet<AppKey> {
         let pool = &route.pool;
         let mut keys = pool.keys();
-        keys.extend(pool.all_backends().any(|backend| backend.weight != Weight::default()).then_some(WEIGHT));
-        keys.extend((pool.balancer.has_cookies() && route.transport == Transport::Http).then_some(COOKIE));
-        keys.extend(rules::is_guarded(pool).then_some(RULE));
+
+        if pool.all_backends().any(|backend| backend.weight != Weight::default()) {
+            keys.insert(WEIGHT);
+        }
+        if pool.balancer.has_cookies() && route.transport == Transport::Http {
+            keys.insert(COOKIE);
+        }
+        if rules::is_guarded(pool) {
+            keys.insert(RULE);
+        }
+
         keys.retain(|key| !self.has(key.name));
         keys
     }

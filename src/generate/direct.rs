@@ -16,7 +16,12 @@ pub(crate) fn note_loading(report: &Report, pools: &Pools) -> Vec<Arc<Pass>> {
     let direct = pools.endpoints.values().filter(|endpoint| endpoint.tunnel.is_none());
     let mut passes = Vec::new();
     add(&mut passes, direct.filter_map(|endpoint| endpoint.load.pass()));
-    change(report, |backends| backends.in_file.iter_mut().for_each(|all| add(all, passes.iter().cloned())));
+
+    change(report, |backends| {
+        if let Some(in_file) = &mut backends.in_file {
+            add(in_file, passes.iter().cloned());
+        }
+    });
     passes
 }
 

@@ -12,7 +12,7 @@ use scrimp_model::Failure;
 use scrimp_sys::procfs;
 
 use super::Error;
-use super::workers::{Worker, has_trusted_user};
+use super::workers::{Generation, Worker, has_trusted_user};
 
 /// HAProxy's own configuration file in the packages of all distributions.
 pub const MAIN_FILE: &str = "/etc/haproxy/haproxy.cfg";
@@ -27,10 +27,9 @@ struct Process {
     loads_target: bool,
 }
 
-/// Returns the workers of the HAProxy that loads `target`. With `is_old`, returns the workers that
-/// drain connections with an earlier configuration, otherwise the newest one of each master.
-pub(crate) fn workers(target: &Path, is_old: bool) -> BTreeSet<Worker> {
-    select(&processes(target), is_old)
+/// Returns the workers of one generation of the HAProxy that loads `target`.
+pub(crate) fn workers(target: &Path, generation: Generation) -> BTreeSet<Worker> {
+    select(&processes(target), generation)
 }
 
 /// Returns the value of `user` or `uid` in the section `global` of a configuration.
@@ -44,14 +43,17 @@ pub(crate) fn user(text: &str) -> Option<&str> {
     })
 }
 
-fn select(processes: &[Process], is_old: bool) -> BTreeSet<Worker> {
+/// Selects the workers of one generation. The newest worker of each master is current, and all others are old.
+fn select(processes: &[Process], generation: Generation) -> BTreeSet<Worker> {
     let ours = || processes.iter().filter(|process| process.loads_target);
     let is_worker = |process: &&Process| ours().any(|master| master.id == process.parent);
     let is_newest = |worker: &Process| {
         let siblings = ours().filter(|other| other.parent == worker.parent);
         siblings.map(|other| (other.started, other.id)).max() == Some((worker.started, worker.id))
     };
-    let selected = ours().filter(is_worker).filter(|worker| is_newest(worker) != is_old);
+
+    let wants_newest = generation == Generation::Current;
+    let selected = ours().filter(is_worker).filter(|worker| is_newest(worker) == wants_newest);
     selected.map(|worker| Worker { master: worker.parent, id: worker.id }).collect()
 }
 
@@ -62,7 +64,8 @@ fn select(processes: &[Process], is_old: bool) -> BTreeSet<Worker> {
 pub fn reload(target: &Path) -> Result<(), Error> {
     let processes = processes(target);
     check_is_loaded_by(&processes, target).map_err(Error::NotRunning)?;
-    let masters: BTreeSet<u32> = select(&processes, false).iter().map(|worker| worker.master).collect();
+
+    let masters: BTreeSet<u32> = select(&processes, Generation::Current).iter().map(|worker| worker.master).collect();
     if masters.is_empty() {
         return Err(Error::Reload(Failure::new(
             "HAProxy can be reloaded only in master-worker mode",
@@ -70,8 +73,8 @@ pub fn reload(target: &Path) -> Result<(), Error> {
         )));
     }
     for master in masters {
-        let id = i32::try_from(master).ok().and_then(Pid::from_raw);
-        id.map_or(Ok(()), |id| kill_process(id, Signal::USR2)).map_err(|error| {
+        let Some(id) = i32::try_from(master).ok().and_then(Pid::from_raw) else { continue };
+        kill_process(id, Signal::USR2).map_err(|error| {
             Error::Reload(Failure::new(
                 format!("cannot send a signal to HAProxy (process {master}): {error}"),
                 "run scrimp as root",
@@ -119,11 +122,14 @@ fn processes(target: &Path) -> Vec<Process> {
         let is_trusted = has_trusted_user(&process);
         Some((Process { id: process.id(), parent: stat.parent, started: stat.started, loads_target }, is_trusted))
     };
-    let all: Vec<(Process, bool)> = procfs::processes().filter_map(read).collect();
-    let trusted: BTreeSet<u32> = all.iter().filter(|(_, is_trusted)| *is_trusted).map(|(one, _)| one.id).collect();
-    all.into_iter()
-        .map(|(one, _)| one)
-        .filter(|one| trusted.contains(&one.id) || trusted.contains(&one.parent))
+    let found: Vec<(Process, bool)> = procfs::processes().filter_map(read).collect();
+
+    let trusted: BTreeSet<u32> =
+        found.iter().filter(|(_, is_trusted)| *is_trusted).map(|(process, _)| process.id).collect();
+    found
+        .into_iter()
+        .map(|(process, _)| process)
+        .filter(|process| trusted.contains(&process.id) || trusted.contains(&process.parent))
         .collect()
 }
 
@@ -131,8 +137,10 @@ fn processes(target: &Path) -> Vec<Process> {
 fn loads(words: &[String], directory: impl FnOnce() -> PathBuf, target: &Path) -> bool {
     let files: Vec<&String> = words.windows(2).filter(|pair| pair[0] == "-f").map(|pair| &pair[1]).collect();
     let directory = if files.iter().any(|file| !file.starts_with('/')) { directory() } else { PathBuf::new() };
-    // HAProxy loads the files of a directory that end with .cfg.
-    let parent = target.parent().filter(|_| target.extension().is_some_and(|end| end == "cfg"));
+
+    // If `-f` specifies a directory, HAProxy loads only the files in it that end with .cfg.
+    let is_cfg = target.extension().is_some_and(|extension| extension == "cfg");
+    let parent = if is_cfg { target.parent() } else { None };
     files.into_iter().map(|file| directory.join(file)).any(|file| file == target || Some(file.as_path()) == parent)
 }
 
@@ -164,8 +172,9 @@ fn open_ports(text: &str) -> Vec<(usize, u16)> {
         }
         for address in words.next().unwrap_or_default().split(',') {
             let Some((host, port)) = address.rsplit_once(':') else { continue };
-            if matches!(host, "" | "*" | "0.0.0.0" | "::" | "[::]" | "ipv4@" | "ipv6@") {
-                ports.extend(port.parse().ok().map(|port| (number, port)));
+            let is_wildcard = matches!(host, "" | "*" | "0.0.0.0" | "::" | "[::]" | "ipv4@" | "ipv6@");
+            if is_wildcard && let Ok(port) = port.parse() {
+                ports.push((number, port));
             }
         }
     }
@@ -183,18 +192,18 @@ pub fn shorten(output: &str) -> String {
     if errors.is_empty() { output.to_owned() } else { errors.join("; ") }
 }
 
-/// Texts in the output of HAProxy, each with the remedy for that error.
-const REMEDIES: [(&str, &str); 4] = [
+/// Fragments of HAProxy's error messages, each with the suggested fix.
+const HINTS: [(&str, &str); 4] = [
     ("Cannot open configuration file", "set lb.generate.check to the files that your HAProxy loads"),
     ("unable to load", "check the paths under lb.certificate and lb.backend-tls, and that scrimp may read them"),
-    ("No Private Key found", "the key must be beside the certificate, see deploy/docs/haproxy.md"),
+    ("No Private Key found", "the key must be next to the certificate, see deploy/docs/haproxy.md"),
     ("unknown keyword", "scrimp needs HAProxy 2.6 or later; for an older one, write a template of your own"),
 ];
 
 /// Returns the remedy for an error of HAProxy, if one is known.
 #[must_use]
 pub fn remedy(output: &str) -> Option<&'static str> {
-    REMEDIES.iter().find(|(sign, _)| output.contains(sign)).map(|(_, remedy)| *remedy)
+    HINTS.iter().find(|(fragment, _)| output.contains(fragment)).map(|(_, hint)| *hint)
 }
 
 #[cfg(test)]
@@ -214,8 +223,8 @@ mod tests {
             process(21, 20, 9, false),
         ];
         let worker = |id| Worker { master: 10, id };
-        assert_eq!(select(&all, false), [3].map(worker).into());
-        assert_eq!(select(&all, true), [98, 99].map(worker).into());
+        assert_eq!(select(&all, Generation::Current), [3].map(worker).into());
+        assert_eq!(select(&all, Generation::Old), [98, 99].map(worker).into());
     }
 
     #[test]

@@ -58,7 +58,7 @@ pub fn check_include(dump: &str, target: &Path, block: Option<Block>) -> Result<
                 "nginx loads {} in its {name} block, but lb.generate.template writes a file for another block",
                 target.display()
             ),
-            remedy(target, block),
+            fix_hint(target, block),
         )),
         None => Ok(()),
     }
@@ -67,11 +67,12 @@ pub fn check_include(dump: &str, target: &Path, block: Option<Block>) -> Result<
 fn not_loaded(target: &Path, main: &str, block: Option<Block>) -> Failure {
     Failure::new(
         format!("nginx does not load {}: no include in {main} reaches it", target.display()),
-        remedy(target, block),
+        fix_hint(target, block),
     )
 }
 
-fn remedy(target: &Path, block: Option<Block>) -> String {
+/// Returns the suggested fix for a `target` that nginx does not load in `block`.
+fn fix_hint(target: &Path, block: Option<Block>) -> String {
     let directory = target.parent().unwrap_or(target).display();
     match block {
         Some(Block::Stream) => "set lb.generate.target to /etc/nginx/stream.d/scrimp.conf, and add to nginx.conf, \
@@ -89,12 +90,12 @@ fn remedy(target: &Path, block: Option<Block>) -> String {
 #[must_use]
 pub fn conflicting_default_server(dump: &str, target: &Path, text: &str) -> Option<String> {
     let our_ports: Vec<&str> = directives(text).into_iter().filter_map(|directive| directive.default_port()).collect();
-    let all = directives(dump);
-    let others = all.iter().filter(|directive| Path::new(directive.file) != target);
-    others
-        .filter(|directive| directive.default_port().is_some_and(|port| our_ports.contains(&port)))
+
+    directives(dump)
+        .iter()
+        .filter(|directive| Path::new(directive.file) != target)
+        .find(|directive| directive.default_port().is_some_and(|port| our_ports.contains(&port)))
         .map(|directive| directive.file.to_owned())
-        .next()
 }
 
 /// Whether a file has a server on a port.
@@ -161,12 +162,15 @@ fn canonical(path: &Path) -> PathBuf {
 
 /// Returns whether the pattern of an include covers a path. Path components with `?` or `[` always count as matching.
 fn matches(pattern: &Path, path: &Path) -> bool {
-    let mut parts = (pattern.components(), path.components());
+    let mut pattern_parts = pattern.components();
+    let mut path_parts = path.components();
+
     loop {
-        match (parts.0.next(), parts.1.next()) {
+        match (pattern_parts.next(), path_parts.next()) {
             (None, None) => return true,
             (Some(pattern), Some(path)) => {
-                let (pattern, path) = (pattern.as_os_str().to_string_lossy(), path.as_os_str().to_string_lossy());
+                let pattern = pattern.as_os_str().to_string_lossy();
+                let path = path.as_os_str().to_string_lossy();
                 if !pattern.contains(['?', '[']) && !matches_name(&pattern, &path) {
                     return false;
                 }
@@ -190,7 +194,10 @@ fn matches_name(pattern: &str, name: &str) -> bool {
 /// Splits a configuration into its directives. Accepts any text. A variable such as `${name}` is taken for a block,
 /// which does no harm because its braces are balanced.
 fn directives(dump: &str) -> Vec<Directive<'_>> {
-    let (mut all, mut file, mut blocks, mut words) = (Vec::new(), "", Vec::new(), Vec::new());
+    let mut parsed = Vec::new();
+    let mut file = "";
+    let mut blocks = Vec::new();
+    let mut words = Vec::new();
     let mut rest = dump;
     while let Some(first) = rest.chars().next() {
         let length = match first {
@@ -210,7 +217,7 @@ fn directives(dump: &str) -> Vec<Directive<'_>> {
             }
             '}' | ';' => {
                 if !words.is_empty() {
-                    all.push(Directive { file, blocks: blocks.clone(), words: std::mem::take(&mut words) });
+                    parsed.push(Directive { file, blocks: blocks.clone(), words: std::mem::take(&mut words) });
                 }
                 if first == '}' {
                     blocks.pop();
@@ -226,7 +233,8 @@ fn directives(dump: &str) -> Vec<Directive<'_>> {
         };
         rest = rest.get(length..).unwrap_or_default();
     }
-    all
+
+    parsed
 }
 
 /// Returns the file name from a line `# configuration file NAME:`, which precedes each file in the dump.
@@ -304,8 +312,9 @@ server {
         std::fs::create_dir(at("real")).unwrap();
         std::fs::create_dir(at("other")).unwrap();
         std::os::unix::fs::symlink(at("real"), at("link")).unwrap();
-        let (main, real) = (at("nginx.conf"), at("real"));
-        let (main, real) = (main.display(), real.display());
+
+        let main = at("nginx.conf").display().to_string();
+        let real = at("real").display().to_string();
         let dump = format!(
             "# configuration file {main}:\nhttp {{ include {real}/*.conf; }}\n# configuration file {real}/scrimp.conf:\n"
         );

@@ -52,7 +52,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use apply::{Apply, Outcome};
 use certificate::CertificateNames;
-use managed::{CertificateDirectory, Own};
+use managed::{AcmeCertificates, CertificateDirectory};
 use rejected::{Check, Group, Groups, Rejected, Search};
 use reload_limiter::ReloadLimiter;
 use scrimp_model::Failure;
@@ -62,6 +62,7 @@ use scrimp_model::backoff::Backoff;
 pub use scrimp_model::certificate::{BackendTls, Certificate};
 use scrimp_model::certificate::{Managed, ManagedSummary};
 use scrimp_model::name::{HTTPS_PORT, Port};
+use scrimp_model::pass::Pass;
 use scrimp_model::pool::{Pools, Route};
 use scrimp_report::{GenerateCounters, GenerateReport};
 use scrimp_sys::time::sleep_until;
@@ -166,10 +167,9 @@ const RETRY_NOT_RUNNING: Duration = Duration::from_secs(5);
 /// # Errors
 /// The template or a certificate cannot be used.
 pub fn preview(config: &Config, pools: &Pools, managed: &ManagedSummary) -> Result<String, Error> {
-    let own = CertificateDirectory::beside(&config.target).describe(managed);
-    Renderer::load(config, Template::load(&config.template)?)?
-        .render(pools, &own, &Groups::new())
-        .map(|rendered| rendered.text)
+    let acme = CertificateDirectory::next_to(&config.target).describe(managed);
+    let renderer = Renderer::load(config, Template::load(&config.template)?)?;
+    Ok(renderer.render(pools, &acme, &Groups::new())?.text)
 }
 
 /// Generate mode, ready to run.
@@ -207,7 +207,9 @@ impl Renderer {
         template.check_backend_tls(&config.backend_tls)?;
         template.check_ready_path(config.lb.needs_ready_path)?;
         if config.template == TemplateSource::Haproxy {
-            config.certificates.iter().try_for_each(certificate::check_haproxy_key)?;
+            for files in &config.certificates {
+                certificate::check_haproxy_key(files)?;
+            }
         }
         let environment = Environment {
             ipv6: TcpListener::bind((Ipv6Addr::LOCALHOST, 0)).is_ok(),
@@ -221,28 +223,38 @@ impl Renderer {
         Ok(Self { source: config.template.clone(), template, environment })
     }
 
-    fn render(&self, pools: &Pools, own: &Own, left_out: &Groups) -> Result<Rendered, Error> {
+    /// Renders the pools without the routes of `left_out`. While the file would be too large, also drops the routes of
+    /// the nodes that take the most space.
+    fn render(&self, pools: &Pools, acme: &AcmeCertificates, left_out: &Groups) -> Result<Rendered, Error> {
         let mut environment = self.environment.clone();
-        environment.certificates.extend_from_slice(&own.certificates);
-        (environment.thumbprint, environment.everywhere) = (own.thumbprint.clone(), own.everywhere.clone());
+        environment.certificates.extend_from_slice(&acme.certificates);
+        environment.thumbprint.clone_from(&acme.thumbprint);
+        environment.everywhere.clone_from(&acme.everywhere);
         environment.is_https_port_taken = left_out.contains(&Group::Port(HTTPS_PORT));
         let (forgeable, mut routes): (Vec<&Route>, Vec<&Route>) =
             rejected::routes(pools, left_out).into_iter().partition(|route| omitted::is_forgeable(route, pools));
-        let (declaration, mut omitted) = (&self.template.declaration, Vec::new());
+        let declaration = &self.template.declaration;
+        let mut warnings = Vec::new();
+
         loop {
             let model = Model::with_routes(pools, routes.clone(), &environment, |route| declaration.closes(route));
-            let fitting = model.as_ref().filter(|model| !oversize::is_too_large(model));
-            let text = fitting.map(|model| self.template.render_within_limit(model)).transpose()?.flatten();
+
+            // Step 3: render the file.
+            let text = match &model {
+                Some(model) if !oversize::is_too_large(model) => self.template.render_within_limit(model)?,
+                _ => None,
+            };
+
             match (model, text) {
                 (Some(model), Some(text)) => {
-                    omitted.extend(omitted::warnings(&self.source, declaration, &model, &routes, &forgeable));
-                    return Ok(Rendered { omitted, text, user_lists: model.shared.user_lists });
+                    warnings.extend(omitted::warnings(&self.source, declaration, &model, &routes, &forgeable));
+                    return Ok(Rendered { omitted: warnings, text, user_lists: model.shared.user_lists });
                 }
                 (model, _) => {
                     let nodes = oversize::largest(&routes, model.as_ref()).ok_or_else(|| self.template.too_large())?;
                     // A shared route goes too, as in `rejected`.
                     routes.retain(|route| *route.nodes != *nodes && route.nodes.is_disjoint(nodes));
-                    omitted.push(oversize::warning(nodes));
+                    warnings.push(oversize::warning(nodes));
                 }
             }
         }
@@ -253,7 +265,7 @@ impl Renderer {
 /// of its last change counts.
 fn hash_files(config: &Config) -> u64 {
     let mut hasher = DefaultHasher::new();
-    let certificates = config.certificates.iter().flat_map(|one| [&one.chain, &one.key]);
+    let certificates = config.certificates.iter().flat_map(|files| [&files.chain, &files.key]);
     for file in certificates.chain(&config.backend_tls.ca) {
         let modified = |_| file.metadata().and_then(|found| found.modified()).ok();
         scrimp_sys::paths::read(file, u64::MAX).map_err(modified).hash(&mut hasher);
@@ -288,7 +300,7 @@ impl Generator {
         Ok(Self {
             renderer: Arc::new(Renderer::load(&config, template)?),
             apply: Apply::new(&config, Arc::clone(&counters))?,
-            directory: CertificateDirectory::beside(&config.target),
+            directory: CertificateDirectory::next_to(&config.target),
             counters,
             files_hash: hash_files(&config),
             expects_members: true,
@@ -326,16 +338,20 @@ impl Generator {
     /// The template fails for these pools.
     pub fn render(&self, pools: &Pools) -> Result<String, Error> {
         self.counters.renders.inc();
-        self.renderer.render(pools, &Own::default(), &Groups::new()).map(|rendered| rendered.text)
+        self.renderer.render(pools, &AcmeCertificates::default(), &Groups::new()).map(|rendered| rendered.text)
     }
 
     /// Whether a key of `[lb]`, such as `timeouts.connect`, has an effect with the template.
     #[must_use]
     pub fn uses(&self, key: &str) -> bool {
         let environment = &self.renderer.environment;
-        let passes_all = || environment.lb.pass_challenges.iter().all(|domain| environment.is_in_file(domain));
-        self.renderer.template.declaration.applies_lb_key(key, &environment.lb.timeouts)
-            && (key != "https.pass-challenges" || passes_all())
+        if !self.renderer.template.declaration.applies_lb_key(key, &environment.lb.timeouts) {
+            return false;
+        }
+
+        // A template can pass on ACME challenges only for domains that have a configured certificate file.
+        key != "https.pass-challenges"
+            || environment.lb.pass_challenges.iter().all(|domain| environment.is_in_file(domain))
     }
 
     /// Returns what the template would not do for an application: the warnings that `scrimp status` would show, or that it
@@ -344,7 +360,8 @@ impl Generator {
     pub fn warnings(&self, app: &App) -> Vec<String> {
         let pools = sample::pools(app, Instant::now());
         let is_served = self.renderer.template.declaration.serves(app.protocol.transport());
-        match self.renderer.render(&pools, &Own::default(), &Groups::new()) {
+
+        match self.renderer.render(&pools, &AcmeCertificates::default(), &Groups::new()) {
             Ok(rendered) if rendered.omitted.is_empty() && !is_served => {
                 vec![format!("the template does not serve {} applications, such as {}", app.protocol, app.name)]
             }
@@ -389,13 +406,28 @@ struct Run {
     limiter: ReloadLimiter,
     /// Time of the next attempt, even without a change.
     retry: Option<Instant>,
-    pause: Duration,
+    /// The delay before the retry if the next attempt fails.
+    backoff: Duration,
     /// Time until which the file of an earlier run is kept if the cluster is not discovered.
     hold_until: Option<Instant>,
     changed_at: Instant,
     rejected: Rejected,
     /// Whether the file in place is from this run. An older one may name certificates that are gone.
     has_written: bool,
+}
+
+/// The result of writing and loading one file.
+struct Attempt {
+    outcome: Result<Outcome, Error>,
+    /// Warnings about what the file leaves out or does not serve as configured.
+    warnings: Vec<Failure>,
+}
+
+impl Attempt {
+    /// Whether the new file stays in place: the program has loaded it, or will load it when it starts.
+    fn is_installed(&self) -> bool {
+        matches!(self.outcome, Ok(_) | Err(Error::NotRunning(_)))
+    }
 }
 
 impl Run {
@@ -406,7 +438,7 @@ impl Run {
             generator.apply.force_reload();
         }
         let target = generator.target.display().to_string();
-        let last_ok = last.last_ok.filter(|_| last.target == target);
+        let last_ok = if last.target == target { last.last_ok } else { None };
         let ok = last_ok.is_some() && last.error.is_none();
         report.send_replace(Arc::new(GenerateReport { target, ok, last_ok, ..GenerateReport::clone(&last) }));
         if is_first && !generator.apply.has_file() {
@@ -420,7 +452,7 @@ impl Run {
             report,
             limiter,
             retry: Some(now),
-            pause: BACKOFF.initial,
+            backoff: BACKOFF.initial,
             hold_until,
             changed_at: now,
             rejected: Rejected::default(),
@@ -451,22 +483,37 @@ impl Run {
                 // Without automatic HTTPS there is no sender, which disables this branch.
                 Ok(()) = managed.changed() => self.limiter.changed(Instant::now()),
                 () = sleep_until(due) => {
-                    let newest = (pools.get_and_update(), managed.get_and_update());
-                    // `select!` never cancels a handler: an update always runs to its end.
-                    self.update(newest).await;
+                    // Steps 2 to 7. `select!` never cancels a handler, so a shutdown cannot interrupt them.
+                    self.update(pools.get_and_update(), managed.get_and_update()).await;
                 }
             }
         }
     }
 
-    /// Applies the newest pools, unless the file of an earlier run must be kept.
-    async fn update(&mut self, (pools, managed): (Arc<Pools>, Arc<Managed>)) {
+    /// Applies the newest pools, unless the file of an earlier run must be kept. Schedules the next attempt.
+    async fn update(&mut self, pools: Arc<Pools>, managed: Arc<Managed>) {
         self.limiter.begin();
         self.retry = self.hold_until(&pools).filter(|until| Instant::now() < *until);
-        if self.retry.is_none() {
-            self.hold_until = None;
-            self.apply(pools, managed).await;
+        if self.retry.is_some() {
+            return;
         }
+        self.hold_until = None;
+
+        // Decide what the file leaves out. Earlier rejections may no longer apply.
+        let taken_ports = self.review_ports(&pools, &managed).await;
+        self.review_rejected_backend(&pools, &managed).await;
+
+        // Steps 2 to 6: compute the variables, render, check, swap and reload.
+        self.generator.counters.renders.inc();
+        let direct_backends = self.before_loading(&pools);
+        let mut attempt = self.write(&pools, &managed).await;
+        if attempt.outcome.is_err() {
+            attempt = self.work_around(attempt, taken_ports, &pools, &managed).await;
+        }
+
+        // Step 7: schedule the next attempt, and report this one.
+        self.schedule_next(&attempt.outcome);
+        self.finish(attempt, &pools, direct_backends);
     }
 
     /// Returns the time until which the file of an earlier run is kept, if these pools are the last change.
@@ -482,94 +529,143 @@ impl Run {
         let is_listed = |route: &&Route| pools.listed.iter().any(|listed| listed.app.name == route.pool.app);
         let (listed, others): (Vec<&Route>, Vec<&Route>) = pools.routes.iter().partition(is_listed);
         let has_offers = others.iter().any(|route| route.ends_at.is_none()) || !pools.refused.is_empty();
-        let has_members = has_offers || !listed.is_empty() && !self.generator.expects_members;
-        has_members && listed.iter().all(|route| !route.pool.backends.is_empty())
+        let needs_no_members = !listed.is_empty() && !self.generator.expects_members;
+        let are_lists_loaded = listed.iter().all(|route| !route.pool.backends.is_empty());
+        (has_offers || needs_no_members) && are_lists_loaded
     }
 
-    /// Renders and applies the pools. Schedules a retry if that fails.
-    async fn apply(&mut self, pools: Arc<Pools>, managed: Arc<Managed>) {
+    /// Puts rejected ports back into the file if they are free or due for a retry. Returns the ports that automatic
+    /// HTTPS needs but that are already in use.
+    async fn review_ports(&mut self, pools: &Pools, managed: &Managed) -> BTreeSet<Port> {
         let in_use = self.ports_in_use(self.rejected.ports()).await;
-        let for_acme = self.ports_for_acme(&pools, &managed);
-        self.rejected.retry_ports(&pools, &for_acme, &in_use, Instant::now());
-        // Once the new file is in place, the port would count as its own.
-        let mut taken = self.ports_in_use(for_acme).await;
+        let for_acme = self.ports_for_acme(pools, managed);
+        self.rejected.retry_ports(pools, &for_acme, &in_use, Instant::now());
+
+        // Probe the ports before the swap: `ports_in_use` ignores ports that the file in place listens on.
+        let taken = self.ports_in_use(for_acme).await;
         self.generator.apply.foreign_ports.clone_from(&taken);
-        if let Some(backend) = self.rejected.due_backend(&pools, Instant::now()) {
-            let others = &self.rejected.groups() - &[backend.clone()].into();
-            let check = self.try_out(&pools, &managed, others).await;
-            self.rejected.record(backend, &check);
-        }
-        self.generator.counters.renders.inc();
-        // From here on, nginx may use the backends that are ready, so record that in their loads before the reload.
+        taken
+    }
+
+    /// If a rejected backend is due for a retry, checks a file that includes it, and readmits it if that file passes.
+    async fn review_rejected_backend(&mut self, pools: &Arc<Pools>, managed: &Arc<Managed>) {
+        let Some(backend) = self.rejected.due_backend(pools, Instant::now()) else { return };
+
+        let mut others = self.rejected.groups();
+        others.remove(&backend);
+        let check = self.try_out(pools, managed, others).await;
+        self.rejected.record(backend, &check);
+    }
+
+    /// Records that nginx may start to use the backends of `pools`, and forces a reload if a drain needs one. Returns
+    /// the passes of the backends that the file reaches without the tunnel.
+    fn before_loading(&mut self, pools: &Pools) -> Vec<Arc<Pass>> {
+        // nginx may use the ready backends as soon as it reloads, so publish their condition before the reload.
         let public = || pools.public_endpoints().map(|(_, endpoint)| endpoint);
-        let ready = public().filter(|endpoint| endpoint.condition.app_state == AppState::Ready);
-        ready.for_each(|endpoint| endpoint.load.set_condition(&endpoint.condition));
-        let direct = direct::note_loading(&self.report, &pools);
-        // The last backend stays in the file while it drains. A reload leaves its open requests to old workers, whose end
-        // shows that they have finished.
+        for endpoint in public().filter(|endpoint| endpoint.condition.app_state == AppState::Ready) {
+            endpoint.load.set_condition(&endpoint.condition);
+        }
+        let direct_backends = direct::note_loading(&self.report, pools);
+
+        // The last backend of a pool stays in the file while it drains, so the file may not change. Reload anyway: that
+        // leaves its open requests to the old workers, whose exit then shows that the requests have finished.
         let is_last = |drain: Option<Drain>| drain.is_some_and(|drain| drain.is_last);
         if public().any(|endpoint| is_last(pools.drain_of(endpoint)) && !is_last(endpoint.load.drain())) {
             self.generator.apply.force_reload();
         }
-        let (mut outcome, mut warnings) = self.write(&pools, &managed).await;
-        if matches!(outcome, Err(Error::Check(_)))
-            && let Some(found) = self.search(&pools, &managed).await
-        {
-            self.rejected = found;
-            (outcome, warnings) = self.write(&pools, &managed).await;
-        }
-        if matches!(outcome, Err(Error::Reload(_))) {
-            taken.extend(self.ports_in_use(rejected::claimed_ports(&pools)).await);
-        }
-        // A taken port 443 can also fail the check, or keep a stopped nginx from starting.
-        if outcome.is_err()
-            && let Some(written) = self.write_without_ports(&taken, &pools, &managed).await
-        {
-            (outcome, warnings) = written;
-        }
-        if let Err(Error::Reload(error)) = &mut outcome {
-            for port in self.ports_in_use(rejected::tcp_ports(&pools)).await {
-                let first = error.remedy().map(|remedy| format!("{remedy}, and ")).unwrap_or_default();
-                *error = error.clone().with_remedy(format!("{first}check which program has port {port}"));
-            }
-        }
-        if outcome != Ok(Outcome::Unchanged) {
-            self.limiter.take_token(Instant::now());
-        }
-        if let Err(error) = &outcome {
-            self.generator.counters.failures.inc();
-            let pause = if matches!(error, Error::NotRunning(_)) { RETRY_NOT_RUNNING } else { self.pause };
-            self.retry = Some(Instant::now() + pause);
-            self.pause = BACKOFF.after(self.pause);
-        } else {
-            self.generator.counters.revision.set(pools.revision);
-            self.pause = BACKOFF.initial;
-            self.retry = Some(Instant::now() + RECHECK);
-            warnings.extend_from_slice(self.generator.apply.warnings());
-            warnings.extend(self.generator.apply.program().old_workers_warning());
-        }
-        if matches!(outcome, Ok(_) | Err(Error::NotRunning(_))) {
-            // From here on, nginx does not use the backends that are not ready.
-            Pools::default().update_loads(&pools);
-            direct::note_loaded(&self.report, direct, self.generator.apply.program());
-            self.has_written = true;
-        }
-        self.report(outcome, warnings);
+
+        direct_backends
     }
 
-    /// Writes and loads the file for the pools. Returns the outcome and the warnings.
-    async fn write(&mut self, pools: &Arc<Pools>, managed: &Arc<Managed>) -> (Result<Outcome, Error>, Vec<Failure>) {
-        let (Rendered { text, omitted, user_lists }, own) =
+    /// Follows up on a failed attempt: writes the file again without the backends or ports that caused the failure.
+    /// Returns the attempt to report. `taken_ports` are the ports that are already known to be in use.
+    async fn work_around(
+        &mut self,
+        mut attempt: Attempt,
+        mut taken_ports: BTreeSet<Port>,
+        pools: &Arc<Pools>,
+        managed: &Arc<Managed>,
+    ) -> Attempt {
+        if matches!(attempt.outcome, Err(Error::Check(_)))
+            && let Some(found) = self.search(pools, managed).await
+        {
+            self.rejected = found;
+            attempt = self.write(pools, managed).await;
+        }
+
+        // A port in use normally fails only the reload. But port 443 can also fail the check, or keep a stopped nginx
+        // from starting, so try without the ports after any kind of error.
+        if matches!(attempt.outcome, Err(Error::Reload(_))) {
+            taken_ports.extend(self.ports_in_use(rejected::claimed_ports(pools)).await);
+        }
+        if attempt.outcome.is_err()
+            && let Some(without_ports) = self.write_without_ports(&taken_ports, pools, managed).await
+        {
+            attempt = without_ports;
+        }
+
+        // If the reload still fails, point the administrator to the ports that other programs use.
+        if let Err(Error::Reload(error)) = &mut attempt.outcome {
+            for port in self.ports_in_use(rejected::tcp_ports(pools)).await {
+                let earlier = error.remedy().map(|hint| format!("{hint}, and ")).unwrap_or_default();
+                *error = error.clone().with_remedy(format!("{earlier}check which program has port {port}"));
+            }
+        }
+
+        attempt
+    }
+
+    /// Charges the attempt to the reload limiter, and sets the time of the next one: a recheck or a retry.
+    fn schedule_next(&mut self, outcome: &Result<Outcome, Error>) {
+        if *outcome != Ok(Outcome::Unchanged) {
+            self.limiter.take_token(Instant::now());
+        }
+
+        let delay = match outcome {
+            Ok(_) => RECHECK,
+            Err(Error::NotRunning(_)) => RETRY_NOT_RUNNING,
+            Err(_) => self.backoff,
+        };
+        self.retry = Some(Instant::now() + delay);
+        self.backoff = if outcome.is_ok() { BACKOFF.initial } else { BACKOFF.after(self.backoff) };
+    }
+
+    /// Publishes the result of an attempt: in the counters, the loads of the backends, and the report.
+    fn finish(&mut self, mut attempt: Attempt, pools: &Pools, direct_backends: Vec<Arc<Pass>>) {
+        if attempt.outcome.is_ok() {
+            self.generator.counters.revision.set(pools.revision);
+            attempt.warnings.extend_from_slice(self.generator.apply.warnings());
+            attempt.warnings.extend(self.generator.apply.program().old_workers_warning());
+        } else {
+            self.generator.counters.failures.inc();
+        }
+
+        if attempt.is_installed() {
+            // Only now has nginx stopped using the backends that are not ready, so publish the condition of all
+            // backends.
+            Pools::default().update_loads(pools);
+            direct::note_loaded(&self.report, direct_backends, self.generator.apply.program());
+            self.has_written = true;
+        }
+
+        self.report(attempt.outcome, attempt.warnings);
+    }
+
+    /// Renders the file for the pools without the rejected backends and ports, then checks, installs and loads it.
+    async fn write(&mut self, pools: &Arc<Pools>, managed: &Arc<Managed>) -> Attempt {
+        // Steps 2 and 3: compute the variables, and render.
+        let (Rendered { text, omitted, user_lists }, acme) =
             match self.prepare(pools, managed, self.rejected.groups()).await {
                 Ok(prepared) => prepared,
-                Err(error) => return (Err(error), Vec::new()),
+                Err(error) => return Attempt { outcome: Err(error), warnings: Vec::new() },
             };
         let outcome = self.generator.apply.apply(&text).await;
         if outcome.is_ok() {
-            self.generator.directory.tidy(&own);
+            self.generator.directory.tidy(&acme);
             passwords::tidy(&self.generator.renderer.environment.passwords, &user_lists);
         }
-        (outcome, [self.rejected.warnings(pools), omitted].concat())
+
+        Attempt { outcome, warnings: [self.rejected.warnings(pools), omitted].concat() }
     }
 
     async fn ports_in_use(&self, ports: BTreeSet<Port>) -> BTreeSet<Port> {
@@ -582,7 +678,8 @@ impl Run {
         let has_names = !managed.certificates.is_empty() || !managed.pending.is_empty();
         let has_files = !self.generator.renderer.environment.certificates.is_empty();
         let is_optional = !rejected::claims_https_port(pools) || rejected::claimed_ports(pools).contains(&HTTPS_PORT);
-        (has_names && !has_files && is_optional).then_some(HTTPS_PORT).into_iter().collect()
+
+        if has_names && !has_files && is_optional { BTreeSet::from([HTTPS_PORT]) } else { BTreeSet::new() }
     }
 
     /// Like [`Run::write`], without the `taken` ports. Returns `None` if that does not help.
@@ -591,17 +688,18 @@ impl Run {
         taken: &BTreeSet<Port>,
         pools: &Arc<Pools>,
         managed: &Arc<Managed>,
-    ) -> Option<(Result<Outcome, Error>, Vec<Failure>)> {
+    ) -> Option<Attempt> {
         let without = self.rejected.without_ports(taken, Instant::now())?;
         let before = std::mem::replace(&mut self.rejected, without);
         // Only a reload that succeeds shows that the ports were the cause.
         self.generator.apply.force_reload();
-        let written = self.write(pools, managed).await;
-        if !matches!(written.0, Ok(_) | Err(Error::NotRunning(_))) {
+        let attempt = self.write(pools, managed).await;
+        if !attempt.is_installed() {
             self.rejected = before;
             return None;
         }
-        Some(written)
+
+        Some(attempt)
     }
 
     /// Renders the pools, and writes the files that the text names.
@@ -610,18 +708,21 @@ impl Run {
         pools: &Arc<Pools>,
         managed: &Arc<Managed>,
         left_out: Groups,
-    ) -> Result<(Rendered, Own), Error> {
-        let (renderer, directory) = (Arc::clone(&self.generator.renderer), self.generator.directory.clone());
-        let (pools, managed) = (Arc::clone(pools), Arc::clone(managed));
+    ) -> Result<(Rendered, AcmeCertificates), Error> {
+        let renderer = Arc::clone(&self.generator.renderer);
+        let directory = self.generator.directory.clone();
+        let pools = Arc::clone(pools);
+        let managed = Arc::clone(managed);
         let render = move || {
-            let own = directory.write(&managed)?;
-            let rendered = renderer.render(&pools, &own, &left_out)?;
+            let acme = directory.write(&managed)?;
+            let rendered = renderer.render(&pools, &acme, &left_out)?;
             passwords::write(&renderer.environment.passwords, &rendered.user_lists, &rendered.text)?;
-            Ok::<_, Error>((rendered, own))
+            Ok::<_, Error>((rendered, acme))
         };
-        let (rendered, own) = apply::blocking(render).await?;
+
+        let (rendered, acme) = apply::blocking(render).await?;
         self.generator.apply.set_private(!rendered.user_lists.is_empty());
-        Ok((rendered, own))
+        Ok((rendered, acme))
     }
 
     /// Checks the file for the pools without some backends.
@@ -643,8 +744,8 @@ impl Run {
     async fn search(&mut self, pools: &Arc<Pools>, managed: &Arc<Managed>) -> Option<Rejected> {
         let mut search = Search::new(pools, self.rejected.clone())?;
         if self.has_written {
-            // If the file in use fails too, the user's own configuration has changed.
-            self.generator.apply.check_present_file().await.ok()?;
+            // If even the file in use fails the check, no offer is to blame: the user's own configuration has changed.
+            self.generator.apply.check_current_file().await.ok()?;
         }
         while let Some(left_out) = search.left_out() {
             search = search.record(&self.try_out(pools, managed, left_out).await)?;

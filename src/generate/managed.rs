@@ -23,7 +23,7 @@ const PLACEHOLDER: &str = "none-yet.pem";
 
 /// The certificates from ACME, in the form that templates need.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct Own {
+pub(super) struct AcmeCertificates {
     /// The thumbprint of the ACME account key, for HTTP-01 challenges. Empty if automatic HTTPS is off.
     pub(super) thumbprint: String,
     /// The certificates. The first one is for clients whose SNI is missing or unknown.
@@ -37,40 +37,44 @@ pub(super) struct Own {
 pub(super) struct CertificateDirectory(PathBuf);
 
 impl CertificateDirectory {
-    pub(super) fn beside(target: &Path) -> Self {
-        Self(crate::target::hidden_beside(target, "certificates"))
+    pub(super) fn next_to(target: &Path) -> Self {
+        Self(crate::target::hidden_sibling(target, "certificates"))
     }
 
     /// Returns the certificates with the paths of their files. Reads and writes nothing.
-    pub(super) fn describe(&self, managed: &ManagedSummary) -> Own {
-        let Some(thumbprint) = &managed.thumbprint else { return Own::default() };
+    pub(super) fn describe(&self, managed: &ManagedSummary) -> AcmeCertificates {
+        let Some(thumbprint) = &managed.thumbprint else { return AcmeCertificates::default() };
+
         let everywhere = managed.everywhere.iter().map(ToString::to_string).collect();
-        let mut own = Own { thumbprint: thumbprint.to_string(), everywhere, certificates: Vec::new() };
+        let mut acme = AcmeCertificates { thumbprint: thumbprint.to_string(), everywhere, certificates: Vec::new() };
         if managed.issued.is_empty() && managed.pending.is_empty() {
-            return own;
+            return acme;
         }
         let pending = managed.pending.iter().map(ToString::to_string).collect();
-        own.certificates.push(names(self.0.join(PLACEHOLDER), pending));
+        acme.certificates.push(names(self.0.join(PLACEHOLDER), pending));
+
         let mut addresses = 0;
         for (name, leaf_hash) in &managed.issued {
             let path = self.path(name, leaf_hash);
             match name {
-                CertificateName::Host(name) => own.certificates.push(names(path, vec![name.to_string()])),
-                // Clients without SNI get the first certificate. IPv4 comes first, because more of them use it.
+                CertificateName::Host(name) => acme.certificates.push(names(path, vec![name.to_string()])),
+                // Put certificates for IP addresses at the front, because clients without SNI get the first
+                // certificate. IPv4 stays ahead of IPv6, because more of these clients use it.
                 CertificateName::Address(_) => {
-                    own.certificates.insert(addresses, names(path, Vec::new()));
+                    acme.certificates.insert(addresses, names(path, Vec::new()));
                     addresses += 1;
                 }
             }
         }
-        own
+
+        acme
     }
 
-    /// Writes the files that do not exist yet.
-    pub(super) fn write(&self, managed: &Managed) -> Result<Own, Error> {
-        let own = self.describe(&managed.summary());
-        if own.certificates.is_empty() {
-            return Ok(own);
+    /// Writes the certificate files that do not exist yet, and returns all certificates with their paths.
+    pub(super) fn write(&self, managed: &Managed) -> Result<AcmeCertificates, Error> {
+        let acme = self.describe(&managed.summary());
+        if acme.certificates.is_empty() {
+            return Ok(acme);
         }
         let error = |error: io::Error| {
             Error::Certificate(Failure::new(
@@ -79,21 +83,22 @@ impl CertificateDirectory {
             ))
         };
         self.create_placeholder().map_err(error)?;
-        for one in &managed.certificates {
-            let chain = one.chain.iter().map(|certificate| pem("CERTIFICATE", certificate));
-            let text = chain.chain([pem("PRIVATE KEY", one.key.secret_pkcs8_der())]).collect::<String>();
-            self.create(&self.path(&one.name, &one.leaf_hash()), &text).map_err(error)?;
+
+        for issued in &managed.certificates {
+            let chain = issued.chain.iter().map(|certificate| pem("CERTIFICATE", certificate));
+            let text = chain.chain([pem("PRIVATE KEY", issued.key.secret_pkcs8_der())]).collect::<String>();
+            self.create(&self.path(&issued.name, &issued.leaf_hash()), &text).map_err(error)?;
         }
-        Ok(own)
+        Ok(acme)
     }
 
     fn path(&self, name: &CertificateName, leaf_hash: &str) -> PathBuf {
         self.0.join(format!("{:.200}-{leaf_hash}.pem", name.to_string().replace([':', '*'], "_")))
     }
 
-    /// Removes the files that `own` does not need.
-    pub(super) fn tidy(&self, own: &Own) {
-        let used: BTreeSet<&Path> = own.certificates.iter().map(|one| one.files.chain.as_path()).collect();
+    /// Removes the files that `acme` does not need.
+    pub(super) fn tidy(&self, acme: &AcmeCertificates) {
+        let used: BTreeSet<&Path> = acme.certificates.iter().map(|one| one.files.chain.as_path()).collect();
         for entry in fs::read_dir(&self.0).into_iter().flatten().flatten() {
             let path = entry.path();
             if !used.contains(path.as_path()) && !path.ends_with(PLACEHOLDER) {
@@ -151,7 +156,8 @@ mod tests {
     fn managed(names: &[&str]) -> Managed {
         let certificate = |name: &&str| {
             let SelfSigned { leaf, key } = SelfSigned::placeholder().unwrap();
-            let (not_before, not_after) = (SystemTime::now(), SystemTime::now());
+            let not_before = SystemTime::now();
+            let not_after = SystemTime::now();
             let name = CertificateName::Host(name.parse().unwrap());
             Arc::new(ManagedCertificate { name, chain: vec![leaf], key, not_before, not_after })
         };
@@ -166,15 +172,18 @@ mod tests {
     #[test]
     fn files_have_chain_and_key_for_this_user_alone() {
         let directory = tempfile::tempdir().unwrap();
-        let directory = CertificateDirectory::beside(&directory.path().join("scrimp.conf"));
-        let (first, second) = (managed(&["a.example", "b.example"]), managed(&["a.example"]));
-        let own = directory.write(&first).unwrap();
-        assert_eq!(directory.write(&first).unwrap(), own, "nothing changes without a new certificate");
+        let directory = CertificateDirectory::next_to(&directory.path().join("scrimp.conf"));
+        let first = managed(&["a.example", "b.example"]);
+        let second = managed(&["a.example"]);
+
+        let acme = directory.write(&first).unwrap();
+        assert_eq!(directory.write(&first).unwrap(), acme, "nothing changes without a new certificate");
         assert_eq!(
-            own.certificates.iter().map(|one| one.names[0].as_str()).collect::<Vec<_>>(),
+            acme.certificates.iter().map(|one| one.names[0].as_str()).collect::<Vec<_>>(),
             ["soon.example", "a.example", "b.example"]
         );
-        let file = &own.certificates[1].files.chain;
+
+        let file = &acme.certificates[1].files.chain;
         assert_eq!(fs::metadata(file).unwrap().permissions().mode() & 0o777, 0o600);
         assert_eq!(fs::metadata(&directory.0).unwrap().permissions().mode() & 0o777, 0o700);
         assert_eq!(CertificateDer::from_pem_file(file).unwrap(), first.certificates[0].chain[0]);
@@ -186,6 +195,7 @@ mod tests {
         assert!(file.exists(), "the old configuration needs it");
         directory.tidy(&renewed);
         assert!(!file.exists() && renewed.certificates.iter().all(|one| one.files.chain.exists()));
-        assert_eq!(directory.write(&Managed::default()).unwrap(), Own::default());
+
+        assert_eq!(directory.write(&Managed::default()).unwrap(), AcmeCertificates::default());
     }
 }

@@ -87,7 +87,11 @@ fn preamble(block: Block, build: &str, directory: &Path) -> String {
 /// Returns the path of the stream module if it is a dynamic module.
 fn stream_module(build: &str) -> Option<String> {
     let setting = |name: &str| build.split_ascii_whitespace().find_map(|word| word.strip_prefix(name));
-    setting("--with-stream=").filter(|how| how.trim_end_matches(';') == "dynamic")?;
+    let is_dynamic = setting("--with-stream=")?.trim_end_matches(';') == "dynamic";
+    if !is_dynamic {
+        return None;
+    }
+
     let directory = match (setting("--modules-path="), setting("--prefix=")) {
         (Some(modules), _) => modules.to_owned(),
         (None, prefix) => format!("{}/modules", prefix.unwrap_or("/usr/local/nginx")),
@@ -117,9 +121,12 @@ impl Drop for ScratchDirectory {
 /// Whether a reload failed because nginx does not run. It will load the file when it starts.
 #[must_use]
 pub fn is_not_running(output: &str) -> bool {
-    ["invalid PID number \"\"", "is not active, cannot reload"].iter().any(|sign| output.contains(sign))
-        || (output.contains(".pid\" failed (2:") && output.contains("open()"))
-        || (output.contains("kill(") && output.contains("failed (3:"))
+    let has_empty_pid_file = output.contains("invalid PID number \"\"");
+    let has_no_pid_file = output.contains(".pid\" failed (2:") && output.contains("open()");
+    let has_stale_pid_file = output.contains("kill(") && output.contains("failed (3:");
+    let is_unit_inactive = output.contains("is not active, cannot reload");
+
+    has_empty_pid_file || has_no_pid_file || has_stale_pid_file || is_unit_inactive
 }
 
 /// Shortens the output of nginx so that the same error always gives the same text. Removes timestamps, process ids and
@@ -133,10 +140,13 @@ pub fn shorten(output: &str) -> String {
 
 /// Removes time and process id: `2026/01/31 12:00:00 [emerg] 4711#4711: text` becomes `text`.
 fn without_clock(part: &str) -> &str {
+    const TIMESTAMP_BYTES: usize = "2026/01/31 12:00:00 ".len();
+
     let is_clock = part
-        .get(..20)
+        .get(..TIMESTAMP_BYTES)
         .is_some_and(|clock| clock.bytes().all(|byte| byte.is_ascii_digit() || matches!(byte, b'/' | b':' | b' ')));
-    let rest = if is_clock { part.get(20..).unwrap_or(part) } else { part };
+    let rest = if is_clock { part.get(TIMESTAMP_BYTES..).unwrap_or(part) } else { part };
+
     match rest.split_once("#") {
         Some((_, after)) if is_clock => after.split_once(": ").map_or(rest, |(_, what)| what),
         _ => rest,
@@ -169,8 +179,8 @@ pub(crate) fn ignores_name_on(output: &str, port: Port) -> bool {
     output.contains(&format!(":{port}, ignored"))
 }
 
-/// Texts in the output of nginx, each with the remedy for that error.
-const REMEDIES: [(&str, &str); 14] = [
+/// Fragments of nginx's error messages, each with the suggested fix.
+const HINTS: [(&str, &str); 14] = [
     (
         "\"pid\" directive is duplicate",
         "remove the line pid /run/nginx.pid; from nginx.conf, so that lb.generate.check can name another file: nginx has \
@@ -207,7 +217,7 @@ const REMEDIES: [(&str, &str); 14] = [
     ("key values mismatch", "chain and key of an lb.certificate do not belong together"),
     ("bind() to", "run this as root, or allow the port (CAP_NET_BIND_SERVICE); or is the port not of this machine?"),
     ("Address family not supported", "this machine has no IPv6: remove the listen lines with [::]"),
-    ("Permission denied", "nginx can be asked only by a user that may read its files: run scrimp as root or use sudo"),
+    ("Permission denied", "nginx's commands need permission to read its files: run scrimp as root or use sudo"),
     (
         "duplicate upstream",
         "another file holds the same upstreams, one that an earlier lb.generate.target left, perhaps: remove it",
@@ -217,16 +227,17 @@ const REMEDIES: [(&str, &str); 14] = [
 /// Returns the remedy for an error of nginx, if one is known. `ours` is the file that scrimp writes.
 #[must_use]
 pub fn remedy(output: &str, ours: &Path) -> Option<&'static str> {
-    let known = REMEDIES.iter().find(|(sign, _)| output.contains(sign)).map(|(_, remedy)| *remedy);
-    known.or_else(|| {
-        if output.contains(&*ours.to_string_lossy()) {
-            let unknown = output.contains("unknown directive");
-            unknown.then_some("correct the template, or load the nginx module that knows the directive")
-        } else {
-            // nginx names the location of an error as FILE:LINE.
-            output.contains(".conf:").then_some("scrimp's own file is in order: correct the one that nginx names")
-        }
-    })
+    if let Some((_, hint)) = HINTS.iter().find(|(fragment, _)| output.contains(fragment)) {
+        return Some(hint);
+    }
+
+    if output.contains(&*ours.to_string_lossy()) {
+        let is_unknown = output.contains("unknown directive");
+        return is_unknown.then_some("correct the template, or load the nginx module that knows the directive");
+    }
+
+    // nginx reports the location of an error as FILE:LINE, so `.conf:` points to another file.
+    output.contains(".conf:").then_some("scrimp's own file is in order: correct the one that nginx reports")
 }
 
 #[cfg(test)]
@@ -258,7 +269,9 @@ mod tests {
 
     #[test]
     fn remedy_depends_on_the_broken_file() {
-        let (ours, output) = (Path::new("/etc/nginx/conf.d/scrimp.conf"), "unknown directive \"x\" in /etc/nginx/");
+        let ours = Path::new("/etc/nginx/conf.d/scrimp.conf");
+        let output = "unknown directive \"x\" in /etc/nginx/";
+
         assert!(remedy(&format!("{output}conf.d/scrimp.conf:2"), ours).unwrap().contains("correct the template"));
         assert!(remedy(&format!("{output}mine.conf:2"), ours).unwrap().contains("own file is in order"));
         assert_eq!(remedy("unknown error", ours), None);

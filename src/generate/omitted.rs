@@ -18,13 +18,22 @@ use crate::variables::{Model, StreamPort};
 /// Maximum number of warnings. One more says how many are left out.
 const WARNINGS_MAX: usize = 10;
 
-/// Whether the users of this machine could get past the `clients` of a route. Each can send UDP from any loopback address, and
-/// so pose as nginx at an alias of the tunnel.
+/// The protocols for which nginx uses its gRPC module, which has fewer features than its proxy module.
+const HTTP2_PROTOCOLS: [&str; 2] = ["h2c", "h2"];
+
+/// Whether a local user could bypass the `clients` restriction of a UDP route that goes through the tunnel. Any user
+/// can send datagrams from any loopback address, and so pose as nginx at the tunnel's alias.
 pub(crate) fn is_forgeable(route: &Route, pools: &Pools) -> bool {
-    let mut own = pools.own_address.into_iter().chain([Ipv4Addr::LOCALHOST.into()]);
-    route.transport == Transport::Udp
-        && route.pool.all_backends().any(|backend| is_alias(backend.address))
-        && route.pool.settings.root.clients.as_ref().is_some_and(|clients| !own.any(|ip| pools.is_listed(clients, ip)))
+    let is_tunneled_udp =
+        route.transport == Transport::Udp && route.pool.all_backends().any(|backend| is_alias(backend.address));
+    if !is_tunneled_udp {
+        return false;
+    }
+    let Some(clients) = &route.pool.settings.root.clients else { return false };
+
+    // There is nothing to bypass if `clients` admits this machine anyway.
+    let mut own_addresses = pools.own_address.into_iter().chain([Ipv4Addr::LOCALHOST.into()]);
+    !own_addresses.any(|ip| pools.is_listed(clients, ip))
 }
 
 /// Returns the warning for a route that is left out because it [`is_forgeable`].
@@ -51,12 +60,28 @@ pub(crate) fn warnings(
     for route in routes.iter().filter(|route| declaration.serves(route.transport)) {
         missing.entry(&route.pool.app).or_default().extend(declaration.missing_keys(route));
     }
-    // Applications that are not served come first, because the list is cut.
-    let mut all: Vec<Failure> = missing.iter().filter_map(|(app, keys)| closed(source, app, keys)).collect();
+
+    // Put applications that are not served at all first, because the list may be truncated.
+    let mut warnings: Vec<Failure> = missing.iter().filter_map(|(app, keys)| closed(source, app, keys)).collect();
     if declaration.serves(Transport::Udp) {
-        all.extend(forgeable.iter().copied().map(forgeable_warning));
+        warnings.extend(forgeable.iter().copied().map(forgeable_warning));
     }
-    all.extend(match source {
+
+    warnings.extend(program_limits(source, model, forgeable));
+    for (app, keys) in &missing {
+        warnings.extend(keys.iter().filter(|key| !key.is_required).map(|key| ignored_key(source, app, key.name)));
+    }
+
+    if let Some(more @ 1..) = warnings.len().checked_sub(WARNINGS_MAX) {
+        warnings.truncate(WARNINGS_MAX);
+        warnings.push(format!("and {more} more warnings about the template").into());
+    }
+    warnings
+}
+
+/// Returns the warnings about features that nginx or HAProxy itself lacks. A custom template gets none.
+fn program_limits(source: &TemplateSource, model: &Model, forgeable: &[&Route]) -> Vec<Failure> {
+    match source {
         TemplateSource::Haproxy => {
             let bodies =
                 model.all_pools().filter_map(|pool| buffering(pool, "HAProxy buffers at most 16 KiB of a body"));
@@ -66,22 +91,14 @@ pub(crate) fn warnings(
         }
         TemplateSource::NginxStream => {
             let headers = model.tcp.iter().filter_map(|port| proxy_protocol(model, port));
-            headers.chain(model.tcp.iter().filter_map(tls_beside_names)).chain(backups(model, false)).collect()
+            headers.chain(model.tcp.iter().filter_map(tls_with_sni_routes)).chain(backups(model, false)).collect()
         }
         TemplateSource::Nginx => {
-            let http2 = model.all_pools().filter(|pool| ["h2c", "h2"].contains(&pool.protocol));
+            let http2 = model.all_pools().filter(|pool| HTTP2_PROTOCOLS.contains(&pool.protocol));
             backups(model, true).chain(http2.flat_map(nginx_http2)).chain(of_rules(model, nginx_rule)).collect()
         }
         TemplateSource::File(_) => Vec::new(),
-    });
-    for (app, keys) in &missing {
-        all.extend(keys.iter().filter(|key| !key.is_required).map(|key| ignored_key(source, app, key.name)));
     }
-    if let Some(more @ 1..) = all.len().checked_sub(WARNINGS_MAX) {
-        all.truncate(WARNINGS_MAX);
-        all.push(format!("and {more} more warnings about the template").into());
-    }
-    all
 }
 
 /// Returns how a template can lose data or sessions, or answers differently, although no setting is ignored.
@@ -107,8 +124,8 @@ pub fn caveats(source: &TemplateSource) -> &'static [&'static str] {
         TemplateSource::Nginx => &[
             HASH,
             "with users, nginx verifies the password of each request in its workers, and does not limit wrong ones: set a \
-             rate beside users",
-            "nginx answers 413 for max-body before it checks canonical, clients, rate and users, and adds the final slash \
+             rate alongside users",
+            "nginx responds with 413 for max-body before it checks canonical, clients, rate and users, and adds the final slash \
              for strip-path before rate and users",
             TIMEOUT,
             DOTS,
@@ -125,16 +142,17 @@ fn of_rules(model: &Model, warnings: fn(&PoolModel, &RuleModel) -> Vec<Failure>)
 }
 
 fn haproxy_rule(pool: &PoolModel, rule: &RuleModel) -> Vec<Failure> {
-    let warning = || {
-        Failure::new(
-            format!(
-                "max-body of application {} does not hold for chunked uploads: HAProxy limits only bodies with a Content-Length",
-                pool.app
-            ),
-            "use lb.mode = \"proxy\" or the template nginx",
-        )
-    };
-    (rule.max_body > 0).then(warning).into_iter().collect()
+    if rule.max_body == 0 {
+        return Vec::new();
+    }
+
+    vec![Failure::new(
+        format!(
+            "max-body of application {} does not hold for chunked uploads: HAProxy limits only bodies with a Content-Length",
+            pool.app
+        ),
+        "use lb.mode = \"proxy\" or the template nginx",
+    )]
 }
 
 fn nginx_rule(pool: &PoolModel, rule: &RuleModel) -> Vec<Failure> {
@@ -157,20 +175,24 @@ fn nginx_rule(pool: &PoolModel, rule: &RuleModel) -> Vec<Failure> {
             "use lb.mode = \"proxy\", or at most 46 bytes for names and 4000 for values",
         )
     });
-    let strip = rule.strip.iter().filter(|_| ["h2c", "h2"].contains(&pool.protocol)).map(|_| {
-        Failure::new(
+    let mut warnings: Vec<Failure> = rate.chain(headers).collect();
+
+    if rule.strip.is_some() && HTTP2_PROTOCOLS.contains(&pool.protocol) {
+        warnings.push(Failure::new(
             format!("strip-path of application {app} decodes %2F: nginx rewrites paths for HTTP/2"),
             "use lb.mode = \"proxy\"",
-        )
-    });
-    rate.chain(headers).chain(strip).collect()
+        ));
+    }
+    warnings
 }
 
 /// Returns the warnings for an `h2c` or `h2` pool, for which nginx uses its module for gRPC.
-fn nginx_http2(pool: &PoolModel) -> impl Iterator<Item = Failure> {
-    let bandwidth = (pool.settings.connection_bandwidth > 0)
-        .then(|| ignored_key(&TemplateSource::Nginx, &pool.app, "connection-bandwidth"));
-    buffering(pool, &format!("nginx cannot buffer bodies for {}", pool.protocol)).into_iter().chain(bandwidth)
+fn nginx_http2(pool: &PoolModel) -> Vec<Failure> {
+    let mut warnings = Vec::from_iter(buffering(pool, &format!("nginx cannot buffer bodies for {}", pool.protocol)));
+    if pool.settings.connection_bandwidth > 0 {
+        warnings.push(ignored_key(&TemplateSource::Nginx, &pool.app, "connection-bandwidth"));
+    }
+    warnings
 }
 
 /// Returns the warning for an application if one of the keys that the template does not apply is required.
@@ -180,7 +202,7 @@ fn closed(source: &TemplateSource, app: &AppName, missing: &BTreeSet<AppKey>) ->
     (!required.is_empty()).then(|| {
         Failure::new(
             format!("application {app} is not served: the template does not apply {}", required.join(", ")),
-            remedy(source),
+            fix_hint(source),
         )
     })
 }
@@ -195,24 +217,25 @@ fn ignored_key(source: &TemplateSource, app: impl std::fmt::Display, key: &str) 
         );
     }
     if ["exact", "extensions", "methods"].contains(&key) {
-        let remedy = remedy(source);
         return Failure::new(
             format!("rules of application {app} with `{key}` are left out: the template does not apply it"),
-            remedy,
+            fix_hint(source),
         );
     }
-    let remedy = match key {
-        // nginx and HAProxy hold the connections, so scrimp cannot end them.
+
+    let hint = match key {
+        // scrimp cannot close the connections itself, because nginx or HAProxy holds them.
         "drain-grace" => "set worker_shutdown_timeout in nginx or hard-stop-after in HAProxy",
-        _ => remedy(source),
+        _ => fix_hint(source),
     };
     Failure::new(
         format!("the setting `{key}` of application {app} has no effect: the template does not apply it"),
-        remedy,
+        hint,
     )
 }
 
-fn remedy(source: &TemplateSource) -> &'static str {
+/// Returns the general fix for a key that the template does not apply.
+fn fix_hint(source: &TemplateSource) -> &'static str {
     match source {
         TemplateSource::File(_) => {
             "use lb.mode = \"proxy\", or extend your template as nginx.md says, and only then its `applies:`"
@@ -253,8 +276,9 @@ fn buffering(pool: &PoolModel, reason: &str) -> Option<Failure> {
     })
 }
 
-/// nginx decides for a whole port whether it uses TLS towards backends.
-fn tls_beside_names(port: &StreamPort) -> Option<Failure> {
+/// Returns a warning if a TCP port has both TLS backends and routes by SNI. nginx can enable TLS towards backends only
+/// for a whole port.
+fn tls_with_sni_routes(port: &StreamPort) -> Option<Failure> {
     (port.protocol == Protocol::Tls.as_str() && !port.names.is_empty()).then(|| {
         Failure::new(
             format!(
@@ -269,12 +293,16 @@ fn tls_beside_names(port: &StreamPort) -> Option<Failure> {
 /// nginx sends only version 1 of the header, and decides about it for a whole port.
 fn proxy_protocol(model: &Model, port: &StreamPort) -> Option<Failure> {
     let expects_header = |pool: &str| {
-        let backends = model.all_pools().filter(|other| other.name == pool).flat_map(|pool| &pool.backends);
-        backends.into_iter().any(|backend| !backend.proxy_protocol.is_empty())
+        let mut backends = model.all_pools().filter(|other| other.name == pool).flat_map(|pool| &pool.backends);
+        backends.any(|backend| !backend.proxy_protocol.is_empty())
     };
-    if port.names.iter().any(|name| expects_header(&name.settings.access.pool))
-        || (!port.names.is_empty() && expects_header(&port.settings.access.pool))
-    {
+
+    let is_shared = !port.names.is_empty();
+    let is_expected = || {
+        port.names.iter().any(|name| expects_header(&name.settings.access.pool))
+            || expects_header(&port.settings.access.pool)
+    };
+    if is_shared && is_expected() {
         return Some(Failure::new(
             format!(
                 "no application on TCP port {} gets a PROXY protocol header: nginx sends it to all or none",

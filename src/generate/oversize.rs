@@ -35,11 +35,20 @@ pub(crate) fn largest<'a>(routes: &[&'a Route], model: Option<&Model>) -> Option
         port.servers.iter().map(|server| ((port.listen, server.names.first().cloned()), bytes(server)))
     });
     let servers: HashMap<(u16, Option<String>), usize> = servers.collect();
-    let (mut sizes, mut counted) = (BTreeMap::<&Nodes, usize>::new(), BTreeSet::new());
+
+    let mut sizes = BTreeMap::<&Nodes, usize>::new();
+    let mut counted = BTreeSet::new();
     for route in routes {
+        let size = sizes.entry(&route.nodes).or_default();
+        *size += 1;
+
+        // Charge each server only once to the same nodes, even if they have several routes in it.
         let host = (route.listen.get(), route.domain.as_ref().map(ToString::to_string));
-        let server = servers.get(&host).copied().filter(|_| counted.insert((&route.nodes, host)));
-        *sizes.entry(&route.nodes).or_default() += 1 + server.unwrap_or(0);
+        if let Some(server_bytes) = servers.get(&host)
+            && counted.insert((&route.nodes, host))
+        {
+            *size += server_bytes;
+        }
     }
     sizes.into_iter().max_by_key(|(_, size)| *size).map(|(nodes, _)| nodes)
 }

@@ -17,7 +17,7 @@ use crate::rules::UserList;
 
 /// Returns the hidden directory beside the generated file.
 pub(crate) fn directory(target: &Path) -> PathBuf {
-    crate::target::hidden_beside(&std::path::absolute(target).unwrap_or_else(|_| target.to_owned()), "users")
+    crate::target::hidden_sibling(&std::path::absolute(target).unwrap_or_else(|_| target.to_owned()), "users")
 }
 
 /// Writes the files that `text` names and that do not exist yet.

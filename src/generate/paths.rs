@@ -39,12 +39,17 @@ const ESCAPED_WORD: &str = "%(?:25)*(?:2[de]|3[0-9]|[46][1-9a-f]|5[0-9af]|7[0-9a
 /// Returns the rules for the paths of a host's locations, which do not include `/`. `inner` are the paths of the
 /// applications' own rules. Location and rule depend on the first `depth` segments of a path. `depth` is at least 1.
 pub fn rules(mut paths: Vec<String>, inner: &BTreeSet<String>, depth: usize) -> Vec<PathRule> {
-    // Longer paths are tried first.
+    let mut refused = vec![unclear(depth)];
+    refused.extend(inner.iter().flat_map(|path| evasions(path)));
+    if !inner.is_empty() {
+        // After a path parameter or an escaped slash, a rule's path can continue beyond the first `depth` segments. So
+        // reject escaped letters anywhere in such a path.
+        refused.push(format!(r"(?is)^[^\n]*\n(?=(?:/[^/]*){{1,{depth}}}[;%\x5c]).*{ESCAPED_WORD}"));
+    }
+    let refused = refused.into_iter().map(|pattern| PathRule { pattern, path: String::new() });
+
+    // Try longer paths first, so that the most specific location wins.
     paths.sort_by(|a, b| (b.len(), a).cmp(&(a.len(), b)));
-    // Behind a parameter or an escaped slash, a rule's path can go on in later segments.
-    let shifted = format!(r"(?is)^[^\n]*\n(?=(?:/[^/]*){{1,{depth}}}[;%\x5c]).*{ESCAPED_WORD}");
-    let inner = inner.iter().flat_map(|path| evasions(path)).chain((!inner.is_empty()).then_some(shifted));
-    let refused = std::iter::once(unclear(depth)).chain(inner).map(|pattern| PathRule { pattern, path: String::new() });
     let named = paths.into_iter().map(|path| PathRule { pattern: named(&path), path });
     refused.chain(named).collect()
 }
@@ -88,8 +93,11 @@ pub(crate) fn rule(prefix: &str, path: &str, place: &Place) -> String {
 /// `RuleTable::is_unclear`.
 fn evasions(path: &str) -> [String; 4] {
     let resolved = format!(r"{}(?:/|\z)", literal(path));
-    let (slash, semicolon) = (r"[/\x5c]|%(?:25)*+(?:2f|5c)", "(?:;|%(?:25)*+3b)");
-    // All that can stand between two names: slashes, single dots and parameters. HAProxy has no numbered groups here.
+    let slash = r"[/\x5c]|%(?:25)*+(?:2f|5c)";
+    let semicolon = "(?:;|%(?:25)*+3b)";
+
+    // Match all that can separate two segments: slashes, single dots and parameters. The group is named, because
+    // numbered groups are not available in HAProxy here.
     let gap = format!(r"(?<scrimp_gap>(?:(?:{slash})(?:\.(?={slash}|{semicolon}))?|{semicolon}(?:(?!{slash}).)*+)++)");
     let loosest = folded(path.trim_start_matches('/')).replace('/', "(?&scrimp_gap)");
     // A server that cuts off parameters before it decodes also drops the escaped slashes in them: `/;%2fx/admin`.

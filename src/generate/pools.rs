@@ -136,8 +136,29 @@ pub(super) struct Target {
     pub(super) rule_depth: usize,
 }
 
-type BackendKey = (SocketAddr, Protocol, (u16, bool), u16, NodeName, AppLimits, bool);
-type PoolKey = (u16, Transport, String, Arc<AppSettings>, Option<RuleTable>, Vec<BackendKey>);
+/// The properties of a backend that decide whether two pools are equal.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct BackendKey {
+    address: SocketAddr,
+    protocol: Protocol,
+    weight: u16,
+    is_far: bool,
+    priority: u16,
+    node: NodeName,
+    limits: AppLimits,
+    strips_path: bool,
+}
+
+/// The content of a pool. Routes with equal keys share one pool in the file.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct PoolKey {
+    listen: u16,
+    transport: Transport,
+    scope: String,
+    settings: Arc<AppSettings>,
+    rules: Option<RuleTable>,
+    backends: Vec<BackendKey>,
+}
 
 /// All pools. Routes with the same backends share one.
 pub(super) struct PoolTable<'a> {
@@ -155,8 +176,15 @@ pub(super) struct PoolTable<'a> {
 
 impl<'a> PoolTable<'a> {
     pub(super) fn new(members: &'a BTreeSet<IpAddr>, server_name: Option<&'a Hostname>, passwords: &'a Path) -> Self {
-        let (by_content, names) = (BTreeMap::new(), BTreeSet::new());
-        Self { members, server_name, passwords, pools: Vec::new(), shared: Shared::default(), by_content, names }
+        Self {
+            members,
+            server_name,
+            passwords,
+            pools: Vec::new(),
+            shared: Shared::default(),
+            by_content: BTreeMap::new(),
+            names: BTreeSet::new(),
+        }
     }
 
     /// Returns the names for a route. Adds its pool if no earlier route has the same backends, unless it `is_closed`.
@@ -164,31 +192,23 @@ impl<'a> PoolTable<'a> {
         let app = route.pool.app.to_string();
         let rule_depth = route.pool.rules.as_ref().map_or(0, |table| table.depth);
         let has_rules = route.transport == Transport::Http && rules::table(&route.pool).is_some();
-        // Rules also hold while no backend is ready.
-        if is_closed || route.pool.backends.is_empty() && !has_rules {
+
+        // A route with rules gets a pool even without backends, because its rules apply while no backend is ready.
+        let needs_pool = !route.pool.backends.is_empty() || has_rules;
+        if is_closed || !needs_pool {
             return Target { app, rule_depth, ..Target::default() };
         }
         let key = pool_key(route);
-        let at = match self.by_content.get(&key) {
-            Some(at) => *at,
+        let index = match self.by_content.get(&key) {
+            Some(index) => *index,
             None => {
-                let name = self.unique_name(route);
-                let mut pool = pool_model(name, route, self.server_name);
-                if has_rules {
-                    pool.settings.rules = Arc::new(self.shared.rules(&route.pool, self.members, self.passwords));
-                    if pool.backends.is_empty() || rules::is_guarded(&route.pool) {
-                        pool.settings.access = Access { guarded_pool: pool.name.clone(), ..Access::default() };
-                    }
-                } else if let Some(clients) = &route.pool.settings.root.clients {
-                    pool.clients = networks_text(&clients.networks(self.members));
-                    pool.settings.access.list = self.pools.len() + 1;
-                }
-                self.pools.push(pool);
-                self.by_content.insert(key, self.pools.len() - 1);
-                self.pools.len() - 1
+                let index = self.add_pool(route, has_rules);
+                self.by_content.insert(key, index);
+                index
             }
         };
-        let pool = &self.pools[at];
+
+        let pool = &self.pools[index];
         let proxy_protocol = pool.backends.first().map_or("", |backend| backend.proxy_protocol);
         Target {
             app,
@@ -198,6 +218,26 @@ impl<'a> PoolTable<'a> {
             proxy_protocol,
             settings: pool.settings.clone(),
         }
+    }
+
+    /// Adds the pool of a route, with its rules or its list of clients. Returns its index in `pools`.
+    fn add_pool(&mut self, route: &Route, has_rules: bool) -> usize {
+        let index = self.pools.len();
+        let name = self.unique_name(route);
+        let mut pool = pool_model(name, route, self.server_name);
+
+        if has_rules {
+            pool.settings.rules = Arc::new(self.shared.rules(&route.pool, self.members, self.passwords));
+            if pool.backends.is_empty() || rules::is_guarded(&route.pool) {
+                pool.settings.access = Access { guarded_pool: pool.name.clone(), ..Access::default() };
+            }
+        } else if let Some(clients) = &route.pool.settings.root.clients {
+            pool.clients = networks_text(&clients.networks(self.members));
+            pool.settings.access.list = index + 1;
+        }
+
+        self.pools.push(pool);
+        index
     }
 
     /// Returns a unique name for a pool, with a hash of its first route. If two hashes are equal, the later pool gets a
@@ -235,20 +275,26 @@ fn pool_key(route: &Route) -> PoolKey {
         drained_since: _,
         ejection: _,
     } = &*route.pool;
-    let key = |backend: &Arc<Backend>| {
-        let weight = (backend.weight.get(), backend.is_far);
-        let (node, strips) = (backend.node_name.clone(), backend.settings.strip_path);
-        (backend.address, backend.protocol, weight, backend.priority, node, backend.limits, strips)
+
+    let backend_key = |backend: &Arc<Backend>| BackendKey {
+        address: backend.address,
+        protocol: backend.protocol,
+        weight: backend.weight.get(),
+        is_far: backend.is_far,
+        priority: backend.priority,
+        node: backend.node_name.clone(),
+        limits: backend.limits,
+        strips_path: backend.settings.strip_path,
     };
-    let backends = next_backends(&route.pool).map(key).collect();
-    (
-        route.listen.get(),
-        route.transport,
-        scope_text(&route.pool),
-        Arc::clone(settings),
-        rules::table(&route.pool).cloned(),
-        backends,
-    )
+
+    PoolKey {
+        listen: route.listen.get(),
+        transport: route.transport,
+        scope: scope_text(&route.pool),
+        settings: Arc::clone(settings),
+        rules: rules::table(&route.pool).cloned(),
+        backends: next_backends(&route.pool).map(backend_key).collect(),
+    }
 }
 
 /// Returns [`Pool::scope`] as `APP` or `APP/DOMAIN`.
@@ -267,36 +313,20 @@ fn next_backends(pool: &Pool) -> impl Iterator<Item = &Arc<Backend>> {
 }
 
 fn pool_model(name: String, route: &Route, server_name: Option<&Hostname>) -> PoolModel {
-    let has_cookies = route.pool.balancer.has_cookies();
+    // Map the policies that the templates do not know to ones that they do.
     let policy = match route.pool.balancer.policy() {
         PolicyName::Cookie => PolicyName::Hash,
         PolicyName::Nearest => PolicyName::RoundRobin,
         other => other,
     };
-    let weights = balance::weights(&route.pool.backends, |backend| backend.weight.get());
+
     let strips_path = rules::strips_path(&route.pool);
     let protocol = common_protocol(&route.pool, strips_path);
-    // Two nodes can write the same address differently: one may map IPv4 into IPv6.
-    let (mut seen, mut ids) = (BTreeSet::new(), BTreeSet::new());
-    let mut all: Vec<BackendModel> = Vec::new();
-    let serving = route.pool.backends.len();
-    for (at, backend) in next_backends(&route.pool).enumerate() {
-        // nginx does not support an IPv6 scope id.
-        let address = plain(backend.address).to_string();
-        if seen.insert(address.clone()) {
-            let is_sibling =
-                |other: &Arc<Backend>| other.node_name == backend.node_name && !Arc::ptr_eq(other, backend);
-            let is_machine = policy == PolicyName::Hash && !next_backends(&route.pool).any(is_sibling);
-            let id = unused_id(if is_machine { backend.node_name.as_str() } else { &address }, &mut ids);
-            let model = backend_model(address, id, backend, server_name);
-            let is_usable = backend.settings.strip_path == strips_path;
-            let weight = weights.get(at).copied().unwrap_or(model.weight);
-            all.push(BackendModel { backup: at >= serving, is_usable, weight, ..model });
-        }
-    }
-    reduce_weights(&mut all, policy);
-    let (backends, left_out) =
-        all.into_iter().partition::<Vec<_>, _>(|backend| backend.is_usable && backend.protocol == protocol.as_str());
+    let (backends, left_out): (Vec<_>, Vec<_>) = backend_models(&route.pool, policy, strips_path, server_name)
+        .into_iter()
+        .partition(|backend| backend.is_usable && backend.protocol == protocol.as_str());
+
+    let has_cookie = route.pool.balancer.has_cookies() && route.transport == Transport::Http;
     let bandwidth_shares = route.pool.backends.iter().filter_map(|backend| backend.limits.bandwidth);
     let access = Access { pool: name.clone(), ..Access::default() };
     PoolModel {
@@ -305,11 +335,7 @@ fn pool_model(name: String, route: &Route, server_name: Option<&Hostname>) -> Po
         scope: scope_text(&route.pool),
         transport: route.transport,
         policy: policy.as_str(),
-        cookie: if has_cookies && route.transport == Transport::Http {
-            Cookie::name(&route.pool.app)
-        } else {
-            String::new()
-        },
+        cookie: if has_cookie { Cookie::name(&route.pool.app) } else { String::new() },
         protocol: protocol.as_str(),
         // nginx needs about 0.5 KiB for each backend, including its name and configuration.
         zone_kib: 64 + backends.len(),
@@ -321,7 +347,46 @@ fn pool_model(name: String, route: &Route, server_name: Option<&Hostname>) -> Po
     }
 }
 
-/// Derives a backend's number from `key`. `ids` are the numbers of the pool's earlier backends.
+/// Converts the backends and first backups of a pool into template variables, one for each address. `strips_path` is
+/// the `strip-path` of the pool as a whole.
+fn backend_models(
+    pool: &Pool,
+    policy: PolicyName,
+    strips_path: bool,
+    server_name: Option<&Hostname>,
+) -> Vec<BackendModel> {
+    let weights = balance::weights(&pool.backends, |backend| backend.weight.get());
+    let mut addresses = BTreeSet::new();
+    let mut ids = BTreeSet::new();
+    let mut models = Vec::new();
+
+    for (index, backend) in next_backends(pool).enumerate() {
+        // Normalize the address. nginx does not support an IPv6 scope id, and two nodes can write the same IPv4 address
+        // differently if one maps it into IPv6.
+        let address = plain(backend.address).to_string();
+        if !addresses.insert(address.clone()) {
+            continue;
+        }
+
+        let is_sibling = |other: &Arc<Backend>| other.node_name == backend.node_name && !Arc::ptr_eq(other, backend);
+        let is_keyed_by_node = policy == PolicyName::Hash && !next_backends(pool).any(is_sibling);
+        let id = unused_id(if is_keyed_by_node { backend.node_name.as_str() } else { &address }, &mut ids);
+
+        let model = backend_model(address, id, backend, server_name);
+        models.push(BackendModel {
+            backup: index >= pool.backends.len(),
+            is_usable: backend.settings.strip_path == strips_path,
+            weight: weights.get(index).copied().unwrap_or(model.weight),
+            ..model
+        });
+    }
+
+    reduce_weights(&mut models, policy);
+    models
+}
+
+/// Derives a backend's id from `key`, and adds it to `ids`, the ids that the pool already uses. On a collision, takes
+/// the next free id.
 fn unused_id(key: &str, ids: &mut BTreeSet<u64>) -> u64 {
     let mut id = fnv1a(key) % ID_MAX + 1;
     while !ids.insert(id) {
@@ -348,8 +413,11 @@ fn backend_model(address: String, id: u64, backend: &Backend, server_name: Optio
 
 /// Returns the name that a backend's certificate must have. The proxy accepts several names; this is the first one.
 fn certificate_name(backend: &Backend, server_name: Option<&Hostname>) -> String {
+    if !backend.protocol.is_tls() {
+        return String::new();
+    }
+
     match server_name.or(backend.domain.as_ref()) {
-        _ if !backend.protocol.is_tls() => String::new(),
         Some(name) => name.to_string(),
         None => backend.node_name.to_string(),
     }
@@ -381,9 +449,10 @@ fn reduce_weights(backends: &mut [BackendModel], policy: PolicyName) {
 
 /// Returns the 64-bit FNV-1a hash, folded to 32 bits. It must be the same on all machines and in all versions.
 pub(crate) fn fnv1a(text: &str) -> u64 {
-    let hash = text
-        .bytes()
-        .fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| (hash ^ u64::from(byte)).wrapping_mul(0x0000_0100_0000_01b3));
+    const OFFSET_BASIS: u64 = 0xcbf2_9ce4_8422_2325;
+    const PRIME: u64 = 0x0000_0100_0000_01b3;
+
+    let hash = text.bytes().fold(OFFSET_BASIS, |hash, byte| (hash ^ u64::from(byte)).wrapping_mul(PRIME));
     (hash >> 32) ^ (hash & 0xffff_ffff)
 }
 

@@ -25,7 +25,7 @@ pub enum ProgramError {
     #[error("{0} could not be started: {1}")]
     Start(String, String),
     /// The program timed out. Holds the command line and the timeout.
-    #[error("`{0}` did not end within {1:?} and was killed")]
+    #[error("`{0}` did not exit within {1:?} and was killed")]
     Time(String, Duration),
     /// The program exited with an error status.
     #[error("`{command}` failed ({status}): {output}")]

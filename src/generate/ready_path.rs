@@ -136,9 +136,9 @@ async fn open(address: SocketAddr) -> TcpListener {
                 return listener;
             }
             Err(error) => {
-                let text = format!("cannot listen at {address}, so {PATH} says not-ready: {error}");
-                let remedy = format!("let no other program use port {} of this machine", address.port());
-                CANNOT_LISTEN.set([Problem::new(address, text).with_remedy(remedy)]);
+                let message = format!("cannot listen at {address}, so {PATH} says not-ready: {error}");
+                let hint = format!("let no other program use port {} of this machine", address.port());
+                CANNOT_LISTEN.set([Problem::new(address, message).with_remedy(hint)]);
             }
         }
         sleep(RETRY).await;
@@ -170,13 +170,13 @@ async fn serve(listener: &TcpListener, response: impl Fn() -> Option<(u16, Strin
             continue;
         };
         if let Some((status, body)) = response() {
-            requests.spawn(timeout(REQUEST_TIMEOUT, answer(stream, status, body)));
+            requests.spawn(timeout(REQUEST_TIMEOUT, respond(stream, status, body)));
         }
     }
 }
 
-/// Answers one request. All requests get the same answer, so only the method is read.
-async fn answer(mut stream: TcpStream, status: u16, body: String) -> io::Result<()> {
+/// Responds to one request. Only the method is read, because the response depends on nothing else.
+async fn respond(mut stream: TcpStream, status: u16, body: String) -> io::Result<()> {
     let mut method = [0; 4];
     stream.read_exact(&mut method).await?;
     let reason = if status == 200 { "OK" } else { "Service Unavailable" };
@@ -185,7 +185,9 @@ async fn answer(mut stream: TcpStream, status: u16, body: String) -> io::Result<
          Connection: close\r\n\r\n",
         body.len()
     );
-    stream.write_all((if &method == b"HEAD" { head } else { head + &body }).as_bytes()).await?;
+
+    let response = if &method == b"HEAD" { head } else { head + &body };
+    stream.write_all(response.as_bytes()).await?;
     stream.shutdown().await?;
     // Closing a socket with unread data would reset the connection.
     tokio::io::copy(&mut stream, &mut tokio::io::sink()).await.map(drop)

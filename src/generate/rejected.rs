@@ -21,11 +21,15 @@ use scrimp_model::pool::{AutoHttps, Pools, Route};
 /// Maximum number of checks in one search. It finds one of 128 backends. Each check can take 10 s.
 const CHECKS_MAX: usize = 15;
 /// Minimum time until a backend that is left out is checked again.
-const RETRY_PAUSE: Duration = Duration::from_secs(10);
-/// The pause grows by this multiple of the time for the check, which delays the changes of other sites.
+const RETRY_DELAY: Duration = Duration::from_secs(10);
+
+/// A rejected backend's retry is further delayed by this multiple of the time that its check took. A check holds up the
+/// changes of all other sites, so slow checks must be rare.
 const RETRY_FACTOR: u32 = 6;
-/// Time until a port is tried again although it is still in use. nginx itself may have it, and then it does no harm.
-const PORT_RETRY_PAUSE: Duration = Duration::from_secs(600);
+
+/// Time until a rejected port is retried even though it is still in use. The listener may be nginx itself, in which
+/// case the file can use the port.
+const PORT_RETRY_DELAY: Duration = Duration::from_secs(600);
 
 /// Routes that are left out together.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -72,11 +76,14 @@ pub(crate) fn claims_https_port(pools: &Pools) -> bool {
 /// Returns the routes in which none of `left_out` has a part. A route that is shared goes too: without the backend's other
 /// routes, it could get the requests that these protect.
 pub(crate) fn routes<'a>(pools: &'a Pools, left_out: &Groups) -> Vec<&'a Route> {
-    let is_kept = |route: &&Route| {
-        left_out.is_empty()
-            || !backends_of(route).chain(tcp_port(route).map(Group::Port)).any(|one| left_out.contains(&one))
+    if left_out.is_empty() {
+        return pools.routes.iter().collect();
+    }
+
+    let is_left_out = |route: &Route| {
+        backends_of(route).chain(tcp_port(route).map(Group::Port)).any(|group| left_out.contains(&group))
     };
-    pools.routes.iter().filter(is_kept).collect()
+    pools.routes.iter().filter(|route| !is_left_out(route)).collect()
 }
 
 fn tcp_port(route: &Route) -> Option<Port> {
@@ -91,12 +98,19 @@ fn backends_of(route: &Route) -> impl Iterator<Item = Group> {
 /// All that is left out of the file.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Rejected {
-    /// Each backend has the error of its check, and the time of the next check.
-    backends: BTreeMap<Group, (String, Instant)>,
-    /// Each port has the time at which it is tried again.
+    backends: BTreeMap<Group, Rejection>,
+    /// The rejected ports, each with the time of its next retry.
     ports: BTreeMap<Port, Instant>,
     /// The port that the present file tries again.
     retried: Option<Port>,
+}
+
+/// Why a backend is left out, and for how long.
+#[derive(Debug, Clone)]
+struct Rejection {
+    /// The error of the check that failed with this backend in the file.
+    error: String,
+    retry_at: Instant,
 }
 
 impl Rejected {
@@ -110,20 +124,25 @@ impl Rejected {
 
     /// Forgets the backends that are gone, and returns the one whose next check is most overdue.
     pub(crate) fn due_backend(&mut self, pools: &Pools, now: Instant) -> Option<Group> {
-        let present = if self.backends.is_empty() { return None } else { limited_backends(pools) };
-        self.backends.retain(|backend, _| present.contains(backend));
-        let (backend, (_, due)) = self.backends.iter().min_by_key(|(_, (_, due))| *due)?;
-        (*due <= now).then(|| backend.clone())
+        if self.backends.is_empty() {
+            return None;
+        }
+
+        let current = limited_backends(pools);
+        self.backends.retain(|backend, _| current.contains(backend));
+
+        let (backend, rejection) = self.backends.iter().min_by_key(|(_, rejection)| rejection.retry_at)?;
+        (rejection.retry_at <= now).then(|| backend.clone())
     }
 
     /// Records the check of a file that had the routes of `backend`.
     pub(crate) fn record(&mut self, backend: Group, check: &Check) {
-        match &check.error {
-            Some(error) => {
-                self.backends.insert(backend, (error.clone(), check.ended + RETRY_PAUSE + RETRY_FACTOR * check.took))
-            }
-            None => self.backends.remove(&backend),
-        };
+        if let Some(error) = &check.error {
+            let retry_at = check.ended + RETRY_DELAY + RETRY_FACTOR * check.took;
+            self.backends.insert(backend, Rejection { error: error.clone(), retry_at });
+        } else {
+            self.backends.remove(&backend);
+        }
     }
 
     /// Returns a copy that also leaves out the ports that are `in_use`, or `None` if it has them all. Of several new ports, only
@@ -131,10 +150,16 @@ impl Rejected {
     /// once, unless it has just failed one.
     pub(crate) fn without_ports(&self, in_use: &BTreeSet<Port>, now: Instant) -> Option<Self> {
         let new = in_use - &self.ports();
-        let due = if new.iter().eq(&self.retried) { now + PORT_RETRY_PAUSE } else { now };
+        if new.is_empty() {
+            return None;
+        }
+
+        let has_failed_retry = new.iter().eq(&self.retried);
+        let due = if has_failed_retry { now + PORT_RETRY_DELAY } else { now };
+
         let mut next = self.clone();
         next.ports.extend(new.iter().map(|port| (*port, due)));
-        (!new.is_empty()).then_some(next)
+        Some(next)
     }
 
     /// Puts the ports back into the file that are no longer claimed or `in_use`, and one whose retry is due. `for_acme` are
@@ -147,7 +172,11 @@ impl Rejected {
         now: Instant,
     ) {
         self.retried = None;
-        let claimed = if self.ports.is_empty() { return } else { &claimed_ports(pools) | for_acme };
+        if self.ports.is_empty() {
+            return;
+        }
+
+        let claimed = &claimed_ports(pools) | for_acme;
         self.ports.retain(|port, _| claimed.contains(port) && in_use.contains(port));
         if let Some((&port, _)) = self.ports.iter().find(|(_, due)| **due <= now) {
             self.ports.remove(&port);
@@ -157,7 +186,7 @@ impl Rejected {
 
     /// Returns a warning for each backend and each port.
     pub(crate) fn warnings(&self, pools: &Pools) -> Vec<Failure> {
-        let backends = self.backends.iter().map(|(backend, (error, _))| {
+        let backends = self.backends.iter().map(|(backend, Rejection { error, .. })| {
             let whose = if let Group::Backend(name) = backend { name.as_str() } else { "backends that are down" };
             Failure::new(
                 format!("the applications of {whose} are not served: with them, {error}"),
@@ -201,17 +230,22 @@ pub(crate) struct Search {
 impl Search {
     /// Begins a search. Returns `None` if no further backend can be left out.
     pub(crate) fn new(pools: &Pools, found: Rejected) -> Option<Self> {
-        let mut all = Vec::from_iter(&limited_backends(pools) - &found.groups());
-        // Large offers come first in this list, and so last in the search.
-        all.sort_by_cached_key(|one| {
-            let own = pools.routes.iter().filter(|route| backends_of(route).any(|backend| backend == *one));
+        let mut suspects = Vec::from_iter(&limited_backends(pools) - &found.groups());
+        if suspects.is_empty() {
+            return None;
+        }
+
+        // Sort large offers to the front. Batches are taken from the end, so small offers are tried first.
+        suspects.sort_by_cached_key(|suspect| {
+            let own = pools.routes.iter().filter(|route| backends_of(route).any(|backend| backend == *suspect));
             Reverse(own.map(|route| route.domain.as_ref().map_or(1, |host| host.to_string().len())).sum::<usize>())
         });
         let mut search = Self { pending: Vec::new(), checks: 0, found };
-        search.split(&all);
-        // The empty batch is the file without any of them.
+        search.split(&suspects);
+
+        // Begin with an empty batch, to verify that the file passes without any of the suspects.
         search.pending.push(Vec::new());
-        (!all.is_empty()).then_some(search)
+        Some(search)
     }
 
     /// Returns the groups that the next check leaves out, or `None` at the end.
@@ -232,7 +266,7 @@ impl Search {
             (Some(_), _) => self.split(&batch),
         }
         if self.checks >= CHECKS_MAX {
-            let unchecked = ("the file is not checked yet".to_owned(), check.ended);
+            let unchecked = Rejection { error: "the file is not checked yet".to_owned(), retry_at: check.ended };
             self.found.backends.extend(self.pending.drain(..).flatten().map(|backend| (backend, unchecked.clone())));
         }
         Some(self)
@@ -268,17 +302,21 @@ mod tests {
 
     #[test]
     fn search_finds_the_backends_that_fail_and_is_bounded() {
-        (0..128).for_each(|bad| assert_eq!(search(128, &[bad]).0, named([bad])));
+        for bad in 0..128 {
+            assert_eq!(search(128, &[bad]).0, named([bad]));
+        }
         assert_eq!([search(10, &[2, 7]).0, search(10, &[]).0], [named([2, 7]), named([])]);
         assert_eq!(search(128, &Vec::from_iter(0..128)), (named(0..128), CHECKS_MAX));
     }
 
     #[test]
     fn port_is_blamed_only_after_a_second_failure() {
-        let (ports, now) = (BTreeSet::from([HTTPS_PORT]), Instant::now());
+        let ports = BTreeSet::from([HTTPS_PORT]);
+        let now = Instant::now();
         let due = |retried| {
             Rejected { retried, ..Rejected::default() }.without_ports(&ports, now).unwrap().ports[&HTTPS_PORT]
         };
-        assert_eq!([due(None), due(Some(HTTPS_PORT))], [now, now + PORT_RETRY_PAUSE]);
+
+        assert_eq!([due(None), due(Some(HTTPS_PORT))], [now, now + PORT_RETRY_DELAY]);
     }
 }

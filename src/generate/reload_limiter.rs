@@ -43,10 +43,13 @@ impl ReloadLimiter {
     /// Returns when to apply the changes, or `None` if all are applied.
     #[must_use]
     pub fn due(&self) -> Option<Instant> {
-        let gathered = self.first? + DEBOUNCE;
-        let after_pause = (self.last + DEBOUNCE).max(self.available_at(1.0));
-        let without_pause = self.counted_at + REFILL.mul_f64((TOKENS_MAX - self.tokens).clamp(0.0, 1.0));
-        Some(gathered.max(after_pause.min(without_pause)))
+        let debounced = self.first? + DEBOUNCE;
+
+        // If the changes have stopped, any token will do. If they keep coming, wait until the bucket is full or has
+        // gained a whole token.
+        let if_quiet = (self.last + DEBOUNCE).max(self.available_at(1.0));
+        let if_busy = self.counted_at + REFILL.mul_f64((TOKENS_MAX - self.tokens).clamp(0.0, 1.0));
+        Some(debounced.max(if_quiet.min(if_busy)))
     }
 
     /// Records that the changes so far are being applied.

@@ -20,7 +20,17 @@ use crate::settings::networks_text;
 /// Maximum length of a header's value with its escapes. nginx reads no word of more than 4096 bytes.
 const NGINX_VALUE_BYTES_MAX: usize = 4000;
 
-/// The final values for some paths of a route.
+/// Maximum length of a header's name for `proxy_hide_header`. A longer one does not fit a hash bucket of nginx's
+/// default size.
+const NGINX_NAME_BYTES_MAX: usize = 46;
+
+/// The largest body limit in a file, in bytes. nginx and HAProxy parse it as a signed 64-bit number.
+const BODY_BYTES_MAX: u64 = u64::MAX >> 1;
+
+/// The largest timeout in a file, in milliseconds: the maximum of a signed 32-bit number.
+const TIMEOUT_MS_MAX: u128 = 0x7fff_ffff;
+
+/// The effective settings for those paths of a route that one rule covers.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 pub struct RuleModel {
     /// The path of the rule in lower case, or empty if it holds for the whole route.
@@ -170,13 +180,15 @@ pub(crate) fn table(pool: &Pool) -> Option<&RuleTable> {
     let table = pool.rules.as_deref()?;
     let PathValues { clients, rate, redirect, max_body, .. } = &table.base;
     let response = table.base.of_backend(None);
-    let is_plain = table.below.is_empty()
-        && *clients == pool.settings.root.clients
-        && (table.canonical.is_none() && rate.is_none() && max_body.is_none())
-        && redirect.is_none()
-        && (response.headers.is_empty() && response.timeout.is_none())
-        && !(table.has_users || table.strip_path || has_stripping_backend(pool));
-    (!is_plain).then_some(table)
+
+    let has_path_rules = !table.below.is_empty() || *clients != pool.settings.root.clients;
+    let has_limits = rate.is_some() || max_body.is_some() || response.timeout.is_some();
+    let has_redirect = table.canonical.is_some() || redirect.is_some();
+    let has_headers = !response.headers.is_empty();
+    let strips_path = table.strip_path || has_stripping_backend(pool);
+
+    let needs_rules = has_path_rules || has_limits || has_redirect || has_headers || table.has_users || strips_path;
+    needs_rules.then_some(table)
 }
 
 /// Whether a template that ignores the rules of a pool would open a protected path, or send a backend wrong paths.
@@ -205,14 +217,18 @@ impl Shared {
         self.has_rules = true;
         let prefix = table.prefix.as_str().trim_end_matches('/');
         let strip = strips_path(pool).then(|| Strip { prefix: prefix.to_owned(), pattern: paths::written(prefix) });
-        let mut rules = Vec::new();
-        // The templates know no conditions. `Declaration::closes` decides whether the application can do without them.
+
+        // Skip rules with conditions, such as methods, because the templates cannot express them. `Declaration::closes`
+        // decides whether the application may be served without these rules.
         let is_plain = |values: &&PathValues| {
             let case = &values.case;
             case.extensions.is_empty() && case.methods.is_empty() && !matches!(case.place, Place::Written(_))
         };
+
+        let mut rules = Vec::new();
         for values in table.entries().filter(is_plain) {
-            let (path, response) = (values.path.as_str().trim_end_matches('/'), values.of_backend(None));
+            let path = values.path.as_str().trim_end_matches('/');
+            let response = values.of_backend(None);
             let rule = RuleModel {
                 path: if values.path != table.base.path { path.to_owned() } else { String::new() },
                 pattern: paths::rule(prefix, path, &values.case.place),
@@ -222,9 +238,8 @@ impl Shared {
                 users: values.users.as_ref().map(|users| self.user_files(users, passwords)).unwrap_or_default(),
                 has_users: table.has_users,
                 redirect: values.redirect.as_ref().map(redirect),
-                // Both programs read signed numbers.
-                max_body: values.max_body.map_or(0, |bytes| bytes.get().min(u64::MAX >> 1)),
-                response_timeout: response.timeout.map_or(0, |timeout| timeout.as_millis().min(0x7fff_ffff)),
+                max_body: values.max_body.map_or(0, |bytes| bytes.get().min(BODY_BYTES_MAX)),
+                response_timeout: response.timeout.map_or(0, |timeout| timeout.as_millis().min(TIMEOUT_MS_MAX)),
                 strip: strip.clone(),
                 headers: response.headers.as_slice().iter().filter(|one| !one.is_added()).map(header).collect(),
             };
@@ -244,9 +259,12 @@ impl Shared {
     }
 
     fn rate(&mut self, pool: &Pool, limit: &RateLimit) -> RateModel {
-        let (count, period, burst) = (limit.rate.count().get(), limit.rate.period(), limit.burst.get());
-        let (rule, amount) =
-            (format!("{} {}", scope_text(pool), limit.rule), format!("{count}{}-{burst}", period.as_str()));
+        let count = limit.rate.count().get();
+        let period = limit.rate.period();
+        let burst = limit.burst.get();
+
+        let rule = format!("{} {}", scope_text(pool), limit.rule);
+        let amount = format!("{count}{}-{burst}", period.as_str());
         let key = format!("{rule} {amount}");
         if let Some(known) = self.rates.iter().find(|rate| rate.key == key) {
             return known.clone();
@@ -270,7 +288,7 @@ impl Shared {
                 Period::Minute => format!("{count}r/m"),
                 Period::Hour => format!("{}r/m", count.div_ceil(60)),
             },
-            is_rounded: period == Period::Hour && count % 60 != 0,
+            is_rounded: period == Period::Hour && !count.is_multiple_of(60),
         };
         self.rates.push(rate.clone());
         rate
@@ -299,15 +317,12 @@ impl Shared {
 }
 
 fn redirect(RuleRedirect { rule, to }: &RuleRedirect) -> RedirectModel {
-    let (base, pattern) = match to.base().strip_suffix('/').filter(|_| to.keeps_rest()) {
-        Some(base) => (base, paths::written(rule.as_str())),
-        None => (to.base(), String::new()),
+    let (base, pattern) = match to.base().strip_suffix('/') {
+        Some(base) if to.keeps_rest() => (base, paths::written(rule.as_str())),
+        _ => (to.base(), String::new()),
     };
     RedirectModel { base: base.to_owned(), pattern, query: to.query().to_owned(), fragment: to.fragment().to_owned() }
 }
-
-/// The longest name for `proxy_hide_header`: with it, an entry fills a hash bucket of nginx's default size.
-const NGINX_NAME_BYTES_MAX: usize = 46;
 
 fn header(header: &FixedHeader) -> HeaderModel {
     let escaped_bytes = header.value().len() + header.value().matches(['"', '\\']).count();

@@ -25,7 +25,13 @@ const MODE: u32 = 0o644;
 /// The mode of files that have hashes of passwords, or lead to them.
 const PRIVATE_MODE: u32 = 0o600;
 
-/// The generated file and the hidden files beside it.
+/// The permission bit that lets all users write.
+const WORLD_WRITABLE: u32 = 0o002;
+
+/// The sticky bit of a directory, which keeps users from replacing each other's files in it.
+const STICKY: u32 = 0o1000;
+
+/// The generated file and the hidden files next to it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Target {
     /// The path in `lb.generate.target`.
@@ -53,18 +59,19 @@ impl Target {
         };
         let target = Self {
             directory: directory.to_owned(),
-            candidate: hidden_beside(&path, "candidate"),
-            previous: hidden_beside(&path, "previous"),
-            rejected: hidden_beside(&path, "rejected"),
+            candidate: hidden_sibling(&path, "candidate"),
+            previous: hidden_sibling(&path, "previous"),
+            rejected: hidden_sibling(&path, "rejected"),
             is_private: false,
             path,
         };
-        target.check_folder()?;
+
+        target.check_directory()?;
         target.read()?;
         Ok(target)
     }
 
-    fn check_folder(&self) -> Result<(), Error> {
+    fn check_directory(&self) -> Result<(), Error> {
         let directory = self.directory.display();
         let metadata = fs::metadata(&self.directory).map_err(|error| {
             Error::Target(Failure::new(
@@ -72,8 +79,9 @@ impl Target {
                 format!("create it (mkdir -p {directory}) or correct the path"),
             ))
         })?;
-        // Refuse a directory that all users may write to, unless it has the sticky bit, which protects the file.
-        if metadata.mode() & 0o1002 == 0o002 {
+
+        let is_open_to_all = metadata.mode() & WORLD_WRITABLE != 0 && metadata.mode() & STICKY == 0;
+        if is_open_to_all {
             return Err(Error::Target(
                 format!(
                     "all users may write to {directory}, so any of them could replace the file that nginx loads: \
@@ -130,7 +138,7 @@ impl Target {
     /// # Errors
     /// If the old file cannot be restored.
     pub fn recover(&self) -> Result<bool, Error> {
-        let is_left = match fs::read(&self.previous) {
+        let was_interrupted = match fs::read(&self.previous) {
             Err(error) if error.kind() == ErrorKind::NotFound => false,
             Err(error) => return Err(self.failed("restore", &error)),
             Ok(previous) => {
@@ -143,7 +151,8 @@ impl Target {
             remove_if_exists(&self.rejected).map_err(|error| self.failed("remove the temporary file of", &error))?;
             self.discard()?;
         }
-        Ok(is_left)
+
+        Ok(was_interrupted)
     }
 
     /// Writes the candidate and syncs it to the disk.
@@ -155,7 +164,7 @@ impl Target {
             let _ = fs::remove_file(&self.candidate);
             Error::Target(Failure::new(
                 format!("cannot write {}: {error}", self.candidate.display()),
-                self.remedy(&error),
+                self.fix_hint(&error),
             ))
         })
     }
@@ -175,7 +184,7 @@ impl Target {
     pub fn swap_in(&self) -> Result<(), Error> {
         self.keep_previous()
             .and_then(|()| fs::rename(&self.candidate, &self.path))
-            .and_then(|()| sync_folder(&self.directory))
+            .and_then(|()| sync_directory(&self.directory))
             .map_err(|error| {
                 let _ = fs::remove_file(&self.candidate);
                 self.failed("replace", &error)
@@ -196,7 +205,10 @@ impl Target {
         let mode = fs::metadata(&self.path).map_or(MODE, |metadata| metadata.mode() & 0o777);
         let copied =
             write_whole(&self.rejected, &content, mode).and_then(|()| fs::rename(&self.rejected, &self.previous));
-        copied.inspect_err(|_| drop(fs::remove_file(&self.rejected)))
+        if copied.is_err() {
+            let _ = fs::remove_file(&self.rejected);
+        }
+        copied
     }
 
     /// Restores the file that [`Target::swap_in`] has replaced, or removes the new one if the target did not exist
@@ -208,7 +220,7 @@ impl Target {
         let restored = if existed { fs::rename(&self.previous, &self.path) } else { remove_if_exists(&self.path) };
         // A rename does nothing if both names are links to the same file.
         let restored = restored.and_then(|()| remove_if_exists(&self.previous));
-        restored.and_then(|()| sync_folder(&self.directory)).map_err(|error| self.failed("restore", &error))
+        restored.and_then(|()| sync_directory(&self.directory)).map_err(|error| self.failed("restore", &error))
     }
 
     /// Makes the new file permanent: removes the old one and any rejected one.
@@ -235,11 +247,14 @@ impl Target {
 
     /// Builds the error for a failed `operation` on the target, such as "read".
     fn failed(&self, operation: &str, error: &io::Error) -> Error {
-        Error::Target(Failure::new(format!("cannot {operation} {}: {error}", self.path.display()), self.remedy(error)))
+        Error::Target(Failure::new(
+            format!("cannot {operation} {}: {error}", self.path.display()),
+            self.fix_hint(error),
+        ))
     }
 
-    /// Returns what the administrator can do about an error in the directory.
-    fn remedy(&self, error: &io::Error) -> String {
+    /// Returns the suggested fix for an I/O error in the target's directory.
+    fn fix_hint(&self, error: &io::Error) -> String {
         let directory = self.directory.display();
         match error.kind() {
             ErrorKind::PermissionDenied => format!("let the user that scrimp runs as write to {directory}"),
@@ -255,8 +270,8 @@ impl Target {
     }
 }
 
-/// Returns the path `.NAME.SUFFIX` beside the generated file.
-pub(crate) fn hidden_beside(target: &Path, suffix: &str) -> PathBuf {
+/// Returns the path `.NAME.SUFFIX` in the directory of the generated file, whose name is `NAME`.
+pub(crate) fn hidden_sibling(target: &Path, suffix: &str) -> PathBuf {
     let mut name = std::ffi::OsString::from(".");
     name.push(target.file_name().unwrap_or_default());
     name.push(format!(".{suffix}"));
@@ -280,7 +295,7 @@ fn remove_if_exists(path: &Path) -> io::Result<()> {
     }
 }
 
-fn sync_folder(directory: &Path) -> io::Result<()> {
+fn sync_directory(directory: &Path) -> io::Result<()> {
     File::open(directory)?.sync_all()
 }
 
@@ -363,7 +378,8 @@ mod tests {
     #[test]
     fn symbolic_links_under_hidden_names_are_not_followed() {
         let directory = tempfile::tempdir().unwrap();
-        let (victim, path) = (directory.path().join("victim"), directory.path().join("x.conf"));
+        let victim = directory.path().join("victim");
+        let path = directory.path().join("x.conf");
         fs::write(&victim, "untouched").unwrap();
         for hidden in [".x.conf.candidate", ".x.conf.rejected"] {
             std::os::unix::fs::symlink(&victim, directory.path().join(hidden)).unwrap();

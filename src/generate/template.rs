@@ -115,13 +115,12 @@ impl Template {
         let mut out = Bounded::default();
         let result =
             Context::from_serialize(model).and_then(|context| self.tera.render_to(&self.file, &context, &mut out));
-        match result {
-            _ if out.overflown => Ok(None),
-            Err(error) => Err(explain(&self.file, &error)),
-            Ok(()) => String::from_utf8(out.bytes)
-                .map(Some)
-                .map_err(|_| self.error("it does not render to text", "use UTF-8 only")),
+        if out.has_overflowed {
+            return Ok(None);
         }
+        result.map_err(|error| explain(&self.file, &error))?;
+
+        String::from_utf8(out.bytes).map(Some).map_err(|_| self.error("it does not render to text", "use UTF-8 only"))
     }
 
     pub(crate) fn too_large(&self) -> TemplateError {
@@ -133,12 +132,18 @@ impl Template {
     /// # Errors
     /// The template ignores one of them.
     pub fn check_backend_tls(&self, tls: &BackendTls) -> Result<(), TemplateError> {
-        let unused = match () {
-            () if self.declaration.has(BACKEND_TLS) => return Ok(()),
-            () if !tls.verify => "verify",
-            () if tls.ca.is_some() => "ca",
-            () if tls.server_name.is_some() => "server-name",
-            () => return Ok(()),
+        if self.declaration.has(BACKEND_TLS) {
+            return Ok(());
+        }
+
+        let unused = if !tls.verify {
+            "verify"
+        } else if tls.ca.is_some() {
+            "ca"
+        } else if tls.server_name.is_some() {
+            "server-name"
+        } else {
+            return Ok(());
         };
         Err(self.error(
             &format!("it ignores lb.backend-tls.{unused}"),
@@ -158,7 +163,7 @@ impl Template {
             return Ok(());
         }
         Err(self.error(
-            &format!("it does not answer {} on port 80, which [lb.dns] and [lb.floating-ip] need", ready_path::PATH),
+            &format!("it does not serve {} on port 80, which [lb.dns] and [lb.floating-ip] need", ready_path::PATH),
             "use the template nginx or haproxy, or use the variable ready in your own as they do, and add ready-path to \
              its `applies:`",
         ))
@@ -213,13 +218,13 @@ fn place_in(file: &str, report: &str) -> (Option<usize>, String) {
 #[derive(Default)]
 struct Bounded {
     bytes: Vec<u8>,
-    overflown: bool,
+    has_overflowed: bool,
 }
 
 impl Write for Bounded {
     fn write(&mut self, more: &[u8]) -> std::io::Result<usize> {
         if self.bytes.len() + more.len() > RENDERED_BYTES_MAX {
-            self.overflown = true;
+            self.has_overflowed = true;
             return Err(std::io::ErrorKind::FileTooLarge.into());
         }
         self.bytes.extend_from_slice(more);
@@ -261,7 +266,8 @@ impl Model {
         };
         let names = vec![name("*.example.com", "scrimp-5432-db-0"), name("example.com", "")];
         let mut restricted = sample_pool("scrimp-6379-cache-0", Transport::Tcp, "tcp");
-        (restricted.settings.access.list, restricted.clients) = (1, vec!["10.0.0.0/8".to_owned()]);
+        restricted.settings.access.list = 1;
+        restricted.clients = vec!["10.0.0.0/8".to_owned()];
         let internal = StreamPort { settings: restricted.settings.clone(), ..stream(6379, "") };
         Self {
             ipv6: true,
@@ -361,7 +367,7 @@ fn sample_port(listen: u16, tls: bool) -> HttpPort {
         otherwise,
     };
     let pool = "scrimp-443-web-0";
-    let all = vec![
+    let locations = vec![
         location("/", pool, "http"),
         location("/empty", "", ""),
         location("/rpc", pool, "h2c"),
@@ -373,7 +379,7 @@ fn sample_port(listen: u16, tls: bool) -> HttpPort {
         certificates: vec!["/chain.pem".to_owned()],
         hosts: vec![HostRule { pattern: "str www.example.com".to_owned(), server: 1 }],
         servers: vec![
-            server(false, "pool", all),
+            server(false, "pool", locations),
             server(false, "not-found", vec![]),
             server(true, "redirect", vec![]),
             server(true, "unavailable", vec![]),

@@ -243,9 +243,10 @@ impl Model {
         let tcp = stream(Transport::Tcp);
         let protocols = table.pools.iter().map(|pool| pool.protocol).collect();
         let ready = ReadyModel::new(environment.ready_address, pools.identity.as_ref());
-        let (others, guarded_pools): (Vec<_>, _) =
+        let (unguarded, guarded_pools): (Vec<_>, _) =
             table.pools.into_iter().partition(|pool| pool.settings.access.guarded_pool.is_empty());
-        let (pools, restricted_pools) = others.into_iter().partition(|pool| pool.settings.access.list == 0);
+        let (pools, restricted_pools) = unguarded.into_iter().partition(|pool| pool.settings.access.list == 0);
+
         Some(Self {
             ipv6: environment.ipv6,
             lb: LbModel::new(&environment.lb),
@@ -349,7 +350,8 @@ fn http_ports(
             }
         }
     }
-    let is_tcp = |listen| routes.iter().any(|r| r.listen.get() == listen && r.transport == Transport::Tcp);
+
+    let is_tcp = |listen| routes.iter().any(|route| route.listen.get() == listen && route.transport == Transport::Tcp);
     let is_local =
         |listen| pools.local_ports.keys().any(|(port, protocol)| port.get() == listen && *protocol == IpProtocol::Tcp);
     for listen in standing_ports(tables.is_empty() || pools.settings.keeps_port_80, environment) {
@@ -367,11 +369,13 @@ fn http_ports(
 
 /// Returns the ports that are open even if no application claims them.
 fn standing_ports(needs_port_80: bool, environment: &Environment) -> Vec<u16> {
-    match (environment.certificates.is_empty(), needs_port_80) {
-        (false, _) if environment.is_https_port_taken => vec![80],
-        (false, _) => vec![80, 443],
-        (true, true) => vec![80],
-        (true, false) => vec![],
+    let has_certificates = !environment.certificates.is_empty();
+    if has_certificates && !environment.is_https_port_taken {
+        vec![80, 443]
+    } else if has_certificates || needs_port_80 {
+        vec![80]
+    } else {
+        vec![]
     }
 }
 
@@ -410,6 +414,17 @@ fn depth(layers: &[&Layer<'_>]) -> usize {
     routes.map(|(path, target)| path.segments().count().max(target.rule_depth)).max().unwrap_or(0)
 }
 
+/// The properties in which the hosts of one server must agree. Hosts with equal keys share a server.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct ServerKey {
+    /// The index of the certificate in [`Environment::certificates`]. 0 without TLS.
+    certificate: usize,
+    path_map: usize,
+    redirects: bool,
+    locations: Vec<Location>,
+}
+
+/// Builds the servers of one HTTP port from its routes in `table`.
 fn http_port(
     listen: u16,
     table: &HttpTable<'_>,
@@ -423,47 +438,63 @@ fn http_port(
         let servers = vec![HttpServer { otherwise: "no-certificate", ..refusal }];
         return HttpPort { listen, tls: false, certificates: Vec::new(), servers, hosts: Vec::new() };
     }
-    let tls = listen == 443 || listen != 80 && environment.has_files();
-    let answers = [80, 443].contains(&listen) && !environment.thumbprint.is_empty();
-    // Domains that differ only by name share a server. The flag is `redirects`.
-    type Key = (usize, usize, bool, Vec<Location>);
-    let mut merged: BTreeMap<Key, Vec<String>> = BTreeMap::new();
+
+    let tls = listen == 443 || (listen != 80 && environment.has_files());
+    let serves_challenges = [80, 443].contains(&listen) && !environment.thumbprint.is_empty();
+
+    let mut merged: BTreeMap<ServerKey, Vec<String>> = BTreeMap::new();
     for domain in table.hosts.keys() {
         let covering = certificates.iter().position(|certificate| certificate.covers(domain)).unwrap_or(0);
         let layers = table.layers(domain);
         let locations = locations(&layers);
-        let redirects = listen == 80 && answers && secure.redirects(domain, &locations);
-        let key = (if tls { covering } else { 0 }, path_maps.number(&layers, &locations), redirects, locations);
+        let key = ServerKey {
+            certificate: if tls { covering } else { 0 },
+            path_map: path_maps.number(&layers, &locations),
+            redirects: listen == 80 && serves_challenges && secure.redirects(domain, &locations),
+            locations,
+        };
         merged.entry(key).or_default().push(domain.to_string());
     }
     let mut servers: Vec<HttpServer> = merged
         .into_iter()
-        .map(|((certificate, path_map, redirects, locations), names)| HttpServer {
+        .map(|(ServerKey { certificate, path_map, redirects, locations }, names)| HttpServer {
             path_map,
-            challenges: answers,
+            challenges: serves_challenges,
             redirects,
             ..server(names, locations, certificate, tls, environment)
         })
         .collect();
     if listen == 80 {
-        servers.extend(secure.others(table, environment, path_maps));
+        servers.extend(secure.https_only_servers(table, environment, path_maps));
     }
     let mut default = default_server(listen, table, tls, environment);
     default.path_map = path_maps.number(&[&table.any], &default.locations);
-    default.challenges = answers;
+    default.challenges = serves_challenges;
     servers.push(secure.default_server(default, environment, path_maps));
-    if answers {
+
+    if serves_challenges {
         secure::pass_challenges(&mut servers, environment);
     }
     servers.sort_by(|a, b| (a.default, &a.names).cmp(&(b.default, &b.names)));
     if listen == ready_path::PORT.get() {
-        // nginx would refuse a second location for exactly the ready path.
-        let reserved = format!("= {}", ready_path::PATH);
-        let locations = servers.iter_mut().flat_map(|server| &mut server.locations);
-        locations.for_each(|location| location.matches.retain(|one| *one != reserved));
+        reserve_ready_path(&mut servers);
     }
-    let certificates = certificates.iter().filter(|_| tls).map(|certificate| path_text(&certificate.files.chain));
-    HttpPort { listen, tls, certificates: certificates.collect(), hosts: host_rules(&servers), servers }
+
+    let chains = if tls {
+        certificates.iter().map(|certificate| path_text(&certificate.files.chain)).collect()
+    } else {
+        Vec::new()
+    };
+    HttpPort { listen, tls, certificates: chains, hosts: host_rules(&servers), servers }
+}
+
+/// Removes the applications' exact matches for the ready path. The template has its own location for that path, and
+/// nginx would reject a duplicate.
+fn reserve_ready_path(servers: &mut [HttpServer]) {
+    let reserved = format!("= {}", ready_path::PATH);
+    for location in servers.iter_mut().flat_map(|server| &mut server.locations) {
+        location.matches.retain(|argument| *argument != reserved);
+    }
 }
 
 fn host_rules(servers: &[HttpServer]) -> Vec<HostRule> {
@@ -482,7 +513,8 @@ fn server(
     tls: bool,
     environment: &Environment,
 ) -> HttpServer {
-    let files = environment.certificates.get(certificate).filter(|_| tls);
+    let files = if tls { environment.certificates.get(certificate) } else { None };
+
     let speaks = |words: &[&str]| locations.iter().any(|location| words.contains(&location.protocol));
     HttpServer {
         default: names.is_empty(),
@@ -538,15 +570,15 @@ fn locations(layers: &[&Layer<'_>]) -> Vec<Location> {
     let mut covered: HashSet<&str> = HashSet::new();
     let mut locations = Vec::new();
     for layer in layers {
-        let mut here = HashSet::new();
+        let mut in_layer = HashSet::new();
         for (path, target) in *layer {
             let is_covered = prefixes(trimmed(path)).any(|prefix| covered.contains(prefix));
-            // `/a` and `/a/` are the same path.
-            if !is_covered && here.insert(trimmed(path)) {
+            // `/a` and `/a/` are the same path, so keep only the first of them.
+            if !is_covered && in_layer.insert(trimmed(path)) {
                 locations.push(location(path, target));
             }
         }
-        covered.extend(here);
+        covered.extend(in_layer);
     }
     locations.sort();
     locations
@@ -579,8 +611,12 @@ fn names_bucket_bytes(ports: &[HttpPort]) -> u32 {
 }
 
 fn bucket_bytes(lengths: impl Iterator<Item = usize>) -> u32 {
+    const POINTER_BYTES: usize = 8;
+    const LENGTH_BYTES: usize = 2;
+
+    // A bucket must hold a pointer, the name with its length (padded to the size of a pointer), and a final pointer.
     let longest = lengths.max().unwrap_or(0);
-    let needed = (longest + 2).next_multiple_of(8) + 16;
+    let needed = (longest + LENGTH_BYTES).next_multiple_of(POINTER_BYTES) + 2 * POINTER_BYTES;
     match needed {
         0..=64 => 0,
         65..=128 => 128,

@@ -35,6 +35,15 @@ pub(crate) struct Worker {
     pub(crate) id: u32,
 }
 
+/// Distinguishes workers by the configuration with which they were started.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Generation {
+    /// Workers that accept new clients.
+    Current,
+    /// Workers of an earlier configuration, which only finish their open connections.
+    Old,
+}
+
 /// The program that serves clients with the generated file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Program {
@@ -68,28 +77,31 @@ impl Program {
     /// Returns how many workers still finish requests with an earlier configuration.
     #[must_use]
     pub fn count_old_workers(&self) -> u32 {
-        u32::try_from(self.workers(true).len()).unwrap_or(u32::MAX)
+        u32::try_from(self.workers(Generation::Old).len()).unwrap_or(u32::MAX)
     }
 
     /// Returns a warning if the workers of many reloads are still shutting down. Each takes at least 1 MB.
     pub(crate) fn old_workers_warning(&self) -> Option<Failure> {
-        let old = self.workers(true).len();
-        (old > OLD_RELOADS_MAX && old > OLD_RELOADS_MAX * self.workers(false).len()).then(|| {
-            Failure::new(
-                format!(
-                    "{} has old workers of more than {OLD_RELOADS_MAX} reloads, which wait for long connections",
-                    self.name()
-                ),
-                "look in the log for a backend that flaps, and set worker_shutdown_timeout or hard-stop-after",
-            )
-        })
+        let old = self.workers(Generation::Old).len();
+        let has_too_many = old > OLD_RELOADS_MAX && old > OLD_RELOADS_MAX * self.workers(Generation::Current).len();
+        if !has_too_many {
+            return None;
+        }
+
+        Some(Failure::new(
+            format!(
+                "{} has old workers of more than {OLD_RELOADS_MAX} reloads, which wait for long connections",
+                self.name()
+            ),
+            "look in the log for a backend that flaps, and set worker_shutdown_timeout or hard-stop-after",
+        ))
     }
 
-    /// Returns the workers that are shutting down if `is_old`, and otherwise all others.
-    fn workers(&self, is_old: bool) -> BTreeSet<Worker> {
+    /// Returns the program's worker processes of one generation.
+    fn workers(&self, generation: Generation) -> BTreeSet<Worker> {
         match self {
-            Self::Nginx(nginx) => nginx.workers(is_old),
-            Self::Haproxy(target) => haproxy::workers(target, is_old),
+            Self::Nginx(nginx) => nginx.workers(generation),
+            Self::Haproxy(target) => haproxy::workers(target, generation),
         }
     }
 }
@@ -99,15 +111,23 @@ impl Program {
 /// Processes do not count, because any user can imitate a worker.
 #[must_use]
 pub fn user(config: &Config) -> Option<u32> {
-    let named = || match Program::of(config) {
-        Program::Nginx(nginx) => nginx.user(),
+    if config.lb.user.is_some() {
+        return config.lb.user;
+    }
+
+    let name = match Program::of(config) {
+        Program::Nginx(nginx) => nginx.user()?,
         Program::Haproxy(_) => {
             let check = config.check.as_deref().unwrap_or_default();
             let main = check.iter().skip_while(|word| *word != "-f").nth(1).map_or(haproxy::MAIN_FILE, String::as_str);
-            haproxy::user(&fs::read_to_string(main).ok()?).map(str::to_owned)
+            haproxy::user(&fs::read_to_string(main).ok()?)?.to_owned()
         }
     };
-    config.lb.user.or_else(|| named().and_then(|name| name.parse().ok().or_else(|| Some(users::user(&name)?.id))))
+
+    match name.parse() {
+        Ok(id) => Some(id),
+        Err(_) => users::user(&name).map(|user| user.id),
+    }
 }
 
 /// The worker processes at one time.
@@ -121,7 +141,7 @@ impl Workers {
     /// Returns the running workers, or `None` if there are none.
     #[must_use]
     pub fn running(program: &Program) -> Option<Self> {
-        let pids = program.workers(false);
+        let pids = program.workers(Generation::Current);
         (!pids.is_empty()).then(|| Self { program: program.clone(), pids })
     }
 
@@ -134,7 +154,7 @@ impl Workers {
         let limit = WORKERS_TIMEOUT + 3 * check;
         let deadline = tokio::time::Instant::now() + limit;
         while tokio::time::Instant::now() < deadline {
-            let new = &self.program.workers(false) - &self.pids;
+            let new = &self.program.workers(Generation::Current) - &self.pids;
             if !new.is_empty() {
                 self.pids.retain(|old| new.iter().any(|new| new.master == old.master));
                 return Ok(());
@@ -154,7 +174,9 @@ impl Workers {
     /// ones, HAProxy before that.
     pub async fn wait_until_old(self) {
         let deadline = tokio::time::Instant::now() + WORKERS_TIMEOUT;
-        while !self.program.workers(false).is_disjoint(&self.pids) && tokio::time::Instant::now() < deadline {
+        while !self.program.workers(Generation::Current).is_disjoint(&self.pids)
+            && tokio::time::Instant::now() < deadline
+        {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
@@ -201,26 +223,35 @@ impl Nginx {
         [&self.directives, &text].into_iter().find_map(|text| include::main_setting(text, name)).map(str::to_owned)
     }
 
-    /// See [`Program::workers`]. The master is the process in the pid file. If that names none, for example because nginx was
-    /// built with other paths, each master of root or of scrimp's user counts.
-    fn workers(&self, is_old: bool) -> BTreeSet<Worker> {
-        let named = self.is_local.then(|| self.master()).flatten();
-        let (mut masters, mut workers) = (BTreeSet::new(), BTreeSet::new());
+    /// Returns the workers of one generation whose master is the process in the pid file. If the pid file does not lead
+    /// to a master, for example because nginx was built with other paths, every master of root or of scrimp's user
+    /// counts.
+    fn workers(&self, generation: Generation) -> BTreeSet<Worker> {
+        let in_pid_file = if self.is_local { self.master() } else { None };
+        let wants_old = generation == Generation::Old;
+        let mut masters = BTreeSet::new();
+        let mut workers = BTreeSet::new();
+
         for process in procfs::processes() {
             let title = process.command_line().join(" ");
             if let Some(command) = title.strip_prefix("nginx: master process") {
+                let has_our_file = self.configuration.as_ref().is_none_or(|file| command.contains(file));
                 let may_be_ours = || has_trusted_user(&process) && !(self.is_local && process.is_in_container());
-                if self.configuration.as_ref().is_none_or(|file| command.contains(file))
-                    && (named == Some(process.id()) || may_be_ours())
-                {
+                if has_our_file && (in_pid_file == Some(process.id()) || may_be_ours()) {
                     masters.insert(process.id());
                 }
-            } else if title.starts_with("nginx: worker process") && title.contains("shutting down") == is_old {
-                workers.extend(process.stat().map(|stat| Worker { master: stat.parent, id: process.id() }));
+            } else if title.starts_with("nginx: worker process")
+                && title.contains("shutting down") == wants_old
+                && let Some(stat) = process.stat()
+            {
+                workers.insert(Worker { master: stat.parent, id: process.id() });
             }
         }
-        if let Some(named) = named.filter(|named| masters.contains(named)) {
-            masters = BTreeSet::from([named]);
+
+        if let Some(master) = in_pid_file
+            && masters.contains(&master)
+        {
+            masters = BTreeSet::from([master]);
         }
         workers.retain(|worker| masters.contains(&worker.master));
         workers

@@ -17,6 +17,17 @@ pub(super) struct Secure<'a> {
     redirected: HashSet<&'a DomainPattern>,
 }
 
+/// The properties in which HTTPS-only hosts must agree to share a server on port 80.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct HttpsOnlyKey {
+    /// See [`HttpServer::otherwise`].
+    otherwise: &'static str,
+    /// The path map of `locations`, or 0.
+    path_map: usize,
+    /// The locations of port 443, if port 80 must serve them to a trusted proxy.
+    locations: Vec<Location>,
+}
+
 impl<'a> Secure<'a> {
     pub(super) fn new(table: Option<&'a HttpTable<'a>>, routes: &[&'a Route]) -> Self {
         let redirected = routes.iter().filter(|route| route.https == AutoHttps::Redirect);
@@ -34,44 +45,30 @@ impl<'a> Secure<'a> {
         self.redirected.contains(domain) && self.table.is_some_and(serves_all)
     }
 
-    /// Returns the servers of port 80 for names that are only on port 443.
-    pub(super) fn others(
+    /// Returns the servers of port 80 for hosts that have routes only on port 443. `port_80` has the routes of port 80.
+    pub(super) fn https_only_servers(
         &self,
-        here: &HttpTable<'_>,
+        port_80: &HttpTable<'_>,
         environment: &Environment,
         maps: &mut PathMaps,
     ) -> Vec<HttpServer> {
         let Some(table) = self.table else { return Vec::new() };
-        // The parts of a key are `otherwise`, and the path map and the locations of port 443.
-        let mut groups: BTreeMap<(&str, usize, Vec<Location>), Vec<String>> = BTreeMap::new();
-        for domain in table.hosts.keys().filter(|domain| !here.hosts.contains_key(*domain)) {
-            let (name, is_managed) = (domain.to_string(), environment.is_managed(domain));
-            let is_redirected = self.redirected.contains(domain);
-            let is_free = here.layers(domain).iter().all(|layer| layer.is_empty());
-            let is_behind_proxy = environment.lb.trusts_headers_at_80();
-            let redirects = environment.lb.https_redirect
-                && match is_managed {
-                    true if !is_redirected && !here.any.is_empty() => continue,
-                    true => environment.everywhere.contains(&name),
-                    // Without an application for it, the default server redirects, but it cannot serve a proxy.
-                    false if is_free => is_behind_proxy && environment.has_files(),
-                    false => is_redirected,
-                };
-            let key = if redirects && is_behind_proxy {
+
+        let mut groups: BTreeMap<HttpsOnlyKey, Vec<String>> = BTreeMap::new();
+        for domain in table.hosts.keys().filter(|domain| !port_80.hosts.contains_key(*domain)) {
+            let Some(otherwise) = self.response_on_port_80(domain, port_80, environment) else { continue };
+
+            let key = if otherwise == "redirect" && environment.lb.trusts_headers_at_80() {
                 let layers = table.layers(domain);
                 let locations = super::locations(&layers);
-                ("redirect", maps.number(&layers, &locations), locations)
-            } else if redirects {
-                ("redirect", 0, Vec::new())
-            } else if is_managed && (is_redirected || here.any.is_empty()) {
-                ("not-found", 0, Vec::new())
+                HttpsOnlyKey { otherwise, path_map: maps.number(&layers, &locations), locations }
             } else {
-                continue;
+                HttpsOnlyKey { otherwise, path_map: 0, locations: Vec::new() }
             };
-            groups.entry(key).or_default().push(name);
+            groups.entry(key).or_default().push(domain.to_string());
         }
         let challenges = !environment.thumbprint.is_empty();
-        let server = |((otherwise, path_map, locations), names)| {
+        let server = |(HttpsOnlyKey { otherwise, path_map, locations }, names)| {
             let server =
                 HttpServer { challenges, otherwise, ..super::server(names, Vec::new(), 0, false, environment) };
             behind_proxy(server, locations, path_map, environment)
@@ -79,7 +76,36 @@ impl<'a> Secure<'a> {
         groups.into_iter().map(server).collect()
     }
 
-    /// Gives a default server that only redirects to HTTPS the applications for any host of port 443.
+    /// Returns how port 80 responds to a host that has routes only on port 443: `redirect` or `not-found`. Returns
+    /// `None` if the host needs no server of its own, so that a wildcard or the default server handles it.
+    fn response_on_port_80(
+        &self,
+        domain: &DomainPattern,
+        port_80: &HttpTable<'_>,
+        environment: &Environment,
+    ) -> Option<&'static str> {
+        let is_redirected = self.redirected.contains(domain);
+
+        if environment.is_managed(domain) {
+            // An application for any host keeps serving this host until it is marked for the redirect.
+            if !is_redirected && !port_80.any.is_empty() {
+                return None;
+            }
+
+            let redirects = environment.lb.https_redirect && environment.everywhere.contains(&domain.to_string());
+            return Some(if redirects { "redirect" } else { "not-found" });
+        }
+
+        // If no route of port 80 matches the host, the default server already redirects it. The host then needs its own
+        // server only to serve its locations to a trusted proxy.
+        let is_unrouted = port_80.layers(domain).iter().all(|layer| layer.is_empty());
+        let needs_server =
+            if is_unrouted { environment.lb.trusts_headers_at_80() && environment.has_files() } else { is_redirected };
+        (environment.lb.https_redirect && needs_server).then_some("redirect")
+    }
+
+    /// If the default `server` only redirects to HTTPS, lets it serve port 443's applications for any host to a trusted
+    /// proxy: see [`behind_proxy`]. Returns any other server unchanged.
     pub(super) fn default_server(
         &self,
         server: HttpServer,
@@ -87,7 +113,11 @@ impl<'a> Secure<'a> {
         maps: &mut PathMaps,
     ) -> HttpServer {
         let is_needed = server.otherwise == "redirect" && environment.lb.trusts_headers_at_80();
-        let Some(table) = self.table.filter(|_| is_needed) else { return server };
+        if !is_needed {
+            return server;
+        }
+        let Some(table) = self.table else { return server };
+
         let locations = super::locations(&[&table.any]);
         let path_map = maps.number(&[&table.any], &locations);
         behind_proxy(server, locations, path_map, environment)

@@ -189,7 +189,7 @@ fn failover_refuses_a_template_without_the_ready_path() {
     let settings = format!("mode = \"generate\"\n[lb.generate]\ntemplate = {template:?}\ntarget = {target:?}\n");
     let mut lb = cluster.balancer("a", &(settings + &floating(&cluster)));
     assert!(!lb.wait_end().success());
-    assert!(lb.log().contains("mine.tera: it does not answer /.well-known/scrimp-ready"), "{}", lb.log());
+    assert!(lb.log().contains("mine.tera: it does not serve /.well-known/scrimp-ready"), "{}", lb.log());
 }
 
 /// Makes the hosts `a`, `b` and `web` with public addresses, and starts the backend. Its application has another port, so
