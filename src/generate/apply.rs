@@ -28,7 +28,7 @@ const CANDIDATE: &str = "{candidate}";
 /// Maximum size of nginx's whole configuration (`nginx -T`) that is searched for includes and default servers.
 const DUMP_BYTES_MAX: usize = 32 * 1024 * 1024;
 
-/// The result of applying a configuration without an error.
+/// The result of applying a configuration successfully.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Outcome {
     /// Nothing was written or reloaded, because the same configuration is already in use.
@@ -49,7 +49,7 @@ pub struct Apply {
     counters: Arc<GenerateCounters>,
     /// Whether the file on disk is known to be the configuration that is running.
     in_use: bool,
-    /// Whether an earlier check has confirmed that nginx loads the file.
+    /// Whether an earlier check has confirmed that nginx's configuration includes the file.
     is_loaded: bool,
     /// Whether this run has checked the file in place, which also finds the servers that nginx ignores.
     is_checked: bool,
@@ -57,9 +57,10 @@ pub struct Apply {
     warnings: Vec<Failure>,
     /// How long the last check took.
     check_time: Duration,
-    /// The workers that had loaded the file when that was last checked. `None` if none were visible.
+    /// The worker processes that were running when the file was last applied or checked. `None` if none were visible.
     workers: Option<Workers>,
-    /// The ports that the user's own configuration may have. The file must not take a server name from it there.
+    /// Ports that were in use before the file listened on them, possibly by the user's own nginx configuration. On
+    /// these ports a duplicate server name fails the check, so that the file cannot take over one of the user's sites.
     pub(crate) foreign_ports: BTreeSet<Port>,
 }
 
@@ -77,6 +78,7 @@ impl Apply {
             TemplateSource::Haproxy => (words(&["haproxy", "-c", "-f", haproxy::MAIN_FILE, "-f", CANDIDATE]), None),
             TemplateSource::File(_) => (Vec::new(), Some(Vec::new())),
         };
+
         if config.template == TemplateSource::Haproxy && config.target == Path::new(haproxy::MAIN_FILE) {
             return Err(Error::Target(Failure::new(
                 format!(
@@ -86,6 +88,7 @@ impl Apply {
                 "use /etc/haproxy/scrimp.cfg, which HAProxy loads alongside it",
             )));
         }
+
         Ok(Self {
             target: Target::new(&config.target)?,
             check: config.check.clone().unwrap_or(check),
@@ -129,19 +132,19 @@ impl Apply {
         matches!(self.target.read(), Ok(Some(bytes)) if !bytes.is_empty())
     }
 
-    /// Declares that the running configuration may differ from the file. The next call of [`Apply::apply`] then reloads
-    /// even if the file does not change.
+    /// Makes the next call of [`Apply::apply`] reload even if the file does not change. Use this when the running
+    /// configuration may differ from the file.
     pub fn force_reload(&mut self) {
         self.in_use = false;
     }
 
-    /// Declares whether the next texts have secrets, so that other users must not read the file.
+    /// Sets whether the configurations that follow contain secrets. If so, other users cannot read the file.
     pub fn set_private(&mut self, is_private: bool) {
         self.target.is_private = is_private;
     }
 
-    /// Restores the old file if a crash interrupted an earlier run while it replaced the file, and removes what that run
-    /// has left. [`Apply::apply`] does this too.
+    /// Restores the old file if an earlier run crashed while it replaced the file, and removes that run's temporary
+    /// files. [`Apply::apply`] does this too.
     ///
     /// # Errors
     /// If the old file cannot be restored.
@@ -183,9 +186,11 @@ impl Apply {
     /// If nginx would refuse it, or would not load the file. The error says what to do.
     pub async fn check(&self, text: &str) -> Result<(), Error> {
         self.check_alone(text).await?;
+
         if self.template == TemplateSource::Haproxy {
             haproxy::check_is_loaded(&self.target.path).map_err(Error::Check)?;
         }
+
         if let Some(dump) = self.dump().await {
             include::check_include(&dump, &self.target.path, self.block()).map_err(Error::Check)?;
             if let Some(file) = include::conflicting_default_server(&dump, &self.target.path, text) {
@@ -213,8 +218,8 @@ impl Apply {
         Some(String::from_utf8_lossy(&bytes).into_owned())
     }
 
-    /// Returns those of the TCP `ports` that a program has, although the present file does not open them. The file opens
-    /// none while nginx or HAProxy `is_down`.
+    /// Returns those of the TCP `ports` that are in use although the file in place does not listen on them. While nginx
+    /// or HAProxy `is_down`, the file is ignored, because it cannot be the reason why a port is in use.
     pub(crate) async fn ports_in_use(&self, mut ports: BTreeSet<Port>, is_down: bool) -> BTreeSet<Port> {
         if ports.is_empty() {
             return ports;
@@ -244,7 +249,7 @@ impl Apply {
     /// If the write, the check or the reload fails. The old file is then restored, except after [`Error::NotRunning`].
     pub async fn apply(&mut self, text: &str) -> Result<Outcome, Error> {
         let _lock = self.lock().await?;
-        // The last attempt may have failed to restore the old file.
+        // Recover first, because the last attempt may have failed to restore the old file.
         self.recover_locked().await?;
 
         let old = self.on_target(Target::read).await?;
@@ -255,6 +260,7 @@ impl Apply {
             if self.in_use && is_state_known {
                 return self.check_again().await.map(|()| Outcome::Unchanged);
             }
+
             self.in_use = false;
             self.check_in_place().await?;
             self.reload().await?;
@@ -264,6 +270,7 @@ impl Apply {
             self.is_checked = false;
             return Err(error);
         }
+
         self.in_use = true;
         // If no workers are visible, the program has stopped since its reload. Keep the earlier workers in that case,
         // so that `check_again` notices their absence and reports it.
@@ -271,13 +278,14 @@ impl Apply {
         Ok(Outcome::Applied)
     }
 
-    /// Checks that the program still runs. Checks the configuration in use too, if the last check found a problem or the
-    /// program was reloaded by others.
+    /// Checks that the program still runs. Also checks the configuration in use if it is unchecked or has warnings, or
+    /// if someone else has reloaded the program.
     async fn check_again(&mut self) -> Result<(), Error> {
         let workers = self.current_workers();
         if workers.is_none() && self.workers.is_some() {
             return Err(self.not_running());
         }
+
         let is_reloaded = workers != self.workers;
         if self.is_checked && self.warnings.is_empty() && !is_reloaded {
             return Ok(());
@@ -292,6 +300,7 @@ impl Apply {
                     vec![format!("{} runs, but would not start again: {error}", self.program.name()).into()];
             }
         }
+
         self.workers = workers;
         Ok(())
     }
@@ -304,6 +313,7 @@ impl Apply {
         let _lock = self.lock().await?;
         self.recover_locked().await?;
         self.check_alone(text).await?;
+
         self.stage(text).await?;
         if let Err(error) = self.check_candidate().await {
             self.on_target(Target::discard).await?;
@@ -322,8 +332,10 @@ impl Apply {
         checked
     }
 
-    /// Replaces the file by `text`. `existed` says whether there is an old file.
+    /// Replaces the file with `text` and loads it: steps 4 to 6 in the crate's documentation. `existed` says whether
+    /// there is an old file.
     async fn replace(&mut self, text: &str, existed: bool) -> Result<(), Error> {
+        // Step 4: check the new file while the old one is still in place.
         self.stage(text).await?;
         let checked = match self.check_alone(text).await {
             Ok(()) => self.check_candidate().await,
@@ -356,7 +368,7 @@ impl Apply {
         }
     }
 
-    /// Keeps the refused configuration for inspection, and returns `error`.
+    /// Saves the rejected configuration for inspection, and returns `error`.
     async fn reject(&self, text: &str, error: Error) -> Error {
         let text = text.to_owned();
         let save = move |target: &Target| {
@@ -378,9 +390,9 @@ impl Apply {
         self.on_target(Target::commit).await
     }
 
-    /// Has nginx check the text without the rest of its configuration. This works for built-in templates, if the check
-    /// command is nginx itself. For HAProxy, checks that its other files do not use the same ports. In other cases it does
-    /// nothing.
+    /// Runs the checks that need no file on disk. With a built-in nginx template and nginx itself as the check command,
+    /// nginx checks `text` without the rest of its configuration. With HAProxy, its other files must not use the same
+    /// ports as `text`. In all other cases this does nothing.
     async fn check_alone(&self, text: &str) -> Result<(), Error> {
         if self.template == TemplateSource::Haproxy
             && let Some((place, port)) = haproxy::conflicting_port(&self.check, &self.target.path, text)
@@ -392,6 +404,7 @@ impl Apply {
                 "remove that line, or let lb.allow refuse the port",
             )));
         }
+
         match (self.block(), self.check.first()) {
             (Some(block), Some(program)) if is_nginx(program) => {
                 nginx::check_alone(program, block, text, &self.target.path)
@@ -422,11 +435,13 @@ impl Apply {
         let began = Instant::now();
         let output = self.run_check(&self.target.path).await?;
         self.check_time = began.elapsed();
+
         self.check_is_loaded(&output).await
     }
 
-    /// Checks that nginx loads the file, until that was confirmed once, and searches the `output` of the check for servers
-    /// that nginx ignores.
+    /// Checks that nginx's configuration includes the file, unless that is already confirmed. Also searches `output`,
+    /// from the check command, for servers that nginx ignores because of a duplicate name. These become warnings, or an
+    /// error on one of the `foreign_ports`.
     async fn check_is_loaded(&mut self, output: &str) -> Result<(), Error> {
         for port in self.foreign_ports.iter().filter(|port| nginx::ignores_name_on(output, **port)) {
             if include::has_server_on(&port.to_string(), &self.current_text().await.unwrap_or_default()) {
@@ -435,6 +450,7 @@ impl Apply {
                 ));
             }
         }
+
         let ignored = nginx::ignored_names(output);
         self.warnings.clear();
         let needs_dump = !self.is_loaded || !ignored.is_empty();
@@ -442,6 +458,7 @@ impl Apply {
             include::check_is_loaded(&dump, &self.target.path, self.block()).map_err(Error::Check)?;
             self.warnings = ignored.iter().map(|name| include::conflicting_servers(&dump, name)).collect();
         }
+
         self.is_loaded = true;
         Ok(())
     }
@@ -456,6 +473,7 @@ impl Apply {
         if !is_nginx(program) || !self.check.iter().any(is_test) {
             return None;
         }
+
         let dump_option = |word: &String| if is_test(word) { "-T".to_owned() } else { word.clone() };
         let words: Vec<String> = self.check.iter().map(dump_option).collect();
         program::output(&words, DUMP_BYTES_MAX).await.ok().filter(|dump| dump.len() < DUMP_BYTES_MAX)
@@ -468,8 +486,10 @@ impl Apply {
         program::run(&words).await.map_err(|error| Error::Check(self.explain(&error)))
     }
 
+    /// Reloads the program. If its workers are visible, waits until new ones have taken over from them.
     async fn reload(&mut self) -> Result<(), Error> {
-        // Until the reload has succeeded, it is unknown which configuration is running. `apply` sets this again.
+        // Until the reload has succeeded, it is unknown which configuration is running. `apply` sets `in_use` on
+        // success.
         self.in_use = false;
 
         let mut workers = self.current_workers();
@@ -477,6 +497,7 @@ impl Apply {
             Some(words) => program::run(words).await.map(|_| ()).map_err(|error| self.reload_error(&error))?,
             None => haproxy::reload(&self.target.path)?,
         }
+
         if let Some(workers) = &mut workers {
             workers.wait_for_new(self.check_time).await.map_err(Error::Reload)?;
         }
@@ -519,7 +540,7 @@ impl Apply {
         Error::NotRunning(Failure::new(format!("{name} is not running"), hint))
     }
 
-    /// Returns the error's message with what to do, if that is known.
+    /// Converts the error of a command into a message, with a suggested fix if one is known.
     fn explain(&self, error: &ProgramError) -> Failure {
         let is_haproxy = matches!(self.program, Program::Haproxy(_));
         let (message, hint) = match error {
@@ -555,7 +576,7 @@ fn install_hint(program: &str) -> &'static str {
 fn is_in_use(port: Port) -> bool {
     let is_in_use = |ip| match TcpListener::bind((ip, port.get())).map_err(|error| error.kind()) {
         Err(ErrorKind::AddrInUse) => true,
-        // This process may lack the right to open ports below 1024.
+        // This process may not be permitted to bind ports below 1024, so look for a listener in `/proc` instead.
         Err(ErrorKind::PermissionDenied) => procfs::tcp_listeners(port.get()).is_ok_and(|found| !found.is_empty()),
         Ok(_) | Err(_) => false,
     };

@@ -37,7 +37,7 @@ impl CertificateNames {
                     "give the path of the full chain, the site's own certificate first",
                 ))
             })?,
-            // nginx reads certificates as root. This process may lack the permission.
+            // Tolerate a file that this process may not read: nginx reads certificates as root.
             Err(error) if error.kind() == ErrorKind::PermissionDenied => Vec::new(),
             Err(error) => {
                 return Err(Error::Certificate(Failure::new(
@@ -46,6 +46,7 @@ impl CertificateNames {
                 )));
             }
         };
+
         Ok(Self { files, names, is_managed: false })
     }
 
@@ -78,8 +79,8 @@ pub fn with_ca_bundle(tls: &BackendTls) -> Result<BackendTls, Error> {
     Ok(BackendTls { ca, ..tls.clone() })
 }
 
-/// Checks that HAProxy finds the private key of a certificate: in the file of the chain, or in the file with this name
-/// and `.key`.
+/// Checks that HAProxy will find the private key of a certificate. HAProxy looks only in the chain's file, and in the
+/// file with `.key` appended to the chain's path.
 ///
 /// # Errors
 /// If the key is elsewhere. The message has the command that creates a symbolic link.
@@ -96,6 +97,7 @@ pub fn check_haproxy_key(files: &Certificate) -> Result<(), Error> {
     if is_found {
         return Ok(());
     }
+
     Err(Error::Certificate(
         format!(
             "HAProxy looks for the key of {0} in {1}: ln -s {2} {1}",
@@ -116,6 +118,7 @@ pub fn for_openssl(tls: &BackendTls) -> Result<BackendTls, Error> {
     if let Some(file) = &tls.ca {
         check_ca_bundle(file)?;
     }
+
     let tls = with_ca_bundle(tls)?;
     if tls.verify && tls.ca.is_none() {
         return Err(Error::Certificate(Failure::new(
@@ -126,12 +129,13 @@ pub fn for_openssl(tls: &BackendTls) -> Result<BackendTls, Error> {
     Ok(tls)
 }
 
-/// Checks a CA bundle. The proxy trusts each certificate in it, but nginx only the self-signed ones.
+/// Checks that nginx can use a CA bundle. The built-in proxy trusts each certificate in the bundle, but nginx needs
+/// every chain to end at a self-signed one.
 fn check_ca_bundle(file: &Path) -> Result<(), Error> {
     let chain = match scrimp_sys::paths::read(file, u64::MAX) {
         Ok(pem) if certificate::lacks_line_end(&pem) => return Err(no_line_end(file)),
         Ok(pem) => certificate::read_chain(&pem),
-        // nginx reads the file as root. This process may lack the permission.
+        // Skip the check if this process may not read the file: nginx reads it as root.
         Err(error) if error.kind() == ErrorKind::PermissionDenied => return Ok(()),
         Err(error) => {
             return Err(Error::Certificate(Failure::new(
@@ -140,12 +144,14 @@ fn check_ca_bundle(file: &Path) -> Result<(), Error> {
             )));
         }
     };
+
     let chain = chain.ok_or_else(|| {
         Error::Certificate(Failure::new(
             format!("{} holds no certificates in PEM form, or something else too", file.display()),
             "correct lb.backend-tls.ca",
         ))
     })?;
+
     match certificate::position_without_issuer(&chain) {
         Some(at) => Err(Error::Certificate(Failure::new(
             format!(
@@ -179,6 +185,7 @@ fn no_line_end(file: &Path) -> Error {
     ).into())
 }
 
+/// Returns the DNS names of the first certificate in a PEM chain, or `None` if the chain cannot be parsed.
 fn leaf_names(pem: &[u8]) -> Option<Vec<String>> {
     certificate::read_chain(pem)?.first().map(certificate::dns_names)
 }

@@ -1,7 +1,7 @@
 //! Reads what a template says that it applies, in comments such as `{# applies: http compress lb.timeouts.idle #}`.
 //!
-//! The templates are frozen. A new key of applications needs no line here: the model lists it, no template declares it,
-//! and so `scrimp status` names it. This module does no I/O.
+//! The templates are frozen. A new application key needs no change here: the model lists it, no template declares it,
+//! and so `scrimp status` reports it as not applied. This module does no I/O.
 
 use std::collections::BTreeSet;
 
@@ -12,16 +12,19 @@ use scrimp_model::timeouts::Timeouts;
 
 use crate::rules;
 
-/// The weights of backends.
+/// Declared by a template that applies the weights of backends.
 const WEIGHT: AppKey = AppKey { name: "weight", is_required: false };
-/// The policy `cookie`.
+
+/// Declared by a template that sets the cookie of the policy `cookie`.
 pub(crate) const COOKIE: AppKey = AppKey { name: "cookie", is_required: false };
-/// The variables `guarded_pools` and `rules`: see [`rules::is_guarded`].
+
+/// Declared by a template that uses the variables `guarded_pools` and `rules`: see [`rules::is_guarded`].
 const RULE: AppKey = AppKey { name: "rule", is_required: true };
 
-/// The name for the variable `ready`.
+/// Declared by a template that serves the ready path, with the variable `ready`.
 pub(crate) const READY_PATH: &str = "ready-path";
-/// The name for the variables `backend_tls` and `certificate_name`.
+
+/// Declared by a template that uses the variables `backend_tls` and `certificate_name`.
 pub(crate) const BACKEND_TLS: &str = "lb.backend-tls";
 
 const TRANSPORTS: [Transport; 3] = [Transport::Http, Transport::Tcp, Transport::Udp];
@@ -51,11 +54,12 @@ const LB_KEYS: [&str; 16] = [
 pub(crate) struct Declaration(BTreeSet<&'static str>);
 
 impl Declaration {
-    /// Collects the names from all comments that begin with `applies:`. An error is the first unknown name.
+    /// Collects the names from all comments that begin with `applies:`. Returns the first unknown name as the error.
     pub(crate) fn parse(mut text: &str) -> Result<Self, &str> {
         let keys = AppKey::all().into_iter().chain([WEIGHT, COOKIE, RULE]).map(|key| key.name);
         let known: BTreeSet<&'static str> =
             keys.chain(TRANSPORTS.map(Transport::as_str)).chain(LB_KEYS).chain([READY_PATH]).collect();
+
         let mut names = BTreeSet::new();
         while let Some((comment, rest)) = text.split_once("{#").and_then(|(_, rest)| rest.split_once("#}")) {
             let list = comment.trim_matches('-').trim_start().strip_prefix("applies:").unwrap_or_default();
@@ -64,6 +68,7 @@ impl Declaration {
             }
             text = rest;
         }
+
         Ok(Self(names))
     }
 
@@ -72,7 +77,8 @@ impl Declaration {
         self.0.contains(name)
     }
 
-    /// Whether the template serves such applications. One that names no transport may serve all.
+    /// Whether the template serves applications with this transport. A template that declares no transport counts as
+    /// serving all.
     pub(crate) fn serves(&self, transport: Transport) -> bool {
         self.has(transport.as_str()) || !TRANSPORTS.iter().any(|any| self.has(any.as_str()))
     }
@@ -103,10 +109,13 @@ impl Declaration {
 
     /// Whether a key of `[lb]`, such as `timeouts.connect`, has an effect.
     pub(crate) fn applies_lb_key(&self, key: &str, timeouts: &Timeouts) -> bool {
-        // nginx and HAProxy have one timeout for both, and use the longer one.
+        // nginx and HAProxy have a single timeout for `response` and `response-pause`, so only the longer one has an
+        // effect.
         let has_both = self.has("lb.timeouts.response") && self.has("lb.timeouts.response-pause");
+
         match key.split_once('.').unwrap_or((key, "")) {
-            // scrimp itself applies these. A template that ignores `backend-tls` is refused.
+            // These keys work with any template, because scrimp applies them itself. `backend-tls` is among them
+            // because a template that ignores it is rejected.
             (
                 "mode" | "generate" | "allow" | "direct" | "alerts" | "backend-tls" | "public-addresses"
                 | "floating-ip" | "dns",

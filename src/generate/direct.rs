@@ -1,4 +1,5 @@
-//! Reports which backends nginx or HAProxy may use without scrimp. `scrimp remove` waits until its backend is none of them.
+//! Reports which backends nginx or HAProxy may reach directly, without scrimp's tunnel. `scrimp remove` waits until the
+//! removed backend is no longer among them.
 
 use std::sync::Arc;
 
@@ -11,7 +12,8 @@ use crate::workers::Program;
 
 type Report = watch::Sender<Arc<GenerateReport>>;
 
-/// Reports that a file for `pools` may be in use from now on, beside the last one. Returns its backends.
+/// Reports that a file for `pools` is about to be loaded, so that its backends count as in use alongside those of the
+/// current file. Returns the passes of the new file's direct backends.
 pub(crate) fn note_loading(report: &Report, pools: &Pools) -> Vec<Arc<Pass>> {
     let direct = pools.endpoints.values().filter(|endpoint| endpoint.tunnel.is_none());
     let mut passes = Vec::new();
@@ -25,7 +27,8 @@ pub(crate) fn note_loading(report: &Report, pools: &Pools) -> Vec<Arc<Pass>> {
     passes
 }
 
-/// Reports that only the file with `passes` is in use. The backends of earlier files count until the old workers have ended.
+/// Reports that the file with the backends `passes` has replaced all earlier ones. The backends of earlier files count
+/// as in use until the old workers have exited.
 pub(crate) fn note_loaded(report: &Report, passes: Vec<Arc<Pass>>, program: &Program) {
     change(report, |DirectBackends { in_file, in_old_workers }| {
         add(in_old_workers, in_file.take().unwrap_or_default());
@@ -33,11 +36,12 @@ pub(crate) fn note_loaded(report: &Report, passes: Vec<Arc<Pass>>, program: &Pro
         if !in_old_workers.is_empty() && program.count_old_workers() == 0 {
             in_old_workers.clear();
         }
+
         *in_file = Some(passes);
     });
 }
 
-/// Changes the report without waking its readers: none waits for these values.
+/// Changes the report's direct backends without waking its receivers, because none of them waits for these values.
 pub(crate) fn change(report: &Report, edit: impl FnOnce(&mut DirectBackends)) {
     report.send_if_modified(|report| {
         edit(Arc::make_mut(&mut Arc::make_mut(report).direct));

@@ -1,7 +1,8 @@
 //! Finds and reloads the HAProxy that loads the generated file, and explains its errors.
 //!
-//! HAProxy has no include: it loads the files on its command line, so that shows whether it loads ours. A reload is
-//! SIGUSR2 to its master process. The master then starts a new worker, and the old one finishes its connections.
+//! HAProxy has no include directive. It loads only the files on its command line, so the command line shows whether it
+//! loads the generated file. A reload is SIGUSR2 to its master process. The master then starts a new worker, and the
+//! old one finishes its connections.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -35,7 +36,8 @@ pub(crate) fn workers(target: &Path, generation: Generation) -> BTreeSet<Worker>
 /// Returns the value of `user` or `uid` in the section `global` of a configuration.
 pub(crate) fn user(text: &str) -> Option<&str> {
     let lines = text.lines().map(|line| line.split_whitespace().collect::<Vec<_>>());
-    // The only other section with the word `user` is `userlist`.
+
+    // Search from `global` up to the first `userlist`, which is the only other section with the keyword `user`.
     let global = lines.skip_while(|words| words.first() != Some(&"global"));
     global.take_while(|words| words.first() != Some(&"userlist")).find_map(|words| match words[..] {
         ["user" | "uid", name, ..] => Some(name),
@@ -72,6 +74,7 @@ pub fn reload(target: &Path) -> Result<(), Error> {
             "start it with the option -W or -Ws, or set lb.generate.reload",
         )));
     }
+
     for master in masters {
         let Some(id) = i32::try_from(master).ok().and_then(Pid::from_raw) else { continue };
         kill_process(id, Signal::USR2).map_err(|error| {
@@ -81,18 +84,20 @@ pub fn reload(target: &Path) -> Result<(), Error> {
             ))
         })?;
     }
+
     Ok(())
 }
 
 /// Checks that the running HAProxy loads `target`.
 ///
 /// # Errors
-/// It does not, or no HAProxy runs. The message says what to do.
+/// If HAProxy runs without `target`, or does not run at all. The message says what to do.
 fn check_is_loaded_by(processes: &[Process], target: &Path) -> Result<(), Failure> {
     let target = target.display();
     if processes.iter().any(|process| process.loads_target) {
         return Ok(());
     }
+
     Err(if processes.is_empty() {
         Failure::new("HAProxy is not running", format!("start it as root with -f {target} (systemctl start haproxy)"))
     } else {
@@ -108,7 +113,7 @@ fn check_is_loaded_by(processes: &[Process], target: &Path) -> Result<(), Failur
 /// Checks that HAProxy, if it runs, loads `target`.
 ///
 /// # Errors
-/// It does not. The message says what to do.
+/// If HAProxy runs without `target`. The message says what to do.
 pub fn check_is_loaded(target: &Path) -> Result<(), Failure> {
     let processes = processes(target);
     if processes.is_empty() { Ok(()) } else { check_is_loaded_by(&processes, target) }
@@ -133,7 +138,8 @@ fn processes(target: &Path) -> Vec<Process> {
         .collect()
 }
 
-/// Whether the words of a command line name `target` or its directory as a file to load.
+/// Whether the HAProxy command line `words` loads `target`, directly or through its directory. `directory` returns the
+/// working directory of the process, for relative paths.
 fn loads(words: &[String], directory: impl FnOnce() -> PathBuf, target: &Path) -> bool {
     let files: Vec<&String> = words.windows(2).filter(|pair| pair[0] == "-f").map(|pair| &pair[1]).collect();
     let directory = if files.iter().any(|file| !file.starts_with('/')) { directory() } else { PathBuf::new() };
@@ -144,10 +150,12 @@ fn loads(words: &[String], directory: impl FnOnce() -> PathBuf, target: &Path) -
     files.into_iter().map(|file| directory.join(file)).any(|file| file == target || Some(file.as_path()) == parent)
 }
 
-/// Returns a line of another file in the check command that opens one of the ports of `text` too, as `FILE:LINE`, and
-/// the port. HAProxy does not report this, and splits the connections between the two listeners.
+/// Searches the other files of the `check` command for a `bind` line with a port that `text` also opens. Returns its
+/// position as `FILE:LINE`, and the port. HAProxy does not report such a conflict, but splits the connections between
+/// the two listeners.
 pub fn conflicting_port(check: &[String], target: &Path, text: &str) -> Option<(String, u16)> {
     let ours: BTreeSet<u16> = open_ports(text).into_iter().map(|(_, port)| port).collect();
+
     let files = check.windows(2).filter(|pair| pair[0] == "-f").map(|pair| &pair[1]);
     files.filter(|file| Path::new(file) != target).find_map(|file| {
         let other = fs::read_to_string(file).ok()?;
@@ -170,6 +178,7 @@ fn open_ports(text: &str) -> Vec<(usize, u16)> {
         if words.next() != Some("bind") {
             continue;
         }
+
         for address in words.next().unwrap_or_default().split(',') {
             let Some((host, port)) = address.rsplit_once(':') else { continue };
             let is_wildcard = matches!(host, "" | "*" | "0.0.0.0" | "::" | "[::]" | "ipv4@" | "ipv6@");
@@ -200,7 +209,7 @@ const HINTS: [(&str, &str); 4] = [
     ("unknown keyword", "scrimp needs HAProxy 2.6 or later; for an older one, write a template of your own"),
 ];
 
-/// Returns the remedy for an error of HAProxy, if one is known.
+/// Returns the suggested fix for an error in HAProxy's `output`, if one is known.
 #[must_use]
 pub fn remedy(output: &str) -> Option<&'static str> {
     HINTS.iter().find(|(fragment, _)| output.contains(fragment)).map(|(_, hint)| *hint)
@@ -213,7 +222,8 @@ mod tests {
     #[test]
     fn newest_worker_of_our_master_is_not_old() {
         let process = |id, parent, started, loads_target| Process { id, parent, started, loads_target };
-        // 10 is our master. 20 is another HAProxy. Process ids start from 1 again at some time.
+        // Process 10 is our master, and 20 is another HAProxy. The newest worker has id 3, because process ids wrap
+        // around.
         let all = [
             process(10, 1, 5, true),
             process(99, 10, 6, true),
@@ -222,6 +232,7 @@ mod tests {
             process(20, 1, 5, false),
             process(21, 20, 9, false),
         ];
+
         let worker = |id| Worker { master: 10, id };
         assert_eq!(select(&all, Generation::Current), [3].map(worker).into());
         assert_eq!(select(&all, Generation::Old), [98, 99].map(worker).into());
@@ -246,6 +257,7 @@ mod tests {
         let check: Vec<String> =
             ["haproxy", "-c", "-f"].map(str::to_owned).into_iter().chain([other.display().to_string()]).collect();
         let conflict = |text| conflicting_port(&check, &target, text);
+
         assert_eq!(conflict("frontend b\n    bind *:80 ssl\n"), Some((format!("{}:4", other.display()), 80)));
         assert_eq!(conflict("frontend b\n    bind *:81\n"), None);
     }

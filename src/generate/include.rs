@@ -19,13 +19,14 @@ struct Directive<'a> {
     words: Vec<&'a str>,
 }
 
-/// Checks that nginx loads the existing file `target`: then `dump` contains it.
+/// Checks that nginx loads the existing file `target`, by looking for it in `dump`, the output of `nginx -T`.
 ///
 /// # Errors
 /// If nginx does not load the file. The message says what to do.
 pub fn check_is_loaded(dump: &str, target: &Path, block: Option<Block>) -> Result<(), Failure> {
     let mut files = dump.lines().filter_map(file_of).peekable();
     let Some(main) = files.peek().copied() else { return Ok(()) };
+
     let canonical_target = canonical(target);
     if files.any(|file| canonical(Path::new(file)) == canonical_target) {
         return Ok(());
@@ -38,19 +39,22 @@ pub fn check_is_loaded(dump: &str, target: &Path, block: Option<Block>) -> Resul
 /// # Errors
 /// If no include covers the path, or the include is in the wrong block. The message says what to do.
 pub fn check_include(dump: &str, target: &Path, block: Option<Block>) -> Result<(), Failure> {
-    // Lua code has its own quotes and braces, which `directives` cannot parse.
+    // Skip the check if the configuration has Lua code, whose quotes and braces `directives` cannot parse.
     if dump.contains("_by_lua_block") {
         return Ok(());
     }
+
     let all = directives(dump);
     let Some(main) = all.first().map(|first| Path::new(first.file)) else {
         return Ok(());
     };
+
     let includes: Vec<&Directive<'_>> = all.iter().filter(|directive| directive.includes(target, main)).collect();
     if includes.is_empty() {
         return Err(not_loaded(target, &main.display().to_string(), block));
     }
-    // The block is unknown if the include is at the top level of a file that is itself included. That is accepted.
+
+    // Accept an include at the top level of a file that is itself included, because its enclosing block is unknown.
     let is_wrong = |name: &&str| block.is_some_and(|block| block.name() != *name);
     match includes.iter().find_map(|include| include.blocks.first().filter(|name| is_wrong(name))) {
         Some(name) => Err(Failure::new(
@@ -98,13 +102,13 @@ pub fn conflicting_default_server(dump: &str, target: &Path, text: &str) -> Opti
         .map(|directive| directive.file.to_owned())
 }
 
-/// Whether a file has a server on a port.
+/// Whether the nginx configuration `text` listens on the TCP `port`.
 #[must_use]
 pub fn has_server_on(port: &str, text: &str) -> bool {
     directives(text).iter().any(|directive| directive.listens_on(port))
 }
 
-/// Returns a warning that nginx ignores one of the servers with this name. It names the files that have them.
+/// Returns a warning that nginx ignores one of the servers called `name`. It lists the files that define these servers.
 #[must_use]
 pub fn conflicting_servers(dump: &str, name: &str) -> Failure {
     let mut files: Vec<&str> = directives(dump)
@@ -113,6 +117,7 @@ pub fn conflicting_servers(dump: &str, name: &str) -> Failure {
         .map(|directive| directive.file)
         .collect();
     files.dedup();
+
     Failure::new(
         format!(
             "nginx ignores one of two servers for {name}: both have this server_name on the same port, in {}",
@@ -199,6 +204,7 @@ fn directives(dump: &str) -> Vec<Directive<'_>> {
     let mut blocks = Vec::new();
     let mut words = Vec::new();
     let mut rest = dump;
+
     while let Some(first) = rest.chars().next() {
         let length = match first {
             '#' => {
@@ -245,6 +251,7 @@ fn file_of(line: &str) -> Option<&str> {
 /// Returns the first word of a text without its quotes, and its length in bytes with them.
 fn word(text: &str) -> (&str, usize) {
     let quote = text.chars().next().filter(|first| matches!(first, '"' | '\''));
+
     let mut escaped = false;
     let end = text.char_indices().skip(usize::from(quote.is_some())).find(|(_, char)| {
         let ends = match quote {
@@ -256,6 +263,7 @@ fn word(text: &str) -> (&str, usize) {
         ends && !was_escaped
     });
     let end = end.map_or(text.len(), |(at, _)| at);
+
     match quote {
         Some(_) => (text.get(1..end).unwrap_or_default(), (end + 1).min(text.len())),
         // Take at least one byte, so that the caller always makes progress.
@@ -294,14 +302,17 @@ server {
         assert_eq!(check("/etc/nginx/conf.d/scrimp.conf", Some(Block::Http)), Ok(()));
         assert_eq!(check("/etc/nginx/sites-enabled/scrimp", Some(Block::Http)), Ok(()));
         assert_eq!(check("/etc/nginx/conf.d/scrimp.conf", None), Ok(()));
+
         for path in ["/etc/nginx/conf.d/scrimp.txt", "/etc/nginx/conf.d/.scrimp.conf", "/etc/nginx/conf.d/a/b.conf"] {
             let reason = check(path, Some(Block::Http)).unwrap_err();
             assert!(reason.to_string().contains("no include in /etc/nginx/nginx.conf reaches it"), "{reason}");
         }
+
         let reason = check("/etc/nginx/stream.d/scrimp.conf", Some(Block::Stream)).unwrap_err();
         assert!(reason.to_string().contains("stream { include /etc/nginx/stream.d/*.conf; }"), "{reason}");
         let reason = check("/etc/nginx/conf.d/scrimp.conf", Some(Block::Stream)).unwrap_err();
         assert!(reason.to_string().contains("in its http block"), "{reason}");
+
         assert_eq!(check_include("", Path::new("/x"), None), Ok(()));
     }
 
@@ -318,6 +329,7 @@ server {
         let dump = format!(
             "# configuration file {main}:\nhttp {{ include {real}/*.conf; }}\n# configuration file {real}/scrimp.conf:\n"
         );
+
         let check = |path: &str| check_is_loaded(&dump, &at(path), Some(Block::Http));
         assert_eq!((check("real/scrimp.conf"), check("link/scrimp.conf")), (Ok(()), Ok(())));
         assert!(check("other/scrimp.conf").unwrap_err().to_string().contains("/other/*.conf;"));

@@ -1,22 +1,34 @@
-//! Generate mode: writes a configuration file for nginx or HAProxy from a template, and reloads that program. It then
-//! forwards the traffic in place of the built-in proxy.
+//! Generate mode: writes a configuration file for nginx or HAProxy from a template, and reloads that program. nginx or
+//! HAProxy then forwards the traffic in place of the built-in proxy.
 //!
-//! A [`Model`] is computed from the pools, and rendered with a Tera template. [`apply`] checks the text, replaces the
-//! old file and reloads nginx. If a step fails, the old file stays unchanged and the report holds the reason. The
-//! attempt is retried with exponential backoff, and on the next change.
+//! # From pools to a running configuration
 //!
-//! Changes within 0.1 s lead to one reload. Many changes in a row lead to about one reload in 2 s ([`reload_limiter`]).
+//! [`Generator::run`] repeats these steps. Start reading at `Run::follow` in this file.
 //!
-//! - Rendering: `template.rs`, with the variables of `variables.rs`, `pools.rs`, `rules.rs` and `paths.rs`. `omitted.rs`
-//!   warns of what a template cannot serve. `declaration.rs` reads the keys that it applies. `oversize.rs`
-//!   keeps the file within its limit, and `rejected.rs` leaves out offers that fail the check.
-//! - Applying: `apply.rs`, which uses `target.rs` (atomic file replacement), `program.rs` (subprocesses) and
-//!   `workers.rs` (confirms the reload).
-//! - Specific to one program: `nginx.rs`, `include.rs` and `haproxy.rs`.
-//! - TLS: `certificate.rs` (configured files) and `managed.rs` (certificates from ACME).
-//! - `direct.rs` tells `scrimp remove` which backends are still in use.
-//! - `passwords.rs` writes the files of users for nginx.
-//! - `ready_path.rs` answers the requests for the ready path that nginx or HAProxy passes on.
+//! 1. **Wait** for new pools or certificates (`reload_limiter.rs`). Changes within 0.1 s lead to one reload, and a
+//!    steady stream of changes to about one reload every 2 s.
+//! 2. **Compute the template variables**, a [`Model`], from the pools (`variables.rs`).
+//! 3. **Render** the file from a Tera template (`template.rs`).
+//! 4. **Check** the new file with nginx or HAProxy (`apply.rs`).
+//! 5. **Swap** the new file in atomically, and check it again in place (`target.rs`).
+//! 6. **Reload** the program (`apply.rs`), and wait for its new worker processes (`workers.rs`).
+//! 7. **Report** the outcome, and schedule the next attempt (this file).
+//!
+//! If a step fails, the old file stays in use and the report holds the reason. The attempt is retried with exponential
+//! backoff, and on the next change. If one backend's offer or an occupied port is the cause, the file is written
+//! without it (`rejected.rs`), so that the other sites are still served.
+//!
+//! # The other files
+//!
+//! - More variables: `pools.rs` (upstreams), `rules.rs` (per-path settings), `paths.rs` (regular expressions) and
+//!   `settings.rs` (`[lb]`).
+//! - The limits of a template: `declaration.rs` reads which keys it applies, `omitted.rs` warns of what it cannot
+//!   serve, and `oversize.rs` keeps the file within its size limit. `sample.rs` builds pools for `scrimp check`.
+//! - Files that the configuration refers to: `certificate.rs` (configured certificates), `managed.rs` (certificates
+//!   from ACME) and `passwords.rs` (password files for nginx).
+//! - Specific to one program: `nginx.rs`, `include.rs` and `haproxy.rs`. `program.rs` runs their commands.
+//! - `direct.rs` reports to `scrimp remove` which backends are still in use.
+//! - `ready_path.rs` responds to the requests for the ready path that nginx or HAProxy passes on.
 
 pub mod apply;
 pub mod certificate;
@@ -83,8 +95,8 @@ pub struct Config {
     /// The file to write.
     pub target: PathBuf,
     /// The command that checks the configuration after the new file is in place. If it contains `{candidate}`, it also
-    /// runs before that, with the path of the new file substituted. With `None`, the built-in templates have a default,
-    /// and other templates no check. An empty list disables the check.
+    /// runs before the swap, with the path of the new file substituted. `None` selects the default check of a built-in
+    /// template, and no check for a custom one. An empty list disables the check.
     pub check: Option<Vec<String>>,
     /// The command that reloads the configuration. With `None`, the default of the template applies: for HAProxy, a
     /// signal to its master process. An empty list disables reloads.
@@ -104,13 +116,13 @@ pub enum TemplateSource {
     Nginx,
     /// `nginx-stream`: servers for TCP and UDP applications, to be included in nginx's `stream` block.
     NginxStream,
-    /// `haproxy`: frontends and backends for HTTP and TCP applications. HAProxy loads the file beside its main one.
+    /// `haproxy`: frontends and backends for HTTP and TCP applications. HAProxy loads the file alongside its main one.
     Haproxy,
-    /// A Tera template from the user. The comment at the top of `templates/nginx.conf.tera` lists all variables.
+    /// A custom Tera template. The comment at the top of `templates/nginx.conf.tera` lists all variables.
     File(PathBuf),
 }
 
-/// Errors of generate mode. Each message names the file or setting, and the remedy.
+/// Errors of generate mode. Each message specifies the file or setting, and suggests a fix.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
     /// The template has an error.
@@ -134,7 +146,7 @@ pub enum Error {
 }
 
 impl Error {
-    /// Returns the description with its remedy.
+    /// Returns the description of the error with the suggested fix.
     #[must_use]
     pub fn failure(&self) -> Failure {
         match self {
@@ -149,15 +161,21 @@ impl Error {
 }
 
 /// Maximum time after the start for which the file of an earlier run is kept while this run discovers the cluster.
-/// Without it, nginx would answer 503 after each restart of scrimp. Backends that lost their only balancer look for it
-/// every 15 s.
+/// Without this grace period, nginx would respond with 503 after each restart of scrimp. It covers two of the 15 s
+/// intervals at which backends that lost their only balancer look for it.
 const START_GRACE: Duration = Duration::from_secs(30);
-/// Time without changes after which the cluster counts as discovered. Members appear one by one.
+
+/// The pools must be unchanged for this long before they replace the file of an earlier run, because members are
+/// discovered one by one.
 const START_QUIET: Duration = Duration::from_secs(1);
-/// Backoff after a failure.
+
+/// The backoff between failed attempts to apply a configuration.
 const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
-/// Pause after which the configuration in use is checked again: others may change the file, or reload or stop nginx.
+
+/// Interval at which the configuration in use is checked again, because an administrator or another program may change
+/// the file, or reload or stop nginx.
 const RECHECK: Duration = Duration::from_secs(10);
+
 /// Retry interval while nginx or HAProxy is not running.
 const RETRY_NOT_RUNNING: Duration = Duration::from_secs(5);
 
@@ -181,10 +199,10 @@ pub struct Generator {
     /// The directory for the certificates from ACME.
     directory: CertificateDirectory,
     counters: Arc<GenerateCounters>,
-    /// A hash of the files that nginx reads beside the generated one: certificates, keys and CA bundles.
+    /// A hash of the other files that nginx reads: certificates, keys and CA bundles.
     files_hash: u64,
     /// Whether other members offered applications before this start, as far as is known. If not, all backends come from
-    /// service discovery.
+    /// service discovery, and the first file does not wait for members.
     pub expects_members: bool,
 }
 
@@ -197,6 +215,7 @@ struct Renderer {
 }
 
 impl Renderer {
+    /// Checks that the template and the TLS files suit `config`, and collects the facts about this machine.
     fn load(config: &Config, template: Template) -> Result<Self, Error> {
         let backend_tls = match config.template {
             TemplateSource::Nginx | TemplateSource::NginxStream | TemplateSource::Haproxy => {
@@ -204,6 +223,7 @@ impl Renderer {
             }
             TemplateSource::File(_) => certificate::with_ca_bundle(&config.backend_tls)?,
         };
+
         template.check_backend_tls(&config.backend_tls)?;
         template.check_ready_path(config.lb.needs_ready_path)?;
         if config.template == TemplateSource::Haproxy {
@@ -211,6 +231,7 @@ impl Renderer {
                 certificate::check_haproxy_key(files)?;
             }
         }
+
         let environment = Environment {
             ipv6: TcpListener::bind((Ipv6Addr::LOCALHOST, 0)).is_ok(),
             certificates: config.certificates.iter().map(CertificateNames::load).collect::<Result<_, _>>()?,
@@ -231,12 +252,14 @@ impl Renderer {
         environment.thumbprint.clone_from(&acme.thumbprint);
         environment.everywhere.clone_from(&acme.everywhere);
         environment.is_https_port_taken = left_out.contains(&Group::Port(HTTPS_PORT));
+
         let (forgeable, mut routes): (Vec<&Route>, Vec<&Route>) =
             rejected::routes(pools, left_out).into_iter().partition(|route| omitted::is_forgeable(route, pools));
         let declaration = &self.template.declaration;
         let mut warnings = Vec::new();
 
         loop {
+            // Step 2: compute the template variables.
             let model = Model::with_routes(pools, routes.clone(), &environment, |route| declaration.closes(route));
 
             // Step 3: render the file.
@@ -251,8 +274,9 @@ impl Renderer {
                     return Ok(Rendered { omitted: warnings, text, user_lists: model.shared.user_lists });
                 }
                 (model, _) => {
+                    // The file is too large, so try again without the largest nodes. Also drop the routes that they
+                    // share with other nodes, for the reason given at `rejected::routes`.
                     let nodes = oversize::largest(&routes, model.as_ref()).ok_or_else(|| self.template.too_large())?;
-                    // A shared route goes too, as in `rejected`.
                     routes.retain(|route| *route.nodes != *nodes && route.nodes.is_disjoint(nodes));
                     warnings.push(oversize::warning(nodes));
                 }
@@ -261,8 +285,8 @@ impl Renderer {
     }
 }
 
-/// Returns a hash of the contents of certificates, keys and CA bundles. Of a file that only nginx can read, the time
-/// of its last change counts.
+/// Returns a hash of the contents of certificates, keys and CA bundles. If this process cannot read a file, its
+/// modification time is hashed instead.
 fn hash_files(config: &Config) -> u64 {
     let mut hasher = DefaultHasher::new();
     let certificates = config.certificates.iter().flat_map(|files| [&files.chain, &files.key]);
@@ -278,7 +302,7 @@ struct Rendered {
     text: String,
     /// Warnings for the applications that the configuration does not serve as configured.
     omitted: Vec<Failure>,
-    /// The users whose hashes or files the text may have.
+    /// The lists of users that `text` may refer to, by their password hashes or by their password files.
     user_lists: Vec<rules::UserList>,
 }
 
@@ -314,13 +338,15 @@ impl Generator {
         &self.renderer.template
     }
 
-    /// Returns a hash that changes with the files that nginx reads beside the generated one.
+    /// Returns a hash of the configured certificates, keys and CA bundles, to detect that one of these files has
+    /// changed.
     #[must_use]
     pub fn files_hash(&self) -> u64 {
         self.files_hash
     }
 
-    /// Returns the address to which the template passes the ready path, or `None` if it does not.
+    /// Returns the loopback address to which nginx or HAProxy forwards requests for the ready path, or `None` if the
+    /// template has no ready path.
     #[must_use]
     pub fn ready_address(&self) -> Option<ready_path::Address> {
         let Renderer { template, environment, .. } = &*self.renderer;
@@ -354,8 +380,8 @@ impl Generator {
             || environment.lb.pass_challenges.iter().all(|domain| environment.is_in_file(domain))
     }
 
-    /// Returns what the template would not do for an application: the warnings that `scrimp status` would show, or that it
-    /// does not serve the protocol.
+    /// Returns the warnings that `scrimp status` would show for `app` with this template. If there are none but the
+    /// template does not serve the application's protocol, returns a warning about that.
     #[must_use]
     pub fn warnings(&self, app: &App) -> Vec<String> {
         let pools = sample::pools(app, Instant::now());
@@ -370,7 +396,7 @@ impl Generator {
         }
     }
 
-    /// Returns what users of the template must know, whichever applications the backends offer.
+    /// Returns the general limitations of the template, which do not depend on the applications that backends offer.
     #[must_use]
     pub fn caveats(&self) -> &'static [&'static str] {
         omitted::caveats(&self.renderer.source)
@@ -385,9 +411,10 @@ impl Generator {
         self.apply.check(&text).await
     }
 
-    /// Writes a new configuration whenever the pools or the certificates change, until `shutdown`. Starts at once, even without backends.
-    /// Only a file from an earlier run stays until the cluster is discovered, for at most 30 s. Continues the `report`
-    /// of an earlier generator.
+    /// Writes a new configuration whenever the pools or the certificates change, until `shutdown`.
+    ///
+    /// The first one is written at once, even without backends. But if an earlier run has left a file, that file stays
+    /// until the cluster is discovered, for at most 30 s. If `report` comes from an earlier generator, it is continued.
     pub async fn run(
         self,
         pools: watch::Receiver<Arc<Pools>>,
@@ -410,9 +437,10 @@ struct Run {
     backoff: Duration,
     /// Time until which the file of an earlier run is kept if the cluster is not discovered.
     hold_until: Option<Instant>,
+    /// When the pools last changed.
     changed_at: Instant,
     rejected: Rejected,
-    /// Whether the file in place is from this run. An older one may name certificates that are gone.
+    /// Whether this run wrote the file in place. The file of an earlier run may refer to certificates that are gone.
     has_written: bool,
 }
 
@@ -437,6 +465,7 @@ impl Run {
         if last.error.is_some() {
             generator.apply.force_reload();
         }
+
         let target = generator.target.display().to_string();
         let last_ok = if last.target == target { last.last_ok } else { None };
         let ok = last_ok.is_some() && last.error.is_none();
@@ -444,6 +473,7 @@ impl Run {
         if is_first && !generator.apply.has_file() {
             direct::change(&report, |backends| backends.in_file = Some(Vec::new()));
         }
+
         let now = Instant::now();
         let hold_until = (is_first && generator.apply.has_file()).then(|| now + START_GRACE);
         let limiter = ReloadLimiter::new(now);
@@ -460,6 +490,7 @@ impl Run {
         }
     }
 
+    /// Runs the main loop: waits for changes, and applies them when the reload limiter allows it or a retry is due.
     async fn follow(
         mut self,
         mut pools: watch::Receiver<Arc<Pools>>,
@@ -469,7 +500,9 @@ impl Run {
         if let Err(error) = self.generator.apply.recover().await {
             self.report(Err(error), Vec::new());
         }
+
         loop {
+            // Step 1: wait for changes, until the limiter allows a reload or a retry is due.
             let due = [self.limiter.due(), self.retry].into_iter().flatten().min();
             tokio::select! {
                 () = shutdown.cancelled() => return,
@@ -480,7 +513,7 @@ impl Run {
                     }
                     Err(_) => return,
                 },
-                // Without automatic HTTPS there is no sender, which disables this branch.
+                // Without automatic HTTPS the channel is closed. The pattern then fails, which disables this branch.
                 Ok(()) = managed.changed() => self.limiter.changed(Instant::now()),
                 () = sleep_until(due) => {
                     // Steps 2 to 7. `select!` never cancels a handler, so a shutdown cannot interrupt them.
@@ -493,6 +526,7 @@ impl Run {
     /// Applies the newest pools, unless the file of an earlier run must be kept. Schedules the next attempt.
     async fn update(&mut self, pools: Arc<Pools>, managed: Arc<Managed>) {
         self.limiter.begin();
+
         self.retry = self.hold_until(&pools).filter(|until| Instant::now() < *until);
         if self.retry.is_some() {
             return;
@@ -516,18 +550,22 @@ impl Run {
         self.finish(attempt, &pools, direct_backends);
     }
 
-    /// Returns the time until which the file of an earlier run is kept, if these pools are the last change.
+    /// Returns the time until which the file of an earlier run is kept, provided that `pools` do not change again.
+    /// Returns `None` if there is no such file to keep.
     fn hold_until(&self, pools: &Pools) -> Option<Instant> {
         let hold_until = self.hold_until?;
         let is_discovered = self.is_discovered(pools);
         Some(if is_discovered { hold_until.min(self.changed_at + START_QUIET) } else { hold_until })
     }
 
-    /// Whether these pools can replace the file of an earlier run. Routes of applications with a discovery source exist
-    /// from the start, also before a backend or another member is known. So do the routes that an earlier run has known.
+    /// Whether enough of the cluster is known for `pools` to replace the file of an earlier run.
+    ///
+    /// A route alone does not show this. Routes with a discovery source, and routes remembered from an earlier run,
+    /// exist from the start, even before any backend or member is known.
     fn is_discovered(&self, pools: &Pools) -> bool {
         let is_listed = |route: &&Route| pools.listed.iter().any(|listed| listed.app.name == route.pool.app);
         let (listed, others): (Vec<&Route>, Vec<&Route>) = pools.routes.iter().partition(is_listed);
+
         let has_offers = others.iter().any(|route| route.ends_at.is_none()) || !pools.refused.is_empty();
         let needs_no_members = !listed.is_empty() && !self.generator.expects_members;
         let are_lists_loaded = listed.iter().all(|route| !route.pool.backends.is_empty());
@@ -659,7 +697,11 @@ impl Run {
                 Ok(prepared) => prepared,
                 Err(error) => return Attempt { outcome: Err(error), warnings: Vec::new() },
             };
+
+        // Steps 4 to 6: check, swap and reload.
         let outcome = self.generator.apply.apply(&text).await;
+
+        // The old configuration needs its certificates and password files until the new one is in use.
         if outcome.is_ok() {
             self.generator.directory.tidy(&acme);
             passwords::tidy(&self.generator.renderer.environment.passwords, &user_lists);
@@ -672,8 +714,8 @@ impl Run {
         self.generator.apply.ports_in_use(ports, self.report.get().is_down).await
     }
 
-    /// Returns port 443 if only automatic HTTPS and backends with `--domain` need it. The sites are still served over HTTP
-    /// without it.
+    /// Returns port 443 if only automatic HTTPS and backends invited with `--domain` need it, and otherwise no port.
+    /// The file may then leave the port out, because the sites are still served over HTTP.
     fn ports_for_acme(&self, pools: &Pools, managed: &Managed) -> BTreeSet<Port> {
         let has_names = !managed.certificates.is_empty() || !managed.pending.is_empty();
         let has_files = !self.generator.renderer.environment.certificates.is_empty();
@@ -691,7 +733,8 @@ impl Run {
     ) -> Option<Attempt> {
         let without = self.rejected.without_ports(taken, Instant::now())?;
         let before = std::mem::replace(&mut self.rejected, without);
-        // Only a reload that succeeds shows that the ports were the cause.
+
+        // Reload even if the file does not change: only a successful reload shows that the ports were the cause.
         self.generator.apply.force_reload();
         let attempt = self.write(pools, managed).await;
         if !attempt.is_installed() {
@@ -702,7 +745,8 @@ impl Run {
         Some(attempt)
     }
 
-    /// Renders the pools, and writes the files that the text names.
+    /// Renders the pools on a blocking thread, and writes the certificates and password files that the result refers
+    /// to.
     async fn prepare(
         &mut self,
         pools: &Arc<Pools>,
@@ -725,13 +769,14 @@ impl Run {
         Ok((rendered, acme))
     }
 
-    /// Checks the file for the pools without some backends.
+    /// Renders the pools without the routes of `left_out`, and checks the result without loading it.
     async fn try_out(&mut self, pools: &Arc<Pools>, managed: &Arc<Managed>, left_out: Groups) -> Check {
         let began = Instant::now();
         let outcome = match self.prepare(pools, managed, left_out).await {
             Ok((rendered, _)) => self.generator.apply.try_out(&rendered.text).await,
             Err(error) => Err(error),
         };
+
         Check {
             error: outcome.err().map(|error| error.failure().description()),
             ended: Instant::now(),
@@ -739,26 +784,29 @@ impl Run {
         }
     }
 
-    /// Returns the backends without which the file passes its check. Returns `None` if the last good file should stay:
-    /// no offer is the cause, or no other site would be left.
+    /// Searches for the backends whose offers make the file fail its check, and returns all that must be left out.
+    /// Returns `None` if the last good file should stay: no offer is the cause, or no other site would be left.
     async fn search(&mut self, pools: &Arc<Pools>, managed: &Arc<Managed>) -> Option<Rejected> {
         let mut search = Search::new(pools, self.rejected.clone())?;
+
         if self.has_written {
             // If even the file in use fails the check, no offer is to blame: the user's own configuration has changed.
             self.generator.apply.check_current_file().await.ok()?;
         }
+
         while let Some(left_out) = search.left_out() {
             search = search.record(&self.try_out(pools, managed, left_out).await)?;
         }
         search.finish(pools)
     }
 
-    /// Updates the report, from which the problems of generate mode follow.
+    /// Publishes the outcome in the report. The problems that `scrimp status` lists are derived from that report.
     fn report(&self, outcome: Result<Outcome, Error>, warnings: Vec<Failure>) {
         let last = self.report.get();
         let mut next = GenerateReport { ok: outcome.is_ok(), error: None, warnings, ..GenerateReport::clone(&last) };
         next.is_down = matches!(outcome, Err(Error::NotRunning(_)));
         next.lacks_https = self.rejected.ports().contains(&HTTPS_PORT);
+
         match outcome {
             Ok(outcome) => {
                 next.last_ok = Some(SystemTime::now().into());
@@ -774,6 +822,7 @@ impl Run {
                 next.error = Some(reason);
             }
         }
+
         self.report.send_replace(Arc::new(next));
     }
 }

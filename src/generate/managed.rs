@@ -1,8 +1,8 @@
 //! Writes the certificates from ACME to PEM files, for nginx and HAProxy.
 //!
-//! They are in a hidden directory beside the generated file, because nginx needs both when it starts, also before
-//! scrimp does. Each file has a chain and its key. Its name has a hash of the chain, so that a file never changes: the
-//! old configuration stays valid until the new one is in use.
+//! They are in a hidden directory next to the generated file, because nginx needs the file and the certificates when it
+//! starts, even if scrimp has not started yet. Each PEM file has a chain and its key. Its name includes a hash of the
+//! certificate, so that a file never changes: the old configuration stays valid until the new one is in use.
 
 use std::collections::BTreeSet;
 use std::fs::{self, DirBuilder};
@@ -50,6 +50,7 @@ impl CertificateDirectory {
         if managed.issued.is_empty() && managed.pending.is_empty() {
             return acme;
         }
+
         let pending = managed.pending.iter().map(ToString::to_string).collect();
         acme.certificates.push(names(self.0.join(PLACEHOLDER), pending));
 
@@ -76,6 +77,7 @@ impl CertificateDirectory {
         if acme.certificates.is_empty() {
             return Ok(acme);
         }
+
         let error = |error: io::Error| {
             Error::Certificate(Failure::new(
                 format!("cannot write certificates into {}: {error}", self.0.display()),
@@ -107,7 +109,8 @@ impl CertificateDirectory {
         }
     }
 
-    /// Writes the self-signed certificate. It is made once, so that the configuration does not change with each start.
+    /// Writes the self-signed placeholder certificate, unless it exists. Reusing it keeps the configuration from
+    /// changing with each start.
     fn create_placeholder(&self) -> io::Result<()> {
         let path = self.0.join(PLACEHOLDER);
         if !path.exists() {
@@ -123,10 +126,12 @@ impl CertificateDirectory {
         if path.exists() {
             return Ok(());
         }
+
         match DirBuilder::new().mode(0o700).create(&self.0) {
             Err(error) if error.kind() != ErrorKind::AlreadyExists => return Err(error),
             _ => {}
         }
+
         write_atomic(path, text.as_bytes(), 0o600)
     }
 }
@@ -191,6 +196,7 @@ mod tests {
             PrivateKeyDer::from_pem_file(file).unwrap().secret_der(),
             first.certificates[0].key.secret_pkcs8_der()
         );
+
         let renewed = directory.write(&second).unwrap();
         assert!(file.exists(), "the old configuration needs it");
         directory.tidy(&renewed);

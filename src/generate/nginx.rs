@@ -14,14 +14,14 @@ const IGNORED_NAMES_MAX: usize = 10;
 /// The block of nginx.conf that a file belongs to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Block {
-    /// `http`.
+    /// The `http` block, for HTTP applications.
     Http,
-    /// `stream`.
+    /// The `stream` block, for TCP and UDP applications.
     Stream,
 }
 
 impl Block {
-    /// Returns its name in nginx.conf.
+    /// Returns the block's name in nginx.conf.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -34,14 +34,17 @@ impl Block {
 /// Runs `nginx -t` with a configuration that contains only `text`. Does not touch the nginx that serves clients.
 ///
 /// # Errors
-/// Returns the errors of nginx. They name the file `shown_as` and the lines of `text`.
+/// If nginx cannot be run or rejects `text`. In nginx's output, the temporary file's path is replaced by `shown_as`,
+/// and line numbers refer to `text`.
 pub async fn check_alone(program: &str, block: Block, text: &str, shown_as: &Path) -> Result<(), ProgramError> {
     let build = program::run(&[program.to_owned(), "-V".to_owned()]).await?;
+
     let directory =
         ScratchDirectory::new().map_err(|error| ProgramError::Start(program.to_owned(), error.to_string()))?;
     let file = directory.0.join("nginx.conf");
     fs::write(&file, format!("{}{text}\n}}\n", preamble(block, &build, &directory.0)))
         .map_err(|error| ProgramError::Start(program.to_owned(), error.to_string()))?;
+
     let word = |path: &Path| path.to_string_lossy().into_owned();
     let words =
         [program.to_owned(), "-t".to_owned(), "-c".to_owned(), word(&file), "-p".to_owned(), word(&directory.0)];
@@ -54,8 +57,8 @@ pub async fn check_alone(program: &str, block: Block, text: &str, shown_as: &Pat
     })
 }
 
-/// Returns the configuration before the checked text. It is a single line, so that nginx reports the right line
-/// numbers.
+/// Returns the configuration that precedes the checked text. It is a single line, so that nginx reports the right line
+/// numbers. `build` is the output of `nginx -V`.
 ///
 /// All directories for temporary files are inside `directory`: as root, nginx creates them and changes their owner even
 /// if it only checks a configuration.
@@ -65,6 +68,7 @@ fn preamble(block: Block, build: &str, directory: &Path) -> String {
     if rustix::process::geteuid().is_root() {
         line.push_str("user root root; ");
     }
+
     match block {
         Block::Stream => {
             if let Some(module) = stream_module(build) {
@@ -84,7 +88,8 @@ fn preamble(block: Block, build: &str, directory: &Path) -> String {
     line
 }
 
-/// Returns the path of the stream module if it is a dynamic module.
+/// Returns the path of nginx's stream module, or `None` if it is built in or not installed. `build` is the output of
+/// `nginx -V`.
 fn stream_module(build: &str) -> Option<String> {
     let setting = |name: &str| build.split_ascii_whitespace().find_map(|word| word.strip_prefix(name));
     let is_dynamic = setting("--with-stream=")?.trim_end_matches(';') == "dynamic";
@@ -106,7 +111,7 @@ struct ScratchDirectory(PathBuf);
 impl ScratchDirectory {
     fn new() -> std::io::Result<Self> {
         let path = std::env::temp_dir().join(format!("scrimp-check-{:016x}", fastrand::u64(..)));
-        // Fails if the path exists.
+        // `create` fails if the path exists, so another user cannot prepare the directory in advance.
         DirBuilder::new().mode(0o700).create(&path)?;
         Ok(Self(path))
     }
@@ -118,7 +123,7 @@ impl Drop for ScratchDirectory {
     }
 }
 
-/// Whether a reload failed because nginx does not run. It will load the file when it starts.
+/// Whether the `output` of a failed reload shows that nginx is not running.
 #[must_use]
 pub fn is_not_running(output: &str) -> bool {
     let has_empty_pid_file = output.contains("invalid PID number \"\"");
@@ -153,14 +158,15 @@ fn without_clock(part: &str) -> &str {
     }
 }
 
+/// Whether a line of nginx's output only gives the overall result of the test.
 fn is_verdict(part: &str) -> bool {
     let is_about_all =
         part.starts_with("nginx: configuration file ") || part.starts_with("nginx: the configuration file ");
     is_about_all && [" test failed", " syntax is ok"].iter().any(|end| part.ends_with(end))
 }
 
-/// Returns the server names that two servers of one port have, from the output of `nginx -t`. nginx only warns of them,
-/// and ignores the later server. Each name is returned once.
+/// Returns the duplicate server names that the output of `nginx -t` reports, each once. nginx only warns if two servers
+/// of one port have the same name, and ignores the later server.
 #[must_use]
 pub fn ignored_names(output: &str) -> Vec<&str> {
     let mut names: Vec<&str> = output
@@ -168,6 +174,7 @@ pub fn ignored_names(output: &str) -> Vec<&str> {
         .skip(1)
         .filter_map(|rest| rest.split_once('"').map(|(name, _)| name))
         .collect();
+
     names.sort_unstable();
     names.dedup();
     names.truncate(IGNORED_NAMES_MAX);
@@ -224,7 +231,7 @@ const HINTS: [(&str, &str); 14] = [
     ),
 ];
 
-/// Returns the remedy for an error of nginx, if one is known. `ours` is the file that scrimp writes.
+/// Returns the suggested fix for an error in nginx's `output`, if one is known. `ours` is the file that scrimp writes.
 #[must_use]
 pub fn remedy(output: &str, ours: &Path) -> Option<&'static str> {
     if let Some((_, hint)) = HINTS.iter().find(|(fragment, _)| output.contains(fragment)) {
@@ -249,11 +256,14 @@ mod tests {
         let output = "2026/11/21 10:36:06 [emerg] 30853#30853: unknown directive \"listn\" in /etc/nginx/x.conf:2; \
                     nginx: configuration file /etc/nginx/nginx.conf test failed";
         assert_eq!(shorten(output), "unknown directive \"listn\" in /etc/nginx/x.conf:2");
+
         let output =
             "nginx: the configuration file /x syntax is ok; bind() to 0.0.0.0:80 failed (13: Permission denied)";
         assert_eq!(shorten(output), "bind() to 0.0.0.0:80 failed (13: Permission denied)");
+
         let output = "nginx: [emerg] unexpected \"}\" in /etc/nginx/x.conf:2";
         assert_eq!(shorten(output), output);
+
         for output in ["", "no # in it", "nginx: configuration file /x test failed", "2026/11/21 10:36:06 x"] {
             assert!(shorten(output).len() <= output.len(), "{output}");
         }

@@ -15,7 +15,7 @@ use super::pools::PoolModel;
 use crate::rules::RuleModel;
 use crate::variables::{Model, StreamPort};
 
-/// Maximum number of warnings. One more says how many are left out.
+/// Maximum number of warnings. If there are more, a final warning gives the number of omitted ones.
 const WARNINGS_MAX: usize = 10;
 
 /// The protocols for which nginx uses its gRPC module, which has fewer features than its proxy module.
@@ -47,7 +47,8 @@ fn forgeable_warning(route: &Route) -> Failure {
     )
 }
 
-/// Returns the warnings. `routes` are those of the model, and `forgeable` those that it leaves out.
+/// Returns the warnings about all that the template does not serve as configured. `routes` are the routes in `model`,
+/// and `forgeable` the routes that were left out because of [`is_forgeable`].
 pub(crate) fn warnings(
     source: &TemplateSource,
     declaration: &Declaration,
@@ -55,8 +56,8 @@ pub(crate) fn warnings(
     routes: &[&Route],
     forgeable: &[&Route],
 ) -> Vec<Failure> {
+    // Skip transports that the template does not serve: another balancer may serve them.
     let mut missing: BTreeMap<&AppName, BTreeSet<AppKey>> = BTreeMap::new();
-    // Another balancer may serve the other transports.
     for route in routes.iter().filter(|route| declaration.serves(route.transport)) {
         missing.entry(&route.pool.app).or_default().extend(declaration.missing_keys(route));
     }
@@ -101,7 +102,8 @@ fn program_limits(source: &TemplateSource, model: &Model, forgeable: &[&Route]) 
     }
 }
 
-/// Returns how a template can lose data or sessions, or answers differently, although no setting is ignored.
+/// Returns the ways in which a template can lose data or sessions, or responds differently from the built-in proxy,
+/// even though it applies all settings.
 pub fn caveats(source: &TemplateSource) -> &'static [&'static str] {
     const HASH: &str = "with the policy hash, nginx moves clients to other machines when a port changes: give applications \
         with sticky sessions a fixed port; for the policy cookie, nginx uses hash";
@@ -111,6 +113,7 @@ pub fn caveats(source: &TemplateSource) -> &'static [&'static str] {
         with the rarer strip-path get no requests";
     const DOTS: &str =
         "with strip-path, each path with a .. segment gets 400, also one that stays inside the application";
+
     match source {
         TemplateSource::Haproxy => &[
             "HAProxy passes on a chunked upload without a Content-Length, and some applications, such as Django, read it as \
@@ -166,6 +169,7 @@ fn nginx_rule(pool: &PoolModel, rule: &RuleModel) -> Vec<Failure> {
             "write it as N/m, or use lb.mode = \"proxy\"",
         )
     });
+
     let headers = rule.headers.iter().filter(|header| !header.fits_nginx).map(|header| {
         Failure::new(
             format!(
@@ -195,7 +199,8 @@ fn nginx_http2(pool: &PoolModel) -> Vec<Failure> {
     warnings
 }
 
-/// Returns the warning for an application if one of the keys that the template does not apply is required.
+/// Returns the warning that `app` is not served, if any of the `missing` keys, which the template does not apply, is
+/// required.
 fn closed(source: &TemplateSource, app: &AppName, missing: &BTreeSet<AppKey>) -> Option<Failure> {
     let required: Vec<String> =
         missing.iter().filter(|key| key.is_required).map(|key| format!("`{}`", key.name)).collect();
@@ -207,6 +212,7 @@ fn closed(source: &TemplateSource, app: &AppName, missing: &BTreeSet<AppKey>) ->
     })
 }
 
+/// Returns the warning for an optional `key` of `app` that the template does not apply.
 fn ignored_key(source: &TemplateSource, app: impl std::fmt::Display, key: &str) -> Failure {
     if key == COOKIE.name {
         return Failure::new(
@@ -216,6 +222,7 @@ fn ignored_key(source: &TemplateSource, app: impl std::fmt::Display, key: &str) 
             "set policy = \"hash\", or use lb.mode = \"proxy\" or the template haproxy",
         );
     }
+
     if ["exact", "extensions", "methods"].contains(&key) {
         return Failure::new(
             format!("rules of application {app} with `{key}` are left out: the template does not apply it"),
@@ -251,7 +258,8 @@ fn udp(listen: u16, app: &str) -> Failure {
     )
 }
 
-/// nginx has backup servers only for two policies.
+/// Returns a warning for each pool whose backups nginx cannot use: it supports backups only with `round-robin` and
+/// `least-connections`. `is_http` selects the HTTP pools, or else the TCP and UDP pools.
 fn backups(model: &Model, is_http: bool) -> impl Iterator<Item = Failure> {
     let pools = model.all_pools().filter(move |pool| (pool.transport == Transport::Http) == is_http);
     let pools = pools.filter(|pool| !["round-robin", "least-connections"].contains(&pool.policy));
@@ -266,7 +274,7 @@ fn backups(model: &Model, is_http: bool) -> impl Iterator<Item = Failure> {
     })
 }
 
-/// Names a pool that has `buffer-requests = true`, although its bodies are not buffered for this `reason`.
+/// Returns a warning if the pool has `buffer-requests = true`. `reason` says why its bodies are not buffered.
 fn buffering(pool: &PoolModel, reason: &str) -> Option<Failure> {
     (pool.settings.settings.buffer_requests == Some(true)).then(|| {
         Failure::new(
@@ -290,7 +298,8 @@ fn tls_with_sni_routes(port: &StreamPort) -> Option<Failure> {
     })
 }
 
-/// nginx sends only version 1 of the header, and decides about it for a whole port.
+/// Returns a warning if nginx cannot send the PROXY protocol header that the backends of a TCP port expect. nginx sends
+/// only version 1, and can enable it only for a whole port.
 fn proxy_protocol(model: &Model, port: &StreamPort) -> Option<Failure> {
     let expects_header = |pool: &str| {
         let mut backends = model.all_pools().filter(|other| other.name == pool).flat_map(|pool| &pool.backends);
@@ -311,6 +320,7 @@ fn proxy_protocol(model: &Model, port: &StreamPort) -> Option<Failure> {
             "give the application a port of its own",
         ));
     }
+
     (port.proxy_protocol == "v2").then(|| {
         Failure::new(
             format!(

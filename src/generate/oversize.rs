@@ -1,7 +1,8 @@
 //! Leaves out the sites of the largest backends while a file would be too large, so that it is still written for the others.
 //!
-//! Each backend's offer has a budget of its own: see `scrimp_model::pool`. But several backends add up, each certificate makes
-//! a further server block, and an application for any host is repeated in the blocks of others. This module does no I/O.
+//! `scrimp_model::pool` already limits the size of each backend's offer, but that does not bound the file. Offers add
+//! up, each certificate needs another server block, and an application for any host is repeated in every server block.
+//! This module does no I/O.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
@@ -16,22 +17,24 @@ use crate::variables::{HttpServer, Model};
 /// The names of the nodes that offer a route.
 pub(crate) type Nodes = BTreeSet<NodeName>;
 
-/// The bytes that the template `nginx` writes for a server block, for a location, for a rule, and for a header beside its
-/// text. The other templates write less.
+/// Estimates of the bytes that the template `nginx` writes for a server block, a location, a rule, and a header
+/// (without its name and value). The other templates write less.
 const SERVER_BYTES: usize = 3000;
 const LOCATION_BYTES: usize = 600;
 const RULE_BYTES: usize = 1500;
 const HEADER_BYTES: usize = 100;
 
-/// Whether the text would exceed its limit. Rendering takes several times as much memory, so this is estimated first.
+/// Estimates whether the rendered `model` would exceed [`RENDERED_BYTES_MAX`]. Estimating first avoids rendering such a
+/// model, which takes several times the size of the file in memory.
 pub(crate) fn is_too_large(model: &Model) -> bool {
     model.http.iter().flat_map(|port| &port.servers).map(bytes).sum::<usize>() > RENDERED_BYTES_MAX
 }
 
-/// Returns the nodes whose routes take most of the file. Without a `model`, the number of their routes decides.
+/// Returns the nodes whose routes take the most space in the file, or `None` if there are no routes. Without a `model`,
+/// the number of routes stands in for their size.
 pub(crate) fn largest<'a>(routes: &[&'a Route], model: Option<&Model>) -> Option<&'a Nodes> {
     let servers = model.iter().flat_map(|model| &model.http).flat_map(|port| {
-        // The hosts of a server have the same routes, so the first one stands for all.
+        // All hosts of a server have the same routes, so count the server's size only for its first host.
         port.servers.iter().map(|server| ((port.listen, server.names.first().cloned()), bytes(server)))
     });
     let servers: HashMap<(u16, Option<String>), usize> = servers.collect();
@@ -50,6 +53,7 @@ pub(crate) fn largest<'a>(routes: &[&'a Route], model: Option<&Model>) -> Option
             *size += server_bytes;
         }
     }
+
     sizes.into_iter().max_by_key(|(_, size)| *size).map(|(nodes, _)| nodes)
 }
 
@@ -66,11 +70,13 @@ pub(crate) fn warning(nodes: &Nodes) -> Failure {
     )
 }
 
+/// Estimates the size of a rendered server block.
 fn bytes(server: &HttpServer) -> usize {
     let rule = |rule: &RuleModel| {
         let headers = rule.headers.iter().map(|header| HEADER_BYTES + 3 * header.name.len() + 2 * header.value.len());
         RULE_BYTES + 8 * rule.pattern.len() + headers.sum::<usize>()
     };
+
     let rules = server.locations.iter().flat_map(|location| location.settings.rules.iter());
     SERVER_BYTES + server.locations.len() * LOCATION_BYTES + rules.map(rule).sum::<usize>()
 }

@@ -1,8 +1,9 @@
-//! Writes the files of users for nginx, which cannot have them in its configuration.
+//! Writes the password files for nginx's basic authentication, because nginx cannot have users in its configuration.
 //!
-//! nginx's workers read them for each request, as a user that scrimp does not know. So all users may read the files, but
-//! none may list their directory. The name of a file is a hash of its salted contents, and only the generated file has it,
-//! which is then private. A file never changes: the old configuration stays valid until the new one is in use.
+//! nginx's workers read these files for each request, as a user that scrimp does not know. So all users may read the
+//! files, but their names are secret: other users cannot list the directory, and each name is a hash of the salted
+//! contents. The names appear only in the generated file, which is private in this case. A password file never changes,
+//! so the old configuration stays valid until the new one is in use.
 
 use std::fs::{self, Permissions};
 use std::io;
@@ -15,19 +16,21 @@ use scrimp_sys::state_file::write_atomic;
 use crate::Error;
 use crate::rules::UserList;
 
-/// Returns the hidden directory beside the generated file.
+/// Returns the hidden directory for password files, next to the generated file `target`.
 pub(crate) fn directory(target: &Path) -> PathBuf {
     crate::target::hidden_sibling(&std::path::absolute(target).unwrap_or_else(|_| target.to_owned()), "users")
 }
 
-/// Writes the files that `text` names and that do not exist yet.
+/// Writes the password files that the rendered configuration `text` refers to, unless they exist.
 pub(crate) fn write(directory: &Path, lists: &[UserList], text: &str) -> Result<(), Error> {
     let write = |list: &UserList| -> io::Result<()> {
         fs::create_dir_all(directory)?;
         fs::set_permissions(directory, Permissions::from_mode(0o711))?;
+
         let lines: String = list.users.iter().map(|user| format!("{}:{}\n", user.name, user.hash.expose())).collect();
         write_atomic(Path::new(&list.names.file), lines.as_bytes(), 0o644)
     };
+
     let mut missing =
         lists.iter().filter(|list| !Path::new(&list.names.file).exists() && text.contains(&list.names.file));
     missing.try_for_each(write).map_err(|error| {
@@ -38,7 +41,7 @@ pub(crate) fn write(directory: &Path, lists: &[UserList], text: &str) -> Result<
     })
 }
 
-/// Removes all files but those of `lists`.
+/// Removes all password files in `directory` except those of `lists`.
 pub(crate) fn tidy(directory: &Path, lists: &[UserList]) {
     for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
         if !lists.iter().any(|list| entry.path() == Path::new(&list.names.file)) {

@@ -1,8 +1,9 @@
 //! The path rules of `scrimp_model::path` as regular expressions for nginx and HAProxy.
 //!
 //! nginx chooses a location by `$uri`, the decoded and resolved path. The template for HAProxy computes the same path.
-//! The expressions find out which path rule the request names in the form that the client sent. Requests that name
-//! another rule are refused. Change this file and `scrimp_model::path` together: `tests/parts/paths.rs` compares them.
+//! The expressions determine which path rule a request matches in the raw form that the client sent. If that is another
+//! rule than the chosen location's, the request is rejected. Change this file and `scrimp_model::path` together:
+//! `tests/parts/paths.rs` compares them.
 //!
 //! This module does no I/O.
 
@@ -12,7 +13,8 @@ use scrimp_model::app::Place;
 use scrimp_model::path::FOLDED_LETTERS;
 use serde::Serialize;
 
-/// A map from `"$request_uri\n$uri"` to the path rule that a request names, or to `/` if none of `rules` matches.
+/// A map from `"$request_uri\n$uri"` to the path of the location that may serve the request. It gives `/` if none of
+/// `rules` matches.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct PathMap {
     /// The number of the map, which is part of its variable's name.
@@ -26,7 +28,7 @@ pub struct PathMap {
 pub struct PathRule {
     /// The regular expression.
     pub pattern: String,
-    /// The path of the location. Empty if all locations must refuse the request.
+    /// The path of the location that may serve a matching request. Empty if all locations must reject the request.
     pub path: String,
 }
 
@@ -36,8 +38,9 @@ const ESCAPED_END: &str = "%(?:25)*(?:2f|3b|5c)";
 /// Matches a letter, a digit or one of `-._~` that was escaped once or several times.
 const ESCAPED_WORD: &str = "%(?:25)*(?:2[de]|3[0-9]|[46][1-9a-f]|5[0-9af]|7[0-9ae])";
 
-/// Returns the rules for the paths of a host's locations, which do not include `/`. `inner` are the paths of the
-/// applications' own rules. Location and rule depend on the first `depth` segments of a path. `depth` is at least 1.
+/// Returns the lines of a host's [`PathMap`]. `paths` are the paths of its locations, without `/`, and `inner` those of
+/// the applications' own rules. `depth` is the number of leading path segments that can affect the choice of a location
+/// or rule, and is at least 1.
 pub fn rules(mut paths: Vec<String>, inner: &BTreeSet<String>, depth: usize) -> Vec<PathRule> {
     let mut refused = vec![unclear(depth)];
     refused.extend(inner.iter().flat_map(|path| evasions(path)));
@@ -51,19 +54,23 @@ pub fn rules(mut paths: Vec<String>, inner: &BTreeSet<String>, depth: usize) -> 
     // Try longer paths first, so that the most specific location wins.
     paths.sort_by(|a, b| (b.len(), a).cmp(&(a.len(), b)));
     let named = paths.into_iter().map(|path| PathRule { pattern: named(&path), path });
+
     refused.chain(named).collect()
 }
 
 /// Returns a pattern for the paths for which `RequestPath::is_unclear` is true.
 fn unclear(depth: usize) -> String {
-    // Lets most paths fail early. The first slashes are merged.
+    // A fast path: this lookahead fails early for ordinary paths without special characters. Repeated slashes at the
+    // start do not count as special.
     let is_odd = r"(?=/++[^?\n]*(?:[%;\x5c\x23]|//))";
-    // nginx ends the path at a `#`, and passes on the rest. The proxy refuses such a target.
+
+    // Reject `#` as the built-in proxy does: nginx ends the path there, but still passes the rest on to the backend.
     let has_bad_byte = r"[^?\n]*[\x5c\x23]";
     let climbs = r"[^?\n]*(?:/|%2f)(?:\.|%2e){2}(?:/|%2f|[?\n])";
     let escaped_word = format!(r"[^\n]*\n(?:/[^/]*){{1,{depth}}}{ESCAPED_WORD}");
     let hidden_dot_dot =
         format!(r"[^\n]*\n(?s:.*)(?:[/\x5c]|%(?:25)*(?:2f|5c))(?:\.|%(?:25)*2e){{2}}(?:[/;\x5c]|{ESCAPED_END}|\z)");
+
     format!("(?i)^{is_odd}(?:{has_bad_byte}|{climbs}|{escaped_word}|{hidden_dot_dot})")
 }
 
@@ -72,25 +79,28 @@ fn named(path: &str) -> String {
     format!(r"^(?:{}(?i:[/;?\n]|{ESCAPED_END})|[^\n]*+\n{}\n)", written(path), literal(path))
 }
 
-/// Returns a pattern for the beginning of an undecoded path that names `path`.
+/// Returns a pattern that matches `path` at the start of a raw request path, allowing repeated slashes and path
+/// parameters (`;x`) between its segments.
 pub(crate) fn written(path: &str) -> String {
     format!("/+{}", literal(path.trim_start_matches('/')).replace('/', r"(?:;[^/?\n]*)?/+"))
 }
 
-/// Returns a pattern for the decoded paths of the route `prefix` that an application's rule for `path` covers at this
-/// place. Neither has a final slash.
+/// Returns a pattern for the decoded request paths that an application's rule for `path` covers, within the route
+/// `prefix`. `place` selects the path itself, the path with a final slash, or its whole subtree. `prefix` and `path`
+/// must not end with a slash.
 pub(crate) fn rule(prefix: &str, path: &str, place: &Place) -> String {
     let end = match place {
         Place::Any => r"(?:/|\z)",
         Place::Slash => r"/\z",
         Place::Bare | Place::Written(_) => r"\z",
     };
+
     let route = if prefix.is_empty() { String::new() } else { format!(r"(?={}(?:/|\z))", literal(prefix)) };
     format!("^{route}(?i){}{end}", literal(path))
 }
 
-/// Returns patterns for the requests that are below an application's rule for some servers, but not for all. They follow
-/// `RuleTable::is_unclear`.
+/// Returns patterns for ambiguous requests, which could evade an application's rule for `path`: some backend servers
+/// would read them as below `path`, and others would not. The patterns mirror `RuleTable::is_unclear`.
 fn evasions(path: &str) -> [String; 4] {
     let resolved = format!(r"{}(?:/|\z)", literal(path));
     let slash = r"[/\x5c]|%(?:25)*+(?:2f|5c)";
@@ -100,11 +110,15 @@ fn evasions(path: &str) -> [String; 4] {
     // numbered groups are not available in HAProxy here.
     let gap = format!(r"(?<scrimp_gap>(?:(?:{slash})(?:\.(?={slash}|{semicolon}))?|{semicolon}(?:(?!{slash}).)*+)++)");
     let loosest = folded(path.trim_start_matches('/')).replace('/', "(?&scrimp_gap)");
-    // A server that cuts off parameters before it decodes also drops the escaped slashes in them: `/;%2fx/admin`.
+
+    // Detect an escaped slash inside a parameter, as in `/;%2fx/admin`. A server that strips parameters before it
+    // decodes drops that slash too, and sees `/admin`.
     let hides_slash = format!(r"(?=(?>/[^/?\n]*)*?/(?>[^/?\n]*?{semicolon})[^/?\n]*?%(?:25)*+(?:2f|5c))");
     let last = folded(path.rsplit('/').next().unwrap_or_default());
-    // In an application's regular expression, `$` also matches before a line feed.
+
+    // Let a line feed end the path too, because `$` in an application's regular expression also matches before one.
     let end = format!(r"(?:{slash}|{semicolon}|\n|%(?:25)*+0a|\z){}", letter_groups(path));
+
     [
         format!(r"(?i)^(?!/*{}[/?\n])[^\n]*\n{resolved}", literal(path)),
         format!(r"(?i)^(?(?={})(?![^\n]*\n{resolved})|[^\n]*\n{resolved})", named(path)),
@@ -115,7 +129,7 @@ fn evasions(path: &str) -> [String; 4] {
 
 /// Like [`literal`], but also matches the [`FOLDED_LETTERS`]. The pattern needs the [`letter_groups`] of `path`.
 ///
-/// Calls of groups keep it short: nginx reads no word of more than 4096 bytes.
+/// Calling named groups keeps the pattern short, which matters because nginx rejects tokens of more than 4096 bytes.
 fn folded(path: &str) -> String {
     let piece = |letter: char| match FOLDED_LETTERS.iter().find(|(_, ascii)| ascii.eq_ignore_ascii_case(&letter)) {
         Some((_, ascii)) => format!("(?&scrimp_{ascii})"),
@@ -124,8 +138,9 @@ fn folded(path: &str) -> String {
     literal(path).chars().map(piece).collect()
 }
 
-/// Defines a group for each letter of `path` that others fold to. It matches their bytes, also with nested escapes.
-/// The quantifier `{0}` defines a group without matching it there.
+/// Defines a named group for each ASCII letter of `path` that is the case folding of a non-ASCII letter. The group
+/// matches both letters, even with nested percent-encoding. The quantifier `{0}` defines a group without matching it at
+/// that position.
 fn letter_groups(path: &str) -> String {
     let mut spellings = BTreeMap::<char, String>::new();
     for (other, ascii) in FOLDED_LETTERS.iter().filter(|(_, ascii)| path.to_ascii_lowercase().contains(*ascii)) {
@@ -133,6 +148,7 @@ fn letter_groups(path: &str) -> String {
         spelling.push('|');
         spelling.extend(other.to_string().bytes().map(|byte| format!(r"(?:\x{byte:x}|%(?:25)*+{byte:x})")));
     }
+
     spellings.iter().flat_map(|(ascii, spelling)| [format!("(?<scrimp_{ascii}>{spelling})"), "{0}".into()]).collect()
 }
 

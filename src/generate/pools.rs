@@ -25,12 +25,13 @@ pub struct PoolModel {
     pub name: String,
     /// The application.
     pub app: String,
-    /// Its name and site, as the key for tables that count its clients. See [`Pool::scope`].
+    /// The application's name and site, as the key for tables that count its clients. See [`Pool::scope`].
     pub scope: String,
     /// `http`, `tcp` or `udp`.
     pub transport: Transport,
-    /// `round-robin`, `random`, `least-connections`, `two-choices` or `hash`. The policy `cookie` is `hash` with a `cookie`,
-    /// so that it stays sticky in a template that sets no cookies. `nearest` is `round-robin` with other weights.
+    /// `round-robin`, `random`, `least-connections`, `two-choices` or `hash`. The policy `cookie` appears as `hash`
+    /// with `cookie` set, so that sessions stay sticky even in a template that sets no cookies. The policy `nearest`
+    /// appears as `round-robin` with adjusted weights.
     pub policy: &'static str,
     /// The name of the cookie for sticky sessions. Empty unless the pool has HTTP and the policy `cookie`.
     pub cookie: String,
@@ -38,14 +39,16 @@ pub struct PoolModel {
     pub protocol: &'static str,
     /// The backends that get requests, sorted by address, then the backups.
     pub backends: Vec<BackendModel>,
-    /// Backends with another protocol or another `strip-path` than most others of the pool. nginx must leave them out.
+    /// Backends whose protocol or `strip-path` differs from the majority of the pool. nginx must leave them out,
+    /// because it has one such setting for a whole pool.
     pub left_out: Vec<BackendModel>,
-    /// The settings that hold for the pool.
+    /// The settings that apply to the pool.
     #[serde(flatten)]
     pub settings: SettingsModel,
     /// The networks of the clients that may use the pool, if `access.list` is not 0.
     pub clients: Vec<String>,
-    /// Bytes per second for all clients together, of which this balancer may use its part. 0 means no limit.
+    /// This balancer's share of the application's bandwidth limit, in bytes per second for all clients together. 0
+    /// means no limit.
     pub bandwidth: u64,
     /// Size in KiB of the shared memory zone that nginx needs for this pool.
     pub zone_kib: usize,
@@ -62,19 +65,20 @@ pub struct SettingsModel {
     pub connection_bandwidth: u64,
     /// The pool for templates that check the setting `clients`.
     pub access: Access,
-    /// The values of the keys that can differ by path. The first rule that matches decides.
+    /// The settings that can differ by path. The first rule that matches a request applies.
     pub rules: Arc<Vec<RuleModel>>,
 }
 
 /// The pool of a route, and whether all clients may use it.
 ///
-/// A pool with a list of clients is named only here and in `restricted_pools`. A template that does not know these
-/// variables sees a route without backends, and so opens nothing. The same holds for `guarded_pool` and `guarded_pools`.
+/// The name of a pool with a list of clients appears only here and in `restricted_pools`. A template that does not know
+/// these variables sees a route without backends, and so fails closed. `guarded_pool` and `guarded_pools` work the same
+/// way.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 pub struct Access {
     /// The name of the pool. Empty if no backend is ready, or if it is guarded.
     pub pool: String,
-    /// The name of the pool if only a template that applies its rules may use it. Otherwise empty.
+    /// The name of the pool if it is safe to use only in a template that applies its rules. Otherwise empty.
     pub guarded_pool: String,
     /// A number for the pool's list of clients, unique in the file. 0 means that all clients may use the pool.
     pub list: usize,
@@ -96,7 +100,7 @@ pub struct BackendModel {
     pub weight: u16,
     /// Whether it is a backup for failover: it gets requests only while no other backend of the pool takes them.
     pub backup: bool,
-    /// The value of the pool's cookie that names it. Empty if it has none.
+    /// The value of the pool's sticky session cookie that selects this backend. Empty if there is none.
     pub cookie: String,
     /// The node's name.
     pub node: String,
@@ -108,23 +112,25 @@ pub struct BackendModel {
     pub proxy_protocol: &'static str,
     /// Maximum number of connections that this balancer may open to it. 0 means no limit.
     pub connections: u32,
-    /// Whether it has the pool's `strip-path`. Otherwise it would get wrong paths.
+    /// Whether the backend agrees with the pool's `strip-path`. If not, it must get no requests, because their paths
+    /// would be wrong for it.
     pub is_usable: bool,
-    /// A number from 1 to 2³¹ - 1 that no other backend of the pool has. HAProxy's `hash` policy finds the same backend
-    /// after a reload by it. With that policy it depends on the node's name, unless the node has several backends. Otherwise
-    /// it depends on the address.
+    /// HAProxy's server id: a number from 1 to 2³¹ - 1 that is unique in the pool. HAProxy hashes by it, so it must
+    /// stay the same across reloads. With the policy `hash` it is derived from the node's name, if the node has only
+    /// one backend in the pool. Otherwise it is derived from the address.
     pub id: u64,
 }
 
 /// Maximum weight of a backend. HAProxy accepts no larger one.
 const WEIGHT_MAX: u16 = 256;
+
 /// Maximum weight in a `hash` pool. nginx creates 160 points on its consistent hash ring for each unit of weight.
 const HASH_WEIGHT_MAX: u16 = 10;
 
 /// Maximum number that identifies a server in HAProxy.
 const ID_MAX: u64 = 0x7fff_ffff;
 
-/// Application and pool of a route, by name.
+/// Where a route leads: the names of its application and pool, and the pool's settings.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Target {
     pub(super) app: String,
@@ -166,7 +172,7 @@ pub(super) struct PoolTable<'a> {
     members: &'a BTreeSet<IpAddr>,
     /// The configured name for the certificates of all backends.
     server_name: Option<&'a Hostname>,
-    /// The directory for the files of users.
+    /// The directory for nginx's password files.
     passwords: &'a Path,
     pub(super) pools: Vec<PoolModel>,
     pub(super) shared: Shared,
@@ -187,7 +193,8 @@ impl<'a> PoolTable<'a> {
         }
     }
 
-    /// Returns the names for a route. Adds its pool if no earlier route has the same backends, unless it `is_closed`.
+    /// Returns the target of a route, and adds its pool to the table unless an earlier route has an equal one. A route
+    /// that `is_closed` gets no pool.
     pub(super) fn target(&mut self, route: &Route, is_closed: bool) -> Target {
         let app = route.pool.app.to_string();
         let rule_depth = route.pool.rules.as_ref().map_or(0, |table| table.depth);
@@ -198,6 +205,7 @@ impl<'a> PoolTable<'a> {
         if is_closed || !needs_pool {
             return Target { app, rule_depth, ..Target::default() };
         }
+
         let key = pool_key(route);
         let index = match self.by_content.get(&key) {
             Some(index) => *index,
@@ -247,6 +255,7 @@ impl<'a> PoolTable<'a> {
         let domain = domain.map(|domain| domain.to_string()).unwrap_or_default();
         let hash = fnv1a(&format!("{listen} {} {domain} {path}", transport.as_str()));
         let stem = format!("scrimp-{listen}-{}-{hash:08x}", route.pool.app);
+
         let mut name = stem.clone();
         let mut number = 2;
         while !self.names.insert(name.clone()) {
@@ -262,7 +271,8 @@ pub(super) fn route_key(route: &Route) -> (u16, Transport, Option<DomainPattern>
 }
 
 fn pool_key(route: &Route) -> PoolKey {
-    // A last resort is not marked in the file. So nginx is not reloaded when all backends are suspected at once.
+    // Every field is listed, so that a new one forces a decision here. `is_last_resort` is deliberately ignored: the
+    // file does not show it, so that nginx is not reloaded when all backends are suspected at once.
     let Pool {
         app: _,
         site: _,
@@ -305,13 +315,14 @@ pub(super) fn scope_text(pool: &Pool) -> String {
     }
 }
 
-/// Returns the backends of a pool, and the backups with the smallest priority number. nginx would use all backups
-/// alike.
+/// Returns the backends of a pool, followed by the backups with the smallest priority number. Further backups are left
+/// out, because nginx has only one level of backups and would use them all alike.
 fn next_backends(pool: &Pool) -> impl Iterator<Item = &Arc<Backend>> {
     let next = pool.backups.first().map(|backup| backup.priority);
     pool.backends.iter().chain(pool.backups.iter().take_while(move |backup| Some(backup.priority) == next))
 }
 
+/// Converts the pool of a route into template variables, without its rules and its list of clients.
 fn pool_model(name: String, route: &Route, server_name: Option<&Hostname>) -> PoolModel {
     // Map the policies that the templates do not know to ones that they do.
     let policy = match route.pool.balancer.policy() {
@@ -329,6 +340,7 @@ fn pool_model(name: String, route: &Route, server_name: Option<&Hostname>) -> Po
     let has_cookie = route.pool.balancer.has_cookies() && route.transport == Transport::Http;
     let bandwidth_shares = route.pool.backends.iter().filter_map(|backend| backend.limits.bandwidth);
     let access = Access { pool: name.clone(), ..Access::default() };
+
     PoolModel {
         name,
         app: route.pool.app.to_string(),
@@ -337,7 +349,7 @@ fn pool_model(name: String, route: &Route, server_name: Option<&Hostname>) -> Po
         policy: policy.as_str(),
         cookie: if has_cookie { Cookie::name(&route.pool.app) } else { String::new() },
         protocol: protocol.as_str(),
-        // nginx needs about 0.5 KiB for each backend, including its name and configuration.
+        // Add 1 KiB for each backend: nginx needs about 0.5 KiB for one, including its name and configuration.
         zone_kib: 64 + backends.len(),
         backends,
         left_out,
@@ -411,7 +423,9 @@ fn backend_model(address: String, id: u64, backend: &Backend, server_name: Optio
     }
 }
 
-/// Returns the name that a backend's certificate must have. The proxy accepts several names; this is the first one.
+/// Returns the name that a backend's certificate must have, or an empty string without TLS. The built-in proxy accepts
+/// any of `server_name`, the backend's domain and its node's name. A template takes only one, so the first that is set
+/// wins.
 fn certificate_name(backend: &Backend, server_name: Option<&Hostname>) -> String {
     if !backend.protocol.is_tls() {
         return String::new();
@@ -437,6 +451,7 @@ fn reduce_weights(backends: &mut [BackendModel], policy: PolicyName) {
     for backend in backends.iter_mut() {
         backend.weight /= divisor;
     }
+
     let most = backends.iter().map(|backend| backend.weight).max().unwrap_or(1);
     let allowed = if policy == PolicyName::Hash { HASH_WEIGHT_MAX } else { WEIGHT_MAX };
     if most > allowed {
@@ -475,6 +490,7 @@ mod tests {
             reduce_weights(&mut backends, policy);
             backends.into_iter().map(|backend| backend.weight).collect::<Vec<_>>()
         };
+
         assert_eq!(reduced(&[100, 300], PolicyName::RoundRobin), [1, 3]);
         assert_eq!(reduced(&[100, 101], PolicyName::RoundRobin), [100, 101]);
         assert_eq!(reduced(&[1, 999], PolicyName::Hash), [1, 10]);

@@ -8,10 +8,12 @@ use scrimp_model::redact;
 use scrimp_sys::program::{capture, one_line};
 use tokio::process::Command;
 
-/// Timeout for a program. It is killed after that.
+/// The time after which a subprocess is killed.
 pub const PROGRAM_TIMEOUT: Duration = Duration::from_secs(10);
+
 /// Maximum length of a program's output in an error message.
 pub const SHOWN_BYTES_MAX: usize = 4 * 1024;
+
 /// Maximum length of the output that is kept from each of stdout and stderr. The rest is read and dropped.
 const KEPT_BYTES_MAX: usize = 16 * 1024;
 
@@ -60,8 +62,10 @@ async fn run_within(words: &[String], limit: Duration, kept_bytes: usize) -> Res
     let Some((program, arguments)) = words.split_first() else {
         return Ok(Output { status: ExitStatus::default(), stdout: Vec::new(), stderr: Vec::new() });
     };
+
     let outcome = capture(Command::new(program).args(arguments).env("LC_ALL", "C"), limit, kept_bytes).await;
     let command = one_line(redact::urls_in(&words.join(" ")).as_bytes());
+
     match outcome {
         Ok(Some(output)) if output.status.success() => Ok(output),
         Ok(Some(output)) => Err(ProgramError::Failed { command, status: output.status, output: joined(&output) }),
@@ -76,7 +80,7 @@ fn joined(output: &Output) -> String {
     one_line(&[&output.stderr[..], &output.stdout[..]].concat())
 }
 
-/// Cuts a text to the length that is shown in an error message.
+/// Truncates `text` to [`SHOWN_BYTES_MAX`], for an error message.
 #[must_use]
 pub fn shorten(text: &str) -> &str {
     text.get(..text.floor_char_boundary(SHOWN_BYTES_MAX)).unwrap_or(text)
@@ -111,11 +115,14 @@ mod tests {
         let words = shell(&format!("sleep 600 & echo $! > {}; sleep 600", note.path().display()));
         let running = tokio::spawn(async move { run_within(&words, LIMIT, 0).await });
         tokio::task::yield_now().await;
+
         let noted = || std::fs::read_to_string(&note).unwrap();
         until("the program has a child", || noted().ends_with('\n'));
+
         tokio::time::pause();
         tokio::time::advance(LIMIT).await;
         tokio::time::resume();
+
         let ended = tokio::time::timeout(Duration::from_secs(20), running).await.expect("the program is killed");
         let error = ended.unwrap().unwrap_err();
         assert!(matches!(error, ProgramError::Time(..)), "{error}");
@@ -124,7 +131,7 @@ mod tests {
 
     #[tokio::test]
     async fn child_with_open_output_does_not_delay_result() {
-        // To wait for the child would end in a timeout.
+        // The background child keeps stdout open. If `run` waited for it, `run` would time out.
         let child = run(&shell("sleep 600 & echo $!")).await.unwrap();
         run(&shell(&format!("kill {child}"))).await.expect("the child still runs");
     }

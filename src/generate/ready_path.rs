@@ -1,8 +1,8 @@
 //! The ready path in generate mode. nginx or HAProxy passes its requests to a loopback address of scrimp.
 //!
-//! So a change of readiness needs no reload. If scrimp does not answer there, the template says `not-ready`: nginx then
-//! serves on with a list of backends that nothing keeps up to date, and without the tunnel. A file could not show that
-//! scrimp has crashed.
+//! This way a change of readiness needs no reload, and a crash of scrimp is noticed, which a static response in the
+//! file could not show. If scrimp does not respond, the template responds with `not-ready`: nginx still serves, but
+//! with a list of backends that nothing updates, and without the tunnel.
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -29,15 +29,18 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
-/// The loopback address cannot be opened.
+/// The problem that is reported while scrimp cannot listen on the loopback address.
 const CANNOT_LISTEN: Kind = Kind::new("ready-path", Alerting::Local("ready path"));
 
-/// Maximum number of requests that are answered at once. Further ones wait in the listen backlog.
+/// Maximum number of requests that are handled at once. Further ones wait in the listen backlog.
 const REQUESTS_MAX: usize = 32;
+
 /// Length of the listen backlog. The kernel's `somaxconn` may lower it.
 const BACKLOG: u32 = 4096;
+
 /// Timeout for one request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
+
 /// Time until a failed bind or accept is repeated.
 const RETRY: Duration = Duration::from_secs(1);
 
@@ -46,11 +49,11 @@ const RETRY: Duration = Duration::from_secs(1);
 pub struct ReadyModel {
     /// The ready path.
     pub path: &'static str,
-    /// The address at which scrimp answers it, as `IP:PORT`.
+    /// The address at which scrimp serves the ready path, as `IP:PORT`.
     pub address: String,
-    /// The name of the cluster. Empty if the pools do not tell.
+    /// The name of the cluster. Empty if the pools have no identity.
     pub cluster: String,
-    /// The name of this balancer. Empty if the pools do not tell.
+    /// The name of this balancer. Empty if the pools have no identity.
     pub node: String,
 }
 
@@ -61,7 +64,8 @@ impl ReadyModel {
     }
 }
 
-/// A loopback address in 127.78.0.0/16, beside the aliases of the tunnel and with their port.
+/// The loopback address at which scrimp serves the ready path. It is in 127.78.0.0/16, and has the same port as the
+/// tunnel's aliases.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Address {
     number: [u8; 2],
@@ -69,7 +73,8 @@ pub struct Address {
 }
 
 impl Address {
-    /// Derives the address from `lb.generate.target`. So it survives a restart, and each scrimp of a machine has its own.
+    /// Derives the address from the path `lb.generate.target`, so that it stays the same after a restart and differs
+    /// between the balancers of one machine.
     pub(crate) fn of(target: &Path) -> Self {
         let [high, low, ..] = derive(&[], "ready path", &[target.as_os_str().as_bytes()]);
         Self { number: [high, low], has_low_ports: has_low_ports() }
@@ -80,11 +85,11 @@ impl Address {
     }
 }
 
-/// Answers the requests that nginx or HAProxy passes on, until it is dropped.
+/// Responds to the requests for the ready path that nginx or HAProxy passes on, until it is dropped.
 #[derive(Debug)]
 pub struct Responder {
     address: Address,
-    /// Empty while the address cannot be opened.
+    /// The listening socket. It is unset until binding has succeeded.
     listener: Arc<OnceLock<TcpListener>>,
     _task: AbortOnDropHandle<()>,
 }
@@ -104,16 +109,18 @@ impl Responder {
             let response = || Some(pools.get().identity.as_ref()?.response(state.get().readiness.is_ready()));
             serve(shared.get_or_init(|| opened), response).await;
         });
+
         Self { address, listener, _task: AbortOnDropHandle::new(task) }
     }
 
-    /// Returns its address.
+    /// Returns the address at which the responder listens.
     #[must_use]
     pub fn address(&self) -> Address {
         self.address
     }
 
-    /// Returns a copy of its socket, for the process that replaces this one. `None` if it has none.
+    /// Duplicates the listening socket, for the process that replaces this one in an upgrade. Returns `None` if the
+    /// responder is not listening yet.
     ///
     /// # Errors
     /// If all file descriptors are in use.
@@ -128,6 +135,7 @@ impl Drop for Responder {
     }
 }
 
+/// Binds `address`. Reports a problem and retries until that succeeds.
 async fn open(address: SocketAddr) -> TcpListener {
     loop {
         match bind(address) {
@@ -145,19 +153,21 @@ async fn open(address: SocketAddr) -> TcpListener {
     }
 }
 
-/// Takes the socket of the process before this one, or opens a new one.
+/// Takes over the socket that the previous process passed on in an upgrade, or else opens a new one.
 fn bind(address: SocketAddr) -> io::Result<TcpListener> {
     if let Some(PassedSocket { socket, .. }) = inherited::take(Type::STREAM, &address.into()) {
         socket.set_nonblocking(true)?;
         return TcpListener::from_std(socket.into());
     }
+
     let socket = TcpSocket::new_v4()?;
     socket.set_reuseaddr(true)?;
     socket.bind(address)?;
     socket.listen(BACKLOG)
 }
 
-/// Gives each client the present status and body. Never returns.
+/// Sends each client the status and body that `response` currently returns. On `None`, closes the connection. Never
+/// returns.
 async fn serve(listener: &TcpListener, response: impl Fn() -> Option<(u16, String)>) {
     let mut requests = JoinSet::new();
     loop {
@@ -165,6 +175,7 @@ async fn serve(listener: &TcpListener, response: impl Fn() -> Option<(u16, Strin
         if requests.len() >= REQUESTS_MAX {
             requests.join_next().await;
         }
+
         let Ok((stream, _)) = listener.accept().await else {
             sleep(RETRY).await;
             continue;
@@ -179,6 +190,7 @@ async fn serve(listener: &TcpListener, response: impl Fn() -> Option<(u16, Strin
 async fn respond(mut stream: TcpStream, status: u16, body: String) -> io::Result<()> {
     let mut method = [0; 4];
     stream.read_exact(&mut method).await?;
+
     let reason = if status == 200 { "OK" } else { "Service Unavailable" };
     let head = format!(
         "HTTP/1.1 {status} {reason}\r\nContent-Type: text/plain\r\nCache-Control: no-store\r\nContent-Length: {}\r\n\
@@ -189,6 +201,7 @@ async fn respond(mut stream: TcpStream, status: u16, body: String) -> io::Result
     let response = if &method == b"HEAD" { head } else { head + &body };
     stream.write_all(response.as_bytes()).await?;
     stream.shutdown().await?;
-    // Closing a socket with unread data would reset the connection.
+
+    // Read and discard the rest of the request, because closing a socket with unread data would reset the connection.
     tokio::io::copy(&mut stream, &mut tokio::io::sink()).await.map(drop)
 }

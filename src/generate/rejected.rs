@@ -1,11 +1,12 @@
 //! Finds the offers that make nginx or HAProxy reject the file, so that it is still written for the other sites.
 //!
-//! These programs have limits that no check of an offer can foresee, such as the size of a hash bucket. So their own check
-//! decides, in a binary search. Only backends with `--domain` are left out: the others may take any site anyway. Small offers
-//! are tried first, so a large one cannot put the blame on another with which it collides.
+//! These programs have limits that scrimp's validation of an offer cannot foresee, such as the size of a hash bucket.
+//! So a binary search runs their own check on files with different sets of backends. Only backends invited with
+//! `--domain` are left out, because all others are trusted to claim any site anyway. Small offers are tried first, so
+//! that a large offer cannot get a small one rejected by colliding with it.
 //!
-//! The check does not notice a port that another program has. Only the reload fails then, and that port is left out
-//! if only backends with `--domain` or automatic HTTPS need it.
+//! The check does not notice that another program uses a port; only the reload fails. Such a port is left out if only
+//! backends with `--domain` or automatic HTTPS need it.
 //!
 //! This module does no I/O.
 
@@ -18,8 +19,9 @@ use scrimp_model::app::IpProtocol;
 use scrimp_model::name::{HTTPS_PORT, NodeName, Port};
 use scrimp_model::pool::{AutoHttps, Pools, Route};
 
-/// Maximum number of checks in one search. It finds one of 128 backends. Each check can take 10 s.
+/// Maximum number of checks in one search, because each can take 10 s. This is enough to find one backend among 128.
 const CHECKS_MAX: usize = 15;
+
 /// Minimum time until a backend that is left out is checked again.
 const RETRY_DELAY: Duration = Duration::from_secs(10);
 
@@ -38,13 +40,13 @@ pub(crate) enum Group {
     Backend(NodeName),
     /// The routes of backends that were already down when this balancer learned of them.
     Down,
-    /// The routes at a TCP listen port. Backends with `--domain` have no others.
+    /// The routes of a TCP listen port. UDP needs no group, because backends with `--domain` cannot claim UDP ports.
     Port(Port),
 }
 
 pub(crate) type Groups = BTreeSet<Group>;
 
-/// Returns the backends that may be left out.
+/// Returns the backends that may be left out: those that were invited with `--domain`.
 pub(crate) fn limited_backends(pools: &Pools) -> Groups {
     let endpoints = pools.public_endpoints().map(|(_, endpoint)| endpoint);
     let limited = endpoints.filter(|endpoint| endpoint.load.pass().is_some_and(|pass| pass.rights.domains.is_some()));
@@ -57,8 +59,10 @@ pub(crate) fn claimed_ports(pools: &Pools) -> BTreeSet<Port> {
     let limited = limited_backends(pools);
     let is_claimed =
         |route: &&Route| route.https == AutoHttps::None && backends_of(route).any(|one| limited.contains(&one));
+
     let tcp = pools.routes.iter().filter(|route| tcp_port(route).is_some() && route.https != AutoHttps::Copy);
     let (claimed, others): (Vec<&Route>, Vec<&Route>) = tcp.partition(is_claimed);
+
     let ports = |routes: Vec<&Route>| routes.iter().map(|route| route.listen).collect::<BTreeSet<_>>();
     &ports(claimed) - &ports(others)
 }
@@ -68,13 +72,15 @@ pub(crate) fn tcp_ports(pools: &Pools) -> BTreeSet<Port> {
     pools.routes.iter().filter_map(tcp_port).collect()
 }
 
-/// Whether an application asks for port 443. Otherwise the port is open only for certificates.
+/// Whether an application claims port 443 itself. If none does, the port is open only because of certificates.
 pub(crate) fn claims_https_port(pools: &Pools) -> bool {
     pools.routes.iter().any(|route| tcp_port(route) == Some(HTTPS_PORT) && route.https != AutoHttps::Copy)
 }
 
-/// Returns the routes in which none of `left_out` has a part. A route that is shared goes too: without the backend's other
-/// routes, it could get the requests that these protect.
+/// Returns the routes that belong to none of the groups in `left_out`.
+///
+/// A route that a left-out backend shares with other backends is dropped too. If it stayed, it could receive requests
+/// that the backend's more specific routes protect.
 pub(crate) fn routes<'a>(pools: &'a Pools, left_out: &Groups) -> Vec<&'a Route> {
     if left_out.is_empty() {
         return pools.routes.iter().collect();
@@ -95,13 +101,13 @@ fn backends_of(route: &Route) -> impl Iterator<Item = Group> {
     route.nodes.iter().cloned().map(Group::Backend).chain(is_left_behind.then_some(Group::Down))
 }
 
-/// All that is left out of the file.
+/// The backends and ports that are left out of the file.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Rejected {
     backends: BTreeMap<Group, Rejection>,
     /// The rejected ports, each with the time of its next retry.
     ports: BTreeMap<Port, Instant>,
-    /// The port that the present file tries again.
+    /// The rejected port that the current attempt puts back into the file as a retry.
     retried: Option<Port>,
 }
 
@@ -135,7 +141,8 @@ impl Rejected {
         (rejection.retry_at <= now).then(|| backend.clone())
     }
 
-    /// Records the check of a file that had the routes of `backend`.
+    /// Records the check of a file that included `backend`: rejects the backend if the check failed, or else readmits
+    /// it.
     pub(crate) fn record(&mut self, backend: Group, check: &Check) {
         if let Some(error) = &check.error {
             let retry_at = check.ended + RETRY_DELAY + RETRY_FACTOR * check.took;
@@ -145,9 +152,10 @@ impl Rejected {
         }
     }
 
-    /// Returns a copy that also leaves out the ports that are `in_use`, or `None` if it has them all. Of several new ports, only
-    /// one may be the cause of the failure. The reload may also have failed by chance. So a port is due for a retry at
-    /// once, unless it has just failed one.
+    /// Returns a copy that also leaves out the ports `in_use`, or `None` if all of them are already left out.
+    ///
+    /// A newly rejected port is due for a retry at once, because it may be innocent: another of the ports may be the
+    /// cause, or the reload may have failed by chance. Only a port that has just failed its own retry waits longer.
     pub(crate) fn without_ports(&self, in_use: &BTreeSet<Port>, now: Instant) -> Option<Self> {
         let new = in_use - &self.ports();
         if new.is_empty() {
@@ -162,8 +170,8 @@ impl Rejected {
         Some(next)
     }
 
-    /// Puts the ports back into the file that are no longer claimed or `in_use`, and one whose retry is due. `for_acme` are
-    /// the ports that automatic HTTPS claims.
+    /// Readmits the rejected ports that are no longer claimed or no longer `in_use`, and at most one port whose retry
+    /// is due. `for_acme` are the ports that automatic HTTPS claims.
     pub(crate) fn retry_ports(
         &mut self,
         pools: &Pools,
@@ -178,6 +186,7 @@ impl Rejected {
 
         let claimed = &claimed_ports(pools) | for_acme;
         self.ports.retain(|port, _| claimed.contains(port) && in_use.contains(port));
+
         if let Some((&port, _)) = self.ports.iter().find(|(_, due)| **due <= now) {
             self.ports.remove(&port);
             self.retried = Some(port);
@@ -193,6 +202,7 @@ impl Rejected {
                 "change them, or use lb.mode = \"proxy\"",
             )
         });
+
         let ports = self.ports.keys().map(|port| {
             if *port == HTTPS_PORT && !claims_https_port(pools) {
                 return Failure::new(
@@ -200,6 +210,7 @@ impl Rejected {
                     "free the port, or set lb.https.mode = \"off\" and restart scrimp",
                 );
             }
+
             let nodes =
                 pools.routes.iter().filter(|route| tcp_port(route) == Some(*port)).flat_map(|route| route.nodes.iter());
             let names = Vec::from_iter(nodes.map(NodeName::as_str).collect::<BTreeSet<_>>()).join(", ");
@@ -208,6 +219,7 @@ impl Rejected {
                 "stop that program, or change `listen`",
             )
         });
+
         backends.chain(ports).collect()
     }
 }
@@ -219,7 +231,8 @@ pub(crate) struct Check {
     pub(crate) took: Duration,
 }
 
-/// A binary search. It adds batches of backends to a file that passes without them.
+/// A binary search for the backends that make the check fail. It starts from a file without any suspect backend, adds
+/// them in batches, and splits each batch that fails.
 pub(crate) struct Search {
     /// The batches that are not in the file yet. The last one is tried next.
     pending: Vec<Vec<Group>>,
@@ -240,6 +253,7 @@ impl Search {
             let own = pools.routes.iter().filter(|route| backends_of(route).any(|backend| backend == *suspect));
             Reverse(own.map(|route| route.domain.as_ref().map_or(1, |host| host.to_string().len())).sum::<usize>())
         });
+
         let mut search = Self { pending: Vec::new(), checks: 0, found };
         search.split(&suspects);
 
@@ -248,35 +262,42 @@ impl Search {
         Some(search)
     }
 
-    /// Returns the groups that the next check leaves out, or `None` at the end.
+    /// Returns the groups that the next check leaves out, or `None` if the search is complete.
     pub(crate) fn left_out(&self) -> Option<Groups> {
         let (_, later) = self.pending.split_last()?;
         Some(later.iter().flatten().cloned().chain(self.found.groups()).collect())
     }
 
-    /// Records the check of [`Search::left_out`]. After the last one, all that is undecided stays out until its own check.
-    /// Returns `None` if the file fails without any of the backends.
+    /// Records the check of the file without [`Search::left_out`]. Returns `None` if the file fails even without any
+    /// suspect backend.
+    ///
+    /// After [`CHECKS_MAX`] checks the search stops, and each undecided backend stays out until its own retry.
     pub(crate) fn record(mut self, check: &Check) -> Option<Self> {
         let batch = self.pending.pop().unwrap_or_default();
         self.checks += usize::from(!batch.is_empty());
+
         match (&check.error, &batch[..]) {
             (None, _) => {}
             (Some(_), []) => return None,
             (Some(_), [one]) => self.found.record(one.clone(), check),
             (Some(_), _) => self.split(&batch),
         }
+
         if self.checks >= CHECKS_MAX {
             let unchecked = Rejection { error: "the file is not checked yet".to_owned(), retry_at: check.ended };
             self.found.backends.extend(self.pending.drain(..).flatten().map(|backend| (backend, unchecked.clone())));
         }
+
         Some(self)
     }
 
-    /// Returns the result, or `None` if no site would be left. The last good file serves more then.
+    /// Returns what must be left out, or `None` if no route would remain. In that case it is better to keep the last
+    /// good file.
     pub(crate) fn finish(self, pools: &Pools) -> Option<Rejected> {
         (!routes(pools, &self.found.groups()).is_empty()).then_some(self.found)
     }
 
+    /// Queues the two halves of `batch`.
     fn split(&mut self, batch: &[Group]) {
         self.pending.extend(batch.chunks(batch.len().div_ceil(2).max(1)).map(<[Group]>::to_vec));
     }
@@ -289,6 +310,7 @@ mod tests {
     fn search(count: usize, bad: &[usize]) -> (Groups, usize) {
         let mut search = Search { pending: Vec::new(), checks: 0, found: Rejected::default() };
         search.split(&Vec::from_iter(named(0..count)));
+
         while let Some(left_out) = search.left_out() {
             let error = (!left_out.is_superset(&named(bad.iter().copied()))).then(String::new);
             search = search.record(&Check { error, ended: Instant::now(), took: Duration::ZERO }).unwrap();

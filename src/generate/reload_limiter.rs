@@ -5,15 +5,17 @@ use std::time::{Duration, Instant};
 
 /// Debounce time: how long a change waits for further ones, so that they are applied together.
 pub const DEBOUNCE: Duration = Duration::from_millis(100);
+
 /// Refill interval of the token bucket: one more reload is allowed after this time. Reloads are limited because each
 /// one leaves old worker processes running for a while and makes clients open new connections.
 pub const REFILL: Duration = Duration::from_secs(2);
+
 /// Size of the token bucket: the maximum burst of reloads.
 const TOKENS_MAX: f64 = 2.0;
 
 /// A token bucket that limits reloads: it holds at most two tokens and gets a new one every 2 s.
 ///
-/// The second token is only for a change that is followed by a pause. While changes go on without a pause, the next
+/// The second token is spent only on a change that is followed by a quiet period. While changes keep coming, the next
 /// reload waits until 2 s after the last one. So 500 changes within one second cost two reloads: one at their
 /// beginning, and one for the final state. No change waits longer than 2 s.
 #[derive(Debug)]
@@ -21,9 +23,9 @@ pub struct ReloadLimiter {
     /// The tokens at the time `counted_at`.
     tokens: f64,
     counted_at: Instant,
-    /// The first change that is not applied yet.
+    /// The time of the first change that is not applied yet.
     first: Option<Instant>,
-    /// The last change.
+    /// The time of the latest change.
     last: Instant,
 }
 
@@ -86,12 +88,14 @@ mod tests {
         let mut reloads = Vec::new();
         let mut changes = changes.iter().copied().peekable();
         let mut last_change = 0;
+
         for millisecond in 0..20_000 {
             let now = start + Duration::from_millis(millisecond);
             while let Some(at) = changes.next_if(|at| *at <= millisecond) {
                 limiter.changed(now);
                 last_change = at;
             }
+
             if limiter.due().is_some_and(|due| due <= now) {
                 limiter.begin();
                 limiter.take_token(now);
@@ -140,6 +144,7 @@ mod tests {
                 (0..flapping).flat_map(|at| (0..18).map(move |second| 1000 + second * 1000 + at * 19)).collect();
             changes.sort_unstable();
             let reloads = simulate(&changes);
+
             assert!(reloads.len() <= 11, "{flapping}: {} reloads: {reloads:?}", reloads.len());
             let in_any_ten_seconds = reloads
                 .iter()

@@ -17,7 +17,7 @@ use crate::paths;
 use crate::pools::{fnv1a, scope_text};
 use crate::settings::networks_text;
 
-/// Maximum length of a header's value with its escapes. nginx reads no word of more than 4096 bytes.
+/// Maximum length of a header's value, including escapes. nginx rejects tokens of more than 4096 bytes.
 const NGINX_VALUE_BYTES_MAX: usize = 4000;
 
 /// Maximum length of a header's name for `proxy_hide_header`. A longer one does not fit a hash bucket of nginx's
@@ -33,34 +33,36 @@ const TIMEOUT_MS_MAX: u128 = 0x7fff_ffff;
 /// The effective settings for those paths of a route that one rule covers.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 pub struct RuleModel {
-    /// The path of the rule in lower case, or empty if it holds for the whole route.
+    /// The path of the rule in lower case, or empty if the rule applies to the whole route.
     #[serde(skip)]
     pub path: String,
-    /// The regular expression for the decoded paths. It matches none outside of the route.
+    /// The regular expression for the decoded request paths that the rule covers. It matches no path outside of the
+    /// route.
     pub pattern: String,
     /// The host to which the other domains redirect, or empty.
     pub canonical: String,
-    /// The clients that may pass.
+    /// The client networks that are allowed. `None` allows all.
     pub clients: Option<ClientList>,
     /// The rate limit for each client.
     pub rate: Option<RateModel>,
-    /// A user must be in one of these lists, if there are any.
+    /// The lists of users for basic authentication. Unless this is empty, a client must log in as a user from one of
+    /// them.
     pub users: Vec<UserFile>,
-    /// Whether the application asks for a password anywhere.
+    /// Whether any path of the application requires a password.
     pub has_users: bool,
-    /// Where clients are sent instead.
+    /// The redirect that is sent instead of forwarding the request.
     pub redirect: Option<RedirectModel>,
     /// The largest body of a request in bytes. 0 means no limit.
     pub max_body: u64,
-    /// The key `response-timeout` in milliseconds. 0 means that of the balancer.
+    /// The key `response-timeout` in milliseconds. 0 means that the balancer's own timeout applies.
     pub response_timeout: u128,
     /// The prefix that `strip-path` removes.
     pub strip: Option<Strip>,
-    /// The headers of responses.
+    /// The headers to set or remove in responses.
     pub headers: Vec<HeaderModel>,
 }
 
-/// One value of `clients`.
+/// A list of allowed client networks, from the key `clients`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 pub struct ClientList {
     /// Its position in [`Shared::client_lists`], from 1.
@@ -69,35 +71,35 @@ pub struct ClientList {
     pub networks: Vec<String>,
 }
 
-/// One value of `rate`, with its own counters.
+/// A rate limit from the key `rate`. Each has its own counters.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 pub struct RateModel {
     /// Its position in [`Shared::rates`], from 1.
     pub number: usize,
-    /// A name that stays while the rule does. nginx keeps the counters of a name in a reload.
+    /// A name that is stable as long as the rule is unchanged. nginx keeps counters across a reload by this name.
     pub name: String,
     /// The application, its site, the rule and the limit. Equal keys share counters.
     #[serde(skip)]
     pub key: String,
-    /// The number of requests at once.
+    /// The number of requests that a client may send in a burst.
     pub burst: u32,
     /// The time between two requests in nanoseconds, at least 1000.
     pub interval_ns: u128,
-    /// The interval in seconds, rounded up.
+    /// The time between two requests in seconds, rounded up.
     pub pause: u128,
     /// The rate in nginx's notation, which has no hours.
     pub nginx: String,
-    /// Whether `nginx` was rounded up.
+    /// Whether the rate in `nginx` was rounded up, because an hourly rate is not a whole number of requests per minute.
     #[serde(skip)]
     pub is_rounded: bool,
 }
 
-/// The names of a [`UserList`].
+/// The number and the password file by which a template refers to a [`UserList`].
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 pub struct UserFile {
     /// Its position in [`Shared::user_lists`], from 1.
     pub number: usize,
-    /// The path of its file: see `passwords.rs`.
+    /// The path of the list's password file: see `passwords.rs`.
     pub file: String,
 }
 
@@ -111,7 +113,7 @@ pub struct UserList {
     pub users: Vec<UserModel>,
 }
 
-/// One user.
+/// A user for basic authentication.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize)]
 pub struct UserModel {
     /// The name.
@@ -128,13 +130,14 @@ fn expose<S: Serializer>(hash: &PasswordHash, serializer: S) -> Result<S::Ok, S:
 /// The parts of a redirect's address.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 pub struct RedirectModel {
-    /// The address without query and fragment, and without `/*`.
+    /// The redirect's target URL without query and fragment, and without a final `/*`.
     pub base: String,
-    /// With `/*`: the regular expression for the part of the client's path that `base` replaces. Otherwise empty.
+    /// If the target ends with `/*`, the regular expression for the part of the request's path that `base` replaces.
+    /// Otherwise empty.
     pub pattern: String,
-    /// Its own query without the `?`.
+    /// The target's own query, without the `?`.
     pub query: String,
-    /// Its fragment with the `#`.
+    /// The target's fragment, with the `#`.
     pub fragment: String,
 }
 
@@ -143,11 +146,11 @@ pub struct RedirectModel {
 pub struct Strip {
     /// The path of the route, without a final slash.
     pub prefix: String,
-    /// The regular expression for it in the client's path.
+    /// The regular expression that matches the prefix in the raw request path.
     pub pattern: String,
 }
 
-/// One entry of `headers`.
+/// A response header from the key `headers`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 pub struct HeaderModel {
     /// The name as it was written.
@@ -156,7 +159,7 @@ pub struct HeaderModel {
     pub lower_name: String,
     /// The value, or empty to remove the header. It may have quotes, backslashes and `%`, but no `$` or line end.
     pub value: String,
-    /// Whether it holds only below status 400.
+    /// Whether the header is set only on responses with a status below 400.
     pub is_only_for_success: bool,
     /// Whether nginx can set it. nginx always sends its own `Server` and `Date`, unless it passes on the backend's.
     pub fits_nginx: bool,
@@ -175,7 +178,8 @@ pub struct Shared {
     pub user_lists: Vec<UserList>,
 }
 
-/// Returns the table of a pool, unless it has nothing but the application's own `clients`, which `access` covers.
+/// Returns the rule table of a pool, or `None` if a template needs no rules for it. That includes a table with only the
+/// application's own `clients`, which the variable `access` already covers.
 pub(crate) fn table(pool: &Pool) -> Option<&RuleTable> {
     let table = pool.rules.as_deref()?;
     let PathValues { clients, rate, redirect, max_body, .. } = &table.base;
@@ -202,7 +206,8 @@ fn has_stripping_backend(pool: &Pool) -> bool {
     pool.all_backends().any(|backend| backend.settings.strip_path)
 }
 
-/// Returns the `strip-path` that holds for a pool: that of most ready backends, if one of these is in use.
+/// Returns the `strip-path` that applies to a whole pool. That is the value of most ready backends, unless none of the
+/// backends that get requests has it.
 pub(crate) fn strips_path(pool: &Pool) -> bool {
     let usual = pool.rules.as_ref().is_some_and(|table| table.strip_path);
     let is_used = pool.backends.iter().any(|backend| backend.settings.strip_path == usual);
@@ -210,11 +215,12 @@ pub(crate) fn strips_path(pool: &Pool) -> bool {
 }
 
 impl Shared {
-    /// Returns the rules of a pool in the order in which they are tried, and adds their lists and rates. `members` are the
-    /// addresses of the cluster's members, and `passwords` is the directory for the files of users.
+    /// Returns the rules of a pool in the order in which they are tried, and adds their lists and rates to `self`.
+    /// `members` are the addresses of the cluster's members, and `passwords` is the directory for password files.
     pub(crate) fn rules(&mut self, pool: &Pool, members: &BTreeSet<IpAddr>, passwords: &Path) -> Vec<RuleModel> {
         let Some(table) = table(pool) else { return Vec::new() };
         self.has_rules = true;
+
         let prefix = table.prefix.as_str().trim_end_matches('/');
         let strip = strips_path(pool).then(|| Strip { prefix: prefix.to_owned(), pattern: paths::written(prefix) });
 
@@ -253,6 +259,7 @@ impl Shared {
         if let Some(known) = self.client_lists.iter().find(|list| list.networks == networks) {
             return known.clone();
         }
+
         let list = ClientList { number: self.client_lists.len() + 1, networks };
         self.client_lists.push(list.clone());
         list
@@ -269,12 +276,14 @@ impl Shared {
         if let Some(known) = self.rates.iter().find(|rate| rate.key == key) {
             return known.clone();
         }
+
         let number = self.rates.len() + 1;
         let mut name = format!("scrimp-rate-{}-{:08x}-{amount}", pool.app, fnv1a(&rule));
-        // A backend can choose a path that has the hash of another site's rule.
+        // Make the name unique: a malicious backend could choose a path whose hash collides with another site's rule.
         if self.rates.iter().any(|rate| rate.name == name) {
             name = format!("{name}-{number}");
         }
+
         let interval_ns = limit.rate.interval().as_nanos();
         let rate = RateModel {
             number,
@@ -290,11 +299,13 @@ impl Shared {
             },
             is_rounded: period == Period::Hour && !count.is_multiple_of(60),
         };
+
         self.rates.push(rate.clone());
         rate
     }
 
-    /// Splits users into lists that have each name once. There are several only while backends disagree.
+    /// Splits users into lists in which each name occurs once. There are several lists only while backends disagree
+    /// about a user's password.
     fn user_files(&mut self, users: &Users, passwords: &Path) -> Vec<UserFile> {
         let list = |at: usize| -> Vec<UserModel> {
             let users = users.as_slice().chunk_by(|a, b| a.name == b.name).filter_map(|same| same.get(at));
@@ -307,9 +318,11 @@ impl Shared {
         if let Some(known) = self.user_lists.iter().find(|list| list.users == users) {
             return known.names.clone();
         }
+
         let mut hasher = DefaultHasher::new();
         users.hash(&mut hasher);
         let file = passwords.join(format!("{:016x}", hasher.finish())).to_string_lossy().into_owned();
+
         let names = UserFile { number: self.user_lists.len() + 1, file };
         self.user_lists.push(UserList { names: names.clone(), users });
         names
@@ -321,6 +334,7 @@ fn redirect(RuleRedirect { rule, to }: &RuleRedirect) -> RedirectModel {
         Some(base) if to.keeps_rest() => (base, paths::written(rule.as_str())),
         _ => (to.base(), String::new()),
     };
+
     RedirectModel { base: base.to_owned(), pattern, query: to.query().to_owned(), fragment: to.fragment().to_owned() }
 }
 

@@ -21,10 +21,12 @@ pub(crate) fn pools(app: &App, now: Instant) -> Pools {
     };
     let Ok(cluster) = "sample".parse() else { return Pools::default() };
     let roster = Roster { cluster, me: NodeId(0), members: [member].into() };
+
     let ports = [app.listen].into();
     let allow = Allow { rules: vec![AllowRule { ports, ..AllowRule::default() }] };
     let direct = vec![ipnet::Ipv4Net::default().into()];
     let inputs =
         PoolInputs { settings: PoolSettings { allow, direct, ..PoolSettings::default() }, ..PoolInputs::default() };
+
     Pools::default().next(&roster, &inputs, now)
 }

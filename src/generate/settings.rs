@@ -11,9 +11,9 @@ use serde::Serialize;
 /// The settings that generate mode shares with the proxy.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LbSettings {
-    /// Proxies in front, whose `X-Forwarded-…` headers count.
+    /// The networks of proxies in front of the balancer whose `X-Forwarded-…` headers are trusted.
     pub trusted_proxies: Vec<IpNet>,
-    /// Listen ports at which these proxies send a PROXY protocol header.
+    /// Listen ports at which the trusted proxies send a PROXY protocol header.
     pub proxy_protocol: Vec<Port>,
     /// Whether port 80 redirects to HTTPS.
     pub https_redirect: bool,
@@ -23,7 +23,8 @@ pub struct LbSettings {
     pub timeouts: Timeouts,
     /// Whether the template must have the ready path, because the failover is on.
     pub needs_ready_path: bool,
-    /// The id of the user that runs the workers (`lb.generate.user`). With `None`, their processes tell it.
+    /// The id of the user that runs the workers of nginx or HAProxy (`lb.generate.user`). With `None`, the user is read
+    /// from that program's main configuration file.
     pub user: Option<u32>,
 }
 
@@ -42,7 +43,7 @@ impl Default for LbSettings {
 }
 
 impl LbSettings {
-    /// Whether a trusted proxy can say at port 80 that its client has used HTTPS.
+    /// Whether port 80 accepts a trusted proxy's header that says that the client used HTTPS.
     pub(crate) fn trusts_headers_at_80(&self) -> bool {
         !self.trusted_proxies.is_empty() && !self.proxy_protocol.iter().any(|port| port.get() == 80)
     }
@@ -53,9 +54,9 @@ impl LbSettings {
 pub struct LbModel {
     /// The networks of the trusted proxies, sorted.
     pub trusted_proxies: Vec<String>,
-    /// The listen ports at which they send a PROXY protocol header.
+    /// The listen ports at which the trusted proxies send a PROXY protocol header.
     pub proxy_protocol_ports: Vec<u16>,
-    /// The timeouts in milliseconds, by their keys with `_` for `-`.
+    /// The timeouts in milliseconds, by the names of their settings with `_` in place of `-`, such as `first_byte`.
     pub timeouts: BTreeMap<&'static str, u64>,
 }
 
@@ -73,6 +74,7 @@ impl LbModel {
             ("tcp_idle", all.tcp_idle),
             ("udp_idle", all.udp_idle),
         ];
+
         Self {
             trusted_proxies: networks_text(&settings.trusted_proxies),
             proxy_protocol_ports: settings.proxy_protocol.iter().map(|port| port.get()).collect(),
@@ -81,18 +83,20 @@ impl LbModel {
     }
 }
 
-/// Writes networks so that nginx, HAProxy and the proxy all find the same clients in them.
+/// Formats networks for a template, such that nginx and HAProxy match the same clients as the built-in proxy.
 pub(crate) fn networks_text(networks: &[IpNet]) -> Vec<String> {
     let portable = |network: IpNet| match network {
-        // nginx cannot parse this address, which no client has.
+        // Drop 255.255.255.255: nginx cannot parse it, and no client has it.
         IpNet::V4(v4) if v4.addr() == Ipv4Addr::BROADCAST => Vec::new(),
-        // HAProxy would find all IPv4 clients in `::/0`, as mapped addresses. No client but `::1` is in `::/8`.
+        // HAProxy matches IPv4 clients against IPv6 networks as mapped addresses, so `::/0` would admit them all.
+        // Replace such a network with its parts outside of `::/8`, plus `::1`, which is the only real client in `::/8`.
         IpNet::V6(v6) if v6.contains(&Ipv4Addr::UNSPECIFIED.to_ipv6_mapped()) => {
             let upper_half = |bits: u8| Ipv6Net::new_assert(Ipv6Addr::from_bits(1 << (128 - bits)), bits);
             (v6.prefix_len() + 1..=8).chain([128]).rev().map(upper_half).map(IpNet::V6).collect()
         }
         _ => vec![network],
     };
+
     IpNet::aggregate(&networks.to_vec()).into_iter().flat_map(portable).map(|network| network.to_string()).collect()
 }
 

@@ -20,9 +20,10 @@ use super::template::RENDERED_BYTES_MAX;
 /// Content of the `previous` file if there was no file before.
 const NO_FILE: &str = "# scrimp: there was no file before this one\n";
 
-/// The mode of files without secrets. They are readable for all users, because nginx may run as another user.
+/// The mode of files without secrets. All users can read them, because nginx may run as another user.
 const MODE: u32 = 0o644;
-/// The mode of files that have hashes of passwords, or lead to them.
+
+/// The mode of files that contain password hashes, or the secret paths of password files.
 const PRIVATE_MODE: u32 = 0o600;
 
 /// The permission bit that lets all users write.
@@ -41,7 +42,7 @@ pub struct Target {
     pub candidate: PathBuf,
     previous: PathBuf,
     rejected: PathBuf,
-    /// Whether the next text has secrets.
+    /// Whether the next file to be written contains secrets, and must be unreadable for other users.
     pub is_private: bool,
 }
 
@@ -57,6 +58,7 @@ impl Target {
                 format!("lb.generate.target {} is not the path of a file", path.display()).into(),
             ));
         };
+
         let target = Self {
             directory: directory.to_owned(),
             candidate: hidden_sibling(&path, "candidate"),
@@ -90,6 +92,7 @@ impl Target {
                 .into(),
             ));
         }
+
         Ok(())
     }
 
@@ -115,6 +118,7 @@ impl Target {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
             Err(error) => return Err(self.failed("read", &error)),
         };
+
         if metadata.is_symlink() {
             return Err(Error::Target(Failure::new(
                 format!(
@@ -123,17 +127,19 @@ impl Target {
                 "set lb.generate.target to the path of the file itself, or remove the link",
             )));
         }
+
         if !metadata.is_file() || metadata.len() > 4 * RENDERED_BYTES_MAX as u64 {
             return Err(Error::Target(Failure::new(
                 format!("{path} is not a file that scrimp wrote"),
                 "set lb.generate.target to another path",
             )));
         }
+
         fs::read(&self.path).map(Some).map_err(|error| self.failed("read", &error))
     }
 
-    /// Restores the old file if a crash happened between the replacement and the reload. Returns whether that was so.
-    /// Also removes what a crash has left before the replacement.
+    /// Restores the old file if a crash happened between the replacement and the reload, and returns whether it did so.
+    /// Also removes the temporary files of a crash before the replacement.
     ///
     /// # Errors
     /// If the old file cannot be restored.
@@ -146,8 +152,9 @@ impl Target {
                 true
             }
         };
+
         if fs::symlink_metadata(&self.candidate).is_ok() {
-            // `keep_previous` may have left a part of this file.
+            // Remove `rejected` too: `keep_previous` uses that path as a temporary file, so it may be incomplete.
             remove_if_exists(&self.rejected).map_err(|error| self.failed("remove the temporary file of", &error))?;
             self.discard()?;
         }
@@ -191,8 +198,8 @@ impl Target {
             })
     }
 
-    /// Creates the `previous` file. It appears atomically, because [`Target::recover`] would restore a partial file
-    /// too.
+    /// Saves the current file as `previous`. That file must appear atomically, because [`Target::recover`] cannot tell
+    /// a partial copy from a complete one.
     fn keep_previous(&self) -> io::Result<()> {
         remove_if_exists(&self.previous)?;
         let content = match fs::hard_link(&self.path, &self.previous) {
@@ -201,7 +208,9 @@ impl Target {
             // Copy the file if hard links are not supported here, or not permitted for this user.
             Err(_) => fs::read(&self.path)?,
         };
-        // The `rejected` file is free now: a check has accepted the candidate, or has not run yet.
+
+        // Use the path of `rejected` as the temporary file. Its content is not needed now: the new candidate has passed
+        // its check, or has not been checked yet.
         let mode = fs::metadata(&self.path).map_or(MODE, |metadata| metadata.mode() & 0o777);
         let copied =
             write_whole(&self.rejected, &content, mode).and_then(|()| fs::rename(&self.rejected, &self.previous));
@@ -218,7 +227,8 @@ impl Target {
     /// If that fails. [`Target::recover`] can retry later.
     pub fn restore(&self, existed: bool) -> Result<(), Error> {
         let restored = if existed { fs::rename(&self.previous, &self.path) } else { remove_if_exists(&self.path) };
-        // A rename does nothing if both names are links to the same file.
+
+        // Remove `previous` explicitly: the rename leaves it in place if both paths are hard links to the same file.
         let restored = restored.and_then(|()| remove_if_exists(&self.previous));
         restored.and_then(|()| sync_directory(&self.directory)).map_err(|error| self.failed("restore", &error))
     }
@@ -289,7 +299,7 @@ fn write_whole(path: &Path, content: &[u8], mode: u32) -> io::Result<()> {
 
 fn remove_if_exists(path: &Path) -> io::Result<()> {
     match fs::remove_file(path) {
-        // A read-only disk reports that also for files that do not exist.
+        // Ignore the error if the file does not exist. A read-only disk reports its own error even for a missing file.
         Err(_) if fs::symlink_metadata(path).is_err_and(|error| error.kind() == ErrorKind::NotFound) => Ok(()),
         outcome => outcome,
     }
@@ -317,10 +327,12 @@ mod tests {
         fs::write(&path, "old").unwrap();
         let before = fs::metadata(&path).unwrap();
         let target = Target::new(&path).unwrap();
+
         target.stage("new").unwrap();
         target.swap_in().unwrap();
         assert_eq!(fs::read_to_string(&path).unwrap(), "new");
         assert_eq!(fs::metadata(&path).unwrap().mode() & 0o777, MODE);
+
         target.restore(true).unwrap();
         let after = fs::metadata(&path).unwrap();
         assert_eq!(fs::read_to_string(&path).unwrap(), "old");
@@ -339,6 +351,7 @@ mod tests {
             let target = Target::new(&path).unwrap();
             target.stage("new").unwrap();
             target.swap_in().unwrap();
+
             // The process crashes here and is started again.
             let target = Target::new(&path).unwrap();
             assert!(target.recover().unwrap());
@@ -356,6 +369,7 @@ mod tests {
         let target = Target::new(&path).unwrap();
         target.stage("new").unwrap();
         target.keep_previous().unwrap();
+
         assert!(target.recover().unwrap());
         assert_eq!(
             (names(directory.path()), fs::read_to_string(&path).unwrap()),
@@ -368,9 +382,11 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let reason = |path: &Path| Target::new(path).unwrap_err().to_string();
         assert!(reason(&directory.path().join("no/x.conf")).contains("mkdir -p"));
+
         std::os::unix::fs::symlink("/etc/hostname", directory.path().join("link.conf")).unwrap();
         assert!(reason(&directory.path().join("link.conf")).contains("symbolic link"));
         assert!(reason(directory.path()).contains("not a file"));
+
         fs::set_permissions(directory.path(), Permissions::from_mode(0o777)).unwrap();
         assert!(reason(&directory.path().join("x.conf")).contains("chmod o-w"));
     }
@@ -384,6 +400,7 @@ mod tests {
         for hidden in [".x.conf.candidate", ".x.conf.rejected"] {
             std::os::unix::fs::symlink(&victim, directory.path().join(hidden)).unwrap();
         }
+
         let target = Target::new(&path).unwrap();
         target.stage("new").unwrap();
         target.reject("new");

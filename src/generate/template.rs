@@ -23,6 +23,7 @@ use crate::variables::{BackendTlsModel, HostRule, HttpPort, HttpServer, Location
 
 /// Maximum size of a rendered configuration.
 pub const RENDERED_BYTES_MAX: usize = 16 * 1024 * 1024;
+
 /// Maximum size of a template file.
 const SOURCE_BYTES_MAX: u64 = 1024 * 1024;
 
@@ -32,7 +33,7 @@ const HAPROXY: &str = include_str!("../../templates/haproxy.cfg.tera");
 
 /// A compiled template.
 ///
-/// Values are not escaped. Only those of rules have characters that need it (see [`Model`]).
+/// Values are not escaped. Only the values of rules can have characters that need escaping: see [`Model`].
 #[derive(Debug, Clone)]
 pub struct Template {
     tera: Tera,
@@ -47,9 +48,9 @@ pub struct TemplateError {
     pub file: String,
     /// The line, if it is known.
     pub line: Option<usize>,
-    /// The problem.
+    /// The description of the error.
     pub what: String,
-    /// The remedy.
+    /// The suggested fix.
     pub remedy: &'static str,
 }
 
@@ -68,8 +69,8 @@ impl fmt::Display for TemplateError {
 }
 
 impl Template {
-    /// Reads and compiles a template. Renders an empty model and one with all kinds of entries, so that errors show at
-    /// the start and not when the first backend appears.
+    /// Reads and compiles a template. Also renders two sample models, an empty one and one with all kinds of entries,
+    /// so that errors appear at startup and not when the first backend joins.
     ///
     /// # Errors
     /// The template cannot be read, does not parse, or uses an unknown name.
@@ -80,6 +81,7 @@ impl Template {
             TemplateSource::Haproxy => ("haproxy".to_owned(), HAPROXY.to_owned()),
             TemplateSource::File(path) => (path.display().to_string(), read_source(path)?),
         };
+
         let template = Self::compile(file, &text)?;
         for sample in [Model::empty_sample(), Model::full_sample()] {
             template.render(&sample)?;
@@ -91,6 +93,7 @@ impl Template {
         let mut tera = Tera::new();
         tera.autoescape_on(Vec::<&str>::new());
         tera.add_raw_template(&file, text).map_err(|error| explain(&file, &error))?;
+
         match Declaration::parse(text) {
             Ok(declaration) => Ok(Self { tera, file, declaration }),
             Err(name) => Err(TemplateError {
@@ -110,7 +113,7 @@ impl Template {
         self.render_within_limit(model)?.ok_or_else(|| self.too_large())
     }
 
-    /// Like [`Template::render`], but returns `None` if the result exceeds the limit.
+    /// Like [`Template::render`], but returns `None` if the result exceeds [`RENDERED_BYTES_MAX`].
     pub(crate) fn render_within_limit(&self, model: &Model) -> Result<Option<String>, TemplateError> {
         let mut out = Bounded::default();
         let result =
@@ -145,6 +148,7 @@ impl Template {
         } else {
             return Ok(());
         };
+
         Err(self.error(
             &format!("it ignores lb.backend-tls.{unused}"),
             "use backend_tls and certificate_name in it as templates/nginx.conf.tera does, and add lb.backend-tls to its `applies:`, or \
@@ -162,6 +166,7 @@ impl Template {
         if !is_needed || self.has_ready_path() {
             return Ok(());
         }
+
         Err(self.error(
             &format!("it does not serve {} on port 80, which [lb.dns] and [lb.floating-ip] need", ready_path::PATH),
             "use the template nginx or haproxy, or use the variable ready in your own as they do, and add ready-path to \
@@ -182,6 +187,7 @@ fn read_source(path: &std::path::Path) -> Result<String, TemplateError> {
             "lb.generate.template is nginx, nginx-stream, haproxy or the path of a readable file",
         )
     };
+
     let length = std::fs::metadata(path).map_err(unreadable)?.len();
     if length > SOURCE_BYTES_MAX {
         return Err(error(format!("it has {length} bytes"), "a template may have 1 MiB at most"));
@@ -196,6 +202,7 @@ fn explain(file: &str, error: &tera::Error) -> TemplateError {
         }
         other => place_in(file, &other.to_string()),
     };
+
     TemplateError {
         file: file.to_owned(),
         line,
@@ -204,8 +211,8 @@ fn explain(file: &str, error: &tera::Error) -> TemplateError {
     }
 }
 
-/// Splits an error report of Tera into line number and message. Some reports, such as those for unknown filters, are
-/// one text: the message, then an arrow to `FILE:LINE:COLUMN`, then the source line.
+/// Splits an error report of Tera into line number and message. Some reports, such as those for unknown filters, are a
+/// single string: the message, then `--> FILE:LINE:COLUMN`, then the source line.
 fn place_in(file: &str, report: &str) -> (Option<usize>, String) {
     let Some((what, place)) = report.split_once("-->") else {
         return (None, report.to_owned());
@@ -227,6 +234,7 @@ impl Write for Bounded {
             self.has_overflowed = true;
             return Err(std::io::ErrorKind::FileTooLarge.into());
         }
+
         self.bytes.extend_from_slice(more);
         Ok(more.len())
     }
@@ -264,11 +272,13 @@ impl Model {
             pool: pool.to_owned(),
             settings: sample_settings(pool),
         };
+
         let names = vec![name("*.example.com", "scrimp-5432-db-0"), name("example.com", "")];
         let mut restricted = sample_pool("scrimp-6379-cache-0", Transport::Tcp, "tcp");
         restricted.settings.access.list = 1;
         restricted.clients = vec!["10.0.0.0/8".to_owned()];
         let internal = StreamPort { settings: restricted.settings.clone(), ..stream(6379, "") };
+
         Self {
             ipv6: true,
             lb: LbModel {
@@ -366,6 +376,7 @@ fn sample_port(listen: u16, tls: bool) -> HttpPort {
         locations,
         otherwise,
     };
+
     let pool = "scrimp-443-web-0";
     let locations = vec![
         location("/", pool, "http"),
@@ -373,6 +384,7 @@ fn sample_port(listen: u16, tls: bool) -> HttpPort {
         location("/rpc", pool, "h2c"),
         location("/shop", "scrimp-443-shop-0", "https"),
     ];
+
     HttpPort {
         listen,
         tls,
@@ -419,8 +431,10 @@ mod tests {
     fn syntax_error_names_file_and_line() {
         let error = Template::compile("mine.tera".to_owned(), "a\nb {% for x in pools %}\nc").unwrap_err();
         assert!(error.line.is_some(), "{error}");
+
         let error = Template::compile("mine.tera".to_owned(), "a\n{{ }}\n").unwrap_err();
         assert_eq!((error.file.as_str(), error.line), ("mine.tera", Some(2)), "{error}");
+
         let error = Template::compile("mine.tera".to_owned(), "a\n\n{{ pools | nonsense }}").unwrap_err();
         assert_eq!((error.line, error.what.as_str()), (Some(3), "Unknown filter `nonsense`"), "{error}");
     }

@@ -1,8 +1,9 @@
 //! The variables of templates, computed from pools.
 //!
-//! All values are numbers, come from the balancer's own configuration, or were parsed into the types of `name` and
-//! `app`. So no value has white space, quotes, braces, semicolons or dollar signs, except for those of `rules.rs`. The
-//! same pools always give the same model, independent of the order of the members.
+//! All values are numbers, come from the balancer's own configuration, or were parsed into the types of
+//! `scrimp_model::name` and `scrimp_model::app`. So no value has white space, quotes, braces, semicolons or dollar
+//! signs, except for those of `rules.rs`. The same pools always give the same model, independent of the order of the
+//! members.
 //!
 //! The comment at the top of `templates/nginx.conf.tera` documents all fields. This module does no I/O.
 
@@ -32,21 +33,21 @@ use super::settings::{LbModel, LbSettings};
 pub struct Environment {
     /// Whether sockets can be opened on `[::]`.
     pub ipv6: bool,
-    /// The configured certificates with their names, in order of preference. Then those from ACME.
+    /// The configured certificates with their names, in order of preference, followed by the certificates from ACME.
     pub certificates: Vec<CertificateNames>,
     /// The thumbprint of the ACME account key, for HTTP-01 challenges. Empty if automatic HTTPS is off.
     pub thumbprint: String,
-    /// Whether port 443 is left out of the file, because another program has it.
+    /// Whether port 443 is left out of the file, because another program uses it.
     pub is_https_port_taken: bool,
     /// The names whose ACME certificate every balancer has.
     pub everywhere: BTreeSet<String>,
     /// Settings for the verification of backends' certificates. If no `ca` is configured, it is the system's CA bundle.
     pub backend_tls: BackendTls,
-    /// The other settings of `[lb]`.
+    /// The remaining settings of `[lb]` that templates get, such as timeouts and trusted proxies.
     pub lb: LbSettings,
-    /// The address at which scrimp answers the ready path.
+    /// The loopback address at which scrimp serves the ready path.
     pub ready_address: Address,
-    /// The directory for the files of users.
+    /// The directory for nginx's password files.
     pub passwords: PathBuf,
 }
 
@@ -60,21 +61,22 @@ pub struct Model {
     pub lb: LbModel,
     /// The pools that all clients may use. Each has at least one backend.
     pub pools: Vec<PoolModel>,
-    /// The pools that have a list of clients: see [`Access`](super::pools::Access).
+    /// The pools that only certain client networks may use: see [`Access`](super::pools::Access).
     pub restricted_pools: Vec<PoolModel>,
-    /// The pools that only a template that applies their rules may use. They can be without backends.
+    /// The pools that are safe to use only if the template applies their `rules`, such as passwords. Such a pool may
+    /// have no backends.
     pub guarded_pools: Vec<PoolModel>,
-    /// The lists and rates of all rules.
+    /// The client lists, rate limits and user lists that rules refer to.
     #[serde(flatten)]
     pub shared: Shared,
     /// The protocols of all pools, sorted.
     pub protocols: BTreeSet<&'static str>,
     /// Verification of the certificates of `https` and `tls` backends.
     pub backend_tls: BackendTlsModel,
-    /// The thumbprint of the ACME account key. The answer to an HTTP-01 challenge is `TOKEN.THUMBPRINT` (RFC 8555,
+    /// The thumbprint of the ACME account key. The response to an HTTP-01 challenge is `TOKEN.THUMBPRINT` (RFC 8555,
     /// 8.1). Empty if automatic HTTPS is off.
     pub thumbprint: String,
-    /// The ready path, and where scrimp answers it.
+    /// The ready path, and the address at which scrimp serves it.
     pub ready: ReadyModel,
     /// The maps from requests to path rules, for hosts with several paths.
     pub path_maps: Vec<PathMap>,
@@ -87,7 +89,8 @@ pub struct Model {
     /// The `server_names_hash_bucket_size` in bytes that nginx needs for the longest server name, or 0 if its default
     /// is enough.
     pub names_bucket_bytes: u32,
-    /// The hash bucket size for the longest host name of the TCP ports, or 0.
+    /// nginx's `map_hash_bucket_size` in bytes for the longest SNI name of the TCP ports, or 0 if its default is
+    /// enough.
     pub stream_names_bucket_bytes: u32,
 }
 
@@ -105,14 +108,14 @@ pub struct BackendTlsModel {
 pub struct HttpPort {
     /// The port.
     pub listen: u16,
-    /// Whether clients use TLS. True for all ports except 80 if there are configured certificates, and for port 443 if there
-    /// is any. Without one, port 443 refuses all requests.
+    /// Whether clients use TLS. True for port 443 if there is any certificate, and for all ports except 80 if there is
+    /// a configured certificate file. Without any certificate, port 443 rejects all requests.
     pub tls: bool,
     /// The paths of all certificate chains, the default one first. Empty without TLS.
     pub certificates: Vec<String>,
     /// The servers. Hosts with the same locations share one. The last one is the default server for all other hosts.
     pub servers: Vec<HttpServer>,
-    /// The hosts of all servers. The first one that matches a request decides.
+    /// The hosts of all servers, in order of precedence: the first one that matches a request selects its server.
     pub hosts: Vec<HostRule>,
 }
 
@@ -121,14 +124,14 @@ pub struct HttpPort {
 pub struct HostRule {
     /// The arguments of HAProxy's `-m`: `str example.com`, or `end .example.com` for a wildcard.
     pub pattern: String,
-    /// The position of its server in the list of servers. The first one is 1.
+    /// The position of the host's server in [`HttpPort::servers`], counted from 1.
     pub server: usize,
 }
 
-/// The locations of some hosts of one port.
+/// A virtual server: the hosts of one port that have the same locations.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct HttpServer {
-    /// Whether it is the default server, for all hosts that no other server names.
+    /// Whether this is the default server, which serves all hosts that no other server lists.
     pub default: bool,
     /// The hosts, with wildcards as `*.example.com`. Empty for the default server.
     pub names: Vec<String>,
@@ -144,17 +147,17 @@ pub struct HttpServer {
     pub grpc: bool,
     /// Whether some location has rules.
     pub has_rules: bool,
-    /// The number of the path map. A location refuses requests for which the map gives another path. 0 means that the
-    /// server needs no map.
+    /// The number of the server's [`PathMap`], or 0 if it needs none. A location rejects a request if the map assigns
+    /// the request to another path.
     pub path_map: usize,
-    /// Whether it answers ACME HTTP-01 challenges.
+    /// Whether the server responds to ACME HTTP-01 challenges.
     pub challenges: bool,
-    /// Whether it redirects clients to HTTPS, unless a proxy in front says that they already use it.
+    /// Whether the server redirects clients to HTTPS, unless a proxy in front says that they already use it.
     pub redirects: bool,
     /// The locations, sorted by path.
     pub locations: Vec<Location>,
-    /// The answer for paths without a location: `not-found`, `redirect` (to HTTPS), `unavailable` or `no-certificate`.
-    /// `pool` if all paths have one.
+    /// The response for paths without a location: `not-found`, `redirect` (to HTTPS), `unavailable` or
+    /// `no-certificate`. It is `pool` if a location covers every path.
     pub otherwise: &'static str,
 }
 
@@ -192,8 +195,8 @@ pub struct StreamPort {
     /// The settings of its pool.
     #[serde(flatten)]
     pub settings: SettingsModel,
-    /// Pools for clients that send a server name in their TLS handshake. All others get `pool`. Only for TCP. The first
-    /// name that matches decides.
+    /// The pools that are selected by SNI, in order of precedence. Clients that match none get `pool`. Always empty for
+    /// UDP.
     pub names: Vec<StreamName>,
 }
 
@@ -213,8 +216,8 @@ pub struct StreamName {
     pub settings: SettingsModel,
 }
 
-/// Maximum number of combinations of hosts and paths. It is far more than 16 MiB of text can hold, and takes little
-/// time.
+/// Maximum number of combinations of a host and a route from which a model is computed. This many take little time, yet
+/// are far more than a file of 16 MiB can hold.
 const STEPS_MAX: usize = 2_000_000;
 
 impl Model {
@@ -225,8 +228,8 @@ impl Model {
         Self::with_routes(pools, pools.routes.iter().collect(), environment, |_| false)
     }
 
-    /// Like [`Model::new`], with only some routes of `pools`. A closed route stays, so that no other route gets its
-    /// requests, but it has no pool.
+    /// Like [`Model::new`], with only the given `routes`. A route that `is_closed` gets no pool. It stays in the model,
+    /// so that no other route receives its requests.
     pub(crate) fn with_routes(
         pools: &Pools,
         mut routes: Vec<&Route>,
@@ -234,13 +237,16 @@ impl Model {
         is_closed: impl Fn(&Route) -> bool,
     ) -> Option<Self> {
         routes.sort_by_cached_key(|route| route_key(route));
+
         let mut table =
             PoolTable::new(&pools.members, environment.backend_tls.server_name.as_ref(), &environment.passwords);
         let targets: Vec<Target> = routes.iter().map(|route| table.target(route, is_closed(route))).collect();
+
         let mut path_maps = PathMaps::default();
         let http = http_ports(pools, &routes, &targets, environment, &mut path_maps)?;
         let stream = |transport| stream_ports(&routes, &targets, transport);
         let tcp = stream(Transport::Tcp);
+
         let protocols = table.pools.iter().map(|pool| pool.protocol).collect();
         let ready = ReadyModel::new(environment.ready_address, pools.identity.as_ref());
         let (unguarded, guarded_pools): (Vec<_>, _) =
@@ -272,21 +278,24 @@ impl Model {
         })
     }
 
-    /// Returns the pools with and without protections.
+    /// Returns all pools: public, restricted and guarded.
     pub fn all_pools(&self) -> impl Iterator<Item = &PoolModel> {
         self.pools.iter().chain(&self.restricted_pools).chain(&self.guarded_pools)
     }
 }
 
+/// Returns the ports of one `transport`, TCP or UDP. `targets` has one entry for each of `routes`.
 fn stream_ports(routes: &[&Route], targets: &[Target], transport: Transport) -> Vec<StreamPort> {
     let mut ports: BTreeMap<u16, StreamPort> = BTreeMap::new();
     for (route, target) in routes.iter().zip(targets).filter(|(route, _)| route.transport == transport) {
         let listen = route.listen.get();
+
         let port = ports.entry(listen).or_insert_with(|| StreamPort {
             listen,
             app: target.app.clone(),
             ..StreamPort::default()
         });
+
         let Target { app, pool, protocol, proxy_protocol, settings, rule_depth: _ } = target.clone();
         match &route.domain {
             None => {
@@ -300,13 +309,15 @@ fn stream_ports(routes: &[&Route], targets: &[Target], transport: Transport) -> 
             }
         }
     }
+
     for port in ports.values_mut() {
         port.names.sort_by_cached_key(|name| host_order(&name.name));
     }
     ports.into_values().collect()
 }
 
-/// Sorts hosts before wildcards, and longer wildcards before shorter ones, which match more.
+/// Returns the sort key for the precedence of hosts: exact hosts first, then wildcards from the longest (most specific)
+/// to the shortest.
 fn host_order(name: &str) -> (bool, Reverse<usize>, String) {
     let is_wildcard = name.starts_with('*');
     (is_wildcard, Reverse(if is_wildcard { name.len() } else { 0 }), name.to_owned())
@@ -330,6 +341,8 @@ struct HttpTable<'a> {
     any: Layer<'a>,
 }
 
+/// Returns the HTTP ports, or `None` if their hosts and routes exceed [`STEPS_MAX`]. `targets` has one entry for each
+/// of `routes`.
 fn http_ports(
     pools: &Pools,
     routes: &[&Route],
@@ -359,9 +372,11 @@ fn http_ports(
             tables.entry(listen).or_default();
         }
     }
+
     if tables.values().map(HttpTable::steps).sum::<usize>() > STEPS_MAX {
         return None;
     }
+
     let secure = Secure::new(tables.get(&443), routes);
     let port = |(listen, table): (&u16, &HttpTable<'_>)| http_port(*listen, table, &secure, environment, path_maps);
     Some(tables.iter().map(port).collect())
@@ -383,21 +398,24 @@ fn standing_ports(needs_port_80: bool, environment: &Environment) -> Vec<u16> {
 #[derive(Default)]
 struct PathMaps {
     maps: Vec<PathMap>,
-    /// The number of each map, by the arguments of [`paths::rules`]. That function is too slow to call for each host.
+    /// The number of each map, keyed by the arguments of [`paths::rules`]. This is a cache, because that function is
+    /// too slow to call for each host.
     numbers: HashMap<(Vec<String>, BTreeSet<String>, usize), usize>,
 }
 
 impl PathMaps {
-    /// Returns the number of the map for a host, or 0 if it needs none. `layers` are its routes, as
-    /// [`HttpTable::layers`] returns them, and `locations` the result.
+    /// Returns the number of the path map for a host, and adds the map if it is new. Returns 0 if the host needs none.
+    /// `layers` are the host's routes from [`HttpTable::layers`], and `locations` are those layers merged.
     fn number(&mut self, layers: &[&Layer<'_>], locations: &[Location]) -> usize {
         let depth = depth(layers);
         if depth == 0 {
             return 0;
         }
+
         let outer = locations.iter().map(|location| location.path.clone()).filter(|path| path != "/").collect();
         let inner = locations.iter().flat_map(|location| location.settings.rules.iter());
         let inner = inner.map(|rule| rule.path.clone()).filter(|path| !path.is_empty()).collect();
+
         *self.numbers.entry((outer, inner, depth)).or_insert_with_key(|(outer, inner, _)| {
             let number = self.maps.len() + 1;
             self.maps.push(PathMap { number, rules: paths::rules(outer.clone(), inner, depth) });
@@ -406,7 +424,8 @@ impl PathMaps {
     }
 }
 
-/// Returns how many segments of a path can decide about the application or its rule. Same as `HttpRoutes::depth`.
+/// Returns how many leading segments of a request's path can affect the choice of the application or its rule. This
+/// mirrors the built-in proxy's `HttpRoutes::depth`.
 fn depth(layers: &[&Layer<'_>]) -> usize {
     let is_root = |(path, _): &(&PathPrefix, &Target)| path.segments().next().is_none();
     let last = layers.iter().position(|layer| layer.iter().any(is_root)).map_or(layers.len(), |at| at + 1);
@@ -455,6 +474,7 @@ fn http_port(
         };
         merged.entry(key).or_default().push(domain.to_string());
     }
+
     let mut servers: Vec<HttpServer> = merged
         .into_iter()
         .map(|(ServerKey { certificate, path_map, redirects, locations }, names)| HttpServer {
@@ -467,6 +487,7 @@ fn http_port(
     if listen == 80 {
         servers.extend(secure.https_only_servers(table, environment, path_maps));
     }
+
     let mut default = default_server(listen, table, tls, environment);
     default.path_map = path_maps.number(&[&table.any], &default.locations);
     default.challenges = serves_challenges;
@@ -502,10 +523,13 @@ fn host_rules(servers: &[HttpServer]) -> Vec<HostRule> {
     for (number, server) in (1..).zip(servers) {
         hosts.extend(server.names.iter().map(|name| (name.as_str(), number)));
     }
+
     hosts.sort_by_cached_key(|(name, _)| host_order(name));
     hosts.into_iter().map(|(name, server)| HostRule { pattern: host_pattern(name), server }).collect()
 }
 
+/// Creates a server without path map, challenges or redirect. `certificate` is an index into the certificates of
+/// `environment`. Empty `names` make it the default server.
 fn server(
     names: Vec<String>,
     locations: Vec<Location>,
@@ -550,6 +574,7 @@ fn default_server(listen: u16, table: &HttpTable<'_>, tls: bool, environment: &E
 }
 
 impl<'a> HttpTable<'a> {
+    /// Returns the number of combinations of a host and a route that applies to it: see [`STEPS_MAX`].
     fn steps(&self) -> usize {
         self.hosts.keys().flat_map(|domain| self.layers(domain)).map(Vec::len).sum()
     }
@@ -559,6 +584,7 @@ impl<'a> HttpTable<'a> {
         let name = match domain {
             DomainPattern::Exact(name) | DomainPattern::Wildcard(name) => name.as_str(),
         };
+
         let parents = std::iter::successors(name.split_once('.'), |(_, rest)| rest.split_once('.'));
         let above = parents.filter_map(|(_, parent)| self.wildcards.get(parent));
         self.hosts.get(domain).into_iter().chain(above).chain([&self.any]).collect()
@@ -580,6 +606,7 @@ fn locations(layers: &[&Layer<'_>]) -> Vec<Location> {
         }
         covered.extend(in_layer);
     }
+
     locations.sort();
     locations
 }
@@ -596,6 +623,7 @@ fn location(path: &PathPrefix, target: &Target) -> Location {
         "" => ("/".to_owned(), vec!["/".to_owned()]),
         stem => (stem.to_owned(), vec![format!("= {stem}"), format!("{stem}/")]),
     };
+
     let Target { app, pool, protocol, settings, proxy_protocol: _, rule_depth: _ } = target.clone();
     Location { path, matches, app, pool, protocol, settings }
 }
@@ -604,8 +632,7 @@ fn trimmed(path: &PathPrefix) -> &str {
     path.as_str().trim_end_matches('/')
 }
 
-/// Returns the hash bucket size for the longest server name. A bucket must hold a pointer, the length, the name and a
-/// final pointer.
+/// Returns the hash bucket size in bytes that nginx needs for the longest server name, or 0 if its default is enough.
 fn names_bucket_bytes(ports: &[HttpPort]) -> u32 {
     bucket_bytes(ports.iter().flat_map(|port| &port.servers).flat_map(|server| &server.names).map(String::len))
 }

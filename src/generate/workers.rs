@@ -4,7 +4,8 @@
 //! listen port, the old configuration stays in use, and the reason is only in an error log. If it succeeds, there are new
 //! workers. They are recognized in `/proc`. If no worker is visible there, the reload counts as successful.
 //!
-//! Only the children of the reloaded master count. Another nginx or HAProxy may run here, and any user can imitate one.
+//! Only children of the reloaded master process count, because another nginx or HAProxy may run on this machine, and
+//! any user can start a process that looks like a worker.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -18,13 +19,18 @@ use super::{Config, TemplateSource, haproxy, include};
 
 /// Timeout for new workers to start after a reload, and for old ones to stop accepting clients.
 const WORKERS_TIMEOUT: Duration = Duration::from_secs(5);
-/// Number of reloads whose old workers are no problem yet. A deploy causes up to three.
+
+/// A warning appears once the old workers of more than this many reloads are still running. One deploy causes up to
+/// three reloads.
 const OLD_RELOADS_MAX: usize = 6;
+
 /// Poll interval for the process list.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
 /// nginx's configuration and pid file in the packages of most distributions.
 const NGINX_MAIN_FILE: &str = "/etc/nginx/nginx.conf";
 const NGINX_PID_FILE: &str = "/run/nginx.pid";
+
 /// The reload commands that reach an nginx of this machine, outside of containers.
 const LOCAL_COMMANDS: [&str; 4] = ["nginx", "systemctl", "service", "rc-service"];
 
@@ -54,14 +60,15 @@ pub enum Program {
 }
 
 impl Program {
-    /// Returns the program that the settings are for. A template of the user's is for HAProxy if its reload command
-    /// names it.
+    /// Returns the program that loads the file of `config`. A custom template counts as HAProxy's if its reload command
+    /// contains `haproxy`, and otherwise as nginx's.
     #[must_use]
     pub fn of(config: &Config) -> Self {
         let reload = config.reload.as_deref().unwrap_or_default();
         if config.template == TemplateSource::Haproxy || reload.iter().any(|word| word.contains("haproxy")) {
             return Self::Haproxy(std::path::absolute(&config.target).unwrap_or_else(|_| config.target.clone()));
         }
+
         Self::Nginx(Nginx::of(reload))
     }
 
@@ -80,7 +87,8 @@ impl Program {
         u32::try_from(self.workers(Generation::Old).len()).unwrap_or(u32::MAX)
     }
 
-    /// Returns a warning if the workers of many reloads are still shutting down. Each takes at least 1 MB.
+    /// Returns a warning if the old workers of many reloads are still shutting down, because each holds at least 1 MB
+    /// of memory.
     pub(crate) fn old_workers_warning(&self) -> Option<Failure> {
         let old = self.workers(Generation::Old).len();
         let has_too_many = old > OLD_RELOADS_MAX && old > OLD_RELOADS_MAX * self.workers(Generation::Current).len();
@@ -106,9 +114,10 @@ impl Program {
     }
 }
 
-/// Returns the user of the workers: `lb.generate.user`, or else the one in the program's main configuration file.
+/// Returns the id of the user that runs the workers: `lb.generate.user`, or else the user in the program's main
+/// configuration file. Returns `None` if the user is unknown.
 ///
-/// Processes do not count, because any user can imitate a worker.
+/// Running processes are not consulted, because any user can start one that looks like a worker.
 #[must_use]
 pub fn user(config: &Config) -> Option<u32> {
     if config.lb.user.is_some() {
@@ -130,7 +139,7 @@ pub fn user(config: &Config) -> Option<u32> {
     }
 }
 
-/// The worker processes at one time.
+/// A snapshot of a program's worker processes.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Workers {
     program: Program,
@@ -145,14 +154,15 @@ impl Workers {
         (!pids.is_empty()).then(|| Self { program: program.clone(), pids })
     }
 
-    /// Waits until there is a new worker. The program needs about as long to load the configuration as it took to `check` it.
-    /// Then forgets the workers of the masters that were not reloaded.
+    /// Waits until the program has a new worker, then drops the workers of masters that were not reloaded from this
+    /// snapshot. `check` is how long the configuration check took; loading the configuration takes about as long.
     ///
     /// # Errors
-    /// If there is none after 5 s plus three times `check`. The message is for the administrator.
+    /// If no new worker appears within 5 s plus three times `check`. The message is for the administrator.
     pub async fn wait_for_new(&mut self, check: Duration) -> Result<(), Failure> {
         let limit = WORKERS_TIMEOUT + 3 * check;
         let deadline = tokio::time::Instant::now() + limit;
+
         while tokio::time::Instant::now() < deadline {
             let new = &self.program.workers(Generation::Current) - &self.pids;
             if !new.is_empty() {
@@ -161,6 +171,7 @@ impl Workers {
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
+
         Err(Failure::new(
             format!(
                 "{} received the reload signal but went on with its old configuration (no new worker process within {limit:.0?})",
@@ -170,8 +181,8 @@ impl Workers {
         ))
     }
 
-    /// Waits until these workers accept no new clients, at most 5 s. nginx signals them 0.1 s after it has started new
-    /// ones, HAProxy before that.
+    /// Waits at most 5 s until these workers have stopped accepting clients. nginx signals its old workers 0.1 s after
+    /// it has started the new ones, and HAProxy before it starts them.
     pub async fn wait_until_old(self) {
         let deadline = tokio::time::Instant::now() + WORKERS_TIMEOUT;
         while !self.program.workers(Generation::Current).is_disjoint(&self.pids)
@@ -182,7 +193,8 @@ impl Workers {
     }
 }
 
-/// Whether a process belongs to root or to scrimp's user. Each user can start a process with any name and arguments.
+/// Whether a process belongs to root or to scrimp's user. The name and arguments of a process prove nothing, because
+/// any user can choose them.
 pub(crate) fn has_trusted_user(process: &procfs::Process) -> bool {
     process.user().is_some_and(|user| user == 0 || user == rustix::process::geteuid().as_raw())
 }
@@ -190,11 +202,12 @@ pub(crate) fn has_trusted_user(process: &procfs::Process) -> bool {
 /// The nginx that a reload command is for.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Nginx {
-    /// The file after `-c`.
+    /// The configuration file that the reload command passes with `-c`.
     configuration: Option<String>,
-    /// The directives after `-g`.
+    /// The directives that the reload command passes with `-g`.
     directives: String,
-    /// Whether the command is nginx itself or a service manager. Another one may reload an nginx in a container.
+    /// Whether the reload command is nginx itself or a service manager. Any other command may reload an nginx in a
+    /// container.
     is_local: bool,
 }
 
@@ -212,12 +225,13 @@ impl Nginx {
         fs::read_to_string(self.setting("pid").as_deref().unwrap_or(NGINX_PID_FILE)).ok()?.trim().parse().ok()
     }
 
-    /// Returns the name of the workers' user. The default is that of nginx's documentation.
+    /// Returns the name of the workers' user, or nginx's documented default `nobody`. Returns `None` if this nginx may
+    /// run in a container.
     fn user(&self) -> Option<String> {
         self.is_local.then(|| self.setting("user").unwrap_or_else(|| "nobody".to_owned()))
     }
 
-    /// Returns the first value of a directive of the main context.
+    /// Returns the first value of a top-level directive, from `-g` or else from the main configuration file.
     fn setting(&self, name: &str) -> Option<String> {
         let text = fs::read_to_string(self.configuration.as_deref().unwrap_or(NGINX_MAIN_FILE)).unwrap_or_default();
         [&self.directives, &text].into_iter().find_map(|text| include::main_setting(text, name)).map(str::to_owned)
@@ -274,12 +288,15 @@ mod tests {
             directory.path().join(name).display().to_string()
         };
         let main = write("nginx.conf", &format!("# pid /old;\npid \"{}\";\nevents {{}}", write("a.pid", "12\n")));
+
         assert_eq!(nginx(&["nginx", "-s", "reload", "-c", &main]).master(), Some(12));
         assert_eq!(nginx(&["nginx", "-g", &format!("pid {};", write("b.pid", "34"))]).master(), Some(34));
         assert_eq!(nginx(&["nginx", "-c", &main]).user().unwrap(), "nobody");
         assert_eq!(nginx(&["nginx", "-c", &write("b.conf", "user www-data adm;")]).user().unwrap(), "www-data");
+
         let haproxy = "userlist a\n user eve\nglobal\n\t# user old\n\tuser haproxy # workers\n";
         assert_eq!([haproxy, "global\nuserlist a\n user eve"].map(haproxy::user), [Some("haproxy"), None]);
+
         for local in [&[][..], &["sudo", "-n", "/usr/sbin/nginx", "-s", "reload"], &["systemctl", "reload", "nginx"]] {
             assert!(nginx(local).is_local, "{local:?}");
         }

@@ -1,4 +1,4 @@
-//! Automatic HTTPS in generate mode: redirects from port 80, and the servers that answer ACME challenges.
+//! Automatic HTTPS in generate mode: redirects from port 80, and the servers that respond to ACME challenges.
 //!
 //! This module does no I/O.
 
@@ -9,7 +9,7 @@ use scrimp_model::pool::{AutoHttps, Route};
 
 use super::{Environment, HttpServer, HttpTable, Location, PathMaps};
 
-/// The hosts of port 443, as far as port 80 must know them.
+/// The hosts and routes of port 443, from which the redirects on port 80 are derived.
 pub(super) struct Secure<'a> {
     /// The routes of port 443.
     table: Option<&'a HttpTable<'a>>,
@@ -31,12 +31,15 @@ struct HttpsOnlyKey {
 impl<'a> Secure<'a> {
     pub(super) fn new(table: Option<&'a HttpTable<'a>>, routes: &[&'a Route]) -> Self {
         let redirected = routes.iter().filter(|route| route.https == AutoHttps::Redirect);
-        // nginx would also redirect hosts further below a wildcard, which its certificate does not cover.
+
+        // Redirect only exact hosts. nginx's wildcards also match hosts several labels deep, which a wildcard
+        // certificate does not cover.
         let is_exact = |domain: &&DomainPattern| matches!(domain, DomainPattern::Exact(_));
         Self { table, redirected: redirected.filter_map(|route| route.domain.as_ref()).filter(is_exact).collect() }
     }
 
-    /// Whether port 80 must redirect the clients of a host: port 443 serves all of these locations.
+    /// Whether port 80 must redirect the clients of `domain` to HTTPS. The host must be marked for it, and port 443
+    /// must serve all `locations` that the host has on port 80.
     pub(super) fn redirects(&self, domain: &DomainPattern, locations: &[Location]) -> bool {
         let serves_all = |table: &HttpTable<'_>| {
             let routes: Vec<_> = table.layers(domain).into_iter().flatten().collect();
@@ -67,6 +70,7 @@ impl<'a> Secure<'a> {
             };
             groups.entry(key).or_default().push(domain.to_string());
         }
+
         let challenges = !environment.thumbprint.is_empty();
         let server = |(HttpsOnlyKey { otherwise, path_map, locations }, names)| {
             let server =
@@ -124,8 +128,8 @@ impl<'a> Secure<'a> {
     }
 }
 
-/// Lets a server of port 80 serve these locations of port 443 to a trusted proxy that has ended TLS. A redirect would lead
-/// back to that proxy. Other clients are still redirected.
+/// Lets a `server` of port 80 serve the `locations` of port 443 to a trusted proxy that has terminated TLS. A redirect
+/// to HTTPS would only lead back to that proxy, in a loop. Other clients are still redirected.
 fn behind_proxy(
     server: HttpServer,
     locations: Vec<Location>,
@@ -135,50 +139,60 @@ fn behind_proxy(
     if locations.is_empty() {
         return server;
     }
+
     let served = super::server(server.names, locations, 0, false, environment);
     HttpServer { challenges: server.challenges, redirects: true, path_map, ..served }
 }
 
-/// Moves the hosts of `lb.https.pass-challenges` to copies of their servers that answer no challenges. A template cannot
-/// tell tokens apart, so this applies only to hosts with a certificate in a file: scrimp orders none for them.
+/// Moves the hosts of `lb.https.pass-challenges` to copies of their servers that pass ACME challenges on to the
+/// application. A template cannot tell scrimp's tokens from the application's. So this applies only to hosts with a
+/// configured certificate file, for which scrimp orders no certificate.
 pub(super) fn pass_challenges(servers: &mut Vec<HttpServer>, environment: &Environment) {
     let listed: Vec<_> = environment.lb.pass_challenges.iter().filter(|one| environment.is_in_file(one)).collect();
     if listed.is_empty() {
         return;
     }
+
     let is_passed = |host: &DomainPattern| listed.iter().any(|one| one.covers(host)) && environment.is_in_file(host);
-    // Each host with the position of its server.
+
+    // Pair each host with the index of its server.
     let mut named: Vec<(DomainPattern, usize)> = Vec::new();
     for (at, server) in servers.iter().enumerate() {
         named.extend(server.names.iter().filter_map(|name| name.parse().ok()).map(|host| (host, at)));
     }
+
     let default = servers.iter().position(|server| server.default);
-    // A listed domain may be served by a wildcard, or by the default server.
+    // A listed domain may have no server of its own. It then copies the server of the best wildcard, or the default
+    // server.
     let of_listed = listed.iter().copied().filter_map(|domain| {
         let matching = named.iter().filter(|(host, _)| host.covers(domain));
         let first = matching.min_by_key(|(host, _)| super::host_order(&host.to_string()));
         Some((domain, first.map(|(_, at)| *at).or(default)?))
     });
     let of_servers = named.iter().filter(|(host, _)| is_passed(host)).map(|(host, at)| (host, *at));
+
     let mut moved: BTreeMap<usize, BTreeSet<String>> = BTreeMap::new();
     for (host, at) in of_listed.chain(of_servers) {
         moved.entry(at).or_default().insert(host.to_string());
     }
+
     for (at, names) in moved {
         let Some(server) = servers.get_mut(at) else { continue };
         server.names.retain(|name| !names.contains(name));
         let copy = HttpServer { default: false, names: Vec::from_iter(names), challenges: false, ..server.clone() };
         servers.push(copy);
     }
+
     servers.retain(|server| server.default || !server.names.is_empty());
 }
 
 impl Environment {
-    /// Whether a certificate in a file covers this host.
+    /// Whether a configured certificate file, as opposed to a certificate from ACME, covers this host.
     pub(crate) fn is_in_file(&self, domain: &DomainPattern) -> bool {
         self.certificates.iter().any(|one| !one.is_managed && one.covers(domain))
     }
 
+    /// Whether any certificate file is configured. Certificates from ACME do not count.
     pub(super) fn has_files(&self) -> bool {
         self.certificates.iter().any(|one| !one.is_managed)
     }
