@@ -36,7 +36,8 @@ struct Version {
 
 impl Version {
     fn of(metadata: &Metadata) -> Self {
-        let (seconds, nanoseconds) = (metadata.ctime().unsigned_abs(), metadata.ctime_nsec().unsigned_abs());
+        let seconds = metadata.ctime().unsigned_abs();
+        let nanoseconds = metadata.ctime_nsec().unsigned_abs();
         let changed = Duration::from_secs(seconds).saturating_add(Duration::from_nanos(nanoseconds));
         Self { device: metadata.dev(), inode: metadata.ino(), bytes: metadata.len(), changed }
     }
@@ -53,8 +54,8 @@ type Hash = [u8; 16];
 #[derive(Debug, Default)]
 pub struct Tags {
     state: Mutex<State>,
-    /// Held while a large file is read, so that the disk reads one at a time.
-    turn: tokio::sync::Mutex<()>,
+    /// Held while a large file is hashed, so that the disk reads only one such file at a time.
+    background_lock: tokio::sync::Mutex<()>,
 }
 
 #[derive(Debug, Default)]
@@ -68,33 +69,45 @@ impl Tags {
     /// that changes or cannot be read.
     pub(crate) async fn get(self: &Arc<Self>, found: &Arc<Found>) -> Option<HeaderValue> {
         let version = Version::of(&found.metadata);
-        let known = self.state.lock().hashes.get(&version).copied();
-        let hash = match known {
-            None if version.bytes > INLINE_BYTES_MAX => return self.hash_later(found, version).and(None),
-            None => self.hash(found, version).await.ok()?,
+        let cached = self.state.lock().hashes.get(&version).copied();
+
+        let hash = match cached {
             Some(hash) => hash,
+            None if version.bytes > INLINE_BYTES_MAX => {
+                self.hash_in_background(found, version);
+                return None;
+            }
+            None => self.hash(found, version).await.ok()?,
         };
         format!("\"{:032x}\"", u128::from_be_bytes(hash)).try_into().ok()
     }
 
-    /// Starts a task that hashes a file. Returns `None` if the file waits already, or too many others do.
-    fn hash_later(self: &Arc<Self>, found: &Arc<Found>, version: Version) -> Option<()> {
+    /// Starts a task that hashes a file. Does nothing if the file is already queued, or if the queue is full.
+    fn hash_in_background(self: &Arc<Self>, found: &Arc<Found>, version: Version) {
         let mut state = self.state.lock();
-        (state.waiting.len() < WAITING_MAX && state.waiting.insert(version)).then_some(())?;
-        let (tags, found) = (Arc::clone(self), Arc::clone(found));
+        if state.waiting.len() >= WAITING_MAX || state.waiting.contains(&version) {
+            return;
+        }
+        state.waiting.insert(version);
+
+        let tags = Arc::clone(self);
+        let found = Arc::clone(found);
         tokio::spawn(async move {
             tokio::time::sleep(SETTLED_AFTER).await;
-            let _turn = tags.turn.lock().await;
-            // After an error, the next request for the file tries again.
+            let _guard = tags.background_lock.lock().await;
+
+            // Ignore a failure: the next request for the file starts another attempt.
             let _ = tags.hash(&found, version).await;
             tags.state.lock().waiting.remove(&version);
         });
-        Some(())
     }
 
     /// Hashes a file, and keeps the result. Fails if the file changes meanwhile.
     async fn hash(&self, found: &Found, version: Version) -> io::Result<Hash> {
-        let (is_settled, mut context, mut position) = (version.is_settled(), Context::new(&SHA256), 0);
+        let is_settled = version.is_settled();
+
+        let mut context = Context::new(&SHA256);
+        let mut position = 0;
         while position < version.bytes {
             let mut chunk = vec![0; usize::try_from(version.bytes - position).unwrap_or(usize::MAX).min(CHUNK_BYTES)];
             found.file.read_exact_at(&mut chunk, position)?;
@@ -111,18 +124,18 @@ impl Tags {
         }
         let hash = *context.finish().as_ref().first_chunk().ok_or(io::ErrorKind::InvalidData)?;
         if is_settled {
-            self.keep(version, hash);
+            self.cache(version, hash);
         }
         Ok(hash)
     }
 
-    fn keep(&self, version: Version, hash: Hash) {
+    fn cache(&self, version: Version, hash: Hash) {
         let hashes = &mut self.state.lock().hashes;
         if hashes.len() >= TAGS_MAX {
-            // Evicts the smaller half, which is the cheapest to hash again.
-            let mut all: Vec<(Version, Hash)> = hashes.drain().collect();
-            all.sort_unstable_by_key(|(version, _)| (version.bytes, version.changed));
-            hashes.extend(all.drain(TAGS_MAX / 2..));
+            // Evict the smaller half of the files, because they are the cheapest to hash again.
+            let mut entries: Vec<(Version, Hash)> = hashes.drain().collect();
+            entries.sort_unstable_by_key(|(version, _)| (version.bytes, version.changed));
+            hashes.extend(entries.drain(TAGS_MAX / 2..));
         }
         hashes.insert(version, hash);
     }

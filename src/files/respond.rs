@@ -41,8 +41,8 @@ const REFUSED: Kind = Kind::new("refused-file", Alerting::Never);
 /// # Errors
 /// If the machine cannot open the file, although it may exist.
 pub(crate) async fn respond(site: &Site, tags: &Arc<Tags>, request: Request<()>) -> io::Result<Response<Body>> {
-    if let Some(refusal) = refuse_method(&request) {
-        return Ok(refusal);
+    if let Some(rejection) = reject_method(&request) {
+        return Ok(rejection);
     }
     let found = match site.find(wanted(&request)) {
         Ok(found) => found,
@@ -54,40 +54,52 @@ pub(crate) async fn respond(site: &Site, tags: &Arc<Tags>, request: Request<()>)
             return Ok(response);
         }
         Err(Miss::Private(error)) => {
-            let directory = site.directory.display();
-            // The name of the file may have control characters.
-            let text = || {
-                Failure::of(&error)
-                    .reword(|cause| format!("a file of {directory} gets 404: {}", cause.replace(char::is_control, "?")))
-            };
-            REFUSED.note(&directory, || Problem::new(&directory, text()));
+            report_private_file(site, &error);
             return Ok(not_found(site, &request).await);
         }
         Err(Miss::Failed(error)) => return Err(error),
     };
     let is_html = found.name.rsplit_once('.').is_some_and(|(_, extension)| extension.eq_ignore_ascii_case("html"));
     let mut response = send(found, tags, request).await?;
-    if is_html && site.settings.rules.iter().any(|rule| !rule.extensions.is_empty()) {
+    let has_extension_rules = || site.settings.rules.iter().any(|rule| !rule.extensions.is_empty());
+    if is_html && has_extension_rules() {
+        // The URL may lack `.html`, so tell the balancer that its rules for that extension apply.
         response.headers_mut().insert(HeaderName::from_static(HTML_FILE_HEADER), HeaderValue::from_static("1"));
     }
     Ok(response)
 }
 
-fn refuse_method(request: &Request<()>) -> Option<Response<Body>> {
-    (request.method() != Method::GET && request.method() != Method::HEAD).then(|| {
-        let mut response = empty(StatusCode::METHOD_NOT_ALLOWED);
-        response.headers_mut().insert(ALLOW, HeaderValue::from_static("GET, HEAD"));
-        response
-    })
+/// Reports that a request got 404 because its file must not be published. `error` has the cause and the fix.
+fn report_private_file(site: &Site, error: &io::Error) {
+    let directory = site.directory.display();
+
+    // The cause contains the file's name, so replace any control characters before it is shown.
+    let message = || {
+        Failure::of(error)
+            .reword(|cause| format!("a file of {directory} gets 404: {}", cause.replace(char::is_control, "?")))
+    };
+    REFUSED.note(&directory, || Problem::new(&directory, message()));
 }
 
-/// Answers a request with a file: its media type, its ETag, 304 and ranges. Other methods than GET and HEAD get 405.
+/// Returns a 405 response unless the method is GET or HEAD.
+fn reject_method(request: &Request<()>) -> Option<Response<Body>> {
+    if matches!(*request.method(), Method::GET | Method::HEAD) {
+        return None;
+    }
+
+    let mut response = empty(StatusCode::METHOD_NOT_ALLOWED);
+    response.headers_mut().insert(ALLOW, HeaderValue::from_static("GET, HEAD"));
+    Some(response)
+}
+
+/// Responds to a request with a file. Sets its media type and `ETag`, and handles conditional and range requests.
+/// Methods other than GET and HEAD get 405.
 ///
 /// # Errors
 /// If the file's extension is too long for a URL.
 pub async fn send(found: Found, tags: &Arc<Tags>, mut request: Request<()>) -> io::Result<Response<Body>> {
-    if let Some(refusal) = refuse_method(&request) {
-        return Ok(refusal);
+    if let Some(rejection) = reject_method(&request) {
+        return Ok(rejection);
     }
     let found = Arc::new(found);
     // The library takes the media type from the path.
@@ -105,7 +117,10 @@ pub async fn send(found: Found, tags: &Arc<Tags>, mut request: Request<()>) -> i
     let headers = response.headers_mut();
     // The library's own tag is made of the time and the size.
     headers.remove(ETAG);
-    headers.extend(tag.filter(|_| is_about_file).map(|tag| (ETAG, tag)));
+    if is_about_file && let Some(tag) = tag {
+        headers.append(ETAG, tag);
+    }
+
     if extension.eq_ignore_ascii_case("html") || extension.eq_ignore_ascii_case("htm") {
         headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-cache"));
     }
@@ -135,33 +150,62 @@ async fn evaluate_conditions(
     found: &Arc<Found>,
     tag: Option<&HeaderValue>,
 ) -> Option<StatusCode> {
-    let (uri, headers) = (request.uri().clone(), request.headers_mut());
-    match take_condition(headers, &IF_MATCH, tag, false) {
-        Some(false) => return Some(StatusCode::PRECONDITION_FAILED),
-        Some(true) => drop(headers.remove(IF_UNMODIFIED_SINCE)),
-        None => {}
+    let uri = request.uri().clone();
+    let headers = request.headers_mut();
+
+    // A condition on the tag takes precedence over the corresponding condition on the date.
+    if let Some(is_match) = take_condition(headers, &IF_MATCH, tag, Comparison::Strong) {
+        if !is_match {
+            return Some(StatusCode::PRECONDITION_FAILED);
+        }
+        headers.remove(IF_UNMODIFIED_SINCE);
     }
-    match take_condition(headers, &IF_NONE_MATCH, tag, true) {
-        Some(true) => return Some(StatusCode::NOT_MODIFIED),
-        Some(false) => drop(headers.remove(IF_MODIFIED_SINCE)),
-        None => {}
+    if let Some(is_match) = take_condition(headers, &IF_NONE_MATCH, tag, Comparison::Weak) {
+        if is_match {
+            return Some(StatusCode::NOT_MODIFIED);
+        }
+        headers.remove(IF_MODIFIED_SINCE);
     }
-    // The library ignores `If-Range`. A client that resumes a download would join parts of two versions.
-    if let Some(validator) = headers.remove(IF_RANGE).filter(|validator| Some(validator) != tag) {
+
+    // `tower-http` ignores `If-Range`, so a client that resumes a download could join parts of two versions. Send the
+    // whole file unless the validator is its current tag or date.
+    if let Some(validator) = headers.remove(IF_RANGE)
+        && Some(&validator) != tag
+    {
         let mut head = Request::new(());
-        (*head.method_mut(), *head.uri_mut()) = (Method::HEAD, uri);
+        *head.method_mut() = Method::HEAD;
+        *head.uri_mut() = uri;
         if serve(found, head).await.headers().get(LAST_MODIFIED) != Some(&validator) {
             headers.remove(RANGE);
         }
     }
-    // The library refuses a suffix that is longer than the file. It stands for the whole file (RFC 9110, 14.1.2).
-    let suffix = headers.get(RANGE).and_then(|range| range.to_str().ok()?.strip_prefix("bytes=-")?.parse::<u64>().ok());
-    match (suffix, found.metadata.len()) {
-        (Some(1..), 0) => drop(headers.remove(RANGE)),
-        (Some(suffix), bytes) if suffix > bytes => drop(headers.insert(RANGE, HeaderValue::from_static("bytes=0-"))),
-        _ => {}
-    }
+
+    limit_suffix_range(headers, found.metadata.len());
     None
+}
+
+/// Rewrites a suffix range (`bytes=-N`) that is longer than the file. It stands for the whole file (RFC 9110, 14.1.2),
+/// but `tower-http` would reject it.
+fn limit_suffix_range(headers: &mut HeaderMap, file_bytes: u64) {
+    let suffix = headers.get(RANGE).and_then(|range| range.to_str().ok()?.strip_prefix("bytes=-")?.parse::<u64>().ok());
+    if suffix.is_none_or(|suffix| suffix <= file_bytes) {
+        return;
+    }
+
+    if file_bytes == 0 {
+        headers.remove(RANGE);
+    } else {
+        headers.insert(RANGE, HeaderValue::from_static("bytes=0-"));
+    }
+}
+
+/// How two entity tags are compared (RFC 9110, 8.8.3.2).
+#[derive(Clone, Copy)]
+enum Comparison {
+    /// A tag with the prefix `W/` never matches.
+    Strong,
+    /// The prefix `W/` is ignored.
+    Weak,
 }
 
 /// Removes a header with a list of tags, and returns whether it has `tag` or `*`. Returns `None` without such a header.
@@ -169,13 +213,15 @@ fn take_condition(
     headers: &mut HeaderMap,
     name: &HeaderName,
     tag: Option<&HeaderValue>,
-    may_be_weak: bool,
+    comparison: Comparison,
 ) -> Option<bool> {
-    let mut named = headers.get_all(name).iter().flat_map(|list| list.as_bytes().split(|byte| *byte == b','));
-    let has_tag = named.any(|one| {
-        let one = one.trim_ascii();
-        let one = one.strip_prefix(b"W/").filter(|_| may_be_weak).unwrap_or(one);
-        one == b"*" || tag.is_some_and(|tag| tag == one)
+    let candidates = headers.get_all(name).iter().flat_map(|list| list.as_bytes().split(|byte| *byte == b','));
+    let has_tag = candidates.map(<[u8]>::trim_ascii).any(|candidate| {
+        let candidate = match comparison {
+            Comparison::Strong => candidate,
+            Comparison::Weak => candidate.strip_prefix(b"W/").unwrap_or(candidate),
+        };
+        candidate == b"*" || tag.is_some_and(|tag| tag == candidate)
     });
     headers.remove(name).map(|_| has_tag)
 }
@@ -188,13 +234,16 @@ pub(crate) fn empty(status: StatusCode) -> Response<Body> {
 }
 
 fn wanted(request: &Request<()>) -> Wanted<'_> {
+    const HTML: &[u8] = b"text/html";
+
     let headers = request.headers();
-    let names_html =
-        |value: &HeaderValue| value.as_bytes().windows(9).any(|part| part.eq_ignore_ascii_case(b"text/html"));
+    let lists_html =
+        |value: &HeaderValue| value.as_bytes().windows(HTML.len()).any(|part| part.eq_ignore_ascii_case(HTML));
+
     Wanted {
         path: request.uri().path(),
         prefix: headers.get_all("x-forwarded-prefix").iter().next_back().and_then(|value| value.to_str().ok()),
-        accepts_html: headers.get_all(ACCEPT).iter().any(names_html),
+        accepts_html: headers.get_all(ACCEPT).iter().any(lists_html),
     }
 }
 
@@ -256,9 +305,9 @@ impl Metadata for OpenFile {
 impl AsyncRead for OpenFile {
     /// Blocks while the disk works, as a worker of nginx does. Each directory has a thread of its own.
     fn poll_read(mut self: Pin<&mut Self>, _: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        let left = usize::try_from(self.found.metadata.len().saturating_sub(self.position)).unwrap_or(usize::MAX);
-        if left > 0 {
-            let room = buffer.initialize_unfilled_to(left.min(buffer.remaining()));
+        let remaining = usize::try_from(self.found.metadata.len().saturating_sub(self.position)).unwrap_or(usize::MAX);
+        if remaining > 0 {
+            let room = buffer.initialize_unfilled_to(remaining.min(buffer.remaining()));
             let count = self.found.file.read_at(room, self.position)?;
             buffer.advance(count);
             self.position += count as u64;

@@ -36,8 +36,10 @@ const STALL_TIMEOUT_MS: u32 = 300_000;
 const BUFFER_BYTES_MAX: usize = 72 * 1024;
 /// How long open requests can continue after the server was dropped.
 const GRACE: Duration = Duration::from_secs(30);
-/// Pause after a failed accept, for example when no file descriptor is free.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+
+/// Delay after a failed accept, for example when no file descriptor is free.
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
+
 /// Minimum time between two log lines about files that cannot be opened.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
@@ -58,16 +60,20 @@ impl Server {
     /// If the port cannot be opened, or the thread cannot start.
     pub fn start(address: SocketAddr, site: Arc<Site>) -> io::Result<Self> {
         let listener = listen(address)?;
-        let ((site, sites), (running, runs), copy) = (watch::channel(site), watch::channel(()), listener.try_clone()?);
+        let duplicate = listener.try_clone()?;
+        let (site, sites) = watch::channel(site);
+        let (running, running_guard) = watch::channel(());
+
         std::thread::Builder::new().name("files".to_owned()).spawn(move || {
             // After a failure the port is closed, so the health check reports the application.
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
             if let Err(error) = runtime.and_then(|runtime| runtime.block_on(serve_site(listener, sites))) {
                 tracing::error!("cannot serve files at {address}: {error}: restart scrimp");
             }
-            drop(runs);
+            drop(running_guard);
         })?;
-        Ok(Self { site, listener: copy, running })
+
+        Ok(Self { site, listener: duplicate, running })
     }
 
     /// Returns a copy of the listener, for the process that replaces this one.
@@ -112,9 +118,13 @@ async fn dropped<T>(mut channel: watch::Receiver<T>) {
 }
 
 async fn serve_site(listener: std::net::TcpListener, sites: watch::Receiver<Arc<Site>>) -> io::Result<()> {
-    let (end, tags) = (dropped(sites.clone()), Arc::<Tags>::default());
-    let answer = move |request: Request<Incoming>| {
-        let (site, tags, request) = (sites.get(), Arc::clone(&tags), request.map(drop));
+    let shutdown = dropped(sites.clone());
+    let tags = Arc::<Tags>::default();
+
+    let handler = move |request: Request<Incoming>| {
+        let site = sites.get();
+        let tags = Arc::clone(&tags);
+        let request = request.map(drop);
         async move {
             respond(&site, &tags, request).await.unwrap_or_else(|error| {
                 log_failure(&site, &error);
@@ -122,7 +132,8 @@ async fn serve_site(listener: std::net::TcpListener, sites: watch::Receiver<Arc<
             })
         }
     };
-    serve(listener, end, answer).await
+
+    serve(listener, shutdown, handler).await
 }
 
 /// Serves HTTP/1.1 until `end`. Then closes the port, and gives the open requests 30 s.
@@ -131,38 +142,47 @@ async fn serve_site(listener: std::net::TcpListener, sites: watch::Receiver<Arc<
 /// If the runtime cannot use the listener.
 pub async fn serve<F, B>(
     listener: std::net::TcpListener,
-    end: impl Future<Output = ()>,
-    answer: impl Fn(Request<Incoming>) -> F + Clone + Send + 'static,
+    shutdown: impl Future<Output = ()>,
+    handler: impl Fn(Request<Incoming>) -> F + Clone + Send + 'static,
 ) -> io::Result<()>
 where
     F: Future<Output = Response<B>> + Send + 'static,
     B: Body<Data = hyper::body::Bytes, Error = io::Error> + Send + 'static,
 {
     let listener = TcpListener::from_std(listener)?;
-    let (mut connections, open, mut end) = (JoinSet::new(), watch::Sender::new(()), pin!(end));
+    let mut connections = JoinSet::new();
+    let open = watch::Sender::new(());
+    let mut shutdown = pin!(shutdown);
+
     loop {
         tokio::select! {
-            () = &mut end => break,
+            () = &mut shutdown => break,
             Some(_) = connections.join_next() => {}
             accepted = listener.accept(), if connections.len() < CONNECTIONS_MAX.into() => match accepted {
-                Ok((stream, _)) => drop(connections.spawn(serve_connection(stream, open.subscribe(), answer.clone()))),
-                Err(_) => sleep(ACCEPT_PAUSE).await,
+                Ok((stream, _)) => {
+                    connections.spawn(serve_connection(stream, open.subscribe(), handler.clone()));
+                }
+                Err(_) => sleep(ACCEPT_BACKOFF).await,
             },
         }
     }
-    drop((listener, open));
+
+    // Close the port, and then notify the connections, which shut down gracefully.
+    drop(listener);
+    drop(open);
     while connections.join_next().await.is_some() {}
     Ok(())
 }
 
-/// Serves one connection. Its errors are not logged, because they only concern the client.
-async fn serve_connection<F, B>(stream: TcpStream, open: watch::Receiver<()>, answer: impl Fn(Request<Incoming>) -> F)
+/// Serves one connection, and shuts it down gracefully when the sender of `open` is dropped. Errors of the connection
+/// are not logged, because they only concern the client.
+async fn serve_connection<F, B>(stream: TcpStream, open: watch::Receiver<()>, handler: impl Fn(Request<Incoming>) -> F)
 where
     F: Future<Output = Response<B>>,
     B: Body<Data = hyper::body::Bytes, Error = io::Error> + 'static,
 {
     let service = service_fn(move |request| {
-        let response = answer(request);
+        let response = handler(request);
         Box::pin(async { Ok::<_, Infallible>(response.await) })
     });
     let mut connection = http1::Builder::new()
@@ -178,8 +198,11 @@ where
             timeout(GRACE, &mut connection).await.ok()
         }
     };
-    // With HTTP/1.0, only a reset tells the client that a body is incomplete.
-    if outcome.is_none_or(|outcome| outcome.is_err_and(|error| error.is_user())) {
+
+    // Reset the connection (linger 0) if a response was cut off by the grace period or by an error of its body. An
+    // HTTP/1.0 client would take a normal close for the end of the body.
+    let is_cut_off = outcome.is_none_or(|outcome| outcome.is_err_and(|error| error.is_user()));
+    if is_cut_off {
         let _ = rustix::net::sockopt::set_socket_linger(connection.into_parts().io.inner(), Some(Duration::ZERO));
     }
 }

@@ -85,14 +85,17 @@ impl Site {
     /// If there is no such file, or if it must not be served.
     pub fn find(&self, wanted: Wanted<'_>) -> Result<Found, Miss> {
         let path = decode_path(wanted.path).ok_or(Miss::Refused)?;
-        let names_file = !wanted.path.ends_with('/');
-        let has_extension = names_file && path.rsplit('/').next().is_some_and(|last| last.contains('.'));
-        let fallback = self.fallback.as_deref().filter(|_| !has_extension || wanted.accepts_html);
-        let url = format!("{}{path}{}", self.prefix(wanted), if names_file { "" } else { "/" });
+        let may_be_file = !wanted.path.ends_with('/');
+        let url = format!("{}{path}{}", self.prefix(wanted), if may_be_file { "" } else { "/" });
+
+        // A missing asset such as `/app.js` gets no fallback, unless the client accepts HTML.
+        let has_extension = may_be_file && path.rsplit('/').next().is_some_and(|last| last.contains('.'));
+        let fallback = if has_extension && !wanted.accepts_html { None } else { self.fallback.as_deref() };
+
         let candidates = [
-            names_file.then_some((path.as_str(), "")),
+            may_be_file.then_some((path.as_str(), "")),
             Some((path.as_str(), "/index.html")),
-            names_file.then_some((path.as_str(), ".html")),
+            may_be_file.then_some((path.as_str(), ".html")),
             fallback.map(|fallback| (fallback, "")),
         ];
         match (self.open_first(candidates.into_iter().flatten(), &url, wanted), &self.next) {
@@ -103,7 +106,11 @@ impl Site {
 
     /// Opens `404.html` for a browser, unless a rule keeps that file from this request.
     pub(crate) fn page_for_404(&self, wanted: Wanted<'_>) -> Option<Found> {
-        let path = decode_path(wanted.path).filter(|_| wanted.accepts_html)?;
+        if !wanted.accepts_html {
+            return None;
+        }
+
+        let path = decode_path(wanted.path)?;
         self.open_first([("/404", ".html")], &format!("{}{path}", self.prefix(wanted)), wanted).ok()
     }
 
@@ -147,7 +154,7 @@ impl Site {
     fn prefix(&self, wanted: Wanted<'_>) -> &str {
         match self.stripped.as_slice() {
             [only] => only,
-            several => several.iter().find(|one| Some(one.as_str()) == wanted.prefix).map_or("", String::as_str),
+            several => several.iter().find(|prefix| Some(prefix.as_str()) == wanted.prefix).map_or("", String::as_str),
         }
     }
 

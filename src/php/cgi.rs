@@ -13,24 +13,31 @@ use crate::root::Script;
 /// Maximum size of a script's response head.
 const HEAD_BYTES_MAX: usize = 64 * 1024;
 
-/// Returns the variables for a request whose body has `length` bytes.
+/// The CGI variables of a request, as names and values.
+type Variables = Vec<(String, Vec<u8>)>;
+
+/// Returns the CGI variables for a request whose body has `length` bytes.
 ///
-/// Only this machine reaches the port, so `X-Real-IP` and `X-Forwarded-Proto` come from a balancer.
-pub(crate) fn variables(request: &request::Parts, length: u64, root: &Path, script: &Script) -> Vec<(String, Vec<u8>)> {
+/// `X-Real-IP` and `X-Forwarded-Proto` are trusted: only this machine reaches the port, so they come from a balancer.
+pub(crate) fn variables(request: &request::Parts, length: u64, root: &Path, script: &Script) -> Variables {
     let header = |name: &str| request.headers.get_all(name).iter().next_back()?.to_str().ok();
     let client = header("x-real-ip").and_then(|ip| ip.parse().ok()).unwrap_or(IpAddr::V4(Ipv4Addr::LOCALHOST));
     let is_https = header("x-forwarded-proto").is_some_and(|scheme| scheme.eq_ignore_ascii_case("https"));
-    let (scheme, usual_port) = if is_https { ("https", 443) } else { ("http", 80) };
+    let scheme = if is_https { "https" } else { "http" };
+    let default_port = if is_https { 443 } else { 80 };
     let host = header(HOST.as_str()).and_then(|host| host.parse::<Authority>().ok());
-    let mut all = Vec::new();
-    let mut set = |name: &str, value: &dyn AsRef<[u8]>| all.push((name.to_owned(), value.as_ref().to_vec()));
+
+    let mut variables = Vec::new();
+    let mut set = |name: &str, value: &dyn AsRef<[u8]>| variables.push((name.to_owned(), value.as_ref().to_vec()));
+
     set("GATEWAY_INTERFACE", &"CGI/1.1");
     // WordPress puts `/index.php` into its permalinks unless it knows that the server has a front controller.
     set("SERVER_SOFTWARE", &"scrimp (like nginx)");
     set("SERVER_PROTOCOL", &"HTTP/1.1");
     set("SERVER_ADDR", &"127.0.0.1");
     set("SERVER_NAME", &host.as_ref().map_or("localhost", Authority::host));
-    set("SERVER_PORT", &host.as_ref().and_then(Authority::port_u16).unwrap_or(usual_port).to_string());
+    set("SERVER_PORT", &host.as_ref().and_then(Authority::port_u16).unwrap_or(default_port).to_string());
+
     set("REMOTE_ADDR", &client.to_string());
     set("REQUEST_SCHEME", &scheme);
     set("REQUEST_METHOD", &request.method.as_str());
@@ -52,12 +59,11 @@ pub(crate) fn variables(request: &request::Parts, length: u64, root: &Path, scri
     for name in request.headers.keys().filter(|name| is_passed(name.as_str())) {
         let values: Vec<&[u8]> = request.headers.get_all(name).iter().map(HeaderValue::as_bytes).collect();
         let separator = if name == COOKIE { "; " } else { ", " };
-        set(
-            &format!("HTTP_{}", name.as_str().to_ascii_uppercase().replace('-', "_")),
-            &values.join(separator.as_bytes()),
-        );
+        let variable = format!("HTTP_{}", name.as_str().to_ascii_uppercase().replace('-', "_"));
+        set(&variable, &values.join(separator.as_bytes()));
     }
-    all
+
+    variables
 }
 
 /// Libraries take `HTTP_PROXY` for their proxy (httpoxy). A name like `X_Real.IP` would get the variable of another header.
@@ -69,9 +75,14 @@ fn is_passed(name: &str) -> bool {
 pub(crate) fn parse_head(output: &[u8]) -> Result<Option<(Response<()>, usize)>, &'static str> {
     const MALFORMED: &str = "the head of its response is malformed";
     let allowed = &output[..output.len().min(HEAD_BYTES_MAX)];
-    // PHP ends each line with CRLF. A script can remove all headers.
-    let end = allowed.windows(4).position(|bytes| bytes == b"\r\n\r\n").map(|at| at + 4);
-    let Some(length) = allowed.starts_with(b"\r\n").then_some(2).or(end) else {
+
+    // PHP ends each line with CRLF. If a script has removed all headers, the head is a single empty line.
+    let end = if allowed.starts_with(b"\r\n") {
+        Some(2)
+    } else {
+        allowed.windows(4).position(|bytes| bytes == b"\r\n\r\n").map(|at| at + 4)
+    };
+    let Some(length) = end else {
         return if output.len() < HEAD_BYTES_MAX { Ok(None) } else { Err("the head of its response exceeds 64 KiB") };
     };
     let mut response = Response::new(());
@@ -82,14 +93,16 @@ pub(crate) fn parse_head(output: &[u8]) -> Result<Option<(Response<()>, usize)>,
         }
     }
     *response.status_mut() = match response.headers_mut().remove("status") {
-        Some(line) => {
-            let status =
-                line.as_bytes().split(|byte| *byte == b' ').next().and_then(|code| StatusCode::from_bytes(code).ok());
-            status.filter(|status| !status.is_informational()).ok_or(MALFORMED)?
-        }
+        Some(value) => parse_status(&value).ok_or(MALFORMED)?,
         None => StatusCode::OK,
     };
     Ok(Some((response, length)))
+}
+
+/// Parses the value of a `Status` header, such as `404 Not Found`. Returns `None` if it is malformed or a 1xx status.
+fn parse_status(value: &HeaderValue) -> Option<StatusCode> {
+    let code = value.as_bytes().split(|byte| *byte == b' ').next()?;
+    StatusCode::from_bytes(code).ok().filter(|status| !status.is_informational())
 }
 
 fn parse_header(line: &[u8]) -> Option<(HeaderName, HeaderValue)> {

@@ -58,12 +58,18 @@ fn record(kind: u8, content: &[u8]) -> Vec<u8> {
 
 /// Encodes the beginning of a request. Returns `None` if a variable does not fit into one record, which FPM demands.
 pub(crate) fn encode_head(variables: &[(String, Vec<u8>)]) -> Option<Vec<u8>> {
-    let (mut head, mut content) = (record(BEGIN_REQUEST, &[0, 1, 0, 0, 0, 0, 0, 0]), Vec::new());
+    // The content selects the role "responder" (1), without the flag that keeps the connection open.
+    let mut head = record(BEGIN_REQUEST, &[0, 1, 0, 0, 0, 0, 0, 0]);
+
+    let mut content = Vec::new();
     for (name, value) in variables {
         // The highest bit marks a length of four bytes.
         let lengths = [name.len(), value.len()].map(|length| (length as u32 | 1 << 31).to_be_bytes());
-        let pair = Some([lengths.as_flattened(), name.as_bytes(), value].concat())
-            .filter(|pair| pair.len() <= CONTENT_BYTES_MAX)?;
+        let pair = [lengths.as_flattened(), name.as_bytes(), value].concat();
+        if pair.len() > CONTENT_BYTES_MAX {
+            return None;
+        }
+
         if content.len() + pair.len() > CONTENT_BYTES_MAX {
             head.extend(record(PARAMS, &std::mem::take(&mut content)));
         }
@@ -103,7 +109,10 @@ impl Output {
             match record? {
                 (STDOUT, content) if !content.is_empty() => return Ok(Some(content.into())),
                 (END_REQUEST, _) => {
-                    self.upload.take().map(AbortOnDropHandle::detach);
+                    // Let the upload finish in the background, so that the client's whole body is read.
+                    if let Some(upload) = self.upload.take() {
+                        upload.detach();
+                    }
                     return Ok(None);
                 }
                 // FPM also writes a script's errors to its own log.

@@ -25,30 +25,47 @@ const STOP_SECONDS: u64 = 20;
 
 /// Returns the `given` program, or else `php-fpm`, or else the highest version like `php-fpm8.2`.
 pub(crate) fn find(given: Option<&Path>, path: &str) -> Result<PathBuf, String> {
-    let places = || std::env::split_paths(path).filter(|place| place.is_absolute()).chain(["/usr/sbin".into()]);
-    let can_run = |file: &PathBuf| file.is_file() && access(file, Access::EXEC_OK).is_ok();
-    let search = |name: &Path| match name.components().count() {
-        1 => places().map(|place| place.join(name)).find(can_run),
-        _ => Some(name.to_owned()).filter(can_run),
-    };
+    let directories: Vec<PathBuf> =
+        std::env::split_paths(path).filter(|directory| directory.is_absolute()).chain(["/usr/sbin".into()]).collect();
+
     if let Some(given) = given {
-        return search(given)
+        return find_executable(given, &directories)
             .ok_or_else(|| format!("--fpm: cannot run {}: correct the path, or install PHP-FPM", given.display()));
     }
+
+    find_executable(NAME.as_ref(), &directories)
+        .or_else(|| find_highest_version(&directories))
+        .ok_or_else(|| "PHP-FPM is missing: run `apt-get install php-fpm`, or specify its binary with --fpm".to_owned())
+}
+
+/// Looks up a bare name in `directories`, and takes any other path as it is. Returns `None` if it is not executable.
+fn find_executable(name: &Path, directories: &[PathBuf]) -> Option<PathBuf> {
+    if name.components().count() == 1 {
+        directories.iter().map(|directory| directory.join(name)).find(|file| is_executable(file))
+    } else {
+        is_executable(name).then(|| name.to_owned())
+    }
+}
+
+/// Returns the executable like `php-fpm8.2` that has the highest version. The earlier directory wins a tie.
+fn find_highest_version(directories: &[PathBuf]) -> Option<PathBuf> {
     let version = |file: &PathBuf| -> Option<Vec<u32>> {
         file.file_name()?.to_str()?.strip_prefix(NAME)?.split('.').map(|number| number.parse().ok()).collect()
     };
-    let files = places().filter_map(|place| fs::read_dir(place).ok()).flatten().flatten().map(|entry| entry.path());
-    let highest = || {
-        files
-            .filter(|file| version(file).is_some() && can_run(file))
-            .min_by_key(|file| std::cmp::Reverse(version(file)))
-    };
-    let found = search(NAME.as_ref()).or_else(highest);
-    found.ok_or_else(|| "PHP-FPM is missing: run `apt-get install php-fpm`, or name its binary with --fpm".to_owned())
+
+    let entries = directories.iter().filter_map(|directory| fs::read_dir(directory).ok()).flatten().flatten();
+    entries
+        .map(|entry| entry.path())
+        .filter(|file| version(file).is_some() && is_executable(file))
+        .min_by_key(|file| std::cmp::Reverse(version(file)))
 }
 
-/// Replaces this process by FPM, which then ends with its parent. `directory` has its configuration.
+fn is_executable(file: &Path) -> bool {
+    file.is_file() && access(file, Access::EXEC_OK).is_ok()
+}
+
+/// Replaces this process by FPM, which gets SIGTERM when its parent exits. `directory` contains its configuration.
+/// Returns only on an error.
 #[must_use]
 pub fn become_fpm(program: &Path, directory: &Path) -> io::Error {
     if let Err(error) = set_parent_process_death_signal(Some(Signal::TERM)) {
@@ -104,14 +121,24 @@ impl Fpm {
     pub(crate) async fn exit(&mut self) -> io::Error {
         let group = self.process();
         let status = self.child.wait().await;
-        // The workers of a killed FPM would stay. It leads their process group.
-        group.map(|group| rustix::process::kill_process_group(group, Signal::KILL));
-        status.map_or_else(|error| error, |status| io::Error::other(format!("PHP-FPM has ended ({status})")))
+
+        // If FPM was killed, its workers keep running. Kill them through the process group that FPM leads.
+        if let Some(group) = group {
+            let _ = rustix::process::kill_process_group(group, Signal::KILL);
+        }
+
+        match status {
+            Ok(status) => io::Error::other(format!("PHP-FPM has exited ({status})")),
+            Err(error) => error,
+        }
     }
 
     /// Lets the running scripts finish, and waits for the end of FPM.
     pub(crate) async fn stop(mut self) {
-        self.process().map(|process| kill_process(process, Signal::QUIT));
+        if let Some(process) = self.process() {
+            let _ = kill_process(process, Signal::QUIT);
+        }
+
         let _ = timeout(Duration::from_secs(STOP_SECONDS + 3), self.child.wait()).await;
     }
 

@@ -70,7 +70,10 @@ pub async fn run(options: Options<'_>) -> Result<(), Error> {
     if rustix::process::geteuid().is_root() {
         return Err(invalid("scripts must not run as root: give the program a user, with --user or user = \"NAME\""));
     }
-    let (mut terminate, mut interrupt) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
+
+    let mut terminate = signal(SignalKind::terminate())?;
+    let mut interrupt = signal(SignalKind::interrupt())?;
+
     let mut fpm = Fpm::start(&program, options.workers).await?;
     let listener = scrimp_files::listen((Ipv4Addr::LOCALHOST, port.get()).into())
         .map_err(|error| io::Error::other(format!("cannot listen at 127.0.0.1:{port}: {error}")))?;
@@ -89,6 +92,7 @@ pub async fn run(options: Options<'_>) -> Result<(), Error> {
         exit = fpm.exit() => Err(exit),
     };
     fpm.stop().await;
-    // A supervisor may send the signal to FPM too.
-    Ok(outcome.or_else(|error| if is_stopping { Ok(()) } else { Err(error) })?)
+
+    // Ignore errors after a stop signal: a supervisor may have sent the signal to FPM too, which then exits early.
+    if is_stopping { Ok(()) } else { Ok(outcome?) }
 }

@@ -62,11 +62,16 @@ impl Site {
         let Some(head) = fastcgi::encode_head(&cgi::variables(&request, length, &self.root.directory, script)) else {
             return Ok(empty(StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE));
         };
-        let (mut output, mut first) = (self.fpm.send(&head, body).await?, BytesMut::new());
+
+        let mut output = self.fpm.send(&head, body).await?;
+
+        // Read until the response head is complete. The bytes after it are the beginning of the body.
+        let mut received = BytesMut::new();
         loop {
-            first.extend_from_slice(&output.next().await?.ok_or_else(|| io::Error::other("it has sent no response"))?);
-            if let Some((response, length)) = cgi::parse_head(&first).map_err(io::Error::other)? {
-                return Ok(with_body(response, &request.method, first.split_off(length).freeze(), output));
+            let bytes = output.next().await?.ok_or_else(|| io::Error::other("it has sent no response"))?;
+            received.extend_from_slice(&bytes);
+            if let Some((response, head_length)) = cgi::parse_head(&received).map_err(io::Error::other)? {
+                return Ok(with_body(response, &request.method, received.split_off(head_length).freeze(), output));
             }
         }
     }
@@ -82,8 +87,10 @@ impl Site {
 /// A dead worker or a fatal error aborts the response, so that it does not look complete.
 fn with_body(head: Response<()>, method: &Method, first: Bytes, mut output: Output) -> Response<Body> {
     let status = head.status();
-    // Such a response can be complete before its script is. Closing the connection would end the script.
-    let ends_early = method == Method::HEAD
+
+    // These responses can be complete while their script still runs. Keep reading its output even if the body is
+    // dropped, because closing the FastCGI connection would abort the script.
+    let may_complete_early = method == Method::HEAD
         || matches!(status, StatusCode::NO_CONTENT | StatusCode::NOT_MODIFIED)
         || head.headers().contains_key(CONTENT_LENGTH);
     let (sender, mut receiver) = tokio::sync::mpsc::channel(1);
@@ -91,7 +98,7 @@ fn with_body(head: Response<()>, method: &Method, first: Bytes, mut output: Outp
         let error = loop {
             match output.next().await {
                 Ok(Some(bytes)) => {
-                    if sender.send(Ok(bytes)).await.is_err() && !ends_early {
+                    if sender.send(Ok(bytes)).await.is_err() && !may_complete_early {
                         return;
                     }
                 }

@@ -44,18 +44,19 @@ pub(crate) struct Script {
 impl DocumentRoot {
     /// Resolves and checks the directory. An error has its remedy.
     pub(crate) fn new(given: &Path, scripts: &[String], has_path_info: bool) -> Result<Self, String> {
-        const REMEDY: &str = "name the directory with the index.php of your site, such as public";
+        const HINT: &str = "specify the directory with the index.php of your site, such as public";
+
         let directory =
-            given.canonicalize().map_err(|error| format!("cannot open {}: {error}: {REMEDY}", given.display()))?;
+            given.canonicalize().map_err(|error| format!("cannot open {}: {error}: {HINT}", given.display()))?;
         let mut root = Self { directory, scripts: Vec::new(), has_path_info };
         for path in scripts {
             let named = root.join(path);
             let real = named.canonicalize().map_err(|error| {
-                format!("--scripts: cannot open {}: {error}: name a path like /wp-admin", named.display())
+                format!("--scripts: cannot open {}: {error}: specify a path like /wp-admin", named.display())
             })?;
             if real == root.directory {
                 return Err(format!(
-                    "--scripts {path} would run each upload: name only the directories with scripts, like /wp-admin"
+                    "--scripts {path} would run each upload: list only the directories with scripts, like /wp-admin"
                 ));
             }
             if !real.starts_with(&root.directory) {
@@ -68,7 +69,7 @@ impl DocumentRoot {
         }
         match root.file(INDEX, "") {
             Ok(Some(Target::Script(script))) if File::open(&script.file).is_ok() => Ok(root),
-            Ok(None) => Err(format!("{} has no index.php: {REMEDY}", root.directory.display())),
+            Ok(None) => Err(format!("{} has no index.php: {HINT}", root.directory.display())),
             _ => Err(format!(
                 "{}{INDEX} cannot run: make it a regular file that this user can read",
                 root.directory.display()
@@ -94,11 +95,8 @@ impl DocumentRoot {
         };
         // Symfony reads `/index.phpadmin` as `/admin`, which would pass a rule for that path. A link has two such names.
         let real_name = format!("/{}", script.file.file_name().unwrap_or_default().display());
-        Ok(if path.starts_with(INDEX) || path.starts_with(&real_name) {
-            Target::Nothing
-        } else {
-            Target::Script(script)
-        })
+        let starts_with_script = path.starts_with(INDEX) || path.starts_with(&real_name);
+        Ok(if starts_with_script { Target::Nothing } else { Target::Script(script) })
     }
 
     fn index(&self, directory: &str) -> io::Result<Option<Target>> {

@@ -318,7 +318,7 @@ fn bad_input_ends_before_fpm_starts() {
         ("v1 --scripts /out", 78, "leads out"),
         ("v1 --scripts /missing", 78, "cannot open"),
         ("v1 --workers 257", 2, "--workers"),
-        ("v1 --fpm false", 1, "PHP-FPM has ended"),
+        ("v1 --fpm false", 1, "PHP-FPM has exited"),
         ("v1", 1, "cannot listen"),
     ] {
         check(command(&php.directory, arguments).env("PORT", php.port.to_string()), status, text);
