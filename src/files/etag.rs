@@ -1,5 +1,5 @@
-//! Entity tags from the content of files. So one file has the same tag on all machines, and a changed file has another,
-//! whatever its modification time is.
+//! Computes entity tags (`ETag`) from the content of files. A file therefore has the same tag on all machines, and a
+//! changed file gets a new tag regardless of its modification time.
 
 use std::collections::{HashMap, HashSet};
 use std::fs::Metadata;
@@ -14,18 +14,24 @@ use parking_lot::Mutex;
 
 use crate::site::Found;
 
-/// Maximum size of a file whose first response waits for its hash. That takes about 10 ms.
+/// Maximum size of a file that is hashed before its first response is sent. Hashing this much takes about 10 ms.
 const INLINE_BYTES_MAX: u64 = 8 << 20;
-/// Maximum number of tags that are kept, in about 1 MiB.
+
+/// Maximum number of cached tags. Together they take about 1 MiB.
 const TAGS_MAX: usize = 14_000;
-/// Maximum number of large files that wait for their hash. Each holds a file descriptor.
+
+/// Maximum number of large files that wait to be hashed in the background. Each holds a file descriptor.
 const WAITING_MAX: usize = 32;
-/// Size of one read. Other requests are served between two reads.
+
+/// Size of one read while hashing. For a large file, other requests are served between two reads.
 const CHUNK_BYTES: usize = 64 * 1024;
-/// A file that is younger may change again without a new `ctime`, since the kernel's clock for files has steps of up to 10 ms.
+
+/// Minimum time since a file's last change before its hash is cached. The kernel's clock for file times advances in
+/// steps of up to 10 ms, so a younger file could change again without getting a new `ctime`.
 const SETTLED_AFTER: Duration = Duration::from_millis(20);
 
-/// Identifies the content of a file on this machine. No program can set `ctime`, so each change shows in it.
+/// Identifies the content of a file on this machine. It uses `ctime` rather than the modification time, because no
+/// program can set `ctime` to hide a change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 struct Version {
     device: u64,
@@ -39,6 +45,7 @@ impl Version {
         let seconds = metadata.ctime().unsigned_abs();
         let nanoseconds = metadata.ctime_nsec().unsigned_abs();
         let changed = Duration::from_secs(seconds).saturating_add(Duration::from_nanos(nanoseconds));
+
         Self { device: metadata.dev(), inode: metadata.ino(), bytes: metadata.len(), changed }
     }
 
@@ -50,7 +57,7 @@ impl Version {
 /// The first half of a file's SHA-256.
 type Hash = [u8; 16];
 
-/// The tags of one directory's files.
+/// A cache of the entity tags of one directory's files.
 #[derive(Debug, Default)]
 pub struct Tags {
     state: Mutex<State>,
@@ -65,8 +72,8 @@ struct State {
 }
 
 impl Tags {
-    /// Returns the `ETag` of a file. Returns `None` for a large file until it is hashed in the background, and for a file
-    /// that changes or cannot be read.
+    /// Returns the `ETag` of a file. Returns `None` for a large file until it has been hashed in the background, and
+    /// for a file that changes while it is hashed or cannot be read.
     pub(crate) async fn get(self: &Arc<Self>, found: &Arc<Found>) -> Option<HeaderValue> {
         let version = Version::of(&found.metadata);
         let cached = self.state.lock().hashes.get(&version).copied();
@@ -79,6 +86,7 @@ impl Tags {
             }
             None => self.hash(found, version).await.ok()?,
         };
+
         format!("\"{:032x}\"", u128::from_be_bytes(hash)).try_into().ok()
     }
 
@@ -102,7 +110,8 @@ impl Tags {
         });
     }
 
-    /// Hashes a file, and keeps the result. Fails if the file changes meanwhile.
+    /// Hashes a file, and caches the result unless the file was changed very recently. Fails if the file changes while
+    /// it is read.
     async fn hash(&self, found: &Found, version: Version) -> io::Result<Hash> {
         let is_settled = version.is_settled();
 
@@ -114,18 +123,23 @@ impl Tags {
             if Version::of(&found.file.metadata()?) != version {
                 return Err(io::ErrorKind::InvalidData.into());
             }
+
             context.update(&chunk);
             position += chunk.len() as u64;
             drop(chunk);
-            // A small file is hashed in one go, so that simultaneous requests for it find the result.
+
+            // Only a large file yields to other tasks. A small file is hashed in one go, so that concurrent requests
+            // for it find the cached hash instead of hashing it again.
             if version.bytes > INLINE_BYTES_MAX {
                 tokio::task::yield_now().await;
             }
         }
+
         let hash = *context.finish().as_ref().first_chunk().ok_or(io::ErrorKind::InvalidData)?;
         if is_settled {
             self.cache(version, hash);
         }
+
         Ok(hash)
     }
 
@@ -137,6 +151,7 @@ impl Tags {
             entries.sort_unstable_by_key(|(version, _)| (version.bytes, version.changed));
             hashes.extend(entries.drain(TAGS_MAX / 2..));
         }
+
         hashes.insert(version, hash);
     }
 }

@@ -1,7 +1,8 @@
 //! Serves a directory over HTTP, for an application with the key `files`.
 //!
-//! [`Site::find`] chooses and opens the file, with `scrimp_sys::paths`, which keeps each path inside the directory. `respond` lets
-//! `tower-http` write the response: media type, 304 and ranges. `etag` hashes the content. [`Server`] accepts the connections.
+//! [`Site::find`] chooses and opens the file. It uses `scrimp_sys::paths`, which keeps each path inside the directory.
+//! `respond` lets `tower-http` build the response: media type, 304 and ranges. `etag` hashes the content. [`Server`]
+//! accepts the connections.
 //!
 //! `scrimp php` chooses its files itself, and uses [`serve`] and [`send`].
 

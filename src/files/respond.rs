@@ -1,4 +1,4 @@
-//! Answers one request. `tower-http` writes the response for the file that [`Site::find`] has opened.
+//! Responds to one request. `tower-http` builds the response for the file that [`Site::find`] has opened.
 
 use std::future::{Ready, ready};
 use std::io::{self, SeekFrom};
@@ -29,21 +29,23 @@ use crate::site::{Found, Miss, Site, Wanted};
 
 /// Maximum size of one read from a file.
 const CHUNK_BYTES_MAX: u64 = 64 * 1024;
-/// The modification times that become `Last-Modified`, since 1970. Reproducible builds, such as those of Nix, give all files
-/// the time 0 or 1. HTTP dates end with the year 9999.
+
+/// The modification times, counted from 1970, that are sent as `Last-Modified`. The times 0 and 1 are excluded because
+/// reproducible builds, such as those of Nix, set them on all files. HTTP dates end with the year 9999.
 const DATES: Range<Duration> = Duration::from_secs(2)..Duration::from_secs(253_402_300_800);
 
-/// A visitor has asked for a file that is not for visitors.
+/// The problem that a visitor has requested a file that must not be published.
 const REFUSED: Kind = Kind::new("refused-file", Alerting::Never);
 
 /// Returns the response to a request.
 ///
 /// # Errors
-/// If the machine cannot open the file, although it may exist.
+/// If a local failure prevents opening the file, although it may exist.
 pub(crate) async fn respond(site: &Site, tags: &Arc<Tags>, request: Request<()>) -> io::Result<Response<Body>> {
     if let Some(rejection) = reject_method(&request) {
         return Ok(rejection);
     }
+
     let found = match site.find(wanted(&request)) {
         Ok(found) => found,
         Err(Miss::Absent | Miss::Refused) => return Ok(not_found(site, &request).await),
@@ -59,6 +61,7 @@ pub(crate) async fn respond(site: &Site, tags: &Arc<Tags>, request: Request<()>)
         }
         Err(Miss::Failed(error)) => return Err(error),
     };
+
     let is_html = found.name.rsplit_once('.').is_some_and(|(_, extension)| extension.eq_ignore_ascii_case("html"));
     let mut response = send(found, tags, request).await?;
     let has_extension_rules = || site.settings.rules.iter().any(|rule| !rule.extensions.is_empty());
@@ -66,6 +69,7 @@ pub(crate) async fn respond(site: &Site, tags: &Arc<Tags>, request: Request<()>)
         // The URL may lack `.html`, so tell the balancer that its rules for that extension apply.
         response.headers_mut().insert(HeaderName::from_static(HTML_FILE_HEADER), HeaderValue::from_static("1"));
     }
+
     Ok(response)
 }
 
@@ -101,8 +105,10 @@ pub async fn send(found: Found, tags: &Arc<Tags>, mut request: Request<()>) -> i
     if let Some(rejection) = reject_method(&request) {
         return Ok(rejection);
     }
+
     let found = Arc::new(found);
-    // The library takes the media type from the path.
+
+    // `tower-http` derives the media type from the request's path, so replace that by a path with the file's extension.
     let extension = found.name.rsplit_once('.').map_or("", |(_, extension)| extension);
     let extension = if extension.contains('/') { "" } else { extension };
     let path = format!("/file.{}", utf8_percent_encode(extension, NON_ALPHANUMERIC));
@@ -113,9 +119,10 @@ pub async fn send(found: Found, tags: &Arc<Tags>, mut request: Request<()>) -> i
         Some(status) => empty(status),
         None => serve(&found, request).await,
     };
+
+    // Replace the tag of `tower-http`, which is made of the modification time and the size, by the hash of the content.
     let is_about_file = response.status().is_success() || response.status() == StatusCode::NOT_MODIFIED;
     let headers = response.headers_mut();
-    // The library's own tag is made of the time and the size.
     headers.remove(ETAG);
     if is_about_file && let Some(tag) = tag {
         headers.append(ETAG, tag);
@@ -124,27 +131,33 @@ pub async fn send(found: Found, tags: &Arc<Tags>, mut request: Request<()>) -> i
     if extension.eq_ignore_ascii_case("html") || extension.eq_ignore_ascii_case("htm") {
         headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-cache"));
     }
+
     Ok(response)
 }
 
-/// Returns status 404. A browser gets the directory's `404.html` with it. Other responses have no body, so a balancer that
-/// asks the next backend can keep its connection.
+/// Returns a 404 response. For a browser, its body is the directory's `404.html`. Other clients get no body, so that a
+/// balancer that retries at the next backend can reuse its connection.
 async fn not_found(site: &Site, request: &Request<()>) -> Response<Body> {
     let Some(page) = site.page_for_404(wanted(request)) else { return empty(StatusCode::NOT_FOUND) };
+
+    // Serve the page for a new request, so that the client's conditional and range headers do not apply to it.
     let mut plain = Request::new(());
     *plain.method_mut() = request.method().clone();
     *plain.uri_mut() = Uri::from_static("/file.html");
     let mut response = serve(&Arc::new(page), plain).await;
+
     *response.status_mut() = StatusCode::NOT_FOUND;
     for name in [ETAG, LAST_MODIFIED, http::header::ACCEPT_RANGES] {
         response.headers_mut().remove(name);
     }
     response.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static("no-cache"));
+
     response
 }
 
-/// Evaluates the conditions that need the file's tag (RFC 9110, 13.2.2), and removes them from the request. Returns the
-/// status if that decides it. The library evaluates the dates and the range.
+/// Evaluates the conditional headers that need the file's tag (RFC 9110, 13.2.2), and removes them from the request.
+/// Returns 304 or 412 if they decide the response. With `None`, `tower-http` goes on to evaluate the dates and the
+/// range.
 async fn evaluate_conditions(
     request: &mut Request<()>,
     found: &Arc<Found>,
@@ -223,6 +236,7 @@ fn take_condition(
         };
         candidate == b"*" || tag.is_some_and(|tag| tag == candidate)
     });
+
     headers.remove(name).map(|_| has_tag)
 }
 
@@ -247,15 +261,17 @@ fn wanted(request: &Request<()>) -> Wanted<'_> {
     }
 }
 
+/// Lets `tower-http` build the response for an open file.
 async fn serve(found: &Arc<Found>, request: Request<()>) -> Response<Body> {
     let chunk_bytes = usize::try_from(found.metadata.len().clamp(1, CHUNK_BYTES_MAX)).unwrap_or(1);
     let service = ServeDir::with_backend("", OpenFile { found: Arc::clone(found), position: 0 });
+
     let Ok(response) =
         service.with_buf_chunk_size(chunk_bytes).ignore_multi_range_requests(true).oneshot(request).await;
     response
 }
 
-/// The library's view of the file system: each path leads to the one file that is open already.
+/// The file system that `tower-http` sees: every path leads to the one file that is already open.
 #[derive(Clone)]
 struct OpenFile {
     found: Arc<Found>,
@@ -292,7 +308,7 @@ impl Metadata for OpenFile {
     }
 
     fn modified(&self) -> io::Result<SystemTime> {
-        // The library panics at a time that is not an HTTP date.
+        // Return an error for a time outside of `DATES`, because `tower-http` panics if it is not a valid HTTP date.
         let is_date = |time: &SystemTime| time.duration_since(UNIX_EPOCH).is_ok_and(|since| DATES.contains(&since));
         self.found.metadata.modified().ok().filter(is_date).ok_or_else(|| io::ErrorKind::InvalidData.into())
     }
@@ -303,7 +319,8 @@ impl Metadata for OpenFile {
 }
 
 impl AsyncRead for OpenFile {
-    /// Blocks while the disk works, as a worker of nginx does. Each directory has a thread of its own.
+    /// Reads with blocking I/O, as a worker of nginx does. A slow disk delays only this directory, which has its own
+    /// thread.
     fn poll_read(mut self: Pin<&mut Self>, _: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let remaining = usize::try_from(self.found.metadata.len().saturating_sub(self.position)).unwrap_or(usize::MAX);
         if remaining > 0 {
@@ -312,6 +329,7 @@ impl AsyncRead for OpenFile {
             buffer.advance(count);
             self.position += count as u64;
         }
+
         Poll::Ready(Ok(()))
     }
 }

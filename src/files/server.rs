@@ -1,5 +1,5 @@
-//! Accepts the connections of one directory, on a thread of its own. So neither many requests nor a slow disk delay the
-//! gossip or other directories.
+//! Accepts the connections for one directory. Each directory has its own thread, so that neither many requests nor a
+//! slow disk delay the gossip or other directories.
 
 use std::convert::Infallible;
 use std::io;
@@ -26,15 +26,20 @@ use crate::etag::Tags;
 use crate::respond::{empty, respond};
 use crate::site::Site;
 
-/// Maximum number of connections. As many further ones wait in the kernel's queue.
+/// Maximum number of open connections. It is also the size of the listen backlog, in which further connections wait.
 const CONNECTIONS_MAX: u16 = 4096;
-/// Timeout for a request head, with the pause before it. Balancers close an idle connection first, after 60 s.
+
+/// Timeout for a request head, including the idle time before it. It is longer than the 60 s after which a balancer
+/// closes an idle connection, so that the balancer closes first.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(75);
+
 /// Timeout for a client that reads nothing, in milliseconds.
 const STALL_TIMEOUT_MS: u32 = 300_000;
+
 /// Maximum size of a request head, and of the buffered part of a response.
 const BUFFER_BYTES_MAX: usize = 72 * 1024;
-/// How long open requests can continue after the server was dropped.
+
+/// How long open requests can continue after the server has begun to stop.
 const GRACE: Duration = Duration::from_secs(30);
 
 /// Delay after a failed accept, for example when no file descriptor is free.
@@ -47,9 +52,9 @@ const LOG_INTERVAL: Duration = Duration::from_secs(60);
 #[derive(Debug)]
 pub struct Server {
     site: watch::Sender<Arc<Site>>,
-    /// A copy of the listener, for an upgrade.
+    /// A duplicate of the listening socket, which is passed to the new process in an upgrade.
     listener: std::net::TcpListener,
-    /// Closed when the thread ends.
+    /// The server's thread holds the receiver, so this channel closes when the thread exits.
     running: watch::Sender<()>,
 }
 
@@ -65,7 +70,7 @@ impl Server {
         let (running, running_guard) = watch::channel(());
 
         std::thread::Builder::new().name("files".to_owned()).spawn(move || {
-            // After a failure the port is closed, so the health check reports the application.
+            // Logging an error is enough: it closes the port, so the health check reports the application as down.
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
             if let Err(error) = runtime.and_then(|runtime| runtime.block_on(serve_site(listener, sites))) {
                 tracing::error!("cannot serve files at {address}: {error}: restart scrimp");
@@ -76,7 +81,7 @@ impl Server {
         Ok(Self { site, listener: duplicate, running })
     }
 
-    /// Returns a copy of the listener, for the process that replaces this one.
+    /// Returns a duplicate of the listening socket, for the process that replaces this one.
     ///
     /// # Errors
     /// If all file descriptors are in use.
@@ -84,7 +89,7 @@ impl Server {
         PassedSocket::copy(&self.listener, false)
     }
 
-    /// Returns a future that ends when this server is dropped and has finished its requests.
+    /// Returns a future that completes when this server has been dropped and has finished its requests.
     pub fn finished(&self) -> impl Future<Output = ()> + use<> {
         let running = self.running.clone();
         async move { running.closed().await }
@@ -99,16 +104,19 @@ impl Server {
 /// Opens a port for [`serve`], or takes it from the process that this one replaces.
 ///
 /// # Errors
-/// If it is in use.
+/// If the port is in use.
 pub fn listen(address: SocketAddr) -> io::Result<std::net::TcpListener> {
     scrimp_sys::descriptors::raise_limit();
+
     let passed = inherited::take(Type::STREAM, &address.into());
     let listener = passed.map_or_else(|| std::net::TcpListener::bind(address), |passed| Ok(passed.socket.into()))?;
     listener.set_nonblocking(true)?;
     rustix::net::listen(&listener, CONNECTIONS_MAX.into())?;
-    // Accepted connections inherit both options.
+
+    // Set these two options on the listener, because accepted connections inherit them.
     rustix::net::sockopt::set_tcp_nodelay(&listener, true)?;
     rustix::net::sockopt::set_tcp_user_timeout(&listener, STALL_TIMEOUT_MS)?;
+
     Ok(listener)
 }
 
@@ -136,7 +144,8 @@ async fn serve_site(listener: std::net::TcpListener, sites: watch::Receiver<Arc<
     serve(listener, shutdown, handler).await
 }
 
-/// Serves HTTP/1.1 until `end`. Then closes the port, and gives the open requests 30 s.
+/// Serves HTTP/1.1 with `handler` until `shutdown` completes. Then closes the port, and gives the open requests 30 s to
+/// finish.
 ///
 /// # Errors
 /// If the runtime cannot use the listener.
@@ -171,6 +180,7 @@ where
     drop(listener);
     drop(open);
     while connections.join_next().await.is_some() {}
+
     Ok(())
 }
 
@@ -190,6 +200,7 @@ where
         .header_read_timeout(HEADER_TIMEOUT)
         .max_buf_size(BUFFER_BYTES_MAX)
         .serve_connection(TokioIo::new(stream), service);
+
     let outcome = tokio::select! {
         biased;
         outcome = &mut connection => Some(outcome),
@@ -209,6 +220,7 @@ where
 
 fn log_failure(site: &Site, error: &io::Error) {
     static LOGGED_AT: Mutex<Option<Instant>> = Mutex::new(None);
+
     let mut logged_at = LOGGED_AT.lock();
     if logged_at.is_none_or(|at| at.elapsed() >= LOG_INTERVAL) {
         *logged_at = Some(Instant::now());

@@ -16,7 +16,7 @@ const WELL_KNOWN: &str = ".well-known";
 /// A directory, and how it is served.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Site {
-    /// The path of the directory. Each request resolves it again, so a link that has moved counts at once.
+    /// The path of the directory. Each request resolves it again, so a changed symbolic link takes effect at once.
     pub directory: PathBuf,
     /// The file for paths that match no file, such as `/index.html`.
     pub fallback: Option<String>,
@@ -24,18 +24,19 @@ pub struct Site {
     pub stripped: Vec<String>,
     /// The settings of the application. Its rules say which files only some clients or users may get.
     pub settings: Arc<AppSettings>,
-    /// The next release, during a deploy. It has the files that the pages of a new program already refer to.
+    /// The next release during a deploy. Missing files are looked up there, because the pages of the new program
+    /// already refer to them.
     pub next: Option<Arc<Self>>,
 }
 
 /// The parts of a request that choose a file.
 #[derive(Debug, Clone, Copy)]
 pub struct Wanted<'a> {
-    /// The path with its escapes, without the query.
+    /// The percent-encoded path, without the query.
     pub path: &'a str,
     /// The value of `X-Forwarded-Prefix`.
     pub prefix: Option<&'a str>,
-    /// Whether `Accept` names `text/html`.
+    /// Whether `Accept` lists `text/html`.
     pub accepts_html: bool,
 }
 
@@ -53,16 +54,17 @@ pub struct Found {
 /// Why no file is served.
 #[derive(Debug)]
 pub enum Miss {
-    /// No file has this name. The fallback may answer.
+    /// No file has this name. The fallback file may be served instead.
     Absent,
-    /// The path names a directory with an index, and lacks its last slash. This is the client's path with that slash.
+    /// The path is a directory with an index, but lacks the trailing slash. Holds the redirect target: the client's
+    /// path with that slash.
     Directory(String),
     /// The name is hidden or malformed, or is a PHP script, or is not a readable regular file.
     Refused,
-    /// The file is not for visitors: it is closed to other users, or a link leads out of the directory. The error has the
-    /// remedy.
+    /// The file must not be published: other users have no permission to read it, or a link leads out of the directory.
+    /// The error says how to fix that.
     Private(io::Error),
-    /// The machine has failed, for example because no file descriptor is free.
+    /// A local failure, for example because no file descriptor is free.
     Failed(io::Error),
 }
 
@@ -78,8 +80,7 @@ impl From<io::Error> for Miss {
 }
 
 impl Site {
-    /// Opens the first of `PATH`, `PATH/index.html`, `PATH.html` and the fallback that exists. It blocks while the disk
-    /// works.
+    /// Opens the first of `PATH`, `PATH/index.html`, `PATH.html` and the fallback that exists. Uses blocking disk I/O.
     ///
     /// # Errors
     /// If there is no such file, or if it must not be served.
@@ -98,13 +99,15 @@ impl Site {
             may_be_file.then_some((path.as_str(), ".html")),
             fallback.map(|fallback| (fallback, "")),
         ];
+
         match (self.open_first(candidates.into_iter().flatten(), &url, wanted), &self.next) {
             (Err(Miss::Absent), Some(next)) => next.find(wanted),
             (found, _) => found,
         }
     }
 
-    /// Opens `404.html` for a browser, unless a rule keeps that file from this request.
+    /// Opens `404.html`. Returns `None` if the client does not accept HTML, if the file cannot be opened, or if a rule
+    /// protects it from this request.
     pub(crate) fn page_for_404(&self, wanted: Wanted<'_>) -> Option<Found> {
         if !wanted.accepts_html {
             return None;
@@ -114,7 +117,8 @@ impl Site {
         self.open_first([("/404", ".html")], &format!("{}{path}", self.prefix(wanted)), wanted).ok()
     }
 
-    /// Opens the first of the files that exists, for a request of `url`. Each is a stem and a suffix.
+    /// Opens the first of the `candidates` that exists, for a request of `url`. A candidate is a path and a suffix to
+    /// append to it.
     fn open_first<'a>(
         &self,
         candidates: impl IntoIterator<Item = (&'a str, &'a str)>,
@@ -122,6 +126,7 @@ impl Site {
         wanted: Wanted<'_>,
     ) -> Result<Found, Miss> {
         let directory = Resolved::new(&self.directory, Purpose::Publish)?;
+
         for (stem, suffix) in candidates {
             let name = format!("{stem}{suffix}").trim_start_matches('/').to_owned();
             let found = match directory.below(name.as_ref()).map_err(Miss::from) {
@@ -129,12 +134,14 @@ impl Site {
                 Ok(_) | Err(Miss::Absent) => continue,
                 Err(miss) => return Err(miss),
             };
+
             let is_bypass = self.settings.rules.iter().any(|rule| rule.protects() || rule.respond.is_some())
                 && found
                     .path()
                     .strip_prefix(directory.path())
                     .map_or(true, |real| self.bypasses_rule(url, &name, real));
-            // The source of a script often has passwords.
+
+            // Never serve the source code of a PHP script, because it often contains passwords.
             let is_script = found
                 .path()
                 .extension()
@@ -142,11 +149,14 @@ impl Site {
             if is_bypass || is_script {
                 return Err(Miss::Refused);
             }
+
             if !wanted.path.ends_with('/') && suffix == "/index.html" {
                 return Err(Miss::Directory(format!("{}{}", self.prefix(wanted), with_slash(wanted.path))));
             }
+
             return Ok(Found { name, file: found.open_regular()?, metadata: found.metadata().clone() });
         }
+
         Err(Miss::Absent)
     }
 
@@ -158,15 +168,16 @@ impl Site {
         }
     }
 
-    /// Returns whether a rule gives one of the URLs of a file a protection that `url` lacks. Balancers see only the URL of
-    /// the request, but a file has several: with and without `.html` or `index.html`, behind each stripped prefix, and through links.
-    /// `real` is its `name` without links.
+    /// Returns whether serving a file at `url` would bypass a rule that protects another URL of that file. Balancers
+    /// check only the request's URL, but a file has several: with and without `.html` or `index.html`, behind each
+    /// stripped prefix, and through links. `real` is the file's `name` with links resolved.
     fn bypasses_rule(&self, url: &str, name: &str, real: &Path) -> bool {
         let paths = [format!("/{name}"), format!("/{}", real.display())];
         let mut paths = paths.iter().flat_map(|path| {
             let directory = path.strip_suffix("index.html").filter(|directory| directory.ends_with('/'));
             [Some(path.as_str()), path.strip_suffix(".html"), directory].into_iter().flatten()
         });
+
         paths.any(|path| match self.stripped.as_slice() {
             [] => self.settings.bypasses(url, path),
             prefixes => prefixes.iter().any(|prefix| self.settings.bypasses(url, &format!("{prefix}{path}"))),
@@ -184,19 +195,23 @@ pub fn decode_path(path: &str) -> Option<String> {
         if is_hidden(&name) || name.contains(['/', '\0']) {
             return None;
         }
+
         decoded.push('/');
         decoded.push_str(&name);
     }
+
     Some(decoded)
 }
 
-/// Whether no visitor may get a file or directory with this name.
+/// Returns whether a file or directory with this name is hidden from visitors: it starts with a dot, and is not
+/// `.well-known`.
 #[must_use]
 pub fn is_hidden(name: &str) -> bool {
     name.starts_with('.') && name != WELL_KNOWN
 }
 
-/// Returns the `Location` that adds the last slash to a path. Browsers would take `//a` and `/\a` for another host.
+/// Returns the `Location` that adds the trailing slash to a path. Collapses leading slashes and escapes backslashes,
+/// because browsers would read `//a` and `/\a` as a redirect to the host `a`.
 #[must_use]
 pub fn with_slash(path: &str) -> String {
     format!("/{}/", path.trim_start_matches('/').replace('\\', "%5C"))

@@ -31,7 +31,8 @@ pub(crate) fn variables(request: &request::Parts, length: u64, root: &Path, scri
     let mut set = |name: &str, value: &dyn AsRef<[u8]>| variables.push((name.to_owned(), value.as_ref().to_vec()));
 
     set("GATEWAY_INTERFACE", &"CGI/1.1");
-    // WordPress puts `/index.php` into its permalinks unless it knows that the server has a front controller.
+    // Mention nginx: WordPress puts `/index.php` into its permalinks unless it recognizes a server that sends unknown
+    // paths to that script.
     set("SERVER_SOFTWARE", &"scrimp (like nginx)");
     set("SERVER_PROTOCOL", &"HTTP/1.1");
     set("SERVER_ADDR", &"127.0.0.1");
@@ -44,9 +45,11 @@ pub(crate) fn variables(request: &request::Parts, length: u64, root: &Path, scri
     set("REQUEST_URI", &request.uri.path_and_query().map_or("/", PathAndQuery::as_str));
     set("QUERY_STRING", &request.uri.query().unwrap_or_default());
     set("CONTENT_LENGTH", &length.to_string());
+
     set("DOCUMENT_ROOT", &root.as_os_str().as_bytes());
     set("SCRIPT_FILENAME", &script.file.as_os_str().as_bytes());
     set("SCRIPT_NAME", &script.name);
+
     if is_https {
         set("HTTPS", &"on");
     }
@@ -56,6 +59,7 @@ pub(crate) fn variables(request: &request::Parts, length: u64, root: &Path, scri
     if let Some(media_type) = request.headers.get(CONTENT_TYPE) {
         set("CONTENT_TYPE", media_type);
     }
+
     for name in request.headers.keys().filter(|name| is_passed(name.as_str())) {
         let values: Vec<&[u8]> = request.headers.get_all(name).iter().map(HeaderValue::as_bytes).collect();
         let separator = if name == COOKIE { "; " } else { ", " };
@@ -66,14 +70,17 @@ pub(crate) fn variables(request: &request::Parts, length: u64, root: &Path, scri
     variables
 }
 
-/// Libraries take `HTTP_PROXY` for their proxy (httpoxy). A name like `X_Real.IP` would get the variable of another header.
+/// Returns whether a request header is passed to the script. `Proxy` is not, because libraries would use `HTTP_PROXY`
+/// as their proxy (httpoxy). Nor is a name like `X_Real.IP`, which could spoof the variable of `X-Real-IP`.
 fn is_passed(name: &str) -> bool {
     name != "proxy" && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-')
 }
 
-/// Parses the beginning of a script's output. Returns the response and the length of its head, or `None` if more must come.
+/// Parses the beginning of a script's output. Returns the response and the length of its head, or `None` if the head is
+/// still incomplete.
 pub(crate) fn parse_head(output: &[u8]) -> Result<Option<(Response<()>, usize)>, &'static str> {
     const MALFORMED: &str = "the head of its response is malformed";
+
     let allowed = &output[..output.len().min(HEAD_BYTES_MAX)];
 
     // PHP ends each line with CRLF. If a script has removed all headers, the head is a single empty line.
@@ -85,17 +92,21 @@ pub(crate) fn parse_head(output: &[u8]) -> Result<Option<(Response<()>, usize)>,
     let Some(length) = end else {
         return if output.len() < HEAD_BYTES_MAX { Ok(None) } else { Err("the head of its response exceeds 64 KiB") };
     };
+
     let mut response = Response::new(());
-    // PHP passes on any line, so one careless plugin would fail each page.
+    // Skip malformed header lines. PHP passes on any line, so rejecting them would let one careless plugin break every
+    // page.
     for (name, value) in output[..length].split(|byte| *byte == b'\n').filter_map(parse_header) {
         if name != CONNECTION && name != TRANSFER_ENCODING {
             response.headers_mut().try_append(name, value).map_err(|_| MALFORMED)?;
         }
     }
+
     *response.status_mut() = match response.headers_mut().remove("status") {
         Some(value) => parse_status(&value).ok_or(MALFORMED)?,
         None => StatusCode::OK,
     };
+
     Ok(Some((response, length)))
 }
 

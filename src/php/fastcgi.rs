@@ -1,4 +1,5 @@
-//! A FastCGI client for the role "responder". Each request has a connection of its own, because a kept one holds a worker.
+//! A FastCGI client for the role "responder". Each request uses a new connection, because a keep-alive connection would
+//! occupy a PHP worker.
 
 use std::io::{self, ErrorKind};
 use std::path::PathBuf;
@@ -14,7 +15,7 @@ use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::task::AbortOnDropHandle;
 
-// The types of records, from section 8 of the specification.
+// The record types, from section 8 of the FastCGI specification.
 const BEGIN_REQUEST: u8 = 1;
 const END_REQUEST: u8 = 3;
 const PARAMS: u8 = 4;
@@ -22,16 +23,21 @@ const STDIN: u8 = 5;
 const STDOUT: u8 = 6;
 const STDERR: u8 = 7;
 
+/// Maximum size of a record's content, whose length field has 16 bits.
 const CONTENT_BYTES_MAX: usize = u16::MAX as usize;
-/// The longest pause in a request's body, as in nginx. A worker waits meanwhile.
+
+/// Timeout between two reads of a request's body, as in nginx. A stalled upload occupies a PHP worker.
 const BODY_TIMEOUT: Duration = Duration::from_secs(60);
-/// How PHP logs an error that ends a script. `END_REQUEST` does not tell.
+
+/// The log messages by which a fatal error in a script is recognized. The `END_REQUEST` record does not report such an
+/// error.
 const FATAL_ERRORS: [&str; 2] = ["PHP message: PHP Fatal error", "PHP message: PHP Parse error"];
 
-/// The socket of an FPM.
+/// A client for the Unix socket of PHP-FPM.
 pub(crate) struct Client {
     socket: PathBuf,
-    /// Requests wait here, and not in the kernel. So no script runs for a visitor who has given up.
+    /// One permit per PHP worker. Requests queue here rather than in the socket's backlog, so that no script runs for a
+    /// visitor who has already disconnected.
     workers: Arc<Semaphore>,
 }
 
@@ -40,11 +46,13 @@ impl Client {
         Self { socket, workers: Arc::new(Semaphore::new(workers.into())) }
     }
 
-    /// Sends the result of [`encode_head`], and begins to send the body. A script may answer before it has read that.
+    /// Sends `head`, the result of [`encode_head`], and uploads the body in a background task, because a script may
+    /// respond before it has read the body.
     pub(crate) async fn send(&self, head: &[u8], body: Incoming) -> io::Result<Output> {
         let worker = Arc::clone(&self.workers).acquire_owned().await.map_err(io::Error::other)?;
         let (reader, mut writer) = UnixStream::connect(&self.socket).await?.into_split();
         writer.write_all(head).await?;
+
         let upload = Some(AbortOnDropHandle::new(tokio::spawn(upload(body, writer))));
         Ok(Output { reader: BufReader::new(reader), upload, has_crashed: false, _worker: worker })
     }
@@ -52,18 +60,20 @@ impl Client {
 
 fn record(kind: u8, content: &[u8]) -> Vec<u8> {
     let [high, low] = (content.len() as u16).to_be_bytes();
-    // The version, the type, the id of the request, the length, and no padding.
+    // The record's header: version, type, request id (2 bytes), content length (2 bytes), padding length, and a
+    // reserved byte.
     [&[1, kind, 0, 1, high, low, 0, 0], content].concat()
 }
 
-/// Encodes the beginning of a request. Returns `None` if a variable does not fit into one record, which FPM demands.
+/// Encodes the beginning of a request. Returns `None` if a variable is too large for one record, because FPM cannot
+/// read a variable that spans records.
 pub(crate) fn encode_head(variables: &[(String, Vec<u8>)]) -> Option<Vec<u8>> {
     // The content selects the role "responder" (1), without the flag that keeps the connection open.
     let mut head = record(BEGIN_REQUEST, &[0, 1, 0, 0, 0, 0, 0, 0]);
 
     let mut content = Vec::new();
     for (name, value) in variables {
-        // The highest bit marks a length of four bytes.
+        // Always encode a length in four bytes, which FastCGI marks by the highest bit.
         let lengths = [name.len(), value.len()].map(|length| (length as u32 | 1 << 31).to_be_bytes());
         let pair = [lengths.as_flattened(), name.as_bytes(), value].concat();
         if pair.len() > CONTENT_BYTES_MAX {
@@ -75,10 +85,12 @@ pub(crate) fn encode_head(variables: &[(String, Vec<u8>)]) -> Option<Vec<u8>> {
         }
         content.extend(pair);
     }
+
     Some([head, record(PARAMS, &content), record(PARAMS, &[])].concat())
 }
 
-/// Reads the whole body even if FPM takes no more. Otherwise the kernel resets the client's connection, with the response.
+/// Sends a request's body to FPM. Keeps reading the body even if FPM accepts no more: with unread data, the kernel
+/// would reset the client's connection, and the response would be lost.
 async fn upload(mut body: Incoming, mut writer: OwnedWriteHalf) {
     while let Some(frame) = tokio::time::timeout(BODY_TIMEOUT, body.frame()).await.transpose() {
         let Ok(Ok(frame)) = frame else { return };
@@ -86,6 +98,7 @@ async fn upload(mut body: Incoming, mut writer: OwnedWriteHalf) {
             let _ = writer.write_all(&record(STDIN, part)).await;
         }
     }
+
     let _ = writer.write_all(&record(STDIN, &[])).await;
 }
 
@@ -93,19 +106,21 @@ async fn upload(mut body: Incoming, mut writer: OwnedWriteHalf) {
 pub(crate) struct Output {
     reader: BufReader<OwnedReadHalf>,
     upload: Option<AbortOnDropHandle<()>>,
-    /// Whether a fatal error has ended the script.
+    /// Whether a fatal error has aborted the script.
     pub(crate) has_crashed: bool,
     _worker: OwnedSemaphorePermit,
 }
 
 impl Output {
-    /// Returns the next bytes, or `None` when the script has ended. The end of the connection before that is an error.
+    /// Returns the next bytes of output, or `None` when the script has finished. It is an error if the connection
+    /// closes before that.
     pub(crate) async fn next(&mut self) -> io::Result<Option<Bytes>> {
         loop {
             let record = self.read_record().await.map_err(|error| match error.kind() {
                 ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset => io::Error::other("its worker has died"),
                 _ => error,
             });
+
             match record? {
                 (STDOUT, content) if !content.is_empty() => return Ok(Some(content.into())),
                 (END_REQUEST, _) => {
@@ -115,7 +130,8 @@ impl Output {
                     }
                     return Ok(None);
                 }
-                // FPM also writes a script's errors to its own log.
+                // Only look for fatal errors. Logging is not needed, because FPM writes a script's errors to its own
+                // log.
                 (STDERR, text) => {
                     self.has_crashed |= FATAL_ERRORS.iter().any(|error| String::from_utf8_lossy(&text).contains(error));
                 }
@@ -127,6 +143,7 @@ impl Output {
     async fn read_record(&mut self) -> io::Result<(u8, Vec<u8>)> {
         let [_, kind, _, _, high, low, padding, _] = self.reader.read_u64().await?.to_be_bytes();
         let length = usize::from(u16::from_be_bytes([high, low]));
+
         let mut content = vec![0; length + usize::from(padding)];
         self.reader.read_exact(&mut content).await?;
         content.truncate(length);

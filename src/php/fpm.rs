@@ -20,10 +20,13 @@ use tokio::time::{sleep, timeout};
 const NAME: &str = "php-fpm";
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 const START_INTERVAL: Duration = Duration::from_millis(10);
-/// The time for scripts that go on after their response. It is less than the default `stop-timeout` of a program.
+
+/// How long FPM waits for scripts that keep running after their response when it stops. It is less than the default
+/// `stop-timeout` of a program.
 const STOP_SECONDS: u64 = 20;
 
-/// Returns the `given` program, or else `php-fpm`, or else the highest version like `php-fpm8.2`.
+/// Finds the binary of PHP-FPM: the `given` program, or else `php-fpm`, or else the highest version like `php-fpm8.2`.
+/// Searches the directories in `path`, the value of `PATH`, and `/usr/sbin`.
 pub(crate) fn find(given: Option<&Path>, path: &str) -> Result<PathBuf, String> {
     let directories: Vec<PathBuf> =
         std::env::split_paths(path).filter(|directory| directory.is_absolute()).chain(["/usr/sbin".into()]).collect();
@@ -71,20 +74,24 @@ pub fn become_fpm(program: &Path, directory: &Path) -> io::Error {
     if let Err(error) = set_parent_process_death_signal(Some(Signal::TERM)) {
         return error.into();
     }
-    // A node finds the processes of a program by this limit. Its SIGTERM would end the running scripts at once.
+
+    // A node marks the processes of a program with a unique `RLIMIT_LOCKS`, and sends SIGTERM to all of them. Remove
+    // that mark from FPM, because SIGTERM would abort the running scripts.
     let limit = getrlimit(Resource::Locks);
     let _ = setrlimit(Resource::Locks, Rlimit { current: limit.maximum, ..limit });
+
     let mut command = std::process::Command::new(program);
     command.args(["--nodaemonize", "--force-stderr", "--prefix"]).arg(directory);
     command.arg("--fpm-config").arg(directory.join("fpm.conf")).exec()
 }
 
-/// A running FPM with one pool. It ends with this process.
+/// A running FPM with one pool. It exits when this process does.
 pub(crate) struct Fpm {
     child: Child,
-    /// Has the configuration and the socket. Each user that reaches the socket can run any code.
+    /// Contains the configuration and the socket. It is private, because any user who can connect to the socket can run
+    /// arbitrary code.
     directory: TempDir,
-    /// Keeps systemd-tmpfiles from deleting the directory when it is old.
+    /// A lock on `directory`, which keeps systemd-tmpfiles from deleting it when it is old.
     _lock: File,
 }
 
@@ -95,11 +102,15 @@ impl Fpm {
             tempfile::Builder::new().prefix("scrimp-php-").permissions(Permissions::from_mode(0o700)).tempdir()?;
         let lock = File::open(directory.path())?;
         lock.lock()?;
+
         fs::write(directory.path().join("fpm.conf"), configuration(workers))?;
-        // Safe Rust cannot run code between fork and exec, so another run of this program does: see `become_fpm`.
+
+        // FPM needs some setup between fork and exec, which safe Rust cannot do. So start `scrimp fpm`, which does that
+        // setup in `become_fpm`.
         let mut command = Command::new("/proc/self/exe");
         command.arg0("scrimp").arg("fpm").arg(program).arg(directory.path()).stdin(Stdio::null());
         let mut fpm = Self { child: command.spawn()?, directory, _lock: lock };
+
         let socket = fpm.socket();
         let accepts = async {
             while UnixStream::connect(&socket).await.is_err() {
@@ -110,6 +121,7 @@ impl Fpm {
             exit = fpm.exit() => return Err(exit),
             waited = timeout(START_TIMEOUT, accepts) => waited.map_err(|_| io::Error::other("PHP-FPM does not open its socket"))?,
         }
+
         Ok(fpm)
     }
 
@@ -117,7 +129,7 @@ impl Fpm {
         self.directory.path().join("fpm.sock")
     }
 
-    /// Waits until FPM exits, and describes that.
+    /// Waits until FPM exits, and returns an error with its exit status.
     pub(crate) async fn exit(&mut self) -> io::Error {
         let group = self.process();
         let status = self.child.wait().await;
@@ -133,7 +145,7 @@ impl Fpm {
         }
     }
 
-    /// Lets the running scripts finish, and waits for the end of FPM.
+    /// Stops FPM gracefully, so that the running scripts can finish, and waits until it exits.
     pub(crate) async fn stop(mut self) {
         if let Some(process) = self.process() {
             let _ = kill_process(process, Signal::QUIT);
@@ -147,7 +159,8 @@ impl Fpm {
     }
 }
 
-/// PHP's own settings stay in `php.ini` and `.user.ini`. The log goes to standard error.
+/// Returns the text of `fpm.conf`. It sets nothing of PHP itself, which `php.ini` and `.user.ini` configure.
+/// `error_log` is unused, because FPM is started with `--force-stderr`.
 fn configuration(workers: u16) -> String {
     format!(
         "[global]

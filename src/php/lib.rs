@@ -5,7 +5,7 @@
 //!                                └─► a script ──► cgi: its variables ──► fastcgi ──► fpm
 //! ```
 //!
-//! It has only the rights of the site's user, and knows nothing of the cluster.
+//! The program has only the permissions of the site's user, and knows nothing of the cluster.
 
 mod cgi;
 mod fastcgi;
@@ -31,24 +31,24 @@ use crate::root::DocumentRoot;
 pub struct Options<'a> {
     /// The document root. Its links are followed once, at the start.
     pub directory: &'a Path,
-    /// Paths like `/wp-admin`, at or below which scripts may run. Those directly in `directory` always may.
+    /// Paths like `/wp-admin`, at or below which scripts may run. Scripts directly in `directory` may always run.
     pub scripts: &'a [String],
     /// Whether a script gets the rest of the path as `PATH_INFO`.
     pub has_path_info: bool,
     /// Maximum number of scripts that run at once.
     pub workers: u16,
-    /// The binary of PHP-FPM. With `None`, it is looked for.
+    /// The binary of PHP-FPM. With `None`, it is searched for in `PATH` and `/usr/sbin`.
     pub fpm: Option<&'a Path>,
-    /// The variable `PORT`.
+    /// The value of the environment variable `PORT`.
     pub port: Option<&'a str>,
-    /// The variable `PATH`.
+    /// The value of the environment variable `PATH`.
     pub path: &'a str,
 }
 
-/// Why `scrimp php` has ended.
+/// The reason why `scrimp php` has failed.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// A setting is wrong, and FPM was not started. The text has the remedy.
+    /// A setting is invalid, and FPM was not started. The message says how to fix it.
     #[error("{0}")]
     Invalid(String),
     /// FPM or the port has failed.
@@ -59,12 +59,13 @@ pub enum Error {
 /// Serves until SIGTERM or SIGINT, and then finishes the open requests.
 ///
 /// # Errors
-/// If it cannot start, or when FPM exits.
+/// If a setting is invalid, if FPM or the port cannot be started, or if FPM exits by itself.
 pub async fn run(options: Options<'_>) -> Result<(), Error> {
     let invalid = |text: &str| Error::Invalid(text.to_owned());
     let port = options.port.and_then(|port| port.parse::<NonZeroU16>().ok());
     let port = port
         .ok_or_else(|| invalid("the variable PORT has no port: give the application port = \"auto\", or set PORT"))?;
+
     let root = DocumentRoot::new(options.directory, options.scripts, options.has_path_info).map_err(Error::Invalid)?;
     let program = fpm::find(options.fpm, options.path).map_err(Error::Invalid)?;
     if rustix::process::geteuid().is_root() {
@@ -78,6 +79,7 @@ pub async fn run(options: Options<'_>) -> Result<(), Error> {
     let listener = scrimp_files::listen((Ipv4Addr::LOCALHOST, port.get()).into())
         .map_err(|error| io::Error::other(format!("cannot listen at 127.0.0.1:{port}: {error}")))?;
     let site = Arc::new(Site::new(root, fastcgi::Client::new(fpm.socket(), options.workers)));
+
     let mut is_stopping = false;
     let stop = async {
         tokio::select! {
@@ -91,6 +93,7 @@ pub async fn run(options: Options<'_>) -> Result<(), Error> {
         served = scrimp_files::serve(listener, stop, move |request| Arc::clone(&site).respond(request)) => served,
         exit = fpm.exit() => Err(exit),
     };
+
     fpm.stop().await;
 
     // Ignore errors after a stop signal: a supervisor may have sent the signal to FPM too, which then exits early.

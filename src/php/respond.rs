@@ -1,4 +1,4 @@
-//! Answers one request, with a static file or the output of a script.
+//! Responds to one request, with a static file or the output of a script.
 
 use std::io;
 use std::sync::Arc;
@@ -37,10 +37,11 @@ impl Site {
     }
 
     pub(crate) async fn respond(self: Arc<Self>, request: Request<Incoming>) -> Response<Body> {
-        // The default health check needs no worker.
+        // Respond to `OPTIONS *`, the default health check, without occupying a PHP worker.
         if request.method() == Method::OPTIONS && request.uri() == "*" {
             return empty(StatusCode::OK);
         }
+
         let response = match self.root.find(request.uri().path()) {
             Ok(Target::Script(script)) => Ok(self.run(&script, request).await.unwrap_or_else(|error| {
                 self.fail(StatusCode::BAD_GATEWAY, format_args!("{}: {error}", script.name.escape_debug()))
@@ -52,12 +53,13 @@ impl Site {
             Ok(Target::Nothing) => Ok(empty(StatusCode::NOT_FOUND)),
             Err(error) => Err(error),
         };
+
         response.unwrap_or_else(|error| self.fail(StatusCode::INTERNAL_SERVER_ERROR, format_args!("{error}")))
     }
 
     async fn run(&self, script: &Script, request: Request<Incoming>) -> io::Result<Response<Body>> {
         let (request, body) = request.into_parts();
-        // FPM would take a chunked body for an empty one.
+        // Require a `Content-Length`, because FPM would treat a chunked body as empty.
         let Some(length) = body.size_hint().exact() else { return Ok(empty(StatusCode::LENGTH_REQUIRED)) };
         let Some(head) = fastcgi::encode_head(&cgi::variables(&request, length, &self.root.directory, script)) else {
             return Ok(empty(StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE));
@@ -76,15 +78,18 @@ impl Site {
         }
     }
 
+    /// Logs `cause`, at most once per [`LOG_INTERVAL`], and returns an empty response with `status`.
     fn fail(&self, status: StatusCode, cause: std::fmt::Arguments<'_>) -> Response<Body> {
         if self.warnings.lock().pass("request", Instant::now()).is_some() {
             log::complain(format_args!("scrimp php: a request gets {}: {cause}", status.as_u16()));
         }
+
         empty(status)
     }
 }
 
-/// A dead worker or a fatal error aborts the response, so that it does not look complete.
+/// Adds a body that streams `first` and then the rest of the script's `output`. If the worker dies or the script has a
+/// fatal error, the body is aborted, so that the client does not take it for complete.
 fn with_body(head: Response<()>, method: &Method, first: Bytes, mut output: Output) -> Response<Body> {
     let status = head.status();
 
@@ -93,6 +98,7 @@ fn with_body(head: Response<()>, method: &Method, first: Bytes, mut output: Outp
     let may_complete_early = method == Method::HEAD
         || matches!(status, StatusCode::NO_CONTENT | StatusCode::NOT_MODIFIED)
         || head.headers().contains_key(CONTENT_LENGTH);
+
     let (sender, mut receiver) = tokio::sync::mpsc::channel(1);
     tokio::spawn(async move {
         let error = loop {
@@ -109,13 +115,16 @@ fn with_body(head: Response<()>, method: &Method, first: Bytes, mut output: Outp
         };
         let _ = sender.send(Err(error)).await;
     });
+
     let rest = stream::poll_fn(move |context| receiver.poll_recv(context));
     head.map(|()| StreamBody::new(stream::iter([Ok(first)]).chain(rest).map_ok(Frame::data)).boxed_unsync())
 }
 
+/// Returns a redirect to the request's path with a trailing slash.
 fn add_slash(request: &Request<Incoming>) -> io::Result<Response<Body>> {
     let is_reading = matches!(*request.method(), Method::GET | Method::HEAD);
     let mut response = empty(if is_reading { StatusCode::MOVED_PERMANENTLY } else { StatusCode::PERMANENT_REDIRECT });
+
     let query = request.uri().query().map(|query| format!("?{query}")).unwrap_or_default();
     let location = scrimp_files::with_slash(request.uri().path()) + &query;
     response.headers_mut().insert(LOCATION, location.try_into().map_err(io::Error::other)?);

@@ -1,4 +1,5 @@
-//! Chooses the file that answers a path. It walks the path's names on the disk, and never searches the text for `.php`.
+//! Chooses the file that serves a request's path. It looks up the path's segments on the disk, and never searches the
+//! path for the text `.php`.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
@@ -7,25 +8,25 @@ use std::path::{Path, PathBuf};
 use rustix::fs::{Mode, OFlags};
 use scrimp_files::{Found, decode_path, is_hidden};
 
-/// The front controller: it gets each path that no file has.
+/// The front controller: the script that handles each path that matches no file.
 const INDEX: &str = "/index.php";
 
 /// A directory of scripts and static files.
 #[derive(Debug)]
 pub(crate) struct DocumentRoot {
-    /// Its path without links.
+    /// The path of the directory, with links resolved.
     pub(crate) directory: PathBuf,
-    /// The paths of `--scripts` below it, with and without links.
+    /// The paths from `--scripts`, each both as given and with links resolved.
     scripts: Vec<PathBuf>,
     has_path_info: bool,
 }
 
-/// The answer to a path.
+/// The result of looking up a request's path.
 #[derive(Debug)]
 pub(crate) enum Target {
     Script(Script),
     File(Found),
-    /// A directory with an index, whose path lacks the last slash.
+    /// A directory with an index, whose path lacks the trailing slash.
     AddSlash,
     Nothing,
 }
@@ -33,27 +34,29 @@ pub(crate) enum Target {
 /// A script that may run.
 #[derive(Debug)]
 pub(crate) struct Script {
-    /// Its path in URLs, such as `/wp-admin/index.php`.
+    /// The script's path in URLs, such as `/wp-admin/index.php`.
     pub(crate) name: String,
-    /// Its file without links.
+    /// The script's file, with links resolved.
     pub(crate) file: PathBuf,
-    /// The rest of the request's path. May be empty.
+    /// The part of the request's path that follows the script's name. May be empty.
     pub(crate) path_info: String,
 }
 
 impl DocumentRoot {
-    /// Resolves and checks the directory. An error has its remedy.
+    /// Resolves and checks the directory. An error message says how to fix the problem.
     pub(crate) fn new(given: &Path, scripts: &[String], has_path_info: bool) -> Result<Self, String> {
         const HINT: &str = "specify the directory with the index.php of your site, such as public";
 
         let directory =
             given.canonicalize().map_err(|error| format!("cannot open {}: {error}: {HINT}", given.display()))?;
         let mut root = Self { directory, scripts: Vec::new(), has_path_info };
+
         for path in scripts {
             let named = root.join(path);
             let real = named.canonicalize().map_err(|error| {
                 format!("--scripts: cannot open {}: {error}: specify a path like /wp-admin", named.display())
             })?;
+
             if real == root.directory {
                 return Err(format!(
                     "--scripts {path} would run each upload: list only the directories with scripts, like /wp-admin"
@@ -65,8 +68,10 @@ impl DocumentRoot {
                     root.directory.display()
                 ));
             }
+
             root.scripts.extend([named, real]);
         }
+
         match root.file(INDEX, "") {
             Ok(Some(Target::Script(script))) if File::open(&script.file).is_ok() => Ok(root),
             Ok(None) => Err(format!("{} has no index.php: {HINT}", root.directory.display())),
@@ -77,15 +82,18 @@ impl DocumentRoot {
         }
     }
 
-    /// Returns the answer to a path with its escapes. It blocks while the disk works.
+    /// Returns the target of a percent-encoded path. Uses blocking disk I/O.
     pub(crate) fn find(&self, escaped: &str) -> io::Result<Target> {
         let Some(path) = decode_path(escaped) else { return Ok(Target::Nothing) };
         let slash = if escaped.ends_with('/') { "/" } else { "" };
+
+        // Find the first segment that is not a directory. If all are directories, look for an index in the last one.
         let mut ends = path.match_indices('/').skip(1).map(|(at, _)| at).chain([path.len()]);
         let found = match ends.find(|end| !self.join(&path[..*end]).is_dir()) {
             Some(end) => self.file(&path[..end], &format!("{}{slash}", &path[end..]))?,
             None => self.index(&path)?.map(|index| if slash.is_empty() { Target::AddSlash } else { index }),
         };
+
         found.map_or_else(|| self.front_controller(&path), Ok)
     }
 
@@ -93,7 +101,9 @@ impl DocumentRoot {
         let Some(Target::Script(script)) = self.file(INDEX, "")? else {
             return Err(io::Error::other("index.php is gone"));
         };
-        // Symfony reads `/index.phpadmin` as `/admin`, which would pass a rule for that path. A link has two such names.
+
+        // Reject paths that start with the script's name: Symfony reads `/index.phpadmin` as `/admin`, which would
+        // bypass a rule for `/admin`. If `index.php` is a link, this also applies to the name of its target.
         let real_name = format!("/{}", script.file.file_name().unwrap_or_default().display());
         let starts_with_script = path.starts_with(INDEX) || path.starts_with(&real_name);
         Ok(if starts_with_script { Target::Nothing } else { Target::Script(script) })
@@ -110,7 +120,8 @@ impl DocumentRoot {
         Ok(None)
     }
 
-    /// Returns the answer of the file `name`, with the `rest` of the path behind it. With `None`, the path is not that file's.
+    /// Returns the target for the file `name`, which `rest` follows in the request's path. Returns `None` if the file
+    /// does not exist, or is a static file and `rest` is not empty.
     fn file(&self, name: &str, rest: &str) -> io::Result<Option<Target>> {
         self.examine(name, rest).or_else(|error| match error.kind() {
             ErrorKind::NotFound | ErrorKind::NotADirectory | ErrorKind::InvalidFilename => Ok(None),
@@ -126,16 +137,20 @@ impl DocumentRoot {
         if self.is_below_dot(&real) || !fs::metadata(&real)?.is_file() {
             return Ok(Some(Target::Nothing));
         }
+
         if self.may_run(&named) && self.may_run(&real) && (rest.is_empty() || self.has_path_info) {
             return Ok(Some(Target::Script(Script { name: name.to_owned(), file: real, path_info: rest.to_owned() })));
         }
         if is_source(&named) || is_source(&real) {
             return Ok(Some(Target::Nothing));
         }
+
         if !rest.is_empty() {
             return Ok(None);
         }
-        // An upload may have become a link or a named pipe meanwhile.
+
+        // Follow no link and do not block: since the checks above, an uploaded file may have been replaced by a link or
+        // a named pipe.
         let flags = OFlags::RDONLY | OFlags::CLOEXEC | OFlags::NOFOLLOW | OFlags::NONBLOCK;
         let file = File::from(rustix::fs::open(&real, flags, Mode::empty())?);
         Ok(Some(Target::File(Found { name: name[1..].to_owned(), metadata: file.metadata()?, file })))
@@ -150,20 +165,23 @@ impl DocumentRoot {
             && (file.parent() == Some(&self.directory) || self.scripts.iter().any(|path| file.starts_with(path)))
     }
 
-    /// Whether a file has a hidden name, or is in a hidden directory. Those above the document root do not count.
+    /// Returns whether a file has a hidden name, or is in a hidden directory. The document root and its ancestors are
+    /// not checked.
     fn is_below_dot(&self, real: &Path) -> bool {
         let shared = real.iter().zip(&self.directory).take_while(|(one, other)| one == other).count();
         real.iter().skip(shared).any(|name| is_hidden(&name.to_string_lossy()))
     }
 }
 
-/// Whether a file's name says that it has PHP code, also as a backup: `a.phtml`, `a.php.bak`, `a.php~`, `a.inc`.
+/// Returns whether a file's name suggests PHP source code or a backup of it: `a.phtml`, `a.php.bak`, `a.php~`, `a.inc`.
 fn is_source(file: &Path) -> bool {
     const DRUPAL: [&str; 5] = [".module", ".install", ".theme", ".profile", ".engine"];
+
     let name = file.file_name().unwrap_or_default().to_string_lossy().to_ascii_lowercase();
     let mut extensions =
         name.split('.').skip(1).filter_map(|part| part.split(|c: char| !c.is_ascii_alphabetic()).next());
-    // Editors also replace the extension of this file.
+
+    // Match `wp-config` with any extension, because the backups of some editors replace its `.php`.
     name.starts_with("wp-config")
         || DRUPAL.iter().any(|end| name.ends_with(end))
         || extensions.any(|word| word.starts_with("php") || ["inc", "phar", "pht", "phtml"].contains(&word))
