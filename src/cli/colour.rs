@@ -18,15 +18,20 @@ pub(super) fn for_stdout(text: &str) -> String {
 
 /// Colours verdicts, problems, warnings among the events, and the headings and the column `STATE` of tables.
 fn highlight(text: &str) -> String {
-    let (mut state_column, mut is_in_problems) = (None, false);
-    let line = |line: &str| {
+    let mut state_column = None;
+    let mut is_in_problems = false;
+
+    let colour_line = |line: &str| {
+        // A list of problems continues as long as its lines are indented.
         is_in_problems &= line.starts_with("  ");
+        let is_warning = line.split(' ').take(2).any(|word| word == "!");
+
         if line == "no problems" {
             paint(GOOD.bold(), line)
         } else if line.ends_with(" problem:") || line.ends_with(" problems:") {
             is_in_problems = true;
             paint(BAD.bold(), line)
-        } else if is_in_problems || line.split(' ').take(2).any(|word| word == "!") {
+        } else if is_in_problems || is_warning {
             paint(BAD, line)
         } else if is_heading(line) {
             state_column = line.find("STATE").or(state_column);
@@ -35,7 +40,8 @@ fn highlight(text: &str) -> String {
             state_column.and_then(|column| with_state(line, column)).unwrap_or_else(|| line.to_owned())
         }
     };
-    text.split('\n').map(line).collect::<Vec<_>>().join("\n")
+
+    text.split('\n').map(colour_line).collect::<Vec<_>>().join("\n")
 }
 
 /// Whether a line is in capitals. `5xx` counts as such.

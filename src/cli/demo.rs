@@ -28,9 +28,11 @@ use crate::write_out;
 
 /// Timeout for each thing that the demo waits for. It is only reached if something is broken.
 const TIMEOUT: Duration = Duration::from_mins(1);
-/// Pause before each step, so that the user can follow. With `--for`, it is at most a tenth of that time.
-const PAUSE: Duration = Duration::from_secs(2);
-/// `--watch` for the good version. It is short, because each backend takes that long.
+
+/// Delay before each step, so that the user can follow. With `--for`, it is at most a tenth of that time.
+const STEP_DELAY: Duration = Duration::from_secs(2);
+
+/// The value of `--watch` for the good version. It is short, because the deploy waits that long on each backend.
 const GOOD_WATCH: Duration = Duration::from_secs(1);
 /// `--watch` for the bad version. The rollback ends it early.
 const BAD_WATCH: Duration = Duration::from_secs(30);
@@ -53,10 +55,10 @@ const BROKEN: Release = Release { version: 4, fault: Some(Fault::Home) };
 pub async fn run(args: &args::Demo) -> anyhow::Result<bool> {
     let mut signals = Signals::new().context("cannot wait for signals")?;
     let mut processes = Processes::prepare(args.nginx.then(Nginx::find).transpose()?)?;
-    let outcome = show(args, &mut processes, &mut signals).await.map_err(|error| match error.is::<Interrupted>() {
-        true => error,
-        false => error.context(processes.logs()),
-    });
+
+    let outcome = show(args, &mut processes, &mut signals).await;
+    let outcome =
+        outcome.map_err(|error| if error.is::<Interrupted>() { error } else { error.context(processes.logs()) });
     processes.stop().await;
     let outcome = match outcome {
         // The reader has closed the pipe, as in `scrimp demo | head -3`.
@@ -75,7 +77,9 @@ struct Interrupted;
 
 /// Starts the cluster, takes the steps, and waits for the end of the demo.
 async fn show(args: &args::Demo, processes: &mut Processes, signals: &mut Signals) -> anyhow::Result<Outcome> {
-    let (printer, began) = (Printer::new(args.json), Instant::now());
+    let printer = Printer::new(args.json);
+    let began = Instant::now();
+
     let page = Forwarder::bind((Ipv4Addr::LOCALHOST, 0).into()).await.context("cannot listen for the status page")?;
     let page_url = page.url();
     let _page = AbortOnDropHandle::new(tokio::spawn(page.serve(processes.balancer())));
@@ -88,8 +92,9 @@ async fn show(args: &args::Demo, processes: &mut Processes, signals: &mut Signal
         let start = start(args, processes, &printer).await?;
         printer.print(&addresses)?;
         let load = Load::start(processes.target(), !args.nginx);
-        let pause = args.duration.map_or(PAUSE, |duration| PAUSE.min(duration / 10));
-        let deployed = Tour { processes, printer: &printer, load: &load, pause }.run(args.nginx).await?;
+        let delay = args.duration.map_or(STEP_DELAY, |duration| STEP_DELAY.min(duration / 10));
+        let deployed = Tour { processes, printer: &printer, load: &load, delay }.run(args.nginx).await?;
+
         if let Some(duration) = args.duration {
             tokio::time::sleep(duration.saturating_sub(began.elapsed())).await;
         }
@@ -110,7 +115,10 @@ async fn show(args: &args::Demo, processes: &mut Processes, signals: &mut Signal
 
 /// Starts the cluster, and waits until each backend has answered a request.
 async fn start(args: &args::Demo, processes: &mut Processes, printer: &Printer) -> anyhow::Result<Start> {
-    let (began, backends, target) = (Instant::now(), args.backends, processes.target());
+    let began = Instant::now();
+    let backends = args.backends;
+    let target = processes.target();
+
     if let Some(file) = processes.start_nginx().await? {
         printer.print(&format!(
             "started nginx; it serves only this machine, and the balancer writes its file\n  {file}"
@@ -123,10 +131,12 @@ async fn start(args: &args::Demo, processes: &mut Processes, printer: &Printer) 
     let seeds = processes.seed_url();
     printer
         .print(&format!("started a balancer and {backends} backends; they share only this directory:\n  {seeds}"))?;
-    load::answers_from(target, 1).await.context("the balancer does not route to any backend")?;
+
+    load::wait_for_backends(target, 1).await.context("the balancer does not route to any backend")?;
     let first_request = began.elapsed();
     printer.print(&format!("first request answered after {} ms", first_request.as_millis()))?;
-    load::answers_from(target, backends.into()).await.context("not every backend serves")?;
+
+    load::wait_for_backends(target, backends.into()).await.context("not every backend serves")?;
     let all_backends = began.elapsed();
     printer.print(&format!("all {backends} backends serve, found by gossip, after {} ms", all_backends.as_millis()))?;
     Ok(Start { first_request, all_backends, memory: processes.memory() })
@@ -137,7 +147,7 @@ struct Tour<'a> {
     processes: &'a mut Processes,
     printer: &'a Printer,
     load: &'a Load,
-    pause: Duration,
+    delay: Duration,
 }
 
 impl Tour<'_> {
@@ -147,10 +157,13 @@ impl Tour<'_> {
         self.kill_and_restart(VICTIM).await?;
         self.begin("2. Zero-downtime deploy: version 2 goes to one backend after the other").await?;
         let deployed = self.deploy().await?;
-        // A balancer in generate mode sees no responses. Only the health check can find the bad version there.
-        let (fault, how) = match has_nginx {
-            true => (Fault::PagesThenHealth, "answers with 500, and then fails its health check"),
-            false => (Fault::Pages, "fails one page, so version 2 answers that"),
+
+        // In generate mode the balancer sees no responses, so the bad version must fail its health check to be
+        // detected.
+        let fault = if has_nginx { Fault::PagesThenHealth } else { Fault::Pages };
+        let how = match has_nginx {
+            true => "answers with 500, and then fails its health check",
+            false => "fails one page, so version 2 answers that",
         };
         self.begin(&format!("3. Automatic rollback: version {BAD_VERSION} {how}")).await?;
         if has_nginx {
@@ -165,7 +178,7 @@ impl Tour<'_> {
     }
 
     async fn begin(&self, title: &str) -> anyhow::Result<()> {
-        tokio::time::sleep(self.pause).await;
+        tokio::time::sleep(self.delay).await;
         self.printer.heading(title)
     }
 

@@ -29,82 +29,138 @@ use textwrap::{WordSeparator, WordSplitter, WrapAlgorithm};
 /// The width for output that does not go to a terminal: nothing is shortened or wrapped.
 pub const FULL: usize = usize::MAX;
 
-/// Formats the answer of `scrimp status`.
+/// Width of the labels in `scrimp status`.
+const LABEL_WIDTH: usize = 13;
+
+/// Number of spaces between two columns of a table.
+const COLUMN_GAP: usize = 2;
+
+const SECONDS_PER_DAY: u64 = 86_400;
+
+/// Formats the output of `scrimp status`.
 #[must_use]
 pub fn status(view: &StatusView, now: SystemTime, width: usize) -> String {
     let node = &view.node;
     // The state `ready` says only that the node has started. Below, that word means that clients can be served.
     let state = if view.state == "ready" { "running" } else { &view.state };
-    let mut text = format!("{}: {} of cluster {}, {state}\n", node.name, node.role, view.cluster);
-    let mut fact = |label: &str, value: &str| text.push_str(&wrap(&format!("  {label:<13}"), value, width));
-    fact("address", node.address.as_deref().unwrap_or("not known yet"));
-    fact("id", &node.id);
-    fact("version", &format!("{}, up for {}", view.version, span(view.uptime_seconds)));
-    fact("members", &members_line(view));
-    for (at, balancer) in view.balancers.iter().enumerate() {
-        fact(if at == 0 { "balancers" } else { "" }, &balancer_line(balancer));
+    let heading = format!("{}: {} of cluster {}, {state}\n", node.name, node.role, view.cluster);
+
+    let mut facts = Facts { text: heading, width };
+    facts.add("address", node.address.as_deref().unwrap_or("not known yet"));
+    facts.add("id", &node.id);
+    facts.add("version", &format!("{}, up for {}", view.version, span(view.uptime_seconds)));
+    add_cluster_facts(&mut facts, view, now);
+    add_serving_facts(&mut facts, view, now);
+    add_program_facts(&mut facts, view);
+
+    clean(&(facts.text + &problems(&view.problems, view.problem_count, width)))
+}
+
+/// The labelled lines of `scrimp status`.
+struct Facts {
+    text: String,
+    width: usize,
+}
+
+impl Facts {
+    fn add(&mut self, label: &str, value: &str) {
+        self.text += &wrap(&format!("  {label:<LABEL_WIDTH$}"), value, self.width);
     }
-    for (at, report) in view.failover.iter().enumerate() {
-        fact(if at == 0 { "failover" } else { "" }, &failover::line(report, now));
+
+    /// Adds a line for each value. Only the first line shows the label.
+    fn add_list(&mut self, label: &str, values: impl Iterator<Item = String>) {
+        for (index, value) in values.enumerate() {
+            self.add(if index == 0 { label } else { "" }, &value);
+        }
     }
-    for (at, key) in view.keys.iter().enumerate() {
-        fact(if at == 0 { "keys" } else { "" }, &key_line(key, at == 0, view.keys.len(), width));
-    }
+}
+
+/// Adds the lines about members, failover, keys, seeds and lists of backends.
+fn add_cluster_facts(facts: &mut Facts, view: &StatusView, now: SystemTime) {
+    let width = facts.width;
+
+    facts.add("members", &members_line(view));
+    facts.add_list("balancers", view.balancers.iter().map(balancer_line));
+    facts.add_list("failover", view.failover.iter().map(|report| failover::line(report, now)));
+
+    let keys = view.keys.iter().enumerate();
+    facts.add_list("keys", keys.map(|(index, key)| key_line(key, index == 0, view.keys.len(), width)));
+
     if view.seeds.is_empty() {
-        fact("seeds", "no store");
+        facts.add("seeds", "no store");
     }
-    for (at, store) in view.seeds.iter().enumerate() {
-        fact(if at == 0 { "seeds" } else { "" }, &store_line(store, now));
-    }
-    // The lists of an application follow each other.
-    let lists = view.lists.chunk_by(|one, next| one.subject() == next.subject());
-    for (at, lists) in lists.enumerate() {
-        fact(if at == 0 { "lists" } else { "" }, &lists_line(lists, now, width));
-    }
+    facts.add_list("seeds", view.seeds.iter().map(|store| store_line(store, now)));
+
+    // Print one line per application. The lists of backends of one application are adjacent in the view.
+    let lists = view.lists.chunk_by(|list, next| list.subject() == next.subject());
+    facts.add_list("lists", lists.map(|lists| lists_line(lists, now, width)));
+}
+
+/// Adds the lines about routes, traffic, ports, certificates and generate mode.
+fn add_serving_facts(facts: &mut Facts, view: &StatusView, now: SystemTime) {
+    let width = facts.width;
+
     if let Some(routes) = view.routes {
-        fact("routes", &routes.to_string());
+        facts.add("routes", &routes.to_string());
     }
     if !view.maintenance.is_empty() {
-        fact("maintenance", &format!("{}, until `scrimp undrain`", view.maintenance.join(", ")));
+        facts.add("maintenance", &format!("{}, until `scrimp undrain`", view.maintenance.join(", ")));
     }
     if let Some(paths) = view.traffic.filter(|paths| paths.tunnel + paths.direct > 0) {
-        fact("traffic", &format!("{} by tunnel, {} direct", paths.tunnel, paths.direct));
+        facts.add("traffic", &format!("{} by tunnel, {} direct", paths.tunnel, paths.direct));
     }
     if let Some(listeners) = &view.listeners {
         let open: Vec<_> = listeners.iter().filter(|port| !port.addresses.is_empty()).map(port_word).collect();
-        fact("ports", &shorten(&open, width.saturating_sub(15), "none open"));
+        facts.add("ports", &shorten(&open, width.saturating_sub(LABEL_WIDTH + 2), "none open"));
     }
-    for (at, certificate) in view.certificates.iter().flatten().enumerate() {
-        fact(if at == 0 { "certificates" } else { "" }, &certificate_line(certificate, now, width));
-    }
+
+    let certificates = view.certificates.iter().flatten();
+    facts.add_list("certificates", certificates.map(|certificate| certificate_line(certificate, now, width)));
+
     if let Some(generate) = &view.generate {
-        let last = generate
-            .last_ok
-            .map_or_else(|| "not yet in use".to_owned(), |last| format!("in use, checked {}", ago(last, now)));
-        fact("generates", &format!("{}, {last}", generate.target));
+        let last = match generate.last_ok {
+            Some(last) => format!("in use, checked {}", ago(last, now)),
+            None => "not yet in use".to_owned(),
+        };
+        facts.add("generates", &format!("{}, {last}", generate.target));
     }
+}
+
+/// Adds the lines about this machine's programs and applications.
+fn add_program_facts(facts: &mut Facts, view: &StatusView) {
     for program in &view.programs {
-        let (name, command, state) = (&program.name, &program.command, program.state.as_str());
+        let name = &program.name;
+        let command = &program.command;
+        let state = program.state.as_str();
         let pid = program.pid.map(|pid| format!(", process {pid}")).unwrap_or_default();
         let exit = program.last_exit_status.map(|status| format!(", last exit status {status}")).unwrap_or_default();
-        fact("program", &format!("{name} ({command}), {state}{pid}, restarts {}{exit}", program.restarts));
-        program.progress.iter().for_each(|progress| fact("restart", progress));
+
+        facts.add("program", &format!("{name} ({command}), {state}{pid}, restarts {}{exit}", program.restarts));
+        if let Some(progress) = &program.progress {
+            facts.add("restart", progress);
+        }
     }
     if let Some(version) = &view.old_launcher {
-        fact("launcher", &format!("still version {version}, from before the upgrade, until the service restarts"));
+        facts.add("launcher", &format!("still version {version}, from before the upgrade, until the service restarts"));
     }
-    for (at, app) in view.local_apps.iter().flatten().enumerate() {
+
+    let apps = view.local_apps.iter().flatten().map(|app| {
         let place = app.socket.as_ref().map_or_else(|| format!("port {}", app.port), |path| format!("socket {path}"));
         let end = if app.stays_drained { " for maintenance, until `scrimp undrain`" } else { "" };
-        fact(if at == 0 { "apps" } else { "" }, &format!("{} on {place}, {}{end}", app.name, app.state));
-    }
-    text.push_str(&problems(&view.problems, view.problem_count, width));
-    clean(&text)
+        format!("{} on {place}, {}{end}", app.name, app.state)
+    });
+    facts.add_list("apps", apps);
 }
 
 /// Formats the answer of `scrimp members`.
 #[must_use]
 pub fn members(view: &MembersView, now: SystemTime, width: usize) -> String {
+    const RTT_COLUMN: usize = 4;
+    /// The narrowest column of applications that still shares a line with the other columns.
+    const APPS_WIDTH_MIN: usize = 12;
+    /// The width of the applications on a continuation line.
+    const APPS_WIDTH_WRAPPED: usize = 40;
+
     let mut table = Table::default();
     table.row(["NODE", "ROLE", "ADDRESS", "STATE", "SINCE", "VERSION", "APPS"]);
     for member in &view.members {
@@ -125,48 +181,58 @@ pub fn members(view: &MembersView, now: SystemTime, width: usize) -> String {
             member.rtt_us.map_or_else(|| "-".to_owned(), |micros| format!("{} ms", (micros + 500) / 1000))
         };
         let cells = ["RTT".to_owned()].into_iter().chain(view.members.iter().map(text));
-        table.rows.iter_mut().zip(cells).for_each(|(row, cell)| row.insert(4, cell));
+        for (row, cell) in table.rows.iter_mut().zip(cells) {
+            row.insert(RTT_COLUMN, cell);
+        }
     }
-    table.shorten_names(width.saturating_sub(14));
-    // The applications get the rest of the line, or a line of their own.
-    let room = width.checked_sub(table.width()).filter(|room| *room >= 12).unwrap_or(40);
+
+    // Fill in the applications last: they get the rest of the line, or a line of their own if too little is left.
+    table.shorten_names(width.saturating_sub(APPS_WIDTH_MIN + COLUMN_GAP));
+    let room = width.checked_sub(table.width()).filter(|room| *room >= APPS_WIDTH_MIN).unwrap_or(APPS_WIDTH_WRAPPED);
     for (row, member) in table.rows.iter_mut().skip(1).zip(&view.members) {
         row.pop();
         row.push(shorten(&member.apps, room, "-"));
     }
     let text = if view.members.is_empty() { "no members\n".to_owned() } else { table.to_text(&[], width) };
-    clean(&(text + &unready_balancers(view, width) + &rights(view, width) + &keys_in_use(view, width)))
+    clean(&(text + &unready_balancers(view, width) + &permissions(view, width) + &keys_in_use(view, width)))
 }
 
 /// Returns a line with the reason for each balancer that is shown as not ready.
 fn unready_balancers(view: &MembersView, width: usize) -> String {
     let line = |member: &MemberView| {
-        let (name, reason) = (member.name.as_ref()?, member.readiness.not_ready_reason.as_ref()?);
+        let name = member.name.as_ref()?;
+        let reason = member.readiness.not_ready_reason.as_ref()?;
         Some(wrap("", &format!("{name} is not ready: {reason}"), width))
     };
     view.members.iter().filter(|member| shows_readiness(member)).filter_map(line).collect()
 }
 
-/// Returns lines that say what the active backends may claim. Backends with the same rights share a line.
-fn rights(view: &MembersView, width: usize) -> String {
-    let is_backend =
-        |one: &&MemberView| one.role.as_deref() == Some("backend") && matches!(one.state.as_str(), "alive" | "suspect");
+/// Returns lines that describe what the active backends may claim. Backends with the same permissions share a line.
+fn permissions(view: &MembersView, width: usize) -> String {
+    let is_backend = |member: &&MemberView| {
+        member.role.as_deref() == Some("backend") && matches!(member.state.as_str(), "alive" | "suspect")
+    };
+
     let mut nodes: BTreeMap<String, Vec<String>> = BTreeMap::new();
     for member in view.members.iter().filter(is_backend) {
-        let right = match (member.has_cluster_key, &member.domains) {
+        let mut allowed = match (member.has_cluster_key, &member.domains) {
             (None, _) => continue,
             (Some(true), _) => "with the cluster key, may claim any domain".to_owned(),
             (Some(false), None) => "may claim any domain".to_owned(),
             (Some(false), Some(domains)) if domains.is_empty() => "may claim no domain".to_owned(),
             (Some(false), Some(domains)) => format!("may claim {}", domains.join(", ")),
         };
-        let internal =
-            [("offer", &member.offers), ("use", &member.uses)].into_iter().filter(|(_, apps)| !apps.is_empty());
-        let right = internal.fold(right, |text, (verb, apps)| format!("{text}; may {verb} {}", apps.join(", ")));
-        nodes.entry(right).or_default().extend(member.name.clone());
+        for (verb, apps) in [("offer", &member.offers), ("use", &member.uses)] {
+            if !apps.is_empty() {
+                allowed += &format!("; may {verb} {}", apps.join(", "));
+            }
+        }
+
+        nodes.entry(allowed).or_default().extend(member.name.clone());
     }
-    let line = |(right, names): (String, Vec<String>)| {
-        wrap("- ", &format!("{}: {right}", shorten(&names, width / 2, "")), width)
+
+    let line = |(allowed, names): (String, Vec<String>)| {
+        wrap("- ", &format!("{}: {allowed}", shorten(&names, width / 2, "")), width)
     };
     nodes.into_iter().map(line).collect()
 }
@@ -206,7 +272,7 @@ fn lists_line(lists: &[ListReport], now: SystemTime, width: usize) -> String {
     let backends = number(lists.iter().map(|list| list.backends).sum(), "backend");
     let sources: Vec<String> = lists.iter().map(|list| list.source.clone()).collect();
     let is_read = lists.iter().all(|list| list.read_at.is_some());
-    let oldest = lists.iter().filter_map(|list| list.read_at).min().filter(|_| is_read);
+    let oldest = if is_read { lists.iter().filter_map(|list| list.read_at).min() } else { None };
     let read = oldest.map_or_else(|| "not read yet".to_owned(), |read| format!("read {}", ago(read, now)));
     format!("{subject}: {backends} from {}, {read}", shorten(&sources, width.saturating_sub(60), "-"))
 }
@@ -243,10 +309,10 @@ fn state(member: &MemberView) -> String {
         (state @ ("alive" | "suspect"), reach @ "silent") | (state @ "down", reach @ "answers") => {
             format!("{state}, {reach}")
         }
-        (state, _) => match member.readiness.ready.filter(|_| shows_readiness(member)) {
-            Some(true) => format!("{state}, ready"),
-            Some(false) => format!("{state}, not ready"),
-            None => state.to_owned(),
+        (state, _) => match member.readiness.ready {
+            Some(true) if shows_readiness(member) => format!("{state}, ready"),
+            Some(false) if shows_readiness(member) => format!("{state}, not ready"),
+            _ => state.to_owned(),
         },
     }
 }
@@ -265,13 +331,14 @@ pub fn apps(view: &AppsView, now: SystemTime, width: usize) -> String {
 fn worker(WorkerView { name, nodes }: &WorkerView, width: usize) -> String {
     let mut table = Table::indented("  ");
     table.row(["NODE", "STATE", "RELEASE"]);
-    for one in nodes {
-        table.row([&one.node, &one.state, one.release.as_deref().unwrap_or("-")]);
+    for node in nodes {
+        table.row([&node.node, &node.state, node.release.as_deref().unwrap_or("-")]);
     }
     format!("{name}: worker\n{}", table.to_text(&[], width))
 }
 
-fn app(app: &AppView, now: SystemTime, width: usize) -> String {
+/// Returns the first line about an application: its name, protocol, ports, domains and path.
+fn app_heading(app: &AppView, width: usize) -> String {
     let ports = if app.https { format!("ports {} and 443", app.listen) } else { format!("port {}", app.listen) };
     let mut head = format!("{}: {} on {ports}", app.name, app.protocol);
     if app.internal {
@@ -286,7 +353,13 @@ fn app(app: &AppView, now: SystemTime, width: usize) -> String {
     if app.path != "/" && app.more_paths.is_empty() {
         let _ = write!(head, ", path {}", app.path);
     }
-    head.push('\n');
+
+    head + "\n"
+}
+
+fn app(app: &AppView, now: SystemTime, width: usize) -> String {
+    let mut head = app_heading(app, width);
+
     if !app.more_paths.is_empty() {
         head += &wrap("  ", &format!("paths: {}, {}", app.path, app.more_paths.join(", ")), width);
     }
@@ -295,11 +368,8 @@ fn app(app: &AppView, now: SystemTime, width: usize) -> String {
     }
     if let Some(CacheView { hit, stale, miss, bypass }) = app.cache {
         let share = 100 * (hit + stale) / (hit + stale + miss + bypass).max(1);
-        head += &wrap(
-            "  ",
-            &format!("cache: {share} % hits ({hit} fresh, {stale} stale, {miss} missed, {bypass} bypassed)"),
-            width,
-        );
+        let cache = format!("cache: {share} % hits ({hit} fresh, {stale} stale, {miss} missed, {bypass} bypassed)");
+        head += &wrap("  ", &cache, width);
     }
     if let Some(count) = app.turned_away {
         head += &wrap("  ", &format!("requests that found no room in the last minute: {count}"), width);
@@ -311,18 +381,26 @@ fn app(app: &AppView, now: SystemTime, width: usize) -> String {
 }
 
 /// Formats a table of backends, with the reasons for their states.
-fn backends(all: &[BackendView], now: SystemTime, width: usize) -> String {
+fn backends(backends: &[BackendView], now: SystemTime, width: usize) -> String {
+    /// The index of `WEIGHT`, the first of the columns with numbers.
+    const WEIGHT_COLUMN: usize = 5;
+
     let mut table = Table::indented("  ");
     table.row(["NODE", "ADDRESS", "VIA", "STATE", "FOR", "WEIGHT", "ACTIVE", "REQUESTS", "5XX/MIN", "FAIL/MIN"]);
-    for backend in all {
+    for backend in backends {
         let is_counted = backend.recent_failures.is_some();
         let count = |count: u64| if is_counted { count.to_string() } else { "-".to_owned() };
-        // An offer does not have the path of a socket.
-        let ip = backend.address.strip_suffix(&format!(":{SOCKET_PORT}"));
-        let socket = ip.filter(|_| backend.via.as_deref() != Some("direct")).map(|ip| format!("{ip}:socket"));
+
+        // An offer does not include the path of a Unix socket, only a placeholder port. Show that as `IP:socket`.
+        let is_direct = backend.via.as_deref() == Some("direct");
+        let address = match backend.address.strip_suffix(&format!(":{SOCKET_PORT}")) {
+            Some(ip) if !is_direct => format!("{ip}:socket"),
+            _ => backend.address.clone(),
+        };
+
         table.row([
             &backend.node,
-            socket.as_ref().unwrap_or(&backend.address),
+            &address,
             backend.via.as_deref().unwrap_or("-"),
             &backend.state,
             &backend.since.map_or_else(|| "-".to_owned(), |since| age(since, now)),
@@ -333,21 +411,23 @@ fn backends(all: &[BackendView], now: SystemTime, width: usize) -> String {
             &count(backend.recent_failures.unwrap_or_default()),
         ]);
     }
-    if all.windows(2).all(|pair| pair[0].weight == pair[1].weight) {
-        // Weights say nothing if all are the same.
-        table.rows.iter_mut().for_each(|row| drop(row.remove(5)));
+
+    // Drop the weights if all are equal, because they then have no effect.
+    if backends.windows(2).all(|pair| pair[0].weight == pair[1].weight) {
+        for row in &mut table.rows {
+            row.remove(WEIGHT_COLUMN);
+        }
     }
-    let right: Vec<usize> = (5..table.rows.first().map_or(0, Vec::len)).collect();
-    if all.iter().any(|backend| backend.settings.release.is_some()) {
-        let releases = all.iter().map(|backend| backend.settings.release.as_ref().map_or("-", Release::as_str));
-        table
-            .rows
-            .iter_mut()
-            .zip(["RELEASE"].into_iter().chain(releases))
-            .for_each(|(row, cell)| row.push(cell.into()));
+    let number_columns: Vec<usize> = (WEIGHT_COLUMN..table.rows.first().map_or(0, Vec::len)).collect();
+
+    if backends.iter().any(|backend| backend.settings.release.is_some()) {
+        let releases = backends.iter().map(|backend| backend.settings.release.as_ref().map_or("-", Release::as_str));
+        for (row, cell) in table.rows.iter_mut().zip(["RELEASE"].into_iter().chain(releases)) {
+            row.push(cell.into());
+        }
     }
     table.shorten_names(width);
-    table.to_text(&right, width) + &reasons(all, width)
+    table.to_text(&number_columns, width) + &reasons(backends, width)
 }
 
 /// Formats the answer of `scrimp errors`.
@@ -375,6 +455,8 @@ pub fn errors(view: &ErrorsView, width: usize) -> String {
 }
 
 fn request_table(requests: &[FailedRequest], width: usize) -> String {
+    const DURATION_COLUMN: usize = 4;
+
     let mut table = Table::default();
     table.row(["TIME", "APP", "STATUS", "BACKEND", "DURATION", "ID", "REQUEST"]);
     for request in requests {
@@ -394,7 +476,8 @@ fn request_table(requests: &[FailedRequest], width: usize) -> String {
             &format!("{} {}{}{note}", request.method, request.host, request.path),
         ]);
     }
-    table.to_text(&[4], width)
+
+    table.to_text(&[DURATION_COLUMN], width)
 }
 
 /// Returns the reasons for the states of the backends, as lines below the table. A reason that several backends have is
@@ -449,14 +532,15 @@ fn port_word(port: &ListenReport) -> String {
 /// Describes a certificate for clients.
 fn certificate_line(certificate: &CertificateReport, now: SystemTime, width: usize) -> String {
     let names = shorten(&certificate.names, width.saturating_sub(50), "no names");
-    let left = |end: Time| end.get().duration_since(now).map(|left| number(left.as_secs() as usize / 86_400, "day"));
-    let end = certificate.expires.map_or_else(
-        || "may be read only by nginx".to_owned(),
-        |end| match left(end) {
-            Ok(left) => format!("{names} until {:.10}, {left} left", end.to_string()),
-            Err(_) => format!("{names}, expired on {:.10}", end.to_string()),
-        },
-    );
+    let expiry = |end: Time| match end.get().duration_since(now) {
+        Ok(remaining) => {
+            let days = number((remaining.as_secs() / SECONDS_PER_DAY) as usize, "day");
+            format!("{names} until {:.10}, {days} left", end.to_string())
+        }
+        Err(_) => format!("{names}, expired on {:.10}", end.to_string()),
+    };
+    let end = certificate.expires.map_or_else(|| "may be read only by nginx".to_owned(), expiry);
+
     match &certificate.state {
         CertificateState::File => format!("{end}, {}", certificate.file),
         CertificateState::LeftOut { reason } => format!("{names}: none: {reason}"),
@@ -465,10 +549,11 @@ fn certificate_line(certificate: &CertificateReport, now: SystemTime, width: usi
         }
         CertificateState::Held { renews } | CertificateState::Overdue { renews } => {
             let renews = format!("{end}, renews {:.10}", renews.to_string());
-            let no_redirect = certificate.no_redirect.as_ref().filter(|_| certificate.problem.is_none());
-            match no_redirect {
-                Some(reason) => format!("{renews}; port 80 does not redirect: {reason}"),
-                None => renews,
+            match &certificate.no_redirect {
+                Some(reason) if certificate.problem.is_none() => {
+                    format!("{renews}; port 80 does not redirect: {reason}")
+                }
+                _ => renews,
             }
         }
         CertificateState::NotRenewed { reason } => format!("{end}, not renewed: {reason}"),
@@ -495,10 +580,10 @@ fn shorten(words: &[String], room: usize, none: &str) -> String {
     };
     let mut text = first.clone();
     for (at, word) in rest.iter().enumerate() {
-        let left = rest.len() - at - 1;
-        let more = if left > 0 { format!(" +{left} more").len() } else { 0 };
-        if text.len() + 2 + word.len() + more > room {
-            let _ = write!(text, " +{} more", left + 1);
+        let remaining = rest.len() - at - 1;
+        let suffix_length = if remaining > 0 { format!(" +{remaining} more").len() } else { 0 };
+        if text.len() + ", ".len() + word.len() + suffix_length > room {
+            let _ = write!(text, " +{} more", remaining + 1);
             return text;
         }
         text.push_str(", ");
@@ -538,7 +623,10 @@ fn age(time: Time, now: SystemTime) -> String {
 
 /// Formats a duration with at most two units.
 fn span(seconds: u64) -> String {
-    let (minutes, hours, days) = (seconds / 60, seconds / 3600, seconds / 86_400);
+    let minutes = seconds / 60;
+    let hours = seconds / 3600;
+    let days = seconds / SECONDS_PER_DAY;
+
     let two = |big: u64, big_unit, small: u64, small_unit| match small {
         0 => format!("{big} {big_unit}"),
         small => format!("{big} {big_unit} {small} {small_unit}"),
@@ -546,7 +634,7 @@ fn span(seconds: u64) -> String {
     match seconds {
         0..60 => format!("{seconds} s"),
         60..3600 => two(minutes, "min", seconds % 60, "s"),
-        3600..86_400 => two(hours, "h", minutes % 60, "min"),
+        3600..SECONDS_PER_DAY => two(hours, "h", minutes % 60, "min"),
         _ => two(days, "d", hours % 24, "h"),
     }
 }
@@ -583,7 +671,7 @@ impl Table {
         let mut table = comfy_table::Table::new();
         table.load_style(NOTHING).add_rows(self.rows.iter().map(|row| &row[columns.clone()]));
         for (column, index) in table.column_iter_mut().zip(columns) {
-            column.set_padding((0, 2));
+            column.set_padding((0, COLUMN_GAP as u16));
             if right.contains(&index) {
                 column.set_cell_alignment(CellAlignment::Right);
             }
@@ -598,7 +686,7 @@ impl Table {
     }
 
     fn width(&self) -> usize {
-        self.widths().iter().map(|width| width + 2).sum()
+        self.widths().iter().map(|width| width + COLUMN_GAP).sum()
     }
 
     /// Cuts the domains off the names in the first column, such as `ip-10-0-0-1.eu-central-1.compute.internal`, if the
@@ -607,7 +695,8 @@ impl Table {
         fn host(name: &str) -> &str {
             name.split('.').next().unwrap_or_default()
         }
-        if self.width() + self.indent.len() - 2 <= width {
+
+        if self.width() + self.indent.len() - COLUMN_GAP <= width {
             return;
         }
         let names: Vec<String> = self.rows.iter().map(|row| row[0].clone()).collect();
@@ -636,7 +725,7 @@ impl Table {
                 }
                 None => groups.push(0..1),
             }
-            used += column_width + 2;
+            used += column_width + COLUMN_GAP;
         }
         let mut rows = vec![String::new(); self.rows.len()];
         for columns in groups {

@@ -19,6 +19,7 @@ use tokio::time::interval;
 
 use super::ask::client;
 use super::{End, colour, print, print_table};
+use crate::client::Client;
 use crate::explain::explain_url;
 use crate::table;
 use crate::table::Choice;
@@ -27,7 +28,8 @@ use crate::table::Choice;
 const KEYS: &str = "q quit  / filter  Enter explain  d drain";
 
 /// Interval between updates.
-const PAUSE: Duration = Duration::from_secs(2);
+const UPDATE_INTERVAL: Duration = Duration::from_secs(2);
+
 const CANNOT_WRITE: &str = "cannot write to the terminal";
 
 /// A key that has a meaning.
@@ -144,7 +146,8 @@ impl Screen {
 /// Returns a URL that an application serves.
 fn url(app: &AppView) -> String {
     let host = app.domains.first().map_or("localhost", String::as_str).replace('*', "www");
-    let (scheme, port) = if app.https { ("https", 443) } else { ("http", app.listen) };
+    let scheme = if app.https { "https" } else { "http" };
+    let port = if app.https { 443 } else { app.listen };
     format!("{scheme}://{host}:{port}{}", app.path)
 }
 
@@ -157,18 +160,29 @@ fn drain_command(backend: &BackendView) -> String {
 
 pub(super) async fn run(args: &args::Show) -> Result<(), End> {
     let node = client(&args.client).await?;
-    let ask = async || node.get::<OverviewView>("/v1/overview").await.map_err(anyhow::Error::new);
-    let mut view = ask().await?;
+    let view = overview(&node).await?;
+
     if args.json {
         return print(&serde_json::to_string_pretty(&view).map_err(anyhow::Error::new)?);
     }
     if !stdin().is_terminal() || !stdout().is_terminal() {
         return print_table(&table::top(&view, &Choice::default(), table::FULL, usize::MAX));
     }
+
+    interact(&node, view).await
+}
+
+async fn overview(node: &Client) -> anyhow::Result<OverviewView> {
+    Ok(node.get("/v1/overview").await?)
+}
+
+/// Runs the full-screen view until the user quits.
+async fn interact(node: &Client, mut view: OverviewView) -> Result<(), End> {
     let mut terminal = Terminal::open()?;
-    let (mut keys, mut updates) = (read_keys(), interval(PAUSE));
+    let mut keys = read_keys();
+    let mut updates = interval(UPDATE_INTERVAL);
     let mut resized = signal(SignalKind::window_change()).map_err(anyhow::Error::new)?;
-    let mut ended = signal(SignalKind::interrupt()).map_err(anyhow::Error::new)?;
+    let mut interrupted = signal(SignalKind::interrupt()).map_err(anyhow::Error::new)?;
     let mut terminated = signal(SignalKind::terminate()).map_err(anyhow::Error::new)?;
     let choice = Choice { row: Some(0), ..Choice::default() };
     let mut screen = Screen { choice, ..Screen::default() };
@@ -177,11 +191,11 @@ pub(super) async fn run(args: &args::Show) -> Result<(), End> {
         terminal.draw(&colour::for_stdout(&screen.text(&view, width, height))).context(CANNOT_WRITE)?;
         let key = tokio::select! {
             _ = updates.tick() => {
-                view = ask().await?;
+                view = overview(node).await?;
                 continue;
             }
             _ = resized.recv() => continue,
-            _ = ended.recv() => return Ok(()),
+            _ = interrupted.recv() => return Ok(()),
             _ = terminated.recv() => return Ok(()),
             key = keys.recv() => key.unwrap_or(Key::End),
         };
@@ -194,8 +208,8 @@ pub(super) async fn run(args: &args::Show) -> Result<(), End> {
                 terminal = Terminal::open()?;
             }
             (Action::Explain, Some((app, _))) => {
-                screen.page = Some(match explain_url(&node, "GET", &url(app)).await {
-                    Ok(answer) => table::explain(&answer, SystemTime::now(), width),
+                screen.page = Some(match explain_url(node, "GET", &url(app)).await {
+                    Ok(explanation) => table::explain(&explanation, SystemTime::now(), width),
                     Err(error) => error.to_string(),
                 });
             }

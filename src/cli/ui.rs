@@ -23,13 +23,13 @@ use super::{End, ask, environment, print};
 use crate::client::Client;
 use crate::ui::forwarder::Forwarder;
 
-/// Interval between attempts to reach the node through ssh, which may be asking for a password.
-const PAUSE: Duration = Duration::from_millis(200);
+/// Interval between checks whether ssh has opened the tunnel. That can take long if ssh prompts for a password.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 pub(super) async fn run(args: &args::Ui) -> Result<(), End> {
-    // Without this, Ctrl-C or a closed terminal would leave the private directories behind.
-    let mut ends = [SignalKind::interrupt(), SignalKind::terminate(), SignalKind::hangup()].map(signal);
-    let [Ok(interrupt), Ok(terminate), Ok(hangup)] = &mut ends else {
+    // Catch these signals, so that the private directories are still removed after Ctrl-C or a closed terminal.
+    let mut signals = [SignalKind::interrupt(), SignalKind::terminate(), SignalKind::hangup()].map(signal);
+    let [Ok(interrupt), Ok(terminate), Ok(hangup)] = &mut signals else {
         return Err(anyhow!("cannot wait for signals").into());
     };
     tokio::select! {
@@ -47,7 +47,7 @@ async fn open(args: &args::Ui) -> Result<(), End> {
         let node = tunnel.node().await?;
         return tokio::select! {
             served = serve(args, node, has_display) => served,
-            _ = tunnel.ssh.wait() => Err(anyhow!("the connection to {host} has ended").into()),
+            _ = tunnel.ssh.wait() => Err(anyhow!("the connection to {host} has closed").into()),
         };
     }
     let node = ask::client(&args.client).await?;
@@ -69,16 +69,18 @@ async fn open(args: &args::Ui) -> Result<(), End> {
 async fn serve(args: &args::Ui, node: Client, has_display: bool) -> Result<(), End> {
     let address = args.listen.unwrap_or_else(|| SocketAddr::from((Ipv4Addr::LOCALHOST, 0)));
     if !address.ip().is_loopback() {
-        return Err(
-            anyhow!("--listen {address}: only an address of this machine alone is allowed, such as 127.0.0.1").into()
-        );
+        return Err(anyhow!("--listen {address}: only a loopback address is allowed, such as 127.0.0.1").into());
     }
-    let window = Forwarder::bind(address).await.with_context(|| format!("cannot listen at {address}"))?;
-    let url = window.url();
-    print(&format!("{url}\nCtrl-C ends this."))?;
-    // Kept until the end. Without a file or a browser, the user can still use the URL.
-    let _folder = if has_display && args.listen.is_none() { open_browser(&url).ok() } else { None };
-    window.serve(node).await.map_err(|error| anyhow::Error::new(error).into())
+
+    let forwarder = Forwarder::bind(address).await.with_context(|| format!("cannot listen at {address}"))?;
+    let url = forwarder.url();
+    print(&format!("{url}\nPress Ctrl-C to stop."))?;
+
+    // Keep the directory with the browser's start file while the page is served. Ignore a failure to start the browser,
+    // because the user can still open the printed URL.
+    let _directory = if has_display && args.listen.is_none() { open_browser(&url).ok() } else { None };
+
+    forwarder.serve(node).await.map_err(|error| anyhow::Error::new(error).into())
 }
 
 /// Opens a URL with a secret in the browser. All users of this machine can see the arguments of the browser, so these
@@ -103,8 +105,8 @@ struct Tunnel {
     ssh: Child,
     host: String,
     nodes: Vec<Client>,
-    /// Kept for its drop.
-    _folder: PrivateDirectory,
+    /// The directory with the local sockets, which is removed when the tunnel is dropped.
+    _directory: PrivateDirectory,
 }
 
 /// A directory that only this user can enter. Removed on drop.
@@ -136,18 +138,20 @@ impl Tunnel {
         ssh.args(["-N", "-T", "-o", "ExitOnForwardFailure=yes"]);
         let mut nodes = Vec::new();
         for role in roles {
-            let Some(AdminAddr::Unix(there)) = scrimp_config::admin_socket(role).read_only() else { continue };
-            let here = directory.0.join(role.as_str());
-            let mut route = OsString::from(&here);
+            let Some(AdminAddr::Unix(remote)) = scrimp_config::admin_socket(role).read_only() else { continue };
+            let local = directory.0.join(role.as_str());
+
+            let mut route = OsString::from(&local);
             route.push(":");
-            route.push(there);
+            route.push(remote);
             ssh.arg("-L").arg(route);
-            nodes.push(Client::new(AdminAddr::Unix(here), None));
+            nodes.push(Client::new(AdminAddr::Unix(local), None));
         }
         // Errors of a socket that does not exist there would confuse: only one of the two nodes usually runs.
         let ssh = ssh.args(["-o", "LogLevel=ERROR"]).arg(host).stdin(Stdio::null()).kill_on_drop(true).spawn();
         let ssh = ssh.context("cannot run ssh")?;
-        Ok(Self { ssh, host: host.to_owned(), nodes, _folder: directory })
+
+        Ok(Self { ssh, host: host.to_owned(), nodes, _directory: directory })
     }
 
     /// Waits until a node answers. The balancer is preferred.
@@ -165,11 +169,12 @@ impl Tunnel {
                     }
                 }
                 return Err(anyhow!(
-                    "no node answers on {}: does scrimp run there, and may this user use its socket?",
+                    "no node responds on {}: does scrimp run there, and may this user use its socket?",
                     self.host
                 ));
             }
-            sleep(PAUSE).await;
+
+            sleep(POLL_INTERVAL).await;
         }
     }
 }

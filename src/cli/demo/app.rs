@@ -75,15 +75,16 @@ pub async fn run(args: args::DemoApp) -> anyhow::Result<()> {
         };
         let app = Arc::clone(&app);
         tokio::spawn(async move {
-            let service = service_fn(move |request| std::future::ready(Ok::<_, Infallible>(app.answer(&request))));
+            let service = service_fn(move |request| std::future::ready(Ok::<_, Infallible>(app.respond(&request))));
             let _ = http1::Builder::new().serve_connection(TokioIo::new(stream), service).await;
         });
     }
 }
 
 impl App {
-    fn answer(&self, request: &Request<Incoming>) -> Response<Full<Bytes>> {
-        let (name, path) = (&self.name, request.uri().path());
+    fn respond(&self, request: &Request<Incoming>) -> Response<Full<Bytes>> {
+        let name = &self.name;
+        let path = request.uri().path();
         let version = self.release.map(|release| format!(", version {}", release.version)).unwrap_or_default();
         let text = format!("{} {path} answered by {name}{version}\n", request.method());
         let mut response = Response::new(Full::new(Bytes::from(text)));

@@ -20,16 +20,22 @@ use super::{BAD_VERSION, TIMEOUT};
 
 /// Number of clients. Each sends one request at a time.
 const CLIENTS: usize = 4;
-/// Pause of a client between two requests. All clients together send at most 400 requests per second.
-const PAUSE: Duration = Duration::from_millis(10);
+
+/// Delay between two requests of a client. All clients together send at most 400 requests per second.
+const REQUEST_DELAY: Duration = Duration::from_millis(10);
+
 /// Timeout for one request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum size of a response body. The demo's application sends much less.
 const BODY_BYTES_MAX: usize = 64 * 1024;
 /// Time without a response after which the bad version counts as gone. nginx's old and new workers overlap for 0.1 s.
 const QUIET: Duration = Duration::from_secs(1);
-/// Shortest and longest pause between two checks of a condition.
-const POLL_INTERVAL: (Duration, Duration) = (Duration::from_millis(5), Duration::from_millis(100));
+
+/// Shortest delay between two checks of a condition.
+const POLL_INTERVAL_MIN: Duration = Duration::from_millis(5);
+
+/// Longest delay between two checks of a condition.
+const POLL_INTERVAL_MAX: Duration = Duration::from_millis(100);
 
 /// The results of all requests so far. Each request is in one of `by_backend`, `bad_version` and `failed`.
 #[derive(Debug, Clone, Default)]
@@ -50,7 +56,8 @@ impl Counts {
     }
 
     pub(super) fn to_text(&self) -> String {
-        let (requests, failed) = (self.requests(), self.failed);
+        let requests = self.requests();
+        let failed = self.failed;
         match self.bad_version {
             0 => format!("{requests} requests, {failed} failed"),
             bad => format!("{requests} requests, {bad} got the bad version's 500, {failed} failed otherwise"),
@@ -59,7 +66,7 @@ impl Counts {
 }
 
 /// A response of the demo's application.
-struct Answer {
+struct Reply {
     status: StatusCode,
     backend: String,
     version: u8,
@@ -76,22 +83,23 @@ struct Tally {
 
 impl Tally {
     /// Counts a request. `began_in_bad_deploy` says whether it was sent while the bad version was deployed.
-    fn add(&mut self, answer: anyhow::Result<Answer>, began_in_bad_deploy: bool) {
+    fn add(&mut self, reply: anyhow::Result<Reply>, began_in_bad_deploy: bool) {
         let may_be_bad = began_in_bad_deploy || self.is_bad_version_deployed;
-        if let Ok(answer) = &answer {
-            self.versions.insert(answer.backend.clone(), answer.version);
+        if let Ok(reply) = &reply {
+            self.versions.insert(reply.backend.clone(), reply.version);
         }
-        let failure = match answer {
-            Ok(Answer { status: StatusCode::OK, backend, version }) => {
+
+        let failure = match reply {
+            Ok(Reply { status: StatusCode::OK, backend, version }) => {
                 *self.counts.by_backend.entry(backend).or_default() += 1;
                 *self.counts.by_version.entry(version).or_default() += 1;
                 return;
             }
-            Ok(Answer { status: StatusCode::INTERNAL_SERVER_ERROR, version: BAD_VERSION, .. }) if may_be_bad => {
+            Ok(Reply { status: StatusCode::INTERNAL_SERVER_ERROR, version: BAD_VERSION, .. }) if may_be_bad => {
                 self.counts.bad_version += 1;
                 return;
             }
-            Ok(Answer { status, backend, version }) => format!("version {version} on {backend} answered {status}"),
+            Ok(Reply { status, backend, version }) => format!("version {version} on {backend} returned {status}"),
             Err(error) => format!("{error:#}"),
         };
         self.counts.failed += 1;
@@ -110,7 +118,9 @@ impl Load {
     /// Starts the clients. Without `keep_alive`, each request has its own connection. nginx needs that: it closes idle
     /// connections at each reload, and these clients, unlike browsers, do not repeat a request that was under way.
     pub(super) fn start(target: SocketAddr, keep_alive: bool) -> Self {
-        let (tally, stop) = (Arc::default(), CancellationToken::new());
+        let tally = Arc::default();
+        let stop = CancellationToken::new();
+
         let spawn =
             |_| AbortOnDropHandle::new(tokio::spawn(client(target, keep_alive, Arc::clone(&tally), stop.clone())));
         let clients = (0..CLIENTS).map(spawn).collect();
@@ -140,7 +150,8 @@ impl Load {
             tokio::time::sleep(QUIET).await;
             self.counts().bad_version == before
         };
-        poll(is_quiet).await.context("the bad version still answers after its rollback")?;
+
+        poll(is_quiet).await.context("the bad version still responds after its rollback")?;
         self.tally.lock().is_bad_version_deployed = false;
         Ok(())
     }
@@ -154,13 +165,17 @@ impl Load {
     }
 }
 
-/// Sends requests to `target` until this number of different backends has answered.
-pub(super) async fn answers_from(target: SocketAddr, backends: usize) -> anyhow::Result<()> {
-    let (seen, client) = (Mutex::new(BTreeSet::new()), http_client());
+/// Sends requests to `target` until this number of different backends has responded.
+pub(super) async fn wait_for_backends(target: SocketAddr, backends: usize) -> anyhow::Result<()> {
+    let seen = Mutex::new(BTreeSet::new());
+    let client = http_client();
+
     let has_all = || async {
-        let answer = ask(target, false, &client).await;
+        let reply = send_request(target, false, &client).await;
         let mut seen = seen.lock();
-        seen.extend(answer.ok().map(|answer| answer.backend));
+        if let Ok(reply) = reply {
+            seen.insert(reply.backend);
+        }
         seen.len() >= backends
     };
     poll(has_all).await
@@ -171,8 +186,8 @@ pub(super) async fn poll<F: Future<Output = bool>>(mut condition: impl FnMut() -
     let began = tokio::time::Instant::now();
     let attempts = async {
         while !condition().await {
-            // A long wait checks less often. That adds at most 5 % to the times that the demo prints.
-            tokio::time::sleep((began.elapsed() / 20).clamp(POLL_INTERVAL.0, POLL_INTERVAL.1)).await;
+            // Check less often the longer the wait takes. That adds at most 5 % to the times that the demo prints.
+            tokio::time::sleep((began.elapsed() / 20).clamp(POLL_INTERVAL_MIN, POLL_INTERVAL_MAX)).await;
         }
     };
     tokio::time::timeout(TIMEOUT, attempts).await.with_context(|| format!("this did not happen within {TIMEOUT:?}"))
@@ -182,9 +197,9 @@ async fn client(target: SocketAddr, keep_alive: bool, tally: Arc<Mutex<Tally>>, 
     let client = http_client();
     while !stop.is_cancelled() {
         let began_in_bad_deploy = tally.lock().is_bad_version_deployed;
-        let answer = ask(target, keep_alive, &client).await;
-        tally.lock().add(answer, began_in_bad_deploy);
-        tokio::time::sleep(PAUSE).await;
+        let reply = send_request(target, keep_alive, &client).await;
+        tally.lock().add(reply, began_in_bad_deploy);
+        tokio::time::sleep(REQUEST_DELAY).await;
     }
 }
 
@@ -192,17 +207,20 @@ fn http_client() -> Client {
     Client::new(&Route::Direct, &Trust::default(), Some(REQUEST_TIMEOUT))
 }
 
-/// Sends one request. There is no retry, so that each failure counts. A response of the balancer itself is an error.
-async fn ask(target: SocketAddr, keep_alive: bool, client: &Client) -> anyhow::Result<Answer> {
+/// Sends one request, without a retry, so that each failure counts. A response that comes from the balancer instead of
+/// the application is an error.
+async fn send_request(target: SocketAddr, keep_alive: bool, client: &Client) -> anyhow::Result<Reply> {
     let request = Request::get(format!("http://{target}{PAGE_PATH}"));
     let request = if keep_alive { request } else { request.header(CONNECTION, "close") }.body(Bytes::new())?;
     let (head, body) = client.send(&request).await?.into_parts();
-    body.read(BODY_BYTES_MAX).await.context("the connection broke in the middle of the answer")?;
+    body.read(BODY_BYTES_MAX).await.context("the connection broke in the middle of the response")?;
+
     let header = |name: &str| {
         let value = head.headers.get(name).and_then(|value| value.to_str().ok());
-        value.with_context(|| format!("the answer has status {} and is not from the application", head.status))
+        value.with_context(|| format!("the response has status {} and is not from the application", head.status))
     };
-    Ok(Answer {
+
+    Ok(Reply {
         status: head.status,
         backend: header(NAME_HEADER)?.to_owned(),
         version: header(VERSION_HEADER)?.parse()?,
@@ -217,8 +235,9 @@ mod tests {
     fn only_errors_of_the_bad_version_in_its_deploy_count_apart() {
         let count = |status: u16, version, is_deployed, began_in_bad_deploy| {
             let mut tally = Tally { is_bad_version_deployed: is_deployed, ..Tally::default() };
-            let answer = Answer { status: StatusCode::from_u16(status).unwrap(), backend: "web-1".into(), version };
-            tally.add(Ok(answer), began_in_bad_deploy);
+            let reply = Reply { status: StatusCode::from_u16(status).unwrap(), backend: "web-1".into(), version };
+            tally.add(Ok(reply), began_in_bad_deploy);
+
             assert_eq!(tally.counts.requests(), 1);
             (tally.counts.bad_version, tally.counts.failed)
         };

@@ -102,7 +102,8 @@ impl Outcome {
     pub(super) fn to_text(&self) -> String {
         let Self { start, counts, .. } = self;
         let megabytes = |bytes: u64| bytes as f64 / 1e6;
-        let (balancer, backend) = (megabytes(start.memory.balancer), megabytes(start.memory.backend));
+        let balancer = megabytes(start.memory.balancer);
+        let backend = megabytes(start.memory.backend);
         let served: Vec<String> = counts.by_backend.iter().map(|(name, count)| format!("{name} {count}")).collect();
         let verdict = match &counts.first_failure {
             Some(failure) => format!("first failure: {failure}\nThe demo did not succeed."),

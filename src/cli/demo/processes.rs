@@ -127,7 +127,7 @@ impl Processes {
         let has_pid = || std::future::ready(fs::metadata(&pid_file).is_ok_and(|file| file.len() > 0));
         tokio::select! {
             started = poll(has_pid) => started.context("nginx does not start")?,
-            _ = master.wait() => anyhow::bail!("nginx has ended at its start"),
+            _ = master.wait() => anyhow::bail!("nginx has exited during startup"),
         }
         Ok(Some(nginx::target(&self.directory).display().to_string()))
     }
@@ -222,8 +222,9 @@ impl Processes {
             .chain(self.nginx_master.take());
         let mut children: Vec<Child> = children.collect();
         for child in &children {
-            let pid = child.id().and_then(|id| Pid::from_raw(i32::try_from(id).ok()?));
-            pid.map(|pid| kill_process(pid, Signal::TERM));
+            if let Some(pid) = child.id().and_then(|id| Pid::from_raw(i32::try_from(id).ok()?)) {
+                let _ = kill_process(pid, Signal::TERM);
+            }
         }
         for child in &mut children {
             if tokio::time::timeout(EXIT_TIMEOUT, child.wait()).await.is_err() {

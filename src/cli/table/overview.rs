@@ -28,26 +28,22 @@ impl Choice {
     pub fn backends<'a>(&self, view: &'a OverviewView) -> Vec<(&'a AppView, &'a BackendView)> {
         let wanted = self.filter.to_lowercase();
         let has_text = |text: &String| text.to_lowercase().contains(&wanted);
-        let all = view.apps.iter().flat_map(|app| app.backends.iter().map(move |backend| (app, backend)));
-        all.filter(|(app, backend)| [&app.name, &backend.node, &backend.state].into_iter().any(has_text)).collect()
+
+        let rows = view.apps.iter().flat_map(|app| app.backends.iter().map(move |backend| (app, backend)));
+        rows.filter(|(app, backend)| [&app.name, &backend.node, &backend.state].into_iter().any(has_text)).collect()
     }
 }
 
 /// Formats the screen of `scrimp top`: at most `height` lines. The marked row is one of them.
 #[must_use]
 pub fn top(view: &OverviewView, choice: &Choice, width: usize, height: usize) -> String {
-    let totals = || view.history.traffic.iter().filter(|traffic| traffic.address.is_none());
-    let rate: f64 = totals().map(|traffic| traffic.rate).sum();
-    let slowest = totals().filter_map(|traffic| traffic.p99_ms).reduce(f64::max);
-    let mut head = format!("{}  {}  {}", view.cluster, view.node.name, number(view.machines, "machine"));
-    if !view.history.traffic.is_empty() {
-        let _ = write!(head, "  {rate:.0} req/s  p99 {}", millis(slowest));
-    }
-    let _ = write!(head, "  {}  {}", number(view.problem_count, "problem"), view.now);
-    let mut lines = vec![head];
+    const NUMBER_COLUMNS: &[usize] = &[3, 4, 5, 6, 7, 8];
+
+    let mut lines = vec![summary_line(view)];
     let problems: String = view.problems.iter().map(|problem| wrap("! ", problem, width)).collect();
     lines.extend(problems.lines().take(height / 3).map(str::to_owned));
-    let table = rows(view, &choice.backends(view)).to_text(&[3, 4, 5, 6, 7, 8], FULL);
+
+    let table = rows(view, &choice.backends(view)).to_text(NUMBER_COLUMNS, FULL);
     let row_after_head = choice.row.map(|row| row + 1);
     let mut rows = table.lines().enumerate().map(|(at, line)| match row_after_head {
         None => line.to_owned(),
@@ -57,8 +53,10 @@ pub fn top(view: &OverviewView, choice: &Choice, width: usize, height: usize) ->
     let hidden = (lines.len() + row_after_head.unwrap_or(0)).saturating_sub(height);
     lines.extend(rows.skip(hidden));
     for worker in view.workers.iter().filter(|worker| worker.name.contains(&choice.filter)) {
-        let nodes =
-            worker.nodes.iter().map(|one| format!("{} {}", one.node, with_release(&one.state, one.release.as_ref())));
+        let nodes = worker
+            .nodes
+            .iter()
+            .map(|node| format!("{} {}", node.node, with_release(&node.state, node.release.as_ref())));
         lines.push(format!("worker {}: {}", worker.name, Vec::from_iter(nodes).join(", ")));
     }
     lines.truncate(height.max(1));
@@ -66,7 +64,22 @@ pub fn top(view: &OverviewView, choice: &Choice, width: usize, height: usize) ->
     lines.iter().map(cut).collect::<Vec<_>>().join("\n")
 }
 
-/// Adds the beginning of a release's name to a state. A commit's hash would fill the screen.
+/// Returns the first line of `scrimp top`, with the totals of the cluster.
+fn summary_line(view: &OverviewView) -> String {
+    let totals = || view.history.traffic.iter().filter(|traffic| traffic.address.is_none());
+    let rate: f64 = totals().map(|traffic| traffic.rate).sum();
+    let slowest = totals().filter_map(|traffic| traffic.p99_ms).reduce(f64::max);
+
+    let mut line = format!("{}  {}  {}", view.cluster, view.node.name, number(view.machines, "machine"));
+    if !view.history.traffic.is_empty() {
+        let _ = write!(line, "  {rate:.0} req/s  p99 {}", millis(slowest));
+    }
+    let _ = write!(line, "  {}  {}", number(view.problem_count, "problem"), view.now);
+
+    line
+}
+
+/// Appends the name of a release to a state. The name is cut to 15 characters, because a full commit hash is too wide.
 fn with_release(state: &str, release: Option<&impl Display>) -> String {
     release.map_or_else(|| state.to_owned(), |release| format!("{state} ({release:.15})"))
 }
@@ -76,12 +89,13 @@ fn rows(view: &OverviewView, backends: &[(&AppView, &BackendView)]) -> Table {
     table.row(["APP", "NODE", "STATE", "REQ/S", "ACTIVE", "P50", "P99", "5XX/MIN", "FAIL/MIN", "LAST MINUTE"]);
     let mut last: Option<&AppView> = None;
     for (app, backend) in backends.iter().copied() {
-        let is_it = |one: &&TrafficView| {
-            one.app == app.name
-                && one.address.as_ref() == Some(&backend.address)
-                && one.node.as_ref().is_none_or(|node| *node == backend.node)
+        let is_of_backend = |traffic: &&TrafficView| {
+            traffic.app == app.name
+                && traffic.address.as_ref() == Some(&backend.address)
+                && traffic.node.as_ref().is_none_or(|node| *node == backend.node)
         };
-        let traffic = view.history.traffic.iter().find(is_it);
+        let traffic = view.history.traffic.iter().find(is_of_backend);
+
         let number = |value: Option<String>| value.unwrap_or_else(|| "-".to_owned());
         let is_first = last.replace(app).is_none_or(|last| !std::ptr::eq(last, app));
         table.row([
@@ -103,8 +117,14 @@ fn rows(view: &OverviewView, backends: &[(&AppView, &BackendView)]) -> Table {
 /// Formats a time in milliseconds. Rounding changes it by at most 2 %.
 fn millis(time: Option<f64>) -> String {
     let Some(time) = time else { return "-".to_owned() };
-    let (value, unit) = if time < 1000.0 { (time, "ms") } else { (time / 1000.0, "s") };
-    let decimals = usize::from(value < 30.0) + usize::from(value < 3.0);
+    let value = if time < 1000.0 { time } else { time / 1000.0 };
+    let unit = if time < 1000.0 { "ms" } else { "s" };
+    let decimals = match value {
+        ..3.0 => 2,
+        ..30.0 => 1,
+        _ => 0,
+    };
+
     format!("{value:.decimals$} {unit}")
 }
 
@@ -252,8 +272,8 @@ mod tests {
 
     #[test]
     fn events_cannot_control_the_terminal() {
-        let one =
+        let hostile =
             EventView { number: 1, at: view().now, bad: true, node: None, text: "a\n\u{1b}[2Jb".into(), deploy: None };
-        assert_eq!(event(&one), "2027-01-15T08:00:00Z ! a ?[2Jb\n");
+        assert_eq!(event(&hostile), "2027-01-15T08:00:00Z ! a ?[2Jb\n");
     }
 }

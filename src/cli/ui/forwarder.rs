@@ -62,31 +62,37 @@ impl Forwarder {
 }
 
 async fn forward(State(shared): State<Arc<Shared>>, request: Request) -> Response {
-    let path = request.uri().path_and_query().map_or("/", |path| path.as_str());
-    let has_cookie = |headers: &HeaderMap| {
-        let cookies = headers.get_all(COOKIE).iter().filter_map(|cookies| cookies.to_str().ok());
-        cookies.flat_map(|cookies| cookies.split("; ")).any(|cookie| is_equal(cookie, &shared.cookie))
-    };
     let host = request.headers().get(HOST).and_then(|host| host.to_str().ok());
     if request.method() != Method::GET || !host.is_some_and(is_this_machine) {
-        (StatusCode::FORBIDDEN, "this request is not allowed\n").into_response()
-    } else if is_equal(path, &shared.entry) {
-        // `Strict` would not let a local file lead here. `Lax` is as safe for a page that only reads.
-        let cookie = format!("{}; HttpOnly; SameSite=Lax; Path=/", shared.cookie);
-        (StatusCode::SEE_OTHER, [(LOCATION, "/".to_owned()), (SET_COOKIE, cookie)]).into_response()
-    } else if !has_cookie(request.headers()) {
-        (StatusCode::FORBIDDEN, "open the URL that scrimp ui has printed\n").into_response()
-    } else {
-        match shared.node.fetch(path).await {
-            Ok(response) => {
-                let (mut head, body) = response.into_parts();
-                let kept = [CONTENT_TYPE, CONTENT_SECURITY_POLICY];
-                let kept = kept.map(|name| head.headers.remove(&name).map(|value| (name, value)));
-                (head.status, kept.into_iter().flatten().collect::<HeaderMap>(), body).into_response()
-            }
-            Err(error) => (StatusCode::BAD_GATEWAY, format!("{error}\n")).into_response(),
-        }
+        return (StatusCode::FORBIDDEN, "this request is not allowed\n").into_response();
     }
+
+    let path = request.uri().path_and_query().map_or("/", |path| path.as_str());
+    if is_equal(path, &shared.entry) {
+        // With `SameSite=Strict`, the browser would not send the cookie after the redirect from a local file. `Lax` is
+        // just as safe for a read-only page.
+        let cookie = format!("{}; HttpOnly; SameSite=Lax; Path=/", shared.cookie);
+        return (StatusCode::SEE_OTHER, [(LOCATION, "/".to_owned()), (SET_COOKIE, cookie)]).into_response();
+    }
+
+    if !has_cookie(request.headers(), &shared.cookie) {
+        return (StatusCode::FORBIDDEN, "open the URL that scrimp ui has printed\n").into_response();
+    }
+
+    match shared.node.fetch(path).await {
+        Ok(response) => {
+            let (mut head, body) = response.into_parts();
+            let kept = [CONTENT_TYPE, CONTENT_SECURITY_POLICY];
+            let kept = kept.map(|name| head.headers.remove(&name).map(|value| (name, value)));
+            (head.status, kept.into_iter().flatten().collect::<HeaderMap>(), body).into_response()
+        }
+        Err(error) => (StatusCode::BAD_GATEWAY, format!("{error}\n")).into_response(),
+    }
+}
+
+fn has_cookie(headers: &HeaderMap, wanted: &str) -> bool {
+    let cookies = headers.get_all(COOKIE).iter().filter_map(|cookies| cookies.to_str().ok());
+    cookies.flat_map(|cookies| cookies.split("; ")).any(|cookie| is_equal(cookie, wanted))
 }
 
 /// Compares secrets in constant time.
