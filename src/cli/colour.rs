@@ -11,12 +11,12 @@ const PASSING: Style = AnsiColor::Yellow.on_default();
 const BAD: Style = AnsiColor::Red.on_default();
 const HEADING: Style = Style::new().bold();
 
-/// Returns a text of [`crate::table`] as standard output should get it.
+/// Colours output of [`crate::table`] if standard output supports colour, and otherwise returns it unchanged.
 pub(super) fn for_stdout(text: &str) -> String {
     if AutoStream::choice(&std::io::stdout()) == ColorChoice::Never { text.to_owned() } else { highlight(text) }
 }
 
-/// Colours verdicts, problems, warnings among the events, and the headings and the column `STATE` of tables.
+/// Colours the problem count, problems, warnings among the events, and the headings and the column `STATE` of tables.
 fn highlight(text: &str) -> String {
     let mut state_column = None;
     let mut is_in_problems = false;
@@ -44,7 +44,7 @@ fn highlight(text: &str) -> String {
     text.split('\n').map(colour_line).collect::<Vec<_>>().join("\n")
 }
 
-/// Whether a line is in capitals. `5xx` counts as such.
+/// Returns whether a line is the heading of a table, which is in capitals. A lowercase `x` is allowed, as in `5xx`.
 fn is_heading(line: &str) -> bool {
     line.contains(char::is_uppercase) && !line.contains(|c: char| c.is_lowercase() && c != 'x')
 }
@@ -53,6 +53,7 @@ fn is_heading(line: &str) -> bool {
 fn with_state(row: &str, column: usize) -> Option<String> {
     let (before, rest) = row.split_at_checked(column).filter(|(before, _)| before.ends_with("  "))?;
     let (state, after) = rest.split_at(rest.find("  ").unwrap_or(rest.len()));
+
     let style = match state {
         "ready" | "alive" | "alive, ready" => GOOD,
         "starting" | "busy" | "draining" | "suspect" | "down, answers" => PASSING,
@@ -60,6 +61,7 @@ fn with_state(row: &str, column: usize) -> Option<String> {
         "suspected" | "ejected" | "down" | "alive, silent" | "suspect, silent" => BAD,
         _ => return None,
     };
+
     Some(format!("{before}{}{after}", paint(style, state)))
 }
 
@@ -75,6 +77,7 @@ mod tests {
     fn tagged(text: &str) -> String {
         let coloured = highlight(text);
         assert_eq!(anstream::adapter::strip_str(&coloured).to_string(), text);
+
         let tags = [("1", "<b>"), ("31", "<red>"), ("32", "<green>"), ("33", "<yellow>"), ("0", "</>")];
         tags.iter().fold(coloured, |text, (code, tag)| text.replace(&format!("\x1b[{code}m"), tag))
     }

@@ -34,9 +34,11 @@ const STEP_DELAY: Duration = Duration::from_secs(2);
 
 /// The value of `--watch` for the good version. It is short, because the deploy waits that long on each backend.
 const GOOD_WATCH: Duration = Duration::from_secs(1);
-/// `--watch` for the bad version. The rollback ends it early.
+
+/// The value of `--watch` for the bad version. It can be long, because the rollback cuts it short.
 const BAD_WATCH: Duration = Duration::from_secs(30);
-/// Interval between lines with the counts, without `--for`.
+
+/// Interval at which the request counts are printed after the last step, if `--for` is not given.
 const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The backend that is killed, and that gets the bad versions.
@@ -47,11 +49,11 @@ const GOOD: Release = Release { version: 2, fault: None };
 const BAD_VERSION: u8 = 3;
 const BROKEN: Release = Release { version: 4, fault: Some(Fault::Home) };
 
-/// Runs the demo. Returns whether no request failed, apart from those that the bad version answered through nginx.
+/// Runs the demo. Returns `true` if no request failed, not counting the errors of the bad version that nginx passes on.
 ///
 /// # Errors
-/// If a signal comes before the last step has ended. Or if a node does not start or a step fails: then the error
-/// contains the last lines of all logs.
+/// If a signal arrives before the last step has finished, if a node does not start, or if a step fails. In the last two
+/// cases, the error contains the last lines of all logs.
 pub async fn run(args: &args::Demo) -> anyhow::Result<bool> {
     let mut signals = Signals::new().context("cannot wait for signals")?;
     let mut processes = Processes::prepare(args.nginx.then(Nginx::find).transpose()?)?;
@@ -60,17 +62,19 @@ pub async fn run(args: &args::Demo) -> anyhow::Result<bool> {
     let outcome =
         outcome.map_err(|error| if error.is::<Interrupted>() { error } else { error.context(processes.logs()) });
     processes.stop().await;
+
     let outcome = match outcome {
-        // The reader has closed the pipe, as in `scrimp demo | head -3`.
+        // It is not a failure if the reader has closed the pipe, as in `scrimp demo | head -3`.
         Err(error) if error.is::<OutputClosed>() => return Ok(true),
         outcome => outcome?,
     };
+
     let text = if args.json { outcome.to_json() } else { outcome.to_text() };
     write_out(&text).context("cannot write the result to standard output")?;
     Ok(outcome.is_good())
 }
 
-/// A signal has ended the demo early.
+/// A signal has stopped the demo early.
 #[derive(Debug, thiserror::Error)]
 #[error("interrupted before the end of the demo")]
 struct Interrupted;
@@ -88,9 +92,11 @@ async fn show(args: &args::Demo, processes: &mut Processes, signals: &mut Signal
         processes.target(),
         processes.status_command()
     );
+
     let work = async {
         let start = start(args, processes, &printer).await?;
         printer.print(&addresses)?;
+
         let load = Load::start(processes.target(), !args.nginx);
         let delay = args.duration.map_or(STEP_DELAY, |duration| STEP_DELAY.min(duration / 10));
         let deployed = Tour { processes, printer: &printer, load: &load, delay }.run(args.nginx).await?;
@@ -100,20 +106,23 @@ async fn show(args: &args::Demo, processes: &mut Processes, signals: &mut Signal
         }
         anyhow::Ok((start, load, deployed))
     };
+
     let (start, load, deployed) = tokio::select! {
         done = work => done?,
         _ = signals.next() => return Err(Interrupted.into()),
     };
+
     if args.duration.is_none() {
         printer.print(&format!("the status page shows all of this: {page_url}\npress Ctrl-C to stop"))?;
         while tokio::time::timeout(REPORT_INTERVAL, signals.next()).await.is_err() {
             printer.print(&load.counts().to_text())?;
         }
     }
+
     Ok(Outcome { backends: args.backends, start, deployed, counts: load.stop().await })
 }
 
-/// Starts the cluster, and waits until each backend has answered a request.
+/// Starts the cluster, and waits until each backend has responded to a request.
 async fn start(args: &args::Demo, processes: &mut Processes, printer: &Printer) -> anyhow::Result<Start> {
     let began = Instant::now();
     let backends = args.backends;
@@ -124,6 +133,7 @@ async fn start(args: &args::Demo, processes: &mut Processes, printer: &Printer) 
             "started nginx; it serves only this machine, and the balancer writes its file\n  {file}"
         ))?;
     }
+
     processes.start_balancer()?;
     for number in 1..=backends {
         processes.start_backend(&format!("web-{number}"), FIRST)?;
@@ -139,6 +149,7 @@ async fn start(args: &args::Demo, processes: &mut Processes, printer: &Printer) 
     load::wait_for_backends(target, backends.into()).await.context("not every backend serves")?;
     let all_backends = began.elapsed();
     printer.print(&format!("all {backends} backends serve, found by gossip, after {} ms", all_backends.as_millis()))?;
+
     Ok(Start { first_request, all_backends, memory: processes.memory() })
 }
 
@@ -155,6 +166,7 @@ impl Tour<'_> {
     async fn run(mut self, has_nginx: bool) -> anyhow::Result<Vec<String>> {
         self.begin("1. Failover: a machine dies, and comes back").await?;
         self.kill_and_restart(VICTIM).await?;
+
         self.begin("2. Zero-downtime deploy: version 2 goes to one backend after the other").await?;
         let deployed = self.deploy().await?;
 
@@ -170,10 +182,13 @@ impl Tour<'_> {
             self.load.expect_bad_version();
         }
         self.deploy_bad(VICTIM, fault).await?;
+
         self.begin("4. Smoke test: version 4 passes its health check, but its home page answers with 500").await?;
         self.deploy_broken(VICTIM).await?;
+
         self.begin("5. The balancer's own report").await?;
         self.report(has_nginx).await?;
+
         Ok(deployed)
     }
 
@@ -191,11 +206,13 @@ impl Tour<'_> {
         self.load.served_by(name, FIRST.version).await?;
         self.processes.kill_backend(name).await?;
         self.printer.print(&format!("killed {name} without warning (kill -9), requests go on"))?;
+
         let is_reported = |status: &StatusView| status.problem_details.iter().any(|problem| problem.subject == name);
         self.wait_for_status(is_reported)
             .await
             .with_context(|| format!("the balancer reports no problem with {name}"))?;
         self.printer.print("the balancer reports the problem")?;
+
         self.processes.start_backend(name, FIRST)?;
         let began = Instant::now();
         self.load.served_by(name, FIRST.version).await?;
@@ -213,6 +230,7 @@ impl Tour<'_> {
             self.load.served_by(name, GOOD.version).await?;
             self.printer.print(&format!("{name}: scrimp restart --watch {GOOD_WATCH:?}: version 2 serves"))?;
         }
+
         self.print_counts()?;
         Ok(backends)
     }
@@ -221,14 +239,17 @@ impl Tour<'_> {
     async fn deploy_bad(&self, name: &str, fault: Fault) -> anyhow::Result<()> {
         self.processes.install(name, Release { version: BAD_VERSION, fault: Some(fault) })?;
         self.printer.print(&format!("{name}: scrimp restart --watch {BAD_WATCH:?}"))?;
+
         let reason = match post_restart(&self.processes.node(name), None, Some(BAD_WATCH), TIMEOUT).await {
             Ok(text) => anyhow::bail!("{name} has kept the bad version: {text}"),
             Err(ClientError::Refused { message, .. }) if message.contains("serves again") => message,
             Err(error) => return Err(error).context(format!("the bad version got no request on {name}")),
         };
+
         self.processes.install(name, GOOD)?;
         self.load.served_by(name, GOOD.version).await?;
         self.load.wait_for_end_of_bad_version().await?;
+
         let reason = reason.lines().next().unwrap_or_default();
         self.printer
             .print(&format!("{name}: rolled back to version 2; no other backend got the bad one\n  {reason}"))?;
@@ -243,6 +264,7 @@ impl Tour<'_> {
             Err(ClientError::Refused { message, .. }) => message,
             Err(error) => return Err(error).context(format!("the deploy to {name} has failed")),
         };
+
         self.processes.install(name, GOOD)?;
         self.printer.print(&format!("{name}: scrimp restart\n  {}", reason.lines().next().unwrap_or_default()))?;
         self.print_counts()
@@ -252,9 +274,11 @@ impl Tour<'_> {
     async fn report(&self, has_nginx: bool) -> anyhow::Result<()> {
         self.wait_for_status(|status| status.problem_count == 0).await.context("the balancer still has a problem")?;
         self.printer.print("scrimp status: no problems")?;
+
         if has_nginx {
             return Ok(());
         }
+
         let ErrorsView { errors, saved, .. } = self.processes.balancer().get("/v1/errors").await?;
         self.printer.print(&format!(
             "scrimp errors: {} failed requests; it also lists the last {} that a retry or the old version saved",

@@ -41,7 +41,9 @@ const SECONDS_PER_DAY: u64 = 86_400;
 #[must_use]
 pub fn status(view: &StatusView, now: SystemTime, width: usize) -> String {
     let node = &view.node;
-    // The state `ready` says only that the node has started. Below, that word means that clients can be served.
+
+    // Show the state `ready` as `running`. It only means that the node has started, whereas the lines about balancers
+    // use "ready" for being able to serve clients.
     let state = if view.state == "ready" { "running" } else { &view.state };
     let heading = format!("{}: {} of cluster {}, {state}\n", node.name, node.role, view.cluster);
 
@@ -109,6 +111,7 @@ fn add_serving_facts(facts: &mut Facts, view: &StatusView, now: SystemTime) {
     if let Some(paths) = view.traffic.filter(|paths| paths.tunnel + paths.direct > 0) {
         facts.add("traffic", &format!("{} by tunnel, {} direct", paths.tunnel, paths.direct));
     }
+
     if let Some(listeners) = &view.listeners {
         let open: Vec<_> = listeners.iter().filter(|port| !port.addresses.is_empty()).map(port_word).collect();
         facts.add("ports", &shorten(&open, width.saturating_sub(LABEL_WIDTH + 2), "none open"));
@@ -140,6 +143,7 @@ fn add_program_facts(facts: &mut Facts, view: &StatusView) {
             facts.add("restart", progress);
         }
     }
+
     if let Some(version) = &view.old_launcher {
         facts.add("launcher", &format!("still version {version}, from before the upgrade, until the service restarts"));
     }
@@ -152,7 +156,7 @@ fn add_program_facts(facts: &mut Facts, view: &StatusView) {
     facts.add_list("apps", apps);
 }
 
-/// Formats the answer of `scrimp members`.
+/// Formats the output of `scrimp members`.
 #[must_use]
 pub fn members(view: &MembersView, now: SystemTime, width: usize) -> String {
     const RTT_COLUMN: usize = 4;
@@ -175,7 +179,8 @@ pub fn members(view: &MembersView, now: SystemTime, width: usize) -> String {
             "",
         ]);
     }
-    // Only balancers measure it.
+
+    // Add the round-trip times only if there are any, because only balancers measure them.
     if view.members.iter().any(|member| member.rtt_us.is_some()) {
         let text = |member: &MemberView| {
             member.rtt_us.map_or_else(|| "-".to_owned(), |micros| format!("{} ms", (micros + 500) / 1000))
@@ -193,6 +198,7 @@ pub fn members(view: &MembersView, now: SystemTime, width: usize) -> String {
         row.pop();
         row.push(shorten(&member.apps, room, "-"));
     }
+
     let text = if view.members.is_empty() { "no members\n".to_owned() } else { table.to_text(&[], width) };
     clean(&(text + &unready_balancers(view, width) + &permissions(view, width) + &keys_in_use(view, width)))
 }
@@ -204,6 +210,7 @@ fn unready_balancers(view: &MembersView, width: usize) -> String {
         let reason = member.readiness.not_ready_reason.as_ref()?;
         Some(wrap("", &format!("{name} is not ready: {reason}"), width))
     };
+
     view.members.iter().filter(|member| shows_readiness(member)).filter_map(line).collect()
 }
 
@@ -237,7 +244,8 @@ fn permissions(view: &MembersView, width: usize) -> String {
     nodes.into_iter().map(line).collect()
 }
 
-/// Whether the readiness of a member says more than its state and the probes.
+/// Returns whether to show a member's readiness. It is left out if the member is down, has left or is silent, because
+/// its state then says enough.
 fn shows_readiness(member: &MemberView) -> bool {
     matches!(member.state.as_str(), "alive" | "suspect") && member.reach != "silent"
 }
@@ -258,9 +266,11 @@ fn keys_in_use(view: &MembersView, width: usize) -> String {
             users.entry(key).or_default().push(member.name.clone().unwrap_or_else(|| member.id.clone()));
         }
     }
+
     if users.len() < 2 {
         return String::new();
     }
+
     let room = width.saturating_sub(14);
     let line = |(key, names): (&str, Vec<String>)| format!("key {key}: {}\n", shorten(&names, room, "-"));
     users.into_iter().map(line).collect()
@@ -271,9 +281,11 @@ fn lists_line(lists: &[ListReport], now: SystemTime, width: usize) -> String {
     let subject = lists.first().map_or("", ListReport::subject);
     let backends = number(lists.iter().map(|list| list.backends).sum(), "backend");
     let sources: Vec<String> = lists.iter().map(|list| list.source.clone()).collect();
+
     let is_read = lists.iter().all(|list| list.read_at.is_some());
     let oldest = if is_read { lists.iter().filter_map(|list| list.read_at).min() } else { None };
     let read = oldest.map_or_else(|| "not read yet".to_owned(), |read| format!("read {}", ago(read, now)));
+
     format!("{subject}: {backends} from {}, {read}", shorten(&sources, width.saturating_sub(60), "-"))
 }
 
@@ -281,6 +293,7 @@ fn lists_line(lists: &[ListReport], now: SystemTime, width: usize) -> String {
 fn key_line(key: &KeyView, is_first: bool, count: usize, width: usize) -> String {
     let room = width.saturating_sub(60);
     let names = |names: &[String]| format!("{}: {}", names.len(), shorten(names, room, "-"));
+
     let mut line = match (is_first, key.missing_at.as_slice()) {
         (true, []) => format!("{} is in use", key.id),
         (true, some) => format!("{} is in use, missing at {}", key.id, names(some)),
@@ -296,14 +309,16 @@ fn key_line(key: &KeyView, is_first: bool, count: usize, width: usize) -> String
         }
         (false, _) => format!("{} is accepted, needed by {}", key.id, names(&key.used_by)),
     };
+
     if count > 1 && !key.unheard.is_empty() {
         let _ = write!(line, "; unknown for {}", names(&key.unheard));
     }
+
     line
 }
 
-/// Returns the member's state from the gossip, together with the result of this node's probes if the two disagree.
-/// A balancer that answers has its readiness instead.
+/// Returns the member's state from the gossip. Appends the result of this node's probes if the two disagree, and
+/// otherwise the readiness of a reachable balancer.
 fn state(member: &MemberView) -> String {
     match (member.state.as_str(), member.reach.as_str()) {
         (state @ ("alive" | "suspect"), reach @ "silent") | (state @ "down", reach @ "answers") => {
@@ -317,12 +332,13 @@ fn state(member: &MemberView) -> String {
     }
 }
 
-/// Formats the answer of `scrimp apps`.
+/// Formats the output of `scrimp apps`.
 #[must_use]
 pub fn apps(view: &AppsView, now: SystemTime, width: usize) -> String {
     if view.apps.is_empty() && view.workers.is_empty() {
         return "no applications\n".to_owned();
     }
+
     let apps = view.apps.iter().map(|one| app(one, now, width));
     let texts: Vec<String> = apps.chain(view.workers.iter().map(|one| worker(one, width))).collect();
     clean(&texts.join("\n"))
@@ -341,6 +357,7 @@ fn worker(WorkerView { name, nodes }: &WorkerView, width: usize) -> String {
 fn app_heading(app: &AppView, width: usize) -> String {
     let ports = if app.https { format!("ports {} and 443", app.listen) } else { format!("port {}", app.listen) };
     let mut head = format!("{}: {} on {ports}", app.name, app.protocol);
+
     if app.internal {
         let room = width.saturating_sub(app.name.len() + 20).max(24);
         let users = app.used_by.as_ref().map(|nodes| format!(", used by {}", shorten(nodes, room, "no machine")));
@@ -350,6 +367,7 @@ fn app_heading(app: &AppView, width: usize) -> String {
         let none = if app.domains_hidden { "hosts that backends do not see" } else { "any host" };
         let _ = write!(head, " for {}", shorten(&app.domains, room, none));
     }
+
     if app.path != "/" && app.more_paths.is_empty() {
         let _ = write!(head, ", path {}", app.path);
     }
@@ -374,6 +392,7 @@ fn app(app: &AppView, now: SystemTime, width: usize) -> String {
     if let Some(count) = app.turned_away {
         head += &wrap("  ", &format!("requests that found no room in the last minute: {count}"), width);
     }
+
     if app.backends.is_empty() {
         return head + "  no backends: all nodes that offered this application are gone\n";
     }
@@ -426,15 +445,17 @@ fn backends(backends: &[BackendView], now: SystemTime, width: usize) -> String {
             row.push(cell.into());
         }
     }
+
     table.shorten_names(width);
     table.to_text(&number_columns, width) + &reasons(backends, width)
 }
 
-/// Formats the answer of `scrimp errors`.
+/// Formats the output of `scrimp errors`.
 #[must_use]
 pub fn errors(view: &ErrorsView, width: usize) -> String {
     let mut text = String::new();
-    // The failed requests come last, where a terminal still shows them.
+
+    // Print the failed requests last, so that they stay on the screen if the output scrolls.
     if !view.slow.is_empty() {
         text += "slow requests, which waited 1 s or more:\n";
         text += &request_table(&view.slow, width);
@@ -445,6 +466,7 @@ pub fn errors(view: &ErrorsView, width: usize) -> String {
         text += &request_table(&view.saved, width);
         text += "\n";
     }
+
     if view.errors.is_empty() {
         return text + "no failed requests\n";
     }
@@ -489,17 +511,20 @@ fn reasons(backends: &[BackendView], width: usize) -> String {
         if listed.contains(&reason) {
             continue;
         }
+
         listed.push(reason);
         let nodes = backends.iter().filter(|backend| backend.reason.as_deref() == Some(reason));
         let nodes: Vec<_> = nodes.map(|backend| backend.node.clone()).collect();
         text.push_str(&wrap("  - ", &format!("{}: {reason}", shorten(&nodes, width / 2, "")), width));
     }
+
     text
 }
 
 fn members_line(view: &StatusView) -> String {
     let counts = &view.members;
     let mut text = format!("{}, {}", number(counts.balancers, "balancer"), number(counts.backends, "backend"));
+
     for (count, state) in [
         (counts.unknown, "with unknown role"),
         (counts.suspect, "suspected by other members"),
@@ -511,6 +536,7 @@ fn members_line(view: &StatusView) -> String {
             let _ = write!(text, ", {count} {state}");
         }
     }
+
     text
 }
 
@@ -564,10 +590,12 @@ fn problems(problems: &[String], count: usize, width: usize) -> String {
     if problems.is_empty() {
         return "no problems\n".to_owned();
     }
+
     let lines: String = problems.iter().map(|problem| wrap("  - ", problem, width)).collect();
     format!("{}:\n{lines}", number(count, "problem"))
 }
 
+/// Formats a count with its noun, such as `1 seed` or `2 seeds`.
 fn number(count: usize, what: &str) -> String {
     if count == 1 { format!("1 {what}") } else { format!("{count} {what}s") }
 }
@@ -578,6 +606,7 @@ fn shorten(words: &[String], room: usize, none: &str) -> String {
     let Some((first, rest)) = words.split_first() else {
         return none.to_owned();
     };
+
     let mut text = first.clone();
     for (at, word) in rest.iter().enumerate() {
         let remaining = rest.len() - at - 1;
@@ -586,16 +615,19 @@ fn shorten(words: &[String], room: usize, none: &str) -> String {
             let _ = write!(text, " +{} more", remaining + 1);
             return text;
         }
+
         text.push_str(", ");
         text.push_str(word);
     }
+
     text
 }
 
-/// Writes `first` and a sentence, and wraps it at spaces. Further lines are indented by the length of `first`.
+/// Returns the prefix `first` and a sentence, wrapped at spaces. Further lines are indented by the length of `first`.
 fn wrap(first: &str, sentence: &str, width: usize) -> String {
     let indent = " ".repeat(first.len());
-    // Names, paths and URLs stay in one piece, so that the user can copy them.
+
+    // Never break a word, so that the user can copy names, paths and URLs in one piece.
     let options = textwrap::Options::new(width)
         .initial_indent(first)
         .subsequent_indent(&indent)
@@ -603,6 +635,7 @@ fn wrap(first: &str, sentence: &str, width: usize) -> String {
         .word_splitter(WordSplitter::NoHyphenation)
         .break_words(false)
         .wrap_algorithm(WrapAlgorithm::FirstFit);
+
     let sentence = clean(&sentence.split_whitespace().collect::<Vec<_>>().join(" "));
     textwrap::fill(&sentence, options).trim_end().to_owned() + "\n"
 }
@@ -646,6 +679,7 @@ fn clean(text: &str) -> String {
         (c.is_control() && c != '\n')
             || matches!(c, '\u{200e}' | '\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
     };
+
     text.chars().map(|c| if is_unsafe(c) { '?' } else { c }).collect()
 }
 
@@ -662,7 +696,7 @@ impl Table {
     }
 
     fn row<const N: usize>(&mut self, cells: [&str; N]) {
-        // A line end in a cell would look like another row.
+        // Replace newlines, because one in a cell would look like the start of another row.
         self.rows.push(cells.into_iter().map(|cell| clean(cell).replace('\n', " ")).collect());
     }
 
@@ -670,12 +704,14 @@ impl Table {
     fn layout(&self, columns: Range<usize>, right: &[usize]) -> comfy_table::Table {
         let mut table = comfy_table::Table::new();
         table.load_style(NOTHING).add_rows(self.rows.iter().map(|row| &row[columns.clone()]));
+
         for (column, index) in table.column_iter_mut().zip(columns) {
             column.set_padding((0, COLUMN_GAP as u16));
             if right.contains(&index) {
                 column.set_cell_alignment(CellAlignment::Right);
             }
         }
+
         table
     }
 
@@ -690,7 +726,7 @@ impl Table {
     }
 
     /// Cuts the domains off the names in the first column, such as `ip-10-0-0-1.eu-central-1.compute.internal`, if the
-    /// table is wider than `width`. Names that would no longer be unique remain, and so do addresses.
+    /// table is wider than `width`. Leaves IP addresses unchanged, and names that would no longer be unique.
     fn shorten_names(&mut self, width: usize) {
         fn host(name: &str) -> &str {
             name.split('.').next().unwrap_or_default()
@@ -699,6 +735,7 @@ impl Table {
         if self.width() + self.indent.len() - COLUMN_GAP <= width {
             return;
         }
+
         let names: Vec<String> = self.rows.iter().map(|row| row[0].clone()).collect();
         for name in self.rows.iter_mut().map(|row| &mut row[0]) {
             let short = host(name);
@@ -713,7 +750,8 @@ impl Table {
     /// not fit into `width` continue in the next line.
     fn to_text(&self, right: &[usize], width: usize) -> String {
         const CONTINUATION: &str = "    ";
-        // Each group of columns gets one line per row.
+
+        // Split the columns into groups that fit into `width`. Each row then takes one line per group.
         let mut groups: Vec<Range<usize>> = Vec::new();
         let mut used = self.indent.len();
         for (index, column_width) in self.widths().into_iter().enumerate() {
@@ -727,6 +765,7 @@ impl Table {
             }
             used += column_width + COLUMN_GAP;
         }
+
         let mut rows = vec![String::new(); self.rows.len()];
         for columns in groups {
             let continuation = if columns.start == 0 { "" } else { CONTINUATION };
@@ -734,6 +773,7 @@ impl Table {
                 let _ = writeln!(row, "{}", format!("{}{continuation}{line}", self.indent).trim_end());
             }
         }
+
         rows.concat()
     }
 }
@@ -753,6 +793,7 @@ mod tests {
         let mut key = KeyView { id: "01010101".into(), certificates: 2, ..KeyView::default() };
         let needed = "01010101 is accepted, needed by 2 certificates until they are renewed";
         assert_eq!(key_line(&key, false, 2, 100), needed);
+
         key.certificates = 0;
         assert!(key_line(&key, false, 2, 100).contains("none uses it: remove it"));
     }
@@ -827,6 +868,7 @@ mod tests {
             reach: reach.into(),
             ..member(name, 0)
         };
+
         let mut view = MembersView { cluster: "default".into(), members: Vec::new() };
         view.members = vec![seen("a", "suspect", "silent"), seen("b", "down", "answers"), seen("c", "down", "silent")];
         insta::assert_snapshot!(members(&view, now(), 100), @"
@@ -835,6 +877,7 @@ mod tests {
         b     backend  10.0.0.2:7377  down, answers    2 h 5 min ago  0.1.0    -
         c     backend  10.0.0.2:7377  down             2 h 5 min ago  0.1.0    -
         ");
+
         view.members = vec![member("web-1", 2), member("web-10", 50)];
         let text = members(&view, now(), 100);
         assert!(text.ends_with("more\n"), "{text}");
@@ -852,8 +895,10 @@ mod tests {
             domains: domain.map(|domain| vec![domain.to_owned()]),
             ..member(name, 0)
         };
+
         let shop = Some("shop.example");
         let all = vec![with("a", false, shop), with("b", false, None), with("c", true, None), with("d", false, shop)];
+
         let text = members(&MembersView { cluster: "c".into(), members: all }, now(), 100);
         let expected = "- b: may claim any domain\n- a, d: may claim shop.example\n- c: with the cluster key, may claim any domain\n";
         assert!(text.ends_with(expected), "{text}");
@@ -874,6 +919,7 @@ mod tests {
                 ..web(vec![backend("a", reason), backend("b", None), backend("c", reason), draining])
             }],
         };
+
         let text = apps(&view, now(), 100);
         assert!(text.ends_with("requests\n"), "{text}");
         insta::assert_snapshot!(text, @"
@@ -893,6 +939,7 @@ mod tests {
         let name = |number: u8| format!("ip-10-0-12-{number}.eu-central-1.compute.internal");
         let member = |number, address: &str| MemberView { address: address.into(), ..member(&name(number), 1) };
         let long = "[2a05:d014:abc:de00:1234:5678:9abc:def0]:7377";
+
         let mut view = MembersView { cluster: "default".into(), members: Vec::new() };
         view.members = vec![member(1, "10.0.12.1:7377"), member(2, "10.0.12.2:7377")];
         insta::assert_snapshot!(members(&view, now(), 80), @"
@@ -901,6 +948,7 @@ mod tests {
         ip-10-0-12-2  backend  10.0.12.2:7377  alive  2 h 5 min ago  0.1.0    app-0
         ");
         assert!(members(&view, now(), FULL).contains(&name(1)));
+
         view.members.truncate(1);
         view.members[0].address = long.into();
         insta::assert_snapshot!(members(&view, now(), 80), @"
@@ -929,6 +977,7 @@ mod tests {
           web           10.0.12.2:8080  direct  ready  -         50       -         -
                     -         -
         ");
+
         let view = AppsView { workers: Vec::new(), apps: vec![web(vec![backend(&name(1), long)])] };
         let text = apps(&view, now(), 80);
         assert!(text.lines().all(|line| line.len() <= 80) && text.contains(long) && text.contains("12034"), "{text}");
@@ -938,6 +987,7 @@ mod tests {
     fn control_characters_are_replaced() {
         let mut evil = member("web-1", 0);
         evil.state = "\u{1b}[2J\u{202e}x\ny".into();
+
         let text = members(&MembersView { cluster: "c".into(), members: vec![evil] }, now(), 80);
         assert!(text.contains("?[2J?x y"), "{text}");
         assert_eq!(text.lines().count(), 2);
@@ -969,8 +1019,10 @@ mod tests {
             read_at: seconds.map(|seconds| (now() - Duration::from_secs(seconds)).into()),
             problem: None,
         };
+
         let all = [list("10.0.0.5", 1, Some(180)), list("file:///a", 2, Some(60))];
         assert_eq!(lists_line(&all, now(), FULL), "web: 3 backends from 10.0.0.5, file:///a, read 3 min ago");
+
         let missing = [list("10.0.0.5", 1, Some(180)), list("file:///a", 0, None)];
         assert_eq!(lists_line(&missing, now(), 70), "web: 1 backend from 10.0.0.5 +1 more, not read yet");
     }
@@ -989,6 +1041,7 @@ mod tests {
         let mut table = Table::default();
         table.row(["東京", "a"]);
         table.row(["abcd", "b"]);
+
         assert_eq!(table.to_text(&[], FULL), "東京  a\nabcd  b\n");
         assert_eq!(wrap("- ", "東京 東京", 8), "- 東京\n  東京\n");
     }

@@ -24,7 +24,7 @@ use crate::explain::explain_url;
 use crate::table;
 use crate::table::Choice;
 
-/// The last line of the screen.
+/// The key help in the last line of the screen.
 const KEYS: &str = "q quit  / filter  Enter explain  d drain";
 
 /// Interval between updates.
@@ -32,7 +32,7 @@ const UPDATE_INTERVAL: Duration = Duration::from_secs(2);
 
 const CANNOT_WRITE: &str = "cannot write to the terminal";
 
-/// A key that has a meaning.
+/// A key press that `scrimp top` reacts to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Key {
     Character(char),
@@ -69,7 +69,7 @@ impl Key {
     }
 }
 
-/// The command of a key. A key that changes only the screen has none.
+/// The main loop's task after a key press. `None` is for keys that change only the screen.
 #[derive(Debug, PartialEq, Eq)]
 enum Action {
     None,
@@ -79,24 +79,27 @@ enum Action {
     CopyDrain,
 }
 
-/// The user's choices.
+/// The state of the user interface.
 #[derive(Debug, Default)]
 struct Screen {
     choice: Choice,
-    /// Whether characters go to the filter.
+    /// Whether typed characters are added to the filter.
     is_typing: bool,
-    /// The last line, if it has a message.
+    /// A message that replaces the key help in the last line. Empty if there is none.
     message: String,
-    /// A text in place of the table, until the next key.
+    /// A page that is shown instead of the table, until the next key press.
     page: Option<String>,
 }
 
 impl Screen {
     fn press(&mut self, key: Key) -> Action {
         self.message.clear();
+
+        // While a page is shown, a key only closes it, unless the key quits or suspends.
         if !matches!(key, Key::End | Key::Suspend) && self.page.take().is_some() {
             return Action::None;
         }
+
         let row = self.choice.row.get_or_insert(0);
         match key {
             Key::End => return Action::End,
@@ -119,6 +122,7 @@ impl Screen {
             Key::Character('d') => return Action::CopyDrain,
             Key::Character(_) | Key::Backspace => {}
         }
+
         Action::None
     }
 
@@ -126,15 +130,18 @@ impl Screen {
     fn text(&mut self, view: &OverviewView, width: usize, height: usize) -> String {
         let count = self.choice.backends(view).len();
         self.choice.row = self.choice.row.map(|row| row.min(count.saturating_sub(1)));
+
         if let Some(page) = &self.page {
             return page.lines().take(height).collect::<Vec<_>>().join("\n");
         }
+
         let last = match (&self.message, self.is_typing) {
             (message, false) if !message.is_empty() => message.clone(),
             (_, false) if self.choice.filter.is_empty() => KEYS.to_owned(),
             _ => format!("/{}", self.choice.filter),
         };
         let last: String = last.chars().take(width).collect();
+
         format!("{}\n{last}", table::top(view, &self.choice, width, height.saturating_sub(1)))
     }
 
@@ -184,11 +191,13 @@ async fn interact(node: &Client, mut view: OverviewView) -> Result<(), End> {
     let mut resized = signal(SignalKind::window_change()).map_err(anyhow::Error::new)?;
     let mut interrupted = signal(SignalKind::interrupt()).map_err(anyhow::Error::new)?;
     let mut terminated = signal(SignalKind::terminate()).map_err(anyhow::Error::new)?;
+
     let choice = Choice { row: Some(0), ..Choice::default() };
     let mut screen = Screen { choice, ..Screen::default() };
     loop {
         let (width, height) = terminal.size();
         terminal.draw(&colour::for_stdout(&screen.text(&view, width, height))).context(CANNOT_WRITE)?;
+
         let key = tokio::select! {
             _ = updates.tick() => {
                 view = overview(node).await?;
@@ -199,11 +208,12 @@ async fn interact(node: &Client, mut view: OverviewView) -> Result<(), End> {
             _ = terminated.recv() => return Ok(()),
             key = keys.recv() => key.unwrap_or(Key::End),
         };
+
         match (screen.press(key), screen.chosen(&view)) {
             (Action::End, _) => return Ok(()),
             (Action::Suspend, _) => {
                 drop(terminal);
-                // Stops the whole job, as the terminal would. The call returns after `fg`.
+                // Suspend the whole job, as the terminal does on Ctrl-Z. The call returns after `fg`.
                 kill_current_process_group(Signal::TSTP).context("cannot suspend this process")?;
                 terminal = Terminal::open()?;
             }
@@ -223,9 +233,10 @@ async fn interact(node: &Client, mut view: OverviewView) -> Result<(), End> {
     }
 }
 
-/// Reads keys on a thread of its own, which ends with the process.
+/// Reads keys on a separate thread, which runs until the process exits.
 ///
-/// crossterm's `EventStream` would read on the main thread, and its read never returns after the terminal was closed.
+/// crossterm's `EventStream` is not used: it would read on the main thread, and that read never returns once the
+/// terminal is closed.
 fn read_keys() -> mpsc::Receiver<Key> {
     let (keys, input) = mpsc::channel(8);
     std::thread::spawn(move || {
@@ -238,10 +249,12 @@ fn read_keys() -> mpsc::Receiver<Key> {
             }
         }
     });
+
     input
 }
 
-/// The terminal in raw mode, on its alternate screen and without a cursor. The drop restores all three.
+/// A guard that keeps the terminal in raw mode, on its alternate screen and without a cursor. Dropping it undoes all
+/// three.
 struct Terminal;
 
 impl Terminal {
@@ -252,10 +265,11 @@ impl Terminal {
         Ok(terminal)
     }
 
-    /// Returns the width and height for texts.
+    /// Returns the width and height that text may use. Assumes a terminal of 80 by 24 if its size is unknown.
     fn size(&self) -> (usize, usize) {
         let size = terminal::window_size().ok().filter(|size| size.columns > 1 && size.rows > 0);
         let (width, height) = size.map_or((80, 24), |size| (size.columns.into(), size.rows.into()));
+
         // The last column stays free, because clearing the rest of a full line would clear its last character.
         (width - 1, height)
     }
@@ -264,14 +278,16 @@ impl Terminal {
         // Each line is written over the old one, and the screen is sent as a whole, so that nothing flickers.
         let mut out = io::BufWriter::new(stdout());
         queue!(out, cursor::MoveTo(0, 0))?;
+
         for (row, line) in text.split('\n').enumerate() {
             let line_break = if row == 0 { "" } else { "\r\n" };
             queue!(out, Print(line_break), Print(line), Clear(ClearType::UntilNewLine))?;
         }
+
         execute!(out, Clear(ClearType::FromCursorDown))
     }
 
-    /// Puts a text into the clipboard of the terminal's machine (OSC 52). Some terminals do not allow that.
+    /// Copies text to the clipboard of the machine that runs the terminal (OSC 52). Some terminals do not allow that.
     fn copy(&self, text: &str) -> io::Result<()> {
         execute!(stdout(), Print(format!("\x1b]52;c;{}\x07", BASE64_STANDARD.encode(text))))
     }
@@ -279,7 +295,7 @@ impl Terminal {
 
 impl Drop for Terminal {
     fn drop(&mut self) {
-        // An error means that the terminal was closed.
+        // Ignore errors: they mean that the terminal was closed, so there is nothing to restore.
         let _ = execute!(stdout(), cursor::Show, LeaveAlternateScreen);
         let _ = terminal::disable_raw_mode();
     }
@@ -303,6 +319,7 @@ mod tests {
         assert_eq!((screen.choice.filter.as_str(), screen.is_typing), ("qd", false));
         assert_eq!(press(&mut screen, &[Char('d')]), Action::CopyDrain);
         assert_eq!(press(&mut screen, &[Enter]), Action::Explain);
+
         assert_eq!(press(&mut screen, &[Esc]), Action::None, "the first Escape removes the filter");
         assert_eq!(press(&mut screen, &[Esc]), Action::End);
     }
@@ -310,6 +327,7 @@ mod tests {
     #[test]
     fn any_key_closes_an_explanation() {
         let mut screen = Screen { page: Some(String::new()), ..Screen::default() };
+
         assert_eq!(press(&mut screen, &[Char('q')]), Action::None);
         assert_eq!((screen.page.take(), press(&mut screen, &[Down, Char('q')])), (None, Action::End));
         assert_eq!(screen.choice.row, Some(1));
@@ -319,6 +337,7 @@ mod tests {
     fn control_keys_work_while_typing() {
         let control = |letter| Key::from_event(KeyEvent::new(Char(letter), KeyModifiers::CONTROL));
         let mut screen = Screen { is_typing: true, ..Screen::default() };
+
         let actions = ['z', 'c', 'd', 'a'].map(|letter| control(letter).map(|key| screen.press(key)));
         assert_eq!(actions, [Some(Action::Suspend), Some(Action::End), Some(Action::End), None]);
         assert_eq!(screen.choice.filter, "");

@@ -32,6 +32,7 @@ pub(super) async fn run(args: &args::Ui) -> Result<(), End> {
     let [Ok(interrupt), Ok(terminate), Ok(hangup)] = &mut signals else {
         return Err(anyhow!("cannot wait for signals").into());
     };
+
     tokio::select! {
         ended = open(args) => ended,
         _ = interrupt.recv() => Ok(()),
@@ -42,6 +43,7 @@ pub(super) async fn run(args: &args::Ui) -> Result<(), End> {
 
 async fn open(args: &args::Ui) -> Result<(), End> {
     let has_display = ["DISPLAY", "WAYLAND_DISPLAY", "BROWSER"].iter().any(|name| environment(name).is_some());
+
     if let Some(host) = &args.host {
         let mut tunnel = Tunnel::open(host, args.client.role)?;
         let node = tunnel.node().await?;
@@ -50,6 +52,7 @@ async fn open(args: &args::Ui) -> Result<(), End> {
             _ = tunnel.ssh.wait() => Err(anyhow!("the connection to {host} has closed").into()),
         };
     }
+
     let node = ask::client(&args.client).await?;
     let node = node.address().read_only().map_or(node, |socket| Client::new(socket, None));
     match node.address() {
@@ -83,17 +86,19 @@ async fn serve(args: &args::Ui, node: Client, has_display: bool) -> Result<(), E
     forwarder.serve(node).await.map_err(|error| anyhow::Error::new(error).into())
 }
 
-/// Opens a URL with a secret in the browser. All users of this machine can see the arguments of the browser, so these
-/// only have the path of a file that leads to the URL. Returns the directory of that file.
+/// Opens a URL that contains a secret in the browser. All users of this machine can see the browser's arguments, so it
+/// only gets the path of a private file that redirects to the URL. Returns the directory of that file.
 fn open_browser(url: &str) -> std::io::Result<PrivateDirectory> {
-    // Browsers from a snap can read the home directory, but not /tmp.
+    // Prefer the home directory, because browsers from a snap cannot read /tmp.
     let home = environment("HOME").map(PathBuf::from).filter(|home| home.is_absolute());
     let directory = home
         .and_then(|home| PrivateDirectory::new(&home).ok())
         .map_or_else(|| PrivateDirectory::new(&std::env::temp_dir()), Ok)?;
+
     let file = directory.0.join("open.html");
     let mut opened = std::fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(&file)?;
     write!(opened, "<!doctype html><title>scrimp</title><meta http-equiv=refresh content=\"0; url={url}\">")?;
+
     let browser = environment("BROWSER").unwrap_or_else(|| "xdg-open".to_owned());
     let mut browser = Command::new(browser);
     browser.arg(file).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).spawn()?;
@@ -121,7 +126,7 @@ impl Drop for PrivateDirectory {
 impl PrivateDirectory {
     fn new(parent: &Path) -> std::io::Result<Self> {
         let path = parent.join(format!("scrimp-ui-{:016x}", fastrand::u64(..)));
-        // Fails if the path exists.
+        // Creating fails if the path exists, so a directory that another user has prepared is never used.
         std::fs::DirBuilder::new().mode(0o700).create(&path).map(|()| Self(path))
     }
 }
@@ -131,11 +136,13 @@ impl Tunnel {
         if host.starts_with('-') {
             return Err(anyhow!("{host} is not the name of a machine"));
         }
+
         let directory =
             PrivateDirectory::new(&std::env::temp_dir()).context("cannot create a directory for the connection")?;
         let roles = role.map_or_else(|| vec![Role::Balancer, Role::Backend], |role| vec![role]);
         let mut ssh = Command::new("ssh");
         ssh.args(["-N", "-T", "-o", "ExitOnForwardFailure=yes"]);
+
         let mut nodes = Vec::new();
         for role in roles {
             let Some(AdminAddr::Unix(remote)) = scrimp_config::admin_socket(role).read_only() else { continue };
@@ -147,19 +154,22 @@ impl Tunnel {
             ssh.arg("-L").arg(route);
             nodes.push(Client::new(AdminAddr::Unix(local), None));
         }
-        // Errors of a socket that does not exist there would confuse: only one of the two nodes usually runs.
+
+        // Silence ssh's messages about a missing remote socket. They are expected, because usually only one of the two
+        // nodes runs there.
         let ssh = ssh.args(["-o", "LogLevel=ERROR"]).arg(host).stdin(Stdio::null()).kill_on_drop(true).spawn();
         let ssh = ssh.context("cannot run ssh")?;
 
         Ok(Self { ssh, host: host.to_owned(), nodes, _directory: directory })
     }
 
-    /// Waits until a node answers. The balancer is preferred.
+    /// Waits until the tunnel is open, and returns a node that responds, preferably the balancer.
     async fn node(&mut self) -> anyhow::Result<Client> {
         loop {
             if let Some(status) = self.ssh.try_wait()? {
                 return Err(anyhow!("ssh to {} failed ({status})", self.host));
             }
+
             let is_open =
                 self.nodes.iter().all(|node| matches!(node.address(), AdminAddr::Unix(path) if path.exists()));
             if is_open {

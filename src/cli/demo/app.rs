@@ -1,4 +1,5 @@
-//! The application that the demo's backends run. It answers every request with its name, unless it is a bad version.
+//! The application that the demo's backends run. It responds to every request with its name. A bad version responds
+//! with errors.
 
 use std::convert::Infallible;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -20,10 +21,13 @@ use tokio::net::TcpListener;
 
 /// Path of the health check.
 pub(super) const HEALTH_PATH: &str = "/up";
-/// The page that the demo's clients ask for. The smoke test asks for `/`.
+
+/// The page that the demo's clients request. The smoke test requests `/` instead.
 pub(super) const PAGE_PATH: &str = "/shop";
+
 /// Response header with the application's name.
 pub(super) const NAME_HEADER: &str = "x-served-by";
+
 /// Response header with [`Release::version`].
 pub(super) const VERSION_HEADER: &str = "x-version";
 
@@ -37,11 +41,11 @@ pub(super) struct Release {
 /// The defect of a bad version.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub(super) enum Fault {
-    /// Each page but the health check has status 500, so the smoke test fails.
+    /// Every page except the health check has status 500, so the smoke test fails.
     Home,
-    /// Each page but `/` and the health check has status 500.
+    /// Every page except `/` and the health check has status 500.
     Pages,
-    /// After the first such page, the health check has status 500 too.
+    /// Like [`Fault::Pages`], but once a page has failed, the health check has status 500 too.
     PagesThenHealth,
 }
 
@@ -67,8 +71,10 @@ pub async fn run(args: args::DemoApp) -> anyhow::Result<()> {
         || Some(SocketAddr::from((Ipv4Addr::LOCALHOST, crate::environment("PORT")?.parse::<u16>().ok()?)));
     let listen = args.listen.or_else(from_variable).context("there is no address: give --listen, or a port in PORT")?;
     let release = args.release.as_deref().map(Release::read).transpose()?;
+
     let listener = TcpListener::bind(listen).await.with_context(|| format!("cannot listen on {listen}"))?;
     let app = Arc::new(App { name: args.name, release, has_failed: AtomicBool::new(false) });
+
     loop {
         let Ok((stream, _)) = listener.accept().await else {
             continue;
@@ -88,15 +94,18 @@ impl App {
         let version = self.release.map(|release| format!(", version {}", release.version)).unwrap_or_default();
         let text = format!("{} {path} answered by {name}{version}\n", request.method());
         let mut response = Response::new(Full::new(Bytes::from(text)));
+
         if let Ok(value) = name.parse() {
             response.headers_mut().insert(NAME_HEADER, value);
         }
+
         if let Some(release) = self.release {
             response.headers_mut().insert(VERSION_HEADER, u16::from(release.version).into());
             if release.fault.is_some_and(|fault| self.fails(fault, path)) {
                 *response.status_mut() = StatusCode::INTERNAL_SERVER_ERROR;
             }
         }
+
         response
     }
 
@@ -108,6 +117,7 @@ impl App {
         if path == "/" {
             return matches!(fault, Fault::Home);
         }
+
         self.has_failed.store(true, Ordering::Relaxed);
         true
     }

@@ -26,9 +26,12 @@ const REQUEST_DELAY: Duration = Duration::from_millis(10);
 
 /// Timeout for one request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+
 /// Maximum size of a response body. The demo's application sends much less.
 const BODY_BYTES_MAX: usize = 64 * 1024;
-/// Time without a response after which the bad version counts as gone. nginx's old and new workers overlap for 0.1 s.
+
+/// Time without a response from the bad version after which it counts as gone. It must exceed the 0.1 s for which
+/// nginx's old and new workers overlap in a reload.
 const QUIET: Duration = Duration::from_secs(1);
 
 /// Shortest delay between two checks of a condition.
@@ -41,9 +44,9 @@ const POLL_INTERVAL_MAX: Duration = Duration::from_millis(100);
 #[derive(Debug, Clone, Default)]
 pub(super) struct Counts {
     pub(super) by_backend: BTreeMap<String, u64>,
-    /// The requests of `by_backend` again, by the version that answered.
+    /// The successful requests, by the version that responded. These are the same requests as in `by_backend`.
     pub(super) by_version: BTreeMap<u8, u64>,
-    /// Requests that the bad version answered with status 500 before its rollback. Only nginx lets clients see these.
+    /// Requests that got status 500 from the bad version before its rollback. Clients only see these errors with nginx.
     pub(super) bad_version: u64,
     pub(super) failed: u64,
     /// The error message of the first failed request.
@@ -102,6 +105,7 @@ impl Tally {
             Ok(Reply { status, backend, version }) => format!("version {version} on {backend} returned {status}"),
             Err(error) => format!("{error:#}"),
         };
+
         self.counts.failed += 1;
         self.counts.first_failure.get_or_insert(failure);
     }
@@ -116,7 +120,7 @@ pub(super) struct Load {
 
 impl Load {
     /// Starts the clients. Without `keep_alive`, each request has its own connection. nginx needs that: it closes idle
-    /// connections at each reload, and these clients, unlike browsers, do not repeat a request that was under way.
+    /// connections at each reload, and unlike browsers, these clients do not retry a request that was in flight.
     pub(super) fn start(target: SocketAddr, keep_alive: bool) -> Self {
         let tally = Arc::default();
         let stop = CancellationToken::new();
@@ -143,7 +147,7 @@ impl Load {
         self.tally.lock().is_bad_version_deployed = true;
     }
 
-    /// Waits until the bad version has answered nothing for [`QUIET`]. Its later errors count as failed requests.
+    /// Waits until the bad version has sent no response for [`QUIET`]. Its later errors count as failed requests.
     pub(super) async fn wait_for_end_of_bad_version(&self) -> anyhow::Result<()> {
         let is_quiet = || async {
             let before = self.counts().bad_version;
@@ -161,6 +165,7 @@ impl Load {
         for client in self.clients {
             let _ = client.await;
         }
+
         self.tally.lock().counts.clone()
     }
 }
@@ -190,6 +195,7 @@ pub(super) async fn poll<F: Future<Output = bool>>(mut condition: impl FnMut() -
             tokio::time::sleep((began.elapsed() / 20).clamp(POLL_INTERVAL_MIN, POLL_INTERVAL_MAX)).await;
         }
     };
+
     tokio::time::timeout(TIMEOUT, attempts).await.with_context(|| format!("this did not happen within {TIMEOUT:?}"))
 }
 
@@ -241,6 +247,7 @@ mod tests {
             assert_eq!(tally.counts.requests(), 1);
             (tally.counts.bad_version, tally.counts.failed)
         };
+
         assert_eq!(count(200, 2, true, true), (0, 0));
         assert_eq!(count(500, BAD_VERSION, true, false), (1, 0));
         assert_eq!(count(500, BAD_VERSION, false, true), (1, 0));

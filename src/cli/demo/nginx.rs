@@ -8,10 +8,13 @@ use serde_json::json;
 
 /// Name of the main configuration file.
 pub(super) const MAIN_FILE: &str = "nginx.conf";
+
 /// Name of the file that nginx writes when it is ready for a reload.
 pub(super) const PID_FILE: &str = "nginx.pid";
+
 /// Name of the directory that the main file includes.
 pub(super) const INCLUDED_DIRECTORY: &str = "conf.d";
+
 /// Directories in which distributions install nginx. They are not in the `PATH` of an ordinary user on Debian.
 const SYSTEM_DIRECTORIES: [&str; 3] = ["/usr/local/sbin", "/usr/sbin", "/sbin"];
 
@@ -38,7 +41,7 @@ impl Nginx {
 
     /// Returns the keys of `[lb]` with which a balancer drives the nginx in `directory`.
     pub(super) fn balancer_settings(&self, directory: &Path) -> String {
-        // Strings and lists of JSON are valid TOML.
+        // Quote the values as JSON, whose strings and arrays are also valid TOML.
         format!(
             "mode = \"generate\"\n[lb.generate]\ntemplate = \"nginx\"\ntarget = {}\ncheck = {}\nreload = {}",
             json!(target(directory).display().to_string()),
@@ -53,12 +56,14 @@ pub(super) fn target(directory: &Path) -> PathBuf {
     directory.join(INCLUDED_DIRECTORY).join("scrimp.conf")
 }
 
-/// Returns the content of [`MAIN_FILE`]. The generated servers listen on all addresses, so it refuses other machines.
+/// Returns the content of [`MAIN_FILE`]. It denies clients on other machines, because the generated servers listen on
+/// all addresses.
 pub(super) fn main_file() -> String {
-    // The default user of root's workers cannot enter the demo's directory.
+    // If the demo runs as root, keep nginx's workers as root too. Their default user cannot enter the demo's directory.
     let user = if rustix::process::geteuid().is_root() { "user root;" } else { "" };
     let temporary =
         ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"].map(|part| format!("{part}_temp_path {part};"));
+
     format!(
         "{user}
 daemon off;

@@ -41,6 +41,7 @@ impl Printer {
         if self.is_silent {
             return Ok(());
         }
+
         match write_out(text) {
             Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Err(OutputClosed.into()),
             outcome => outcome.context("cannot write to standard output"),
@@ -55,7 +56,7 @@ pub(super) struct Memory {
     pub(super) backend: u64,
 }
 
-/// The figures of the cluster's start.
+/// The measurements of the cluster's start.
 #[derive(Debug)]
 pub(super) struct Start {
     pub(super) first_request: Duration,
@@ -105,12 +106,15 @@ impl Outcome {
         let balancer = megabytes(start.memory.balancer);
         let backend = megabytes(start.memory.backend);
         let served: Vec<String> = counts.by_backend.iter().map(|(name, count)| format!("{name} {count}")).collect();
+
         let verdict = match &counts.first_failure {
             Some(failure) => format!("first failure: {failure}\nThe demo did not succeed."),
             None if counts.bad_version == 0 => "No request failed.".to_owned(),
             None => format!("No request failed, apart from the {} that the bad version answered.", counts.bad_version),
         };
-        // Only the packages are built for musl. A program cannot ask whether it is optimized.
+
+        // A program cannot detect whether it is optimized, so use the target as a stand-in: only the optimized packages
+        // are built for musl.
         let build = if cfg!(target_env = "musl") { "" } else { " (the optimized build of the packages takes less)" };
         format!(
             "\n{}\nserved by {}\nidle memory: balancer {balancer:.1} MB, backend {backend:.1} MB{build}\n{verdict}",

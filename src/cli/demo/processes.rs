@@ -22,8 +22,9 @@ use super::nginx::{self, Nginx};
 use super::output::Memory;
 use crate::client::Client;
 
-/// How long to wait for a process to end after SIGTERM, before it is killed.
+/// How long to wait for a process to exit after SIGTERM, before it is killed.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(5);
+
 /// Number of lines of each log that are shown if a process does not start.
 const LOG_LINES: usize = 15;
 
@@ -46,9 +47,11 @@ pub(super) struct Processes {
 impl Processes {
     /// Creates the directory with the configuration. Starts no process yet.
     pub(super) fn prepare(nginx: Option<Nginx>) -> anyhow::Result<Self> {
-        // Root's backends would give the application to the packages' user, which cannot enter the demo's directory.
-        // For other users this call fails, and is not needed.
+        // Give up the capability to change the user. Otherwise backends that run as root would start the application as
+        // the packages' user, which cannot enter the demo's directory. Ignore a failure: without root, this is not
+        // needed.
         let _ = remove_capability_from_bounding_set(CapabilitySet::SETUID);
+
         let program = std::env::current_exe().context("cannot find the path of the running program")?;
         let directory =
             std::env::temp_dir().join(format!("scrimp-demo-{}-{:08x}", std::process::id(), rand::random::<u32>()));
@@ -56,6 +59,7 @@ impl Processes {
             .mode(0o700)
             .create(&directory)
             .with_context(|| format!("cannot create the directory {}", directory.display()))?;
+
         let (listen, reservation) = reserve(8080).or_else(|_| reserve(0))?;
         let processes = Self {
             listen,
@@ -67,17 +71,21 @@ impl Processes {
             balancer: None,
             backends: BTreeMap::new(),
         };
+
         fs::create_dir(processes.directory.join("seeds")).context("cannot create the seed store")?;
         processes.write("key", &scrimp_config::keygen())?;
         let generate = processes.nginx.as_ref().map(|nginx| nginx.balancer_settings(&processes.directory));
         processes.write("lb.toml", &format!("[lb]\n{}", generate.as_deref().unwrap_or("bind = [\"127.0.0.1\"]")))?;
-        // An empty file, so that this machine's own configuration in /etc/scrimp is not read.
+
+        // Give the backends an empty file, so that they do not read this machine's own configuration in /etc/scrimp.
         processes.write("backend.toml", "")?;
+
         Ok(processes)
     }
 
     fn write(&self, name: &str, content: &str) -> anyhow::Result<()> {
         use std::io::Write as _;
+
         let path = self.directory.join(name);
         let file = fs::OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&path);
         file.and_then(|mut file| writeln!(file, "{content}"))
@@ -115,20 +123,25 @@ impl Processes {
         self.backends.keys().cloned().collect()
     }
 
-    /// Starts nginx, and returns the path of the file that the balancer writes for it. `None`: the demo has no nginx.
+    /// Starts nginx, and returns the path of the file that the balancer writes for it. Returns `None` if the demo runs
+    /// without nginx.
     pub(super) async fn start_nginx(&mut self) -> anyhow::Result<Option<String>> {
         let words = self.nginx.as_ref().map(|nginx| nginx.command(&self.directory, &[])).unwrap_or_default();
         let Some((program, arguments)) = words.split_first() else { return Ok(None) };
+
         fs::create_dir(self.directory.join(nginx::INCLUDED_DIRECTORY)).context("cannot create nginx's directory")?;
         self.write(nginx::MAIN_FILE, &nginx::main_file())?;
+
         let master = self.command(program.as_ref(), "nginx")?.args(arguments).spawn();
         let master = self.nginx_master.insert(master.with_context(|| format!("cannot start {program}"))?);
+
         let pid_file = self.directory.join(nginx::PID_FILE);
         let has_pid = || std::future::ready(fs::metadata(&pid_file).is_ok_and(|file| file.len() > 0));
         tokio::select! {
             started = poll(has_pid) => started.context("nginx does not start")?,
             _ = master.wait() => anyhow::bail!("nginx has exited during startup"),
         }
+
         Ok(Some(nginx::target(&self.directory).display().to_string()))
     }
 
@@ -143,10 +156,12 @@ impl Processes {
     /// Starts a backend with this release of the application.
     pub(super) fn start_backend(&mut self, name: &str, release: Release) -> anyhow::Result<()> {
         let file = self.install(name, release)?;
+
         let mut command = self.scrimp("backend", name)?;
         command.arg("--config").arg(self.directory.join("backend.toml"));
         command.arg("--app").arg(format!("web:auto,listen={},health={HEALTH_PATH}", self.listen.port()));
         command.arg("--").arg(&self.program).args(["demo-app", "--name", name, "--release"]).arg(file);
+
         self.backends.insert(name.to_owned(), command.spawn().context("cannot start a backend")?);
         Ok(())
     }
@@ -165,6 +180,7 @@ impl Processes {
         for (variable, _) in std::env::vars_os().filter(|(variable, _)| is_scrimp_setting(variable)) {
             command.env_remove(variable);
         }
+
         command
             .env("SCRIMP_NOTICES", "off")
             .env("STATE_DIRECTORY", &self.directory)
@@ -175,6 +191,7 @@ impl Processes {
             .arg(self.directory.join("key"))
             .arg("--admin")
             .arg(format!("unix:{}", self.socket(name).display()));
+
         Ok(command)
     }
 
@@ -183,6 +200,7 @@ impl Processes {
     fn command(&self, program: &OsStr, name: &str) -> anyhow::Result<Command> {
         let log = fs::OpenOptions::new().append(true).create(true).open(self.directory.join(format!("{name}.log")));
         let log = log.context("cannot create a log file")?;
+
         let mut command = Command::new(program);
         command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log).process_group(0).kill_on_drop(true);
         Ok(command)
@@ -211,26 +229,30 @@ impl Processes {
             .unwrap_or_default();
         names.retain(|path| path.extension() == Some(OsStr::new("log")));
         names.sort();
+
         names.iter().map(|path| tail(path)).collect()
     }
 
-    /// Ends all processes and removes the directory.
+    /// Stops all processes and removes the directory.
     pub(super) async fn stop(&mut self) {
         let children = std::mem::take(&mut self.backends)
             .into_values()
             .chain(self.balancer.take())
             .chain(self.nginx_master.take());
         let mut children: Vec<Child> = children.collect();
+
         for child in &children {
             if let Some(pid) = child.id().and_then(|id| Pid::from_raw(i32::try_from(id).ok()?)) {
                 let _ = kill_process(pid, Signal::TERM);
             }
         }
+
         for child in &mut children {
             if tokio::time::timeout(EXIT_TIMEOUT, child.wait()).await.is_err() {
                 let _ = child.kill().await;
             }
         }
+
         let _ = fs::remove_dir_all(&self.directory);
     }
 }

@@ -6,17 +6,20 @@ use scrimp_report::failover::{Destination, FailoverReport};
 
 use super::ago;
 
-/// Says where one of them leads: `example.com has 203.0.113.5 (lb-1), read from hetzner 2 s ago`.
+/// Describes where a floating address or a DNS name leads: `example.com has 203.0.113.5 (lb-1), read from hetzner 2 s
+/// ago`.
 pub(super) fn line(report: &FailoverReport, now: SystemTime) -> String {
     let FailoverReport { target, provider, destinations, .. } = report;
     let name = if report.is_floating { format!("floating IP {target}") } else { target.clone() };
     let Some(read_at) = report.read_at else { return format!("{name} has not been read from {provider} yet") };
+
     let state = match (report.is_floating, destinations.first()) {
         (true, None) => "is not assigned".to_owned(),
         (true, Some(first)) => format!("is held by {}", holder(first)),
         (false, None) => "has no address".to_owned(),
         (false, Some(_)) => format!("has {}", destinations.iter().filter_map(record).collect::<Vec<_>>().join(", ")),
     };
+
     format!("{name} {state}, read from {provider} {}", ago(read_at, now))
 }
 
@@ -57,6 +60,7 @@ mod tests {
             leads_here: false,
             destinations,
         };
+
         let reports = [
             report(true, vec![at(5, Some("lb-1"), true)]),
             report(true, vec![at(6, None, true)]),
@@ -65,6 +69,7 @@ mod tests {
             report(false, Vec::new()),
             FailoverReport { read_at: None, ..report(false, Vec::new()) },
         ];
+
         insta::assert_snapshot!(reports.map(|report| line(&report, now)).join("\n"), @"
         floating IP 203.0.113.100 is held by lb-1, read from hetzner 2 s ago
         floating IP 203.0.113.100 is held by machine 6 (no known balancer), read from hetzner 2 s ago

@@ -8,22 +8,23 @@ use scrimp_report::events::{EventView, EventsView};
 
 use super::{FULL, Table, backends, clean, number, wrap};
 
-/// The heights of a bar, from none to full.
+/// The characters of a sparkline, from an empty bar to a full one.
 const BARS: [char; 9] = [' ', '▁', '▂', '▃', '▄', '▅', '▆', '▇', '█'];
+
 /// Number of bars for the last minute.
 const BARS_MAX: usize = 15;
 
 /// The rows that `scrimp top` shows.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Choice {
-    /// Only rows whose application, node or state contains this text.
+    /// Only rows whose application, node or state contains this text are shown, ignoring case.
     pub filter: String,
-    /// The number of the marked row, from 0. Without one, no row is marked.
+    /// The index of the selected row, from 0. With `None`, no row is selected.
     pub row: Option<usize>,
 }
 
 impl Choice {
-    /// Returns the backends that have a row, each with its application.
+    /// Returns the backends that match the filter, each with its application.
     #[must_use]
     pub fn backends<'a>(&self, view: &'a OverviewView) -> Vec<(&'a AppView, &'a BackendView)> {
         let wanted = self.filter.to_lowercase();
@@ -34,7 +35,7 @@ impl Choice {
     }
 }
 
-/// Formats the screen of `scrimp top`: at most `height` lines. The marked row is one of them.
+/// Formats the screen of `scrimp top` in at most `height` lines. Scrolls the table so that the selected row is visible.
 #[must_use]
 pub fn top(view: &OverviewView, choice: &Choice, width: usize, height: usize) -> String {
     const NUMBER_COLUMNS: &[usize] = &[3, 4, 5, 6, 7, 8];
@@ -49,9 +50,12 @@ pub fn top(view: &OverviewView, choice: &Choice, width: usize, height: usize) ->
         None => line.to_owned(),
         Some(marked) => format!("{} {line}", if at == marked { '>' } else { ' ' }),
     });
+
+    // Always show the table's heading, and skip as many rows as needed to bring the selected one onto the screen.
     lines.extend(rows.next());
     let hidden = (lines.len() + row_after_head.unwrap_or(0)).saturating_sub(height);
     lines.extend(rows.skip(hidden));
+
     for worker in view.workers.iter().filter(|worker| worker.name.contains(&choice.filter)) {
         let nodes = worker
             .nodes
@@ -59,6 +63,7 @@ pub fn top(view: &OverviewView, choice: &Choice, width: usize, height: usize) ->
             .map(|node| format!("{} {}", node.node, with_release(&node.state, node.release.as_ref())));
         lines.push(format!("worker {}: {}", worker.name, Vec::from_iter(nodes).join(", ")));
     }
+
     lines.truncate(height.max(1));
     let cut = |line: &String| clean(line).chars().take(width).collect::<String>();
     lines.iter().map(cut).collect::<Vec<_>>().join("\n")
@@ -87,6 +92,7 @@ fn with_release(state: &str, release: Option<&impl Display>) -> String {
 fn rows(view: &OverviewView, backends: &[(&AppView, &BackendView)]) -> Table {
     let mut table = Table::default();
     table.row(["APP", "NODE", "STATE", "REQ/S", "ACTIVE", "P50", "P99", "5XX/MIN", "FAIL/MIN", "LAST MINUTE"]);
+
     let mut last: Option<&AppView> = None;
     for (app, backend) in backends.iter().copied() {
         let is_of_backend = |traffic: &&TrafficView| {
@@ -98,6 +104,7 @@ fn rows(view: &OverviewView, backends: &[(&AppView, &BackendView)]) -> Table {
 
         let number = |value: Option<String>| value.unwrap_or_else(|| "-".to_owned());
         let is_first = last.replace(app).is_none_or(|last| !std::ptr::eq(last, app));
+
         table.row([
             if is_first { &app.name } else { "" },
             &backend.node,
@@ -111,10 +118,11 @@ fn rows(view: &OverviewView, backends: &[(&AppView, &BackendView)]) -> Table {
             &traffic.map(|traffic| bars(&traffic.requests)).unwrap_or_default(),
         ]);
     }
+
     table
 }
 
-/// Formats a time in milliseconds. Rounding changes it by at most 2 %.
+/// Formats a time given in milliseconds, with enough decimals that rounding changes it by at most 2 %.
 fn millis(time: Option<f64>) -> String {
     let Some(time) = time else { return "-".to_owned() };
     let value = if time < 1000.0 { time } else { time / 1000.0 };
@@ -128,29 +136,33 @@ fn millis(time: Option<f64>) -> String {
     format!("{value:.decimals$} {unit}")
 }
 
-/// Draws a sparkline of the last minute of a history, whose entries are 2 s apart. Each bar has two entries.
+/// Draws a sparkline of the last minute of a history, whose entries are 2 s apart. Each bar shows the sum of two
+/// entries.
 fn bars(history: &[u32]) -> String {
     let last = history.get(history.len().saturating_sub(2 * BARS_MAX)..).unwrap_or_default();
     let sums: Vec<u64> = last.chunks(2).map(|pair| pair.iter().map(|count| u64::from(*count)).sum()).collect();
+
     let most = sums.iter().max().copied().unwrap_or_default().max(1);
     let bar = |sum: &u64| BARS.get((sum * 8).div_ceil(most) as usize).copied().unwrap_or('█');
     sums.iter().map(bar).collect()
 }
 
-/// Formats the answer of `scrimp explain`.
+/// Formats the output of `scrimp explain`.
 #[must_use]
 pub fn explain(view: &ExplainView, now: SystemTime, width: usize) -> String {
     let mut text = wrap("", &view.answer, width);
+
     if !view.backends.is_empty() {
         text += &backends(&view.backends, now, width);
     }
     for note in &view.notes {
         text += &wrap("", note, width);
     }
+
     clean(&text)
 }
 
-/// Formats the first line of `scrimp events`, which names the period.
+/// Formats the first line of `scrimp events`, which shows the period that the events cover.
 #[must_use]
 pub fn period(view: &EventsView) -> String {
     let what = if view.events.is_empty() { "no events" } else { "events" };
@@ -193,6 +205,7 @@ mod tests {
             requests: (0..60).map(|at| at * most / 59).collect(),
             ..TrafficView::default()
         };
+
         let now = (UNIX_EPOCH + Duration::from_secs(1_800_000_000)).into();
         OverviewView {
             node: NodeView { name: "lb-1".into(), id: "1".into(), role: "balancer".into(), address: None },
@@ -266,6 +279,7 @@ mod tests {
     fn filter_keeps_rows_with_its_text() {
         let text = top(&view(), &marked("WEB-2", 0), 80, 24);
         assert!(text.contains("> web  web-2") && !text.contains("web-1"), "{text}");
+
         let nothing = marked("x", 0);
         assert!(nothing.backends(&view()).is_empty() && !top(&view(), &nothing, 80, 24).contains("web-2"));
     }

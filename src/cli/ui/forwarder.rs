@@ -1,7 +1,7 @@
 //! A small reverse proxy for `scrimp ui`: serves the status page of a node on a loopback port of the user's machine.
 //!
-//! Every user of that machine can connect to the port. So the first URL has a secret, for which the browser gets a
-//! cookie.
+//! Every user of that machine can connect to the port. So the first URL contains a secret, in exchange for which the
+//! browser gets a cookie that all further requests need.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -26,9 +26,10 @@ pub(crate) struct Forwarder {
 #[derive(Debug)]
 struct Shared {
     node: Client,
-    /// `NAME=SECRET`. Cookies are not scoped by port, so the name contains the port.
+    /// The cookie that authorizes requests, as `NAME=SECRET`. Cookies are not scoped by port, so the name contains the
+    /// port.
     cookie: String,
-    /// Path and query of the first URL.
+    /// The path and query of the first URL, which contains the secret and sets the cookie.
     entry: String,
 }
 
