@@ -50,12 +50,13 @@ pub(super) async fn apps(args: &args::Show) -> Result<(), End> {
     if !args.json {
         return print_table(&table::apps(&view, SystemTime::now(), columns()));
     }
-    let all = AppsWithRouting {
+
+    let output = AppsWithRouting {
         apps: view.apps,
         workers: view.workers,
         routing: node.routing().await.map_err(anyhow::Error::new)?,
     };
-    print(&serde_json::to_string_pretty(&all).map_err(anyhow::Error::new)?)
+    print(&serde_json::to_string_pretty(&output).map_err(anyhow::Error::new)?)
 }
 
 pub(super) async fn errors(args: &args::Errors) -> Result<(), End> {
@@ -68,8 +69,8 @@ pub(super) async fn errors(args: &args::Errors) -> Result<(), End> {
         if view.errors.is_empty() && view.saved.is_empty() && view.slow.is_empty() {
             let message = "this id is not among the last 100 failed or slow requests of this balancer";
             let has_others = node.status().await.is_ok_and(|status| status.balancers.len() > 1);
-            let remedy = if has_others { ": ask the other balancers" } else { "" };
-            return Err(anyhow::anyhow!("{message}{remedy}").into());
+            let hint = if has_others { ": ask the other balancers" } else { "" };
+            return Err(anyhow::anyhow!("{message}{hint}").into());
         }
     }
     show(&args.show, &view, |view| table::errors(view, columns()))
@@ -77,12 +78,13 @@ pub(super) async fn errors(args: &args::Errors) -> Result<(), End> {
 
 pub(super) async fn reload(args: &args::Client) -> Result<(), End> {
     let nodes = nodes(args).await?;
-    let name = |node: &Client| if nodes.len() > 1 { format!("{}: ", node.address()) } else { String::new() };
+    let prefix = |node: &Client| if nodes.len() > 1 { format!("{}: ", node.address()) } else { String::new() };
+
     let mut errors = Vec::new();
     for node in &nodes {
         match node.post("/v1/reload").await {
-            Ok(done) => print(&(name(node) + &done))?,
-            Err(error) => errors.push(format!("{}{error}", name(node))),
+            Ok(message) => print(&(prefix(node) + &message))?,
+            Err(error) => errors.push(format!("{}{error}", prefix(node))),
         }
     }
     if errors.is_empty() { Ok(()) } else { Err(anyhow::anyhow!(errors.join("\n")).into()) }
@@ -95,13 +97,8 @@ pub(super) async fn remove(args: &args::Remove) -> Result<(), End> {
 
 pub(super) async fn admit(args: &args::Admit) -> Result<(), End> {
     let names: Vec<String> = args.except.iter().map(ToString::to_string).collect();
-    print(
-        &client(&args.client)
-            .await?
-            .post(&format!("/v1/admit?except={}", names.join(",")))
-            .await
-            .map_err(anyhow::Error::new)?,
-    )
+    let path = format!("/v1/admit?except={}", names.join(","));
+    print(&client(&args.client).await?.post(&path).await.map_err(anyhow::Error::new)?)
 }
 
 /// Fails if a node on this machine is not ready, or is a balancer whose backends all fail. Containers use the exit
@@ -118,8 +115,10 @@ pub(super) async fn healthcheck(args: &args::Client) -> Result<(), End> {
 
 /// Returns the width for tables: that of the terminal, or [`table::FULL`] if the output goes elsewhere.
 pub(super) fn columns() -> usize {
+    const COLUMNS_MIN: usize = 40;
+
     match rustix::termios::tcgetwinsize(std::io::stdout()) {
-        Ok(size) if size.ws_col > 0 => usize::from(size.ws_col).max(40),
+        Ok(size) if size.ws_col > 0 => usize::from(size.ws_col).max(COLUMNS_MIN),
         _ => table::FULL,
     }
 }
@@ -143,7 +142,9 @@ pub(super) async fn client(args: &args::Client) -> Result<Client, End> {
 pub(super) async fn nodes(args: &args::Client) -> Result<Vec<Client>, End> {
     let common = args::Common::from(args);
     let mut admin = scrimp_config::admin(&Sources::new(&common, &environment))?;
-    if let Some(role) = args.role.filter(|_| admin.is_default) {
+    if admin.is_default
+        && let Some(role) = args.role
+    {
         admin.listen = vec![scrimp_config::admin_socket(role)];
     }
     let token = admin.token.and_then(|path| std::fs::read_to_string(path).ok());
@@ -162,16 +163,14 @@ pub(super) async fn nodes(args: &args::Client) -> Result<Vec<Client>, End> {
     if !nodes.is_empty() {
         return Ok(nodes);
     }
-    Err(match admin.listen.as_slice() {
-        [] => anyhow::anyhow!("admin.listen is empty, so the node has no admin address"),
-        sockets => {
-            let sockets: Vec<String> = sockets.iter().map(ToString::to_string).collect();
-            let sockets = sockets.join(" nor at ");
-            anyhow::anyhow!(
-                "no node runs on this machine: nothing answers at {sockets}. If it has another admin address, use \
-                 --admin"
-            )
-        }
+    if admin.listen.is_empty() {
+        return Err(anyhow::anyhow!("admin.listen is empty, so the node has no admin address").into());
     }
+
+    let sockets: Vec<String> = admin.listen.iter().map(ToString::to_string).collect();
+    let sockets = sockets.join(" nor at ");
+    Err(anyhow::anyhow!(
+        "no node runs on this machine: nothing answers at {sockets}. If it has another admin address, use --admin"
+    )
     .into())
 }

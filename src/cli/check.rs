@@ -30,53 +30,93 @@ pub(super) async fn run(args: &args::Check) -> Result<(), End> {
     if let Some(generator) = &generator {
         generator.check().await.map_err(|error| invalid(&error))?;
     }
-    let internal =
-        Config { apps: config.apps.iter().filter(|one| one.app.is_internal()).cloned().collect(), ..config.clone() };
-    if scrimp_config::check_rights(&[], &[], &internal).is_err() {
-        // The invitation must have the missing domains too.
-        scrimp_config::check_rights(&[], &[], &config).map_err(End::Invalid)?;
-    }
+
+    check_invitation(&config)?;
     scrimp_offer::files::check_php(&config.apps).map_err(End::Invalid)?;
     check_sockets(&config)?;
+
+    let is_for_this_machine = args.role.is_none();
     let mut roles: Vec<Role> = config.role.into_iter().collect();
-    // Applications with a list are served by the balancer itself.
-    let offered = || config.apps.iter().filter(|app| app.backends.is_empty());
-    if let (None, Some(Role::Balancer)) = (args.role, config.role)
-        && (offered().next().is_some()
-            || !config.programs.is_empty()
-            || config.engine.is_some()
-            || !config.uses.is_empty())
-    {
-        if !config.programs.is_empty() || has_backend().await {
-            roles.push(Role::Backend);
-        } else if !config.uses.is_empty() {
-            return Err(End::Invalid(BALANCER_USES_NOTHING.to_owned()));
-        } else if let Some(engine) = &config.engine {
-            return Err(End::Invalid(format!("{engine}: {BALANCER_HAS_NO_CONTAINERS}")));
-        } else if let Some(app) = offered().find(|app| app.files.is_some()) {
-            return Err(End::Invalid(format!("{}: {BALANCER_SERVES_NO_FILES}", app.app.name)));
-        } else if let Some(app) = offered().find(|app| app.has_auto_port) {
-            return Err(End::Invalid(format!("{}: {BALANCER_STARTS_NOTHING}", app.app.name)));
-        }
+    if is_for_this_machine && config.role == Some(Role::Balancer) && is_shared_with_backend(&config).await? {
+        roles.push(Role::Backend);
     }
+
     for role in &roles {
-        if let Some(closed) = Unit::of(*role).and_then(|unit| unit.inaccessible_files(&config, *role)) {
-            return Err(End::Invalid(closed));
+        if let Some(message) = Unit::of(*role).and_then(|unit| unit.inaccessible_files(&config, *role)) {
+            return Err(End::Invalid(message));
         }
     }
-    let programs = config.programs.iter().filter(|_| roles.contains(&Role::Backend));
-    let program: String =
-        programs.map(|program| check_program(program, args.role.is_none())).collect::<Result<_, _>>()?;
-    let backend = Unit::of(Role::Backend).filter(|_| Unit::is_chosen(Role::Backend));
-    let notes = backend.iter().flat_map(|unit| unit.readable_keys(&config)).map(|note| format!("note: {note}\n"));
-    print(&(summary(&config, &roles, generator.as_ref()) + &program + &notes.collect::<String>()))
+
+    let mut programs = String::new();
+    if roles.contains(&Role::Backend) {
+        for program in &config.programs {
+            programs += &check_program(program, is_for_this_machine)?;
+        }
+    }
+
+    print(&(summary(&config, &roles, generator.as_ref()) + &programs + &readable_key_notes(&config)))
+}
+
+/// Fails if a backend's invitation does not allow its internal applications or a `[[use]]`. A missing domain alone is
+/// only a note in the summary.
+fn check_invitation(config: &Config) -> Result<(), End> {
+    let internal_apps = config.apps.iter().filter(|entry| entry.app.is_internal()).cloned().collect();
+    let internal = Config { apps: internal_apps, ..config.clone() };
+
+    if scrimp_config::check_rights(&[], &[], &internal).is_err() {
+        // Report the error for the whole configuration, so that the invitation that it suggests also has any missing
+        // domains.
+        scrimp_config::check_rights(&[], &[], config).map_err(End::Invalid)?;
+    }
+
+    Ok(())
+}
+
+/// Returns whether a backend on this machine also uses the balancer's `config`. Fails if a setting needs a backend, but
+/// this machine has none.
+async fn is_shared_with_backend(config: &Config) -> Result<bool, End> {
+    if !config.programs.is_empty() {
+        return Ok(true);
+    }
+
+    // Skip applications with a list of `backends`, because the balancer serves those itself.
+    let offered = || config.apps.iter().filter(|app| app.backends.is_empty());
+    let has_backend_settings = offered().next().is_some() || config.engine.is_some() || !config.uses.is_empty();
+    if !has_backend_settings {
+        return Ok(false);
+    }
+    if has_backend().await {
+        return Ok(true);
+    }
+
+    if !config.uses.is_empty() {
+        Err(End::Invalid(BALANCER_USES_NOTHING.to_owned()))
+    } else if let Some(engine) = &config.engine {
+        Err(End::Invalid(format!("{engine}: {BALANCER_HAS_NO_CONTAINERS}")))
+    } else if let Some(app) = offered().find(|app| app.files.is_some()) {
+        Err(End::Invalid(format!("{}: {BALANCER_SERVES_NO_FILES}", app.app.name)))
+    } else if let Some(app) = offered().find(|app| app.has_auto_port) {
+        Err(End::Invalid(format!("{}: {BALANCER_STARTS_NOTHING}", app.app.name)))
+    } else {
+        Ok(false)
+    }
+}
+
+/// Returns a note for each of the balancer's keys that the backend's service on this machine can read.
+fn readable_key_notes(config: &Config) -> String {
+    if !Unit::is_chosen(Role::Backend) {
+        return String::new();
+    }
+
+    let Some(unit) = Unit::of(Role::Backend) else { return String::new() };
+    unit.readable_keys(config).iter().map(|note| format!("note: {note}\n")).collect()
 }
 
 const BALANCER_HAS_NO_CONTAINERS: &str = "only a backend offers the applications in containers: run `scrimp backend` on their \
     machine. To check a file for another machine, use --role";
-const BALANCER_USES_NOTHING: &str = "only a backend opens the port of a [[use]]: start `scrimp backend` beside this \
+const BALANCER_USES_NOTHING: &str = "only a backend opens the port of a [[use]]: start `scrimp backend` alongside this \
     balancer, with `systemctl enable --now scrimp-backend`. To check a file for another machine, use --role";
-const BALANCER_SERVES_NO_FILES: &str = "a balancer serves no files: start `scrimp backend` beside it, with `systemctl \
+const BALANCER_SERVES_NO_FILES: &str = "a balancer serves no files: start `scrimp backend` alongside it, with `systemctl \
     enable --now scrimp-backend`. To check a file for another machine, use --role";
 const BALANCER_STARTS_NOTHING: &str = "a balancer starts no program, so it cannot choose the port of an application: write \
     the port, or let a backend start the program: `scrimp backend ... -- ./server`. To check a file for another machine, \
@@ -122,6 +162,35 @@ fn invalid(error: &scrimp_generate::Error) -> End {
 }
 
 fn summary(config: &Config, roles: &[Role], generator: Option<&Generator>) -> String {
+    let is_only_balancer = roles == [Role::Balancer];
+    let mut text = describe_node(config, roles);
+
+    for app in &config.apps {
+        text += &describe_app(app, is_only_balancer);
+        text += &app_notes(app, &config.lb, generator);
+    }
+    for Use { app, address } in &config.uses {
+        text += &format!("{address} leads to the internal application {app}\n");
+    }
+
+    // A domain that the invitation does not allow is only a note, because the backend can still start.
+    if let Err(reason) = scrimp_config::check_rights(&[], &[], config) {
+        text += &format!("note: {reason}\n");
+    }
+
+    if let Some(engine) = &config.engine {
+        let ignored = if is_only_balancer { "; a balancer ignores them" } else { "" };
+        text += &format!("containers of {engine} with the label scrimp.app{ignored}\n");
+    }
+    if roles != [Role::Backend] {
+        text += &describe_failover(&config.lb);
+    }
+
+    text + &mode_notes(&config.lb, generator)
+}
+
+/// Lists the files that were read, and the node's roles, name, cluster and seeds.
+fn describe_node(config: &Config, roles: &[Role]) -> String {
     let read = match config.files.as_slice() {
         [] => "no file; defaults, flags and environment".to_owned(),
         files => files.iter().map(|file| file.display().to_string()).collect::<Vec<_>>().join(", "),
@@ -134,82 +203,86 @@ fn summary(config: &Config, roles: &[Role], generator: Option<&Generator>) -> St
     };
     let seeds: Vec<&str> = config.cluster.seed_urls().collect();
     let seeds = if seeds.is_empty() { "no seeds".to_owned() } else { seeds.join(", ") };
-    let mut text = format!(
-        "read: {read}\nvalid for {role} {} of cluster {}; seeds: {seeds}\n",
-        config.node.name, config.cluster.name
-    );
-    for one @ AppConfig { app, has_auto_port, socket, .. } in &config.apps {
-        let is_ignored = roles == [Role::Balancer] && one.needs_backend();
-        let ignored = if is_ignored { "; a balancer ignores it" } else { "" };
-        let place = match socket {
-            Some(path) => format!("socket {}", path.display()),
-            None if *has_auto_port => "port auto".to_owned(),
-            None => format!("port {}", app.port),
-        };
-        let served = match app.is_internal() {
-            true => format!("internal{ignored}"),
-            false => format!("served on port {}{ignored}; clients: {}", app.listen, app.clients()),
-        };
-        text += &format!(
-            "application {}: {} on {place}, {served}
-",
-            app.name, app.protocol
-        );
-        if let Some(files) = &one.files {
-            let directory = files.directory.display();
-            text += &format!("files of {}: {directory}\n", app.name);
-            if !files.directory.is_dir() {
-                text +=
-                    &format!("note: {}: {directory} is not a directory here, so it gets no requests yet\n", app.name);
-            }
-        }
-        if !app.settings.rules.is_empty() {
-            let paths: Vec<&str> = app.settings.rules.iter().map(|rule| rule.path.as_str()).collect();
-            text += &format!("rules of {}: {}\n", app.name, paths.join(", "));
-        }
-        let of_template = generator.iter().filter(|_| !app.is_internal()).flat_map(|generator| generator.warnings(app));
-        let of_body = config.lb.pools.buffered_bytes_max.and_then(|bytes| app.settings.body_conflict(bytes));
-        for note in app.tls_note().into_iter().chain(one.ignored_keys()).chain(of_body).chain(of_template) {
-            text += &format!("note: {}: {note}\n", app.name);
+
+    format!("read: {read}\nvalid for {role} {} of cluster {}; seeds: {seeds}\n", config.node.name, config.cluster.name)
+}
+
+/// Describes where an application runs and is served, and its files and rules.
+fn describe_app(config: &AppConfig, is_only_balancer: bool) -> String {
+    let app = &config.app;
+    let ignored = if is_only_balancer && config.needs_backend() { "; a balancer ignores it" } else { "" };
+    let place = match &config.socket {
+        Some(path) => format!("socket {}", path.display()),
+        None if config.has_auto_port => "port auto".to_owned(),
+        None => format!("port {}", app.port),
+    };
+    let served = if app.is_internal() {
+        format!("internal{ignored}")
+    } else {
+        format!("served on port {}{ignored}; clients: {}", app.listen, app.clients())
+    };
+    let mut text = format!("application {}: {} on {place}, {served}\n", app.name, app.protocol);
+
+    if let Some(files) = &config.files {
+        let directory = files.directory.display();
+        text += &format!("files of {}: {directory}\n", app.name);
+        if !files.directory.is_dir() {
+            text += &format!("note: {}: {directory} is not a directory here, so it gets no requests yet\n", app.name);
         }
     }
-    text.extend(
-        config.uses.iter().map(|one| format!("{} leads to the internal application {}\n", one.address, one.app)),
-    );
-    // Not an error, because the backend can start with it.
-    if let Err(reason) = scrimp_config::check_rights(&[], &[], config) {
-        text += &format!("note: {reason}\n");
+
+    if !app.settings.rules.is_empty() {
+        let paths: Vec<&str> = app.settings.rules.iter().map(|rule| rule.path.as_str()).collect();
+        text += &format!("rules of {}: {}\n", app.name, paths.join(", "));
     }
-    if let Some(engine) = &config.engine {
-        let ignored = if roles == [Role::Balancer] { "; a balancer ignores them" } else { "" };
-        text += &format!("containers of {engine} with the label scrimp.app{ignored}\n");
+
+    text
+}
+
+/// Returns a line for each setting of an application that may not work as expected.
+fn app_notes(config: &AppConfig, lb: &LbConfig, generator: Option<&Generator>) -> String {
+    let app = &config.app;
+    let mut notes: Vec<String> = app.tls_note().into_iter().chain(config.ignored_keys()).collect();
+    notes.extend(lb.pools.buffered_bytes_max.and_then(|bytes| app.settings.body_conflict(bytes)));
+    if let Some(generator) = generator
+        && !app.is_internal()
+    {
+        notes.extend(generator.warnings(app));
     }
-    if roles != [Role::Backend] {
-        text += &failover(&config.lb);
-    }
-    for note in config.lb.ignored_keys(generator) {
+
+    notes.iter().map(|note| format!("note: {}: {note}\n", app.name)).collect()
+}
+
+/// Lists the keys of `[lb]` that are ignored, and the caveats of generate mode.
+fn mode_notes(lb: &LbConfig, generator: Option<&Generator>) -> String {
+    let mut text = String::new();
+    for note in lb.ignored_keys(generator) {
         text += &format!("note: {note}\n");
     }
     for caveat in generator.map(Generator::caveats).unwrap_or_default() {
         text += &format!("caveat: {caveat}\n");
     }
-    if let (Mode::Generate, Some(generate)) = (config.lb.mode, &config.lb.generate) {
+
+    if let (Mode::Generate, Some(generate)) = (lb.mode, &lb.generate) {
         let program = Program::of(generate).name();
         text += &format!(
-            "caveat: {program} gets the responses, so a backend that answers with 5xx is neither ejected nor named while \
-             its health check passes: let `health` name a page that fails with the application, or use lb.mode = \"proxy\"\n"
+            "caveat: {program} gets the responses, so a backend that responds with 5xx is neither ejected nor reported while \
+             its health check passes: set `health` to a page that fails with the application, or use lb.mode = \"proxy\"\n"
         );
         text += &format!("the template renders, and {program} accepts the new {}\n", generate.target.display());
     }
     text
 }
 
-/// Describes the settings of the failover. It calls no provider.
-fn failover(lb: &LbConfig) -> String {
+/// Describes the settings of the failover, without calling the provider's API.
+fn describe_failover(lb: &LbConfig) -> String {
     fn list(items: &[impl ToString]) -> String {
         items.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
     }
-    let (settings, mut text) = (&lb.failover, String::new());
+
+    let settings = &lb.failover;
+    let mut text = String::new();
+
     if let Some(addresses) = &settings.public_addresses {
         text += &format!("public addresses: {}\n", list(addresses));
     }
@@ -217,14 +290,15 @@ fn failover(lb: &LbConfig) -> String {
         text += &format!("floating IP {} moves to a ready balancer, by {}\n", floating.address, floating.describe());
     }
     if let Some(dns) = &settings.dns {
-        let (provider, ttl) = (dns.provider.describe(), dns.provider.ttl.as_secs());
+        let provider = dns.provider.describe();
+        let ttl = dns.provider.ttl.as_secs();
         text += &match dns.names.as_slice() {
             [] => format!("DNS provider {provider} serves only for wildcard certificates\n"),
             names => format!("DNS records of {} follow the ready balancers, by {provider}; TTL {ttl} s\n", list(names)),
         };
     }
     if !settings.floating.is_empty() || settings.dns.is_some() {
-        text += "caveat: this check calls no provider: `scrimp status` names one that fails, 10 s after a start or a reload\n";
+        text += "caveat: this check calls no provider: `scrimp status` reports one that fails, 10 s after a start or a reload\n";
     }
     text
 }

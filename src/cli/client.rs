@@ -24,6 +24,9 @@ const POST_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum size of a response body in bytes. For 100 nodes with 256 applications each it has about 10 MB.
 const BODY_BYTES_MAX: usize = 16 * 1024 * 1024;
 
+/// Maximum number of characters of a response body that are quoted in an error message.
+const REASON_CHARS_MAX: usize = 200;
+
 /// A client for one admin address. Each request opens a new connection.
 #[derive(Debug, Clone)]
 pub struct Client {
@@ -41,7 +44,7 @@ pub enum ClientError {
     #[error("no permission to connect to {0}: run this as root, or as a member of the group scrimp")]
     NotAllowed(AdminAddr),
     /// The node did not respond in time.
-    #[error("{0} did not answer within {n} s", n = .1.as_secs())]
+    #[error("{0} did not respond within {n} s", n = .1.as_secs())]
     Timeout(AdminAddr, Duration),
     /// The connection failed.
     #[error("the connection to {0} failed: {1}")]
@@ -61,7 +64,7 @@ pub enum ClientError {
     )]
     OtherVersion(AdminAddr, Release, String),
     /// The response does not come from a scrimp node.
-    #[error("{0} answers, but not like scrimp ({1}): use --admin with scrimp's admin address")]
+    #[error("{0} responds, but not like scrimp ({1}): use --admin with scrimp's admin address")]
     InvalidResponse(AdminAddr, String),
 }
 
@@ -142,7 +145,8 @@ impl Client {
         if status.is_success() {
             return Ok(());
         }
-        let reason = String::from_utf8_lossy(response.body()).trim().chars().take(200).collect::<String>();
+
+        let reason = String::from_utf8_lossy(response.body()).trim().chars().take(REASON_CHARS_MAX).collect::<String>();
         Err(ClientError::Refused { status, message: format!("the node is not ready: {reason}") })
     }
 
@@ -164,7 +168,10 @@ impl Client {
     }
 
     fn read<T: DeserializeOwned>(&self, response: &Response<Bytes>) -> Result<T, ClientError> {
-        let (status, body) = (response.status(), response.body());
+        let status = response.status();
+        let body = response.body();
+
+        // Only scrimp sends the version header. If it is there, an unexpected response means a version mismatch.
         let version =
             response.headers().get(VERSION_HEADER).and_then(|value| value.to_str().ok()?.parse::<Release>().ok());
         let invalid = |reason: String| match version.clone() {
@@ -174,9 +181,10 @@ impl Client {
         if status.is_success() {
             return serde_json::from_slice(body).map_err(|error| invalid(error.to_string()));
         }
-        let is_other = version.as_ref().is_some_and(|version| version.as_str() != VERSION);
+
+        let is_other_version = version.as_ref().is_some_and(|version| version.as_str() != VERSION);
         Err(match serde_json::from_slice(body) {
-            Ok(ErrorView { .. }) if is_other && status == StatusCode::NOT_FOUND => {
+            Ok(ErrorView { .. }) if is_other_version && status == StatusCode::NOT_FOUND => {
                 invalid("it lacks this command".into())
             }
             Ok(ErrorView { error }) => ClientError::Refused { status, message: error },
@@ -204,7 +212,9 @@ impl Client {
             AdminAddr::Tcp(address) => address.to_string(),
         };
         let mut request = Request::builder().uri(path).header(HOST, host).header(CONNECTION, "close");
-        if let Some(token) = self.token.as_ref().filter(|_| method == Method::POST) {
+        if method == Method::POST
+            && let Some(token) = &self.token
+        {
             request = request.header(AUTHORIZATION, format!("Bearer {token}"));
         }
         request.method(method).body(Full::default())

@@ -22,7 +22,8 @@ use super::{End, print};
 use crate::client::{Client, ClientError};
 
 /// Extra time for the node to respond after the deadline.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
+const RESPONSE_MARGIN: Duration = Duration::from_secs(10);
+
 /// Timeout for a program to exit. It is above the longest `stop-timeout`.
 const EXIT_TIMEOUT: Duration = Duration::from_mins(61);
 /// Time for the smoke tests of a restart. With `response-timeout`, each of three rounds may take minutes.
@@ -31,24 +32,37 @@ const SMOKE_TIMEOUT: Duration = Duration::from_mins(10);
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
 /// How long `undrain` waits for the applications.
 const UNDRAIN_TIMEOUT: Duration = Duration::from_secs(30);
-/// The end of a drain for a restart. It leaves a drained balancer and a maintenance as they are.
+
+/// The action that drains applications only for the time of a restart.
+const PAUSE: &str = "drain?for=restart&";
+
+/// The action that undoes [`PAUSE`]. It neither undrains a drained balancer nor ends a maintenance.
 const RESUME: &str = "undrain?for=restart&";
 /// Timeout for a drain, however long the node says that its clients move. It is above each TTL.
 const LEAVE_TIMEOUT: Duration = Duration::from_hours(24 * 30);
 
 pub(super) async fn drain(args: args::Drain) -> Result<(), End> {
     let (balancer, node) = machine(&args.client).await?;
-    if args.command.is_empty() {
-        if let Some(balancer) = balancer.filter(|_| args.apps.is_empty()) {
-            print(&post_drain(&balancer, "drain?for=failover&", &[], args.deadline).await?)?;
-        }
-        return print(&post_drain(&node, "drain?", &args.apps, args.deadline).await?);
+    if !args.command.is_empty() {
+        return run_while_drained(&node, &args).await;
     }
-    // From here on, a signal does not end this process before the applications are offered again. The command gets Ctrl-C
-    // too.
+
+    if args.apps.is_empty()
+        && let Some(balancer) = balancer
+    {
+        print(&post_drain(&balancer, "drain?for=failover&", &[], args.deadline).await?)?;
+    }
+
+    print(&post_drain(&node, "drain?", &args.apps, args.deadline).await?)
+}
+
+/// Drains the applications, runs `args.command`, and offers them again. Exits with the command's status.
+async fn run_while_drained(node: &Client, args: &args::Drain) -> Result<(), End> {
+    // Catch signals, so that this process does not exit before the applications are offered again. The command still
+    // gets Ctrl-C.
     let mut signals = Signals::new()?;
     let drained = tokio::select! {
-        drained = post(&node, "drain?for=restart&", &args.apps, args.deadline) => match drained {
+        drained = post(node, PAUSE, &args.apps, args.deadline) => match drained {
             Err(ClientError::Refused { status: StatusCode::GATEWAY_TIMEOUT, message }) => {
                 log::complain(format_args!("scrimp: {message}; running the command now"));
                 Ok(())
@@ -62,11 +76,11 @@ pub(super) async fn drain(args: args::Drain) -> Result<(), End> {
     };
     if let Err(error) = drained {
         // Do not run the command: it may restart the application and cut open requests.
-        let _ = post(&node, RESUME, &args.apps, Duration::ZERO).await;
+        let _ = post(node, RESUME, &args.apps, Duration::ZERO).await;
         return Err(error.context("the command was not run, and the applications are offered again").into());
     }
     let status = process::run(&args.command).await;
-    let offered = post(&node, RESUME, &args.apps, args.deadline.max(UNDRAIN_TIMEOUT)).await.map_err(anyhow::Error::new);
+    let offered = post(node, RESUME, &args.apps, args.deadline.max(UNDRAIN_TIMEOUT)).await.map_err(anyhow::Error::new);
     let status = status.unwrap_or_else(|error| {
         log::complain(format_args!("scrimp: {error}"));
         error.exit_status()
@@ -84,16 +98,20 @@ pub(super) async fn drain(args: args::Drain) -> Result<(), End> {
 
 /// Sends a request to drain. A balancer first waits for its clients to move, and the deadline counts from then on.
 async fn post_drain(node: &Client, action: &str, apps: &[AppName], deadline: Duration) -> anyhow::Result<String> {
-    let (action, limit) = (with_apps(action, apps), deadline.saturating_add(ANSWER_TIMEOUT));
+    let action = with_apps(action, apps);
+    let limit = deadline.saturating_add(RESPONSE_MARGIN);
+
     tokio::select! {
-        answer = post_within(node, &action, deadline, LEAVE_TIMEOUT) => Ok(answer?),
+        response = post_within(node, &action, deadline, LEAVE_TIMEOUT) => Ok(response?),
         () = show_leave(node, limit) => Err(ClientError::Timeout(node.address().clone(), limit).into()),
     }
 }
 
 /// Prints each step of a balancer's leave to standard error. Returns when the node has shown none for `limit`.
 async fn show_leave(node: &Client, limit: Duration) {
-    let (mut shown, mut seen_at) = (String::new(), Instant::now());
+    let mut shown = String::new();
+    let mut seen_at = Instant::now();
+
     while seen_at.elapsed() < limit {
         tokio::time::sleep(PROGRESS_INTERVAL).await;
         let problems = node.status().await.map(|status| status.problem_details).unwrap_or_default();
@@ -111,16 +129,19 @@ async fn show_leave(node: &Client, limit: Duration) {
 pub(super) async fn while_paused<T>(node: &Client, work: impl Future<Output = T>) -> anyhow::Result<T> {
     let mut signals = Signals::new()?;
     tokio::select! {
-        drained = post(node, "drain?for=restart&", &[], scrimp_offer::DRAIN_TIMEOUT) => {
-            drained.err().into_iter().for_each(|error| log::complain(format_args!("scrimp: {error}; going on")));
+        drained = post(node, PAUSE, &[], scrimp_offer::DRAIN_TIMEOUT) => {
+            if let Err(error) = drained {
+                log::complain(format_args!("scrimp: {error}; continuing"));
+            }
         }
         _ = signals.next() => {}
     }
     let outcome = work.await;
     match post(node, RESUME, &[], Duration::ZERO).await {
-        // No application was stopped, so that one was down before.
+        Ok(_) => {}
+        // Only report an application that is not ready. Nothing here has stopped it, so it was already down.
         Err(ClientError::Refused { status: StatusCode::GATEWAY_TIMEOUT, message }) => log::complain(message),
-        resumed => drop(resumed?),
+        Err(error) => return Err(error.into()),
     }
     Ok(outcome)
 }
@@ -159,8 +180,12 @@ pub(super) async fn undrain(args: &args::Undrain) -> Result<(), End> {
     let action = with_apps(&format!("undrain?force={}&", args.force), &args.apps);
     // The balancers may then need time to agree on a database.
     let offered = post_within(&node, &action, UNDRAIN_TIMEOUT, 2 * UNDRAIN_TIMEOUT).await;
-    // The balancer may need the applications to be ready. It returns even if they do not answer.
-    if let Some(balancer) = balancer.filter(|_| args.apps.is_empty()) {
+
+    // Undrain the balancer second, because its readiness may depend on the applications. Do so even if they have not
+    // become ready.
+    if args.apps.is_empty()
+        && let Some(balancer) = balancer
+    {
         print(&post(&balancer, "undrain?for=failover&", &[], UNDRAIN_TIMEOUT).await.map_err(anyhow::Error::new)?)?;
     }
     print(&offered.map_err(anyhow::Error::new)?)
@@ -177,7 +202,8 @@ pub(super) async fn restart(args: args::Restart) -> Result<(), End> {
         log::complain(format_args!("{name} runs on {machines}: run this command there."));
     }
     let unknown = args.programs.iter().find(|name| !known.is_empty() && !known.contains(&name.to_string()));
-    if unknown.is_some() || args.programs.is_empty() && known.len() > 1 {
+    let is_ambiguous = args.programs.is_empty() && known.len() > 1;
+    if unknown.is_some() || is_ambiguous {
         let reason = unknown.map_or_else(|| "several programs".to_owned(), |name| format!("no program {name}"));
         log::complain(format_args!(
             "scrimp: nothing has changed: this machine runs {reason}. Name one of: {}",
@@ -185,26 +211,42 @@ pub(super) async fn restart(args: args::Restart) -> Result<(), End> {
         ));
         return Err(End::Status(2));
     }
-    let only = args.programs.is_empty().then_some(None);
-    for (at, name) in args.programs.iter().map(Some).chain(only).enumerate() {
-        let answer = tokio::select! {
-            answer = post_restart(&node, name, args.watch, args.deadline) => answer,
+
+    // `None` stands for the backend's only program.
+    let names = if args.programs.is_empty() { vec![None] } else { args.programs.iter().map(Some).collect() };
+    for (index, name) in names.into_iter().enumerate() {
+        let response = tokio::select! {
+            response = post_restart(&node, name, args.watch, args.deadline) => response,
             never = show_progress(&node, name) => match never {},
         };
-        let prefix = name.filter(|_| known.len() > 1).map(|name| format!("{name}: ")).unwrap_or_default();
-        let left: Vec<&str> = args.programs.iter().skip(at + 1).map(ProgramName::as_str).collect();
-        let left = if left.is_empty() { String::new() } else { format!("\nNot restarted: {}", left.join(", ")) };
-        print(&format!("{prefix}{}", answer.map_err(|error| anyhow::anyhow!("{prefix}{error}{left}"))?))?;
+
+        let prefix = match name {
+            Some(name) if known.len() > 1 => format!("{name}: "),
+            _ => String::new(),
+        };
+        match response {
+            Ok(message) => print(&format!("{prefix}{message}"))?,
+            Err(error) => {
+                let skipped: Vec<&str> = args.programs.iter().skip(index + 1).map(ProgramName::as_str).collect();
+                let skipped =
+                    if skipped.is_empty() { String::new() } else { format!("\nNot restarted: {}", skipped.join(", ")) };
+                return Err(anyhow::anyhow!("{prefix}{error}{skipped}").into());
+            }
+        }
     }
     Ok(())
 }
 
 /// Lists the other machines that have an application or a worker with this name. Returns `None` if `node` knows none.
 async fn other_machines(node: &Client, name: &str) -> Option<String> {
-    let (view, own) = (node.apps().await.ok()?, node.status().await.ok()?.node.name);
-    let of_apps = view.apps.iter().filter(|app| app.name == name).flat_map(|app| &app.backends).map(|one| &one.node);
-    let of_workers = view.workers.iter().filter(|one| one.name == name).flat_map(|one| &one.nodes).map(|one| &one.node);
-    let nodes: BTreeSet<&String> = of_apps.chain(of_workers).filter(|node| **node != own).collect();
+    let view = node.apps().await.ok()?;
+    let own_name = node.status().await.ok()?.node.name;
+
+    let backends = view.apps.iter().filter(|app| app.name == name).flat_map(|app| &app.backends);
+    let workers = view.workers.iter().filter(|worker| worker.name == name).flat_map(|worker| &worker.nodes);
+    let nodes = backends.map(|backend| &backend.node).chain(workers.map(|worker| &worker.node));
+    let nodes: BTreeSet<&String> = nodes.filter(|node| **node != own_name).collect();
+
     (!nodes.is_empty()).then(|| scrimp_report::list_names(nodes.iter()))
 }
 
@@ -263,5 +305,5 @@ fn with_apps(action: &str, apps: &[AppName]) -> String {
 /// Sends a request with this deadline, and waits for the answer for up to `limit`.
 async fn post_within(node: &Client, action: &str, deadline: Duration, limit: Duration) -> Result<String, ClientError> {
     let path = format!("/v1/{action}deadline={}ms", deadline.as_millis());
-    node.post_within(&path, limit.saturating_add(ANSWER_TIMEOUT)).await
+    node.post_within(&path, limit.saturating_add(RESPONSE_MARGIN)).await
 }

@@ -19,7 +19,8 @@ use crate::client::{Client, ClientError};
 use crate::table;
 
 /// Poll interval for new events.
-const PAUSE: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
 /// Timeout of a DNS lookup.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -72,19 +73,23 @@ async fn resolve(view: &ExplainView, members: &MembersView, failover: &[Failover
 
 /// Names the balancer with this address, and says so if it serves no clients. Returns `None` if there is none.
 fn balancer_at(ip: IpAddr, members: &MembersView) -> Option<String> {
-    let is_at = |one: &&MemberView| {
-        one.role.as_deref() == Some(Role::Balancer.as_str())
-            && one.address.parse::<SocketAddr>().is_ok_and(|address| address.ip().to_canonical() == ip)
+    let is_balancer_at_ip = |member: &&MemberView| {
+        member.role.as_deref() == Some(Role::Balancer.as_str())
+            && member.address.parse::<SocketAddr>().is_ok_and(|address| address.ip().to_canonical() == ip)
     };
-    let failure = |one: &MemberView| match (one.state.as_str(), one.reach.as_str()) {
+
+    let failure = |member: &MemberView| match (member.state.as_str(), member.reach.as_str()) {
         ("left", _) => Some("has left the cluster"),
         (_, "answers") => None,
         ("down", _) => Some("is down"),
         (_, "silent") => Some("does not answer"),
         _ => None,
     };
-    // Earlier runs of a balancer may have the same address.
-    let balancer = members.members.iter().filter(is_at).max_by_key(|one| (failure(one).is_none(), one.since))?;
+
+    // Earlier runs of a balancer may be listed with the same address, so prefer a working member, and then the newest.
+    let candidates = members.members.iter().filter(is_balancer_at_ip);
+    let balancer = candidates.max_by_key(|member| (failure(member).is_none(), member.since))?;
+
     let name = balancer.name.as_deref().unwrap_or(&balancer.id);
     Some(match failure(balancer) {
         Some(failure) => format!("{name}, which {failure}: start it again, or remove this address from the DNS"),
@@ -96,7 +101,8 @@ fn balancer_at(ip: IpAddr, members: &MembersView) -> Option<String> {
 fn balancer_behind(ip: IpAddr, failover: &[FailoverReport]) -> Option<String> {
     failover.iter().find_map(|report| {
         let is_floating = report.is_floating && report.target.parse() == Ok(ip);
-        let destination = report.destinations.iter().find(|one| is_floating || one.address == Some(ip))?;
+        let destination =
+            report.destinations.iter().find(|destination| is_floating || destination.address == Some(ip))?;
         let name = destination.balancer.as_ref()?;
         Some(if is_floating { format!("the floating IP, held by {name}") } else { name.clone() })
     })
@@ -104,7 +110,7 @@ fn balancer_behind(ip: IpAddr, failover: &[FailoverReport]) -> Option<String> {
 
 pub(super) async fn events(args: &args::Events) -> Result<(), End> {
     let node = client(&args.show.client).await?;
-    let mut view = after(&node, 0).await?;
+    let mut view = events_after(&node, 0).await?;
     if let Some(begin) = args.since.and_then(|since| SystemTime::now().checked_sub(since)) {
         view.events.retain(|event| event.at.get() >= begin);
         view.since = view.since.max(begin.into());
@@ -132,12 +138,13 @@ pub(super) async fn events(args: &args::Events) -> Result<(), End> {
         if !args.follow {
             return Ok(());
         }
-        sleep(PAUSE).await;
-        view = after(&node, last).await?;
+
+        sleep(POLL_INTERVAL).await;
+        view = events_after(&node, last).await?;
     }
 }
 
-async fn after(node: &Client, number: u64) -> Result<EventsView, End> {
+async fn events_after(node: &Client, number: u64) -> Result<EventsView, End> {
     node.get(&format!("/v1/events?after={number}")).await.map_err(|error| anyhow::Error::new(error).into())
 }
 

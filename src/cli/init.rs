@@ -18,7 +18,9 @@ pub(super) async fn run(args: &args::Init) -> Result<(), End> {
         ..args::Common::default()
     };
     let site = program::site(None, &args.site, Role::Balancer)?;
-    let given = setup::load(&flags, site.as_ref().filter(|_| setup::main_file().is_none()), Purpose::Inspect)?;
+
+    let new_site = if setup::main_file().is_none() { site.as_ref() } else { None };
+    let given = setup::load(&flags, new_site, Purpose::Inspect)?;
     let has_key = has_cluster_key(&given)?;
     let mut setup = match setup::main_file() {
         Some(file) => keep(&file, site.as_ref(), &given, has_key).await?,
@@ -59,14 +61,17 @@ async fn create(args: &args::Init, site: Option<&SiteFile>, given: &Config, has_
         )
     })?;
     services::test_stores(given).await?;
-    setup::write((!has_key).then(scrimp_config::keygen).as_deref(), Some(&text), site)?;
+
+    let key = if has_key { None } else { Some(scrimp_config::keygen()) };
+    setup::write(key.as_deref(), Some(&text), site)?;
     Ok(setup)
 }
 
 /// Keeps the configuration in `file`, and adds a key if there is none. Fails if an argument asks for another configuration.
 async fn keep(file: &Path, site: Option<&SiteFile>, given: &Config, has_key: bool) -> Result<Setup, End> {
-    let (none, file) = (args::Common::default(), file.display());
-    let written = setup::load(&none, None, Purpose::Inspect)?;
+    let file = file.display();
+    let no_flags = args::Common::default();
+    let written = setup::load(&no_flags, None, Purpose::Inspect)?;
     if written.role == Some(Role::Backend) {
         return Err(anyhow!(
             "{file} is the configuration of a backend, so nothing was changed. To make this machine the first \
@@ -92,7 +97,7 @@ async fn keep(file: &Path, site: Option<&SiteFile>, given: &Config, has_key: boo
         setup::write(Some(&scrimp_config::keygen()), None, None)?;
     }
     for role in &setup.roles {
-        setup::load(&none, None, Purpose::Check(Some(*role)))?;
+        setup::load(&no_flags, None, Purpose::Check(Some(*role)))?;
     }
     Ok(setup)
 }

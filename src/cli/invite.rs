@@ -36,7 +36,8 @@ pub(super) async fn run(args: &args::Invite) -> Result<(), End> {
     // Standard output has only the command, so that scripts can use it.
     log::complain(instructions(&invitation, args, rights.as_ref()));
     let is_new_backend = !args.lb && args.renew.is_none();
-    if rights.map_or(is_new_backend, |rights| rights.domains.is_none()) {
+    let may_claim_any_domain = rights.map_or(is_new_backend, |rights| rights.domains.is_none());
+    if may_claim_any_domain {
         log::complain("The machine may claim any domain, and get its requests. --domain DOMAIN limits that.");
     }
     // The program on that backend can read command lines, so this prints the invitation without a command.
@@ -44,11 +45,13 @@ pub(super) async fn run(args: &args::Invite) -> Result<(), End> {
 }
 
 async fn list(node: &Client) -> Result<(), End> {
-    let all: Vec<InvitationReport> = node.get("/v1/invitations").await.map_err(anyhow::Error::new)?;
-    if all.is_empty() {
+    let invitations: Vec<InvitationReport> = node.get("/v1/invitations").await.map_err(anyhow::Error::new)?;
+    if invitations.is_empty() {
         return print("this balancer has no invitations that can be used");
     }
-    print(&all.iter().map(|one| format!("{}  valid until {}\n", one.id, one.expires)).collect::<String>())
+
+    let line = |report: &InvitationReport| format!("{}  valid until {}\n", report.id, report.expires);
+    print(&invitations.iter().map(line).collect::<String>())
 }
 
 /// Revokes the invitation with an id, or all. The invitation itself can stand for its id.
@@ -56,7 +59,7 @@ async fn revoke(node: &Client, given: &str) -> Result<(), End> {
     let invitation = given.parse::<Invitation>();
     if let Ok(InvitationKind::Reusable { name, .. }) = invitation.as_ref().map(Invitation::kind) {
         return Err(anyhow!(
-            "this invitation is reusable: `scrimp remove {}` ends it, and removes its machines",
+            "this invitation is reusable: `scrimp remove {}` revokes it, and removes its machines",
             name.name
         )
         .into());
@@ -71,22 +74,37 @@ async fn revoke(node: &Client, given: &str) -> Result<(), End> {
 /// Asks a running balancer for an invitation.
 async fn create(node: &Client, args: &args::Invite, rights: Option<&Rights>) -> anyhow::Result<Invitation> {
     let mut query = vec![format!("for={}s", args.valid_for.as_secs().max(1))];
-    query.extend(args.lb.then(|| "lb=true".to_owned()));
-    query.extend(args.reusable.iter().map(|name| format!("reusable={name}")));
-    query.extend(args.renew.iter().map(|name| format!("renew={name}")));
-    query.extend(args.only.then(|| "only=true".to_owned()));
-    // Parsed names have only characters that need no escaping.
+    if args.lb {
+        query.push("lb=true".to_owned());
+    }
+    if let Some(name) = &args.reusable {
+        query.push(format!("reusable={name}"));
+    }
+    if let Some(name) = &args.renew {
+        query.push(format!("renew={name}"));
+    }
+    if args.only {
+        query.push("only=true".to_owned());
+    }
+
+    // The values need no percent-encoding, because validated names contain only characters that are safe in a query.
     query.extend(rights.into_iter().flat_map(Rights::flags).map(|(flag, value)| format!("{flag}={value}")));
     node.post(&format!("/v1/invite?{}", query.join("&"))).await?.parse().map_err(anyhow::Error::msg)
 }
 
 /// Derives a reusable invitation from the key file, without a balancer.
 async fn create_offline(args: &args::Invite, name: &NodeName, rights: Rights) -> Result<Invitation, End> {
-    let (seeds, key, cluster) = (args.seeds.clone(), args.key.clone(), args.cluster.clone());
-    let config = inspect(&args::Common { seeds, key, cluster, ..(&args.client).into() })?;
+    let flags = args::Common {
+        seeds: args.seeds.clone(),
+        key: args.key.clone(),
+        cluster: args.cluster.clone(),
+        ..(&args.client).into()
+    };
+    let config = inspect(&flags)?;
+
     let path = config.cluster.key_path.as_deref();
     let path =
-        path.ok_or_else(|| anyhow!("no balancer runs here, and there is no cluster key: name its file with --key"))?;
+        path.ok_or_else(|| anyhow!("no balancer runs here, and there is no cluster key: specify its file with --key"))?;
     let KeyFile::Cluster(keys) =
         scrimp_config::read_key_file(path).map_err(|errors| End::Invalid(errors.join("\n")))?
     else {
@@ -106,7 +124,9 @@ async fn create_offline(args: &args::Invite, name: &NodeName, rights: Rights) ->
         path.display(),
         config.cluster.name
     ));
-    let (cluster, name) = (config.cluster.name.clone(), removals.issue(keys[0].id(), name));
+
+    let cluster = config.cluster.name.clone();
+    let name = removals.issue(keys[0].id(), name);
     Ok(Invitation::reusable(&keys[0], cluster, seeds, name, rights).map_err(anyhow::Error::msg)?)
 }
 
@@ -129,15 +149,14 @@ async fn stored_removals(seeds: &[String], cluster: &ClusterName, keys: &[Cluste
 fn instructions(invitation: &Invitation, args: &args::Invite, rights: Option<&Rights>) -> String {
     const HIDE: &str = "If a program runs there already, it can read a command line. Then write - in place of the \
         invitation (scrimp1-...), and paste the invitation when `scrimp join` asks for it.";
-    let Rights { domains, offers, uses } = rights.cloned().unwrap_or_default();
-    let public = domains.is_none_or(|domains| !domains.is_empty()).then(|| "--app NAME:PORT,domain=DOMAIN".to_owned());
-    let offers = offers.iter().map(|app| format!("--app {app}:PORT/tcp,internal=true"));
-    let flags = uses.iter().map(|app| format!("--use {app}:PORT")).chain(offers).chain(public);
-    let apps = flags.collect::<Vec<_>>().join(" ");
-    let (id, time) = (invitation.id(), humantime::format_duration(args.valid_for));
+
+    let apps = example_app_flags(rights);
+    let id = invitation.id();
+    let time = humantime::format_duration(args.valid_for);
+
     if let Some(name) = &args.renew {
-        let rights =
-            rights.map_or_else(|| "keeps its rights".to_owned(), |rights| format!("then {rights}, and nothing else"));
+        let rights = rights
+            .map_or_else(|| "keeps its permissions".to_owned(), |rights| format!("then {rights}, and nothing else"));
         return format!(
             "Run `scrimp join --renew` as root on {name} within {time}, and paste this invitation. It works once, and \
              only with the old key of {name}. The backend {rights}. `scrimp invite --revoke {id}` revokes it."
@@ -145,25 +164,30 @@ fn instructions(invitation: &Invitation, args: &args::Invite, rights: Option<&Ri
     }
     match invitation.kind() {
         InvitationKind::Once { addresses, role, .. } => {
-            let (flags, gives) = match role {
-                Role::Balancer => (format!("--lb, and {apps} if an application runs there"), "the cluster key"),
-                Role::Backend => (
-                    format!("{apps} for each application, and -- COMMAND if scrimp shall start its program"),
-                    "the key of one backend",
-                ),
+            let flags = match role {
+                Role::Balancer => format!("--lb, and {apps} if an application runs there"),
+                Role::Backend => {
+                    format!("{apps} for each application, and -- COMMAND if scrimp should start its program")
+                }
             };
+            let gives = match role {
+                Role::Balancer => "the cluster key",
+                Role::Backend => "the key of one backend",
+            };
+
             let shown: Vec<String> = addresses.iter().map(ToString::to_string).collect();
             let is_local = addresses.iter().all(|address| address.ip().is_loopback());
+            let condition = if is_local {
+                "Only this machine can use this invitation:"
+            } else {
+                "If it cannot reach that address,"
+            };
+
             format!(
                 "Run this command as root on the new machine, within {time}. It works once. Add {flags}. Keep it \
                  secret: it gives {gives}. `scrimp invite --revoke {id}` revokes it.\n{HIDE}\nThe machine will connect \
-                 to {}. {} set node.advertise here.",
+                 to {}. {condition} set node.advertise here.",
                 shown.join(" or "),
-                if is_local {
-                    "Only this machine can use this invitation:"
-                } else {
-                    "If it cannot reach that address,"
-                }
             )
         }
         InvitationKind::Reusable { seeds, .. } => format!(
@@ -173,4 +197,17 @@ fn instructions(invitation: &Invitation, args: &args::Invite, rights: Option<&Ri
             seeds.join(", ")
         ),
     }
+}
+
+/// Returns example flags of `scrimp join` for the applications that an invitation allows.
+fn example_app_flags(rights: Option<&Rights>) -> String {
+    let Rights { domains, offers, uses } = rights.cloned().unwrap_or_default();
+
+    let mut flags: Vec<String> = uses.iter().map(|app| format!("--use {app}:PORT")).collect();
+    flags.extend(offers.iter().map(|app| format!("--app {app}:PORT/tcp,internal=true")));
+    if domains.is_none_or(|domains| !domains.is_empty()) {
+        flags.push("--app NAME:PORT,domain=DOMAIN".to_owned());
+    }
+
+    flags.join(" ")
 }

@@ -41,8 +41,12 @@ pub(super) async fn run(args: &args::Join) -> Result<(), End> {
     check_internal(&given, &invitation, role)?;
     let setup = Setup::new(role, &given);
     setup.check(&given).await?;
-    // In generate mode, which the user sets afterwards, nginx or HAProxy has these ports.
-    if let Some(taken) = args.lb.then(ports::check_web).and_then(Result::err) {
+
+    // Only warn about taken web ports: the user may set up generate mode afterwards, in which nginx or HAProxy owns
+    // them.
+    if args.lb
+        && let Err(taken) = ports::check_web()
+    {
         log::complain(format_args!(
             "{taken}. To let the balancer serve there, stop that program and run `scrimp reload`."
         ));
@@ -55,7 +59,7 @@ pub(super) async fn run(args: &args::Join) -> Result<(), End> {
     }
     write(role, site.as_ref(), &welcome)?;
     match &welcome.grant {
-        Grant::Balancer { settings, .. } => name_missing_settings(&scrimp_config::not_copied(settings))?,
+        Grant::Balancer { settings, .. } => report_missing_settings(&scrimp_config::not_copied(settings))?,
         Grant::Backend(credentials) => print(&describe(&credentials.pass))?,
     }
     services::start(&setup, &ports::to_open(&setup)).await
@@ -64,26 +68,32 @@ pub(super) async fn run(args: &args::Join) -> Result<(), End> {
 /// Checks that the invitation allows the internal applications of this machine, and that their ports are free.
 fn check_internal(given: &Config, invitation: &Invitation, role: Role) -> Result<(), End> {
     let rights = invitation.rights().cloned().unwrap_or_default();
-    let offers =
-        given.apps.iter().map(|one| &one.app).filter(|app| app.is_internal() && !rights.offers.contains(&app.name));
-    let uses = given.uses.iter().filter(|one| !rights.uses.contains(&one.app));
-    let flags = offers.map(|app| format!("--offer {}", app.name)).chain(uses.map(|one| format!("--use {}", one.app)));
-    let missing = flags.collect::<Vec<_>>().join(" ");
-    let refusal = if let Some(public) = given.apps.iter().find(|one| rights.lacks_internal(&one.app)) {
-        Some(format!(
+    let invalid = |reason: String| End::Invalid(format!("{reason}. The invitation was not used"));
+    let apps = || given.apps.iter().map(|config| &config.app);
+
+    if let Some(public) = apps().find(|app| rights.lacks_internal(app)) {
+        return Err(invalid(format!(
             "the invitation allows {} only as an internal application: add ,internal=true to its --app",
-            public.app.name
-        ))
-    } else if role == Role::Backend && !missing.is_empty() {
-        Some(format!(
+            public.name
+        )));
+    }
+
+    let offers = apps().filter(|app| app.is_internal() && !rights.offers.contains(&app.name));
+    let uses = given.uses.iter().filter(|used| !rights.uses.contains(&used.app));
+    let flags = offers.map(|app| format!("--offer {}", app.name)).chain(uses.map(|used| format!("--use {}", used.app)));
+    let missing = flags.collect::<Vec<_>>().join(" ");
+    if role == Role::Backend && !missing.is_empty() {
+        return Err(invalid(format!(
             "the invitation does not allow this: run `scrimp invite` on the balancer again, and add {missing}"
-        ))
-    } else {
-        let ports: Vec<Use> =
-            given.uses.iter().filter(|one| matches!(one.address, LocalAddress::Ip(_))).cloned().collect();
-        UseListeners::default().next(&ports).error(&[]).map(|error| error.to_string())
-    };
-    refusal.map_or(Ok(()), |refusal| Err(End::Invalid(format!("{refusal}. The invitation was not used"))))
+        )));
+    }
+
+    let ports: Vec<Use> =
+        given.uses.iter().filter(|used| matches!(used.address, LocalAddress::Ip(_))).cloned().collect();
+    match UseListeners::default().next(&ports).error(&[]) {
+        Some(error) => Err(invalid(error.to_string())),
+        None => Ok(()),
+    }
 }
 
 /// Says which name a backend has, and what it may offer and use.
@@ -91,8 +101,8 @@ fn describe(pass: &Pass) -> String {
     format!("This machine is the backend {}, and {}.", pass.node.name, pass.rights)
 }
 
-/// Names the settings that the user must copy by hand. Fails if the balancer cannot start without them.
-fn name_missing_settings(keys: &[&str]) -> Result<(), End> {
+/// Prints the settings that the user must copy by hand. Fails if the balancer cannot start without them.
+fn report_missing_settings(keys: &[&str]) -> Result<(), End> {
     if keys.is_empty() {
         return Ok(());
     }
@@ -141,14 +151,16 @@ fn check_unconfigured(role: Role) -> anyhow::Result<()> {
 fn clock_problem(theirs: u64, ours: SystemTime) -> Option<String> {
     let ours = ours.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
     let difference = ours.abs_diff(theirs);
+    if difference <= CLOCK_TOLERANCE.as_secs() {
+        return None;
+    }
+
     let direction = if ours > theirs { "ahead of" } else { "behind" };
-    (difference > CLOCK_TOLERANCE.as_secs()).then(|| {
-        format!(
-            "the clock of this machine is {} min {direction} that of the balancer: set the wrong one, for example with \
-             `timedatectl set-ntp true`, or certificates and S3 stores may fail",
-            difference.div_ceil(60)
-        )
-    })
+    Some(format!(
+        "the clock of this machine is {} min {direction} that of the balancer: set the wrong one, for example with \
+         `timedatectl set-ntp true`, or certificates and S3 stores may fail",
+        difference.div_ceil(60)
+    ))
 }
 
 /// Writes the key and the configuration of a machine that the cluster has admitted.

@@ -40,5 +40,9 @@ pub(super) fn write(file: &Path, text: &str, mode: u32) -> anyhow::Result<()> {
         opened.sync_all()
     });
     // Remove an incomplete file, so that the next attempt does not fail.
-    written.inspect_err(|_| drop(fs::remove_file(file))).with_context(|| format!("cannot write {shown}"))
+    if written.is_err() {
+        let _ = fs::remove_file(file);
+    }
+
+    written.with_context(|| format!("cannot write {shown}"))
 }

@@ -179,7 +179,8 @@ async fn addresses() -> Result<(), End> {
         Ok((chosen, reason)) => text += &format!("\nadvertise = \"auto\" chooses {}: {reason}\n", chosen.ip()),
         Err(error) => text += &format!("\nadvertise = \"auto\" finds no address: {error}\n"),
     }
-    text += "After a member has answered, auto uses the address at which the members see this node.\n";
+    text += "After a member has responded, auto uses the address at which the members see this node.\n";
+
     print(&text)
 }
 

@@ -30,7 +30,7 @@ pub(super) fn run(args: &args::Migrate) -> Result<(), End> {
     print(&plan.to_string())?;
     log::complain(notes(&plan.notes));
     if !plan.is_exact() {
-        log::complain("\nthe configuration is not complete: some requests get other answers than before, see above");
+        log::complain("\nthe configuration is not complete: some requests get other responses than before, see above");
         return Err(End::Status(1));
     }
     Ok(())
@@ -83,7 +83,9 @@ fn notes(notes: &Notes) -> String {
     }
     if !notes.advice.is_empty() {
         writeln!(text, "\nTaken over, but read this:\n").unwrap_or_default();
-        notes.advice.iter().for_each(|finding| writeln!(text, "{finding}").unwrap_or_default());
+        for finding in &notes.advice {
+            writeln!(text, "{finding}").unwrap_or_default();
+        }
     }
     if notes.findings.is_empty() {
         return text + "everything else was taken over";

@@ -33,25 +33,24 @@ pub(super) async fn run(args: &args::Render) -> Result<(), End> {
     }
     if config.lb.generate.is_none() {
         log::complain(
-            "scrimp: this configuration has no [lb.generate], so this is the default file for nginx. To see a balancer's file, name its configuration with --config",
+            "scrimp: this configuration has no [lb.generate], so this is the default file for nginx. To see a balancer's file, specify its configuration with --config",
         );
     }
     let pools = routing.snapshot.restore().context("the routes are not as `scrimp apps --json` prints them")?;
-    print(
-        &scrimp_generate::preview(&config.lb.generate_or_default(), &pools, &routing.certificates)
-            .map_err(anyhow::Error::new)?,
-    )
+    let preview = scrimp_generate::preview(&config.lb.generate_or_default(), &pools, &routing.certificates);
+    print(&preview.map_err(anyhow::Error::new)?)
 }
 
 fn read(path: &Path) -> anyhow::Result<RoutingView> {
     let mut text = String::new();
     let file = std::fs::File::open(path).with_context(|| format!("cannot open {}", path.display()))?;
     file.take(FILE_BYTES_MAX).read_to_string(&mut text).with_context(|| format!("cannot read {}", path.display()))?;
-    let remedy = || {
+
+    let invalid = || {
         format!(
             "{} is not a list of applications: use the output of `scrimp apps --json` on a balancer",
             path.display()
         )
     };
-    serde_json::from_str::<AppsWithRouting>(&text).with_context(remedy)?.routing.with_context(remedy)
+    serde_json::from_str::<AppsWithRouting>(&text).with_context(invalid)?.routing.with_context(invalid)
 }

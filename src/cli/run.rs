@@ -72,7 +72,8 @@ pub(super) async fn migrate(
     let copied = copy(output, io::stdout());
     let status = process::exit_status(child.0.wait().await?);
     let _ = timeout(OUTPUT_TIMEOUT, copied).await;
-    ensure!(status == 0, "the command has ended with status {status}");
+
+    ensure!(status == 0, "the command has exited with status {status}");
     Ok(())
 }
 
@@ -106,9 +107,10 @@ impl Drop for Group {
     }
 }
 
-fn command(first: &[&str], candidate: Option<&SiteName>, program: &ProgramName, words: &[OsString]) -> Command {
+/// Builds the command line `scrimp SUBCOMMAND [--candidate=SITE] PROGRAM -- WORDS`.
+fn command(subcommand: &[&str], candidate: Option<&SiteName>, program: &ProgramName, words: &[OsString]) -> Command {
     let mut command = Command::new("/proc/self/exe");
-    command.arg0("scrimp").args(first).args(candidate.map(|site| format!("--candidate={site}")));
+    command.arg0("scrimp").args(subcommand).args(candidate.map(|site| format!("--candidate={site}")));
     command.args([program.as_str(), "--"]).args(words);
     command
 }

@@ -32,7 +32,8 @@ pub(super) async fn run(args: &args::Seeds) -> Result<(), End> {
         return test(&urls, &config.cluster.name).await;
     }
     let now = SystemTime::now();
-    let (mut text, mut failed) = (String::new(), false);
+    let mut text = String::new();
+    let mut failed = false;
     if args.prune {
         for url in &urls {
             text += &prune(url, &config.cluster.name, now, &mut failed).await;

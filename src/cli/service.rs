@@ -56,14 +56,21 @@ impl Unit {
     /// Returns a message with all files of the configuration that the unit's user cannot use. Returns `None` if there
     /// are none, if the unit runs as root, and if this process is not root and cannot find out.
     pub(super) fn inaccessible_files(&self, config: &Config, role: Role) -> Option<String> {
-        let (account, files) = (self.account()?, files(config, role));
+        let account = self.account()?;
+        let files = required_files(config, role);
         let name = account.name;
-        let group = users::group(users::GROUP).filter(|id| *id == account.user.group || account.groups.contains(id));
-        let group = group.map_or(name, |_| users::GROUP);
-        let remedies: Vec<String> = account.run(|| files.iter().filter_map(|file| file.remedy(group)).collect())?;
-        let unit = self.name;
-        (!remedies.is_empty())
-            .then(|| format!("{unit} runs as the user {name}, which cannot use these files:\n{}", remedies.join("\n")))
+
+        // Suggest scrimp's group if the user belongs to it, and otherwise the group with the user's name.
+        let is_member =
+            users::group(users::GROUP).is_some_and(|id| id == account.user.group || account.groups.contains(&id));
+        let group = if is_member { users::GROUP } else { name };
+
+        let fixes: Vec<String> = account.run(|| files.iter().filter_map(|file| file.fix(group)).collect())?;
+        if fixes.is_empty() {
+            return None;
+        }
+
+        Some(format!("{} runs as the user {name}, which cannot use these files:\n{}", self.name, fixes.join("\n")))
     }
 
     /// Returns a note for each key of the balancer that this unit's user can read. There are none if that is not known.
@@ -73,8 +80,11 @@ impl Unit {
         let keys = of_https.chain(config.lb.proxy.certificates.iter().map(|certificate| &certificate.key));
         let keys = keys.map(PathBuf::as_path).chain(config.lb.failover.token_files());
         let note = |key: &Path| {
-            let (unit, key) = (self.name, key.display());
-            format!("{unit} can read {key}, which only the balancer needs: see operations.md, systemd")
+            format!(
+                "{} can read {}, which only the balancer needs: see operations.md, systemd",
+                self.name,
+                key.display()
+            )
         };
         account.run(|| keys.filter(|key| access(*key, Access::READ_OK).is_ok()).map(note).collect()).unwrap_or_default()
     }
@@ -83,9 +93,10 @@ impl Unit {
     fn account(&self) -> Option<Account<'_>> {
         let name = self.values("User").last().filter(|name| !name.is_empty())?;
         let user = users::user(name).filter(|user| user.id != 0)?;
-        let named = ["Group", "SupplementaryGroups"].map(|setting| self.values(setting));
-        let named = named.into_iter().flatten().flat_map(str::split_whitespace).filter_map(users::group);
-        Some(Account { name, user, groups: named.chain(users::groups_of(name)).collect() })
+
+        let settings = ["Group", "SupplementaryGroups"].map(|setting| self.values(setting));
+        let groups = settings.into_iter().flatten().flat_map(str::split_whitespace).filter_map(users::group);
+        Some(Account { name, user, groups: groups.chain(users::groups_of(name)).collect() })
     }
 }
 
@@ -110,41 +121,45 @@ fn name(role: Role) -> &'static str {
     }
 }
 
-/// A file or directory that the configuration names.
-struct Named {
+/// A file or directory that a node needs, according to its configuration.
+struct RequiredFile {
     path: PathBuf,
     /// The path without symbolic links. Both paths must be accessible to the user.
     real: PathBuf,
     needs: Access,
 }
 
-impl Named {
-    /// Returns the path and what to do if this thread's user cannot use it.
-    fn remedy(&self, group: &str) -> Option<String> {
+impl RequiredFile {
+    /// Returns a line with the commands that give `group` access to this file. Returns `None` if this thread's user
+    /// already has access.
+    fn fix(&self, group: &str) -> Option<String> {
         let paths = [&self.path, &self.real];
         let mut directories: Vec<&Path> = paths.into_iter().flat_map(|path| path.ancestors().skip(1)).collect();
         // Begin with the topmost directory, because those in an inaccessible one cannot be checked.
         directories.sort_by_key(|directory| directory.components().count());
         let is_closed =
             |directory: &&Path| !directory.as_os_str().is_empty() && access(*directory, Access::EXEC_OK).is_err();
-        let (path, rights) = match directories.into_iter().find(is_closed) {
+        let (path, permissions) = match directories.into_iter().find(is_closed) {
             Some(directory) => (directory, "x"),
             None if access(&self.real, self.needs).is_ok() => return None,
             None if self.needs.contains(Access::WRITE_OK) => (self.real.as_path(), "rwx"),
             None if self.needs.contains(Access::EXEC_OK) => (self.real.as_path(), "rx"),
             None => (self.real.as_path(), "r"),
         };
-        let (file, path) = (self.path.display(), path.display());
-        Some(format!("  {file}: chgrp {group} {path}; chmod g+{rights} {path}"))
+
+        let file = self.path.display();
+        let path = path.display();
+        Some(format!("  {file}: chgrp {group} {path}; chmod g+{permissions} {path}"))
     }
 }
 
 /// Returns the existing files and directories that a node of this role uses.
-fn files(config: &Config, role: Role) -> Vec<Named> {
+fn required_files(config: &Config, role: Role) -> Vec<RequiredFile> {
     let mut paths = config.files.clone();
     paths.extend(config.cluster.key_path.clone());
     paths.extend(config.admin.token.clone());
-    let (mut stores, mut executable) = (Vec::new(), Vec::new());
+
+    let mut stores = Vec::new();
     for url in config.cluster.seed_urls().filter_map(|url| url.parse().ok()) {
         match url {
             SeedUrl::File(directory) => {
@@ -155,9 +170,11 @@ fn files(config: &Config, role: Role) -> Vec<Named> {
             SeedUrl::Fixed(..) => {}
         }
     }
+
+    let mut executable = Vec::new();
     if role == Role::Balancer {
         let lb = &config.lb;
-        paths.extend(lb.proxy.certificates.iter().flat_map(|one| [one.chain.clone(), one.key.clone()]));
+        paths.extend(lb.proxy.certificates.iter().flat_map(|files| [files.chain.clone(), files.key.clone()]));
         paths.extend(lb.proxy.backend_tls.ca.clone());
         paths.extend(lb.https.iter().flat_map(|https| https.binding_file.clone()));
         paths.extend(lb.failover.token_files().map(Path::to_owned));
@@ -173,8 +190,9 @@ fn files(config: &Config, role: Role) -> Vec<Named> {
         executable.extend(served.map(|files| (files.directory.clone(), Access::READ_OK | Access::EXEC_OK)));
     }
     // Balancers write to a seed store, backends only read it.
-    let store = if role == Role::Balancer { Access::READ_OK | Access::WRITE_OK } else { Access::READ_OK };
-    let all = paths.into_iter().map(|path| (path, Access::READ_OK)).chain(executable);
-    let all = all.chain(stores.into_iter().map(|directory| (directory, store | Access::EXEC_OK)));
-    all.filter_map(|(path, needs)| Some(Named { real: path.canonicalize().ok()?, path, needs })).collect()
+    let store_access = if role == Role::Balancer { Access::READ_OK | Access::WRITE_OK } else { Access::READ_OK };
+    let stores = stores.into_iter().map(|directory| (directory, store_access | Access::EXEC_OK));
+
+    let files = paths.into_iter().map(|path| (path, Access::READ_OK)).chain(executable).chain(stores);
+    files.filter_map(|(path, needs)| Some(RequiredFile { real: path.canonicalize().ok()?, path, needs })).collect()
 }

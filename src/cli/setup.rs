@@ -38,8 +38,13 @@ impl Setup {
             || !config.uses.is_empty()
             || config.engine.is_some()
             || config.apps.iter().any(AppConfig::needs_backend);
-        let beside = (role == Role::Balancer && needs_backend).then_some(Role::Backend);
-        Self { roles: [role].into_iter().chain(beside).collect(), program, is_first: false }
+
+        let mut roles = vec![role];
+        if role == Role::Balancer && needs_backend {
+            roles.push(Role::Backend);
+        }
+
+        Self { roles, program, is_first: false }
     }
 
     /// Checks that the nodes can start on this machine. Changes nothing.
@@ -48,8 +53,8 @@ impl Setup {
             if client(*role).is_running().await {
                 return Err(anyhow!("a {} runs on this machine already: stop it first", role.as_str()).into());
             }
-            if let Some(closed) = Unit::of(*role).and_then(|unit| unit.inaccessible_files(config, *role)) {
-                return Err(End::Invalid(closed));
+            if let Some(message) = Unit::of(*role).and_then(|unit| unit.inaccessible_files(config, *role)) {
+                return Err(End::Invalid(message));
             }
         }
         if self.roles.contains(&Role::Balancer) && config.node.is_default_bind {

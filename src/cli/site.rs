@@ -113,13 +113,21 @@ fn say(text: &str) {
     let _ = write_out(text);
 }
 
+/// The nodes that run on this machine.
+struct RunningNodes {
+    balancer: Option<Client>,
+    backend: Option<Client>,
+}
+
 impl Change<'_> {
     /// Checks, applies and saves the change. `done` describes its success.
     async fn make(&self, mut files: SiteFiles, done: &str) -> Result<(), End> {
-        let (name, mut signals) = (&self.site.name, Signals::without_hangup()?);
+        let name = &self.site.name;
+        let mut signals = Signals::without_hangup()?;
+
         files.write_candidate(&self.site, self.variables.as_deref())?;
-        let (new, roles) = self.check()?;
-        let (balancer, backend) = self.nodes(&new, &roles).await?;
+        let (new, setup) = self.check()?;
+        let RunningNodes { balancer, backend } = self.nodes(&new, &setup).await?;
         let old = SiteFile { text: files.installed_text(), ..self.site.clone() };
         let mut migration = "The command after -- has not run.";
         let applied = tokio::select! {
@@ -134,7 +142,7 @@ impl Change<'_> {
             Ok(false) => Ok(UNCHANGED),
             Ok(true) => self.save(&files).map(|()| done).context("the step `save` has failed"),
             Err(End::Failed(error)) => Err(error),
-            Err(refusal) => return Err(refusal),
+            Err(rejection) => return Err(rejection),
         };
         let finished = self.step(backend.as_ref(), DeployStep::Finish).await;
         let incomplete = || format!("{name} is saved, but may not be in use: run this command again");
@@ -145,17 +153,17 @@ impl Change<'_> {
                 "{error:#}\nThe rollback has failed too: {rollback}\nThe next start of the backend runs the old {name}.{migration}"
             ),
         })?;
-        finished.with_context(incomplete)?.lines().filter(|_| backend.is_some()).for_each(log::complain);
+
+        let report = finished.with_context(incomplete)?;
+        if backend.is_some() {
+            report.lines().for_each(log::complain);
+        }
+
         if let Some(balancer) = balancer {
-            match balancer.post("/v1/reload").await {
-                reloaded if backend.is_some() || result == UNCHANGED => drop(reloaded.with_context(incomplete)?),
-                Ok(report) => say(&report),
-                // A balancer reads no candidate, so this was the first try.
-                Err(error) => {
-                    files.save(&old, None)?;
-                    let _ = balancer.post("/v1/reload").await;
-                    return Err(anyhow!("{error}\n{name} is as it was before.").into());
-                }
+            if backend.is_some() || result == UNCHANGED {
+                balancer.post("/v1/reload").await.with_context(incomplete)?;
+            } else {
+                reload_or_restore(&balancer, &files, &old).await?;
             }
         }
         say(&format!("{name}: {result}"));
@@ -163,51 +171,76 @@ impl Change<'_> {
     }
 
     fn save(&self, files: &SiteFiles) -> anyhow::Result<()> {
-        self.release.map(release::flush).transpose()?;
+        if let Some(directory) = self.release {
+            release::flush(directory)?;
+        }
+
         files.save(&self.site, self.variables.as_deref())
     }
 
     /// Checks all that needs no running node. Returns the new configuration, and the nodes that it needs.
     fn check(&self) -> Result<(Config, Setup), End> {
-        let (flags, site) = (args::Common::default(), &self.site);
+        let flags = args::Common::default();
+        let site = &self.site;
         let load = |purpose| setup::load(&flags, Some(site), purpose);
         let role = load(Purpose::Inspect)?.role.unwrap_or(Role::Backend);
         let new = load(Purpose::Check(Some(role)))?;
         let mut nodes = Setup::new(role, &new);
-        // Only a backend can try a release before it is saved.
-        nodes.roles.extend(self.release.map(|_| Role::Backend));
-        nodes.roles.dedup();
+
+        // A release always needs a backend, because only a backend can try it out before it is saved.
+        if self.release.is_some() && !nodes.roles.contains(&Role::Backend) {
+            nodes.roles.push(Role::Backend);
+        }
+
         for role in &nodes.roles {
             let mut config = load(Purpose::Check(Some(*role)))?;
             // The nodes read a copy of that file.
             config.files.retain(|file| *file != site.path);
-            Unit::of(*role)
-                .and_then(|unit| unit.inaccessible_files(&config, *role))
-                .map(End::Invalid)
-                .map_or(Ok(()), Err)?;
+            if let Some(message) = Unit::of(*role).and_then(|unit| unit.inaccessible_files(&config, *role)) {
+                return Err(End::Invalid(message));
+            }
         }
-        let is_release = |directory: &Path| {
-            directory.canonicalize().is_ok_and(|real| self.release.is_some_and(|release| release.starts_with(real)))
-        };
-        if let Some(app) =
-            new.apps.iter().find(|app| app.files.as_ref().is_some_and(|files| is_release(&files.directory)))
-        {
-            return Err(invalid(format_args!(
-                "application {}: visitors would get scrimp.toml: move the pages into a directory, as in files = \"public\"",
-                app.app.name
-            )));
+
+        self.check_served_files(&new)?;
+        self.check_programs(&new)?;
+        Ok((new, nodes))
+    }
+
+    /// Fails if an application serves the directory of the release or one above it, which would publish `scrimp.toml`.
+    fn check_served_files(&self, new: &Config) -> Result<(), End> {
+        let Some(release) = self.release else { return Ok(()) };
+        let contains_release = |directory: &Path| directory.canonicalize().is_ok_and(|real| release.starts_with(real));
+
+        for app in &new.apps {
+            if app.files.as_ref().is_some_and(|files| contains_release(&files.directory)) {
+                return Err(invalid(format_args!(
+                    "application {}: visitors would get scrimp.toml: move the pages into a directory, as in files = \"public\"",
+                    app.app.name
+                )));
+            }
         }
+
+        Ok(())
+    }
+
+    /// Checks that the site's programs can start, and do not share the default user with other programs. A migration
+    /// needs at least one program.
+    fn check_programs(&self, new: &Config) -> Result<(), End> {
+        let site = &self.site;
         let mut programs = new.programs.iter().filter(|program| program.site.as_ref() == Some(&site.name)).peekable();
         if programs.peek().is_none() && !self.migration.is_empty() {
             return Err(invalid(
                 "the command after -- runs like the site's first program, but the site has no [[program]]",
             ));
         }
+
+        let has_default_user =
+            |program: &ProgramConfig| program.process.user.as_deref().is_none_or(|user| user == PROGRAM_USER);
         for program in programs {
-            let has_default_user =
-                |one: &ProgramConfig| one.process.user.as_deref().is_none_or(|user| user == PROGRAM_USER);
             let sharing = new.programs.iter().find(|other| other.site != program.site && has_default_user(other));
-            if let Some(other) = sharing.filter(|_| has_default_user(program)) {
+            if has_default_user(program)
+                && let Some(other) = sharing
+            {
                 return Err(invalid(format_args!(
                     "{} has the default user already, and programs of one user can read each other's variables: run \
                      `useradd --system --user-group --create-home {1}`, and add --user {1}, or user = \"{1}\"",
@@ -217,25 +250,24 @@ impl Change<'_> {
             let checked = process::check(&program.process, services::program_variables());
             checked.map_err(|error| invalid(format_args!("program {}: {error}", program.name)))?;
         }
-        Ok((new, nodes))
+
+        Ok(())
     }
 
-    /// Returns the balancer and the backend of this machine, if they run. Starts a backend that the site needs.
-    async fn nodes(&self, new: &Config, setup: &Setup) -> Result<(Option<Client>, Option<Client>), End> {
-        let mut nodes = [None, None];
-        for (role, found) in [Role::Balancer, Role::Backend].into_iter().zip(&mut nodes) {
-            let node = match new.admin.is_default || new.role != Some(role) {
-                true => setup::client(role),
-                false => ask::client(&args::Client::default()).await?,
-            };
-            let is_needed = role == Role::Backend && setup.roles.contains(&role) && !self.site.text.is_empty();
-            if is_needed && !node.is_running().await {
-                services::start_backend(&node).await?;
-                log::complain(format!("Started the service scrimp-backend. {}", ports::to_open(setup)).trim_end());
-            }
-            *found = node.is_running().await.then_some(node);
+    /// Returns the nodes that run on this machine. Starts the backend first if the site needs it.
+    async fn nodes(&self, new: &Config, setup: &Setup) -> Result<RunningNodes, End> {
+        let balancer = node_client(new, Role::Balancer).await?;
+        let balancer = balancer.is_running().await.then_some(balancer);
+
+        let backend = node_client(new, Role::Backend).await?;
+        let needs_backend = setup.roles.contains(&Role::Backend) && !self.site.text.is_empty();
+        if needs_backend && !backend.is_running().await {
+            services::start_backend(&backend).await?;
+            log::complain(format!("Started the service scrimp-backend. {}", ports::to_open(setup)).trim_end());
         }
-        Ok(nodes.into())
+        let backend = backend.is_running().await.then_some(backend);
+
+        Ok(RunningNodes { balancer, backend })
     }
 
     /// Makes the backend run the candidate. Returns whether anything was to do. Keeps a sentence about the `migration`.
@@ -261,7 +293,9 @@ impl Change<'_> {
             return Ok(false);
         }
         let first = new.programs.iter().find(|program| program.site.as_ref() == Some(&self.site.name));
-        if let Some(program) = first.filter(|_| !self.migration.is_empty()) {
+        if let Some(program) = first
+            && !self.migration.is_empty()
+        {
             log::complain(format_args!(
                 "running {} with the user and variables of {}",
                 self.migration[0].display(),
@@ -274,19 +308,50 @@ impl Change<'_> {
             *migration = "The migration ran, and is not undone.";
         }
         let report = self.step(backend, DeployStep::Apply).await.context("the step `restart` has failed")?;
-        backend.inspect(|_| say(&report));
+        if backend.is_some() {
+            say(&report);
+        }
+
         Ok(true)
     }
 
     /// Lets the backend take a step, and prints its progress. Without a backend, there is nothing to do.
     async fn step(&self, backend: Option<&Client>, step: DeployStep) -> Result<String, ClientError> {
         let Some(node) = backend else { return Ok(UNCHANGED.to_owned()) };
-        let (site, deadline) = (&self.site.name, self.deadline.as_millis());
+
+        let site = &self.site.name;
+        let deadline = self.deadline.as_millis();
         let watch = self.watch.map(|watch| format!("&watch={}ms", watch.as_millis())).unwrap_or_default();
         let path = format!("/v1/deploy?site={site}&step={}&deadline={deadline}ms{watch}", step.as_str());
         tokio::select! {
-            answer = node.post_within(&path, STEP_TIMEOUT) => answer,
+            response = node.post_within(&path, STEP_TIMEOUT) => response,
             never = drain::show_progress(node, None) => match never {},
+        }
+    }
+}
+
+/// Returns the client for this machine's node with `role`. A configured admin address belongs only to the node with the
+/// role of `config`.
+async fn node_client(config: &Config, role: Role) -> Result<Client, End> {
+    if !config.admin.is_default && config.role == Some(role) {
+        ask::client(&args::Client::default()).await
+    } else {
+        Ok(setup::client(role))
+    }
+}
+
+/// Reloads a balancer without a backend, and restores the `old` site if that fails. A balancer cannot try a change
+/// before it is saved, so this reload is its first test.
+async fn reload_or_restore(balancer: &Client, files: &SiteFiles, old: &SiteFile) -> Result<(), End> {
+    match balancer.post("/v1/reload").await {
+        Ok(report) => {
+            say(&report);
+            Ok(())
+        }
+        Err(error) => {
+            files.save(old, None)?;
+            let _ = balancer.post("/v1/reload").await;
+            Err(anyhow!("{error}\n{} is as it was before.", old.name).into())
         }
     }
 }

@@ -23,15 +23,16 @@ const STARTING_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Redeems an invitation. The seeds of the result are valid, and begin with the address that has answered.
 pub(super) async fn redeem(invitation: &Invitation, applicant: &Applicant) -> anyhow::Result<Welcome> {
-    let (own, (address, welcome)) = match invitation.kind() {
-        InvitationKind::Once { addresses, .. } => (Vec::new(), redeem_once(invitation, applicant, addresses).await?),
+    let mut invitation_seeds = Vec::new();
+    let (address, welcome) = match invitation.kind() {
+        InvitationKind::Once { addresses, .. } => redeem_once(invitation, applicant, addresses).await?,
         InvitationKind::Reusable { cluster, seeds, .. } => {
-            let urls = parse_seeds(seeds);
-            let answer = redeem_reusable(invitation, applicant, cluster, &urls).await?;
-            (urls, answer)
+            invitation_seeds = parse_seeds(seeds);
+            redeem_reusable(invitation, applicant, cluster, &invitation_seeds).await?
         }
     };
-    Ok(Welcome { seeds: merge_seeds(address, own, parse_seeds(&welcome.seeds)), ..welcome })
+
+    Ok(Welcome { seeds: merge_seeds(address, invitation_seeds, parse_seeds(&welcome.seeds)), ..welcome })
 }
 
 async fn redeem_once(
@@ -42,7 +43,7 @@ async fn redeem_once(
     let began = Instant::now();
     let failures = loop {
         match scrimp_gossip::redeem(invitation, applicant, addresses).await {
-            Ok(answer) => return Ok(answer),
+            Ok(reply) => return Ok(reply),
             Err(failures) if is_busy(&failures) && began.elapsed() < STARTING_TIMEOUT => sleep(RETRY.initial).await,
             Err(failures) => break failures,
         }
@@ -61,11 +62,14 @@ async fn redeem_reusable(
     cluster: &ClusterName,
     urls: &[SeedUrl],
 ) -> anyhow::Result<(SocketAddr, Welcome)> {
-    let (mut refusals, mut shown, mut delay) = (0, Vec::new(), RETRY.initial);
+    let mut refusals = 0;
+    let mut shown = Vec::new();
+    let mut delay = RETRY.initial;
+
     loop {
         let (addresses, mut reasons) = find_balancers(urls, cluster).await;
         let failures = match scrimp_gossip::redeem(invitation, applicant, &addresses).await {
-            Ok(answer) => return Ok(answer),
+            Ok(reply) => return Ok(reply),
             Err(failures) => failures,
         };
         let invalid = format!(
@@ -103,7 +107,10 @@ fn describe(failures: &[(SocketAddr, JoinFailure)], invalid: &str) -> Vec<String
 
 /// Reads the seeds. Returns the addresses, those in stores first, and a line for each seed that has given none.
 async fn find_balancers(urls: &[SeedUrl], cluster: &ClusterName) -> (Vec<SocketAddr>, Vec<String>) {
-    let (mut addresses, mut fixed, mut problems) = (Vec::new(), Vec::new(), Vec::new());
+    let mut addresses = Vec::new();
+    let mut fixed = Vec::new();
+    let mut problems = Vec::new();
+
     for content in read_all(urls, cluster).await {
         match content.result {
             Ok(listing) if listing.is_empty() => {
@@ -125,22 +132,26 @@ fn parse_seeds(seeds: &[String]) -> Vec<SeedUrl> {
     seeds.iter().filter_map(|seed| seed.parse().ok()).filter(is_plain).collect()
 }
 
-/// Returns the seeds for the configuration. The stores and host names of the invitation replace the balancer's stores,
-/// whose URLs may name other credentials. Its IP addresses may be outdated, so the balancer's replace them.
-fn merge_seeds(answered: SocketAddr, of_line: Vec<SeedUrl>, of_balancer: Vec<SeedUrl>) -> Vec<String> {
+/// Returns the seeds for the new configuration, beginning with the balancer that has `responded`.
+///
+/// If the invitation has stores, the balancer's stores are left out, because their URLs may refer to other credentials.
+/// The invitation's host names are kept, but not its IP addresses, which may be outdated.
+fn merge_seeds(responded: SocketAddr, of_invitation: Vec<SeedUrl>, of_balancer: Vec<SeedUrl>) -> Vec<String> {
     let is_store = |url: &SeedUrl| !matches!(url, SeedUrl::Fixed(..));
-    let has_store = of_line.iter().any(is_store);
+    let has_store = of_invitation.iter().any(is_store);
+
     let of_balancer = of_balancer.into_iter().filter(|url| !(has_store && is_store(url)));
-    let of_line = of_line.into_iter().filter(|url| !matches!(url, SeedUrl::Fixed(Host::Ip(_), _)));
-    let all = std::iter::once(answered.to_string()).chain(of_line.chain(of_balancer).map(|url| url.to_string()));
-    without_duplicates(all)
+    let of_invitation = of_invitation.into_iter().filter(|url| !matches!(url, SeedUrl::Fixed(Host::Ip(_), _)));
+    let urls = of_invitation.chain(of_balancer).map(|url| url.to_string());
+
+    without_duplicates(std::iter::once(responded.to_string()).chain(urls))
 }
 
-fn without_duplicates<T: PartialEq>(all: impl Iterator<Item = T>) -> Vec<T> {
+fn without_duplicates<T: PartialEq>(items: impl Iterator<Item = T>) -> Vec<T> {
     let mut unique = Vec::new();
-    for one in all {
-        if !unique.contains(&one) {
-            unique.push(one);
+    for item in items {
+        if !unique.contains(&item) {
+            unique.push(item);
         }
     }
     unique

@@ -36,7 +36,7 @@ pub(super) async fn run(args: &args::Join, invitation: &Invitation) -> Result<()
     let config = inspect(&args::Common { key: args.key.clone(), name: args.name.clone(), ..(&client).into() })?;
     let path = config.cluster.key_path.as_deref().and_then(|path| path.canonicalize().ok());
     let path = path.ok_or_else(|| {
-        anyhow!("this machine has no key to renew: name its file with --key, or join without --renew")
+        anyhow!("this machine has no key to renew: specify its file with --key, or join without --renew")
     })?;
     let keys = scrimp_config::read_key_file(&path).map_err(|errors| End::Invalid(errors.join("\n")))?;
     let running = running_node(&client).await?;
@@ -52,34 +52,50 @@ pub(super) async fn run(args: &args::Join, invitation: &Invitation) -> Result<()
         return Err(anyhow!("the balancer has sent no backend key").into());
     };
     if welcome.cluster != config.cluster.name {
-        let (theirs, ours) = (&welcome.cluster, &config.cluster.name);
+        let theirs = &welcome.cluster;
+        let ours = &config.cluster.name;
         return Err(anyhow!(
             "the invitation is for the cluster {theirs}, but this machine is in {ours}: its key stays"
         )
         .into());
     }
     check_rights(&new.pass.rights)?;
+
+    write_key(&path, new)?;
+    reload_backend(&client, &old.pass, &new.pass).await
+}
+
+/// Replaces the key file, and prints what the backend may now do.
+fn write_key(path: &Path, new: &Credentials) -> Result<(), End> {
     let text = scrimp_config::backend_key_text(new);
-    let is_same = fs::read_to_string(&path).is_ok_and(|old| old.trim_end() == text);
-    replace(&path, &text).with_context(|| format!("cannot replace {}", path.display()))?;
+    let is_same = fs::read_to_string(path).is_ok_and(|old| old.trim_end() == text);
+    replace(path, &text).with_context(|| format!("cannot replace {}", path.display()))?;
+
     let done = if is_same { "the key is unchanged in" } else { "wrote the new key to" };
     print(&format!("{done} {}. {}", path.display(), super::describe(&new.pass)))?;
     print(&format!(
         "A renewal revokes no key. After a leak, run `scrimp remove {}` on a balancer first.",
         new.pass.node.name
-    ))?;
-    // A backend that has started meanwhile may have read the old key.
-    let Some((node, _)) = running_node(&client).await? else {
+    ))
+}
+
+/// Makes a running backend use its new key, and waits until it has joined the cluster again.
+async fn reload_backend(client: &args::Client, old: &Pass, new: &Pass) -> Result<(), End> {
+    // Look for the backend again: one that has started during the renewal may have read the old key.
+    let Some((node, _)) = running_node(client).await? else {
         return print("No backend runs here. It will use the key when it starts.");
     };
     let reloaded = drain::while_paused(&node, node.post("/v1/reload")).await?;
     print(&reloaded.context("the backend uses its old key until `scrimp reload` succeeds")?)?;
-    wait_until_joined(&node, new.pass.node.name.as_str()).await?;
-    // A backend with domains has more rules, for example for its listen ports. Only the balancers can check them.
-    if old.pass.rights.domains.is_none() && new.pass.rights.domains.is_some() {
+    wait_until_joined(&node, new.node.name.as_str()).await?;
+
+    // A backend that is limited to domains must follow more rules, for example for its listen ports. Only the balancers
+    // can check those, so look for their feedback.
+    let is_newly_limited = old.rights.domains.is_none() && new.rights.domains.is_some();
+    if is_newly_limited {
         let status = node.status().await.map_err(anyhow::Error::new)?;
         if status.problem_details.iter().any(|problem| problem.kind == scrimp_admin::FEEDBACK_NAME) {
-            let name = &new.pass.node.name;
+            let name = &new.node.name;
             return Err(anyhow!(
                 "the new key is in use, but a balancer does not serve an application: follow `scrimp status`, or go \
                  back with an invitation from `scrimp invite --renew {name} --domain '*'`"
@@ -94,7 +110,7 @@ pub(super) async fn run(args: &args::Join, invitation: &Invitation) -> Result<()
 /// and containers. Of these, only the names, the domains and `internal` are known.
 async fn apps_in_use(config: &Config, running: Option<&(Client, NodeView)>) -> anyhow::Result<Vec<App>> {
     let mut apps: Vec<App> =
-        config.apps.iter().filter(|one| one.backends.is_empty()).map(|one| one.app.clone()).collect();
+        config.apps.iter().filter(|entry| entry.backends.is_empty()).map(|entry| entry.app.clone()).collect();
     if let Some((client, node)) = running {
         for app in client.apps().await?.apps {
             if !app.domains_hidden && app.backends.iter().any(|backend| backend.node == node.name) {
@@ -109,11 +125,16 @@ async fn apps_in_use(config: &Config, running: Option<&(Client, NodeView)>) -> a
 
 /// Checks that the rights `new` allow all that is in use and that the `old` pass allows.
 fn check_kept(apps: &[App], uses: &[Use], old: &Pass, new: &Rights) -> anyhow::Result<()> {
-    let (mut wanted, mut lost) = (new.clone(), BTreeSet::new());
+    let mut wanted = new.clone();
+    let mut lost = BTreeSet::new();
+
     for app in apps {
-        let (parts, before) = (wanted.forbidden(app), old.forbidden(app));
-        if parts.iter().any(|part| !before.contains(part)) {
-            lost.extend(parts.iter().filter(|part| !before.contains(part)).map(|part| format!("offers {part}")));
+        let already_forbidden = old.forbidden(app);
+        let mut newly_forbidden = wanted.forbidden(app);
+        newly_forbidden.retain(|part| !already_forbidden.contains(part));
+
+        if !newly_forbidden.is_empty() {
+            lost.extend(newly_forbidden.iter().map(|part| format!("offers {part}")));
             wanted.allow(app);
         }
     }
@@ -154,7 +175,7 @@ fn old_credentials(keys: KeyFile, config: &Config, running: Option<&NodeView>) -
             Ok(old)
         }
         KeyFile::Backend(_) => {
-            bail!("the node that runs here does not use this key: name its files with --key and --admin")
+            bail!("the node that runs here does not use this key: specify its files with --key and --admin")
         }
         KeyFile::Cluster(keys) if is_backend && config.role != Some(Role::Balancer) => {
             let name = running.map_or_else(|| Ok(config.node.name.clone()), |node| node.name.parse())?;
@@ -176,5 +197,9 @@ fn replace(path: &Path, text: &str) -> anyhow::Result<()> {
     let replaced = chown(&temporary, Some(old.uid()), Some(old.gid()))
         .and_then(|()| fs::set_permissions(&temporary, old.permissions()))
         .and_then(|()| fs::rename(&temporary, path));
-    Ok(replaced.inspect_err(|_| drop(fs::remove_file(&temporary)))?)
+    if replaced.is_err() {
+        let _ = fs::remove_file(&temporary);
+    }
+
+    Ok(replaced?)
 }

@@ -24,14 +24,19 @@ pub(super) struct Terminal {
 impl Terminal {
     /// Replaces each standard stream of `command` that is a terminal. Returns `None` if none is.
     pub(super) fn attach(command: &mut Command) -> io::Result<Option<Self>> {
-        let (input, output, errors) = (io::stdin(), io::stdout(), io::stderr());
+        let input = io::stdin();
+        let output = io::stdout();
+        let errors = io::stderr();
         let streams = [output.as_fd(), errors.as_fd(), input.as_fd()];
         let Some(real) = streams.into_iter().find(io::IsTerminal::is_terminal) else { return Ok(None) };
         let flags = OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC;
         let relay = File::from(openpt(flags)?);
         unlockpt(&relay)?;
-        let (own, mut mode) = (ioctl_tiocgptpeer(&relay, flags)?, tcgetattr(real)?);
-        // In a pipeline, other commands share the real terminal. It then keeps its mode, and so its echo.
+        let own = ioctl_tiocgptpeer(&relay, flags)?;
+        let mut mode = tcgetattr(real)?;
+
+        // In a pipeline, other commands share the real terminal, so its mode must not change. It then still echoes the
+        // input, and the pseudoterminal must not echo it again.
         let saved = (input.is_terminal() && output.is_terminal()).then(|| mode.clone());
         mode.local_modes.set(LocalModes::ECHO, saved.is_some());
         tcsetattr(&own, OptionalActions::Now, &mode)?;

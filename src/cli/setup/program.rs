@@ -25,7 +25,7 @@ pub(crate) fn site(name: Option<&SiteName>, options: &args::SiteOptions, role: R
 fn choose(options: &args::SiteOptions, role: Role) -> anyhow::Result<Option<ProcessConfig>> {
     if options.command.is_empty() {
         let has_options = options.user.is_some() || options.directory.is_some() || options.environment_file.is_some();
-        ensure!(!has_options, "--user, --directory and --environment-file are for a program: name it after --");
+        ensure!(!has_options, "--user, --directory and --environment-file are for a program: add its command after --");
         return Ok(None);
     }
     let program = ProcessConfig {
@@ -36,12 +36,13 @@ fn choose(options: &args::SiteOptions, role: Role) -> anyhow::Result<Option<Proc
         user: choose_user(options.user.as_deref(), role)?,
     };
     let is_service = Manager::of(Role::Backend).is_some();
-    let (name, path) = (program.executable(), std::env::var_os("PATH").unwrap_or_default());
+    let name = program.executable();
+    let path = std::env::var_os("PATH").unwrap_or_default();
     match process::check(&program, program_variables()) {
         Ok(()) => Ok(Some(program)),
         Err(error @ CommandError::Directory(_)) if options.directory.is_none() => {
             bail!(
-                "{error}. Then run this command in that directory, or name it with --directory. If the program needs \
+                "{error}. Then run this command in that directory, or set it with --directory. If the program needs \
                  no directory, add `--directory /`"
             )
         }
@@ -78,7 +79,7 @@ fn choose_user(given: Option<&str>, role: Role) -> anyhow::Result<Option<String>
     let create = format!("useradd --system --user-group --create-home {PROGRAM_USER}");
     ensure!(
         role == Role::Backend,
-        "a balancer's machine has the cluster key, so the program needs a user of its own: name one with --user, or create \
+        "a balancer's machine has the cluster key, so the program needs a user of its own: choose one with --user, or create \
          the default one with `{create}`"
     );
     log::complain(format_args!(

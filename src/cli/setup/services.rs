@@ -23,7 +23,8 @@ use crate::{End, print};
 /// Timeout for a started service to join. It finds out why no balancer answers within 2 s.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(8);
 /// Poll interval for the state of the service.
-const PAUSE: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
 /// The user of the balancer's service.
 const BALANCER_USER: &str = "scrimp";
 
@@ -38,24 +39,26 @@ impl Manager {
     /// Returns the running manager that has the service of a role, or `None` if there is no such service.
     pub(super) fn of(role: Role) -> Option<Self> {
         if Path::new("/run/systemd/system").is_dir() && Unit::of(role).is_some() {
-            return Some(Self::Systemd);
+            Some(Self::Systemd)
+        } else if Path::new("/run/openrc").is_dir() && Path::new("/etc/init.d").join(service(role)).exists() {
+            Some(Self::OpenRc)
+        } else {
+            None
         }
-        (Path::new("/run/openrc").is_dir() && Path::new("/etc/init.d").join(service(role)).exists())
-            .then_some(Self::OpenRc)
     }
 
     /// Starts a service now and at each boot. A running service is not restarted.
     async fn enable(self, role: Role) -> anyhow::Result<()> {
         let name = service(role);
-        let (commands, log) = match self {
-            Self::Systemd => {
-                (vec![format!("systemctl enable --quiet --now {name}")], format!("`journalctl -u {name}`"))
-            }
-            Self::OpenRc => (
-                vec![format!("rc-update add {name}"), format!("rc-service {name} start")],
-                format!("the log of {name}"),
-            ),
+        let commands = match self {
+            Self::Systemd => vec![format!("systemctl enable --quiet --now {name}")],
+            Self::OpenRc => vec![format!("rc-update add {name}"), format!("rc-service {name} start")],
         };
+        let log = match self {
+            Self::Systemd => format!("`journalctl -u {name}`"),
+            Self::OpenRc => format!("the log of {name}"),
+        };
+
         for line in &commands {
             let mut words = line.split(' ');
             let program = words.next().unwrap_or_default();
@@ -95,13 +98,13 @@ pub(crate) async fn test_stores(config: &Config) -> Result<(), End> {
         return Ok(());
     }
     let mut test = Command::new(this_program());
-    let mut remedy = String::new();
+    let mut hint = String::new();
     if let Some((manager, user)) = Manager::of(Role::Balancer).zip(users::user(BALANCER_USER)) {
         let file = manager.variables_file();
         let text = std::fs::read_to_string(file).unwrap_or_default();
         let variables = parse_variables(&text).map_err(|line| anyhow!("{file}:{line}: expected NAME=value"))?;
         test.uid(user.id).gid(user.group).current_dir("/").env_clear().env("HOME", "/var/lib/scrimp").envs(variables);
-        remedy = format!(
+        hint = format!(
             ". The test ran as the service does: as the user {BALANCER_USER}, with the variables in {file}, and without \
              those of this shell or your ~/.aws"
         );
@@ -109,7 +112,7 @@ pub(crate) async fn test_stores(config: &Config) -> Result<(), End> {
     test.args(["seeds", "--test", "--cluster", config.cluster.name.as_str()]);
     test.args(config.cluster.seed_urls().flat_map(|url| ["--seed", url]));
     if !test.status().await.context("cannot run `scrimp seeds --test`")?.success() {
-        return Err(anyhow!("a seed store has failed the test, so nothing was changed{remedy}").into());
+        return Err(anyhow!("a seed store has failed the test, so nothing was changed{hint}").into());
     }
     Ok(())
 }
@@ -117,16 +120,18 @@ pub(crate) async fn test_stores(config: &Config) -> Result<(), End> {
 /// Starts the nodes that do not run yet, waits for them, and prints their state and then `advice`. On a machine without the
 /// services, this process becomes the first such node.
 pub(crate) async fn start(setup: &Setup, advice: &str) -> Result<(), End> {
-    let mut by_hand = Vec::new();
+    let mut without_service = Vec::new();
     for role in &setup.roles {
         match Manager::of(*role) {
             Some(manager) => manager.enable(*role).await?,
             None if client(*role).is_running().await => {}
-            None => by_hand.push(*role),
+            None => without_service.push(*role),
         }
     }
-    if let [role, others @ ..] = by_hand.as_slice() {
-        let (name, word) = (service(*role), command(*role));
+
+    if let [role, others @ ..] = without_service.as_slice() {
+        let name = service(*role);
+        let word = command(*role);
         let mut text = format!(
             "This machine has no service {name}, so scrimp runs here until Ctrl-C. To start it again: scrimp {word}\n"
         );
@@ -136,7 +141,8 @@ pub(crate) async fn start(setup: &Setup, advice: &str) -> Result<(), End> {
         return Err(anyhow!("cannot start `scrimp {word}`: {error}").into());
     }
     for role in &setup.roles {
-        let (node, name) = (client(*role), service(*role));
+        let node = client(*role);
+        let name = service(*role);
         if setup.is_first && *role == Role::Balancer {
             wait_until_started(&node, &name).await?;
         } else {
@@ -176,17 +182,22 @@ async fn wait_until_started(node: &Client, name: &str) -> Result<(), End> {
 /// Returns whether a balancer has asked its seeds, and has joined if they name another node. Until it has joined, it may
 /// still change to the address at which the members see it.
 fn is_settled(stores: &[StoreReport], is_alone: bool) -> bool {
-    // A balancer writes its own seed into a store before it reads.
-    let names_another =
+    // A store with one seed lists no other node, because a balancer writes its own seed before it reads the store.
+    let lists_another =
         |store: &StoreReport| store.contact.map_or(store.seeds > 1, |contact| contact != Contact::Itself);
-    let has_asked = stores.iter().all(|store| store.ok || store.error.is_some());
-    has_asked && !(is_alone && stores.iter().any(names_another))
+
+    let has_queried_all = stores.iter().all(|store| store.ok || store.error.is_some());
+    let has_yet_to_join = is_alone && stores.iter().any(lists_another);
+    has_queried_all && !has_yet_to_join
 }
 
 /// Waits until the service has joined the cluster and reports no problem. Prints the problems that it has at the timeout.
 pub(crate) async fn wait_until_joined(node: &Client, name: &str) -> Result<(), End> {
     let view = wait(node, name, |view| !view.join.alone && view.problems.is_empty()).await?;
-    let (cluster, problems) = (&view.cluster, problems(&view));
+
+    let cluster = &view.cluster;
+    let problems = problems(&view);
+
     if view.join.alone {
         return Err(
             anyhow!("{name} runs and tries to join the cluster {cluster}, without success so far{problems}").into()
@@ -203,7 +214,7 @@ async fn wait(node: &Client, name: &str, is_done: impl Fn(&StatusView) -> bool) 
         match node.status().await {
             Ok(view) if is_late || is_done(&view) => return Ok(view),
             Err(error) if is_late => return Err(anyhow::Error::new(error).context(format!("{name} was started"))),
-            _ => sleep(PAUSE).await,
+            _ => sleep(POLL_INTERVAL).await,
         }
     }
 }

@@ -17,7 +17,11 @@ use crate::setup::create_directory;
 /// The file in [`CANDIDATES`] that keeps two commands apart.
 const LOCK: &str = "lock";
 
-/// The files of one site, and the right to change the sites of this machine. Dropping this deletes the candidate.
+/// Delay before the second and last attempt to take the lock.
+const LOCK_RETRY_DELAY: Duration = Duration::from_millis(500);
+
+/// The files of one site, and the exclusive lock for changing the sites of this machine. Dropping this deletes the
+/// candidate.
 pub(super) struct SiteFiles {
     name: SiteName,
     /// `sites.d`.
@@ -31,13 +35,14 @@ pub(super) struct SiteFiles {
 impl SiteFiles {
     /// Takes the lock, and cleans up after a command that was killed.
     pub(super) fn lock(name: &SiteName) -> anyhow::Result<Self> {
-        let (directory, path) = (Path::new(ETC).join(SITES_D), Path::new(CANDIDATES).join(LOCK));
+        let directory = Path::new(ETC).join(SITES_D);
+        let path = Path::new(CANDIDATES).join(LOCK);
         create_directory(Path::new(CANDIDATES))?;
         let failed = || format!("cannot lock {}", path.display());
         let lock = OpenOptions::new().append(true).create(true).mode(0o600).open(&path).with_context(failed)?;
         // The migration of a killed command needs a moment to end.
         let again = |_| {
-            std::thread::sleep(Duration::from_millis(500));
+            std::thread::sleep(LOCK_RETRY_DELAY);
             lock.try_lock()
         };
         match lock.try_lock().or_else(again) {
@@ -98,7 +103,9 @@ impl SiteFiles {
 
     /// Saves the site with its variables, or deletes both if it is empty. One rename decides, also after a power failure.
     pub(super) fn save(&self, site: &SiteFile, variables: Option<&str>) -> anyhow::Result<()> {
-        let (path, files) = (SiteFile::installed_path(&self.name), self.variable_files(Some(site)));
+        let path = SiteFile::installed_path(&self.name);
+        let files = self.variable_files(Some(site));
+
         let save = || {
             if site.text.is_empty() {
                 unless_missing(fs::remove_file(&path))?;

@@ -49,7 +49,7 @@ pub(super) fn read_variables(path: &Path) -> anyhow::Result<String> {
     // The first command of a pipe may have failed.
     ensure!(
         !is_input || !text.trim().is_empty(),
-        "--variables: the input is empty. To delete all variables, name /dev/null"
+        "--variables: the input is empty. To delete all variables, use /dev/null"
     );
     parse_variables(&text).map_err(|line| {
         anyhow!("--variables, line {line}: expected NAME=value, with any quotes closed on the same line")
@@ -67,15 +67,15 @@ fn check_protected(file: &Path) -> anyhow::Result<()> {
 
 /// Returns a file or directory of the release that another user can write to. Follows no links.
 fn find_writable(release: &Path) -> io::Result<Option<PathBuf>> {
-    let mut left: Vec<(PathBuf, Metadata)> = vec![(release.to_owned(), release.metadata()?)];
-    while let Some((path, metadata)) = left.pop() {
+    let mut pending: Vec<(PathBuf, Metadata)> = vec![(release.to_owned(), release.metadata()?)];
+    while let Some((path, metadata)) = pending.pop() {
         if !metadata.is_symlink() && (metadata.uid() != 0 || is_writable_by_others(&metadata)) {
             return Ok(Some(path));
         }
         if metadata.is_dir() {
             for entry in fs::read_dir(path)? {
                 let entry = entry?;
-                left.push((entry.path(), entry.metadata()?));
+                pending.push((entry.path(), entry.metadata()?));
             }
         }
     }

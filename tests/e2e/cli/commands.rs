@@ -271,7 +271,7 @@ fn commands_explain_that_no_node_answers() {
     // The server at the address is not scrimp.
     let other = Origin::http_line("something else");
     let (status, text) = run_scrimp(&format!("status --admin 127.0.0.1:{}", other.port()));
-    assert!(status == 1 && text.contains("answers, but not like scrimp"), "{status} {text}");
+    assert!(status == 1 && text.contains("responds, but not like scrimp"), "{status} {text}");
     let (status, text) = run_scrimp("status --admin somewhere");
     assert!(status == 78 && text.contains("expected unix:/PATH or IP:PORT"), "{status} {text}");
 }

@@ -41,7 +41,7 @@ fn init_names_the_obstacle_and_writes_nothing() {
     refuse(etc, &["--app", "web:8080,domian=a.example"], "domian");
     refuse(etc, &["--app", "web:auto"], "scrimp starts no program here");
     refuse(etc, &["--advertise", "nowhere"], "--advertise");
-    refuse(etc, &["--user", "shop"], "name it after --");
+    refuse(etc, &["--user", "shop"], "add its command after --");
     refuse(etc, &["--app", "web:auto", "--", "true"], "the program needs a user of its own");
     refuse(etc, &["--app", "web:auto", "--user", "shop", "--", "true"], "there is no user shop");
     refuse(etc, &["--seed", "file:///nonexistent"], "/nonexistent does not exist");
@@ -107,7 +107,7 @@ fn one_command_makes_a_machine_balancer_and_backend() {
         "one",
         r#"app='--app web:auto,domain=web.test'
         refused 'cannot enter /root' scrimp init $app -- ./server
-        refused 'name it with --directory' scrimp init $app -- /bin/sh server
+        refused 'set it with --directory' scrimp init $app -- /bin/sh server
         cd /srv/current
         refused 'write /srv/v1/server in place of server' env PATH=$PATH:/srv/v1 scrimp init $app -- server
         refused 'write /srv/v1/server in' env PATH=$PATH:/srv/v1 scrimp init $app --environment-file /etc/default/scrimp -- server

@@ -136,7 +136,7 @@ fn check_tells_what_a_template_can_lose_without_any_setting() {
     {
         let text = check(&cluster, &generate(&cluster, template));
         assert!(text.lines().any(|line| line.starts_with("caveat: ") && line.contains(expected)), "{text}");
-        assert!(text.contains("a backend that answers with 5xx is neither ejected nor named"), "{text}");
+        assert!(text.contains("a backend that responds with 5xx is neither ejected nor reported"), "{text}");
     }
 }
 
