@@ -11,13 +11,14 @@ use super::{End, environment, print, print_table};
 use crate::client::Client;
 use crate::table;
 
-/// Prints the status of the nodes. Ends with [`args::EXIT_PROBLEMS`] if one of them has a problem.
+/// Prints the status of the nodes. Exits with the status [`args::EXIT_PROBLEMS`] if one of them has a problem.
 pub(super) async fn status(args: &args::Show) -> Result<(), End> {
     let nodes = nodes(&args.client).await?;
     if args.json && nodes.len() > 1 {
         let message = "two nodes run on this machine: choose one with --role lb or --role backend";
         return Err(anyhow::anyhow!(message).into());
     }
+
     let mut has_problems = false;
     for (at, node) in nodes.iter().enumerate() {
         let view = node.status().await.map_err(anyhow::Error::new)?;
@@ -25,6 +26,7 @@ pub(super) async fn status(args: &args::Show) -> Result<(), End> {
         show(args, &view, |view| gap.to_owned() + &table::status(view, SystemTime::now(), columns()))?;
         has_problems |= !view.problems.is_empty();
     }
+
     if has_problems { Err(End::Status(args::EXIT_PROBLEMS)) } else { Ok(()) }
 }
 
@@ -39,7 +41,7 @@ pub(super) struct AppsWithRouting {
     apps: Vec<AppView>,
     #[serde(default)]
     workers: Vec<WorkerView>,
-    /// `None` on a backend.
+    /// The routes of a balancer. `None` on a backend.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) routing: Option<RoutingView>,
 }
@@ -62,10 +64,12 @@ pub(super) async fn apps(args: &args::Show) -> Result<(), End> {
 pub(super) async fn errors(args: &args::Errors) -> Result<(), End> {
     let node = client(&args.show.client).await?;
     let mut view: ErrorsView = node.get("/v1/errors").await.map_err(anyhow::Error::new)?;
+
     if let Some(id) = &args.id {
         view.errors.retain(|request| request.id == *id);
         view.saved.retain(|request| request.id == *id);
         view.slow.retain(|request| request.id == *id);
+
         if view.errors.is_empty() && view.saved.is_empty() && view.slow.is_empty() {
             let message = "this id is not among the last 100 failed or slow requests of this balancer";
             let has_others = node.status().await.is_ok_and(|status| status.balancers.len() > 1);
@@ -73,6 +77,7 @@ pub(super) async fn errors(args: &args::Errors) -> Result<(), End> {
             return Err(anyhow::anyhow!("{message}{hint}").into());
         }
     }
+
     show(&args.show, &view, |view| table::errors(view, columns()))
 }
 
@@ -87,6 +92,7 @@ pub(super) async fn reload(args: &args::Client) -> Result<(), End> {
             Err(error) => errors.push(format!("{}{error}", prefix(node))),
         }
     }
+
     if errors.is_empty() { Ok(()) } else { Err(anyhow::anyhow!(errors.join("\n")).into()) }
 }
 
@@ -110,6 +116,7 @@ pub(super) async fn healthcheck(args: &args::Client) -> Result<(), End> {
             return Err(anyhow::anyhow!("no backend of this balancer works: `scrimp apps` says why").into());
         }
     }
+
     Ok(())
 }
 
@@ -123,6 +130,7 @@ pub(super) fn columns() -> usize {
     }
 }
 
+/// Prints `view` as JSON with `--json`, and otherwise as the text that `table` returns.
 pub(super) fn show<T: Serialize>(args: &args::Show, view: &T, table: impl FnOnce(&T) -> String) -> Result<(), End> {
     if args.json {
         print(&serde_json::to_string_pretty(view).map_err(anyhow::Error::new)?)
@@ -131,8 +139,8 @@ pub(super) fn show<T: Serialize>(args: &args::Show, view: &T, table: impl FnOnce
     }
 }
 
-/// Returns the client for questions about the cluster. If a balancer and a backend run on this machine, this is the
-/// balancer, because only it counts the requests.
+/// Returns the client for queries about the cluster. If both a balancer and a backend run on this machine, it is for
+/// the balancer, because only that node counts the requests.
 pub(super) async fn client(args: &args::Client) -> Result<Client, End> {
     Ok(nodes(args).await?.swap_remove(0))
 }
@@ -147,8 +155,10 @@ pub(super) async fn nodes(args: &args::Client) -> Result<Vec<Client>, End> {
     {
         admin.listen = vec![scrimp_config::admin_socket(role)];
     }
+
     let token = admin.token.and_then(|path| std::fs::read_to_string(path).ok());
     let token = token.and_then(|text| text.lines().next().map(|line| line.trim().to_owned()));
+
     let mut nodes = Vec::new();
     for address in &admin.listen {
         let node = Client::new(address.clone(), token.clone());
@@ -160,6 +170,7 @@ pub(super) async fn nodes(args: &args::Client) -> Result<Vec<Client>, End> {
             nodes.push(node);
         }
     }
+
     if !nodes.is_empty() {
         return Ok(nodes);
     }

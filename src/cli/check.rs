@@ -1,9 +1,9 @@
 //! `scrimp check`: validates the configuration. In generate mode, nginx also checks the file that would be written. If
 //! root runs it, it also checks that the user of the systemd unit can use the files.
 //!
-//! A balancer serves all applications in its configuration, except those with port `auto` or `files`, which need a backend.
-//! Both can share one file if they run on one machine. So a file with `[lb]` and such an application is accepted if this
-//! machine has a backend, or with `--role`, which also serves to check a file for another machine.
+//! A balancer serves all applications in its configuration, except those with port `auto` or `files`, which need a
+//! backend. A balancer and a backend on one machine can share a file. So a file with `[lb]` and such an application is
+//! accepted only if this machine has a backend, or if `--role` is given, as for checking the file of another machine.
 
 use std::sync::Arc;
 
@@ -22,9 +22,11 @@ use crate::client::Client;
 pub(super) async fn run(args: &args::Check) -> Result<(), End> {
     let sources = Sources { apps: &args.apps, read_seed, ..Sources::new(&args.common, &environment) };
     let config = scrimp_config::load(&sources, Purpose::Check(args.role))?;
+
     if config.lb.mode == Mode::Proxy && config.role != Some(Role::Backend) {
         scrimp_proxy::tls::check(&config.lb.proxy).map_err(|error| End::Invalid(format!("lb.certificate: {error}")))?;
     }
+
     let generator = config.lb.generate.clone().map(|generate| Generator::new(generate, Arc::default()));
     let generator = generator.transpose().map_err(|error| invalid(&error))?;
     if let Some(generator) = &generator {
@@ -122,7 +124,7 @@ const BALANCER_STARTS_NOTHING: &str = "a balancer starts no program, so it canno
     the port, or let a backend start the program: `scrimp backend ... -- ./server`. To check a file for another machine, \
     use --role";
 
-/// Refuses the socket of a `[[use]]` in whose place another user could listen.
+/// Rejects the Unix socket of a `[[use]]` if another user could listen at its path instead.
 fn check_sockets(config: &Config) -> Result<(), End> {
     let user = users::user("scrimp-backend").map_or(0, |user| user.id);
     for Use { app, address } in &config.uses {
@@ -131,10 +133,12 @@ fn check_sockets(config: &Config) -> Result<(), End> {
                 .map_err(|error| End::Invalid(format!("[[use]] of {app}: {error}")))?;
         }
     }
+
     Ok(())
 }
 
-/// Describes the program. If it could not start here, that is an error for a file of this machine, and else a note.
+/// Returns a description of a program. If the program could not start here, that is an error when the configuration is
+/// for this machine, and otherwise a note.
 fn check_program(
     ProgramConfig { name, process: program, .. }: &ProgramConfig,
     is_for_this_machine: bool,
@@ -142,9 +146,11 @@ fn check_program(
     let user = program.user.as_ref().map_or_else(String::new, |user| format!(", as the user {user}"));
     let place = program.directory.as_ref().map_or_else(String::new, |path| format!(", in {}", path.display()));
     let text = format!("program {name}: {}{user}{place}\n", program.executable().display());
+
     if program.user.is_some() && !users::can_change_user() {
         return Ok(text + "note: only root can check whether that user can start the program\n");
     }
+
     match process::check(program, scrimp_sys::program::inherited_variables()) {
         Ok(()) => Ok(text),
         Err(error) if is_for_this_machine => Err(End::Invalid(format!("program {name}: {error}"))),
@@ -152,7 +158,7 @@ fn check_program(
     }
 }
 
-/// Returns whether a backend runs on this machine or is a service that starts with it.
+/// Returns whether a backend runs on this machine, or is set up as a service here.
 async fn has_backend() -> bool {
     Unit::is_chosen(Role::Backend) || Client::new(scrimp_config::admin_socket(Role::Backend), None).is_running().await
 }
@@ -161,6 +167,7 @@ fn invalid(error: &scrimp_generate::Error) -> End {
     End::Invalid(format!("lb.generate: {error}"))
 }
 
+/// Describes a valid configuration, with notes about settings that may not work as expected.
 fn summary(config: &Config, roles: &[Role], generator: Option<&Generator>) -> String {
     let is_only_balancer = roles == [Role::Balancer];
     let mut text = describe_node(config, roles);
@@ -201,6 +208,7 @@ fn describe_node(config: &Config, roles: &[Role]) -> String {
         [Role::Backend] => "a backend",
         _ => "a balancer and a backend, both",
     };
+
     let seeds: Vec<&str> = config.cluster.seed_urls().collect();
     let seeds = if seeds.is_empty() { "no seeds".to_owned() } else { seeds.join(", ") };
 
@@ -271,6 +279,7 @@ fn mode_notes(lb: &LbConfig, generator: Option<&Generator>) -> String {
         );
         text += &format!("the template renders, and {program} accepts the new {}\n", generate.target.display());
     }
+
     text
 }
 
@@ -289,6 +298,7 @@ fn describe_failover(lb: &LbConfig) -> String {
     for floating in &settings.floating {
         text += &format!("floating IP {} moves to a ready balancer, by {}\n", floating.address, floating.describe());
     }
+
     if let Some(dns) = &settings.dns {
         let provider = dns.provider.describe();
         let ttl = dns.provider.ttl.as_secs();
@@ -297,8 +307,10 @@ fn describe_failover(lb: &LbConfig) -> String {
             names => format!("DNS records of {} follow the ready balancers, by {provider}; TTL {ttl} s\n", list(names)),
         };
     }
+
     if !settings.floating.is_empty() || settings.dns.is_some() {
         text += "caveat: this check calls no provider: `scrimp status` reports one that fails, 10 s after a start or a reload\n";
     }
+
     text
 }

@@ -19,9 +19,11 @@ use tokio_util::either::Either;
 
 /// Timeout for connecting, and for a `GET` request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+
 /// Timeout for a `POST` request. It is longer than the server's timeout for a reload.
 const POST_TIMEOUT: Duration = Duration::from_secs(60);
-/// Maximum size of a response body in bytes. For 100 nodes with 256 applications each it has about 10 MB.
+
+/// Maximum size of a response body in bytes. The response for 100 nodes with 256 applications each has about 10 MB.
 const BODY_BYTES_MAX: usize = 16 * 1024 * 1024;
 
 /// Maximum number of characters of a response body that are quoted in an error message.
@@ -49,7 +51,7 @@ pub enum ClientError {
     /// The connection failed.
     #[error("the connection to {0} failed: {1}")]
     Connection(AdminAddr, String),
-    /// The node answered with an error.
+    /// The node responded with an error.
     #[error("{message}")]
     Refused {
         /// The status of the response.
@@ -57,7 +59,7 @@ pub enum ClientError {
         /// The error message.
         message: String,
     },
-    /// The response comes from a node whose version does not fit this command.
+    /// The response comes from a node whose version is incompatible with this command.
     #[error(
         "the node at {0} runs version {1} of scrimp, and this command is version {VERSION} ({2}): upgrade the older one. \
              `scrimp reload` upgrades a node to the installed program"
@@ -130,7 +132,7 @@ impl Client {
     /// Sends a `GET` request and returns the response, whatever its status.
     ///
     /// # Errors
-    /// If the node does not answer.
+    /// If the node does not respond.
     pub async fn fetch(&self, path: &str) -> Result<Response<Bytes>, ClientError> {
         self.send(Method::GET, path, REQUEST_TIMEOUT).await
     }
@@ -167,6 +169,7 @@ impl Client {
         self.read(&response).map(|done: DoneView| done.message)
     }
 
+    /// Parses a JSON response, and turns an error status into a [`ClientError`].
     fn read<T: DeserializeOwned>(&self, response: &Response<Bytes>) -> Result<T, ClientError> {
         let status = response.status();
         let body = response.body();
@@ -178,6 +181,7 @@ impl Client {
             Some(version) => ClientError::OtherVersion(self.address.clone(), version, reason),
             None => ClientError::InvalidResponse(self.address.clone(), reason),
         };
+
         if status.is_success() {
             return serde_json::from_slice(body).map_err(|error| invalid(error.to_string()));
         }
@@ -202,6 +206,7 @@ impl Client {
         let failed = |error: &dyn fmt::Display| ClientError::Connection(self.address.clone(), error.to_string());
         let request = self.request(method, path).map_err(|error| failed(&error))?;
         let response = http_client::send(stream, request).await.map_err(|error| failed(&error))?;
+
         let (head, body) = response.into_parts();
         Ok(Response::from_parts(head, body.read(BODY_BYTES_MAX).await.map_err(|error| failed(&error))?))
     }
@@ -211,12 +216,14 @@ impl Client {
             AdminAddr::Unix(_) => "localhost".to_owned(),
             AdminAddr::Tcp(address) => address.to_string(),
         };
+
         let mut request = Request::builder().uri(path).header(HOST, host).header(CONNECTION, "close");
         if method == Method::POST
             && let Some(token) = &self.token
         {
             request = request.header(AUTHORIZATION, format!("Bearer {token}"));
         }
+
         request.method(method).body(Full::default())
     }
 
@@ -227,6 +234,7 @@ impl Client {
                 AdminAddr::Tcp(address) => TcpStream::connect(address).await.map(Either::Right),
             }
         };
+
         let connected = timeout(REQUEST_TIMEOUT, connect).await.unwrap_or_else(|elapsed| Err(elapsed.into()));
         connected.map_err(|error| self.connect_error(&error))
     }

@@ -26,10 +26,13 @@ const RESPONSE_MARGIN: Duration = Duration::from_secs(10);
 
 /// Timeout for a program to exit. It is above the longest `stop-timeout`.
 const EXIT_TIMEOUT: Duration = Duration::from_mins(61);
-/// Time for the smoke tests of a restart. With `response-timeout`, each of three rounds may take minutes.
+
+/// Time for the smoke tests of a restart. With a long `response-timeout`, each of their three rounds may take minutes.
 const SMOKE_TIMEOUT: Duration = Duration::from_mins(10);
+
 /// Time between two requests for the progress of a restart.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
+
 /// How long `undrain` waits for the applications.
 const UNDRAIN_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -38,7 +41,9 @@ const PAUSE: &str = "drain?for=restart&";
 
 /// The action that undoes [`PAUSE`]. It neither undrains a drained balancer nor ends a maintenance.
 const RESUME: &str = "undrain?for=restart&";
-/// Timeout for a drain, however long the node says that its clients move. It is above each TTL.
+
+/// Overall timeout for a drain, even if the balancer still reports that it waits for its clients to move. It is longer
+/// than any DNS TTL.
 const LEAVE_TIMEOUT: Duration = Duration::from_hours(24 * 30);
 
 pub(super) async fn drain(args: args::Drain) -> Result<(), End> {
@@ -61,6 +66,7 @@ async fn run_while_drained(node: &Client, args: &args::Drain) -> Result<(), End>
     // Catch signals, so that this process does not exit before the applications are offered again. The command still
     // gets Ctrl-C.
     let mut signals = Signals::new()?;
+
     let drained = tokio::select! {
         drained = post(node, PAUSE, &args.apps, args.deadline) => match drained {
             Err(ClientError::Refused { status: StatusCode::GATEWAY_TIMEOUT, message }) => {
@@ -74,17 +80,20 @@ async fn run_while_drained(node: &Client, args: &args::Drain) -> Result<(), End>
         },
         _ = signals.next() => Err(anyhow::anyhow!("interrupted")),
     };
+
     if let Err(error) = drained {
         // Do not run the command: it may restart the application and cut open requests.
         let _ = post(node, RESUME, &args.apps, Duration::ZERO).await;
         return Err(error.context("the command was not run, and the applications are offered again").into());
     }
+
     let status = process::run(&args.command).await;
     let offered = post(node, RESUME, &args.apps, args.deadline.max(UNDRAIN_TIMEOUT)).await.map_err(anyhow::Error::new);
     let status = status.unwrap_or_else(|error| {
         log::complain(format_args!("scrimp: {error}"));
         error.exit_status()
     });
+
     match (status, offered) {
         (0, offered) => offered.map(drop).map_err(Into::into),
         (status, offered) => {
@@ -96,7 +105,8 @@ async fn run_while_drained(node: &Client, args: &args::Drain) -> Result<(), End>
     }
 }
 
-/// Sends a request to drain. A balancer first waits for its clients to move, and the deadline counts from then on.
+/// Sends a request to drain, and prints its progress. A balancer first waits for its clients to move to other
+/// balancers, and `deadline` only counts from then on.
 async fn post_drain(node: &Client, action: &str, apps: &[AppName], deadline: Duration) -> anyhow::Result<String> {
     let action = with_apps(action, apps);
     let limit = deadline.saturating_add(RESPONSE_MARGIN);
@@ -107,7 +117,8 @@ async fn post_drain(node: &Client, action: &str, apps: &[AppName], deadline: Dur
     }
 }
 
-/// Prints each step of a balancer's leave to standard error. Returns when the node has shown none for `limit`.
+/// Prints to standard error how a draining balancer moves its clients away. Returns when the node has not reported such
+/// a step for `limit`.
 async fn show_leave(node: &Client, limit: Duration) {
     let mut shown = String::new();
     let mut seen_at = Instant::now();
@@ -116,6 +127,7 @@ async fn show_leave(node: &Client, limit: Duration) {
         tokio::time::sleep(PROGRESS_INTERVAL).await;
         let problems = node.status().await.map(|status| status.problem_details).unwrap_or_default();
         let Some(step) = problems.into_iter().find(|problem| problem.kind == LEAVING_NAME) else { continue };
+
         seen_at = Instant::now();
         if step.text != shown {
             log::complain(&step.text);
@@ -124,8 +136,8 @@ async fn show_leave(node: &Client, limit: Duration) {
     }
 }
 
-/// Takes all applications out of use, runs `work`, and waits until they are offered again. `work` also runs if the drain
-/// fails, because a backend without a valid key reaches no balancer.
+/// Drains all applications, runs `work`, and waits until they are offered again. `work` runs even if the drain fails,
+/// because a backend whose key is no longer valid cannot reach any balancer to drain.
 pub(super) async fn while_paused<T>(node: &Client, work: impl Future<Output = T>) -> anyhow::Result<T> {
     let mut signals = Signals::new()?;
     tokio::select! {
@@ -136,17 +148,21 @@ pub(super) async fn while_paused<T>(node: &Client, work: impl Future<Output = T>
         }
         _ = signals.next() => {}
     }
+
     let outcome = work.await;
+
     match post(node, RESUME, &[], Duration::ZERO).await {
         Ok(_) => {}
         // Only report an application that is not ready. Nothing here has stopped it, so it was already down.
         Err(ClientError::Refused { status: StatusCode::GATEWAY_TIMEOUT, message }) => log::complain(message),
         Err(error) => return Err(error.into()),
     }
+
     Ok(outcome)
 }
 
-/// The signals that would end this process. Those that `nohup` ignores stay ignored, for the command too.
+/// Catches the signals that would terminate this process. A signal that is already ignored, as under `nohup`, stays
+/// ignored, so that child processes ignore it too.
 pub(super) struct Signals(Vec<(Signal, unix::Signal)>);
 
 impl Signals {
@@ -154,11 +170,13 @@ impl Signals {
         let process = procfs::Process::current();
         let is_ignored = |signal: &Signal| process.as_ref().is_some_and(|own| own.ignores_signal(signal.as_raw()));
         let caught = [Signal::INT, Signal::TERM, Signal::HUP].into_iter().filter(|signal| !is_ignored(signal));
+
         let streams = caught.map(|signal| Ok((signal, unix::signal(SignalKind::from_raw(signal.as_raw()))?)));
         Ok(Self(streams.collect::<std::io::Result<_>>()?))
     }
 
-    /// Like [`Signals::new`], but SIGHUP has no effect: tokio never removes a handler.
+    /// Like [`Signals::new`], but ignores SIGHUP. Dropping its stream is enough for that, because tokio never removes a
+    /// signal handler.
     pub(super) fn without_hangup() -> anyhow::Result<Self> {
         let mut signals = Self::new()?;
         signals.0.retain(|(signal, _)| *signal != Signal::HUP);
@@ -178,7 +196,9 @@ impl Signals {
 pub(super) async fn undrain(args: &args::Undrain) -> Result<(), End> {
     let (balancer, node) = machine(&args.client).await?;
     let action = with_apps(&format!("undrain?force={}&", args.force), &args.apps);
-    // The balancers may then need time to agree on a database.
+
+    // Wait twice as long as the deadline: once the applications are ready, the balancers may still need time to agree
+    // on the machine of a database.
     let offered = post_within(&node, &action, UNDRAIN_TIMEOUT, 2 * UNDRAIN_TIMEOUT).await;
 
     // Undrain the balancer second, because its readiness may depend on the applications. Do so even if they have not
@@ -188,6 +208,7 @@ pub(super) async fn undrain(args: &args::Undrain) -> Result<(), End> {
     {
         print(&post(&balancer, "undrain?for=failover&", &[], UNDRAIN_TIMEOUT).await.map_err(anyhow::Error::new)?)?;
     }
+
     print(&offered.map_err(anyhow::Error::new)?)
 }
 
@@ -196,11 +217,13 @@ pub(super) async fn restart(args: args::Restart) -> Result<(), End> {
     let (balancer, node) = machine(&args.client).await?;
     let known: Vec<String> =
         node.status().await.map_err(anyhow::Error::new)?.programs.into_iter().map(|program| program.name).collect();
+
     if let Some(name) = args.programs.iter().find(|name| !known.contains(&name.to_string()))
         && let Some(machines) = other_machines(balancer.as_ref().unwrap_or(&node), name.as_str()).await
     {
         log::complain(format_args!("{name} runs on {machines}: run this command there."));
     }
+
     let unknown = args.programs.iter().find(|name| !known.is_empty() && !known.contains(&name.to_string()));
     let is_ambiguous = args.programs.is_empty() && known.len() > 1;
     if unknown.is_some() || is_ambiguous {
@@ -234,6 +257,7 @@ pub(super) async fn restart(args: args::Restart) -> Result<(), End> {
             }
         }
     }
+
     Ok(())
 }
 
@@ -250,18 +274,21 @@ async fn other_machines(node: &Client, name: &str) -> Option<String> {
     (!nodes.is_empty()).then(|| scrimp_report::list_names(nodes.iter()))
 }
 
-/// Asks a backend to restart a program, or its only one, and returns its answer when the restart has ended.
+/// Requests that a backend restart `program`, or its only program for `None`. Returns the backend's message when the
+/// restart has finished.
 pub(super) async fn post_restart(
     node: &Client,
     program: Option<&ProgramName>,
     watch: Option<Duration>,
     deadline: Duration,
 ) -> Result<String, ClientError> {
-    // First the new program may take that long to answer, then the balancers to finish with the old one.
+    // The deadline applies twice: first for the new program to become ready, then for the balancers to drain the old
+    // one.
     let limit = deadline
         .saturating_mul(2)
         .saturating_add(EXIT_TIMEOUT + SMOKE_TIMEOUT)
         .saturating_add(watch.unwrap_or_default());
+
     let action = watch.map_or_else(|| "restart?".to_owned(), |watch| format!("restart?watch={}ms&", watch.as_millis()));
     let program = program.map(|name| format!("program={name}&")).unwrap_or_default();
     post_within(node, &(action + &program), deadline, limit).await
@@ -273,10 +300,12 @@ pub(super) async fn show_progress(node: &Client, name: Option<&ProgramName>) -> 
     loop {
         tokio::time::sleep(PROGRESS_INTERVAL).await;
         let programs = node.status().await.map(|status| status.programs).unwrap_or_default();
+
         let progress = programs
             .into_iter()
             .filter(|program| name.is_none_or(|name| program.name == name.as_str()))
             .find_map(|program| program.progress);
+
         if let Some(progress) = progress.filter(|progress| *progress != shown) {
             log::complain(&progress);
             shown = progress;
@@ -284,8 +313,8 @@ pub(super) async fn show_progress(node: &Client, name: Option<&ProgramName>) -> 
     }
 }
 
-/// Returns the clients for a balancer that runs beside a backend, and for the node that offers the applications of this
-/// machine: the backend, or else the balancer.
+/// Returns clients for this machine's nodes. The second is for the node that offers the applications: the backend, or
+/// else the balancer. The first is for the balancer if it runs alongside a backend.
 async fn machine(args: &args::Client) -> Result<(Option<Client>, Client), End> {
     let mut nodes = nodes(args).await?;
     let last = nodes.len().saturating_sub(1);
@@ -302,7 +331,7 @@ fn with_apps(action: &str, apps: &[AppName]) -> String {
     apps.iter().fold(action.to_owned(), |text, app| format!("{text}apps={app}&"))
 }
 
-/// Sends a request with this deadline, and waits for the answer for up to `limit`.
+/// Sends a request with this `deadline` for the node, and waits for the response for `limit` plus [`RESPONSE_MARGIN`].
 async fn post_within(node: &Client, action: &str, deadline: Duration, limit: Duration) -> Result<String, ClientError> {
     let path = format!("/v1/{action}deadline={}ms", deadline.as_millis());
     node.post_within(&path, limit.saturating_add(RESPONSE_MARGIN)).await

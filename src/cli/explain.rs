@@ -34,9 +34,11 @@ pub(super) async fn explain(args: &args::Explain) -> Result<(), End> {
 /// Explains how a request for a URL is routed, and whether its DNS records point to this cluster.
 pub(super) async fn explain_url(node: &Client, method: &str, url: &str) -> Result<ExplainView, ClientError> {
     let mut view: ExplainView = node.get(&format!("/v1/explain?method={method}&url={}", encode(url))).await?;
+
     let members = node.members().await?;
     let failover = node.status().await?.failover;
     view.notes.extend(resolve(&view, &members, &failover).await);
+
     Ok(view)
 }
 
@@ -52,11 +54,13 @@ async fn resolve(view: &ExplainView, members: &MembersView, failover: &[Failover
     if host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok() {
         return None;
     }
+
     let found = match timeout(LOOKUP_TIMEOUT, lookup_host((host.as_str(), view.port))).await {
         Ok(Ok(found)) => found.map(|address| address.ip().to_canonical()).collect::<Vec<_>>(),
         Ok(Err(error)) => return Some(format!("{host} cannot be resolved, so no client finds it: {error}")),
         Err(_) => return Some(format!("{host} cannot be resolved: the DNS does not answer")),
     };
+
     let own: Vec<IpAddr> =
         address::local_addresses().unwrap_or_default().into_iter().map(|local| local.ip.to_canonical()).collect();
     let describe = |ip: &IpAddr| match balancer_at(*ip, members).or_else(|| balancer_behind(*ip, failover)) {
@@ -66,12 +70,14 @@ async fn resolve(view: &ExplainView, members: &MembersView, failover: &[Failover
             format!("{ip}, which no balancer has: that is right only if a router or a CDN in front passes on requests")
         }
     };
+
     let mut places: Vec<String> = found.iter().map(describe).collect();
     places.dedup();
     Some(format!("{host} resolves to {}", places.join(", ")))
 }
 
-/// Names the balancer with this address, and says so if it serves no clients. Returns `None` if there is none.
+/// Returns the name of the balancer with this address, followed by a warning if it is not serving clients. Returns
+/// `None` if no balancer has the address.
 fn balancer_at(ip: IpAddr, members: &MembersView) -> Option<String> {
     let is_balancer_at_ip = |member: &&MemberView| {
         member.role.as_deref() == Some(Role::Balancer.as_str())
@@ -97,7 +103,7 @@ fn balancer_at(ip: IpAddr, members: &MembersView) -> Option<String> {
     })
 }
 
-/// Names the balancer that has this floating or public address. Returns `None` if the failover knows none.
+/// Describes the balancer that has this floating or public address. Returns `None` if the failover reports none.
 fn balancer_behind(ip: IpAddr, failover: &[FailoverReport]) -> Option<String> {
     failover.iter().find_map(|report| {
         let is_floating = report.is_floating && report.target.parse() == Ok(ip);
@@ -115,12 +121,15 @@ pub(super) async fn events(args: &args::Events) -> Result<(), End> {
         view.events.retain(|event| event.at.get() >= begin);
         view.since = view.since.max(begin.into());
     }
+
     if args.show.json && !args.follow {
         return print(&serde_json::to_string_pretty(&view).map_err(anyhow::Error::new)?);
     }
+
     if !args.show.json {
         print(&table::period(&view))?;
     }
+
     let mut last = 0;
     loop {
         for event in &view.events {
@@ -129,12 +138,14 @@ pub(super) async fn events(args: &args::Events) -> Result<(), End> {
             } else {
                 colour::for_stdout(&table::event(event))
             };
-            // The reader may have closed the pipe, as `head` does.
+
+            // Stop quietly if the write fails: the reader may have closed the pipe, as `head` does.
             if write_out(&line).is_err() {
                 return Ok(());
             }
             last = event.number;
         }
+
         if !args.follow {
             return Ok(());
         }

@@ -11,6 +11,7 @@ use super::{End, print};
 
 pub(super) async fn run(args: &args::Init) -> Result<(), End> {
     setup::check_writable(Path::new(ETC))?;
+
     let flags = args::Common {
         seeds: args.seeds.clone(),
         name: args.name.clone(),
@@ -22,11 +23,13 @@ pub(super) async fn run(args: &args::Init) -> Result<(), End> {
     let new_site = if setup::main_file().is_none() { site.as_ref() } else { None };
     let given = setup::load(&flags, new_site, Purpose::Inspect)?;
     let has_key = has_cluster_key(&given)?;
+
     let mut setup = match setup::main_file() {
         Some(file) => keep(&file, site.as_ref(), &given, has_key).await?,
         None => create(args, site.as_ref(), &given, has_key).await?,
     };
     setup.is_first = true;
+
     let next = "Next step: run `scrimp invite` here. It prints the invitation with which another machine joins.";
     services::start(&setup, &format!("{}\n{next}", ports::to_open(&setup))).await
 }
@@ -34,6 +37,7 @@ pub(super) async fn run(args: &args::Init) -> Result<(), End> {
 /// Returns whether this machine has a cluster key already. Fails if it has the key of a backend.
 fn has_cluster_key(config: &Config) -> Result<bool, End> {
     let Some(file) = &config.cluster.key_path else { return Ok(false) };
+
     match scrimp_config::read_key_file(file).map_err(|errors| End::Invalid(errors.join("\n")))? {
         KeyFile::Cluster(_) => Ok(true),
         KeyFile::Backend(_) => Err(anyhow!(
@@ -52,6 +56,7 @@ async fn create(args: &args::Init, site: Option<&SiteFile>, given: &Config, has_
         advertise: args.advertise.as_deref(),
         ..Machine::new(Role::Balancer, &given.cluster.name)
     });
+
     let setup = Setup::new(Role::Balancer, given);
     setup.check(given).await?;
     ports::check_web().map_err(|taken| {
@@ -60,6 +65,7 @@ async fn create(args: &args::Init, site: Option<&SiteFile>, given: &Config, has_
              [lb] first, and run `scrimp init` again: see nginx.md for nginx, and haproxy.md for HAProxy"
         )
     })?;
+
     services::test_stores(given).await?;
 
     let key = if has_key { None } else { Some(scrimp_config::keygen()) };
@@ -67,7 +73,8 @@ async fn create(args: &args::Init, site: Option<&SiteFile>, given: &Config, has_
     Ok(setup)
 }
 
-/// Keeps the configuration in `file`, and adds a key if there is none. Fails if an argument asks for another configuration.
+/// Keeps the configuration in `file`, and adds a key if there is none. Fails if an argument conflicts with that
+/// configuration.
 async fn keep(file: &Path, site: Option<&SiteFile>, given: &Config, has_key: bool) -> Result<Setup, End> {
     let file = file.display();
     let no_flags = args::Common::default();
@@ -79,6 +86,7 @@ async fn keep(file: &Path, site: Option<&SiteFile>, given: &Config, has_key: boo
         )
         .into());
     }
+
     let different = differences(site, given, &written);
     if !different.is_empty() {
         return Err(anyhow!(
@@ -88,6 +96,7 @@ async fn keep(file: &Path, site: Option<&SiteFile>, given: &Config, has_key: boo
         )
         .into());
     }
+
     let setup = Setup::new(Role::Balancer, &written);
     if has_key {
         print(&format!("{file} and the cluster key exist, and stay as they are."))?;
@@ -96,9 +105,11 @@ async fn keep(file: &Path, site: Option<&SiteFile>, given: &Config, has_key: boo
         services::test_stores(&written).await?;
         setup::write(Some(&scrimp_config::keygen()), None, None)?;
     }
+
     for role in &setup.roles {
         setup::load(&no_flags, None, Purpose::Check(Some(*role)))?;
     }
+
     Ok(setup)
 }
 
@@ -106,6 +117,7 @@ async fn keep(file: &Path, site: Option<&SiteFile>, given: &Config, has_key: boo
 fn differences(site: Option<&SiteFile>, given: &Config, written: &Config) -> Vec<&'static str> {
     let has_site = site.is_none_or(|site| std::fs::read_to_string(&site.path).is_ok_and(|text| text == site.text));
     let has_seeds = given.cluster.seed_urls().all(|seed| written.cluster.seed_urls().any(|other| other == seed));
+
     [
         ("site", !has_site),
         ("--seed", !has_seeds),

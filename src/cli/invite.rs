@@ -17,11 +17,12 @@ use tokio::time::timeout;
 use super::{End, ask, inspect, print};
 use crate::client::Client;
 
-/// Timeout for reading a seed store. It may not exist yet.
+/// Timeout for reading a seed store. An unreachable store is skipped, because it may not exist yet.
 const STORE_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(super) async fn run(args: &args::Invite) -> Result<(), End> {
     let rights = Rights::parse(&args.domains, &args.offers, &args.uses).map_err(anyhow::Error::msg)?;
+
     let invitation = match (ask::client(&args.client).await, &args.reusable) {
         (Ok(node), _) if args.list => return list(&node).await,
         (Ok(node), _) if let Some(id) = &args.revoke => return revoke(&node, id).await,
@@ -32,15 +33,18 @@ pub(super) async fn run(args: &args::Invite) -> Result<(), End> {
         (_, Some(name)) => create_offline(args, name, rights.clone().unwrap_or_default()).await?,
         (Err(error), None) => return Err(error),
     };
+
     let rights = invitation.rights().cloned().or(rights);
-    // Standard output has only the command, so that scripts can use it.
+    // Print the instructions to standard error, so that scripts find only the command on standard output.
     log::complain(instructions(&invitation, args, rights.as_ref()));
     let is_new_backend = !args.lb && args.renew.is_none();
     let may_claim_any_domain = rights.map_or(is_new_backend, |rights| rights.domains.is_none());
     if may_claim_any_domain {
         log::complain("The machine may claim any domain, and get its requests. --domain DOMAIN limits that.");
     }
-    // The program on that backend can read command lines, so this prints the invitation without a command.
+
+    // For a renewal, print the invitation without a command. It should be pasted, because the programs on that backend
+    // can read command lines.
     print(&format!("{}{invitation}", if args.renew.is_some() { "" } else { "scrimp join " }))
 }
 
@@ -54,7 +58,7 @@ async fn list(node: &Client) -> Result<(), End> {
     print(&invitations.iter().map(line).collect::<String>())
 }
 
-/// Revokes the invitation with an id, or all. The invitation itself can stand for its id.
+/// Revokes one-time invitations. `given` is an id, `all`, or the text of an invitation.
 async fn revoke(node: &Client, given: &str) -> Result<(), End> {
     let invitation = given.parse::<Invitation>();
     if let Ok(InvitationKind::Reusable { name, .. }) = invitation.as_ref().map(Invitation::kind) {
@@ -64,14 +68,16 @@ async fn revoke(node: &Client, given: &str) -> Result<(), End> {
         )
         .into());
     }
+
     let id = invitation.map_or_else(|_| given.to_owned(), |invitation| invitation.id());
     if !id.bytes().all(|byte| byte.is_ascii_alphanumeric()) {
         return Err(anyhow!("--revoke: expected all, or an id from `scrimp invite --list`").into());
     }
+
     print(&node.post(&format!("/v1/invitations/revoke?id={id}")).await.map_err(anyhow::Error::new)?)
 }
 
-/// Asks a running balancer for an invitation.
+/// Requests an invitation from a running balancer.
 async fn create(node: &Client, args: &args::Invite, rights: Option<&Rights>) -> anyhow::Result<Invitation> {
     let mut query = vec![format!("for={}s", args.valid_for.as_secs().max(1))];
     if args.lb {
@@ -89,6 +95,7 @@ async fn create(node: &Client, args: &args::Invite, rights: Option<&Rights>) -> 
 
     // The values need no percent-encoding, because validated names contain only characters that are safe in a query.
     query.extend(rights.into_iter().flat_map(Rights::flags).map(|(flag, value)| format!("{flag}={value}")));
+
     node.post(&format!("/v1/invite?{}", query.join("&"))).await?.parse().map_err(anyhow::Error::msg)
 }
 
@@ -110,12 +117,14 @@ async fn create_offline(args: &args::Invite, name: &NodeName, rights: Rights) ->
     else {
         return Err(anyhow!("{} has the key of a backend: run `scrimp invite` on a balancer", path.display()).into());
     };
+
     let seeds = config.cluster.seeds.clone();
     if seeds.is_empty() {
         return Err(
             anyhow!("the invitation must say where the balancers are: add --seed URL, or set cluster.seeds").into()
         );
     }
+
     let removals = stored_removals(&seeds, &config.cluster.name, &keys).await;
     log::complain(format_args!(
         "No balancer was asked: the invitation is made from {}, for the cluster {}. If {name} was removed before, and \
@@ -130,8 +139,8 @@ async fn create_offline(args: &args::Invite, name: &NodeName, rights: Rights) ->
     Ok(Invitation::reusable(&keys[0], cluster, seeds, name, rights).map_err(anyhow::Error::msg)?)
 }
 
-/// Returns the removals in the seed stores that this machine can read now. They decide the generation of a name. If one is
-/// missed, the balancers refuse the invitation and say why.
+/// Returns the removals from the seed stores that this machine can read now. They determine the generation of a name in
+/// a new invitation. If a removal is missed, the balancers reject the invitation and report why.
 async fn stored_removals(seeds: &[String], cluster: &ClusterName, keys: &[ClusterKey]) -> Removals {
     let mut removals = Removals::default();
     for store in seeds.iter().filter_map(|seed| Some(SeedStore::open(&seed.parse().ok()?, cluster))) {
@@ -142,10 +151,11 @@ async fn stored_removals(seeds: &[String], cluster: &ClusterName, keys: &[Cluste
             removals.merge(&stored.proven(cluster, keys));
         }
     }
+
     removals
 }
 
-/// Explains how to use an invitation, and how to end it.
+/// Explains how to use an invitation, and how to revoke it.
 fn instructions(invitation: &Invitation, args: &args::Invite, rights: Option<&Rights>) -> String {
     const HIDE: &str = "If a program runs there already, it can read a command line. Then write - in place of the \
         invitation (scrimp1-...), and paste the invitation when `scrimp join` asks for it.";
@@ -162,6 +172,7 @@ fn instructions(invitation: &Invitation, args: &args::Invite, rights: Option<&Ri
              only with the old key of {name}. The backend {rights}. `scrimp invite --revoke {id}` revokes it."
         );
     }
+
     match invitation.kind() {
         InvitationKind::Once { addresses, role, .. } => {
             let flags = match role {

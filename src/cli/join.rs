@@ -1,4 +1,4 @@
-//! `scrimp join`: a new machine gets its key and the seeds from a balancer, and starts.
+//! `scrimp join`: gets a key and the seeds for a new machine from a balancer, and starts its nodes.
 
 mod redeem;
 mod renew;
@@ -21,6 +21,7 @@ use super::{End, environment, inspect, print, read_seed};
 
 /// Clocks that differ by less than this are considered equal.
 const CLOCK_TOLERANCE: Duration = Duration::from_secs(60);
+
 /// Maximum length of an invitation from standard input.
 const INPUT_BYTES_MAX: u64 = 4096;
 
@@ -29,14 +30,17 @@ pub(super) async fn run(args: &args::Join) -> Result<(), End> {
     if args.renew {
         return renew::run(args, &invitation).await;
     }
+
     let role = if args.lb { Role::Balancer } else { Role::Backend };
-    // Find all problems of this machine first, because an invitation may work only once.
+
+    // Check everything on this machine before redeeming the invitation, because it may work only once.
     check_unconfigured(role)?;
     setup::check_writable(Path::new(scrimp_config::ETC))?;
     let site = program::site(None, &args.site, role)?;
     if let Some(SiteFile { path, .. }) = site.as_ref().filter(|site| site.path.exists()) {
         return Err(End::Invalid(format!("{} exists: move it away. The invitation was not used", path.display())));
     }
+
     let given = setup::load(&args::Common::default(), site.as_ref(), Purpose::Inspect)?;
     check_internal(&given, &invitation, role)?;
     let setup = Setup::new(role, &given);
@@ -51,17 +55,20 @@ pub(super) async fn run(args: &args::Join) -> Result<(), End> {
             "{taken}. To let the balancer serve there, stop that program and run `scrimp reload`."
         ));
     }
+
     let name = inspect(&args::Common { name: args.name.clone(), ..args::Common::default() })?.node.name;
     let applicant = if args.lb { Applicant::Balancer(name) } else { Applicant::Backend(name) };
     let welcome = redeem::redeem(&invitation, &applicant).await?;
     if let Some(problem) = clock_problem(welcome.time, SystemTime::now()) {
         log::complain(problem);
     }
+
     write(role, site.as_ref(), &welcome)?;
     match &welcome.grant {
         Grant::Balancer { settings, .. } => report_missing_settings(&scrimp_config::not_copied(settings))?,
         Grant::Backend(credentials) => print(&describe(&credentials.pass))?,
     }
+
     services::start(&setup, &ports::to_open(&setup)).await
 }
 
@@ -96,7 +103,7 @@ fn check_internal(given: &Config, invitation: &Invitation, role: Role) -> Result
     }
 }
 
-/// Says which name a backend has, and what it may offer and use.
+/// Describes a backend's name, and what it may offer and use.
 fn describe(pass: &Pass) -> String {
     format!("This machine is the backend {}, and {}.", pass.node.name, pass.rights)
 }
@@ -106,10 +113,12 @@ fn report_missing_settings(keys: &[&str]) -> Result<(), End> {
     if keys.is_empty() {
         return Ok(());
     }
+
     log::complain(format_args!(
         "An invitation carries no secrets and no long lists. Copy these settings from the other balancer: {}",
         keys.join(", ")
     ));
+
     let flags = args::Common::default();
     let sources = Sources { read_seed, ..Sources::new(&flags, &environment) };
     let checked = scrimp_config::load(&sources, Purpose::Check(Some(Role::Balancer)));
@@ -118,8 +127,8 @@ fn report_missing_settings(keys: &[&str]) -> Result<(), End> {
         .map_err(|errors| End::Invalid(format!("correct this, then start the services with `scrimp init`:\n{errors}")))
 }
 
-/// Reads the invitation from the argument, or from standard input if that is `-`. The beginning of the line from `scrimp
-/// invite` may still be there.
+/// Reads the invitation from the argument, or from standard input if that is `-`. Skips a leading `scrimp join`,
+/// because users may paste the whole command that `scrimp invite` has printed.
 fn read_invitation(given: &str) -> anyhow::Result<Invitation> {
     let mut text = given.to_owned();
     if given == "-" {
@@ -130,6 +139,7 @@ fn read_invitation(given: &str) -> anyhow::Result<Invitation> {
         let mut input = std::io::stdin().lock().take(INPUT_BYTES_MAX);
         input.read_line(&mut text).context("cannot read the invitation")?;
     }
+
     let word = text.split_whitespace().find(|word| !["scrimp", "join"].contains(word));
     word.unwrap_or_default().parse().map_err(anyhow::Error::msg)
 }
@@ -144,6 +154,7 @@ fn check_unconfigured(role: Role) -> anyhow::Result<()> {
             services::command(role)
         );
     }
+
     Ok(())
 }
 
@@ -174,6 +185,7 @@ fn write(role: Role, site: Option<&SiteFile>, Welcome { cluster, grant, seeds, .
         }
         Grant::Backend(credentials) => scrimp_config::backend_key_text(credentials),
     };
+
     setup::write(Some(&keys), Some(&scrimp_config::compose(&machine)), site)
 }
 

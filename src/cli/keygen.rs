@@ -14,8 +14,10 @@ use super::{End, print};
 pub(super) fn run(args: &args::Keygen) -> Result<(), End> {
     let key = scrimp_config::keygen();
     let Some(file) = &args.file else { return print(&key) };
+
     write(file, &key, 0o600)?;
     users::share_with_group(file, 0o640);
+
     print(&format!("wrote a new key to {}: only balancers need it; `scrimp invite` adds machines", file.display()))
 }
 
@@ -26,6 +28,7 @@ pub(super) fn write(file: &Path, text: &str, mode: u32) -> anyhow::Result<()> {
         fs::create_dir_all(directory)
             .with_context(|| format!("cannot create the directory {}", directory.display()))?;
     }
+
     let opened = OpenOptions::new().write(true).create_new(true).mode(mode).open(file);
     let mut opened = opened.map_err(|error| match error.kind() {
         ErrorKind::AlreadyExists => anyhow::anyhow!(
@@ -34,11 +37,13 @@ pub(super) fn write(file: &Path, text: &str, mode: u32) -> anyhow::Result<()> {
         ),
         _ => anyhow::anyhow!("cannot write {shown}: {error}"),
     })?;
+
     let written = writeln!(opened, "{text}").and_then(|()| {
-        // The umask may have removed permissions.
+        // Set the mode explicitly, because the umask may have removed permissions from it.
         opened.set_permissions(Permissions::from_mode(mode))?;
         opened.sync_all()
     });
+
     // Remove an incomplete file, so that the next attempt does not fail.
     if written.is_err() {
         let _ = fs::remove_file(file);

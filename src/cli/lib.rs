@@ -40,16 +40,16 @@ use scrimp_seed::SeedUrl;
 use scrimp_sys::address;
 use scrimp_sys::address::Advertise;
 
-/// The reason why a command failed. It decides the exit status.
+/// The reason why a command failed. It determines the exit status.
 #[derive(Debug)]
 pub enum End {
     /// An error at run time.
     Failed(anyhow::Error),
     /// The configuration is invalid.
     ConfigErrors(ConfigErrors),
-    /// A file that the configuration names is invalid, such as a certificate.
+    /// A file that the configuration refers to is invalid, such as a certificate.
     Invalid(String),
-    /// The command has printed its result and ends with this status, such as that of a program that it has run.
+    /// The command has printed its result and exits with this status, such as that of a program that it has run.
     Status(u8),
 }
 
@@ -82,7 +82,8 @@ pub async fn run(command: Command) -> Result<(), End> {
         Command::Events(args) => explain::events(&args).await,
         Command::Alert(args) => alert::run(&args).await,
         Command::Reload(args) => {
-            // As `ExecReload=`, this gets the capabilities of the backend's unit.
+            // When systemd runs this as `ExecReload=`, it inherits the capabilities of the backend's unit. Drop them,
+            // because a reload needs none.
             scrimp_sys::users::drop_capabilities().map_err(anyhow::Error::from)?;
             ask::reload(&args).await
         }
@@ -139,7 +140,7 @@ fn inspect(common: &args::Common) -> Result<Config, ConfigErrors> {
     scrimp_config::load(&sources, Purpose::Inspect)
 }
 
-/// Writes text to standard output, with a line end.
+/// Writes text to standard output, and appends a newline if it has none.
 ///
 /// # Errors
 /// If it cannot be written, because the reader has closed the pipe or the disk is full.
@@ -159,15 +160,17 @@ fn print(text: &str) -> Result<(), End> {
     }
 }
 
-/// Like [`print()`], for a text of [`table`]. A terminal gets it in colour.
+/// Like [`print()`], for output of [`table`]. Adds colour if standard output is a terminal.
 fn print_table(text: &str) -> Result<(), End> {
     print(&colour::for_stdout(text))
 }
 
+/// Prints the addresses of this machine, and the one that `advertise = "auto"` chooses.
 async fn addresses() -> Result<(), End> {
     let local = address::local_addresses().context("cannot list the addresses of this machine")?;
     let bind = SocketAddr::from((std::net::Ipv6Addr::UNSPECIFIED, scrimp_config::GOSSIP_PORT));
     let auto = address::resolve(&Advertise::Auto, bind, &[]).await;
+
     let width = local.iter().map(|address| address.interface.len()).max().unwrap_or(0);
     let mut text = String::new();
     for address in &local {
@@ -175,6 +178,7 @@ async fn addresses() -> Result<(), End> {
         let mark = if is_auto { "  <- auto" } else { "" };
         text += &format!("{:width$}  {}{mark}\n", address.interface, address.ip);
     }
+
     match auto {
         Ok((chosen, reason)) => text += &format!("\nadvertise = \"auto\" chooses {}: {reason}\n", chosen.ip()),
         Err(error) => text += &format!("\nadvertise = \"auto\" finds no address: {error}\n"),

@@ -13,8 +13,10 @@ use scrimp_report::log;
 
 use super::{End, print};
 
+/// Maximum size of an input file.
 const BYTES_MAX: u64 = 16 << 20;
-/// The differences from nginx and Caddy that do not change the exit status.
+
+/// The general differences from nginx and Caddy. They apply to every migration, and do not affect the exit status.
 const DIFFERENCES: &str = "unknown hosts get 404, and unclear paths 400; a protection also covers other cases and a last slash; \
     scrimp has its own error pages and X-Forwarded headers, and passes on headers with _ in their names; errors get all \
     `headers` but Cache-Control and Set-Cookie; a redirect that keeps the query is a 301, or a 308 for other methods than GET \
@@ -27,12 +29,14 @@ pub(super) fn run(args: &args::Migrate) -> Result<(), End> {
         log::complain(notes(&plan.notes));
         return Err(anyhow::anyhow!("found no application that scrimp could serve").into());
     }
+
     print(&plan.to_string())?;
     log::complain(notes(&plan.notes));
     if !plan.is_exact() {
         log::complain("\nthe configuration is not complete: some requests get other responses than before, see above");
         return Err(End::Status(1));
     }
+
     Ok(())
 }
 
@@ -40,11 +44,13 @@ pub(super) fn run(args: &args::Migrate) -> Result<(), End> {
 fn read(path: &Path) -> anyhow::Result<Input> {
     let is_input = path.as_os_str() == "-";
     let name = if is_input { "standard input".to_owned() } else { path.display().to_string() };
+
     let reader: Box<dyn Read> = if is_input {
         Box::new(io::stdin())
     } else {
         Box::new(File::open(path).with_context(|| format!("cannot open {name}"))?)
     };
+
     let text = read_text(reader).with_context(|| format!("cannot read {name}"))?;
     Ok((Arc::from(name), text))
 }
@@ -55,6 +61,7 @@ fn read_text(reader: impl Read) -> io::Result<String> {
     if bytes.len() as u64 > BYTES_MAX {
         return Err(io::Error::other("it has more than 16 MiB"));
     }
+
     Ok(String::from_utf8_lossy(&bytes).into_owned())
 }
 
@@ -71,29 +78,34 @@ impl Disk for LocalDisk {
     }
 }
 
-/// Returns the records as text for the user.
+/// Formats the notes of a migration for the user.
 fn notes(notes: &Notes) -> String {
     let mut text = notes.summary();
     for (reason, settings) in &notes.unneeded {
         let settings = settings.iter().map(String::as_str).collect::<Vec<_>>().join(", ");
         writeln!(text, "not needed ({reason}): {settings}").unwrap_or_default();
     }
+
     if let Some(defaults) = notes.defaults {
         writeln!(text, "other defaults: {defaults}\nalways different: {DIFFERENCES}").unwrap_or_default();
     }
+
     if !notes.advice.is_empty() {
         writeln!(text, "\nTaken over, but read this:\n").unwrap_or_default();
         for finding in &notes.advice {
             writeln!(text, "{finding}").unwrap_or_default();
         }
     }
+
     if notes.findings.is_empty() {
         return text + "everything else was taken over";
     }
+
     writeln!(text, "\nNot taken over, or not exactly:\n").unwrap_or_default();
     for finding in &notes.findings {
         writeln!(text, "{finding}").unwrap_or_default();
     }
+
     text.truncate(text.trim_end().len());
     text
 }

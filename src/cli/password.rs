@@ -10,7 +10,8 @@ use super::{End, print};
 
 /// The cost of bcrypt: the minimum that OWASP recommends. A balancer verifies one hash at a time, in about 60 ms.
 const COST: u32 = 10;
-/// bcrypt ignores all further bytes of a password.
+
+/// Maximum length of a password, because bcrypt ignores all bytes after the first 72.
 const BYTES_MAX: usize = 72;
 
 pub(super) fn run(args: &args::Password) -> Result<(), End> {
@@ -19,19 +20,23 @@ pub(super) fn run(args: &args::Password) -> Result<(), End> {
     print(&format!("{}:{hash}", args.name))
 }
 
-/// Asks for the password on the terminal, which does not show it.
+/// Prompts for the password twice on the terminal, with echo turned off.
 fn ask_twice() -> anyhow::Result<Vec<u8>> {
     let visible = tcgetattr(stdin()).context("cannot read the settings of the terminal")?;
     let mut hidden = visible.clone();
     hidden.local_modes.remove(LocalModes::ECHO);
     hidden.local_modes.insert(LocalModes::ECHONL);
     tcsetattr(stdin(), OptionalActions::Now, &hidden).context("cannot hide the password on the terminal")?;
+
     let ask = |prompt: &str| {
         let _ = write!(stderr(), "{prompt}");
         read_line()
     };
     let both = ask("Password: ").and_then(|first| Ok((first, ask("Repeat it: ")?)));
+
+    // Turn the echo back on before any error is returned.
     let _ = tcsetattr(stdin(), OptionalActions::Now, &visible);
+
     let (first, second) = both?;
     ensure!(first == second, "the two passwords differ: try again");
     Ok(first)
@@ -39,12 +44,15 @@ fn ask_twice() -> anyhow::Result<Vec<u8>> {
 
 /// Reads a password from the next line of standard input.
 fn read_line() -> anyhow::Result<Vec<u8>> {
-    /// A terminal's longest line. The rest of a long password must not reach the shell.
+    /// The longest line of a terminal. All of it is read, so that the rest of an overlong password does not reach the
+    /// shell.
     const LINE_BYTES_MAX: u64 = 4096;
+
     let mut line = Vec::new();
     stdin().lock().take(LINE_BYTES_MAX).read_until(b'\n', &mut line).context("cannot read the password")?;
     line.pop_if(|byte| *byte == b'\n');
     line.pop_if(|byte| *byte == b'\r');
+
     ensure!(!line.is_empty(), "the password is empty: type it, or write it to standard input");
     ensure!(line.len() <= BYTES_MAX, "bcrypt uses only {BYTES_MAX} bytes of a password: choose a shorter one");
     ensure!(!line.iter().any(u8::is_ascii_control), "the password has a control character, which browsers cannot send");

@@ -1,7 +1,7 @@
 //! `scrimp render`: prints the configuration that generate mode would write, and changes nothing.
 //!
-//! The routes come from the running balancer (`/v1/routing`), or from a file with the output of `scrimp apps --json`. This
-//! command decides nothing about them: it passes them to the code that also writes the balancer's file.
+//! The routes come from the running balancer (`/v1/routing`), or from a file with the output of `scrimp apps --json`.
+//! This command passes them unchanged to the code that also writes the balancer's file.
 
 use std::io::Read as _;
 use std::path::Path;
@@ -28,6 +28,7 @@ pub(super) async fn run(args: &args::Render) -> Result<(), End> {
             routing.context("this node is a backend, which has no routes: run `scrimp render` on a balancer")?
         }
     };
+
     for refusal in &routing.left_out {
         log::complain(format_args!("scrimp: {refusal}"));
     }
@@ -36,6 +37,7 @@ pub(super) async fn run(args: &args::Render) -> Result<(), End> {
             "scrimp: this configuration has no [lb.generate], so this is the default file for nginx. To see a balancer's file, specify its configuration with --config",
         );
     }
+
     let pools = routing.snapshot.restore().context("the routes are not as `scrimp apps --json` prints them")?;
     let preview = scrimp_generate::preview(&config.lb.generate_or_default(), &pools, &routing.certificates);
     print(&preview.map_err(anyhow::Error::new)?)

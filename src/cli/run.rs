@@ -1,6 +1,6 @@
 //! `scrimp run`, and the migration of a deploy: run a command with the user, the directory and the variables of a program.
 //!
-//! A second process, `scrimp run --child`, becomes the command. It has a session and a terminal of its own.
+//! A child process, `scrimp run --child`, replaces itself by the command. It has its own session and terminal.
 
 mod terminal;
 
@@ -26,7 +26,8 @@ use super::End;
 use super::drain::Signals;
 use super::setup::{self, services};
 
-/// Timeout for the end of a command's output. A process that it has left behind keeps the pipe open.
+/// Timeout for reading the remaining output after a command has exited. A background process that the command has left
+/// behind could keep the pipe open forever.
 const OUTPUT_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(super) async fn run(args: &args::Run) -> Result<(), End> {
@@ -34,29 +35,35 @@ pub(super) async fn run(args: &args::Run) -> Result<(), End> {
     if args.child {
         return become_command(args);
     }
+
     let mut signals = Signals::new()?;
     let mut command = command(&["run", "--child"], args.candidate.as_ref(), &args.program, &args.command);
     if args.candidate.is_some() {
         set_parent_process_death_signal(Some(Signal::TERM)).context("cannot follow the deploy")?;
         command.stdin(Stdio::null());
     }
+
     let terminal = Terminal::attach(&mut command).context("cannot open a pseudoterminal")?;
     let mut child = Group(command.spawn().context("cannot start the command")?);
     drop(command);
+
     let status = loop {
         tokio::select! {
             status = child.0.wait() => break status,
             signal = signals.next() => child.send(signal),
         }
     };
+
     if let Some(mut terminal) = terminal {
         let _ = timeout(OUTPUT_TIMEOUT, &mut terminal.output_ended).await;
     }
+
     Err(End::Status(status.map_or(1, process::exit_status)))
 }
 
-/// Runs a command like a program in the candidate of `site`. It gets SIGTERM if the future is dropped or this process dies.
-/// Its `scrimp run` keeps `lock` open, so that no second migration can begin beside it.
+/// Runs the command of a migration like `program` in the site's candidate, the version that is being deployed. The
+/// command gets SIGTERM if the future is dropped or this process dies. It runs under `scrimp run`, which keeps `lock`
+/// open, so that no second migration can start alongside it.
 pub(super) async fn migrate(
     site: &SiteName,
     program: &ProgramName,
@@ -68,7 +75,9 @@ pub(super) async fn migrate(
     command.stdin(lock.try_clone()?).stdout(writer.try_clone()?).stderr(writer).process_group(0);
     let mut child = Group(command.spawn()?);
     drop(command);
-    // With this process's own output, the command would die of a closed SSH connection.
+
+    // Relay the output through a pipe. If the command wrote directly to this process's output, a closed SSH connection
+    // would kill it.
     let copied = copy(output, io::stdout());
     let status = process::exit_status(child.0.wait().await?);
     let _ = timeout(OUTPUT_TIMEOUT, copied).await;
@@ -77,7 +86,8 @@ pub(super) async fn migrate(
     Ok(())
 }
 
-/// Copies bytes in a thread, also after `to` has closed. The receiver learns of the end of `from`.
+/// Copies bytes on a new thread. Keeps reading even if `to` is closed. The returned channel completes when `from`
+/// reaches its end.
 fn copy(mut from: impl Read + Send + 'static, mut to: impl Write + Send + 'static) -> oneshot::Receiver<()> {
     let (end, ended) = oneshot::channel();
     std::thread::spawn(move || {
@@ -87,10 +97,11 @@ fn copy(mut from: impl Read + Send + 'static, mut to: impl Write + Send + 'stati
         }
         end.send(())
     });
+
     ended
 }
 
-/// A command that leads a process group, or is about to.
+/// A child process that leads a process group, or is about to. Dropping it sends SIGTERM to the group.
 struct Group(Child);
 
 impl Group {
@@ -115,19 +126,23 @@ fn command(subcommand: &[&str], candidate: Option<&SiteName>, program: &ProgramN
     command
 }
 
-/// Returns only after an error.
+/// Replaces this process by the command, with the user, directory and variables of the program. Returns only on an
+/// error.
 fn become_command(args: &args::Run) -> Result<(), End> {
     let candidate = args.candidate.as_ref().map(|site| SiteFile::read(site, SiteFile::candidate_path(site)));
     let candidate = candidate.transpose().map_err(End::Invalid)?;
     let programs = setup::load(&args::Common::default(), candidate.as_ref(), Purpose::Inspect)?.programs;
+
     let Some(program) = programs.iter().find(|program| program.name == args.program) else {
         let names: Vec<&str> = programs.iter().map(|program| program.name.as_str()).collect();
         let known = if names.is_empty() { "none".to_owned() } else { names.join(", ") };
         return Err(End::Invalid(format!("this machine has no program {}. Its programs: {known}", args.program)));
     };
+
     let mut variables = services::program_variables();
     let of_terminal = |name: &str| Some((name.into(), super::environment(name)?.into()));
     variables.extend(["TERM", "LANG"].into_iter().filter_map(of_terminal));
+
     let Err(error) =
         process::become_program(ProcessConfig { command: args.command.clone(), ..program.process.clone() }, variables);
     log::complain(format_args!("scrimp: {error}"));

@@ -11,11 +11,11 @@ use scrimp_seed::{
 
 use super::{End, inspect, print};
 
-/// An object that is older than this belongs to a dead balancer. A running one writes its object again every minute.
+/// Age after which a balancer's object in a store counts as dead. A running balancer rewrites its object every minute.
 const DEAD_AFTER: Duration = Duration::from_secs(600);
 
-/// Returns how long ago an object was written. The writer's clock and the store's may differ, so the smaller age counts:
-/// a live balancer whose clock is slow is not taken for a dead one.
+/// Returns how long ago an object was written. Takes the smaller of the ages by the writer's and by the store's clock,
+/// so that a live balancer with a slow clock is not taken for dead.
 fn age(stored: &ListedObject, now: SystemTime) -> Duration {
     stored.object.age(now).min(now.duration_since(stored.stored_at).unwrap_or_default())
 }
@@ -28,9 +28,11 @@ pub(super) async fn run(args: &args::Seeds) -> Result<(), End> {
         let message = "no seed store is configured: use --seed URL, or set cluster.seeds in the configuration file";
         return Err(anyhow::anyhow!(message).into());
     }
+
     if args.test {
         return test(&urls, &config.cluster.name).await;
     }
+
     let now = SystemTime::now();
     let mut text = String::new();
     let mut failed = false;
@@ -43,13 +45,15 @@ pub(super) async fn run(args: &args::Seeds) -> Result<(), End> {
         failed |= content.result.is_err();
         text += &describe(&content, now);
     }
+
     print(&text)?;
     if failed { Err(End::Status(1)) } else { Ok(()) }
 }
 
-/// Tests that each store allows what a balancer does, and prints a line for each.
+/// Tests that each store allows the operations that a balancer needs, and prints a line per store.
 async fn test(urls: &[SeedUrl], cluster: &scrimp_model::name::ClusterName) -> Result<(), End> {
     let node: NodeName = format!("access-test-{:08x}", rand::random::<u32>()).parse().map_err(anyhow::Error::new)?;
+
     let mut failed = false;
     for url in urls {
         let store = SeedStore::open(url, cluster);
@@ -69,6 +73,7 @@ async fn test(urls: &[SeedUrl], cluster: &scrimp_model::name::ClusterName) -> Re
             }
         }
     }
+
     if failed { Err(End::Status(1)) } else { Ok(()) }
 }
 
@@ -78,8 +83,10 @@ async fn prune(url: &SeedUrl, cluster: &scrimp_model::name::ClusterName, now: Sy
     if !store.keeps_objects() {
         return String::new();
     }
+
     let mut text = String::new();
-    // One pass removes a limited number of objects. The number of passes is limited too, so that this always ends.
+    // One pass removes at most `PRUNED_MAX` objects, so repeat it. Limit the passes too, so that the loop always
+    // terminates.
     for _ in 0..OBJECTS_MAX.div_ceil(PRUNED_MAX) {
         match prune_once(&store, now).await {
             Ok(removed) if removed.is_empty() => break,
@@ -90,6 +97,7 @@ async fn prune(url: &SeedUrl, cluster: &scrimp_model::name::ClusterName, now: Sy
             }
         }
     }
+
     for collection in [Collection::Certificates, Collection::Removals, Collection::Routes] {
         let name = collection.directory();
         match store.prune_collection(collection).await {
@@ -100,6 +108,7 @@ async fn prune(url: &SeedUrl, cluster: &scrimp_model::name::ClusterName, now: Sy
             }
         }
     }
+
     if text.is_empty() { format!("{url}: no dead balancers\n") } else { text }
 }
 
@@ -114,9 +123,11 @@ fn describe(content: &StoreContent, now: SystemTime) -> String {
         Ok(listing) => listing,
         Err(error) => return format!("{url}: {error}\n"),
     };
+
     if listing.is_empty() && listing.invalid.is_empty() {
         return format!("{url}: empty\n");
     }
+
     let mut text = format!("{url}:\n");
     for stored in &listing.objects {
         let object = &stored.object;
@@ -126,11 +137,13 @@ fn describe(content: &StoreContent, now: SystemTime) -> String {
         let age = humantime::format_duration(Duration::from_secs(age.as_secs()));
         text += &format!("  {:24} {:40} written {age} ago{dead}\n", object.node, addresses.join(" "));
     }
+
     for address in &listing.fixed {
         text += &format!("  {address}\n");
     }
     for object in &listing.invalid {
         text += &format!("  {}: ignored: {}\n", object.name, object.problem);
     }
+
     text
 }

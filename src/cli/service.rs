@@ -11,7 +11,7 @@ use scrimp_model::member::Role;
 use scrimp_seed::SeedUrl;
 use scrimp_sys::users;
 
-/// The directories with units. A unit in an earlier one replaces those in later ones.
+/// The directories with systemd units, by priority: a unit in an earlier directory overrides one in a later directory.
 const UNIT_DIRECTORIES: [&str; 4] =
     ["/etc/systemd/system", "/run/systemd/system", "/usr/lib/systemd/system", "/lib/systemd/system"];
 
@@ -23,8 +23,8 @@ pub(super) struct Unit {
 }
 
 impl Unit {
-    /// Returns whether the administrator installed the unit of a role by hand or enabled it. Packages install the units
-    /// of both roles on every machine, which says nothing about the roles that it has.
+    /// Returns whether the administrator has enabled the unit of a role, or installed it by hand. That a unit merely
+    /// exists means nothing, because the packages install the units of both roles on every machine.
     pub(super) fn is_chosen(role: Role) -> bool {
         let name = name(role);
         let directories = ["/etc/systemd/system", "/etc/systemd/system/multi-user.target.wants", "/run/systemd/system"];
@@ -36,15 +36,20 @@ impl Unit {
         let name = name(role);
         let mut text =
             UNIT_DIRECTORIES.iter().find_map(|directory| fs::read_to_string(Path::new(directory).join(name)).ok())?;
+
+        // Like systemd, apply the drop-ins in the order of their names. Of equal names, the directory with the higher
+        // priority wins.
         let mut drop_ins = BTreeMap::new();
         for directory in UNIT_DIRECTORIES.iter().rev() {
             let entries = fs::read_dir(Path::new(directory).join(format!("{name}.d")));
             drop_ins.extend(entries.into_iter().flatten().flatten().map(|entry| (entry.file_name(), entry.path())));
         }
+
         for file in drop_ins.values() {
             text.push('\n');
             text += &fs::read_to_string(file).unwrap_or_default();
         }
+
         Some(Self { name, text })
     }
 
@@ -53,8 +58,8 @@ impl Unit {
         self.text.lines().filter_map(move |line| Some(line.strip_prefix(setting)?.strip_prefix('=')?.trim()))
     }
 
-    /// Returns a message with all files of the configuration that the unit's user cannot use. Returns `None` if there
-    /// are none, if the unit runs as root, and if this process is not root and cannot find out.
+    /// Returns a message that lists the files of the configuration that the unit's user cannot use. Returns `None` if
+    /// there are none, if the unit runs as root, or if this process is not root and so cannot check.
     pub(super) fn inaccessible_files(&self, config: &Config, role: Role) -> Option<String> {
         let account = self.account()?;
         let files = required_files(config, role);
@@ -73,12 +78,15 @@ impl Unit {
         Some(format!("{} runs as the user {name}, which cannot use these files:\n{}", self.name, fixes.join("\n")))
     }
 
-    /// Returns a note for each key of the balancer that this unit's user can read. There are none if that is not known.
+    /// Returns a note for each key of the balancer that this unit's user can read. The list is empty if that cannot be
+    /// checked.
     pub(super) fn readable_keys(&self, config: &Config) -> Vec<String> {
         let Some(account) = self.account() else { return Vec::new() };
+
         let of_https = config.lb.https.iter().flat_map(|https| &https.binding_file);
         let keys = of_https.chain(config.lb.proxy.certificates.iter().map(|certificate| &certificate.key));
         let keys = keys.map(PathBuf::as_path).chain(config.lb.failover.token_files());
+
         let note = |key: &Path| {
             format!(
                 "{} can read {}, which only the balancer needs: see operations.md, systemd",
@@ -137,6 +145,7 @@ impl RequiredFile {
         let mut directories: Vec<&Path> = paths.into_iter().flat_map(|path| path.ancestors().skip(1)).collect();
         // Begin with the topmost directory, because those in an inaccessible one cannot be checked.
         directories.sort_by_key(|directory| directory.components().count());
+
         let is_closed =
             |directory: &&Path| !directory.as_os_str().is_empty() && access(*directory, Access::EXEC_OK).is_err();
         let (path, permissions) = match directories.into_iter().find(is_closed) {
@@ -185,10 +194,12 @@ fn required_files(config: &Config, role: Role) -> Vec<RequiredFile> {
             paths.push(template.clone());
         }
     }
+
     if role == Role::Backend {
         let served = config.apps.iter().filter_map(|app| app.files.as_ref());
         executable.extend(served.map(|files| (files.directory.clone(), Access::READ_OK | Access::EXEC_OK)));
     }
+
     // Balancers write to a seed store, backends only read it.
     let store_access = if role == Role::Balancer { Access::READ_OK | Access::WRITE_OK } else { Access::READ_OK };
     let stores = stores.into_iter().map(|directory| (directory, store_access | Access::EXEC_OK));

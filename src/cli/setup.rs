@@ -19,19 +19,19 @@ use super::service::Unit;
 use super::{End, keygen, print, read_seed};
 use crate::client::Client;
 
-/// The nodes and the program that a machine gets.
+/// The nodes and the program that are set up on a machine.
 pub(super) struct Setup {
-    /// The roles of its nodes, in the order in which they start.
+    /// The roles of the machine's nodes, in the order in which they start.
     pub(super) roles: Vec<Role>,
-    /// The program whose log is named.
+    /// The first program, if any. The user is shown how to read its log.
     pub(super) program: Option<ProgramName>,
-    /// Whether the machine begins a cluster, so that its balancer may be alone.
+    /// Whether the machine starts a new cluster. Its balancer then need not join another node.
     pub(super) is_first: bool,
 }
 
 impl Setup {
-    /// Returns the setup of a machine with the applications of `config`. A balancer gets a backend beside it for a program,
-    /// files, containers or a `[[use]]`.
+    /// Returns the setup of a machine with the applications of `config`. A balancer gets a backend alongside it if the
+    /// configuration has a program, files, containers or a `[[use]]`.
     pub(super) fn new(role: Role, config: &Config) -> Self {
         let program = config.programs.first().map(|program| program.name.clone());
         let needs_backend = program.is_some()
@@ -57,14 +57,16 @@ impl Setup {
                 return Err(End::Invalid(message));
             }
         }
+
         if self.roles.contains(&Role::Balancer) && config.node.is_default_bind {
             ports::check_gossip(self).map_err(|taken| anyhow!("{taken}, and scrimp needs it: stop that program"))?;
         }
+
         Ok(())
     }
 }
 
-/// Reads the configuration as a service does, without the variables of this shell.
+/// Reads the configuration as a service would: without the environment variables of this shell.
 pub(super) fn load(flags: &args::Common, site: Option<&SiteFile>, purpose: Purpose) -> Result<Config, ConfigErrors> {
     scrimp_config::load(&Sources { site, read_seed, ..Sources::new(flags, &|_| None) }, purpose)
 }
@@ -91,11 +93,12 @@ pub(super) fn check_writable(directory: &Path) -> anyhow::Result<()> {
         .map_err(|error| anyhow!("cannot write to {}: {error}: run this as root", directory.display()))
 }
 
-/// Creates a directory if it is missing. The services can enter it, whatever this process's umask is.
+/// Creates a directory if it is missing. Sets mode 755 regardless of the umask, so that the services can enter it.
 pub(super) fn create_directory(directory: &Path) -> anyhow::Result<()> {
     if directory.exists() {
         return Ok(());
     }
+
     let created = fs::DirBuilder::new().recursive(true).mode(0o755).create(directory);
     let opened = created.and_then(|()| fs::set_permissions(directory, fs::Permissions::from_mode(0o755)));
     opened.with_context(|| format!("cannot create {}", directory.display()))
@@ -106,6 +109,7 @@ pub(super) fn write(keys: Option<&str>, main: Option<&str>, site: Option<&SiteFi
     let directory = Path::new(ETC);
     create_directory(directory)?;
     create_directory(&directory.join(SITES_D))?;
+
     let mut written = Vec::new();
     if let Some(keys) = keys {
         let file = directory.join("cluster.key");
@@ -113,6 +117,7 @@ pub(super) fn write(keys: Option<&str>, main: Option<&str>, site: Option<&SiteFi
         users::share_with_group(&file, 0o640);
         written.push(file);
     }
+
     let main = main.map(|text| (directory.join("scrimp.toml"), text));
     for (file, text) in main.into_iter().chain(site.map(|site| (site.path.clone(), site.text.as_str()))) {
         if let Err(error) = keygen::write(&file, text.trim_end(), 0o644) {
@@ -121,6 +126,7 @@ pub(super) fn write(keys: Option<&str>, main: Option<&str>, site: Option<&SiteFi
         }
         written.push(file);
     }
+
     let names: Vec<String> = written.iter().map(|file| file.display().to_string()).collect();
     print(&format!("wrote {}", names.join(" and ")))
 }

@@ -26,15 +26,15 @@ use super::service::Unit;
 use super::setup::{self, Setup, ports, program, services};
 use super::{End, ask, run, write_out};
 
-/// Timeout for one step of the backend. Each of its waits has a shorter limit.
+/// Timeout for one deploy step on the backend. It is only a safety net: each wait within a step has a shorter timeout.
 const STEP_TIMEOUT: Duration = Duration::from_hours(48);
 
 /// A new version of a site.
 struct Change<'a> {
     site: SiteFile,
-    /// The directory of its release, if it has one.
+    /// The directory of the site's release, if it has one.
     release: Option<&'a Path>,
-    /// The new variables. With `None`, the old ones stay.
+    /// The site's new environment variables. With `None`, the old ones stay.
     variables: Option<String>,
     /// The command that runs before the programs restart. May be empty.
     migration: &'a [OsString],
@@ -52,13 +52,17 @@ pub(super) async fn deploy(args: &args::Deploy) -> Result<(), End> {
     let name = begin(&args.name)?;
     let (directory, mut site) = release::read(&name, &args.directory).map_err(invalid)?;
     let given = args.variables.as_deref().map(release::read_variables).transpose().map_err(invalid)?;
+
     let files = SiteFiles::lock(&name)?;
+
+    // Variables get a new id only if they differ from the saved ones.
     let variables = given.filter(|new| files.variables().as_ref() != Some(new));
     let id = match variables {
         Some(_) => Some(format!("{:016x}", rand::random::<u64>())),
         None => files.installed().and_then(|old| old.variables_id()),
     };
     site.set_release(&directory, id.as_deref());
+
     let change = Change {
         site,
         release: Some(Path::new(&directory)),
@@ -73,6 +77,7 @@ pub(super) async fn deploy(args: &args::Deploy) -> Result<(), End> {
 pub(super) async fn add(args: &args::Add) -> Result<(), End> {
     let name = begin(&args.name)?;
     let files = SiteFiles::lock(&name)?;
+
     let old = setup::load(&args::Common::default(), None, Purpose::Inspect)?;
     let site =
         program::site(Some(&name), &args.site, old.role.unwrap_or(Role::Backend))?.context("the site is empty")?;
@@ -82,6 +87,7 @@ pub(super) async fn add(args: &args::Add) -> Result<(), End> {
             site.path.display()
         )));
     }
+
     let done = format!("wrote {}. `scrimp delete {name}` removes it", site.path.display());
     Change::new(site).make(files, &done).await
 }
@@ -92,6 +98,7 @@ pub(super) async fn delete(args: &args::Delete) -> Result<(), End> {
     if !files.exists() {
         log::complain(format_args!("This machine has no site {name}: `ls /etc/scrimp/sites.d` lists its sites."));
     }
+
     let site = SiteFile { path: SiteFile::installed_path(&name), name, text: String::new() };
     Change::new(site).make(files, "deleted").await
 }
@@ -108,7 +115,7 @@ pub(super) fn invalid(error: impl std::fmt::Display) -> End {
     End::Invalid(format!("{error:#}"))
 }
 
-/// Prints a line. A closed output stops nothing.
+/// Prints a line. Ignores errors, so that a closed output cannot abort a deploy.
 fn say(text: &str) {
     let _ = write_out(text);
 }
@@ -120,7 +127,7 @@ struct RunningNodes {
 }
 
 impl Change<'_> {
-    /// Checks, applies and saves the change. `done` describes its success.
+    /// Checks, applies and saves the change, or rolls it back. `done` is the message for success.
     async fn make(&self, mut files: SiteFiles, done: &str) -> Result<(), End> {
         let name = &self.site.name;
         let mut signals = Signals::without_hangup()?;
@@ -129,6 +136,7 @@ impl Change<'_> {
         let (new, setup) = self.check()?;
         let RunningNodes { balancer, backend } = self.nodes(&new, &setup).await?;
         let old = SiteFile { text: files.installed_text(), ..self.site.clone() };
+
         let mut migration = "The command after -- has not run.";
         let applied = tokio::select! {
             applied = self.apply(backend.as_ref(), &new, &files, &mut migration) => applied,
@@ -138,12 +146,15 @@ impl Change<'_> {
             }
         };
         let migration = if self.migration.is_empty() { String::new() } else { format!(" {migration}") };
+
         let saved = match applied {
             Ok(false) => Ok(UNCHANGED),
             Ok(true) => self.save(&files).map(|()| done).context("the step `save` has failed"),
             Err(End::Failed(error)) => Err(error),
             Err(rejection) => return Err(rejection),
         };
+
+        // Finish even after an error: the backend then runs the saved files, which rolls back an unsaved change.
         let finished = self.step(backend.as_ref(), DeployStep::Finish).await;
         let incomplete = || format!("{name} is saved, but may not be in use: run this command again");
         let result = saved.map_err(|error| match &finished {
@@ -166,6 +177,7 @@ impl Change<'_> {
                 reload_or_restore(&balancer, &files, &old).await?;
             }
         }
+
         say(&format!("{name}: {result}"));
         Ok(())
     }
@@ -178,13 +190,14 @@ impl Change<'_> {
         files.save(&self.site, self.variables.as_deref())
     }
 
-    /// Checks all that needs no running node. Returns the new configuration, and the nodes that it needs.
+    /// Runs all checks that need no running node. Returns the new configuration, and the nodes that it needs.
     fn check(&self) -> Result<(Config, Setup), End> {
         let flags = args::Common::default();
         let site = &self.site;
         let load = |purpose| setup::load(&flags, Some(site), purpose);
         let role = load(Purpose::Inspect)?.role.unwrap_or(Role::Backend);
         let new = load(Purpose::Check(Some(role)))?;
+
         let mut nodes = Setup::new(role, &new);
 
         // A release always needs a backend, because only a backend can try it out before it is saved.
@@ -194,7 +207,8 @@ impl Change<'_> {
 
         for role in &nodes.roles {
             let mut config = load(Purpose::Check(Some(*role)))?;
-            // The nodes read a copy of that file.
+
+            // Skip the permissions of the site's own file, because the nodes read a copy of it.
             config.files.retain(|file| *file != site.path);
             if let Some(message) = Unit::of(*role).and_then(|unit| unit.inaccessible_files(&config, *role)) {
                 return Err(End::Invalid(message));
@@ -247,6 +261,7 @@ impl Change<'_> {
                     other.name, site.name
                 )));
             }
+
             let checked = process::check(&program.process, services::program_variables());
             checked.map_err(|error| invalid(format_args!("program {}: {error}", program.name)))?;
         }
@@ -270,7 +285,8 @@ impl Change<'_> {
         Ok(RunningNodes { balancer, backend })
     }
 
-    /// Makes the backend run the candidate. Returns whether anything was to do. Keeps a sentence about the `migration`.
+    /// Runs the migration, and makes the backend run the candidate, the site's new version. Returns `false` if nothing
+    /// has changed. Updates `migration` with a sentence about how far the migration got, for an error message.
     async fn apply(
         &self,
         backend: Option<&Client>,
@@ -284,6 +300,7 @@ impl Change<'_> {
             }
             error => anyhow!("the step `check` has failed: {error}").into(),
         })?;
+
         let is_saved =
             if self.site.text.is_empty() { !files.exists() } else { files.installed_text() == self.site.text };
         if is_saved && prepared == UNCHANGED {
@@ -292,6 +309,7 @@ impl Change<'_> {
             }
             return Ok(false);
         }
+
         let first = new.programs.iter().find(|program| program.site.as_ref() == Some(&self.site.name));
         if let Some(program) = first
             && !self.migration.is_empty()
@@ -301,12 +319,14 @@ impl Change<'_> {
                 self.migration[0].display(),
                 program.name
             ));
+
             *migration = "The migration has not finished, and its changes are not undone.";
             run::migrate(&self.site.name, &program.name, self.migration, &files.lock)
                 .await
                 .context("the step `migrate` has failed")?;
             *migration = "The migration ran, and is not undone.";
         }
+
         let report = self.step(backend, DeployStep::Apply).await.context("the step `restart` has failed")?;
         if backend.is_some() {
             say(&report);
@@ -315,7 +335,7 @@ impl Change<'_> {
         Ok(true)
     }
 
-    /// Lets the backend take a step, and prints its progress. Without a backend, there is nothing to do.
+    /// Makes the backend take a step of the deploy, and prints its progress. Without a backend, returns [`UNCHANGED`].
     async fn step(&self, backend: Option<&Client>, step: DeployStep) -> Result<String, ClientError> {
         let Some(node) = backend else { return Ok(UNCHANGED.to_owned()) };
 
@@ -323,6 +343,7 @@ impl Change<'_> {
         let deadline = self.deadline.as_millis();
         let watch = self.watch.map(|watch| format!("&watch={}ms", watch.as_millis())).unwrap_or_default();
         let path = format!("/v1/deploy?site={site}&step={}&deadline={deadline}ms{watch}", step.as_str());
+
         tokio::select! {
             response = node.post_within(&path, STEP_TIMEOUT) => response,
             never = drain::show_progress(node, None) => match never {},

@@ -1,6 +1,6 @@
-//! Finds the balancers that an invitation names, and gets a key from one of them.
+//! Finds the balancers that an invitation refers to, and gets a key from one of them.
 //!
-//! A machine with a reusable invitation may start before any balancer, so it tries until one answers.
+//! A machine with a reusable invitation may start before any balancer, so it retries until one responds.
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant, SystemTime};
@@ -13,15 +13,18 @@ use scrimp_report::log;
 use scrimp_seed::{SeedUrl, read_all};
 use tokio::time::sleep;
 
-/// The delay between two attempts.
+/// The backoff between two attempts.
 const RETRY: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(2));
-/// Number of attempts in which a reusable invitation is refused without a reason, before it counts as invalid. A
-/// balancer also closes connections during a flood.
+
+/// Number of consecutive attempts in which a balancer closes the connection without a reason, after which a reusable
+/// invitation counts as invalid. One is not enough, because a balancer also closes connections during a flood.
 const REFUSALS_MAX: u32 = 4;
+
 /// How long a one-time invitation waits for a balancer that has just started.
 const STARTING_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Redeems an invitation. The seeds of the result are valid, and begin with the address that has answered.
+/// Redeems an invitation. The seeds of the result are valid, and begin with the address of the balancer that has
+/// responded.
 pub(super) async fn redeem(invitation: &Invitation, applicant: &Applicant) -> anyhow::Result<Welcome> {
     let mut invitation_seeds = Vec::new();
     let (address, welcome) = match invitation.kind() {
@@ -48,7 +51,8 @@ async fn redeem_once(
             Err(failures) => break failures,
         }
     };
-    // The balancer itself gives no reason.
+
+    // A balancer closes the connection without a reason if the invitation is invalid, so guess the likely cause.
     let reason = match invitation.expired_for(SystemTime::now()) {
         Some(ago) => format!("it has expired {} min ago by the clock of this machine", ago.as_secs().div_ceil(60)),
         None => "it was used or revoked long ago, or the balancer was restarted since".to_owned(),
@@ -72,21 +76,25 @@ async fn redeem_reusable(
             Ok(reply) => return Ok(reply),
             Err(failures) => failures,
         };
+
         let invalid = format!(
             "the cluster key was replaced, or the cluster's name is not {cluster}. Run `scrimp invite --reusable` there for \
              a new one"
         );
         reasons.extend(describe(&failures, &invalid));
+
         let is_closed = failures.iter().any(|(_, failure)| *failure == JoinFailure::Closed);
         refusals = if is_closed && !is_busy(&failures) { refusals + 1 } else { 0 };
         let is_final = matches!(failures.last(), Some((_, JoinFailure::Refused(why))) if *why != Refusal::TryLater);
         if is_final || refusals >= REFUSALS_MAX {
             return Err(anyhow!(reasons.join("\n")));
         }
+
         if reasons != shown {
             log::complain(format_args!("{}\nTrying again until a balancer admits this machine.", reasons.join("\n")));
             shown = reasons;
         }
+
         sleep(delay).await;
         delay = RETRY.after(delay);
     }
@@ -105,7 +113,8 @@ fn describe(failures: &[(SocketAddr, JoinFailure)], invalid: &str) -> Vec<String
     failures.iter().map(line).collect()
 }
 
-/// Reads the seeds. Returns the addresses, those in stores first, and a line for each seed that has given none.
+/// Reads the seeds. Returns the balancers' addresses, those from stores before fixed ones, and a message for each seed
+/// that has yielded none.
 async fn find_balancers(urls: &[SeedUrl], cluster: &ClusterName) -> (Vec<SocketAddr>, Vec<String>) {
     let mut addresses = Vec::new();
     let mut fixed = Vec::new();
@@ -123,10 +132,11 @@ async fn find_balancers(urls: &[SeedUrl], cluster: &ClusterName) -> (Vec<SocketA
             Err(error) => problems.push(format!("{}: {error}", content.url)),
         }
     }
+
     (without_duplicates(addresses.into_iter().chain(fixed)), problems)
 }
 
-/// Parses seed URLs, and skips those that a configuration would refuse.
+/// Parses seed URLs, and skips those that would be invalid in a configuration.
 fn parse_seeds(seeds: &[String]) -> Vec<SeedUrl> {
     let is_plain = |url: &SeedUrl| !url.to_string().contains(|c: char| c.is_whitespace() || c.is_control());
     seeds.iter().filter_map(|seed| seed.parse().ok()).filter(is_plain).collect()
@@ -154,5 +164,6 @@ fn without_duplicates<T: PartialEq>(items: impl Iterator<Item = T>) -> Vec<T> {
             unique.push(item);
         }
     }
+
     unique
 }

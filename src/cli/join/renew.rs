@@ -32,6 +32,7 @@ pub(super) async fn run(args: &args::Join, invitation: &Invitation) -> Result<()
             invitation.id()
         ));
     }
+
     let client = args::Client { config: args.config.clone(), admin: args.admin.clone(), role: None };
     let config = inspect(&args::Common { key: args.key.clone(), name: args.name.clone(), ..(&client).into() })?;
     let path = config.cluster.key_path.as_deref().and_then(|path| path.canonicalize().ok());
@@ -39,14 +40,17 @@ pub(super) async fn run(args: &args::Join, invitation: &Invitation) -> Result<()
         anyhow!("this machine has no key to renew: specify its file with --key, or join without --renew")
     })?;
     let keys = scrimp_config::read_key_file(&path).map_err(|errors| End::Invalid(errors.join("\n")))?;
+
     let running = running_node(&client).await?;
     let old = old_credentials(keys, &config, running.as_ref().map(|(_, node)| node))?;
-    // Find all problems of this machine first, because an invitation may work only once.
+
+    // Check everything on this machine before redeeming the invitation, because it may work only once.
     check_writable(path.parent().unwrap_or(&path))?;
     let in_use = apps_in_use(&config, running.as_ref()).await?;
     let check_rights = |new: &Rights| check_kept(&in_use, &config.uses, &old.pass, new);
     check_rights(invitation.rights().unwrap_or(&old.pass.rights))
         .map_err(|error| anyhow!("{error}. The invitation was not used"))?;
+
     let welcome = redeem(invitation, &Applicant::Renewal(old.clone())).await?;
     let Grant::Backend(new) = &welcome.grant else {
         return Err(anyhow!("the balancer has sent no backend key").into());
@@ -85,6 +89,7 @@ async fn reload_backend(client: &args::Client, old: &Pass, new: &Pass) -> Result
     let Some((node, _)) = running_node(client).await? else {
         return print("No backend runs here. It will use the key when it starts.");
     };
+
     let reloaded = drain::while_paused(&node, node.post("/v1/reload")).await?;
     print(&reloaded.context("the backend uses its old key until `scrimp reload` succeeds")?)?;
     wait_until_joined(&node, new.node.name.as_str()).await?;
@@ -103,11 +108,12 @@ async fn reload_backend(client: &args::Client, old: &Pass, new: &Pass) -> Result
             .into());
         }
     }
+
     Ok(())
 }
 
-/// Returns the applications in the configuration and in the offer of the running backend, which also has those of flags
-/// and containers. Of these, only the names, the domains and `internal` are known.
+/// Returns the applications in the configuration, and those that the running backend offers, which include those from
+/// flags and containers. For the latter, only the name, the domains and `internal` are filled in.
 async fn apps_in_use(config: &Config, running: Option<&(Client, NodeView)>) -> anyhow::Result<Vec<App>> {
     let mut apps: Vec<App> =
         config.apps.iter().filter(|entry| entry.backends.is_empty()).map(|entry| entry.app.clone()).collect();
@@ -120,10 +126,12 @@ async fn apps_in_use(config: &Config, running: Option<&(Client, NodeView)>) -> a
             }
         }
     }
+
     Ok(apps)
 }
 
-/// Checks that the rights `new` allow all that is in use and that the `old` pass allows.
+/// Checks that the `new` permissions still allow each of `apps` and `uses` that the `old` pass allows. The error
+/// suggests an invitation that does.
 fn check_kept(apps: &[App], uses: &[Use], old: &Pass, new: &Rights) -> anyhow::Result<()> {
     let mut wanted = new.clone();
     let mut lost = BTreeSet::new();
@@ -138,12 +146,14 @@ fn check_kept(apps: &[App], uses: &[Use], old: &Pass, new: &Rights) -> anyhow::R
             wanted.allow(app);
         }
     }
+
     for Use { app, .. } in uses {
         if old.may_use(app) && !wanted.uses.contains(app) {
             lost.insert(format!("uses {app}"));
             wanted.uses.push(app.clone());
         }
     }
+
     if !lost.is_empty() {
         bail!(
             "this backend {}, which the invitation does not allow, so the old key stays: {}. To give that up, first \
@@ -152,10 +162,11 @@ fn check_kept(apps: &[App], uses: &[Use], old: &Pass, new: &Rights) -> anyhow::R
             wanted.renewal(&old.node.name)
         );
     }
+
     Ok(())
 }
 
-/// Returns the node that runs on this machine. If there are two, this is the balancer.
+/// Returns the node that runs on this machine, or `None` if there is none. If both roles run, returns the balancer.
 async fn running_node(args: &args::Client) -> anyhow::Result<Option<(Client, NodeView)>> {
     match ask::client(args).await {
         Ok(node) if node.is_running().await => {
@@ -170,6 +181,7 @@ async fn running_node(args: &args::Client) -> anyhow::Result<Option<(Client, Nod
 fn old_credentials(keys: KeyFile, config: &Config, running: Option<&NodeView>) -> anyhow::Result<Credentials> {
     let is_backend =
         running.map_or_else(|| config.role == Some(Role::Backend), |node| node.role == Role::Backend.as_str());
+
     match keys {
         KeyFile::Backend(old) if running.is_none_or(|node| is_backend && node.name == old.pass.node.name.as_str()) => {
             Ok(old)
@@ -179,7 +191,7 @@ fn old_credentials(keys: KeyFile, config: &Config, running: Option<&NodeView>) -
         }
         KeyFile::Cluster(keys) if is_backend && config.role != Some(Role::Balancer) => {
             let name = running.map_or_else(|| Ok(config.node.name.clone()), |node| node.name.parse())?;
-            // Any pass that the cluster key issues proves the name, so the address does not matter.
+            // Use a placeholder address: any pass issued with the cluster key proves the name, whatever its address.
             Ok(Credentials::self_issued(&keys, &name, SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0))))
         }
         KeyFile::Cluster(_) => bail!(
@@ -194,6 +206,7 @@ fn replace(path: &Path, text: &str) -> anyhow::Result<()> {
     let old = path.metadata()?;
     let temporary = path.with_extension(format!("{:016x}.tmp", rand::random::<u64>()));
     keygen::write(&temporary, text, 0o600)?;
+
     let replaced = chown(&temporary, Some(old.uid()), Some(old.gid()))
         .and_then(|()| fs::set_permissions(&temporary, old.permissions()))
         .and_then(|()| fs::rename(&temporary, path));

@@ -1,4 +1,5 @@
-//! Gives a command a pseudoterminal. With root's own terminal, a process that it leaves behind could read root's next input.
+//! Runs a command in a pseudoterminal. If the command got root's own terminal, a process that it leaves behind could
+//! read what root types next.
 
 use std::fs::File;
 use std::io::{self, IsTerminal as _, Read as _};
@@ -11,24 +12,26 @@ use tokio::sync::oneshot;
 
 use super::copy;
 
-/// Ctrl-D.
+/// The byte of Ctrl-D, which a terminal treats as the end of the input.
 const END_OF_INPUT: &[u8] = b"\x04";
 
 /// A relay between this process's terminal and that of a command.
 pub(super) struct Terminal {
     pub(super) output_ended: oneshot::Receiver<()>,
-    /// The mode to which the standard input returns when this is dropped.
+    /// The original mode of standard input, which is restored on drop. `None` if the mode is not changed.
     saved: Option<Termios>,
 }
 
 impl Terminal {
-    /// Replaces each standard stream of `command` that is a terminal. Returns `None` if none is.
+    /// Connects `command` to a new pseudoterminal, for each standard stream of this process that is a terminal. Returns
+    /// `None` if none is.
     pub(super) fn attach(command: &mut Command) -> io::Result<Option<Self>> {
         let input = io::stdin();
         let output = io::stdout();
         let errors = io::stderr();
         let streams = [output.as_fd(), errors.as_fd(), input.as_fd()];
         let Some(real) = streams.into_iter().find(io::IsTerminal::is_terminal) else { return Ok(None) };
+
         let flags = OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC;
         let relay = File::from(openpt(flags)?);
         unlockpt(&relay)?;
@@ -41,11 +44,13 @@ impl Terminal {
         mode.local_modes.set(LocalModes::ECHO, saved.is_some());
         tcsetattr(&own, OptionalActions::Now, &mode)?;
         tcsetwinsize(&own, tcgetwinsize(real)?)?;
+
         let terminal = Self { output_ended: copy(relay.try_clone()?, File::from(real.try_clone_to_owned()?)), saved };
         if terminal.saved.is_some() {
             mode.make_raw();
             tcsetattr(&input, OptionalActions::Now, &mode)?;
         }
+
         if output.is_terminal() {
             command.stdout(own.try_clone()?);
         }
@@ -56,6 +61,7 @@ impl Terminal {
             command.stdin(own);
             drop(copy(input.chain(END_OF_INPUT), relay));
         }
+
         Ok(Some(terminal))
     }
 }

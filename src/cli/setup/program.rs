@@ -20,7 +20,8 @@ pub(crate) fn site(name: Option<&SiteName>, options: &args::SiteOptions, role: R
     Ok(scrimp_config::compose_site(name, options, process.as_ref())?)
 }
 
-/// Returns the program for a machine with this role, or `None` without a command. Fails if it could not start.
+/// Returns the program for a machine with this role, or `None` if no command is given. Fails if the program would not
+/// be able to start.
 #[expect(clippy::disallowed_methods, reason = "the user's shell sets this variable")]
 fn choose(options: &args::SiteOptions, role: Role) -> anyhow::Result<Option<ProcessConfig>> {
     if options.command.is_empty() {
@@ -28,6 +29,7 @@ fn choose(options: &args::SiteOptions, role: Role) -> anyhow::Result<Option<Proc
         ensure!(!has_options, "--user, --directory and --environment-file are for a program: add its command after --");
         return Ok(None);
     }
+
     let program = ProcessConfig {
         command: options.command.clone(),
         directory: Some(absolute(options.directory.as_deref().unwrap_or_else(|| Path::new(".")))?),
@@ -35,6 +37,7 @@ fn choose(options: &args::SiteOptions, role: Role) -> anyhow::Result<Option<Proc
         site_variables: Vec::new(),
         user: choose_user(options.user.as_deref(), role)?,
     };
+
     let is_service = Manager::of(Role::Backend).is_some();
     let name = program.executable();
     let path = std::env::var_os("PATH").unwrap_or_default();
@@ -46,7 +49,8 @@ fn choose(options: &args::SiteOptions, role: Role) -> anyhow::Result<Option<Proc
                  no directory, add `--directory /`"
             )
         }
-        // Only this shell finds a command of nvm or of a Python virtual environment.
+        // A command from nvm or a Python virtual environment is only in this shell's `PATH`, so suggest its absolute
+        // path.
         Err(CommandError::NotFound(shown))
             if is_service
                 && let Ok(file) = process::find_program(name, Path::new(""), &path)
@@ -58,13 +62,14 @@ fn choose(options: &args::SiteOptions, role: Role) -> anyhow::Result<Option<Proc
     }
 }
 
-/// Returns an absolute path. It keeps the links through which the shell has entered the current directory, so that a link
-/// such as `/srv/shop/current` can be moved to the next release.
+/// Returns an absolute path. It keeps the symbolic links through which the shell has entered the current directory, so
+/// that a link such as `/srv/shop/current` can later point to the next release.
 #[expect(clippy::disallowed_methods, reason = "the user's shell sets this variable")]
 fn absolute(path: &Path) -> anyhow::Result<PathBuf> {
     if path.is_absolute() {
         return Ok(path.components().collect());
     }
+
     let real = std::env::current_dir().context("cannot find the current directory")?;
     let is_current = |shown: &PathBuf| shown.is_absolute() && shown.canonicalize().is_ok_and(|target| target == real);
     let shown = std::env::var_os("PWD").map(PathBuf::from).filter(is_current);
@@ -76,12 +81,14 @@ fn choose_user(given: Option<&str>, role: Role) -> anyhow::Result<Option<String>
     if let Some(name) = given.or_else(|| users::user(PROGRAM_USER).map(|_| PROGRAM_USER)) {
         return Ok(Some(name.to_owned()));
     }
+
     let create = format!("useradd --system --user-group --create-home {PROGRAM_USER}");
     ensure!(
         role == Role::Backend,
         "a balancer's machine has the cluster key, so the program needs a user of its own: choose one with --user, or create \
          the default one with `{create}`"
     );
+
     log::complain(format_args!(
         "There is no user {PROGRAM_USER}, so the program will run as the same user as scrimp, and can read this machine's \
          key. To prevent that, create it with `{create}`, and restart scrimp."

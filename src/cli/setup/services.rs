@@ -20,15 +20,17 @@ use crate::client::Client;
 use crate::service::Unit;
 use crate::{End, print};
 
-/// Timeout for a started service to join. It finds out why no balancer answers within 2 s.
+/// Timeout for a started service to join the cluster. If no balancer responds, the node reports the cause within 2 s,
+/// so its status has it by then.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(8);
+
 /// Poll interval for the state of the service.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The user of the balancer's service.
 const BALANCER_USER: &str = "scrimp";
 
-/// The program that runs the services of this machine.
+/// The service manager of this machine.
 #[derive(Clone, Copy)]
 pub(super) enum Manager {
     Systemd,
@@ -66,6 +68,7 @@ impl Manager {
                 Command::new(program).args(words).status().await.with_context(|| format!("cannot run {program}"))?;
             ensure!(status.success(), "`{line}` failed ({status}): {log} says why. Correct that, and run `{line}`");
         }
+
         Ok(())
     }
 
@@ -91,12 +94,13 @@ fn this_program() -> PathBuf {
     std::env::current_exe().unwrap_or_else(|_| PathBuf::from("scrimp"))
 }
 
-/// Runs `scrimp seeds --test` for the seeds of `config`, with the user and the variables of the balancer's service. Root's
-/// credentials would prove nothing, and a directory that root creates in a store would be closed to the service.
+/// Runs `scrimp seeds --test` for the seeds of `config`, with the user and the variables of the balancer's service. A
+/// test as root would use other credentials, and could create a directory in a store that the service cannot access.
 pub(crate) async fn test_stores(config: &Config) -> Result<(), End> {
     if config.cluster.seeds.is_empty() {
         return Ok(());
     }
+
     let mut test = Command::new(this_program());
     let mut hint = String::new();
     if let Some((manager, user)) = Manager::of(Role::Balancer).zip(users::user(BALANCER_USER)) {
@@ -109,16 +113,18 @@ pub(crate) async fn test_stores(config: &Config) -> Result<(), End> {
              those of this shell or your ~/.aws"
         );
     }
+
     test.args(["seeds", "--test", "--cluster", config.cluster.name.as_str()]);
     test.args(config.cluster.seed_urls().flat_map(|url| ["--seed", url]));
     if !test.status().await.context("cannot run `scrimp seeds --test`")?.success() {
         return Err(anyhow!("a seed store has failed the test, so nothing was changed{hint}").into());
     }
+
     Ok(())
 }
 
-/// Starts the nodes that do not run yet, waits for them, and prints their state and then `advice`. On a machine without the
-/// services, this process becomes the first such node.
+/// Starts the nodes that do not run yet, waits for them, and prints their state and then `advice`. If a node has no
+/// service, this process replaces itself by the first such node.
 pub(crate) async fn start(setup: &Setup, advice: &str) -> Result<(), End> {
     let mut without_service = Vec::new();
     for role in &setup.roles {
@@ -137,9 +143,11 @@ pub(crate) async fn start(setup: &Setup, advice: &str) -> Result<(), End> {
         );
         text.extend(others.iter().map(|other| format!("Also run `scrimp {}` in another terminal.\n", command(*other))));
         print(&(text + advice))?;
+
         let error = std::process::Command::new(this_program()).arg(word).exec();
         return Err(anyhow!("cannot start `scrimp {word}`: {error}").into());
     }
+
     for role in &setup.roles {
         let node = client(*role);
         let name = service(*role);
@@ -149,9 +157,11 @@ pub(crate) async fn start(setup: &Setup, advice: &str) -> Result<(), End> {
             wait_until_joined(&node, &name).await?;
         }
     }
+
     if let (Some(program), Some(Manager::Systemd)) = (&setup.program, Manager::of(Role::Backend)) {
         print(&format!("The program's log: journalctl -t {program}"))?;
     }
+
     if advice.is_empty() { Ok(()) } else { print(advice) }
 }
 
@@ -163,7 +173,8 @@ pub(crate) async fn start_backend(node: &Client) -> anyhow::Result<()> {
     wait(node, &service(Role::Backend), |view| !view.join.alone).await.map(drop)
 }
 
-/// Returns the variables that a program inherits. A service has none of this shell.
+/// Returns the environment variables that a program inherits. There are none if the backend runs as a service, which
+/// does not see this shell's variables.
 pub(crate) fn program_variables() -> Vec<(OsString, OsString)> {
     if Manager::of(Role::Backend).is_some() { Vec::new() } else { scrimp_sys::program::inherited_variables() }
 }
@@ -175,12 +186,13 @@ async fn wait_until_started(node: &Client, name: &str) -> Result<(), End> {
         has_generated && view.node.address.is_some() && is_settled(&view.seeds, view.join.alone)
     };
     let view = wait(node, name, has_started).await?;
+
     let address = view.node.address.as_deref().unwrap_or("an unknown address");
     print(&format!("{name} runs as the balancer {} at {address}{}", view.node.name, problems(&view)))
 }
 
-/// Returns whether a balancer has asked its seeds, and has joined if they name another node. Until it has joined, it may
-/// still change to the address at which the members see it.
+/// Returns whether a balancer has queried all its seeds, and has joined if they list another node. Until it has joined,
+/// its address may still change to the one at which the members see it.
 fn is_settled(stores: &[StoreReport], is_alone: bool) -> bool {
     // A store with one seed lists no other node, because a balancer writes its own seed before it reads the store.
     let lists_another =
@@ -191,7 +203,8 @@ fn is_settled(stores: &[StoreReport], is_alone: bool) -> bool {
     has_queried_all && !has_yet_to_join
 }
 
-/// Waits until the service has joined the cluster and reports no problem. Prints the problems that it has at the timeout.
+/// Waits until the service has joined the cluster and reports no problem. After [`JOIN_TIMEOUT`], prints the remaining
+/// problems, and fails if it has not joined.
 pub(crate) async fn wait_until_joined(node: &Client, name: &str) -> Result<(), End> {
     let view = wait(node, name, |view| !view.join.alone && view.problems.is_empty()).await?;
 
@@ -203,6 +216,7 @@ pub(crate) async fn wait_until_joined(node: &Client, name: &str) -> Result<(), E
             anyhow!("{name} runs and tries to join the cluster {cluster}, without success so far{problems}").into()
         );
     }
+
     print(&format!("{name} runs and has joined the cluster {cluster}{problems}"))
 }
 
@@ -239,6 +253,7 @@ mod tests {
             let stores = [StoreReport { ok: true, seeds, contact, ..StoreReport::default() }];
             assert_eq!([true, false].map(|is_alone| is_settled(&stores, is_alone)), [may_be_alone, true], "{stores:?}");
         }
+
         assert!(is_settled(&[], true) && !is_settled(&[StoreReport::default()], true));
     }
 }

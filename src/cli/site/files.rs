@@ -1,4 +1,5 @@
-//! Writes the candidate of a site into `/run`, and saves the site in `/etc/scrimp`.
+//! Writes the candidate of a site, its new version that is not saved yet, into `/run`, and saves the site in
+//! `/etc/scrimp`.
 
 use std::fs::{self, File, OpenOptions, TryLockError};
 use std::io::{self, ErrorKind};
@@ -14,7 +15,7 @@ use scrimp_sys::users;
 
 use crate::setup::create_directory;
 
-/// The file in [`CANDIDATES`] that keeps two commands apart.
+/// The lock file in [`CANDIDATES`], which prevents concurrent changes to the sites.
 const LOCK: &str = "lock";
 
 /// Delay before the second and last attempt to take the lock.
@@ -24,9 +25,9 @@ const LOCK_RETRY_DELAY: Duration = Duration::from_millis(500);
 /// candidate.
 pub(super) struct SiteFiles {
     name: SiteName,
-    /// `sites.d`.
+    /// The directory `sites.d`, which contains the saved sites.
     directory: PathBuf,
-    /// The locked candidate. When it closes, the backend returns to the saved files.
+    /// The candidate's file, locked while the deploy runs. When it is closed, the backend reverts to the saved files.
     candidate: Option<File>,
     /// The locked file [`LOCK`].
     pub(super) lock: File,
@@ -40,7 +41,8 @@ impl SiteFiles {
         create_directory(Path::new(CANDIDATES))?;
         let failed = || format!("cannot lock {}", path.display());
         let lock = OpenOptions::new().append(true).create(true).mode(0o600).open(&path).with_context(failed)?;
-        // The migration of a killed command needs a moment to end.
+
+        // Retry once: if a previous deploy was killed, its migration holds the lock for a moment until it exits.
         let again = |_| {
             std::thread::sleep(LOCK_RETRY_DELAY);
             lock.try_lock()
@@ -49,6 +51,7 @@ impl SiteFiles {
             Err(TryLockError::WouldBlock) => bail!("another deploy is in progress here: try again when it has ended"),
             locked => locked.with_context(failed)?,
         }
+
         create_directory(&directory)?;
         let files = Self { name: name.clone(), directory, candidate: None, lock };
         files.clean_up().with_context(|| format!("cannot change {}", files.directory.display()))?;
@@ -60,7 +63,7 @@ impl SiteFiles {
         SiteFile::read(&self.name, SiteFile::installed_path(&self.name)).ok()
     }
 
-    /// Whether the site has a file, even an empty or unreadable one.
+    /// Returns whether the site has a saved file, even an empty or unreadable one.
     pub(super) fn exists(&self) -> bool {
         SiteFile::installed_path(&self.name).symlink_metadata().is_ok()
     }
@@ -70,7 +73,7 @@ impl SiteFiles {
         self.installed().map(|site| site.text).unwrap_or_default()
     }
 
-    /// Returns the saved variables.
+    /// Returns the site's saved variables, or `None` if there are none that can be read.
     pub(super) fn variables(&self) -> Option<String> {
         fs::read_to_string(self.variable_files(None).installed).ok()
     }
@@ -79,29 +82,33 @@ impl SiteFiles {
         VariableFiles::new(&self.directory, &self.name, site.and_then(SiteFile::variables_id).as_deref())
     }
 
+    /// Writes and locks the candidate, the new version of the site that the backend tries out, with its variables.
     pub(super) fn write_candidate(&mut self, site: &SiteFile, variables: Option<&str>) -> anyhow::Result<()> {
         let path = SiteFile::candidate_path(&self.name);
         let write = || -> io::Result<File> {
             if let Some(variables) = variables {
                 write_atomic(&self.variable_files(Some(site)).candidate, variables.as_bytes(), 0o600)?;
             }
-            // Each user that can read the file could also lock it.
+
+            // Keep the file private until it is locked, because any user who can read it could take the lock first.
             write_atomic(&path, site.text.as_bytes(), 0o600)?;
             let file = File::open(&path)?;
             file.lock()?;
             users::share_with_group(&path, 0o640);
             Ok(file)
         };
+
         self.candidate = Some(write().with_context(|| format!("cannot write {}", path.display()))?);
         Ok(())
     }
 
-    /// Makes the backend stop its present step.
+    /// Unlocks the candidate, which makes the backend abort its current step.
     pub(super) fn release_candidate(&mut self) {
         self.candidate = None;
     }
 
-    /// Saves the site with its variables, or deletes both if it is empty. One rename decides, also after a power failure.
+    /// Saves the site with its variables, or deletes both if the site is empty. The change is atomic, even across a
+    /// power failure: a single rename or removal of the site's file commits it.
     pub(super) fn save(&self, site: &SiteFile, variables: Option<&str>) -> anyhow::Result<()> {
         let path = SiteFile::installed_path(&self.name);
         let files = self.variable_files(Some(site));
@@ -112,26 +119,32 @@ impl SiteFiles {
                 File::open(&self.directory)?.sync_all()?;
                 return unless_missing(fs::remove_file(&files.installed));
             }
+
             if let Some(variables) = variables {
                 write_atomic(&files.staged, variables.as_bytes(), 0o600)?;
             }
             if self.installed_text() != site.text {
                 write_atomic(&path, site.text.as_bytes(), 0o644)?;
             }
-            // The site is saved, whether this succeeds or not.
+
+            // Ignore a failed cleanup: the site is already saved.
             let _ = self.clean_up();
             Ok(())
         };
+
         save().with_context(|| format!("cannot change {}", path.display()))
     }
 
-    /// Gives the variables of the saved site their final name. Deletes all others, and the candidates.
+    /// Renames the staged variables of the saved site to their final name. Deletes the site's other temporary files,
+    /// and all candidates.
     fn clean_up(&self) -> io::Result<()> {
         for entry in fs::read_dir(CANDIDATES)?.flatten().filter(|entry| entry.file_name() != LOCK) {
             fs::remove_file(entry.path())?;
         }
+
         let VariableFiles { staged, installed, .. } = self.variable_files(self.installed().as_ref());
         unless_missing(fs::rename(staged, installed))?;
+
         let is_own =
             |file: &str| file.starts_with('.') && file.trim_start_matches('.').starts_with(&format!("{}.", self.name));
         for path in fs::read_dir(&self.directory)?.flatten().map(|entry| entry.path()) {
@@ -140,6 +153,7 @@ impl SiteFiles {
                 fs::remove_file(path)?;
             }
         }
+
         Ok(())
     }
 }

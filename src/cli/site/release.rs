@@ -1,4 +1,5 @@
-//! Reads a release and its variables. Only root may be able to change them: they choose a command and its user.
+//! Reads a release and its variables. Both must be writable only by root, because they determine which command runs as
+//! which user.
 
 use std::fs::{self, File, Metadata};
 use std::io::{self, Read};
@@ -16,6 +17,7 @@ pub(super) fn read(name: &SiteName, directory: &Path) -> anyhow::Result<(String,
     check_protected(&directory.join("scrimp.toml"))?;
     let directory = directory.canonicalize()?;
     let shown = directory.to_str().with_context(|| format!("{} is not UTF-8: rename it", directory.display()))?;
+
     if let Some(part) = find_writable(&directory).with_context(|| format!("cannot read all of {shown}"))? {
         bail!(
             "another user than root can change {}: run `chown -R root: {shown}` and `chmod -R go-w {shown}`. Keep uploads \
@@ -23,10 +25,12 @@ pub(super) fn read(name: &SiteName, directory: &Path) -> anyhow::Result<(String,
             part.display()
         );
     }
+
     let site = SiteFile::read(name, directory.join("scrimp.toml")).map_err(anyhow::Error::msg)?;
-    // A failed copy leaves an empty file.
+    // Reject a file without settings: it is probably the result of a failed copy.
     let has_settings = site.text.lines().map(str::trim).any(|line| !line.is_empty() && !line.starts_with('#'));
     ensure!(has_settings, "{} is empty: to remove the site, run `scrimp delete {name}`", site.path.display());
+
     Ok((shown.to_owned(), site))
 }
 
@@ -42,11 +46,13 @@ pub(super) fn read_variables(path: &Path) -> anyhow::Result<String> {
     if !is_input && path.is_file() {
         check_protected(path).context("--variables")?;
     }
+
     let source: Box<dyn Read> =
         if is_input { Box::new(io::stdin()) } else { Box::new(File::open(path).with_context(failed)?) };
     let text = io::read_to_string(source.take(VARIABLES_BYTES_MAX + 1)).with_context(failed)?;
     ensure!(text.len() as u64 <= VARIABLES_BYTES_MAX, "--variables: they take more than 128 KiB");
-    // The first command of a pipe may have failed.
+
+    // Reject empty standard input: it probably means that the previous command in a pipeline has failed.
     ensure!(
         !is_input || !text.trim().is_empty(),
         "--variables: the input is empty. To delete all variables, use /dev/null"
@@ -54,9 +60,11 @@ pub(super) fn read_variables(path: &Path) -> anyhow::Result<String> {
     parse_variables(&text).map_err(|line| {
         anyhow!("--variables, line {line}: expected NAME=value, with any quotes closed on the same line")
     })?;
+
     Ok(text)
 }
 
+/// Fails if a user other than root can change `file` or any part of its path.
 fn check_protected(file: &Path) -> anyhow::Result<()> {
     let part = changeable_part(file, Untrusted::Others).with_context(|| format!("cannot read {}", file.display()))?;
     let Some(part) = part.as_deref().map(Path::display) else { return Ok(()) };
@@ -72,6 +80,7 @@ fn find_writable(release: &Path) -> io::Result<Option<PathBuf>> {
         if !metadata.is_symlink() && (metadata.uid() != 0 || is_writable_by_others(&metadata)) {
             return Ok(Some(path));
         }
+
         if metadata.is_dir() {
             for entry in fs::read_dir(path)? {
                 let entry = entry?;
@@ -79,5 +88,6 @@ fn find_writable(release: &Path) -> io::Result<Option<PathBuf>> {
             }
         }
     }
+
     Ok(None)
 }
