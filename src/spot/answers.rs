@@ -9,6 +9,7 @@ use httpdate::parse_http_date;
 use serde::Deserialize;
 use serde_json::Value;
 
+use super::endpoint::QUOTE_CHARS_MAX;
 use super::{Cloud, Event, Notice};
 
 /// The asset tag that Azure gives to the chassis of all its machines. Other machines on Hyper-V have other tags.
@@ -18,15 +19,18 @@ const EVENTS_MAX: usize = 100;
 
 /// Returns the cloud that this machine belongs to. `read` returns the value of a file in `/sys/class/dmi/id`.
 pub(super) fn cloud_of_machine(read: impl Fn(&str) -> Option<String>) -> Option<Cloud> {
-    let is = |file: &str, value: &str| read(file).is_some_and(|found| found.trim() == value);
-    // Old instance types have the vendor Xen, and a BIOS version such as 4.11.amazon.
-    if is("sys_vendor", "Amazon EC2") || read("bios_version").is_some_and(|version| version.contains("amazon")) {
+    let has_value = |file: &str, value: &str| read(file).is_some_and(|found| found.trim() == value);
+
+    // Old EC2 instance types report the vendor Xen. Recognize them by their BIOS version, such as 4.11.amazon.
+    if has_value("sys_vendor", "Amazon EC2") || read("bios_version").is_some_and(|version| version.contains("amazon")) {
         return Some(Cloud::Aws);
     }
-    if is("product_name", "Google Compute Engine") {
+
+    if has_value("product_name", "Google Compute Engine") {
         return Some(Cloud::Gcp);
     }
-    let is_azure = is("sys_vendor", "Microsoft Corporation") && is("chassis_asset_tag", AZURE_CHASSIS);
+
+    let is_azure = has_value("sys_vendor", "Microsoft Corporation") && has_value("chassis_asset_tag", AZURE_CHASSIS);
     is_azure.then_some(Cloud::Azure)
 }
 
@@ -39,23 +43,24 @@ pub(super) fn azure_frontend(text: &str) -> Option<Ipv4Addr> {
     addresses.filter_map(|address| address.parse::<Ipv4Addr>().ok()).find(|address| !address.is_private())
 }
 
-/// A parser for a response body. Returns `None` if it announces nothing, and an error if it is malformed.
-pub(super) type Read = fn(&str) -> Result<Option<Notice>, String>;
+/// A parser for a response body. Returns `None` if the body announces no event, and an error if it is malformed.
+pub(super) type Parser = fn(&str) -> Result<Option<Notice>, String>;
 
-fn notice(event: Event, text: &str, at: Option<SystemTime>, reason: &str) -> Option<Notice> {
-    Some(Notice { event, text: text.to_owned(), at, reason: reason.to_owned() })
+fn notice(event: Event, text: &str, at: Option<SystemTime>, reason: &str) -> Notice {
+    Notice { event, text: text.to_owned(), at, reason: reason.to_owned() }
 }
 
-fn strange(body: &str) -> String {
-    let shown: String = body.trim().chars().take(80).collect();
-    format!("the metadata service answers {shown:?}, which makes no sense there")
+/// Returns the error message for a malformed response.
+fn unexpected(body: &str) -> String {
+    let shown: String = body.trim().chars().take(QUOTE_CHARS_MAX).collect();
+    format!("unexpected response from the metadata service: {shown:?}")
 }
 
 /// Returns a field of a JSON object.
 fn field(body: &str, name: &str) -> Result<String, String> {
     let value = serde_json::from_str::<Value>(body).ok();
     let text = value.as_ref().and_then(|value| value.get(name)?.as_str());
-    text.map(str::to_owned).ok_or_else(|| strange(body))
+    text.map(str::to_owned).ok_or_else(|| unexpected(body))
 }
 
 /// Parses AWS's `spot/instance-action`: `{"action": "terminate", "time": "2026-12-18T12:03:10Z"}`.
@@ -65,28 +70,29 @@ pub(super) fn spot_action(body: &str) -> Result<Option<Notice>, String> {
         _ => "AWS stops this machine",
     };
     let at = field(body, "time").ok().and_then(|time| humantime::parse_rfc3339_weak(&time).ok());
-    Ok(notice(Event::Stop, text, at, "spot instance"))
+    Ok(Some(notice(Event::Stop, text, at, "spot instance")))
 }
 
 /// Parses AWS's `autoscaling/target-lifecycle-state`: `InService`, `Terminated` and others.
 pub(super) fn lifecycle_state(body: &str) -> Result<Option<Notice>, String> {
-    let is_ending = body.trim().ends_with("Terminated");
-    let stop = || notice(Event::Stop, "AWS stops this machine soon", None, "its Auto Scaling group removes it");
-    Ok(is_ending.then(stop).flatten())
+    if !body.trim().ends_with("Terminated") {
+        return Ok(None);
+    }
+    Ok(Some(notice(Event::Stop, "AWS stops this machine soon", None, "its Auto Scaling group removes it")))
 }
 
 /// Parses AWS's `events/recommendations/rebalance`: `{"noticeTime": "2026-12-18T12:03:10Z"}`.
 pub(super) fn rebalance(body: &str) -> Result<Option<Notice>, String> {
     field(body, "noticeTime")?;
-    Ok(notice(Event::Disturbance, "AWS may stop this machine soon", None, "rebalance recommendation"))
+    Ok(Some(notice(Event::Disturbance, "AWS may stop this machine soon", None, "rebalance recommendation")))
 }
 
 /// Parses Google's `instance/preempted`: `TRUE` or `FALSE`.
 pub(super) fn preempted(body: &str) -> Result<Option<Notice>, String> {
     match body.trim() {
-        "TRUE" => Ok(notice(Event::Stop, "Google Cloud stops this machine within 30 s", None, "spot VM")),
+        "TRUE" => Ok(Some(notice(Event::Stop, "Google Cloud stops this machine within 30 s", None, "spot VM"))),
         "FALSE" => Ok(None),
-        _ => Err(strange(body)),
+        _ => Err(unexpected(body)),
     }
 }
 
@@ -96,12 +102,12 @@ pub(super) fn maintenance_event(body: &str) -> Result<Option<Notice>, String> {
     match body.trim() {
         "NONE" => Ok(None),
         "TERMINATE_ON_HOST_MAINTENANCE" => {
-            Ok(notice(Event::Stop, "Google Cloud stops this machine soon", None, reason))
+            Ok(Some(notice(Event::Stop, "Google Cloud stops this machine soon", None, reason)))
         }
         "MIGRATE_ON_HOST_MAINTENANCE" => {
-            Ok(notice(Event::Disturbance, "Google Cloud pauses this machine soon", None, reason))
+            Ok(Some(notice(Event::Disturbance, "Google Cloud pauses this machine soon", None, reason)))
         }
-        _ => Err(strange(body)),
+        _ => Err(unexpected(body)),
     }
 }
 
@@ -127,10 +133,11 @@ struct ScheduledEvent {
 /// Parses Azure's `scheduledevents`. Returns the events of the machine with this name: the list also has those of other
 /// machines in its group.
 pub(super) fn scheduled_events(body: &str, machine: &str) -> Result<Vec<Notice>, String> {
-    let all: ScheduledEvents = serde_json::from_str(body).map_err(|_| strange(body))?;
+    let response: ScheduledEvents = serde_json::from_str(body).map_err(|_| unexpected(body))?;
     let is_own = |event: &&ScheduledEvent| event.resources.iter().any(|name| name.eq_ignore_ascii_case(machine));
-    let own = all.events.iter().filter(is_own).take(EVENTS_MAX);
-    let read = |event: &ScheduledEvent| {
+    let own = response.events.iter().filter(is_own).take(EVENTS_MAX);
+
+    let to_notice = |event: &ScheduledEvent| {
         let (kind, text, reason) = match event.event_type.as_str() {
             "Freeze" => (Event::Disturbance, "Azure pauses this machine", "maintenance of its host"),
             "Reboot" => (Event::Stop, "Azure restarts this machine", ""),
@@ -139,9 +146,9 @@ pub(super) fn scheduled_events(body: &str, machine: &str) -> Result<Vec<Notice>,
             "Terminate" => (Event::Stop, "Azure deletes this machine", "its scale set removes it"),
             _ => return None,
         };
-        notice(kind, text, parse_http_date(&event.not_before).ok(), reason)
+        Some(notice(kind, text, parse_http_date(&event.not_before).ok(), reason))
     };
-    Ok(own.filter_map(read).collect())
+    Ok(own.filter_map(to_notice).collect())
 }
 
 #[cfg(test)]
@@ -211,8 +218,9 @@ mod tests {
     #[test]
     fn page_of_another_server_is_no_notice() {
         let page = "<html>It works!</html>";
-        let readers: [Read; 4] = [spot_action, rebalance, preempted, maintenance_event];
-        assert!(readers.iter().all(|read| read(page).is_err()));
+        let parsers: [Parser; 4] = [spot_action, rebalance, preempted, maintenance_event];
+
+        assert!(parsers.iter().all(|parse| parse(page).is_err()));
         assert_eq!(lifecycle_state(page), Ok(None));
         assert!(scheduled_events(page, "web_1").is_err());
     }

@@ -13,9 +13,13 @@ use scrimp_sys::http_client::{Client, ExchangeError, Route};
 use scrimp_sys::tls_client::Trust;
 
 /// The link-local address of the metadata service in AWS, Google Cloud and Azure.
-const USUAL: &str = "169.254.169.254";
-/// Maximum size of a response body. Azure lists the events of a whole group of machines.
+const DEFAULT_ADDRESS: &str = "169.254.169.254";
+
+/// Maximum size of a response body. It is this large because Azure lists the events of a whole group of machines.
 const BODY_BYTES_MAX: usize = 256 * 1024;
+
+/// Maximum number of characters of a foreign text that an error message quotes.
+pub(super) const QUOTE_CHARS_MAX: usize = 80;
 
 /// The address of a metadata service. It speaks HTTP without TLS.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -23,7 +27,7 @@ pub struct Endpoint(Authority);
 
 impl Default for Endpoint {
     fn default() -> Self {
-        Self(Authority::from_static(USUAL))
+        Self(Authority::from_static(DEFAULT_ADDRESS))
     }
 }
 
@@ -39,11 +43,15 @@ impl FromStr for Endpoint {
     /// Parses `http://HOST:PORT`. The scheme and the port are optional.
     fn from_str(text: &str) -> Result<Self, String> {
         let bare = text.strip_prefix("http://").unwrap_or(text).trim_end_matches('/');
-        let authority = bare.parse::<Authority>().ok().filter(|authority| !authority.as_str().contains('@'));
-        authority.filter(|authority| !authority.host().is_empty()).map(Self).ok_or_else(|| {
-            let shown: String = redact::url(text).chars().take(80).collect();
-            format!("expected the address of a metadata service, like http://169.254.169.254, found {shown:?}")
-        })
+        if let Ok(authority) = bare.parse::<Authority>()
+            && !authority.as_str().contains('@')
+            && !authority.host().is_empty()
+        {
+            return Ok(Self(authority));
+        }
+
+        let shown: String = redact::url(text).chars().take(QUOTE_CHARS_MAX).collect();
+        Err(format!("expected the address of a metadata service, like http://169.254.169.254, found {shown:?}"))
     }
 }
 
@@ -52,13 +60,13 @@ impl Endpoint {
     /// machine and the request may carry a token.
     ///
     /// # Errors
-    /// If the connection fails, or no complete response arrives within the timeout `limit`. The text is for the user.
-    pub(super) async fn ask(
+    /// If the connection fails, or no complete response arrives within `timeout`. The message is for the user.
+    pub(super) async fn request(
         &self,
         method: Method,
         path: &str,
         headers: &[(&str, &str)],
-        limit: Duration,
+        timeout: Duration,
     ) -> Result<Response<String>, String> {
         let mut request = Request::builder().method(method).uri(format!("{self}{path}"));
         for (name, value) in headers {
@@ -68,10 +76,11 @@ impl Endpoint {
         let request = request.map_err(|error| format!("the request for {path} is not valid: {error}"))?;
         let failed = |error| match error {
             ExchangeError::Connect(cause) => format!("cannot connect to {self}: {cause}"),
-            ExchangeError::Timeout(_) => format!("{self} did not answer within {} s", limit.as_secs()),
+            ExchangeError::Timeout(_) => format!("{self} did not respond within {} s", timeout.as_secs()),
             error => format!("the connection to {self} failed: {error}"),
         };
-        let client = Client::new(&Route::Direct, &Trust::default(), Some(limit));
+
+        let client = Client::new(&Route::Direct, &Trust::default(), Some(timeout));
         let (head, body) = client.send(&request).await.map_err(failed)?.into_parts();
         let body = body.read(BODY_BYTES_MAX).await.map_err(failed)?;
         Ok(Response::from_parts(head, String::from_utf8_lossy(&body).into_owned()))
@@ -93,8 +102,9 @@ mod tests {
         ] {
             assert_eq!(shown(given).unwrap(), expected);
         }
-        for wrong in ["", "https://a", "http://a/b", "http://u@a", "a b"] {
-            assert!(shown(wrong).is_err(), "{wrong}");
+
+        for invalid in ["", "https://a", "http://a/b", "http://u@a", "a b"] {
+            assert!(shown(invalid).is_err(), "{invalid}");
         }
     }
 }

@@ -20,7 +20,7 @@ mod watch;
 
 use std::fmt;
 use std::path::PathBuf;
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 pub use endpoint::Endpoint;
 pub use planner::{Planner, has_stand_in};
@@ -72,7 +72,8 @@ impl Setting {
             Self::From(source) => Some(source.clone()),
             Self::Auto { may_ask_aws } => {
                 let cloud = answers::cloud_of_machine(watch::read_firmware)?;
-                (cloud != Cloud::Aws || *may_ask_aws).then(|| Source::Cloud(cloud, Endpoint::default()))
+                let is_forbidden = cloud == Cloud::Aws && !may_ask_aws;
+                if is_forbidden { None } else { Some(Source::Cloud(cloud, Endpoint::default())) }
             }
         }
     }
@@ -126,28 +127,29 @@ impl Notice {
     /// Returns a sentence without its final dot: `AWS stops this machine at 12:03:10 UTC (spot instance)`.
     #[must_use]
     pub fn sentence(&self, now: SystemTime) -> String {
-        let at = self.at.map_or_else(String::new, |at| format!(" at {}", clock(at, now)));
+        let at = self.at.map_or_else(String::new, |at| format!(" at {}", format_time(at, now)));
         let reason = if self.reason.is_empty() { String::new() } else { format!(" ({})", self.reason) };
         format!("{}{at}{reason}", self.text)
     }
 }
 
-/// Formats a time. The date is included only if the time is more than 12 hours away.
-fn clock(at: SystemTime, now: SystemTime) -> String {
-    const HALF_A_DAY: std::time::Duration = std::time::Duration::from_hours(12);
-    let away = at.duration_since(now).unwrap_or_else(|error| error.duration());
-    // `Time` prints 2026-12-18T12:03:10Z.
+/// Formats a time in UTC. The date is included only if the time is at least 12 hours away from `now`.
+fn format_time(at: SystemTime, now: SystemTime) -> String {
+    const HALF_A_DAY: Duration = Duration::from_hours(12);
+    let distance = at.duration_since(now).unwrap_or_else(|error| error.duration());
+
+    // Split the date from the time of day. `Time` prints RFC 3339: 2026-12-18T12:03:10Z.
     let text = scrimp_sys::time::Time::from(at).to_string();
     match text.trim_end_matches('Z').split_once('T') {
-        Some((_, clock)) if away < HALF_A_DAY => format!("{clock} UTC"),
-        Some((date, clock)) => format!("{clock} UTC on {date}"),
+        Some((_, time)) if distance < HALF_A_DAY => format!("{time} UTC"),
+        Some((date, time)) => format!("{time} UTC on {date}"),
         None => text,
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use std::time::{Duration, UNIX_EPOCH};
+    use std::time::UNIX_EPOCH;
 
     use super::*;
 

@@ -5,25 +5,29 @@
 use std::mem;
 use std::time::{Duration, SystemTime};
 
-use scrimp_model::app::{App, AppState, Offer};
+use scrimp_model::app::{App, AppState};
 use scrimp_model::member::{Member, Role, Roster};
 use scrimp_report::Reaction;
 
 use super::{Event, Notice};
 
-/// How long before an event the node reacts. Some clouds announce events days ahead.
-const AHEAD: Duration = Duration::from_mins(5);
-/// Time after the event at which a notice no longer counts, since the machine still runs.
+/// How long before an event the node reacts. It waits until then, because some clouds announce events days ahead.
+const LEAD_TIME: Duration = Duration::from_mins(5);
+
+/// How long after the announced time a notice expires. If the machine still runs by then, the event has not happened.
 const OVERDUE: Duration = Duration::from_mins(5);
-/// Minimum length of a suspend. Shorter differences between the clocks are measurement noise.
-const SLEEP_MIN: Duration = Duration::from_secs(1);
+
+/// Minimum increase of the suspended time that counts as a suspend. That time is the difference between two clocks, so
+/// a smaller increase is measurement noise.
+const SUSPEND_MIN: Duration = Duration::from_secs(1);
 
 /// Decides how the node reacts to notices, and remembers its earlier decisions.
 #[derive(Debug, Default)]
 pub struct Planner {
-    /// The notices of the last call.
-    last: Vec<Notice>,
-    /// Notices from before the machine was suspended. It has resumed, so they no longer count.
+    /// The notices of the previous call of [`Planner::decide`].
+    previous: Vec<Notice>,
+    /// Notices that were active before the machine was suspended. They are ignored: it has resumed, so their event is
+    /// over.
     outlived: Vec<Notice>,
     slept: Duration,
     /// Whether the node is draining.
@@ -45,25 +49,43 @@ impl Planner {
         now: SystemTime,
         slept: Duration,
     ) -> Option<(&'n Notice, Reaction)> {
-        if slept > self.slept + SLEEP_MIN {
-            self.outlived = mem::take(&mut self.last);
+        if slept > self.slept + SUSPEND_MIN {
+            self.outlived = mem::take(&mut self.previous);
         }
         self.slept = slept;
-        // The same notice may come again after it was withdrawn.
+        self.previous = notices.to_vec();
+
+        // Forget an outlived notice once it is withdrawn, so that an identical notice counts again later.
         self.outlived.retain(|old| notices.contains(old));
-        self.last = notices.to_vec();
-        let counts = |notice: &&Notice| !self.outlived.contains(notice) && !is_overdue(notice, now);
-        let first = |event| notices.iter().filter(counts).filter(|one| one.event == event).min_by_key(|one| one.at);
-        let (stop, disturbance) = (first(Event::Stop), first(Event::Disturbance));
-        let disturbance = disturbance.filter(|notice| is_near(notice, now));
-        let Some(stop) = stop.filter(|stop| is_near(stop, now)) else {
-            (self.is_draining, self.is_last) = (false, false);
-            let reduce = disturbance.map(|notice| (notice, Reaction::ReduceWeight));
-            return reduce.or_else(|| stop.map(|notice| (notice, Reaction::Wait)));
-        };
-        self.is_last |= self.is_draining && !has_stand_in;
+
+        let is_active = |notice: &&Notice| !self.outlived.contains(notice) && !is_overdue(notice, now);
+        let earliest =
+            |event| notices.iter().filter(is_active).filter(|one| one.event == event).min_by_key(|one| one.at);
+        let stop = earliest(Event::Stop);
+        let disturbance = earliest(Event::Disturbance);
+
+        if let Some(stop) = stop
+            && is_imminent(stop, now)
+        {
+            return Some((stop, self.react_to_stop(has_stand_in)));
+        }
+
+        self.is_draining = false;
+        self.is_last = false;
+        match disturbance {
+            Some(notice) if is_imminent(notice, now) => Some((notice, Reaction::ReduceWeight)),
+            _ => stop.map(|notice| (notice, Reaction::Wait)),
+        }
+    }
+
+    /// Decides whether the node drains or keeps serving before an imminent stop.
+    fn react_to_stop(&mut self, has_stand_in: bool) -> Reaction {
+        if self.is_draining && !has_stand_in {
+            self.is_last = true;
+        }
+
         self.is_draining = has_stand_in && !self.is_last;
-        Some((stop, if self.is_draining { Reaction::Drain } else { Reaction::ServeOn }))
+        if self.is_draining { Reaction::Drain } else { Reaction::ServeOn }
     }
 }
 
@@ -72,8 +94,9 @@ fn is_overdue(notice: &Notice, now: SystemTime) -> bool {
     notice.at.is_some_and(|at| now.duration_since(at).is_ok_and(|late| late > OVERDUE))
 }
 
-fn is_near(notice: &Notice, now: SystemTime) -> bool {
-    notice.at.is_none_or(|at| at.duration_since(now).map_or(true, |left| left <= AHEAD))
+/// Returns whether the event is at most 5 minutes ahead. An event without a time is always imminent.
+fn is_imminent(notice: &Notice, now: SystemTime) -> bool {
+    notice.at.is_none_or(|at| at.duration_since(now).map_or(true, |remaining| remaining <= LEAD_TIME))
 }
 
 /// Returns whether other nodes can take the requests of this one: each of its applications is ready on another node, and if
@@ -83,26 +106,24 @@ pub fn has_stand_in(roster: &Roster) -> bool {
     let Some(me) = roster.this_node() else { return false };
     let others = || roster.members.iter().filter(|member| member.id != me.id && member.state.is_active());
     let mut apps = me.offer.iter().flat_map(|offer| &offer.apps).peekable();
-    let has_other = match me.role {
+
+    let is_role_covered = match me.role {
         Some(Role::Balancer) => others().any(|member| member.role == me.role && !member.is_stopping),
         // A backend offers nothing until its first health checks have ended.
         _ => apps.peek().is_some(),
     };
-    has_other && apps.all(|(app, _)| others().any(|member| can_serve(member, app)))
+    is_role_covered && apps.all(|(app, _)| others().any(|member| can_serve(member, app)))
 }
 
 fn can_serve(member: &Member, app: &App) -> bool {
-    let serves = |offer: &Offer| {
-        offer
-            .apps
-            .iter()
-            .any(|(other, state)| (&other.name, other.listen, *state) == (&app.name, app.listen, AppState::Ready))
-    };
-    // Backends do not fetch offers that are too large for a datagram.
-    match member.offer.as_deref() {
-        Some(offer) => serves(offer),
-        None => member.role == Some(Role::Backend),
-    }
+    // Assume that a backend with an unknown offer serves the application. Backends do not fetch offers that are too
+    // large for a datagram, so this node may never learn it.
+    let Some(offer) = member.offer.as_deref() else { return member.role == Some(Role::Backend) };
+
+    offer
+        .apps
+        .iter()
+        .any(|(other, state)| other.name == app.name && other.listen == app.listen && *state == AppState::Ready)
 }
 
 #[cfg(test)]
@@ -111,7 +132,7 @@ mod tests {
     use std::time::UNIX_EPOCH;
 
     use Reaction::{Drain, ReduceWeight, ServeOn, Wait};
-    use scrimp_model::app::Protocol;
+    use scrimp_model::app::{Offer, Protocol};
     use scrimp_model::member::{MemberState, NodeId, Reach};
     use scrimp_model::name::Port;
 
@@ -149,7 +170,9 @@ mod tests {
     #[test]
     fn disturbance_lowers_the_weight_unless_the_machine_stops() {
         let mut planner = Planner::default();
-        let (rebalance, stop) = (notice(Event::Disturbance, None), notice(Event::Stop, None));
+        let rebalance = notice(Event::Disturbance, None);
+        let stop = notice(Event::Stop, None);
+
         assert_eq!(reaction(&mut planner, std::slice::from_ref(&rebalance), true, at(0)), Some(ReduceWeight));
         assert_eq!(reaction(&mut planner, &[rebalance, stop], true, at(0)), Some(Drain));
         let later = [notice(Event::Disturbance, Some(at(301)))];

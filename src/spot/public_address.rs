@@ -47,19 +47,20 @@ impl PublicAddress {
             None => *self.cloud.insert(cloud_at(&self.endpoint).await?),
         };
         let text = match cloud {
-            Cloud::Aws => self.session.ask(&self.endpoint, AWS_PATH).await?,
+            Cloud::Aws => self.session.get(&self.endpoint, AWS_PATH).await?,
             Cloud::Gcp => self.get(GOOGLE_PATH, GOOGLE_HEADER).await?,
             Cloud::Azure => self.get(AZURE_PATH, AZURE_HEADER).await?,
         };
         let address = text.and_then(|text| text.trim().parse().ok());
         if address.is_none() && cloud == Cloud::Azure {
-            return Ok(self.get(AZURE_STANDARD_PATH, AZURE_HEADER).await?.as_deref().and_then(azure_frontend));
+            let text = self.get(AZURE_STANDARD_PATH, AZURE_HEADER).await?;
+            return Ok(text.as_deref().and_then(azure_frontend));
         }
         Ok(address)
     }
 
     async fn get(&self, path: &str, header: (&'static str, &'static str)) -> Result<Option<String>, String> {
-        body(self.endpoint.ask(Method::GET, path, &[header], REQUEST_TIMEOUT).await?, path)
+        body(self.endpoint.request(Method::GET, path, &[header], REQUEST_TIMEOUT).await?, path)
     }
 }
 
@@ -68,6 +69,7 @@ impl PublicAddress {
 pub async fn droplet_anchor(source: Option<Source>) -> Option<Ipv4Addr> {
     const PATH: &str = "/metadata/v1/interfaces/public/0/anchor_ipv4/address";
     let endpoint = source.and_then(PublicAddress::new).map(|client| client.endpoint).unwrap_or_default();
-    let response = endpoint.ask(Method::GET, PATH, &[], REQUEST_TIMEOUT).await.ok()?;
+
+    let response = endpoint.request(Method::GET, PATH, &[], REQUEST_TIMEOUT).await.ok()?;
     body(response, PATH).ok()??.trim().parse().ok()
 }

@@ -12,7 +12,7 @@ use scrimp_model::Failure;
 use tokio::sync::watch::Sender;
 use tokio::time::{Instant, sleep};
 
-use super::answers::{self, Read};
+use super::answers::{self, Parser};
 use super::endpoint::Endpoint;
 use super::{Cloud, Event, Notice, Source};
 
@@ -24,6 +24,10 @@ pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 const FAILURES_MIN: u32 = 3;
 /// Maximum number of bytes that are read from a file.
 const FILE_BYTES_MAX: u64 = 1024;
+
+/// Maximum length of the reason in a notice file.
+const REASON_CHARS_MAX: usize = 200;
+
 /// The header that Google's metadata service requires in each request.
 pub(super) const GOOGLE_HEADER: (&str, &str) = ("metadata-flavor", "Google");
 /// The header that Azure's metadata service requires in each request.
@@ -35,11 +39,11 @@ const AZURE_NAME: &str = "/metadata/instance/compute/name?api-version=2021-02-01
 
 /// The latest notices and errors of a source, for each value that is polled.
 #[derive(Debug, Clone, Default)]
-pub struct Heard(BTreeMap<&'static str, LastAnswer>);
+pub struct Heard(BTreeMap<&'static str, PollState>);
 
 #[derive(Debug, Clone, Default)]
-struct LastAnswer {
-    /// The notices of the last response. They stay active while the service fails.
+struct PollState {
+    /// The notices of the last successful poll. They stay active while later polls fail.
     notices: Vec<Notice>,
     failures: u32,
     error: Option<Failure>,
@@ -49,29 +53,31 @@ impl Heard {
     /// Returns all active notices.
     #[must_use]
     pub fn notices(&self) -> Vec<Notice> {
-        self.0.values().flat_map(|last| last.notices.iter().cloned()).collect()
+        self.0.values().flat_map(|state| state.notices.iter().cloned()).collect()
     }
 
     /// Returns the error of a poll that has failed at least 3 times in a row.
     #[must_use]
     pub fn error(&self) -> Option<&Failure> {
-        self.0.values().find(|last| last.failures >= FAILURES_MIN)?.error.as_ref()
+        self.0.values().find(|state| state.failures >= FAILURES_MIN)?.error.as_ref()
     }
 
-    /// Records the result of a poll. Returns whether the notices changed, or the poll began or ceased to count as
-    /// failing.
-    fn record(&mut self, question: &'static str, answer: Result<Vec<Notice>, impl Into<Failure>>) -> bool {
-        let last = self.0.entry(question).or_default();
-        let was_failing = last.failures >= FAILURES_MIN;
-        match answer.map_err(Into::into) {
+    /// Records the result of a poll of the value `key`. Returns whether watchers must be notified: the notices have
+    /// changed, or the value has started or stopped to count as failing.
+    fn record(&mut self, key: &'static str, result: Result<Vec<Notice>, impl Into<Failure>>) -> bool {
+        let state = self.0.entry(key).or_default();
+        let was_failing = state.failures >= FAILURES_MIN;
+
+        match result.map_err(Into::into) {
             Ok(notices) => {
-                let is_new = was_failing || notices != last.notices;
-                *last = LastAnswer { notices, ..LastAnswer::default() };
-                is_new
+                let has_changed = was_failing || notices != state.notices;
+                *state = PollState { notices, ..PollState::default() };
+                has_changed
             }
             Err(error) => {
-                (last.failures, last.error) = (last.failures.saturating_add(1), Some(error));
-                !was_failing && last.failures >= FAILURES_MIN
+                state.failures = state.failures.saturating_add(1);
+                state.error = Some(error);
+                !was_failing && state.failures >= FAILURES_MIN
             }
         }
     }
@@ -82,7 +88,7 @@ pub async fn watch(source: &Source, heard: &Sender<Heard>) -> Infallible {
     match source {
         Source::File(path) => watch_file(path, heard).await,
         Source::Cloud(cloud, endpoint) => watch_cloud(*cloud, endpoint, heard).await,
-        Source::AnyCloud(endpoint) => watch_cloud(recognize(endpoint, heard).await, endpoint, heard).await,
+        Source::AnyCloud(endpoint) => watch_cloud(wait_for_cloud(endpoint, heard).await, endpoint, heard).await,
     }
 }
 
@@ -101,8 +107,9 @@ async fn watch_cloud(cloud: Cloud, endpoint: &Endpoint, heard: &Sender<Heard>) -
 /// Detects which cloud's metadata service is at an address. Google and Azure answer 200 only to requests with their own
 /// header; any other service is taken for AWS.
 pub(super) async fn cloud_at(endpoint: &Endpoint) -> Result<Cloud, String> {
-    let google = endpoint.ask(Method::GET, GOOGLE_PREEMPTED, &[GOOGLE_HEADER], REQUEST_TIMEOUT).await;
-    let azure = endpoint.ask(Method::GET, AZURE_NAME, &[AZURE_HEADER], REQUEST_TIMEOUT).await;
+    let google = endpoint.request(Method::GET, GOOGLE_PREEMPTED, &[GOOGLE_HEADER], REQUEST_TIMEOUT).await;
+    let azure = endpoint.request(Method::GET, AZURE_NAME, &[AZURE_HEADER], REQUEST_TIMEOUT).await;
+
     match (google?.status(), azure?.status()) {
         (StatusCode::OK, _) => Ok(Cloud::Gcp),
         (_, StatusCode::OK) => Ok(Cloud::Azure),
@@ -110,12 +117,12 @@ pub(super) async fn cloud_at(endpoint: &Endpoint) -> Result<Cloud, String> {
     }
 }
 
-/// Repeats [`cloud_at`] until it succeeds.
-async fn recognize(endpoint: &Endpoint, heard: &Sender<Heard>) -> Cloud {
-    const QUESTION: &str = "cloud";
+/// Retries [`cloud_at`] until it succeeds. Publishes its failures in `heard`.
+async fn wait_for_cloud(endpoint: &Endpoint, heard: &Sender<Heard>) -> Cloud {
     loop {
         let cloud = cloud_at(endpoint).await;
-        record(heard, QUESTION, cloud.clone().map(|_| Vec::new()));
+        record(heard, "cloud", cloud.clone().map(|_| Vec::new()));
+
         if let Ok(cloud) = cloud {
             return cloud;
         }
@@ -123,31 +130,40 @@ async fn recognize(endpoint: &Endpoint, heard: &Sender<Heard>) -> Cloud {
     }
 }
 
-fn record(heard: &Sender<Heard>, question: &'static str, answer: Result<Vec<Notice>, impl Into<Failure>>) {
-    heard.send_if_modified(|heard| heard.record(question, answer));
+fn record(heard: &Sender<Heard>, key: &'static str, result: Result<Vec<Notice>, impl Into<Failure>>) {
+    heard.send_if_modified(|heard| heard.record(key, result));
 }
 
-/// Returns the body of a response, or `None` if the service has no such value.
-pub(super) fn body(answer: Response<String>, path: &str) -> Result<Option<String>, String> {
-    match answer.status() {
-        StatusCode::OK => Ok(Some(answer.into_body())),
+/// Returns the body of a response, or `None` for status 404: the service has no such value. Any status other than 200
+/// and 404 is an error.
+pub(super) fn body(response: Response<String>, path: &str) -> Result<Option<String>, String> {
+    match response.status() {
+        StatusCode::OK => Ok(Some(response.into_body())),
         StatusCode::NOT_FOUND => Ok(None),
-        status => Err(format!("the metadata service answers {} to {path}", status.as_u16())),
+        status => Err(format!("the metadata service returns status {} for {path}", status.as_u16())),
+    }
+}
+
+/// Parses the result of [`body`] into at most one notice. A missing value announces nothing.
+fn parse_body(body: Option<String>, parse: Parser) -> Result<Vec<Notice>, String> {
+    match body {
+        Some(text) => parse(&text).map(Vec::from_iter),
+        None => Ok(Vec::new()),
     }
 }
 
 async fn watch_aws(endpoint: &Endpoint, heard: &Sender<Heard>) -> Infallible {
-    const QUESTIONS: [(&str, Read); 3] = [
+    const VALUES: [(&str, Parser); 3] = [
         ("/latest/meta-data/spot/instance-action", answers::spot_action),
         ("/latest/meta-data/autoscaling/target-lifecycle-state", answers::lifecycle_state),
         ("/latest/meta-data/events/recommendations/rebalance", answers::rebalance),
     ];
     let mut session = AwsSession::default();
     loop {
-        for (path, read) in QUESTIONS {
-            let answer = session.ask(endpoint, path).await;
-            let notice = answer.and_then(|text| text.map_or(Ok(None), |text| read(&text)).map_err(Failure::from));
-            record(heard, path, notice.map(Vec::from_iter));
+        for (path, parse) in VALUES {
+            let body = session.get(endpoint, path).await;
+            let notices = body.and_then(|body| parse_body(body, parse).map_err(Failure::from));
+            record(heard, path, notices);
         }
         sleep(POLL_INTERVAL).await;
     }
@@ -162,20 +178,22 @@ pub(super) struct AwsSession {
 }
 
 impl AwsSession {
-    pub(super) async fn ask(&mut self, endpoint: &Endpoint, path: &str) -> Result<Option<String>, Failure> {
+    /// Fetches the value at `path`, and renews the token first if that is due. Returns `None` if the service has no
+    /// such value.
+    pub(super) async fn get(&mut self, endpoint: &Endpoint, path: &str) -> Result<Option<String>, Failure> {
         if self.renew_at.is_none_or(|at| Instant::now() >= at) {
             self.renew(endpoint).await;
         }
         let headers = self.token.as_deref().map(|token| ("x-aws-ec2-metadata-token", token));
-        let answer = endpoint.ask(Method::GET, path, headers.as_slice(), REQUEST_TIMEOUT).await?;
-        if answer.status() != StatusCode::UNAUTHORIZED {
-            return body(answer, path).map_err(Failure::from);
+        let response = endpoint.request(Method::GET, path, headers.as_slice(), REQUEST_TIMEOUT).await?;
+        if response.status() != StatusCode::UNAUTHORIZED {
+            return body(response, path).map_err(Failure::from);
         }
         self.renew_at = None;
         Err(match self.token {
-            Some(_) => format!("{endpoint} refuses its own token").into(),
+            Some(_) => format!("{endpoint} rejects its own token").into(),
             None => Failure::new(
-                format!("{endpoint} wants a token, but gives none"),
+                format!("{endpoint} requires a token, but issues none"),
                 "in a container, set the hop limit to 2 (aws ec2 modify-instance-metadata-options --http-put-response-hop-limit 2 --instance-id ID)",
             ),
         })
@@ -184,29 +202,36 @@ impl AwsSession {
     /// Requests a token. On failure, the next retry is after a minute.
     async fn renew(&mut self, endpoint: &Endpoint) {
         const LIFETIME: (&str, &str) = ("x-aws-ec2-metadata-token-ttl-seconds", "21600");
-        let answer = endpoint.ask(Method::PUT, "/latest/api/token", &[LIFETIME], REQUEST_TIMEOUT / 2).await;
-        self.token = answer.ok().filter(|answer| answer.status() == StatusCode::OK).map(Response::into_body);
-        let lasts = if self.token.is_some() { Duration::from_hours(3) } else { Duration::from_mins(1) };
-        self.renew_at = Some(Instant::now() + lasts);
+        let response = endpoint.request(Method::PUT, "/latest/api/token", &[LIFETIME], REQUEST_TIMEOUT / 2).await;
+        self.token = response.ok().filter(|response| response.status() == StatusCode::OK).map(Response::into_body);
+
+        let delay = if self.token.is_some() { Duration::from_hours(3) } else { Duration::from_mins(1) };
+        self.renew_at = Some(Instant::now() + delay);
     }
 }
 
-/// Long-polls one value of Google's service, which answers when the value changes or after a minute.
-async fn watch_google(endpoint: &Endpoint, key: &'static str, read: Read, heard: &Sender<Heard>) -> Infallible {
+/// Long-polls one value of Google's service, which responds when the value changes or after a minute.
+async fn watch_google(endpoint: &Endpoint, key: &'static str, parse: Parser, heard: &Sender<Heard>) -> Infallible {
     const WAIT: Duration = Duration::from_mins(1);
-    // The service answers at once if this is not the ETag of the current value.
-    let mut last = "NONE".to_owned();
+    /// A placeholder that matches no ETag, so the service responds immediately with the current value.
+    const NO_ETAG: &str = "NONE";
+
+    let mut last_etag = NO_ETAG.to_owned();
     loop {
         let wait = WAIT.as_secs();
         let path =
-            format!("/computeMetadata/v1/instance/{key}?wait_for_change=true&timeout_sec={wait}&last_etag={last}");
-        let answer = endpoint.ask(Method::GET, &path, &[GOOGLE_HEADER], WAIT + REQUEST_TIMEOUT).await;
-        let notice = answer.and_then(|answer| {
-            let etag = answer.headers().get(ETAG).and_then(|etag| etag.to_str().ok());
-            last = etag.filter(|etag| etag.bytes().all(|b| b.is_ascii_alphanumeric())).unwrap_or("NONE").to_owned();
-            body(answer, key)?.map_or(Ok(None), |text| read(&text))
+            format!("/computeMetadata/v1/instance/{key}?wait_for_change=true&timeout_sec={wait}&last_etag={last_etag}");
+        let response = endpoint.request(Method::GET, &path, &[GOOGLE_HEADER], WAIT + REQUEST_TIMEOUT).await;
+
+        let notices = response.and_then(|response| {
+            // The ETag goes into the next query without escaping, so accept only letters and digits.
+            let etag = response.headers().get(ETAG).and_then(|etag| etag.to_str().ok());
+            let etag = etag.filter(|etag| etag.bytes().all(|b| b.is_ascii_alphanumeric()));
+            last_etag = etag.unwrap_or(NO_ETAG).to_owned();
+
+            parse_body(body(response, key)?, parse)
         });
-        record(heard, key, notice.map(Vec::from_iter));
+        record(heard, key, notices);
         sleep(POLL_INTERVAL).await;
     }
 }
@@ -215,20 +240,26 @@ async fn watch_azure(endpoint: &Endpoint, heard: &Sender<Heard>) -> Infallible {
     const EVENTS: &str = "/metadata/scheduledevents?api-version=2020-07-01";
     /// Timeout for the first request. It enables Scheduled Events, which takes up to two minutes.
     const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(150);
-    let (mut machine, mut limit) = (String::new(), FIRST_REQUEST_TIMEOUT);
+
+    let mut machine = String::new();
+    let mut timeout = FIRST_REQUEST_TIMEOUT;
     loop {
-        let events = async {
+        let poll = async {
+            // Fetch this machine's name once. It is needed to select its events from those of the whole group.
             if machine.is_empty() {
-                let answer = endpoint.ask(Method::GET, AZURE_NAME, &[AZURE_HEADER], REQUEST_TIMEOUT).await?;
-                let name = body(answer, AZURE_NAME)?.ok_or("the metadata service does not know this machine's name")?;
+                let response = endpoint.request(Method::GET, AZURE_NAME, &[AZURE_HEADER], REQUEST_TIMEOUT).await?;
+                let name =
+                    body(response, AZURE_NAME)?.ok_or("the metadata service does not know this machine's name")?;
                 name.trim().clone_into(&mut machine);
             }
-            let answer = endpoint.ask(Method::GET, EVENTS, &[AZURE_HEADER], limit).await?;
-            limit = REQUEST_TIMEOUT;
-            body(answer, EVENTS)?.map_or(Ok(Vec::new()), |text| answers::scheduled_events(&text, &machine))
+
+            let response = endpoint.request(Method::GET, EVENTS, &[AZURE_HEADER], timeout).await?;
+            timeout = REQUEST_TIMEOUT;
+            body(response, EVENTS)?.map_or(Ok(Vec::new()), |text| answers::scheduled_events(&text, &machine))
         };
-        let events = events.await;
-        record(heard, EVENTS, events);
+
+        let notices = poll.await;
+        record(heard, EVENTS, notices);
         sleep(POLL_INTERVAL).await;
     }
 }
@@ -236,31 +267,35 @@ async fn watch_azure(endpoint: &Endpoint, heard: &Sender<Heard>) -> Infallible {
 async fn watch_file(path: &Path, heard: &Sender<Heard>) -> Infallible {
     loop {
         let file = path.to_owned();
-        // A file on a hung network file system must not block the other tasks.
-        let notice = tokio::task::spawn_blocking(move || read_file(&file)).await;
-        record(heard, "file", notice.unwrap_or_else(|error| Err(error.to_string())));
+        // Read on a blocking thread, so that a hung network file system does not block the other tasks.
+        let notices = tokio::task::spawn_blocking(move || read_file(&file)).await;
+        record(heard, "file", notices.unwrap_or_else(|error| Err(error.to_string())));
         sleep(POLL_INTERVAL).await;
     }
 }
 
 /// Returns a notice if the file exists. Its first line is the reason.
 fn read_file(path: &Path) -> Result<Vec<Notice>, String> {
-    let failed = |error: io::Error| format!("cannot read {}: {error}", path.display());
-    let line = match path.metadata() {
+    let reason = match path.metadata() {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
-        Err(error) => return Err(failed(error)),
-        // Opening a pipe would wait for its writer.
+        Err(error) => return Err(format!("cannot read {}: {error}", path.display())),
+        // Read only a regular file, because opening a named pipe would block until it has a writer.
         Ok(metadata) if !metadata.is_file() => String::new(),
-        Ok(_) => {
-            let mut bytes = Vec::new();
-            // The file counts even if this user may not read it.
-            let _ = scrimp_sys::paths::open(path).and_then(|file| file.take(FILE_BYTES_MAX).read_to_end(&mut bytes));
-            let text = String::from_utf8_lossy(&bytes);
-            text.lines().next().unwrap_or_default().trim().chars().filter(|c| !c.is_control()).take(200).collect()
-        }
+        Ok(_) => read_reason(path),
     };
     let text = format!("{} says that this machine stops", path.display());
-    Ok(vec![Notice { event: Event::Stop, text, at: None, reason: line }])
+    Ok(vec![Notice { event: Event::Stop, text, at: None, reason }])
+}
+
+/// Returns the first line of a notice file, shortened and without control characters.
+fn read_reason(path: &Path) -> String {
+    let mut bytes = Vec::new();
+    // Ignore a failed read: the file's existence is the notice, even if this user may not read it.
+    let _ = scrimp_sys::paths::open(path).and_then(|file| file.take(FILE_BYTES_MAX).read_to_end(&mut bytes));
+
+    let text = String::from_utf8_lossy(&bytes);
+    let first_line = text.lines().next().unwrap_or_default().trim();
+    first_line.chars().filter(|c| !c.is_control()).take(REASON_CHARS_MAX).collect()
 }
 
 /// Reads a DMI value of this machine's firmware from `/sys/class/dmi/id`.
