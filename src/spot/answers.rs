@@ -14,6 +14,7 @@ use super::{Cloud, Event, Notice};
 
 /// The asset tag that Azure gives to the chassis of all its machines. Other machines on Hyper-V have other tags.
 const AZURE_CHASSIS: &str = "7783-7084-3265-9085-8269-3286-77";
+
 /// Maximum number of Azure events that are read.
 const EVENTS_MAX: usize = 100;
 
@@ -34,8 +35,8 @@ pub(super) fn cloud_of_machine(read: impl Fn(&str) -> Option<String>) -> Option<
     is_azure.then_some(Cloud::Azure)
 }
 
-/// Returns the machine's first public IPv4 address in Azure's `/metadata/loadbalancer`. The addresses in the rules of that
-/// response belong to a load balancer, and do not count.
+/// Returns the machine's first public IPv4 address in the response of Azure's `/metadata/loadbalancer`. Ignores the
+/// addresses in the rules of that response, because they belong to a load balancer.
 pub(super) fn azure_frontend(text: &str) -> Option<Ipv4Addr> {
     let response: Value = serde_json::from_str(text).ok()?;
     let entries = response["loadbalancer"]["publicIpAddresses"].as_array()?;
@@ -56,7 +57,7 @@ fn unexpected(body: &str) -> String {
     format!("unexpected response from the metadata service: {shown:?}")
 }
 
-/// Returns a field of a JSON object.
+/// Returns a string field of the JSON object in `body`. Fails if there is no such field.
 fn field(body: &str, name: &str) -> Result<String, String> {
     let value = serde_json::from_str::<Value>(body).ok();
     let text = value.as_ref().and_then(|value| value.get(name)?.as_str());
@@ -96,7 +97,7 @@ pub(super) fn preempted(body: &str) -> Result<Option<Notice>, String> {
     }
 }
 
-/// Parses Google's `instance/maintenance-event`: `NONE` or what will happen.
+/// Parses Google's `instance/maintenance-event`: `NONE`, or the name of the upcoming event.
 pub(super) fn maintenance_event(body: &str) -> Result<Option<Notice>, String> {
     let reason = "maintenance of its host";
     match body.trim() {
@@ -122,16 +123,16 @@ struct ScheduledEvents {
 #[serde(rename_all = "PascalCase")]
 struct ScheduledEvent {
     event_type: String,
-    /// The names of the machines.
+    /// The names of the affected machines.
     #[serde(default)]
     resources: Vec<String>,
-    /// Empty after the event has begun.
+    /// The earliest start of the event, as an HTTP date. Empty once the event has started.
     #[serde(default)]
     not_before: String,
 }
 
-/// Parses Azure's `scheduledevents`. Returns the events of the machine with this name: the list also has those of other
-/// machines in its group.
+/// Parses Azure's `scheduledevents`. Returns only the events that affect `machine`: the response also lists those of
+/// other machines in its group.
 pub(super) fn scheduled_events(body: &str, machine: &str) -> Result<Vec<Notice>, String> {
     let response: ScheduledEvents = serde_json::from_str(body).map_err(|_| unexpected(body))?;
     let is_own = |event: &&ScheduledEvent| event.resources.iter().any(|name| name.eq_ignore_ascii_case(machine));
@@ -166,12 +167,15 @@ mod tests {
     fn firmware_names_the_cloud() {
         assert_eq!(cloud(&[("sys_vendor", "Amazon EC2"), ("product_name", "t4g.nano")]), Some(Cloud::Aws));
         assert_eq!(cloud(&[("sys_vendor", "Xen"), ("bios_version", "4.11.amazon")]), Some(Cloud::Aws));
+
         let google = [("sys_vendor", "Google"), ("product_name", "Google Compute Engine")];
         assert_eq!(cloud(&google), Some(Cloud::Gcp));
         assert_eq!(cloud(&[("sys_vendor", "Google"), ("product_name", "Eve")]), None, "a laptop of Google");
+
         let microsoft = ("sys_vendor", "Microsoft Corporation");
         assert_eq!(cloud(&[microsoft, ("chassis_asset_tag", AZURE_CHASSIS)]), Some(Cloud::Azure));
         assert_eq!(cloud(&[microsoft, ("chassis_asset_tag", "1234-5678")]), None, "Hyper-V elsewhere");
+
         assert_eq!(cloud(&[("sys_vendor", "Hetzner"), ("product_name", "vServer")]), None);
         assert_eq!(cloud(&[]), None);
     }
@@ -181,8 +185,10 @@ mod tests {
         let at = UNIX_EPOCH + Duration::from_secs(1_800_000_000);
         let spot = spot_action(r#"{"action": "terminate", "time": "2027-01-15T08:00:00Z"}"#).unwrap().unwrap();
         assert_eq!((spot.event, spot.at, spot.text.as_str()), (Event::Stop, Some(at), "AWS stops this machine"));
+
         assert_eq!(lifecycle_state("InService"), Ok(None));
         assert_eq!(lifecycle_state("Terminated\n").unwrap().unwrap().event, Event::Stop);
+
         let rebalance = rebalance(r#"{"noticeTime": "2027-01-15T08:00:00Z"}"#).unwrap().unwrap();
         assert_eq!(rebalance.event, Event::Disturbance);
     }
@@ -202,16 +208,19 @@ mod tests {
         let event = |kind: &str, name: &str, at: &str| {
             format!(r#"{{"EventId": "1", "EventType": "{kind}", "Resources": ["x", "{name}"], "NotBefore": "{at}"}}"#)
         };
+
         let events = [
             event("Preempt", "web_1", "Fri, 15 Jan 2027 08:00:00 GMT"),
             event("Reboot", "web_2", ""),
             event("Freeze", "WEB_1", ""),
         ];
         let body = format!(r#"{{"DocumentIncarnation": 2, "Events": [{}]}}"#, events.join(","));
+
         let notices = scheduled_events(&body, "web_1").unwrap();
         let seen: Vec<_> = notices.iter().map(|notice| (notice.event, notice.at)).collect();
         let at = UNIX_EPOCH + Duration::from_secs(1_800_000_000);
         assert_eq!(seen, [(Event::Stop, Some(at)), (Event::Disturbance, None)]);
+
         assert_eq!(scheduled_events(r#"{"DocumentIncarnation": 1, "Events": []}"#, "web_1"), Ok(Vec::new()));
     }
 

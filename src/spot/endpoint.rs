@@ -56,8 +56,8 @@ impl FromStr for Endpoint {
 }
 
 impl Endpoint {
-    /// Sends a request on a new connection. It uses no proxy and follows no redirect, because the answer is about this
-    /// machine and the request may carry a token.
+    /// Sends a request on a new connection. It uses no proxy and follows no redirect, because the response must be
+    /// about this machine and the request may carry a token.
     ///
     /// # Errors
     /// If the connection fails, or no complete response arrives within `timeout`. The message is for the user.
@@ -74,6 +74,7 @@ impl Endpoint {
         }
         let request = request.header(CONNECTION, "close").body(Bytes::new());
         let request = request.map_err(|error| format!("the request for {path} is not valid: {error}"))?;
+
         let failed = |error| match error {
             ExchangeError::Connect(cause) => format!("cannot connect to {self}: {cause}"),
             ExchangeError::Timeout(_) => format!("{self} did not respond within {} s", timeout.as_secs()),

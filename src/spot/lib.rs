@@ -8,9 +8,9 @@
 //!  metadata service or file ──watch──► Heard ──Notice──► Planner ──Reaction──► the node
 //! ```
 //!
-//! `watch.rs` polls the source, through the HTTP client in `endpoint.rs`. `answers.rs` parses the responses. [`Planner`]
-//! (`planner.rs`) decides whether the node drains or reduces its weight. [`PublicAddress`] asks the same services for the
-//! public address of the machine.
+//! `watch.rs` polls the source, through the HTTP client in `endpoint.rs`. `answers.rs` parses the responses.
+//! [`Planner`] (`planner.rs`) decides whether the node drains or reduces its weight. [`PublicAddress`] queries the same
+//! services for the public address of the machine.
 
 mod answers;
 mod endpoint;
@@ -90,7 +90,7 @@ impl fmt::Display for Source {
 }
 
 impl Cloud {
-    /// Returns the name that messages use.
+    /// Returns the cloud's name for messages.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -106,9 +106,9 @@ impl Cloud {
 pub struct Notice {
     /// The announced event.
     pub event: Event,
-    /// The beginning of a sentence about it: `AWS stops this machine`.
+    /// A description of the event, such as `AWS stops this machine`. [`Notice::sentence`] appends time and reason.
     pub text: String,
-    /// When the event happens. `None`: soon, but the source gives no time.
+    /// When the event happens. `None` means soon: the source gives no time.
     pub at: Option<SystemTime>,
     /// The human-readable reason, such as `spot instance`. May be empty.
     pub reason: String,
@@ -117,14 +117,15 @@ pub struct Notice {
 /// An event that a notice announces.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Event {
-    /// The machine stops, restarts or moves. Everything that runs on it ends.
+    /// The machine stops, restarts or moves. All its processes are terminated.
     Stop,
     /// The machine pauses for some seconds, or is more likely to be stopped than others.
     Disturbance,
 }
 
 impl Notice {
-    /// Returns a sentence without its final dot: `AWS stops this machine at 12:03:10 UTC (spot instance)`.
+    /// Describes the notice in a sentence without a final period: `AWS stops this machine at 12:03:10 UTC (spot
+    /// instance)`.
     #[must_use]
     pub fn sentence(&self, now: SystemTime) -> String {
         let at = self.at.map_or_else(String::new, |at| format!(" at {}", format_time(at, now)));
@@ -158,10 +159,13 @@ mod tests {
         let at = UNIX_EPOCH + Duration::from_secs(1_800_000_000);
         let text = "AWS stops this machine".to_owned();
         let notice = Notice { event: Event::Stop, text, at: Some(at), reason: "spot instance".to_owned() };
+
         let soon = notice.sentence(at - Duration::from_secs(120));
         assert_eq!(soon, "AWS stops this machine at 08:00:00 UTC (spot instance)");
+
         let later = notice.sentence(at - Duration::from_hours(48));
         assert_eq!(later, "AWS stops this machine at 08:00:00 UTC on 2027-01-15 (spot instance)");
+
         let vague = Notice { at: None, reason: String::new(), ..notice };
         assert_eq!(vague.sentence(at), "AWS stops this machine");
     }

@@ -29,19 +29,20 @@ pub struct Planner {
     /// Notices that were active before the machine was suspended. They are ignored: it has resumed, so their event is
     /// over.
     outlived: Vec<Notice>,
+    /// The total time that the machine had been suspended at the previous call of [`Planner::decide`].
     slept: Duration,
     /// Whether the node is draining.
     is_draining: bool,
-    /// Whether the node has drained and had to serve again, because no other node was left. It then serves until the end:
-    /// two nodes that leave at the same time would otherwise hand the requests back and forth.
+    /// Whether the node was draining and had to serve again, because no other node was left. It then keeps serving
+    /// until it stops. Otherwise two nodes that leave at the same time would hand the requests back and forth.
     is_last: bool,
 }
 
 impl Planner {
     /// Returns the most urgent notice and the reaction to it. Returns `None` if no notice applies.
     ///
-    /// `has_stand_in` says whether another node can take the requests of this one. `slept` is how long this machine has
-    /// been suspended since it was started.
+    /// `has_stand_in` says whether other nodes can take over this node's requests. `slept` is how long this machine has
+    /// been suspended in total since it was started.
     pub fn decide<'n>(
         &mut self,
         notices: &'n [Notice],
@@ -99,8 +100,8 @@ fn is_imminent(notice: &Notice, now: SystemTime) -> bool {
     notice.at.is_none_or(|at| at.duration_since(now).map_or(true, |remaining| remaining <= LEAD_TIME))
 }
 
-/// Returns whether other nodes can take the requests of this one: each of its applications is ready on another node, and if
-/// it is a balancer, there is another balancer that does not stop too.
+/// Returns whether other nodes can take over this node's requests. Each of its applications must be ready on another
+/// node. A balancer also needs another balancer that is not stopping.
 #[must_use]
 pub fn has_stand_in(roster: &Roster) -> bool {
     let Some(me) = roster.this_node() else { return false };
@@ -109,12 +110,14 @@ pub fn has_stand_in(roster: &Roster) -> bool {
 
     let is_role_covered = match me.role {
         Some(Role::Balancer) => others().any(|member| member.role == me.role && !member.is_stopping),
-        // A backend offers nothing until its first health checks have ended.
+        // A backend's offer is empty until its first health checks have finished. Until then, it is unknown which
+        // applications need a stand-in.
         _ => apps.peek().is_some(),
     };
     is_role_covered && apps.all(|(app, _)| others().any(|member| can_serve(member, app)))
 }
 
+/// Returns whether `member` offers `app` and is ready for it.
 fn can_serve(member: &Member, app: &App) -> bool {
     // Assume that a backend with an unknown offer serves the application. Backends do not fetch offers that are too
     // large for a datagram, so this node may never learn it.
@@ -156,6 +159,7 @@ mod tests {
     fn node_drains_from_5_min_before_the_stop_until_5_min_after_it() {
         let mut planner = Planner::default();
         let stop = [notice(Event::Stop, Some(at(1000)))];
+
         let reactions = [0, 699, 700, 1000, 1300, 1301].map(|now| reaction(&mut planner, &stop, true, at(now)));
         assert_eq!(reactions, [Some(Wait), Some(Wait), Some(Drain), Some(Drain), Some(Drain), None]);
     }
@@ -175,6 +179,7 @@ mod tests {
 
         assert_eq!(reaction(&mut planner, std::slice::from_ref(&rebalance), true, at(0)), Some(ReduceWeight));
         assert_eq!(reaction(&mut planner, &[rebalance, stop], true, at(0)), Some(Drain));
+
         let later = [notice(Event::Disturbance, Some(at(301)))];
         assert_eq!(reaction(&mut planner, &later, true, at(0)), None);
     }
@@ -183,6 +188,7 @@ mod tests {
     fn only_node_serves_until_another_one_can() {
         let mut planner = Planner::default();
         let stop = [notice(Event::Stop, None)];
+
         assert_eq!(reaction(&mut planner, &stop, false, at(0)), Some(ServeOn));
         assert_eq!(reaction(&mut planner, &stop, true, at(1)), Some(Drain));
     }
@@ -191,9 +197,11 @@ mod tests {
     fn nodes_that_leave_together_serve_until_the_end() {
         let mut planner = Planner::default();
         let stop = [notice(Event::Stop, None)];
+
         let stand_ins = [true, false, true, false];
         let reactions = stand_ins.map(|has_stand_in| reaction(&mut planner, &stop, has_stand_in, at(0)));
         assert_eq!(reactions, [Some(Drain), Some(ServeOn), Some(ServeOn), Some(ServeOn)]);
+
         assert_eq!(reaction(&mut planner, &[], true, at(1)), None);
         assert_eq!(reaction(&mut planner, &stop, true, at(2)), Some(Drain), "this is a new notice");
     }
@@ -205,6 +213,7 @@ mod tests {
         let mut decide = |notices: &[Notice], slept| {
             planner.decide(notices, true, at(0), Duration::from_secs(slept)).map(|(_, reaction)| reaction)
         };
+
         assert_eq!(decide(&stop, 0), Some(Drain));
         assert_eq!([decide(&stop, 60), decide(&stop, 60)], [None, None], "the service still lists it");
         assert_eq!(decide(&[], 60), None);
@@ -220,20 +229,25 @@ mod tests {
             let members = [std::slice::from_ref(&me), &base.members[..1], others].concat();
             has_stand_in(&Roster { me: me.id, members, ..base.clone() })
         };
+
         let other = Member { id: NodeId(2), ..me.clone() };
         assert!(with(std::slice::from_ref(&other)));
         assert!(!with(&[]), "the balancer cannot stand in");
         assert!(!with(&[Member { state: MemberState::Down, ..other.clone() }]));
+
         let starting = Member { offer: None, ..me.clone() };
         let members = vec![starting, other.clone()];
         assert!(
             !has_stand_in(&Roster { me: me.id, members, ..base.clone() }),
             "its own applications are not known yet"
         );
+
         let mut offer = Offer::clone(other.offer.as_ref().unwrap());
         offer.apps[0].1 = AppState::Draining;
         assert!(!with(&[Member { offer: Some(Arc::new(offer)), ..other.clone() }]));
         assert!(with(&[Member { offer: None, ..other }]), "its offer is too large for this node to know it");
+
+        // A balancer needs another balancer that is not stopping.
         let balancer = base.members[0].clone();
         let second = Member { id: NodeId(3), ..balancer.clone() };
         assert!(!has_stand_in(&base));

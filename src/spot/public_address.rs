@@ -1,5 +1,5 @@
-//! Asks a cloud's metadata service for the public IPv4 address of this machine. These clouds translate that address, so
-//! no interface has it.
+//! Queries a cloud's metadata service for the public IPv4 address of this machine. AWS, Google Cloud and Azure use NAT
+//! for that address, so no network interface has it.
 
 use std::net::Ipv4Addr;
 
@@ -14,10 +14,12 @@ const AWS_PATH: &str = "/latest/meta-data/public-ipv4";
 const GOOGLE_PATH: &str = "/computeMetadata/v1/instance/network-interfaces/0/access-configs/0/external-ip";
 const AZURE_PATH: &str =
     "/metadata/instance/network/interface/0/ipv4/ipAddress/0/publicIpAddress?api-version=2021-02-01&format=text";
-/// Azure has an address of the Standard SKU only here, also without a load balancer.
+
+/// The fallback for [`AZURE_PATH`]. Azure lists a public address of the Standard SKU only at this path, even if the
+/// machine has no load balancer.
 const AZURE_STANDARD_PATH: &str = "/metadata/loadbalancer?api-version=2020-10-01";
 
-/// A client that asks for the public address.
+/// A client that queries a metadata service for the public address of this machine.
 pub struct PublicAddress {
     endpoint: Endpoint,
     /// `None` until the cloud is detected.
@@ -37,20 +39,22 @@ impl PublicAddress {
         Some(Self { endpoint, cloud, session: AwsSession::default() })
     }
 
-    /// Returns the address, or `None` if the machine has none.
+    /// Returns the public IPv4 address, or `None` if the machine has none.
     ///
     /// # Errors
-    /// If the service does not answer. The text is for the user.
+    /// If the service does not respond, or responds with an error. The message is for the user.
     pub async fn ask(&mut self) -> Result<Option<Ipv4Addr>, Failure> {
         let cloud = match self.cloud {
             Some(cloud) => cloud,
             None => *self.cloud.insert(cloud_at(&self.endpoint).await?),
         };
+
         let text = match cloud {
             Cloud::Aws => self.session.get(&self.endpoint, AWS_PATH).await?,
             Cloud::Gcp => self.get(GOOGLE_PATH, GOOGLE_HEADER).await?,
             Cloud::Azure => self.get(AZURE_PATH, AZURE_HEADER).await?,
         };
+
         let address = text.and_then(|text| text.trim().parse().ok());
         if address.is_none() && cloud == Cloud::Azure {
             let text = self.get(AZURE_STANDARD_PATH, AZURE_HEADER).await?;
@@ -64,8 +68,8 @@ impl PublicAddress {
     }
 }
 
-/// Asks DigitalOcean's metadata service for the address at which a Droplet gets the packets of a Reserved IP. `source` may
-/// name another endpoint than the usual one. Returns `None` if that fails.
+/// Queries DigitalOcean's metadata service for the anchor address, at which a Droplet receives the packets for a
+/// Reserved IP. `source` may override the default endpoint. Returns `None` if the query fails.
 pub async fn droplet_anchor(source: Option<Source>) -> Option<Ipv4Addr> {
     const PATH: &str = "/metadata/v1/interfaces/public/0/anchor_ipv4/address";
     let endpoint = source.and_then(PublicAddress::new).map(|client| client.endpoint).unwrap_or_default();

@@ -16,13 +16,16 @@ use super::answers::{self, Parser};
 use super::endpoint::Endpoint;
 use super::{Cloud, Event, Notice, Source};
 
-/// Poll interval.
+/// The delay between two polls of a value.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
 /// Timeout for a request, apart from long polls.
 pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
+
 /// Number of failures in a row after which a source counts as failing.
 const FAILURES_MIN: u32 = 3;
-/// Maximum number of bytes that are read from a file.
+
+/// Maximum number of bytes that are read from a notice file.
 const FILE_BYTES_MAX: u64 = 1024;
 
 /// Maximum length of the reason in a notice file.
@@ -30,10 +33,14 @@ const REASON_CHARS_MAX: usize = 200;
 
 /// The header that Google's metadata service requires in each request.
 pub(super) const GOOGLE_HEADER: (&str, &str) = ("metadata-flavor", "Google");
+
 /// The header that Azure's metadata service requires in each request.
 pub(super) const AZURE_HEADER: (&str, &str) = ("metadata", "true");
-/// The path at which Google reports the preemption of a spot VM. Every machine has this value.
+
+/// The path at which Google reports the preemption of a spot VM. It exists on every machine there, so it also serves to
+/// detect that cloud.
 const GOOGLE_PREEMPTED: &str = "/computeMetadata/v1/instance/preempted";
+
 /// The path at which Azure reports the name of the machine.
 const AZURE_NAME: &str = "/metadata/instance/compute/name?api-version=2021-02-01&format=text";
 
@@ -41,11 +48,14 @@ const AZURE_NAME: &str = "/metadata/instance/compute/name?api-version=2021-02-01
 #[derive(Debug, Clone, Default)]
 pub struct Heard(BTreeMap<&'static str, PollState>);
 
+/// The result of the recent polls of one value.
 #[derive(Debug, Clone, Default)]
 struct PollState {
     /// The notices of the last successful poll. They stay active while later polls fail.
     notices: Vec<Notice>,
+    /// The number of failed polls in a row.
     failures: u32,
+    /// The error of the last poll, if that failed.
     error: Option<Failure>,
 }
 
@@ -104,8 +114,8 @@ async fn watch_cloud(cloud: Cloud, endpoint: &Endpoint, heard: &Sender<Heard>) -
     }
 }
 
-/// Detects which cloud's metadata service is at an address. Google and Azure answer 200 only to requests with their own
-/// header; any other service is taken for AWS.
+/// Detects which cloud's metadata service is at `endpoint`, by sending a request in the format of Google and one in the
+/// format of Azure. A service that responds to neither with status 200 is assumed to be that of AWS.
 pub(super) async fn cloud_at(endpoint: &Endpoint) -> Result<Cloud, String> {
     let google = endpoint.request(Method::GET, GOOGLE_PREEMPTED, &[GOOGLE_HEADER], REQUEST_TIMEOUT).await;
     let azure = endpoint.request(Method::GET, AZURE_NAME, &[AZURE_HEADER], REQUEST_TIMEOUT).await;
@@ -158,6 +168,7 @@ async fn watch_aws(endpoint: &Endpoint, heard: &Sender<Heard>) -> Infallible {
         ("/latest/meta-data/autoscaling/target-lifecycle-state", answers::lifecycle_state),
         ("/latest/meta-data/events/recommendations/rebalance", answers::rebalance),
     ];
+
     let mut session = AwsSession::default();
     loop {
         for (path, parse) in VALUES {
@@ -172,8 +183,9 @@ async fn watch_aws(endpoint: &Endpoint, heard: &Sender<Heard>) -> Infallible {
 /// The session token that EC2's IMDSv2 requires in each request.
 #[derive(Default)]
 pub(super) struct AwsSession {
-    /// `None`: the service issues no token, so requests fall back to IMDSv1.
+    /// `None` if the service has issued no token. Requests then fall back to IMDSv1.
     token: Option<String>,
+    /// When to request a new token. `None` means before the next request.
     renew_at: Option<Instant>,
 }
 
@@ -184,11 +196,14 @@ impl AwsSession {
         if self.renew_at.is_none_or(|at| Instant::now() >= at) {
             self.renew(endpoint).await;
         }
+
         let headers = self.token.as_deref().map(|token| ("x-aws-ec2-metadata-token", token));
         let response = endpoint.request(Method::GET, path, headers.as_slice(), REQUEST_TIMEOUT).await?;
         if response.status() != StatusCode::UNAUTHORIZED {
             return body(response, path).map_err(Failure::from);
         }
+
+        // The token is missing or was rejected, so request a new one before the next attempt.
         self.renew_at = None;
         Err(match self.token {
             Some(_) => format!("{endpoint} rejects its own token").into(),
@@ -199,7 +214,8 @@ impl AwsSession {
         })
     }
 
-    /// Requests a token. On failure, the next retry is after a minute.
+    /// Requests a token that is valid for 6 hours, and schedules its renewal after half of that time. After a failure,
+    /// the next attempt is due in a minute.
     async fn renew(&mut self, endpoint: &Endpoint) {
         const LIFETIME: (&str, &str) = ("x-aws-ec2-metadata-token-ttl-seconds", "21600");
         let response = endpoint.request(Method::PUT, "/latest/api/token", &[LIFETIME], REQUEST_TIMEOUT / 2).await;
@@ -238,7 +254,7 @@ async fn watch_google(endpoint: &Endpoint, key: &'static str, parse: Parser, hea
 
 async fn watch_azure(endpoint: &Endpoint, heard: &Sender<Heard>) -> Infallible {
     const EVENTS: &str = "/metadata/scheduledevents?api-version=2020-07-01";
-    /// Timeout for the first request. It enables Scheduled Events, which takes up to two minutes.
+    /// Timeout for the first request. That request enables Azure's Scheduled Events, which takes up to two minutes.
     const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(150);
 
     let mut machine = String::new();
@@ -283,6 +299,7 @@ fn read_file(path: &Path) -> Result<Vec<Notice>, String> {
         Ok(metadata) if !metadata.is_file() => String::new(),
         Ok(_) => read_reason(path),
     };
+
     let text = format!("{} says that this machine stops", path.display());
     Ok(vec![Notice { event: Event::Stop, text, at: None, reason }])
 }
@@ -312,12 +329,15 @@ mod tests {
         let mut heard = Heard::default();
         let notice = Notice { event: Event::Stop, text: String::new(), at: None, reason: String::new() };
         let fail = || Err("no answer".to_owned());
+
         assert!(heard.record("a", Ok::<_, String>(vec![notice.clone()])));
         assert!(!heard.record("a", Ok::<_, String>(vec![notice.clone()])), "this is no news");
+
         assert_eq!([0; 2].map(|_| heard.record("a", fail())), [false, false]);
         assert_eq!(heard.error(), None);
         assert_eq!([0; 3].map(|_| heard.record("a", fail())), [true, false, false]);
         assert_eq!((heard.error(), heard.notices()), (Some(&"no answer".into()), vec![notice]));
+
         assert!(heard.record("a", Ok::<_, String>(Vec::new())));
         assert_eq!((heard.error(), heard.notices()), (None, Vec::new()));
     }
