@@ -46,38 +46,45 @@ pub(super) fn read(
     flags: &args::Common,
     env: Environment<'_>,
     role: Option<Role>,
-    is_checked: bool,
+    checks_token: bool,
 ) -> AdminConfig {
     let override_list = list_from_flag_or_env(&flags.admin, "--admin", "SCRIMP_ADMIN", env);
     let listen = section.take_list_or_override("listen", override_list, admin_address);
     if listen.as_ref().is_some_and(|listen| listen.len() > LIST_MAX) {
-        section.note(section.position("listen"), format!("more than {LIST_MAX} addresses"));
+        section.add_error(section.position("listen"), format!("more than {LIST_MAX} addresses"));
     }
-    let token = section.take("token", |node| {
-        if !is_checked {
-            return value::path(node);
-        }
-        let file = key::path_of_secret("token", node)?;
-        let text = key::read_secret(&file).map_err(|error| format!("{error}{}", source::remedy(&file)))?;
-        if text.lines().next().is_none_or(|line| line.trim().is_empty()) {
-            return Err(format!("the first line of {} is empty: write the token there", file.display()));
-        }
-        Ok(file)
-    });
-    let hosts = section.take_list("hosts", value::word).unwrap_or_default();
+
+    let token = section.take("token", |node| if checks_token { token_file(node) } else { value::path(node) });
+    let token_content = match &token {
+        Some(file) if checks_token => Some(scrimp_sys::paths::read(file, u64::MAX).ok()),
+        _ => None,
+    };
+    let mut hasher = DefaultHasher::new();
+    token_content.hash(&mut hasher);
+
+    let hosts = section.take_list("hosts", value::parse).unwrap_or_default();
     if hosts.len() > LIST_MAX {
-        section.note(section.position("hosts"), format!("more than {LIST_MAX} host names"));
+        section.add_error(section.position("hosts"), format!("more than {LIST_MAX} host names"));
     }
     section.finish();
     let is_default = listen.is_none();
-    let mut hasher = DefaultHasher::new();
-    token.as_ref().filter(|_| is_checked).map(|file| scrimp_sys::paths::read(file, u64::MAX).ok()).hash(&mut hasher);
     let listen = match (listen, role) {
         (Some(listen), _) => listen,
         (None, Some(role)) => vec![admin_socket(role)],
         (None, None) => [Role::Balancer, Role::Backend].map(admin_socket).into(),
     };
     AdminConfig { listen, is_default, token, token_hash: hasher.finish(), hosts }
+}
+
+/// Reads the path of the token file, and checks that the file is private and has a token in its first line.
+fn token_file(node: &Node) -> Result<PathBuf, String> {
+    let file = key::path_of_secret("token", node)?;
+    let text = key::read_secret(&file).map_err(|error| format!("{error}{}", source::unreadable_hint(&file)))?;
+
+    if text.lines().next().is_none_or(|line| line.trim().is_empty()) {
+        return Err(format!("the first line of {} is empty: write the token there", file.display()));
+    }
+    Ok(file)
 }
 
 fn admin_address(node: &Node) -> Result<AdminAddr, String> {

@@ -27,16 +27,18 @@ pub(super) fn section<'n>(lb: &mut Section<'n>) -> Section<'n> {
 /// Reads `[lb.alerts]`. Without `needs_files`, a URL in a file counts as missing.
 pub(super) fn read(mut section: Section<'_>, needs_files: bool) -> Settings {
     let default = Settings::default();
-    let day = Duration::from_hours(24);
+    let duration = |node: &Node| value::duration(node, Duration::from_millis(100)..=Duration::from_hours(24));
+
     let url = section.take("webhook", |node| secret_url(node, needs_files)).flatten();
     let format = section.take("format", |node| value::choice(node, &FORMATS)).flatten();
-    let after = section.take("after", |node| value::duration(node, Duration::from_millis(100)..=day));
+    let after = section.take("after", duration);
     let heartbeat = section.take("heartbeat", |node| secret_url(node, needs_files)).flatten();
-    let every = section.take("heartbeat-every", |node| value::duration(node, Duration::from_millis(100)..=day));
+    let every = section.take("heartbeat-every", duration);
+
     for (key, needed) in [("format", "webhook"), ("heartbeat-every", "heartbeat")] {
         if section.was_given(key) && !section.was_given(needed) {
-            section
-                .note(section.position(key), format!("this has no effect without {needed}: add that, or remove this"));
+            let message = format!("this has no effect without {needed}: add that, or remove this");
+            section.add_error(section.position(key), message);
         }
     }
     section.finish();
@@ -58,11 +60,13 @@ fn secret_url(node: &Node, needs_files: bool) -> Result<Option<SecretUrl>, Strin
     if !needs_files {
         return Ok(None);
     }
-    let is_path = given.starts_with(['/', '.']);
-    let Some(file) = value::path(node).ok().filter(|file| is_path || file.exists()) else {
+
+    let looks_like_path = given.starts_with(['/', '.']);
+    let Some(file) = value::path(node).ok().filter(|file| looks_like_path || file.exists()) else {
         return Err(format!("expected {EXPECTED}. The value is not shown, because it may be a secret"));
     };
-    let text = key::read_secret(&file).map_err(|error| format!("{error}{}", source::remedy(&file)))?;
+
+    let text = key::read_secret(&file).map_err(|error| format!("{error}{}", source::unreadable_hint(&file)))?;
     let url = text.trim().lines().next().unwrap_or_default().parse();
     url.map(Some).map_err(|error| format!("{}: {error}", file.display()))
 }

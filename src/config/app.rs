@@ -66,23 +66,32 @@ impl AppConfig {
     /// Returns a sentence for each key that is set and has no effect on this kind of application.
     #[must_use]
     pub fn ignored_keys(&self) -> Vec<String> {
+        let mut messages = Vec::new();
+
         let protocol = self.app.protocol;
-        let has_no_path = !matches!(protocol, Protocol::Http | Protocol::Https) && self.health_options.port.is_none();
-        let path = (has_no_path && matches!(self.health, Check::Http { .. })).then(|| {
-            format!("the path in `health` has no effect: of {protocol} applications, only the port is tested")
-        });
-        let address = (self.address.is_some() && !self.backends.is_empty())
-            .then(|| "`address` has no effect: each of the `backends` is checked at its own address".to_owned());
-        path.into_iter().chain(address).collect()
+        let checks_only_port =
+            !matches!(protocol, Protocol::Http | Protocol::Https) && self.health_options.port.is_none();
+        if checks_only_port && matches!(self.health, Check::Http { .. }) {
+            messages.push(format!(
+                "the path in `health` has no effect: of {protocol} applications, only the port is tested"
+            ));
+        }
+
+        if self.address.is_some() && !self.backends.is_empty() {
+            messages.push("`address` has no effect: each of the `backends` is checked at its own address".to_owned());
+        }
+        messages
     }
 }
 
 /// An application and the source position in the configuration that defines it.
-pub(super) type Positioned = (SourcePosition, AppConfig);
+pub(super) type PositionedApp = (SourcePosition, AppConfig);
 
 /// Reads the table of one application. Returns `None` if it has errors, which are recorded.
-pub(super) fn read(mut section: Section<'_>) -> Option<Positioned> {
-    let name = section.require("name", "for example name = \"web\"", value::word::<AppName>);
+pub(super) fn read(mut section: Section<'_>) -> Option<PositionedApp> {
+    // All keys are taken before the first early return, so that all errors are recorded. The result of `require` or
+    // `take_or` is `None` after an error.
+    let name = section.require("name", "for example name = \"web\"", value::parse::<AppName>);
     let has_socket = section.has("socket");
     let socket = section.take_or("socket", None, |node| socket_path(node).map(Some));
     let port = if has_socket {
@@ -91,51 +100,58 @@ pub(super) fn read(mut section: Section<'_>) -> Option<Positioned> {
     } else {
         section.require("port", "the port where the application runs on this machine", port_or_auto)
     };
-    let protocol = section.take_or("protocol", Protocol::Http, value::word);
-    let number = port.flatten();
-    if let Some((port, (_, service, word))) = number.filter(|_| !section.was_given("protocol")).and_then(not_http) {
-        let message = format!(
-            "port {port} is usually {service}, and an application without a protocol gets HTTP: write {port}/{word} with \
-             --app, or protocol = \"{word}\" in a file (\"http\" if it does speak HTTP)"
-        );
-        section.note(section.position("port"), message);
+    let has_no_fixed_port = port == Some(None);
+    let has_auto_port = has_no_fixed_port && !has_socket;
+
+    let protocol = section.take_or("protocol", Protocol::Http, value::parse);
+    if let Some(Some(port)) = port
+        && !section.was_given("protocol")
+    {
+        check_port_is_for_http(&section, port);
     }
     let address = section.take_or("address", None, |node| health_address(node).map(Some));
     let is_internal = section.take_or("internal", false, value::boolean) != Some(false);
     let listen = section.take_or("listen", None, |node| value::port(node).map(Some));
-    let domains = section.take_list("domains", value::word::<DomainPattern>).unwrap_or_default();
-    let paths = section.take_filled_list("path", value::word::<PathPrefix>).unwrap_or_else(|| vec![PathPrefix::root()]);
-    let backends = section.take_list("backends", value::word::<scrimp_discovery::Source>).unwrap_or_default();
-    let program = section.take_or("program", None, |node| value::word(node).map(Some));
+    let domains = section.take_list("domains", value::parse::<DomainPattern>).unwrap_or_default();
+    let paths =
+        section.take_non_empty_list("path", value::parse::<PathPrefix>).unwrap_or_else(|| vec![PathPrefix::root()]);
+    let backends = section.take_list("backends", value::parse::<scrimp_discovery::Source>).unwrap_or_default();
+    let program = section.take_or("program", None, |node| value::parse(node).map(Some));
     let weight = section.take_or("weight", Weight::default(), weight);
     let files = files::read(&mut section);
     let mut rule_reader = RuleReader::default();
     let settings = read_settings(&mut section, &mut rule_reader, protocol);
     let is_http = protocol.is_none_or(|protocol| protocol.transport() == Transport::Http);
-    if port == Some(None) && !is_http && !is_internal && !section.was_given("listen") {
+    if has_no_fixed_port && !is_http && !is_internal && !section.was_given("listen") {
         let cause = if has_socket { "a socket" } else { "port auto" };
         let message =
             format!("listen is missing: with {cause}, name the port at which balancers serve the application");
-        section.note(section.own_position().clone(), message);
+        section.add_error(section.own_position().clone(), message);
     }
     let health = health::read(&mut section, protocol);
-    let has_auto_port = port == Some(None) && !has_socket;
-    if has_auto_port && health.as_ref().is_some_and(|(_, options, _)| options.port.is_some()) {
-        let message = "with port auto, a new program runs beside the old one, and both cannot have the port of the health \
-                       check: remove that port, or write the application's port";
-        section.note(section.position("health"), message);
+    if has_auto_port && health.as_ref().is_some_and(|health| health.options.port.is_some()) {
+        let message = "with port auto, a new program runs alongside the old one, and both cannot have the port of the \
+                       health check: remove that port, or write the application's port";
+        section.add_error(section.position("health"), message);
     }
-    note_unsupported_keys(&section, protocol, is_internal);
+
+    reject_unsupported_keys(&section, protocol, is_internal);
     section.finish_keys();
 
-    let port = port.filter(|_| !section.is_wrong("domains") && !section.is_wrong("path"))?;
-    let listen =
-        is_internal.then_some(INTERNAL_LISTEN).or(listen?).or_else(|| port.filter(|_| !is_http)).unwrap_or(HTTP_PORT);
+    if section.is_invalid("domains") || section.is_invalid("path") {
+        return None;
+    }
+
+    let port = port?;
+    let listen = match listen? {
+        _ if is_internal => INTERNAL_LISTEN,
+        Some(listen) => listen,
+        None if is_http => HTTP_PORT,
+        None => port.unwrap_or(HTTP_PORT),
+    };
     if listen == INTERNAL_LISTEN && !is_internal {
-        section.note(
-            section.position("listen"),
-            format!("port {listen} is reserved for the tunnel: set listen to another"),
-        );
+        let message = format!("port {listen} is reserved for the tunnel: set listen to another");
+        section.add_error(section.position("listen"), message);
     }
     let mut app = App {
         name: name?,
@@ -149,17 +165,18 @@ pub(super) fn read(mut section: Section<'_>) -> Option<Positioned> {
     };
     normalize(&mut app);
     let users_files = rule_reader.finish(&app, &section);
-    let (health, health_options, health_interval) = health?;
-    app.settings_mut().has_health_port = app.is_database() && health_options.port.is_some();
+    let health = health?;
+    app.settings_mut().has_health_port = app.is_database() && health.options.port.is_some();
+
     let config = AppConfig {
         app,
         has_auto_port,
         program: program?,
         address: address?,
         socket: socket?,
-        health,
-        health_options,
-        health_interval,
+        health: health.check,
+        health_options: health.options,
+        health_interval: health.interval,
         backends,
         files,
         users_files,
@@ -169,7 +186,9 @@ pub(super) fn read(mut section: Section<'_>) -> Option<Positioned> {
 
 /// Normalizes an application. Its checks keep the first domain and the first path, as they were written.
 fn normalize(app: &mut App) {
-    let (host, path) = (app.check_host(), app.paths.first().cloned());
+    let host = app.check_host();
+    let path = app.paths.first().cloned();
+
     app.normalize();
     if app.protocol.transport() != Transport::Http {
         return;
@@ -184,23 +203,28 @@ fn normalize(app: &mut App) {
 
 /// Reads `smoke-test`: a list of paths, or `"off"`.
 fn smoke_test(section: &mut Section<'_>) -> Option<Vec<SmokePath>> {
-    let path = |node: &Node| if rules::is_off(node) { Ok(None) } else { value::word(node).map(Some) };
+    let path = |node: &Node| if rules::is_off(node) { Ok(None) } else { value::parse(node).map(Some) };
     let given = section.take_list("smoke-test", |node| path(node).map(|path| (node.position.clone(), path)))?;
-    if let Some((position, _)) = given.iter().find(|(_, path)| path.is_none() && given.len() > 1) {
-        section.note(position.clone(), "\"off\" cannot be combined with paths: remove it, or the paths");
+
+    if given.len() > 1
+        && let Some((position, _)) = given.iter().find(|(_, path)| path.is_none())
+    {
+        section.add_error(position.clone(), "\"off\" cannot be combined with paths: remove it, or the paths");
     }
     Some(given.into_iter().filter_map(|(_, path)| path).collect())
 }
 
-/// Records the keys that do not go with the protocol, `internal`, `socket` or `files`. Call it after all keys were taken.
-fn note_unsupported_keys(section: &Section<'_>, protocol: Option<Protocol>, is_internal: bool) {
+/// Records an error for each key that cannot be combined with the protocol, `internal`, `socket`, `files` or
+/// `backends`. Call this after all keys were taken.
+fn reject_unsupported_keys(section: &Section<'_>, protocol: Option<Protocol>, is_internal: bool) {
     let mut unsupported = protocol.map(unsupported_keys).unwrap_or_default();
     if is_internal {
-        let of_sites = AppSettings::http_keys().into_iter().filter(|key| *key != "smoke-test");
+        let http_keys = AppSettings::http_keys().into_iter().filter(|key| *key != "smoke-test");
         let reason = "an internal application has no visitors, and balancers only pass on its connections";
-        unsupported.extend(NOT_INTERNAL.into_iter().chain(of_sites).map(|key| (key, reason)));
+        unsupported.extend(NOT_INTERNAL.into_iter().chain(http_keys).map(|key| (key, reason)));
+
         if protocol.is_some_and(|protocol| !matches!(protocol, Protocol::Tcp | Protocol::Http)) {
-            section.note(
+            section.add_error(
                 section.position("protocol"),
                 "an internal application has the protocol tcp or http: write tcp, which carries TLS too",
             );
@@ -220,27 +244,33 @@ fn note_unsupported_keys(section: &Section<'_>, protocol: Option<Protocol>, is_i
     if section.was_given("socket") {
         unsupported.extend(NOT_WITH_SOCKET);
     }
-    let mut named = BTreeSet::new();
-    for (key, message) in unsupported.into_iter().filter(|(key, _)| section.was_given(key) && named.insert(*key)) {
-        section.note(section.position(key), format!("{message}: remove {key}"));
+
+    // A key can be unsupported for several reasons. Report only the first.
+    let mut reported = BTreeSet::new();
+    for (key, reason) in unsupported {
+        if section.was_given(key) && reported.insert(key) {
+            section.add_error(section.position(key), format!("{reason}: remove {key}"));
+        }
     }
 }
 
 /// An application, or a container engine whose containers declare their applications in labels.
-pub(super) enum Given {
-    App(Box<Positioned>),
+pub(super) enum AppOrEngine {
+    App(Box<PositionedApp>),
     Engine(SourcePosition, Engine),
 }
 
 /// Reads one `[[app]]`. Returns `None` if it has errors, which are recorded.
-pub(super) fn read_given(mut section: Section<'_>) -> Option<Given> {
-    if section.has("name") || !section.begins_with("backends", "docker:") {
-        return read(section).map(|app| Given::App(Box::new(app)));
+pub(super) fn read_app_or_engine(mut section: Section<'_>) -> Option<AppOrEngine> {
+    let is_engine = !section.has("name") && section.starts_with("backends", "docker:");
+    if !is_engine {
+        return read(section).map(|app| AppOrEngine::App(Box::new(app)));
     }
-    let engine = section.take("backends", value::word::<Engine>);
+
+    let engine = section.take("backends", value::parse::<Engine>);
     let position = section.own_position().clone();
     section.finish();
-    Some(Given::Engine(position, engine?))
+    Some(AppOrEngine::Engine(position, engine?))
 }
 
 /// Reads an application from the label of a container. Its port is the one in the container.
@@ -282,13 +312,14 @@ fn read_settings<'n>(
     let limits = read_limits(section);
     let grace = section.take("drain-grace", |node| value::duration(node, Duration::ZERO..=Duration::from_hours(24)));
     let drain_grace_ms = grace.and_then(|grace| u32::try_from(grace.as_millis()).ok());
-    let canonical = section.take("canonical", value::word);
+
+    let canonical = section.take("canonical", value::parse);
     let strip_path = section.take_or("strip-path", false, value::boolean);
     let rewrites_location = section.take_or("rewrite-location", true, value::boolean);
     let denies_dotfiles =
         section.take_or("dotfiles", false, |node| value::choice(node, &[("allow", false), ("deny", true)]));
-    let auth_path = section.take("auth-path", value::word);
-    let cache_ignore = section.take_list("cache-ignore", value::word).into_iter().flatten().collect();
+    let auth_path = section.take("auth-path", value::parse);
+    let cache_ignore = section.take_list("cache-ignore", value::parse).into_iter().flatten().collect();
     let smoke_test = smoke_test(section);
     let root = rule_reader.values(section);
     let rules = rule_reader.rules(section);
@@ -299,7 +330,8 @@ fn read_settings<'n>(
         });
     }
     if protocol.is_some_and(|protocol| protocol != Protocol::Tcp) && section.was_given("proxy-protocol") {
-        section.note(section.position("proxy-protocol"), "only tcp applications can have it: remove proxy-protocol");
+        section
+            .add_error(section.position("proxy-protocol"), "only tcp applications can have it: remove proxy-protocol");
     }
     Some(AppSettings {
         policy: policy?,
@@ -354,20 +386,23 @@ pub(super) fn socket_path(node: &Node) -> Result<PathBuf, String> {
     }
 }
 
-/// Records an error for applications whose port can only be chosen for a program that scrimp starts. `may_start` says
-/// whether this node may start one. It never starts the backends in lists.
-pub(super) fn check_auto_ports(apps: &[Positioned], may_start: bool, config_errors: &ErrorCollector) {
-    let is_wrong =
+/// Records an error for each application that has the port `auto`, but no program that could be given that port.
+/// `may_start` says whether this node may start a program. It never starts one for an application with `backends`.
+pub(super) fn check_auto_ports(apps: &[PositionedApp], may_start: bool, config_errors: &ErrorCollector) {
+    let lacks_program =
         |app: &AppConfig| app.has_auto_port && app.files.is_none() && (!may_start || !app.backends.is_empty());
-    for (position, _) in apps.iter().filter(|(_, app)| is_wrong(app)) {
+
+    for (position, _) in apps.iter().filter(|(_, app)| lacks_program(app)) {
         let message = "scrimp starts no program here, so it cannot choose the port: write the port, or name the program \
                        under [program] or after --, as in `-- ./server`";
         config_errors.add(position.key("port"), message);
     }
 }
 
-/// Returns the port with the service that usually runs there, if that service does not speak HTTP.
-fn not_http(port: Port) -> Option<(Port, (u16, &'static str, &'static str))> {
+/// Records an error if `port` is the well-known port of a service that does not speak HTTP. This is for applications
+/// without `protocol`, which would get HTTP by default.
+fn check_port_is_for_http(section: &Section<'_>, port: Port) {
+    /// The port, the name and the `protocol` of each service.
     const SERVICES: [(u16, &str, &str); 14] = [
         (22, "SSH", "tcp"),
         (25, "SMTP", "tcp"),
@@ -384,7 +419,14 @@ fn not_http(port: Port) -> Option<(Port, (u16, &'static str, &'static str))> {
         (11211, "memcached", "tcp"),
         (27017, "MongoDB", "tcp"),
     ];
-    SERVICES.into_iter().find(|(number, ..)| *number == port.get()).map(|service| (port, service))
+
+    if let Some((_, service, protocol)) = SERVICES.into_iter().find(|(number, ..)| *number == port.get()) {
+        let message = format!(
+            "port {port} is usually {service}, and an application without a protocol gets HTTP: write {port}/{protocol} \
+             with --app, or protocol = \"{protocol}\" in a file (\"http\" if it does speak HTTP)"
+        );
+        section.add_error(section.position("port"), message);
+    }
 }
 
 /// The keys that an internal application cannot have, besides those of websites.
@@ -458,22 +500,9 @@ fn health_address(node: &Node) -> Result<IpAddr, String> {
 
 /// Records conflicts between applications that are valid by themselves: exceeded limits, and names, ports or routes
 /// that two of them use.
-pub(super) fn check_conflicts(apps: &[Positioned], config_errors: &ErrorCollector) {
-    let offer = Offer::new(
-        apps.iter()
-            .map(|(_, app)| {
-                (
-                    app.app.with_all_labels(app.program.is_some() || app.has_auto_port || app.files.is_some()),
-                    AppState::Ready,
-                )
-            })
-            .collect(),
-    );
-    match (offer.check(), apps.first()) {
-        // Duplicate names are recorded below, together with their source positions.
-        (Ok(()) | Err(OfferError::SameName(..)), _) | (_, None) => {}
-        (Err(limit), Some((position, _))) => config_errors.add(position.without_key(), limit.to_string()),
-    }
+pub(super) fn check_conflicts(apps: &[PositionedApp], config_errors: &ErrorCollector) {
+    check_offer_limits(apps, config_errors);
+
     let mut names: HashMap<&AppName, &SourcePosition> = HashMap::new();
     let mut ports: HashMap<Port, (&App, &SourcePosition)> = HashMap::new();
     let mut routes: HashMap<RouteKey<'_>, (&App, &SourcePosition)> = HashMap::new();
@@ -498,13 +527,36 @@ pub(super) fn check_conflicts(apps: &[Positioned], config_errors: &ErrorCollecto
     }
 }
 
+/// Records an error if the offer of these applications exceeds a limit.
+fn check_offer_limits(apps: &[PositionedApp], config_errors: &ErrorCollector) {
+    let Some((first_position, _)) = apps.first() else { return };
+
+    let offered = |app: &AppConfig| {
+        let is_run_by_scrimp = app.program.is_some() || app.has_auto_port || app.files.is_some();
+        (app.app.with_all_labels(is_run_by_scrimp), AppState::Ready)
+    };
+    let offer = Offer::new(apps.iter().map(|(_, app)| offered(app)).collect());
+
+    match offer.check() {
+        // `check_conflicts` reports duplicate names, together with their source positions.
+        Ok(()) | Err(OfferError::SameName(..)) => {}
+        Err(limit) => config_errors.add(first_position.without_key(), limit.to_string()),
+    }
+}
+
 /// Identifies a route: listen port, transport, domain (`None`: any host), path without a final `/`.
 type RouteKey<'a> = (Port, Transport, Option<&'a DomainPattern>, &'a str);
 
 fn route_keys(app: &App) -> Vec<RouteKey<'_>> {
-    let domains = app.domains.iter().map(Some).chain(app.domains.is_empty().then_some(None));
-    let paths = || app.paths.iter().map(|path| path.as_str().trim_end_matches('/'));
-    domains.flat_map(|domain| paths().map(move |path| (app.listen, app.protocol.transport(), domain, path))).collect()
+    let domains = if app.domains.is_empty() { vec![None] } else { app.domains.iter().map(Some).collect() };
+
+    let mut keys = Vec::new();
+    for domain in domains {
+        for path in &app.paths {
+            keys.push((app.listen, app.protocol.transport(), domain, path.as_str().trim_end_matches('/')));
+        }
+    }
+    keys
 }
 
 /// Whether two applications claim a common route.
@@ -539,7 +591,7 @@ fn route_clash(
     position: &SourcePosition,
 ) -> String {
     let host = domain.map_or_else(|| "any host".to_owned(), ToString::to_string);
-    let (route, remedy) = match transport {
+    let (route, keys) = match transport {
         Transport::Http => (format!("{host}, port {listen}, path {path}/"), "domains, path or listen"),
         Transport::Tcp if domain.is_some() => (format!("{host}, TCP port {listen}"), "domains or listen"),
         Transport::Tcp => (format!("TCP port {listen}"), "listen"),
@@ -550,6 +602,9 @@ fn route_clash(
     } else {
         format!(" with different protocols ({} and {})", app.protocol, other.protocol)
     };
-    let (name, other) = (&app.name, &other.name);
-    format!("{name} is on one route{protocols} with {other} ({position}): {route}: change {remedy} of one of them")
+
+    format!(
+        "{} is on one route{protocols} with {} ({position}): {route}: change {keys} of one of them",
+        app.name, other.name
+    )
 }

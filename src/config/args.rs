@@ -61,11 +61,11 @@ pub fn tip_for(command: &str) -> Option<&'static str> {
 
 /// Returns the layout of `scrimp --help`. clap has only one heading for commands, so it renders each group separately.
 fn help_template() -> String {
-    let all = Command::augment_subcommands(clap::Command::new("scrimp"));
-    let style = all.get_styles().get_header();
+    let root = Command::augment_subcommands(clap::Command::new("scrimp"));
+    let style = root.get_styles().get_header();
     let mut template = "{about-with-newline}\n{usage-heading} {usage}\n\n".to_owned();
     for (heading, names) in GROUPS {
-        let commands = names.iter().filter_map(|name| all.find_subcommand(name)).cloned();
+        let commands = names.iter().filter_map(|name| root.find_subcommand(name)).cloned();
         let commands = commands.enumerate().map(|(index, command)| command.display_order(index));
         let group = clap::Command::new("scrimp").subcommands(commands).disable_help_subcommand(true);
         let list = group.help_template("{subcommands}").render_help();

@@ -65,51 +65,69 @@ pub(super) fn read(
     keys_for: KeysFor<'_>,
     role: Option<Role>,
 ) -> ClusterConfig {
-    let (flags, env) = (sources.flags, sources.env);
+    let flags = sources.flags;
+    let env = sources.env;
+
     let name = from_flag_or_env(flags.cluster.as_deref(), "--cluster", "SCRIMP_CLUSTER", env);
-    let name = section.take_or_override("name", name.as_ref(), value::word);
-    let seeds = list_from_flag_or_env(&flags.seeds, "--seed", "SCRIMP_SEED", env);
-    let seed = |node: &Node| read_seed(node, sources.read_seed);
-    let mut seeds = section.take_list_or_override("seeds", seeds, seed).unwrap_or_default();
-    let mut known = HashSet::new();
-    seeds.retain(|url| known.insert(url.clone()));
-    if seeds.len() > LIST_MAX {
-        section.note(section.position("seeds"), format!("{} seeds, but at most {LIST_MAX} are used", seeds.len()));
-    }
+    let name = section.take_or_override("name", name.as_ref(), value::parse);
+    let name = name.unwrap_or_else(|| "default".parse().expect("\"default\" is a cluster name"));
+    let seeds = read_seeds(&mut section, sources);
+
     let key = from_flag_or_env(flags.key.as_deref(), "--key", "SCRIMP_KEY", env);
     let key_path = section.take_or_override("key", key.as_ref(), |node| key::path_of_secret("key", node));
     let key_path = if section.was_given("key") { key_path } else { default_key(sources.etc) };
-    let (mut keys, mut invited) = (Vec::new(), None);
-    match &key_path {
-        _ if matches!(keys_for, KeysFor::None) => {}
-        Some(path) => match key::read_key_file(path) {
-            Ok(KeyFile::Cluster(read)) => keys = read,
-            Ok(KeyFile::Backend(_)) if role == Some(Role::Balancer) => {
-                let message = format!(
-                    "{} has the key of a backend, and a balancer needs the cluster key: run `scrimp invite --lb` on a \
-                     balancer, and join with that invitation",
-                    path.display()
-                );
-                section.note(section.position("key"), message);
+    let key_file = match (keys_for, &key_path) {
+        (KeysFor::Node(_) | KeysFor::Unknown, Some(path)) => read_keys(&section, path, role),
+        (KeysFor::Node(node), None) if !section.was_given("key") => {
+            check_without_key(&section, node, &sources.etc.join("cluster.key"));
+            None
+        }
+        _ => None,
+    };
+    section.finish();
+
+    let (keys, invited) = match key_file {
+        Some(KeyFile::Cluster(keys)) => (keys, None),
+        Some(KeyFile::Backend(credentials)) => (Vec::new(), Some(credentials)),
+        None => (Vec::new(), None),
+    };
+    ClusterConfig { name, seeds, keys, invited, key_path }
+}
+
+/// Reads the key file at `path`. Returns `None` and records errors if it is invalid, or does not fit the `role`.
+fn read_keys(section: &Section<'_>, path: &Path, role: Option<Role>) -> Option<KeyFile> {
+    match key::read_key_file(path) {
+        Ok(KeyFile::Backend(_)) if role == Some(Role::Balancer) => {
+            let message = format!(
+                "{} has the key of a backend, and a balancer needs the cluster key: run `scrimp invite --lb` on a \
+                 balancer, and join with that invitation",
+                path.display()
+            );
+            section.add_error(section.position("key"), message);
+            None
+        }
+        Ok(key_file) => Some(key_file),
+        Err(errors) => {
+            for error in errors {
+                section.add_error(section.position("key"), error);
             }
-            Ok(KeyFile::Backend(read)) => invited = Some(read),
-            Err(errors) => errors.into_iter().for_each(|error| section.note(section.position("key"), error)),
-        },
-        None if section.was_given("key") => {}
-        None => {
-            if let KeysFor::Node(node) = keys_for {
-                check_without_key(&section, node, &sources.etc.join("cluster.key"));
-            }
+            None
         }
     }
-    section.finish();
-    ClusterConfig {
-        name: name.unwrap_or_else(|| "default".parse().expect("\"default\" is a cluster name")),
-        seeds,
-        keys,
-        invited,
-        key_path,
+}
+
+/// Reads `cluster.seeds`, and removes duplicates.
+fn read_seeds(section: &mut Section<'_>, sources: &Sources<'_>) -> Vec<String> {
+    let overrides = list_from_flag_or_env(&sources.flags.seeds, "--seed", "SCRIMP_SEED", sources.env);
+    let seed = |node: &Node| read_seed(node, sources.read_seed);
+    let mut seeds = section.take_list_or_override("seeds", overrides, seed).unwrap_or_default();
+
+    let mut seen = HashSet::new();
+    seeds.retain(|url| seen.insert(url.clone()));
+    if seeds.len() > LIST_MAX {
+        section.add_error(section.position("seeds"), format!("{} seeds, but at most {LIST_MAX} are used", seeds.len()));
     }
+    seeds
 }
 
 fn read_seed(node: &Node, read: fn(&str) -> Result<String, String>) -> Result<String, String> {
@@ -132,7 +150,7 @@ fn default_key(etc: &Path) -> Option<PathBuf> {
 /// Records an error if other machines can reach a node that has no key: without one, any machine could join.
 fn check_without_key(section: &Section<'_>, node: &NodeConfig, file: &Path) {
     let is_local = |ip: &IpAddr| ip.to_canonical().is_loopback();
-    let open_to = match &node.advertise {
+    let reachable_at = match &node.advertise {
         _ if !is_local(&node.bind.ip()) => Some(node.bind.to_string()),
         Advertise::Ip(ip) => (!is_local(ip)).then(|| ip.to_string()),
         Advertise::Addr(address) => (!is_local(&address.ip())).then(|| address.to_string()),
@@ -140,9 +158,10 @@ fn check_without_key(section: &Section<'_>, node: &NodeConfig, file: &Path) {
         // These addresses are known only at run time. The node checks them then.
         Advertise::Auto | Advertise::Interface(_) | Advertise::Ipv6 => None,
     };
-    if let Some(address) = open_to {
+
+    if let Some(address) = reachable_at {
         let file = file.display();
-        section.note(
+        section.add_error(
             section.position("key"),
             format!(
                 "the key is missing, and a node without one must not be reachable from other machines (at {address}): \

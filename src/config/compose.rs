@@ -53,8 +53,12 @@ pub fn compose(machine: &Machine<'_>) -> String {
     );
     if name.is_some() || advertise.is_some() {
         text += "\n[node]\n";
-        text.extend(name.map(|name| format!("name = {}\n", quote(name.as_str()))));
-        text.extend(advertise.map(|address| format!("advertise = {}\n", quote(address))));
+        if let Some(name) = name {
+            text += &format!("name = {}\n", quote(name.as_str()));
+        }
+        if let Some(address) = advertise {
+            text += &format!("advertise = {}\n", quote(address));
+        }
     }
     if role == Role::Balancer {
         text += "\n# This section makes the machine a balancer, even without a setting in it.";
@@ -77,31 +81,40 @@ pub fn compose_site(
     let config_errors = ErrorCollector::default();
     let (engines, specs): (Vec<&String>, Vec<&String>) =
         options.apps.iter().partition(|spec| spec.parse::<Engine>().is_ok());
-    let read = |spec: &String| {
-        let table =
-            app::spec_table(&SourcePosition::flag(format!("--app {}", redact::url(spec))), spec, &config_errors)?;
-        Some((table.clone(), read_as_written(table, &config_errors)?))
+    let read_spec = |spec: &String| {
+        let position = SourcePosition::flag(format!("--app {}", redact::url(spec)));
+        let table = app::spec_table(&position, spec, &config_errors)?;
+        let app = read_as_written(table.clone(), &config_errors)?;
+        Some((table, app))
     };
-    let (tables, apps): (Vec<Node>, Vec<app::Positioned>) = specs.into_iter().filter_map(read).unzip();
+    let (tables, apps): (Vec<Node>, Vec<app::PositionedApp>) = specs.into_iter().filter_map(read_spec).unzip();
     let use_tables: Vec<Node> = options.uses.iter().filter_map(|spec| uses::spec_table(spec, &config_errors)).collect();
     uses::read(use_tables.iter().map(|table| Section::new(table.clone(), &config_errors)), &apps);
     app::check_auto_ports(&apps, process.is_some(), &config_errors);
     app::check_conflicts(&apps, &config_errors);
     let needs_program = |app: &AppConfig| process.is_some() && app.files.is_none() && app.backends.is_empty();
-    let default = match apps.iter().find(|(_, app)| needs_program(app) || process.is_none()) {
+    let default_name = match apps.iter().find(|(_, app)| needs_program(app) || process.is_none()) {
         Some((_, first)) => first.app.name.as_str(),
         None if process.is_some() => "worker",
         None if engines.is_empty() => "uses",
         None => "containers",
     };
-    let Some(name) = name.cloned().or_else(|| default.parse().ok()) else { return config_errors.into_result(None) };
+    let Some(name) = name.cloned().or_else(|| default_name.parse().ok()) else {
+        return config_errors.into_result(None);
+    };
+
     let mut text = String::new();
     if let Some(process) = process {
         let _ = write!(text, "[[program]]\nname = {}\n", quote(name.as_str()));
         write_program(&mut text, process, &config_errors);
-        text.extend(options.stop_timeout.as_ref().map(|timeout| format!("stop-timeout = {}\n", quote(timeout))));
+        if let Some(timeout) = &options.stop_timeout {
+            let _ = writeln!(text, "stop-timeout = {}", quote(timeout));
+        }
     }
-    text.extend(engines.iter().map(|engine| format!("\n[[app]]\nbackends = {}\n", quote(engine))));
+
+    for engine in engines {
+        let _ = write!(text, "\n[[app]]\nbackends = {}\n", quote(engine));
+    }
     for table in &use_tables {
         text += "\n[[use]]\n";
         write_keys(&mut text, "", table);
@@ -117,13 +130,13 @@ pub fn compose_site(
     config_errors.into_result((!text.is_empty()).then_some(site))
 }
 
-/// Reads the table of a SPEC, and checks that its form in a file is valid too. So no broken file is written.
-fn read_as_written(table: Node, config_errors: &ErrorCollector) -> Option<app::Positioned> {
+/// Reads the table of a SPEC. Also writes it as TOML and reads that back, so that no broken file is ever saved.
+fn read_as_written(table: Node, config_errors: &ErrorCollector) -> Option<app::PositionedApp> {
     let mut text = String::new();
     write_keys(&mut text, "rule", &table);
     let given = app::read(Section::new(table, config_errors))?;
     if config_errors.is_empty() {
-        let written = tree::parse(&Path::new("the new file").into(), &text, config_errors).whole();
+        let written = tree::parse(&Path::new("the new file").into(), &text, config_errors).root_or_empty();
         app::read(Section::new(written, config_errors))?;
     }
     Some(given)
@@ -131,18 +144,23 @@ fn read_as_written(table: Node, config_errors: &ErrorCollector) -> Option<app::P
 
 /// Appends the keys of a program.
 fn write_program(text: &mut String, program: &ProcessConfig, config_errors: &ErrorCollector) {
-    let word = |word: &OsStr| {
+    let quote_os = |word: &OsStr| {
         if word.to_str().is_none() {
             config_errors.add(SourcePosition::nowhere(), format!("{} is not UTF-8: rename it", word.display()));
         }
         quote(&word.to_string_lossy())
     };
-    let command: Vec<String> = program.command.iter().map(|argument| word(argument)).collect();
+
+    let command: Vec<String> = program.command.iter().map(|argument| quote_os(argument)).collect();
     let _ = writeln!(text, "command = [{}]", command.join(", "));
     for (key, path) in [("directory", &program.directory), ("environment-file", &program.environment_file)] {
-        text.extend(path.as_ref().map(|path| format!("{key} = {}\n", word(path.as_os_str()))));
+        if let Some(path) = path {
+            let _ = writeln!(text, "{key} = {}", quote_os(path.as_os_str()));
+        }
     }
-    text.extend(program.user.as_ref().map(|user| format!("user = {}\n", quote(user))));
+    if let Some(user) = &program.user {
+        let _ = writeln!(text, "user = {}", quote(user));
+    }
 }
 
 /// Appends the keys of a table, and then each of its rules under `[[rule_header]]`.
@@ -218,7 +236,8 @@ mod tests {
         ]
         .map(str::to_owned);
         let seeds = ["10.0.0.1:7377".to_owned(), "s3://bucket/a?region=\"x\"".to_owned()];
-        let (cluster, name) = ("shop".parse().unwrap(), "web-1".parse().unwrap());
+        let cluster = "shop".parse().unwrap();
+        let name = "web-1".parse().unwrap();
         let program = ProcessConfig {
             command: ["sh", "-c", "echo \"$PORT\"\n\\"].map(Into::into).into(),
             directory: Some("/srv/a shop".into()),

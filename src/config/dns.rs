@@ -29,31 +29,32 @@ enum Choice {
 /// Takes `provider`, `token`, `endpoint` and `ttl`. If `needs_files`, the token or the program must exist. Returns `None`
 /// after an error, which is recorded.
 pub(super) fn read(section: &mut Section<'_>, needs_files: bool) -> Option<DnsSettings> {
-    let remedy = format!("write one of {}", providers().join(", "));
-    let choice = section.require("provider", &remedy, |node| choice(node, needs_files));
+    let hint = format!("write one of {}", providers().join(", "));
+    let choice = section.require("provider", &hint, |node| choice(node, needs_files));
+
     let service = if let Some(Choice::Hosted(service)) = choice { Some(service) } else { None };
     let default_ttl = service.map_or(TTL, |service| service.ttl_min.max(TTL));
     let ttl = section.take_or("ttl", default_ttl, |node| ttl(node, service));
     let provider = match choice {
         Some(Choice::Rfc2136) => {
-            let remedy = "write the path of a file with a TSIG key in the form hmac-sha256:KEYNAME:BASE64";
-            let token = section.require("token", remedy, |node| tsig_file(node, needs_files));
-            let remedy = "write the primary name server of the zone, like \"ns1.example.com:53\"";
-            let endpoint = section.require("endpoint", remedy, name_server);
+            let hint = "write the path of a file with a TSIG key in the form hmac-sha256:KEYNAME:BASE64";
+            let token = section.require("token", hint, |node| tsig_file(node, needs_files));
+            let hint = "write the primary name server of the zone, like \"ns1.example.com:53\"";
+            let endpoint = section.require("endpoint", hint, name_server);
             DnsProvider::Rfc2136(NameServer { endpoint: endpoint?, token: token? })
         }
         Some(Choice::Route53) => {
-            refuse(section, "token", "route53 uses the machine's IAM role");
-            DnsProvider::Route53(section.take("endpoint", value::word::<Endpoint>))
+            reject_key(section, "token", "route53 uses the machine's IAM role");
+            DnsProvider::Route53(section.take("endpoint", value::parse::<Endpoint>))
         }
         Some(Choice::Hosted(service)) => {
-            refuse(section, "endpoint", "only rfc2136 and route53 have an endpoint");
-            let remedy = "write the path of a file with an API token that may change the zone";
-            DnsProvider::Hosted(service, section.require("token", remedy, |node| token_file(node, needs_files))?)
+            reject_key(section, "endpoint", "only rfc2136 and route53 have an endpoint");
+            let hint = "write the path of a file with an API token that may change the zone";
+            DnsProvider::Hosted(service, section.require("token", hint, |node| token_file(node, needs_files))?)
         }
         Some(Choice::Exec(program)) => {
-            refuse(section, "token", "the program gets no token");
-            refuse(section, "endpoint", "the program gets no endpoint");
+            reject_key(section, "token", "the program gets no token");
+            reject_key(section, "endpoint", "the program gets no endpoint");
             DnsProvider::Program(program)
         }
         None => {
@@ -81,16 +82,16 @@ fn choice(node: &Node, needs_files: bool) -> Result<Choice, String> {
     }
 }
 
-/// Records an error if the key is given.
-fn refuse(section: &mut Section<'_>, key: &'static str, reason: &str) {
+/// Records an error with `reason` if the key is given.
+fn reject_key(section: &mut Section<'_>, key: &'static str, reason: &str) {
     section.take::<()>(key, |_| Err(format!("{reason}: remove this")));
 }
 
 fn ttl(node: &Node, service: Option<&Service>) -> Result<Duration, String> {
     let ttl = value::duration(node, Duration::from_secs(1)..=TTL_MAX)?;
     if let Some(service) = service.filter(|service| ttl < service.ttl_min) {
-        let least = service.ttl_min.as_secs();
-        return Err(format!("the shortest TTL for {} is {least} s: write \"{least}s\" or more", service.name));
+        let min = service.ttl_min.as_secs();
+        return Err(format!("the shortest TTL for {} is {min} s: write \"{min}s\" or more", service.name));
     }
     if ttl.subsec_nanos() != 0 {
         return Err(format!("a TTL has whole seconds: write \"{}s\"", ttl.as_secs()));
@@ -107,7 +108,7 @@ fn tsig_file(node: &Node, needs_files: bool) -> Result<TokenFile, String> {
     if needs_files {
         let text = key::read_secret(&file.0)?;
         let line = text.trim().lines().next().unwrap_or_default().trim();
-        line.parse::<TsigKey>().map_err(|fault| format!("the token in {} {fault}", file.0.display()))?;
+        line.parse::<TsigKey>().map_err(|error| format!("the token in {} {error}", file.0.display()))?;
     }
     Ok(file)
 }
@@ -119,7 +120,11 @@ fn name_server(node: &Node) -> Result<String, String> {
     if let Ok(ip) = given.trim_matches(['[', ']']).parse::<IpAddr>() {
         return Ok(SocketAddr::new(ip, DNS_PORT).to_string());
     }
-    let (host, port) = given.rsplit_once(':').map_or((given, Some(DNS_PORT)), |(host, port)| (host, port.parse().ok()));
+
+    let (host, port) = match given.rsplit_once(':') {
+        Some((host, port)) => (host, port.parse().ok()),
+        None => (given, Some(DNS_PORT)),
+    };
     let host = match given.parse::<SocketAddr>() {
         Ok(_) => Some(host.to_owned()),
         Err(_) => host.parse::<Hostname>().ok().map(String::from),

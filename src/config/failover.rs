@@ -26,7 +26,7 @@ pub(super) fn read(lb: &mut Section<'_>, needs_files: bool) -> Settings {
     let settings = Settings { public_addresses, floating: floating.unwrap_or_default(), dns, standby_timeout };
     for own in settings.public_addresses.iter().flatten().filter(|own| settings.floating_addresses().contains(own)) {
         let message = format!("{own} is the floating address: list only this machine's own addresses");
-        lb.note(lb.position("public-addresses"), message);
+        lb.add_error(lb.position("public-addresses"), message);
     }
     settings
 }
@@ -47,15 +47,14 @@ fn table<'n>(lb: &mut Section<'n>, key: &'static str) -> Option<Section<'n>> {
 
 fn public_addresses(lb: &mut Section<'_>) -> Option<Vec<IpAddr>> {
     let addresses = distinct(lb.take_list("public-addresses", public_address)?);
-    if addresses.is_empty() && !lb.is_wrong("public-addresses") {
+
+    if addresses.is_empty() && !lb.is_invalid("public-addresses") {
         let message = "the list is empty: add the address at which clients reach this machine, or remove the setting";
-        lb.note(lb.position("public-addresses"), message);
+        lb.add_error(lb.position("public-addresses"), message);
     }
     if addresses.len() > ADDRESSES_MAX {
-        lb.note(
-            lb.position("public-addresses"),
-            format!("the list has more than {ADDRESSES_MAX} addresses: remove some"),
-        );
+        let message = format!("the list has more than {ADDRESSES_MAX} addresses: remove some");
+        lb.add_error(lb.position("public-addresses"), message);
     }
     Some(addresses)
 }
@@ -70,16 +69,17 @@ fn public_address(node: &Node) -> Result<IpAddr, String> {
 
 fn records(mut section: Section<'_>, needs_files: bool) -> Option<Records> {
     let provider = super::dns::read(&mut section, needs_files);
-    let given = section.take_list("names", value::word::<Hostname>);
+
+    let given = section.take_list("names", value::parse::<Hostname>);
     if given.is_none() {
         let message = "names is missing: list the names whose records follow the balancers, or write names = [] to \
                        use the provider only for wildcard certificates";
-        section.note(section.own_position().clone(), message);
+        section.add_error(section.own_position().clone(), message);
     }
     let names = distinct(given.unwrap_or_default());
     if names.len() > NAMES_MAX {
         let message = format!("the list has more than {NAMES_MAX} names: make the others CNAME records of one of them");
-        section.note(section.position("names"), message);
+        section.add_error(section.position("names"), message);
     }
     section.finish();
     Some(Records { provider: provider?, names })

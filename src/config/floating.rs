@@ -23,11 +23,13 @@ enum Choice {
 /// Reads `[lb.floating-ip]`. If `needs_files`, the token or the program must exist. Returns `None` after an error,
 /// which is recorded.
 pub(super) fn read(mut section: Section<'_>, needs_files: bool) -> Option<Vec<FloatingSettings>> {
-    let remedy = format!("write one of {}", PROVIDERS.join(", "));
-    let choice = section.require("provider", &remedy, |node| choice(node, needs_files));
-    let has_ipv6 = !matches!(choice, Some(Choice::DigitalOcean | Choice::Aws));
-    let remedy = "write the floating IP address that the provider has given you";
-    let addresses = section.require("address", remedy, |node| addresses(node, has_ipv6));
+    let hint = format!("write one of {}", PROVIDERS.join(", "));
+    let choice = section.require("provider", &hint, |node| choice(node, needs_files));
+
+    let supports_ipv6 = !matches!(choice, Some(Choice::DigitalOcean | Choice::Aws));
+    let hint = "write the floating IP address that the provider has given you";
+    let addresses = section.require("address", hint, |node| addresses(node, supports_ipv6));
+
     let file = |node: &Node| token_file(node, needs_files);
     let token = match choice {
         Some(Choice::Hetzner | Choice::DigitalOcean) => {
@@ -39,7 +41,7 @@ pub(super) fn read(mut section: Section<'_>, needs_files: bool) -> Option<Vec<Fl
     };
     let endpoint = section.take("endpoint", |node| match choice {
         Some(Choice::Exec(_)) => Err("the program gets no endpoint: remove this".to_owned()),
-        _ => value::word::<Endpoint>(node),
+        _ => value::parse::<Endpoint>(node),
     });
     section.finish();
     let provider = match choice? {
@@ -65,9 +67,9 @@ fn choice(node: &Node, needs_files: bool) -> Result<Choice, String> {
 }
 
 /// Reads one address, or a list with an IPv4 and an IPv6 address. Returns IPv4 first.
-fn addresses(node: &Node, has_ipv6: bool) -> Result<Vec<IpAddr>, String> {
+fn addresses(node: &Node, supports_ipv6: bool) -> Result<Vec<IpAddr>, String> {
     let nodes = if let Value::List(list) = &node.value { list } else { std::slice::from_ref(node) };
-    let mut addresses = nodes.iter().map(|node| address(node, has_ipv6)).collect::<Result<Vec<_>, _>>()?;
+    let mut addresses = nodes.iter().map(|node| address(node, supports_ipv6)).collect::<Result<Vec<_>, _>>()?;
     addresses.sort();
     match addresses[..] {
         [_] | [IpAddr::V4(_), IpAddr::V6(_)] => Ok(addresses),
@@ -75,7 +77,7 @@ fn addresses(node: &Node, has_ipv6: bool) -> Result<Vec<IpAddr>, String> {
     }
 }
 
-fn address(node: &Node, has_ipv6: bool) -> Result<IpAddr, String> {
+fn address(node: &Node, supports_ipv6: bool) -> Result<IpAddr, String> {
     if value::text(node, "an IP address in quotes")?.contains('/') {
         return Err("expected one address, found a network: write the address in it that clients use".to_owned());
     }
@@ -83,7 +85,7 @@ fn address(node: &Node, has_ipv6: bool) -> Result<IpAddr, String> {
     if address.is_unspecified() || address.is_multicast() {
         return Err(format!("clients cannot connect to {address}: write the address that the provider has given you"));
     }
-    if address.is_ipv6() && !has_ipv6 {
+    if address.is_ipv6() && !supports_ipv6 {
         return Err("scrimp moves only IPv4 addresses at this provider: write one, or use exec:PROGRAM".to_owned());
     }
     Ok(address)
@@ -93,7 +95,7 @@ fn address(node: &Node, has_ipv6: bool) -> Result<IpAddr, String> {
 pub(super) fn token_file(node: &Node, needs_files: bool) -> Result<TokenFile, String> {
     let file = key::path_of_secret("token", node)?;
     if needs_files {
-        key::open_secret(&file).map_err(|error| format!("{error}{}", source::remedy(&file)))?;
+        key::open_secret(&file).map_err(|error| format!("{error}{}", source::unreadable_hint(&file)))?;
     }
     Ok(TokenFile(file))
 }
@@ -104,8 +106,8 @@ pub(super) fn program(node: &Node, path: &str, needs_files: bool) -> Result<Prog
         return Err("the program is missing: write exec:/PATH/OF/PROGRAM".to_owned());
     }
     let path = node.position.directory().join(path);
-    let can_run = path.metadata().is_ok_and(|found| found.is_file() && found.permissions().mode() & 0o111 != 0);
-    if needs_files && !can_run {
+    let is_executable = path.metadata().is_ok_and(|found| found.is_file() && found.permissions().mode() & 0o111 != 0);
+    if needs_files && !is_executable {
         return Err(format!("{} is not an executable file: check the path, and run chmod +x on it", path.display()));
     }
     Ok(Program(path))

@@ -21,6 +21,12 @@ const FILE_BYTES_MAX: u64 = 16 * 1024;
 /// The first word of the line with a backend key.
 const BACKEND: &str = "backend";
 
+/// The length of a cluster key in hex digits.
+const KEY_DIGITS: usize = 64;
+
+/// The length from which a value that was given in place of a path looks like a secret.
+const SECRET_LENGTH_MIN: usize = 32;
+
 /// The content of a key file.
 #[derive(Debug, PartialEq, Eq)]
 pub enum KeyFile {
@@ -69,7 +75,7 @@ fn from_hex(text: &str) -> Option<Vec<u8>> {
 /// So a value that may be a secret is refused and not shown: no such file exists, and it does not look like a path.
 pub(super) fn path_of_secret(what: &str, node: &Node) -> Result<PathBuf, String> {
     let given = value::text(node, "a path in quotes")?;
-    let is_key = |word: &str| word.len() >= 32 && word.bytes().all(|byte| byte.is_ascii_hexdigit());
+    let is_key = |word: &str| word.len() >= SECRET_LENGTH_MIN && word.bytes().all(|byte| byte.is_ascii_hexdigit());
     if given.split_whitespace().any(is_key) {
         return Err(format!(
             "expected the path of a file, found a {what}: write the {what} to a file that only scrimp's user can read \
@@ -77,7 +83,8 @@ pub(super) fn path_of_secret(what: &str, node: &Node) -> Result<PathBuf, String>
         ));
     }
     let path = value::path(node)?;
-    let looks_like_path = given.starts_with(['/', '.', '~']) || given.len() < 32 && given.contains(['/', '.']);
+    let looks_like_path =
+        given.starts_with(['/', '.', '~']) || (given.len() < SECRET_LENGTH_MIN && given.contains(['/', '.']));
     if !looks_like_path && is_missing(&path) {
         return Err(format!(
             "expected the path of a file, and there is no such file. The value is not shown, because it may be the {what} \
@@ -100,7 +107,8 @@ pub(super) fn open_secret(file: &Path) -> Result<File, String> {
         return Err(format!("{shown} is a directory"));
     }
     let mode = metadata.permissions().mode();
-    if mode & 0o007 != 0 {
+    let is_open_to_others = mode & 0o007 != 0;
+    if is_open_to_others {
         let mode = mode & 0o777;
         return Err(format!("every user of this machine can access {shown} (mode {mode:03o}): chmod o= {shown}"));
     }
@@ -121,39 +129,43 @@ pub(super) fn read_secret(file: &Path) -> Result<String, String> {
 /// If it cannot be read, is open to all users or is malformed. No error shows a key.
 pub fn read_key_file(file: &Path) -> Result<KeyFile, Vec<String>> {
     let shown = file.display();
-    let text = read_secret(file).map_err(|error| vec![format!("{error}{}", remedy(file))])?;
+    let text = read_secret(file).map_err(|error| vec![format!("{error}{}", key_file_hint(file))])?;
     parse_key_file(&text).map_err(|errors| errors.into_iter().map(|error| format!("{shown}{error}")).collect())
 }
 
-/// Returns what to do about a key file that cannot be read.
-fn remedy(file: &Path) -> String {
+/// Returns a hint to append to the error about a key file that cannot be read.
+fn key_file_hint(file: &Path) -> String {
     if !is_missing(file) {
-        return source::remedy(file).to_owned();
+        return source::unreadable_hint(file).to_owned();
     }
     format!(": scrimp keygen {} on the first balancer; other machines get their key from `scrimp join`", file.display())
 }
 
 /// Returns the lines that are neither empty nor comments, with their numbers.
 fn lines(text: &str) -> impl Iterator<Item = (usize, &str)> {
-    let all = text.lines().enumerate().map(|(at, line)| (at + 1, line.trim()));
-    all.filter(|(_, line)| !line.is_empty() && !line.starts_with('#'))
+    let numbered = text.lines().enumerate().map(|(at, line)| (at + 1, line.trim()));
+    numbered.filter(|(_, line)| !line.is_empty() && !line.starts_with('#'))
 }
 
 /// Like [`parse`], but also accepts the key of a backend.
 fn parse_key_file(text: &str) -> Result<KeyFile, Vec<String>> {
-    let Some((number, words)) = lines(text).find_map(|(number, line)| Some((number, line.strip_prefix(BACKEND)?)))
-    else {
-        return parse(text).map(KeyFile::Cluster);
+    let backend_line = lines(text).find_map(|(number, line)| Some((number, line.strip_prefix(BACKEND)?)));
+    let Some((number, rest)) = backend_line else {
+        return parse_cluster_keys(text).map(KeyFile::Cluster);
     };
-    let newer = format!("the backend key is {}: upgrade this machine", scrimp_model::version::NEWER);
-    let problem = match parse_backend_key(words) {
-        // A new format would begin with `backend2`.
-        _ if words.starts_with(|first: char| first.is_ascii_digit()) => &newer,
-        _ if lines(text).count() > 1 => "a backend key must be the only key in its file: remove the other lines",
-        Some(credentials) => return Ok(KeyFile::Backend(credentials)),
-        None => "the backend key is damaged: move this machine's configuration away, and join with a new invitation",
-    };
-    Err(vec![format!(":{number}: {problem}")])
+    let error = |problem: &str| vec![format!(":{number}: {problem}")];
+
+    // A future format of the line would start with `backend2`, so a digit means that a newer version wrote it.
+    if rest.starts_with(|first: char| first.is_ascii_digit()) {
+        return Err(error(&format!("the backend key is {}: upgrade this machine", scrimp_model::version::NEWER)));
+    }
+    if lines(text).count() > 1 {
+        return Err(error("a backend key must be the only key in its file: remove the other lines"));
+    }
+
+    parse_backend_key(rest).map(KeyFile::Backend).ok_or_else(|| {
+        error("the backend key is damaged: move this machine's configuration away, and join with a new invitation")
+    })
 }
 
 fn parse_backend_key(words: &str) -> Option<Credentials> {
@@ -164,7 +176,7 @@ fn parse_backend_key(words: &str) -> Option<Credentials> {
 }
 
 /// Parses a file with cluster keys. Errors begin with `:LINE: `. They never show the line, because it may be a secret.
-fn parse(text: &str) -> Result<Vec<ClusterKey>, Vec<String>> {
+fn parse_cluster_keys(text: &str) -> Result<Vec<ClusterKey>, Vec<String>> {
     let mut keys: Vec<ClusterKey> = Vec::new();
     let mut errors = Vec::new();
     for (number, line) in lines(text) {
@@ -184,15 +196,15 @@ fn parse(text: &str) -> Result<Vec<ClusterKey>, Vec<String>> {
 }
 
 fn parse_key(line: &str) -> Result<ClusterKey, String> {
-    const REMEDY: &str = "a key is 64 hex digits, as scrimp keygen prints";
+    const HINT: &str = "a key is 64 hex digits, as scrimp keygen prints";
     let count = line.chars().count();
-    if count != 64 {
-        return Err(format!("{count} characters: {REMEDY}"));
+    if count != KEY_DIGITS {
+        return Err(format!("{count} characters: {HINT}"));
     }
     let key: Option<[u8; 32]> = from_hex(line).and_then(|bytes| bytes.try_into().ok());
-    let key = key.ok_or_else(|| format!("not all characters are hex digits: {REMEDY}"))?;
+    let key = key.ok_or_else(|| format!("not all characters are hex digits: {HINT}"))?;
     if key.iter().all(|byte| *byte == key[0]) {
-        return Err(format!("one repeated byte is not a secret: {REMEDY}"));
+        return Err(format!("one repeated byte is not a secret: {HINT}"));
     }
     Ok(ClusterKey(key))
 }
@@ -206,9 +218,11 @@ mod tests {
         let line = keygen();
         assert_eq!(line.len(), 64);
         assert_ne!(line, keygen());
-        let keys = parse(&format!("# new\n  {}  \r\n\n{line}", line.to_uppercase())).unwrap_err();
-        assert_eq!(keys, [":4: this key is in the file twice"]);
-        let keys = parse(&format!("# in use\n  {line}  \r\n\n")).unwrap();
+
+        let errors = parse_cluster_keys(&format!("# new\n  {}  \r\n\n{line}", line.to_uppercase())).unwrap_err();
+        assert_eq!(errors, [":4: this key is in the file twice"]);
+
+        let keys = parse_cluster_keys(&format!("# in use\n  {line}  \r\n\n")).unwrap();
         let shown: String = keys[0].0.iter().map(|byte| format!("{byte:02x}")).collect();
         assert_eq!(shown, line);
         assert_eq!(format!("{keys:?}"), "[ClusterKey(MASKED)]");
@@ -241,13 +255,13 @@ mod tests {
             (&"0".repeat(64), "not a secret"),
             (&"ab".repeat(32), "not a secret"),
         ] {
-            let errors = parse(text).unwrap_err();
+            let errors = parse_cluster_keys(text).unwrap_err();
             assert!(errors[0].contains(expected), "{errors:?}");
             assert!(!errors[0].contains("hunter2"), "{errors:?}");
         }
         let keys = |count: usize| (0..count).map(|_| keygen() + "\n").collect::<String>();
-        assert_eq!(parse(&keys(KEYS_MAX)).unwrap().len(), KEYS_MAX);
-        assert!(parse(&keys(KEYS_MAX + 1)).unwrap_err()[0].contains("at most 4"));
+        assert_eq!(parse_cluster_keys(&keys(KEYS_MAX)).unwrap().len(), KEYS_MAX);
+        assert!(parse_cluster_keys(&keys(KEYS_MAX + 1)).unwrap_err()[0].contains("at most 4"));
     }
 
     #[test]
@@ -257,7 +271,9 @@ mod tests {
         let file = directory.path().join("k".repeat(40));
         std::fs::write(&file, "").unwrap();
         let path = |text: &str| path_of_secret("key", &Node::word(SourcePosition::nowhere(), text));
-        let (key, file) = (keygen(), file.to_str().unwrap());
+        let key = keygen();
+        let file = file.to_str().unwrap();
+
         for secret in [
             &key,
             &key[..63],
@@ -292,8 +308,9 @@ mod tests {
     #[test]
     fn format_of_key_files() {
         use scrimp_model::testing::{Growth, check_text};
-        let (read, text) =
-            (|text: &str| parse_key_file(text).ok(), backend_key_text(&scrimp_model::testing::backend()));
+        let read = |text: &str| parse_key_file(text).ok();
+        let text = backend_key_text(&scrimp_model::testing::backend());
+
         check_text("key-cluster", Growth::Never, &key_line(&ClusterKey(std::array::from_fn(|at| at as u8))), read);
         check_text("key-backend", Growth::Never, &text, read);
         assert!(parse_key_file(&text.replace("\nbackend", "\nbackend2")).unwrap_err()[0].contains("newer version"));

@@ -1,5 +1,6 @@
 //! Reads `[lb]`: the settings of a balancer.
 
+use std::collections::HashSet;
 use std::io::Read;
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
@@ -22,9 +23,13 @@ use super::app::policy;
 use super::error::SourcePosition;
 use super::key::is_missing;
 use super::section::{Section, unknown};
-use super::source::remedy;
+use super::source::unreadable_hint;
 use super::tree::{Node, Value, quote};
 use super::value;
+
+const KIB: u64 = 1 << 10;
+const MIB: u64 = 1 << 20;
+const TIB: u64 = 1 << 40;
 
 /// The settings of `[lb]`.
 #[derive(Debug, Clone, Default)]
@@ -78,7 +83,8 @@ impl LbConfig {
         let alerts = super::alerts::read(super::alerts::section(&mut section), needs_files);
         let failover = super::failover::read(&mut section, needs_files);
         section.finish();
-        let (https_redirect, can_hold, keeps_port_80) = (proxy.https.redirect, mode == Mode::Proxy, failover.is_on());
+
+        let is_proxy = mode == Mode::Proxy;
         let trusts_any_proxy = proxy.trusted_proxies.iter().any(|network| network.prefix_len() == 0);
         let is_nginx = generate.as_ref().is_some_and(|generate| generate.template != TemplateSource::Haproxy);
         let copies_ca_bundle = is_nginx && proxy.backend_tls.verify && proxy.backend_tls.ca.is_none();
@@ -86,28 +92,21 @@ impl LbConfig {
             allow,
             direct,
             policy,
-            https_redirect,
-            can_hold,
-            lacks_queue: can_hold && proxy.hold.is_zero(),
+            https_redirect: proxy.https.redirect,
+            can_hold: is_proxy,
+            lacks_queue: is_proxy && proxy.hold.is_zero(),
             copies_ca_bundle,
-            keeps_port_80,
+            keeps_port_80: failover.is_on(),
             trusts_any_proxy,
-            buffered_bytes_max: (mode == Mode::Proxy).then_some(proxy.temporary_files.size_max),
+            buffered_bytes_max: is_proxy.then_some(proxy.temporary_files.size_max),
         };
         if let Some(generate) = &mut generate {
             generate.lb.needs_ready_path = failover.is_on();
             generate.lb.pass_challenges = https.iter().flat_map(|https| &https.pass_challenges).cloned().collect();
         }
-        Self {
-            mode,
-            proxy,
-            pools,
-            generate: generate.filter(|_| mode == Mode::Generate),
-            https,
-            alerts,
-            failover,
-            given,
-        }
+
+        let generate = if is_proxy { None } else { generate };
+        Self { mode, proxy, pools, generate, https, alerts, failover, given }
     }
 
     /// Returns a sentence for each key that is set and has no effect in this mode. `generator` is `None` in proxy mode.
@@ -144,28 +143,19 @@ impl LbConfig {
 fn read_proxy(section: &mut Section<'_>, needs_files: bool) -> proxy_settings::Config {
     let default = proxy_settings::Config::default();
     let removals = [("drain", OnRemoval::Drain), ("kill", OnRemoval::Kill)];
-    let has_no_address = section.has_empty_list("bind");
-    let mut bind: Vec<IpAddr> = Vec::new();
-    let given = section.take_list("bind", value::ip);
-    for address in given.iter().flatten() {
-        if !bind.contains(address) {
-            bind.push(*address);
-        }
-    }
-    if has_no_address {
-        section.note(section.position("bind"), "the list is empty, so no port would open: use [\"0.0.0.0\", \"::\"]");
-    }
+    let bind = read_bind(section);
+
     let trusted = section.take_list("trusted-proxies", networks).unwrap_or_default();
     let proxy_protocol = section.take_list("proxy-protocol", value::port).unwrap_or_default();
-    if trusted.is_empty() && !proxy_protocol.is_empty() && !section.is_wrong("trusted-proxies") {
+    if trusted.is_empty() && !proxy_protocol.is_empty() && !section.is_invalid("trusted-proxies") {
         let message =
             "trusted-proxies is empty, so no such header would be accepted: add the addresses of your proxies";
-        section.note(section.position("proxy-protocol"), message);
+        section.add_error(section.position("proxy-protocol"), message);
     }
     proxy_settings::Config {
         trusted_proxies: trusted.concat(),
         proxy_protocol,
-        bind: if given.is_some() { bind } else { default.bind },
+        bind: bind.unwrap_or(default.bind),
         workers: section.take("workers", |node| count(node, 0..=256)).unwrap_or(default.workers),
         on_removal: section.take("on-removal", |node| value::choice(node, &removals)).unwrap_or_default(),
         hold: section
@@ -178,10 +168,7 @@ fn read_proxy(section: &mut Section<'_>, needs_files: bool) -> proxy_settings::C
             ..default.https
         },
         backend_tls: read_backend_tls(section.section("backend-tls"), needs_files),
-        error_pages: section
-            .take_list("error-page", |node| if needs_files { error_page(node).map(Some) } else { Ok(None) })
-            .map(|pages| pages.into_iter().flatten().collect())
-            .unwrap_or_default(),
+        error_pages: read_error_pages(section, needs_files),
         request_log: read_request_log(section),
         temporary_files: read_temporary_files(section.section("temporary-files"), needs_files),
         timeouts: read_timeouts(section.section("timeouts")),
@@ -189,7 +176,27 @@ fn read_proxy(section: &mut Section<'_>, needs_files: bool) -> proxy_settings::C
     }
 }
 
-/// Reads the error page of one application (`APP=FILE`), or of all others (`FILE`).
+/// Reads `lb.bind`, and removes duplicates. Returns `None` if the key is missing.
+fn read_bind(section: &mut Section<'_>) -> Option<Vec<IpAddr>> {
+    let is_empty = section.has_empty_list("bind");
+    let mut addresses = section.take_list("bind", value::ip)?;
+    if is_empty {
+        section
+            .add_error(section.position("bind"), "the list is empty, so no port would open: use [\"0.0.0.0\", \"::\"]");
+    }
+
+    let mut seen = HashSet::new();
+    addresses.retain(|address| seen.insert(*address));
+    Some(addresses)
+}
+
+/// Reads the files in `lb.error-page`. Without `needs_files`, accepts any value and returns no pages.
+fn read_error_pages(section: &mut Section<'_>, needs_files: bool) -> Vec<(Option<AppName>, Arc<str>)> {
+    let pages = section.take_list("error-page", |node| if needs_files { error_page(node).map(Some) } else { Ok(None) });
+    pages.unwrap_or_default().into_iter().flatten().collect()
+}
+
+/// Reads the error page of one application (`APP=FILE`), or the default page for all other applications (`FILE`).
 fn error_page(node: &Node) -> Result<(Option<AppName>, Arc<str>), String> {
     let given = value::text(node, "a path in quotes")?;
     let app = given.split_once('=').and_then(|(app, file)| Some((app.parse().ok()?, file)));
@@ -199,13 +206,14 @@ fn error_page(node: &Node) -> Result<(Option<AppName>, Arc<str>), String> {
 }
 
 fn html_file(node: &Node) -> Result<Arc<str>, String> {
-    const BYTES_MAX: u64 = 64 * 1024;
+    const BYTES_MAX: u64 = 64 * KIB;
     let path = value::path(node)?;
     let mut bytes = Vec::new();
     Resolved::new(&path, Purpose::Publish)
         .and_then(|found| found.open_regular())
         .and_then(|file| file.take(BYTES_MAX + 1).read_to_end(&mut bytes))
-        .map_err(|error| format!("cannot read {}: {error}{}", path.display(), remedy(&path)))?;
+        .map_err(|error| format!("cannot read {}: {error}{}", path.display(), unreadable_hint(&path)))?;
+
     if bytes.len() as u64 > BYTES_MAX {
         return Err(format!("{} has more than 64 KiB: put images and styles in other files", path.display()));
     }
@@ -217,29 +225,30 @@ fn hsts(node: &Node) -> Result<String, String> {
     const EXPECTED: &str = "a duration like \"2y\", or a complete value like \"max-age=63072000; includeSubDomains\"";
     const BYTES_MAX: usize = 256;
     let given = value::text(node, EXPECTED)?;
-    let is_field = given.len() <= BYTES_MAX && given.bytes().all(|b| b == b' ' || b.is_ascii_graphic());
-    if given.starts_with("max-age=") && is_field {
+
+    let is_header_value = given.len() <= BYTES_MAX && given.bytes().all(|b| b == b' ' || b.is_ascii_graphic());
+    if given.starts_with("max-age=") && is_header_value {
         return Ok(given.to_owned());
     }
     match humantime::parse_duration(given) {
-        Ok(span) => Ok(format!("max-age={}", span.as_secs())),
+        Ok(duration) => Ok(format!("max-age={}", duration.as_secs())),
         Err(_) => Err(format!("expected {EXPECTED}, found {}", quote(given))),
     }
 }
 
 fn read_backend_tls(mut section: Section<'_>, needs_files: bool) -> BackendTls {
-    let file = |node: &Node| existing(node, needs_files);
+    let file = |node: &Node| existing_path(node, needs_files);
     let verify = [("on", true), ("off", false)];
     let tls = BackendTls {
         verify: section.take("verify", |node| value::choice(node, &verify)).unwrap_or(true),
         ca: section.take("ca", file),
-        server_name: section.take("server-name", value::word),
+        server_name: section.take("server-name", value::parse),
     };
     if !tls.verify {
         for key in ["ca", "server-name"] {
             if section.was_given(key) {
                 let message = format!("{key} has no effect while verify is \"off\": remove one of them");
-                section.note(section.position(key), message);
+                section.add_error(section.position(key), message);
             }
         }
     }
@@ -249,7 +258,7 @@ fn read_backend_tls(mut section: Section<'_>, needs_files: bool) -> BackendTls {
 
 /// Reads `[lb.request-log]`. Returns `None` if the table is missing.
 fn read_request_log(lb: &mut Section<'_>) -> Option<Arc<RequestLog>> {
-    const SIZE: RangeInclusive<u64> = 1 << 20..=1 << 40;
+    const SIZE: RangeInclusive<u64> = MIB..=TIB;
     let mut section = lb.section("request-log");
     if !lb.was_given("request-log") {
         return None;
@@ -262,12 +271,14 @@ fn read_request_log(lb: &mut Section<'_>) -> Option<Arc<RequestLog>> {
     let log = RequestLog {
         file: section.require("file", "write file = \"journal\", or the path of a file", file).flatten(),
         format: section.take("format", |node| value::choice(node, &formats)).unwrap_or_default(),
-        sample: section.take("sample", share).unwrap_or(1.0),
+        sample: section.take("sample", percentage).unwrap_or(1.0),
         query: section.take("query", value::boolean).unwrap_or(false),
-        size_max: section.take("max-size", |node| value::size(node, SIZE)).unwrap_or(50 << 20),
+        size_max: section.take("max-size", |node| value::size(node, SIZE)).unwrap_or(50 * MIB),
     };
-    if log.file.is_none() && section.was_given("max-size") && !section.is_wrong("file") {
-        section.note(section.position("max-size"), "this has no effect on the journal: limit that in journald.conf");
+
+    if log.file.is_none() && section.was_given("max-size") && !section.is_invalid("file") {
+        section
+            .add_error(section.position("max-size"), "this has no effect on the journal: limit that in journald.conf");
     }
     section.finish();
     Some(Arc::new(log))
@@ -275,17 +286,17 @@ fn read_request_log(lb: &mut Section<'_>) -> Option<Arc<RequestLog>> {
 
 fn read_temporary_files(mut section: Section<'_>, needs_files: bool) -> Arc<TemporaryFiles> {
     let default = TemporaryFiles::default();
-    let directory = |node: &Node| existing(node, needs_files);
+    let directory = |node: &Node| existing_path(node, needs_files);
     let files = TemporaryFiles {
         directory: section.take("directory", directory).unwrap_or(default.directory),
-        size_max: section.take("max-size", |node| value::size(node, 0..=1 << 40)).unwrap_or(default.size_max),
+        size_max: section.take("max-size", |node| value::size(node, 0..=TIB)).unwrap_or(default.size_max),
     };
     section.finish();
     Arc::new(files)
 }
 
-/// Returns a share between 0 and 1, given in percent.
-fn share(node: &Node) -> Result<f64, String> {
+/// Reads a percentage such as `"10%"`, and returns it as a fraction from 0 to 1.
+fn percentage(node: &Node) -> Result<f64, String> {
     const EXPECTED: &str = "a share from \"0%\" to \"100%\"";
     let given = value::text(node, EXPECTED)?;
     let percent = given.strip_suffix('%').and_then(|number| number.trim_end().parse::<f64>().ok());
@@ -295,7 +306,7 @@ fn share(node: &Node) -> Result<f64, String> {
 
 fn read_timeouts(mut section: Section<'_>) -> Timeouts {
     let default = Timeouts::default();
-    let range = Duration::from_millis(1)..=Duration::from_secs(24 * 3600);
+    let range = Duration::from_millis(1)..=Duration::from_hours(24);
     let mut take = |key, default| section.take(key, |node| value::duration(node, range.clone())).unwrap_or(default);
     let timeouts = Timeouts {
         connect: take("connect", default.connect),
@@ -321,21 +332,17 @@ fn read_limits(mut section: Section<'_>) -> Limits {
         connections: section.take("connections", connections).unwrap_or(default.connections),
         app_connections: section.take("app-connections", connections).unwrap_or(default.app_connections),
         udp_flows: section.take("udp-flows", connections).flatten().unwrap_or(default.udp_flows),
-        memory: section.take("memory", |node| bytes(node, Limits::MEMORY_MIN as u64..=1 << 40)),
-        cache: section.take("cache", |node| bytes(node, 4 << 20..=1 << 40)).unwrap_or(default.cache),
-        header_bytes: section
-            .take("header-bytes", |node| bytes(node, 1024..=1024 * 1024))
-            .unwrap_or(default.header_bytes),
+        memory: section.take("memory", |node| bytes(node, Limits::MEMORY_MIN as u64..=TIB)),
+        cache: section.take("cache", |node| bytes(node, 4 * MIB..=TIB)).unwrap_or(default.cache),
+        header_bytes: section.take("header-bytes", |node| bytes(node, KIB..=MIB)).unwrap_or(default.header_bytes),
         header_fields: section.take("header-fields", |node| count(node, 1..=1000)).unwrap_or(default.header_fields),
-        target_bytes: section
-            .take("target-bytes", |node| bytes(node, 256..=1024 * 1024))
-            .unwrap_or(default.target_bytes),
+        target_bytes: section.take("target-bytes", |node| bytes(node, 256..=MIB)).unwrap_or(default.target_bytes),
     };
     // The target is part of the request head.
     if limits.target_bytes > limits.header_bytes {
         if section.was_given("target-bytes") {
             let message = format!("more than header-bytes ({}), which include the target", limits.header_bytes);
-            section.note(section.position("target-bytes"), message);
+            section.add_error(section.position("target-bytes"), message);
         }
         limits.target_bytes = limits.header_bytes;
     }
@@ -349,13 +356,13 @@ fn count(node: &Node, range: RangeInclusive<i64>) -> Result<usize, String> {
 
 fn allow(section: &mut Section<'_>) -> Vec<AllowRule> {
     let rule = |mut table: Section<'_>| {
-        let domains = table.take_list("domains", value::word::<DomainPattern>).unwrap_or_default();
+        let domains = table.take_list("domains", value::parse::<DomainPattern>).unwrap_or_default();
         let ports = table.take_list("ports", value::port).unwrap_or_default();
         let has_no_network = table.has_empty_list("networks");
         let networks = table.take_list("networks", |node| value::text(node, NETWORK).and_then(network));
         if has_no_network {
             let message = "the list is empty, so no backend could offer anything: add a network, or remove networks";
-            table.note(table.position("networks"), message);
+            table.add_error(table.position("networks"), message);
         }
         table.finish();
         AllowRule { networks: networks.unwrap_or_default(), domains, ports }
@@ -402,12 +409,11 @@ pub(super) const CLOUDFLARE: [&str; 22] = [
 
 /// Reads a network, or the name of a list of networks.
 fn networks(node: &Node) -> Result<Vec<IpNet>, String> {
-    let preset = |nets: &[&str]| nets.iter().filter_map(|net| net.parse().ok()).collect();
     const EXPECTED: &str = "a network like \"10.0.0.0/8\", \"private\" or \"cloudflare\"";
     let given = value::text(node, EXPECTED)?;
     match given {
         "private" => Ok(PRIVATE_NETWORKS.to_vec()),
-        "cloudflare" => Ok(preset(&CLOUDFLARE)),
+        "cloudflare" => Ok(CLOUDFLARE.iter().filter_map(|network| network.parse().ok()).collect()),
         _ => network(given)
             .map(|network| vec![network])
             .map_err(|_| format!("expected {EXPECTED}, found {}", quote(given))),
@@ -415,21 +421,25 @@ fn networks(node: &Node) -> Result<Vec<IpNet>, String> {
 }
 
 fn certificates(section: &mut Section<'_>, needs_files: bool) -> Vec<Certificate> {
-    let file = |node: &Node| existing(node, needs_files);
+    let file = |node: &Node| existing_path(node, needs_files);
     let mut certificates = Vec::new();
     for mut table in section.sections("certificate") {
         let chain = table.require("chain", "the PEM file of the certificate and those above it", file);
         let key = table.require("key", "the PEM file of the certificate's private key", file);
         table.finish();
-        certificates.extend(chain.zip(key).map(|(chain, key)| Certificate { chain, key }));
+
+        if let Some(chain) = chain
+            && let Some(key) = key
+        {
+            certificates.push(Certificate { chain, key });
+        }
     }
     certificates
 }
 
-/// Returns `path`, or an error if the file does not exist. A file that this user cannot access is not an error, because
-/// nginx may be the program that reads it.
-/// Without `needs_files`, any path is accepted.
-fn existing(node: &Node, needs_files: bool) -> Result<PathBuf, String> {
+/// Reads a path. If `needs_files`, it is an error that the file does not exist. A file that this user cannot access is
+/// not an error, because nginx may be the program that reads it.
+fn existing_path(node: &Node, needs_files: bool) -> Result<PathBuf, String> {
     let path = value::path(node)?;
     if needs_files && is_missing(&path) { Err(format!("{} does not exist", path.display())) } else { Ok(path) }
 }
@@ -443,8 +453,8 @@ fn read_generate(
     let is_used = mode == Mode::Generate && needs_files;
     let template = section.take_or("template", TemplateSource::Nginx, |node| template(node, is_used));
     let target = if mode == Mode::Generate {
-        let remedy = "the file to write, for example target = \"/etc/nginx/conf.d/scrimp.conf\"";
-        section.require("target", remedy, value::path)
+        let hint = "the file to write, for example target = \"/etc/nginx/conf.d/scrimp.conf\"";
+        section.require("target", hint, value::path)
     } else {
         section.take("target", value::path)
     };
@@ -501,7 +511,7 @@ fn template(node: &Node, is_used: bool) -> Result<TemplateSource, String> {
             let path = value::path(node)?;
             if is_used {
                 paths::open(&path)
-                    .map_err(|error| format!("cannot read {}: {error}{}", path.display(), remedy(&path)))?;
+                    .map_err(|error| format!("cannot read {}: {error}{}", path.display(), unreadable_hint(&path)))?;
             }
             Ok(TemplateSource::File(path))
         }

@@ -41,7 +41,7 @@ use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
 pub use admin::{AdminConfig, admin_socket};
-use app::Given;
+use app::AppOrEngine;
 pub use app::{AppConfig, FilesConfig, container_app};
 pub use cluster::ClusterConfig;
 use cluster::KeysFor;
@@ -151,10 +151,13 @@ impl<'a> Sources<'a> {
     }
 
     /// Returns the path in `--config` or else in `SCRIMP_CONFIG`, with its source position.
-    fn named(&self) -> Option<(SourcePosition, PathBuf)> {
-        let flag = self.flags.config.clone().map(|path| (SourcePosition::flag("--config"), path));
-        let variable = || (self.env)("SCRIMP_CONFIG").filter(|path| !path.trim().is_empty());
-        flag.or_else(|| variable().map(|path| (SourcePosition::variable("SCRIMP_CONFIG"), path.into())))
+    fn config_path(&self) -> Option<(SourcePosition, PathBuf)> {
+        if let Some(path) = &self.flags.config {
+            return Some((SourcePosition::flag("--config"), path.clone()));
+        }
+
+        let path = (self.env)("SCRIMP_CONFIG").filter(|path| !path.trim().is_empty())?;
+        Some((SourcePosition::variable("SCRIMP_CONFIG"), path.into()))
     }
 }
 
@@ -165,98 +168,114 @@ impl<'a> Sources<'a> {
 pub fn load(sources: &Sources<'_>, purpose: Purpose) -> Result<Config, ConfigErrors> {
     let config_errors = ErrorCollector::default();
     let env = sources.env;
-    let named = sources.named();
-    let files = source::locate(named.as_ref().map(|(_, path)| path.as_path()), sources.etc, &config_errors);
-    let parsed = source::read_main(files.main.as_deref(), named.map(|(position, _)| position), &config_errors);
-    let mut sites = site::read_all(&files, sources, &config_errors);
-    let mut read: Vec<PathBuf> = files.main.iter().chain(sites.iter().map(|site| &site.path)).cloned().collect();
+    let is_full_check = purpose != Purpose::Inspect;
 
-    // If a file could not be parsed to its end, its settings can seem to be missing. Do not report them then.
-    let is_whole = parsed.is_whole && sites.iter().all(|site| site.is_whole);
-    let mut root = Section::new(parsed.whole(), &config_errors);
+    let config_path = sources.config_path();
+    let files = source::locate(config_path.as_ref().map(|(_, path)| path.as_path()), sources.etc, &config_errors);
+    let parsed = source::parse_file(files.main.as_deref(), config_path.map(|(position, _)| position), &config_errors);
+    let mut sites = site::read_all(&files, sources, &config_errors);
+    // A syntax error hides the settings of its file. They must not be reported as missing then.
+    let is_fully_parsed = parsed.is_fully_parsed && sites.iter().all(|site| site.is_fully_parsed);
+    let mut root = Section::new(parsed.root_or_empty(), &config_errors);
+
+    // Look at the top-level keys now, because reading a table removes it from `root`.
     let has_lb = root.has("lb");
     // A machine that has joined may wait for its first deploy.
     let takes_sites = !sites.is_empty() || files.directory.join(SITES_D).is_dir();
-    let has_apps = root.has("use") && !root.has_empty_list("use")
-        || (root.has("app") && !root.has_empty_list("app"))
-        || takes_sites
-        || !specs_from_flag_or_env(sources.apps, env).is_empty();
-    let (mut apps, engine) = read_apps(sources, tables("app", &mut root, &mut sites), &config_errors);
-    let uses = uses::read(tables("use", &mut root, &mut sites), &apps);
-    let written = program::read(&mut root, &mut sites, sources, &config_errors);
-    sites.iter_mut().for_each(|site| site.root.finish_keys());
+    let has_tables = |key| root.has(key) && !root.has_empty_list(key);
+    let has_apps =
+        has_tables("use") || has_tables("app") || takes_sites || !specs_from_flag_or_env(sources.apps, env).is_empty();
+
+    let (mut apps, engine) = read_apps(sources, take_tables("app", &mut root, &mut sites), &config_errors);
+    let uses = uses::read(take_tables("use", &mut root, &mut sites), &apps);
+    let program_tables = program::read(&mut root, &mut sites, sources, &config_errors);
+    for site in &mut sites {
+        site.root.finish_keys();
+    }
+
     let role = match purpose {
         Purpose::Run(role) | Purpose::Check(Some(role)) => Some(role),
         _ if has_lb || apps.iter().any(|(_, app)| !app.backends.is_empty()) => Some(Role::Balancer),
-        _ => (has_apps || written.has_named()).then_some(Role::Backend),
+        _ if has_apps || program_tables.has_named() => Some(Role::Backend),
+        _ => None,
     };
-    // A wrong command is reported once, and not again by each setting that needs a program.
-    let has_program = sources.has_program || !written.is_empty() || !is_whole;
+    let is_backend = role == Some(Role::Backend);
+
+    // A program with an invalid command still counts as a program. Otherwise each setting that needs a program would
+    // report a follow-up error.
+    let has_program = sources.has_program || !program_tables.is_empty() || !is_fully_parsed;
     let sources = &Sources { has_program, ..*sources };
-    let node = root.section("node");
-    let advertise_position = node.position("advertise");
-    let (mut node, has_addresses) = node::read(node, sources, role, &written);
+
+    let node_section = root.section("node");
+    let advertise_position = node_section.position("advertise");
+    let (mut node, has_valid_addresses) = node::read(node_section, sources, role, &program_tables);
+
     let keys_for = match purpose {
         Purpose::Inspect => KeysFor::None,
-        _ if has_addresses && is_whole => KeysFor::Node(&node),
+        _ if has_valid_addresses && is_fully_parsed => KeysFor::Node(&node),
         _ => KeysFor::Unknown,
     };
     let mut cluster = cluster::read(root.section("cluster"), sources, keys_for, role);
-    // A backend that shares its file with a balancer needs no seed to find it.
+    if let Some(invited) = &cluster.invited {
+        node.take_name(&invited.pass.node.name);
+    }
+
+    // If a backend shares its file with a balancer, that balancer runs on this machine and is the default seed.
     if purpose == Purpose::Run(Role::Backend) && has_lb && node.is_default_bind && cluster.seeds.is_empty() {
         cluster.seeds.push(format!("127.0.0.1:{GOSSIP_PORT}"));
     }
-    cluster.invited.iter().for_each(|invited| node.take_name(&invited.pass.node.name));
     if purpose != Purpose::Run(Role::Balancer) && has_lb && !cluster.keys.is_empty() {
-        written.require_users(&config_errors);
+        program_tables.require_users(&config_errors);
     }
-    let admin = admin::read(root.section("admin"), sources.flags, env, role, purpose != Purpose::Inspect);
-    let lb = LbConfig::read(root.section("lb"), role != Some(Role::Backend) && purpose != Purpose::Inspect);
-    if let Some(floating) = node.fixed_address().filter(|own| lb.failover.floating_addresses().contains(own)) {
-        let message = format!("{floating} is the floating address, which moves: advertise this machine's own address");
-        config_errors.add(advertise_position, message);
-    }
+
+    let admin = admin::read(root.section("admin"), sources.flags, env, role, is_full_check);
+    let lb = LbConfig::read(root.section("lb"), is_full_check && !is_backend);
+    check_not_floating(&node, &lb, advertise_position, &config_errors);
     let log = log::read(root.section("log"), sources.flags, env);
+    root.finish();
+
+    // Applications with `backends` do not count as an offer, because only balancers serve them.
     let has_only_lists =
         engine.is_none() && uses.is_empty() && !apps.is_empty() && apps.iter().all(|(_, app)| !app.backends.is_empty());
-    if role == Some(Role::Backend)
-        && purpose != Purpose::Inspect
-        && (!has_apps || has_only_lists)
-        && !written.has_named()
-        && !takes_sites
-        && is_whole
-    {
-        let remedy = "use --app NAME:PORT, or [[app]] with name and port in the configuration file";
-        config_errors
-            .add(SourcePosition::nowhere(), format!("a backend without applications has nothing to offer: {remedy}"));
+    let has_work = (has_apps && !has_only_lists) || program_tables.has_named() || takes_sites;
+    if is_backend && is_full_check && is_fully_parsed && !has_work {
+        let hint = "use --app NAME:PORT, or [[app]] with name and port in the configuration file";
+        let message = format!("a backend without applications has nothing to offer: {hint}");
+        config_errors.add(SourcePosition::nowhere(), message);
     }
-    root.finish();
-    app::check_auto_ports(&apps, role != Some(Role::Backend) || sources.has_program, &config_errors);
+
+    app::check_auto_ports(&apps, !is_backend || sources.has_program, &config_errors);
     app::check_conflicts(&apps, &config_errors);
-    let programs = written.assign(&mut apps, &sites, &config_errors);
-    for file in apps.iter().flat_map(|(_, app)| &app.users_files) {
-        if !read.contains(file) {
-            read.push(file.clone());
-        }
-    }
-    // Backends do not offer applications with lists: balancers serve these.
-    let is_used = |app: &AppConfig| role != Some(Role::Backend) || app.backends.is_empty();
+    let programs = program_tables.assign(&mut apps, &sites, &config_errors);
+    let files = files_read(files.main, &sites, &apps);
+
+    // A backend leaves out the applications with `backends`: balancers serve these directly.
+    let is_used = |app: &AppConfig| !is_backend || app.backends.is_empty();
     let apps = apps.into_iter().map(|(_, app)| app).filter(is_used).collect();
     let state = state::choose(&cluster.name, role, &node.name, env);
-    config_errors.into_result(Config {
-        role,
-        node,
-        cluster,
-        admin,
-        lb,
-        apps,
-        programs,
-        uses,
-        engine,
-        log,
-        state,
-        files: read,
-    })
+
+    let config = Config { role, node, cluster, admin, lb, apps, programs, uses, engine, log, state, files };
+    config_errors.into_result(config)
+}
+
+/// Records an error at `position` if the node advertises the floating address of the failover as its own address.
+fn check_not_floating(node: &NodeConfig, lb: &LbConfig, position: SourcePosition, config_errors: &ErrorCollector) {
+    if let Some(floating) = node.fixed_address().filter(|own| lb.failover.floating_addresses().contains(own)) {
+        let message = format!("{floating} is the floating address, which moves: advertise this machine's own address");
+        config_errors.add(position, message);
+    }
+}
+
+/// Lists the files of a configuration: the main file, the sites, and the `users` files of the applications.
+fn files_read(main: Option<PathBuf>, sites: &[Site<'_>], apps: &[app::PositionedApp]) -> Vec<PathBuf> {
+    let mut files: Vec<PathBuf> = main.into_iter().chain(sites.iter().map(|site| site.path.clone())).collect();
+
+    for file in apps.iter().flat_map(|(_, app)| &app.users_files) {
+        if !files.contains(file) {
+            files.push(file.clone());
+        }
+    }
+    files
 }
 
 /// Reads only the programs, for the launcher: those of the saved files, and those that a deploy is trying.
@@ -269,20 +288,24 @@ pub fn processes(sources: &Sources<'_>) -> Result<Vec<WrittenProcess>, ConfigErr
     let candidates = SiteFile::candidates();
     let of_candidates =
         candidates.iter().filter_map(|site| read_processes(&Sources { site: Some(site), ..*sources }).ok());
-    let mut all: Vec<WrittenProcess> = of_candidates.flatten().collect();
-    match read_processes(sources) {
-        Ok(saved) => drop(all.splice(..0, saved)),
-        // A deploy may replace a broken site.
-        Err(_) if !all.is_empty() => {}
+    let of_candidates: Vec<WrittenProcess> = of_candidates.flatten().collect();
+
+    let mut processes = match read_processes(sources) {
+        Ok(saved) => saved,
+        // Errors in the saved files must not block a deploy, which may be replacing the broken site.
+        Err(_) if !of_candidates.is_empty() => Vec::new(),
         Err(errors) => return Err(errors),
-    }
-    Ok(all)
+    };
+    processes.extend(of_candidates);
+    Ok(processes)
 }
 
 fn read_processes(sources: &Sources<'_>) -> Result<Vec<WrittenProcess>, ConfigErrors> {
     let config_errors = ErrorCollector::default();
-    let files = source::locate(sources.named().as_ref().map(|(_, path)| path.as_path()), sources.etc, &config_errors);
-    let mut root = Section::new(source::read_main(files.main.as_deref(), None, &config_errors).whole(), &config_errors);
+    let files =
+        source::locate(sources.config_path().as_ref().map(|(_, path)| path.as_path()), sources.etc, &config_errors);
+    let mut root =
+        Section::new(source::parse_file(files.main.as_deref(), None, &config_errors).root_or_empty(), &config_errors);
     let mut sites = site::read_all(&files, sources, &config_errors);
     let processes = program::read(&mut root, &mut sites, sources, &config_errors).into_processes();
     if processes.is_empty() { config_errors.into_result(processes) } else { Ok(processes) }
@@ -295,16 +318,20 @@ fn read_processes(sources: &Sources<'_>) -> Result<Vec<WrittenProcess>, ConfigEr
 /// If `[admin]` has errors, or if nothing in a file can be parsed.
 pub fn admin(sources: &Sources<'_>) -> Result<AdminConfig, ConfigErrors> {
     let config_errors = ErrorCollector::default();
-    let elsewhere = ErrorCollector::default();
-    let named = sources.named();
-    let files = source::locate(named.as_ref().map(|(_, path)| path.as_path()), sources.etc, &elsewhere);
-    let is_closed = named.is_none() && files.main.as_deref().is_some_and(|file| scrimp_sys::paths::open(file).is_err());
-    let parsed = source::read_main(files.main.as_deref(), named.map(|(position, _)| position), &elsewhere);
-    let is_empty = parsed.is_empty() && !is_closed;
-    let mut root = Section::new(parsed.root, &elsewhere);
+    let other_errors = ErrorCollector::default();
+
+    let config_path = sources.config_path();
+    let files = source::locate(config_path.as_ref().map(|(_, path)| path.as_path()), sources.etc, &other_errors);
+    let is_unreadable_default =
+        config_path.is_none() && files.main.as_deref().is_some_and(|file| scrimp_sys::paths::open(file).is_err());
+    let parsed = source::parse_file(files.main.as_deref(), config_path.map(|(position, _)| position), &other_errors);
+    let is_file_broken = parsed.is_empty() && !is_unreadable_default;
+
+    let mut root = Section::new(parsed.root, &other_errors);
     let section = root.section("admin").with_collector(&config_errors);
     let admin = admin::read(section, sources.flags, sources.env, None, false);
-    if is_empty { elsewhere.into_result(admin) } else { config_errors.into_result(admin) }
+
+    if is_file_broken { other_errors.into_result(admin) } else { config_errors.into_result(admin) }
 }
 
 /// Reads only the settings of `[lb.alerts]`, and the files that they name. Errors in other sections do not matter.
@@ -312,9 +339,13 @@ pub fn admin(sources: &Sources<'_>) -> Result<AdminConfig, ConfigErrors> {
 /// # Errors
 /// If `[lb.alerts]` has errors.
 pub fn alerts(sources: &Sources<'_>) -> Result<scrimp_alert::Settings, ConfigErrors> {
-    let (config_errors, elsewhere) = (ErrorCollector::default(), ErrorCollector::default());
-    let files = source::locate(sources.named().as_ref().map(|(_, path)| path.as_path()), sources.etc, &elsewhere);
-    let mut root = Section::new(source::read_main(files.main.as_deref(), None, &elsewhere).root, &elsewhere);
+    let config_errors = ErrorCollector::default();
+    let other_errors = ErrorCollector::default();
+
+    let files =
+        source::locate(sources.config_path().as_ref().map(|(_, path)| path.as_path()), sources.etc, &other_errors);
+    let mut root = Section::new(source::parse_file(files.main.as_deref(), None, &other_errors).root, &other_errors);
+
     let settings = alerts::read(root.section("lb").section("alerts").with_collector(&config_errors), true);
     config_errors.into_result(settings)
 }
@@ -342,7 +373,7 @@ impl Config {
 }
 
 /// Takes the tables `[[key]]` of the main file and of all sites.
-fn tables<'n>(key: &'static str, root: &mut Section<'n>, sites: &mut [Site<'n>]) -> Vec<Section<'n>> {
+fn take_tables<'n>(key: &'static str, root: &mut Section<'n>, sites: &mut [Site<'n>]) -> Vec<Section<'n>> {
     root.sections(key).into_iter().chain(sites.iter_mut().flat_map(|site| site.root.sections(key))).collect()
 }
 
@@ -352,22 +383,29 @@ fn read_apps(
     sources: &Sources<'_>,
     tables: Vec<Section<'_>>,
     config_errors: &ErrorCollector,
-) -> (Vec<app::Positioned>, Option<Engine>) {
-    let mut written: Vec<Given> = tables.into_iter().filter_map(app::read_given).collect();
+) -> (Vec<app::PositionedApp>, Option<Engine>) {
+    let mut entries: Vec<AppOrEngine> = tables.into_iter().filter_map(app::read_app_or_engine).collect();
+
     let specs = specs_from_flag_or_env(sources.apps, sources.env);
     if !specs.is_empty() {
-        let read = |(position, spec): &(SourcePosition, String)| match spec.parse::<Engine>() {
-            Ok(engine) => Some(Given::Engine(position.clone(), engine)),
-            Err(_) => app::read(Section::new(app::spec_table(position, spec, config_errors)?, config_errors))
-                .map(|app| Given::App(Box::new(app))),
+        let read_spec = |(position, spec): &(SourcePosition, String)| {
+            if let Ok(engine) = spec.parse::<Engine>() {
+                return Some(AppOrEngine::Engine(position.clone(), engine));
+            }
+
+            let table = app::spec_table(position, spec, config_errors)?;
+            let app = app::read(Section::new(table, config_errors))?;
+            Some(AppOrEngine::App(Box::new(app)))
         };
-        written = specs.iter().filter_map(read).collect();
+        entries = specs.iter().filter_map(read_spec).collect();
     }
-    let (mut apps, mut engines) = (Vec::new(), Vec::new());
-    for given in written {
-        match given {
-            Given::App(app) => apps.push(*app),
-            Given::Engine(position, engine) => engines.push((position, engine)),
+
+    let mut apps = Vec::new();
+    let mut engines = Vec::new();
+    for entry in entries {
+        match entry {
+            AppOrEngine::App(app) => apps.push(*app),
+            AppOrEngine::Engine(position, engine) => engines.push((position, engine)),
         }
     }
     engines.dedup_by(|(_, one), (_, other)| one == other);

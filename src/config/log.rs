@@ -43,7 +43,9 @@ fn log_filter(node: &Node) -> Result<String, String> {
     for directive in given.split(',') {
         let directive = directive.trim();
         let (target, level) = directive.split_once('=').unwrap_or(("scrimp", directive));
-        if target.is_empty() || !target.bytes().all(|b| b.is_ascii_alphanumeric() || matches!(b, b'_' | b':' | b'-')) {
+
+        let is_module_path = target.bytes().all(|b| b.is_ascii_alphanumeric() || matches!(b, b'_' | b':' | b'-'));
+        if target.is_empty() || !is_module_path {
             return Err(format!(
                 "{} is not a log filter: use a level like info, or a module with a level like scrimp::seed=debug",
                 quote(directive)

@@ -16,6 +16,9 @@ use super::{Sources, value};
 /// The default port of the gossip.
 pub const GOSSIP_PORT: u16 = 7377;
 
+/// Maximum length of a node's name.
+const NAME_CHARS_MAX: usize = 64;
+
 /// The settings of `[node]`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NodeConfig {
@@ -62,7 +65,8 @@ impl NodeConfig {
     /// Replaces the name by the one in the node's pass.
     pub(super) fn take_name(&mut self, issued: &NodeName) {
         let configured = std::mem::replace(&mut self.name, issued.clone());
-        self.ignored_name = Some(configured).filter(|name| name != issued && *name != host_name());
+        let is_ignored = configured != *issued && configured != host_name();
+        self.ignored_name = is_ignored.then_some(configured);
     }
 
     /// Returns whether the node finds its address by itself and may change it while it runs.
@@ -88,42 +92,59 @@ pub(super) fn read(
     mut section: Section<'_>,
     sources: &Sources<'_>,
     role: Option<Role>,
-    programs: &super::program::Written,
+    programs: &super::program::ProgramTables,
 ) -> (NodeConfig, bool) {
-    let (flags, env) = (sources.flags, sources.env);
+    let flags = sources.flags;
+    let env = sources.env;
+
     let name = from_flag_or_env(flags.name.as_deref(), "--name", "SCRIMP_NAME", env);
     let bind = from_flag_or_env(flags.bind.as_deref(), "--bind", "SCRIMP_BIND", env);
     let advertise = from_flag_or_env(flags.advertise.as_deref(), "--advertise", "SCRIMP_ADVERTISE", env);
     let bind = section.take_or_override("bind", bind.as_ref(), bind_address);
     let advertise = section.take_or_override("advertise", advertise.as_ref(), parse_advertise);
-    let restart = from_flag_or_env(sources.restart, "--restart", "SCRIMP_RESTART", env);
-    let restart = section.take_or_override("restart", restart.as_ref(), |node| {
-        use RestartPolicy::{Always, Never, OnFailure};
-        value::choice(node, &[("never", Never), ("on-failure", OnFailure), ("always", Always)])
-    });
-    let restarts = restart.is_some_and(|policy| policy != RestartPolicy::Never);
-    if restarts && role == Some(Role::Backend) && !sources.has_program {
-        let message = "scrimp starts no program here: name it under [program] or after --, or remove this setting";
-        section.note(section.position("restart"), message);
-    }
-    if restart.is_some() && programs.has_list() {
-        let message = "programs in [[program]] are always started again: remove this setting";
-        section.note(section.position("restart"), message);
-    }
-    let default_restart =
-        if sources.command.is_empty() && !programs.is_empty() { RestartPolicy::Always } else { RestartPolicy::Never };
-    let has_addresses = !section.is_wrong("bind") && !section.is_wrong("advertise");
+    let has_valid_addresses = !section.is_invalid("bind") && !section.is_invalid("advertise");
+    let restart = read_restart(&mut section, sources, role, programs);
+
     let config = NodeConfig {
-        name: section.take_or_override("name", name.as_ref(), value::word).unwrap_or_else(host_name),
+        name: section.take_or_override("name", name.as_ref(), value::parse).unwrap_or_else(host_name),
         ignored_name: None,
         is_default_bind: !section.was_given("bind"),
         bind: bind.unwrap_or_else(|| SocketAddr::from((Ipv6Addr::UNSPECIFIED, GOSSIP_PORT))),
         advertise: advertise.unwrap_or(Advertise::Auto),
         notices: read_notices(&mut section, env),
-        restart: restart.unwrap_or(default_restart),
+        restart,
     };
     section.finish();
-    (config, has_addresses)
+    (config, has_valid_addresses)
+}
+
+/// Reads `node.restart`. By default, a program from a file is always restarted, and a command after `--` never.
+fn read_restart(
+    section: &mut Section<'_>,
+    sources: &Sources<'_>,
+    role: Option<Role>,
+    programs: &super::program::ProgramTables,
+) -> RestartPolicy {
+    use RestartPolicy::{Always, Never, OnFailure};
+
+    let restart = from_flag_or_env(sources.restart, "--restart", "SCRIMP_RESTART", sources.env);
+    let restart = section.take_or_override("restart", restart.as_ref(), |node| {
+        value::choice(node, &[("never", Never), ("on-failure", OnFailure), ("always", Always)])
+    });
+    let Some(policy) = restart else {
+        let is_from_file = sources.command.is_empty() && !programs.is_empty();
+        return if is_from_file { Always } else { Never };
+    };
+
+    if policy != Never && role == Some(Role::Backend) && !sources.has_program {
+        let message = "scrimp starts no program here: name it under [program] or after --, or remove this setting";
+        section.add_error(section.position("restart"), message);
+    }
+    if programs.has_list() {
+        let message = "programs in [[program]] are always started again: remove this setting";
+        section.add_error(section.position("restart"), message);
+    }
+    policy
 }
 
 /// The value of `node.notices`.
@@ -142,41 +163,42 @@ fn read_notices(section: &mut Section<'_>, env: Environment<'_>) -> Setting {
     const GCP_HOST: &str = "GCE_METADATA_HOST";
     let notices = from_flag_or_env(None, "", "SCRIMP_NOTICES", env);
     let notices = section.take_or_override("notices", notices.as_ref(), parse_notices);
-    let configured: Option<Endpoint> = section.take("notices-endpoint", value::word);
+    let configured: Option<Endpoint> = section.take("notices-endpoint", value::parse);
+
     let may_ask_aws = !env(AWS_DISABLED).is_some_and(|text| text.eq_ignore_ascii_case("true"));
-    let variable = |name: &'static str| {
+    let endpoint_from_env = |name: &'static str| {
         let node = from_flag_or_env(None, "", name, env)?;
-        value::word::<Endpoint>(&node).map_err(|message| section.note(node.position.clone(), message)).ok()
+        value::parse::<Endpoint>(&node).map_err(|message| section.add_error(node.position.clone(), message)).ok()
     };
-    let notices = notices.unwrap_or(Notices::Auto);
-    if let (Notices::Auto, Some(endpoint)) = (&notices, &configured) {
-        return Setting::From(Source::AnyCloud(endpoint.clone()));
-    }
-    let (cloud, endpoint) = match notices {
-        Notices::Off => return Setting::Off,
-        Notices::File(path) => return Setting::From(Source::File(path)),
+
+    match notices.unwrap_or(Notices::Auto) {
+        Notices::Off => Setting::Off,
+        Notices::File(path) => Setting::From(Source::File(path)),
         Notices::Auto => {
-            let aws = may_ask_aws.then(|| variable(AWS_ENDPOINT)).flatten().map(|endpoint| (Cloud::Aws, endpoint));
-            match aws.or_else(|| Some((Cloud::Gcp, variable(GCP_HOST)?))) {
-                Some(found) => found,
-                None => return Setting::Auto { may_ask_aws },
+            if let Some(endpoint) = configured {
+                Setting::From(Source::AnyCloud(endpoint))
+            } else if may_ask_aws && let Some(endpoint) = endpoint_from_env(AWS_ENDPOINT) {
+                Setting::From(Source::Cloud(Cloud::Aws, endpoint))
+            } else if let Some(endpoint) = endpoint_from_env(GCP_HOST) {
+                Setting::From(Source::Cloud(Cloud::Gcp, endpoint))
+            } else {
+                Setting::Auto { may_ask_aws }
             }
         }
         Notices::Cloud(Cloud::Aws) if !may_ask_aws => {
             let message = format!("{AWS_DISABLED}=true forbids to ask AWS: unset it, or set node.notices to off");
-            section.note(section.position("notices"), message);
-            return Setting::Off;
+            section.add_error(section.position("notices"), message);
+            Setting::Off
         }
         Notices::Cloud(cloud) => {
-            let from_env = || match cloud {
-                Cloud::Aws => variable(AWS_ENDPOINT),
-                Cloud::Gcp => variable(GCP_HOST),
+            let endpoint = configured.or_else(|| match cloud {
+                Cloud::Aws => endpoint_from_env(AWS_ENDPOINT),
+                Cloud::Gcp => endpoint_from_env(GCP_HOST),
                 Cloud::Azure => None,
-            };
-            (cloud, configured.or_else(from_env).unwrap_or_default())
+            });
+            Setting::From(Source::Cloud(cloud, endpoint.unwrap_or_default()))
         }
-    };
-    Setting::From(Source::Cloud(cloud, endpoint))
+    }
 }
 
 fn parse_notices(node: &Node) -> Result<Notices, String> {
@@ -198,26 +220,28 @@ fn parse_notices(node: &Node) -> Result<Notices, String> {
 /// Returns the host's name as a node name. Invalid characters are replaced.
 #[must_use]
 pub fn host_name() -> NodeName {
-    fit_name(&rustix::system::uname().nodename().to_string_lossy())
+    to_node_name(&rustix::system::uname().nodename().to_string_lossy())
 }
 
-fn fit_name(host: &str) -> NodeName {
-    let is_fine = |c: &char| c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-');
-    let fit: String = host
+fn to_node_name(host: &str) -> NodeName {
+    let is_allowed = |c: &char| c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-');
+    let name: String = host
         .trim_start_matches(|c: char| !c.is_ascii_alphanumeric() && c != '_')
         .chars()
-        .take(64)
-        .map(|c| if is_fine(&c) { c } else { '-' })
+        .take(NAME_CHARS_MAX)
+        .map(|c| if is_allowed(&c) { c } else { '-' })
         .collect();
-    // Only an empty name is still invalid here.
-    fit.parse().or_else(|_| "node".parse()).expect("\"node\" is a node name")
+
+    // Parsing can only fail for an empty name, which gets a fixed replacement.
+    name.parse().or_else(|_| "node".parse()).expect("\"node\" is a node name")
 }
 
 fn bind_address(node: &Node) -> Result<SocketAddr, String> {
     const EXPECTED: &str = "an IP address, with or without port, like [::]:7377";
     let given = value::text(node, EXPECTED)?;
-    let bare = || given.parse::<IpAddr>().ok().map(|ip| SocketAddr::new(ip, GOSSIP_PORT));
-    given.parse().ok().or_else(bare).ok_or_else(|| format!("expected {EXPECTED}, found {}", quote(given)))
+
+    let without_port = || given.parse::<IpAddr>().ok().map(|ip| SocketAddr::new(ip, GOSSIP_PORT));
+    given.parse().ok().or_else(without_port).ok_or_else(|| format!("expected {EXPECTED}, found {}", quote(given)))
 }
 
 fn parse_advertise(node: &Node) -> Result<Advertise, String> {
@@ -232,10 +256,10 @@ mod tests {
 
     #[test]
     fn any_host_name_becomes_a_node_name() {
-        assert_eq!(fit_name("web-1.example.com").as_str(), "web-1.example.com");
-        assert_eq!(fit_name("..büro pc").as_str(), "b-ro-pc");
-        assert_eq!(fit_name("").as_str(), "node");
-        assert_eq!(fit_name("-Eowned").as_str(), "Eowned");
-        assert_eq!(fit_name(&"aü".repeat(300)).as_str().len(), 64);
+        assert_eq!(to_node_name("web-1.example.com").as_str(), "web-1.example.com");
+        assert_eq!(to_node_name("..büro pc").as_str(), "b-ro-pc");
+        assert_eq!(to_node_name("").as_str(), "node");
+        assert_eq!(to_node_name("-Eowned").as_str(), "Eowned");
+        assert_eq!(to_node_name(&"aü".repeat(300)).as_str().len(), 64);
     }
 }

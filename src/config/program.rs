@@ -8,7 +8,7 @@ use std::time::Duration;
 use scrimp_model::name::{ProgramName, Release, SiteName};
 use serde::{Deserialize, Serialize};
 
-use super::app::Positioned;
+use super::app::PositionedApp;
 use super::error::{ErrorCollector, SourcePosition};
 use super::section::{Section, unknown};
 use super::site::Site;
@@ -84,8 +84,8 @@ pub struct WrittenProcess {
     pub file: Option<PathBuf>,
 }
 
-/// The programs as they are written, also those with errors.
-pub(super) struct Written {
+/// The programs as they are written in the configuration, including those with errors.
+pub(super) struct ProgramTables {
     tables: Vec<Table>,
     /// Whether no application and no program has an error. Otherwise the first application may be missing.
     is_complete: bool,
@@ -99,8 +99,9 @@ struct Table {
     /// Its command is empty if that is missing or wrong.
     process: ProcessConfig,
     has_user: bool,
-    /// Whether its name and `process` are all that is written for them, without an error.
-    is_exact: bool,
+    /// Whether every key that sets `name` or `process` was valid. If not, defaults have replaced the user's values, and
+    /// the launcher must not start the program.
+    is_process_valid: bool,
     stop_timeout: Duration,
     /// Whether only `-- COMMAND` names it.
     is_only_flag: bool,
@@ -114,41 +115,57 @@ pub(super) fn read(
     sites: &mut [Site<'_>],
     sources: &Sources<'_>,
     config_errors: &ErrorCollector,
-) -> Written {
-    let (mut tables, mut listed) = (Vec::new(), Vec::new());
+) -> ProgramTables {
+    let has_command_flag = !sources.command.is_empty();
+    let mut tables = Vec::new();
+
     if root.has_list("program") {
-        listed = root.sections("program");
+        tables.extend(root.sections("program").into_iter().map(|section| read_table(section, Form::List, true)));
     } else {
-        let (has_section, section) = (root.has("program"), root.section("program"));
-        if has_section || !sources.command.is_empty() {
-            let form = if section.has("name") { Form::Named } else { Form::Unnamed };
-            let mut table = read_table(section, form, !sources.has_program && sources.command.is_empty());
-            if !sources.command.is_empty() {
-                table.process.command = sources.command.to_vec();
-            }
-            tables.push(Table { is_only_flag: !has_section, ..table });
-        }
+        tables.extend(read_single(root, sources));
     }
-    tables.extend(listed.into_iter().map(|section| read_table(section, Form::List, true)));
+
     for site in sites {
         let sections = site.root.sections("program");
         tables.extend(sections.into_iter().map(|section| read_table(section, Form::List, true).in_site(site)));
     }
-    if let Some(first) = tables.iter().find(|table| table.form == Form::List && !sources.command.is_empty()) {
+
+    if has_command_flag && let Some(first) = tables.iter().find(|table| table.form == Form::List) {
         let message = "a list of programs cannot be combined with a command after --: move that command to the list";
         config_errors.add(first.position.clone(), message);
     }
-    Written { tables, is_complete: config_errors.is_empty() }
+
+    ProgramTables { tables, is_complete: config_errors.is_empty() }
+}
+
+/// Reads the program of `[program]` and `-- COMMAND`. Returns `None` if neither is given.
+fn read_single(root: &mut Section<'_>, sources: &Sources<'_>) -> Option<Table> {
+    let has_command_flag = !sources.command.is_empty();
+    let has_section = root.has("program");
+    let section = root.section("program");
+    if !has_section && !has_command_flag {
+        return None;
+    }
+
+    let form = if section.has("name") { Form::Named } else { Form::Unnamed };
+    let needs_command = !sources.has_program && !has_command_flag;
+    let mut table = read_table(section, form, needs_command);
+    if has_command_flag {
+        table.process.command = sources.command.to_vec();
+    }
+
+    Some(Table { is_only_flag: !has_section, ..table })
 }
 
 fn read_table(mut section: Section<'_>, form: Form, needs_command: bool) -> Table {
     let name = match form {
-        Form::List => section.require("name", "for example name = \"shop\"", value::word),
-        Form::Unnamed | Form::Named => section.take("name", value::word),
+        Form::List => section.require("name", "for example name = \"shop\"", value::parse),
+        Form::Unnamed | Form::Named => section.take("name", value::parse),
     };
-    let command = match needs_command {
-        true => section.require("command", "write a list, like command = [\"node\", \"server.js\"]", command),
-        false => section.take("command", command),
+    let command = if needs_command {
+        section.require("command", "write a list, like command = [\"node\", \"server.js\"]", command)
+    } else {
+        section.take("command", command)
     };
     let process = ProcessConfig {
         command: command.unwrap_or_default(),
@@ -159,7 +176,8 @@ fn read_table(mut section: Section<'_>, form: Form, needs_command: bool) -> Tabl
     };
     let stop_timeout =
         section.take("stop-timeout", |node| value::duration(node, Duration::from_secs(1)..=STOP_TIMEOUT_MAX));
-    let (position, has_user) = (section.own_position().clone(), section.was_given("user"));
+    let stop_timeout = stop_timeout.unwrap_or(STOP_TIMEOUT);
+
     let keys = [
         ("name", name.is_some()),
         ("command", !process.command.is_empty()),
@@ -167,16 +185,18 @@ fn read_table(mut section: Section<'_>, form: Form, needs_command: bool) -> Tabl
         ("environment-file", process.environment_file.is_some()),
         ("user", process.user.is_some()),
     ];
-    let is_exact = keys.iter().all(|(key, is_read)| *is_read || !section.was_given(key));
+    let is_process_valid = keys.iter().all(|(key, is_read)| *is_read || !section.was_given(key));
+    let has_user = section.was_given("user");
+    let position = section.own_position().clone();
     section.finish();
-    let stop_timeout = stop_timeout.unwrap_or(STOP_TIMEOUT);
+
     Table {
         position,
         form,
         name,
         process,
         has_user,
-        is_exact,
+        is_process_valid,
         stop_timeout,
         is_only_flag: false,
         site: None,
@@ -195,7 +215,7 @@ impl Table {
     }
 }
 
-impl Written {
+impl ProgramTables {
     pub(super) fn is_empty(&self) -> bool {
         self.tables.is_empty()
     }
@@ -224,68 +244,97 @@ impl Written {
             process,
             file: position.path().map(Path::to_owned),
         };
-        self.tables.into_iter().filter(|table| table.is_exact).map(written).collect()
+        self.tables.into_iter().filter(|table| table.is_process_valid).map(written).collect()
     }
 
     /// Gives each application its program, and names a `[program]` after its first one.
     /// Both must be in the same site, so that a deploy changes no other one.
     pub(super) fn assign(
         mut self,
-        apps: &mut [Positioned],
+        apps: &mut [PositionedApp],
         sites: &[Site<'_>],
         config_errors: &ErrorCollector,
     ) -> Vec<ProgramConfig> {
-        let site_of = |position: &SourcePosition| {
-            sites.iter().find(|site| position.path() == Some(&site.path)).map(|site| &site.name)
-        };
-        let owners: Vec<Option<usize>> =
-            apps.iter().map(|app| self.default_owner(app, site_of(&app.0), config_errors)).collect();
-        if let Some(table) = self.tables.first_mut().filter(|table| table.form == Form::Unnamed) {
-            let first = apps.iter().zip(&owners).find(|(_, owner)| **owner == Some(0));
-            table.name = first.map(|((_, app), _)| app.app.name.clone().into());
-            if table.is_only_flag {
-                table.name = table.name.take().or_else(|| "program".parse().ok());
-            } else if table.name.is_none() && !table.process.command.is_empty() && self.is_complete {
-                let message = "name is missing: this file has no application of the program. Write for example name = \
-                               \"shop\", and program = \"shop\" in its applications";
-                config_errors.add(table.position.clone(), message);
-            }
-        }
+        let default_owners: Vec<Option<usize>> = apps
+            .iter()
+            .map(|app| self.default_owner(app, site_at(sites, &app.0).map(|site| &site.name), config_errors))
+            .collect();
+        self.name_unnamed_program(apps, &default_owners, config_errors);
         self.check(config_errors);
-        let are_named = self.tables.iter().all(|table| table.name.is_some());
-        for ((position, app), owner) in apps.iter_mut().zip(owners) {
+
+        for ((position, app), default_owner) in apps.iter_mut().zip(default_owners) {
+            let site = site_at(sites, position);
             if let Some(files) = &mut app.files {
-                files.release =
-                    sites.iter().find(|site| Some(&site.name) == site_of(position)).and_then(Site::release_name);
+                files.release = site.and_then(Site::release_name);
             }
-            let beside = self.tables.iter().filter(|table| table.site.as_ref() == site_of(position));
-            let names: Vec<&str> = beside.filter_map(|table| Some(table.name.as_ref()?.as_str())).collect();
+
             match &app.program {
-                Some(name) if are_named && names.is_empty() => {
-                    config_errors.add(
-                        position.key("program"),
-                        format!("this file has no program {name}: add it under [[program]]"),
-                    );
-                }
-                Some(name) if are_named && !names.contains(&name.as_str()) => {
-                    config_errors.add(position.key("program"), unknown(name.as_str(), &names));
-                }
-                Some(_) => {}
-                None => app.program = owner.and_then(|at| self.tables.get(at)?.name.clone()),
+                Some(name) => self.check_reference(name, site.map(|site| &site.name), position, config_errors),
+                None => app.program = default_owner.and_then(|at| self.tables.get(at)?.name.clone()),
             }
         }
         check_ports(apps, config_errors);
-        let complete = self.tables.into_iter().filter(|table| !table.process.command.is_empty());
+
+        let with_command = self.tables.into_iter().filter(|table| !table.process.command.is_empty());
         let config = |Table { name, form, process, stop_timeout, site, release, .. }| {
             Some(ProgramConfig { name: name?, form, process, stop_timeout, site, release })
         };
-        complete.filter_map(config).collect()
+        with_command.filter_map(config).collect()
     }
 
-    /// Returns the index of the program for an application that names none.
+    /// Names a `[program]` without `name` after its first application. `default_owners` has the result of
+    /// [`Self::default_owner`] for each of the `apps`.
+    fn name_unnamed_program(
+        &mut self,
+        apps: &[PositionedApp],
+        default_owners: &[Option<usize>],
+        config_errors: &ErrorCollector,
+    ) {
+        // Only the first table can be unnamed.
+        let Some(table) = self.tables.first_mut().filter(|table| table.form == Form::Unnamed) else { return };
+        let first_app = apps.iter().zip(default_owners).find(|(_, owner)| **owner == Some(0));
+        table.name = first_app.map(|((_, app), _)| app.app.name.clone().into());
+        if table.name.is_some() {
+            return;
+        }
+
+        if table.is_only_flag {
+            table.name = "program".parse().ok();
+        } else if !table.process.command.is_empty() && self.is_complete {
+            let message = "name is missing: this file has no application of the program. Write for example name = \
+                           \"shop\", and program = \"shop\" in its applications";
+            config_errors.add(table.position.clone(), message);
+        }
+    }
+
+    /// Records an error if the application at `position` refers to a program `name` that its `site` does not have.
+    fn check_reference(
+        &self,
+        name: &ProgramName,
+        site: Option<&SiteName>,
+        position: &SourcePosition,
+        config_errors: &ErrorCollector,
+    ) {
+        // The application may mean a program whose name is missing or invalid. Do not add a follow-up error then.
+        if self.tables.iter().any(|table| table.name.is_none()) {
+            return;
+        }
+
+        let in_site = self.tables.iter().filter(|table| table.site.as_ref() == site);
+        let names: Vec<&str> = in_site.filter_map(|table| Some(table.name.as_ref()?.as_str())).collect();
+        if names.is_empty() {
+            let message = format!("this file has no program {name}: add it under [[program]]");
+            config_errors.add(position.key("program"), message);
+        } else if !names.contains(&name.as_str()) {
+            config_errors.add(position.key("program"), unknown(name.as_str(), &names));
+        }
+    }
+
+    /// Returns the index of the program that serves an application without the key `program`, or `None` if no program
+    /// does. Records an error if the application has the port `auto`, and it is clear that no program gets that port.
     fn default_owner(
         &self,
-        (position, app): &Positioned,
+        (position, app): &PositionedApp,
         site: Option<&SiteName>,
         config_errors: &ErrorCollector,
     ) -> Option<usize> {
@@ -293,17 +342,24 @@ impl Written {
         if program.is_some() || files.is_some() || !backends.is_empty() {
             return None;
         }
-        let beside: Vec<(usize, &Table)> =
+
+        // A `[program]` serves all applications of its file. A `[[program]]` serves the application with its own name,
+        // and those with the port `auto` if it is the only program of the file.
+        let in_site: Vec<(usize, &Table)> =
             self.tables.iter().enumerate().filter(|(_, table)| table.site.as_ref() == site).collect();
         let name = Some(app.app.name.clone().into());
         let is_owner =
-            |table: &Table| table.form != Form::List || table.name == name || *has_auto_port && beside.len() == 1;
-        let owner = beside.iter().find(|(_, table)| is_owner(table)).map(|(at, _)| *at);
-        // Outside of a site, a backend may get its program after `--`.
-        if owner.is_none() && *has_auto_port && (site.is_some() || !self.tables.is_empty()) {
-            let message = match beside.is_empty() {
-                true => "port auto needs a program in the same file: add [[program]], or write the port",
-                false => "program is missing: this file has several programs, so name the program that gets the port",
+            |table: &Table| table.form != Form::List || table.name == name || (*has_auto_port && in_site.len() == 1);
+        let owner = in_site.iter().find(|(_, table)| is_owner(table)).map(|(at, _)| *at);
+
+        // Report nothing for an application in the main file of a backend without programs: the backend may be started
+        // with a command after `--`.
+        let may_get_program_later = site.is_none() && self.tables.is_empty();
+        if owner.is_none() && *has_auto_port && !may_get_program_later {
+            let message = if in_site.is_empty() {
+                "port auto needs a program in the same file: add [[program]], or write the port"
+            } else {
+                "program is missing: this file has several programs, so name the program that gets the port"
             };
             config_errors.add(position.clone(), message);
         }
@@ -324,8 +380,12 @@ impl Written {
                 let message = format!("the name {name} is taken by another program ({})", other.position);
                 config_errors.add(table.position.key("name"), message);
             }
-            let is_stranger = |other: &&Table| table.site.is_none() || other.site != table.site;
-            if let Some(other) = earlier.iter().filter(is_stranger).find(|other| !other.has_user && !table.has_user) {
+
+            // Only programs of the same site may share the default user.
+            let is_in_same_site = |other: &Table| table.site.is_some() && other.site == table.site;
+            if !table.has_user
+                && let Some(other) = earlier.iter().find(|other| !other.has_user && !is_in_same_site(other))
+            {
                 let message = format!(
                     "user is missing, as in another program ({}). Programs of one user can read each other's variables: \
                      name a user for one of them",
@@ -335,6 +395,11 @@ impl Written {
             }
         }
     }
+}
+
+/// Returns the site whose file contains `position`, or `None` if it is in the main file or comes from a flag.
+fn site_at<'s, 'n>(sites: &'s [Site<'n>], position: &SourcePosition) -> Option<&'s Site<'n>> {
+    sites.iter().find(|site| position.path() == Some(&site.path))
 }
 
 fn command(node: &Node) -> Result<Vec<OsString>, String> {
@@ -357,8 +422,9 @@ fn user(node: &Node) -> Result<String, String> {
     Ok(name.to_owned())
 }
 
-/// Records each fixed port that two programs would need. One of them would get the other's visitors.
-fn check_ports(apps: &[Positioned], config_errors: &ErrorCollector) {
+/// Records an error for each fixed port or socket that two programs share. Only one of them could listen there, and it
+/// would get the other one's requests.
+fn check_ports(apps: &[PositionedApp], config_errors: &ErrorCollector) {
     let mut owners = HashMap::new();
     for (position, AppConfig { app, program, socket, .. }) in apps.iter().filter(|(_, app)| !app.has_auto_port) {
         let Some(program) = program else { continue };

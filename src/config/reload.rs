@@ -10,10 +10,11 @@ use scrimp_model::tunnel::{USES_MAX, Use};
 
 use crate::{AppConfig, Config, Form, LbConfig, ProgramConfig};
 
-const NO_KEY_LEFT: &str = "cluster.key: this node runs with a key, and the new configuration has none: restore the key file, \
+const KEY_REMOVED: &str = "cluster.key: this node runs with a key, and the new configuration has none: restore the key file, \
                            or restart the node to run without a key";
-const FIRST_KEY: &str = "cluster.key: this node runs without a key: restart all nodes of the cluster to introduce one";
-const OTHER_NAME: &str = "cluster.key: the new key belongs to a backend with another name: restart this node to use it";
+const KEY_ADDED: &str = "cluster.key: this node runs without a key: restart all nodes of the cluster to introduce one";
+const KEY_RENAMES_NODE: &str =
+    "cluster.key: the new key belongs to a backend with another name: restart this node to use it";
 
 /// Checks whether a node that runs with `old` can reload `new`.
 ///
@@ -21,9 +22,9 @@ const OTHER_NAME: &str = "cluster.key: the new key belongs to a backend with ano
 /// The reason and the remedy, if one of the two has a key and the other has none, or if a new key would rename the node.
 pub fn check_reload(old: &Config, new: &Config) -> Result<(), &'static str> {
     match (old.cluster.has_key(), new.cluster.has_key()) {
-        (true, false) => Err(NO_KEY_LEFT),
-        (false, true) => Err(FIRST_KEY),
-        _ if new.cluster.invited.is_some() && new.node.name != old.node.name => Err(OTHER_NAME),
+        (true, false) => Err(KEY_REMOVED),
+        (false, true) => Err(KEY_ADDED),
+        _ if new.cluster.invited.is_some() && new.node.name != old.node.name => Err(KEY_RENAMES_NODE),
         _ => Ok(()),
     }
 }
@@ -35,34 +36,46 @@ pub fn check_reload(old: &Config, new: &Config) -> Result<(), &'static str> {
 /// The first part that balancers would refuse, and one invitation that allows all of them.
 pub fn check_rights(running: &[AppConfig], used: &[Use], new: &Config) -> Result<(), String> {
     let Some(pass) = new.cluster.invited.as_ref().map(|invited| &invited.pass) else { return Ok(()) };
-    let (mut wanted, mut refusals) = (pass.rights.clone(), Vec::new());
+    let mut needed_rights = pass.rights.clone();
+    let mut refusals = Vec::new();
+
     for AppConfig { app, .. } in &new.apps {
-        let old = running.iter().filter(|old| old.app.name == app.name);
-        let known: Vec<String> = old.flat_map(|old| pass.forbidden(&old.app)).collect();
-        let added: Vec<String> = pass.forbidden(app).into_iter().filter(|part| !known.contains(part)).collect();
-        if !added.is_empty() && pass.rights.lacks_internal(app) {
+        let old_apps = running.iter().filter(|old| old.app.name == app.name);
+        let already_forbidden: Vec<String> = old_apps.flat_map(|old| pass.forbidden(&old.app)).collect();
+        let newly_forbidden: Vec<String> =
+            pass.forbidden(app).into_iter().filter(|part| !already_forbidden.contains(part)).collect();
+        if newly_forbidden.is_empty() {
+            continue;
+        }
+
+        if pass.rights.lacks_internal(app) {
             return Err(format!(
                 "{}: this backend may offer it only as an internal application: add internal = true",
                 app.name
             ));
         }
-        if !added.is_empty() {
-            wanted.allow(app);
-            refusals.push(format!(
-                "{}: this backend was invited only for {}, not for {}, so balancers would refuse the whole \
-                 application: change it",
-                app.name,
-                pass.rights.offers_text(),
-                added.join(", "),
-            ));
-        }
+
+        needed_rights.allow(app);
+        refusals.push(format!(
+            "{}: this backend was invited only for {}, not for {}, so balancers would refuse the whole \
+             application: change it",
+            app.name,
+            pass.rights.offers_text(),
+            newly_forbidden.join(", "),
+        ));
     }
-    let is_refused = |app: &&AppName| !pass.may_use(app) && used.iter().all(|old| old.app != **app);
-    for app in new.uses.iter().map(|one| &one.app).filter(is_refused).collect::<BTreeSet<_>>() {
-        wanted.uses.push(app.clone());
+
+    let is_newly_forbidden = |app: &&AppName| !pass.may_use(app) && used.iter().all(|old| old.app != **app);
+    let forbidden_uses: BTreeSet<&AppName> = new.uses.iter().map(|one| &one.app).filter(is_newly_forbidden).collect();
+    for app in forbidden_uses {
+        needed_rights.uses.push(app.clone());
         refusals.push(format!("[[use]]: this backend is not allowed to use {app}: remove that"));
     }
-    refusals.first().map_or(Ok(()), |first| Err(format!("{first}, or {}", wanted.renewal(&pass.node.name))))
+
+    match refusals.first() {
+        Some(first) => Err(format!("{first}, or {}", needed_rights.renewal(&pass.node.name))),
+        None => Ok(()),
+    }
 }
 
 /// Checks that `new` moves no application to another of the `running` programs. `owner` returns the present program of
@@ -106,25 +119,26 @@ pub fn check_deploy(
     if let Some(lost) = programs.iter().find(is_lost) {
         return Err(format!("the files no longer have the program {}: run `scrimp reload` first", lost.name));
     }
-    let remedy = format!("keep that, or run `scrimp delete {site}` first");
+
+    let hint = format!("keep that, or run `scrimp delete {site}` first");
     for AppConfig { app, program, .. } in &new.apps {
         let name = &app.name;
         if let Some(old) = apps.iter().find(|old| old.app.name == *name && old.program != *program) {
             let owner =
                 old.program.as_ref().map_or_else(|| "no program".to_owned(), |name| format!("the program {name}"));
-            return Err(format!("application {name} has {owner} now: {remedy}"));
+            return Err(format!("application {name} has {owner} now: {hint}"));
         }
         // Balancers leave a route to the application that has it.
         if let Some(old) = apps.iter().find(|old| old.app.name != *name && crate::app::share_route(&old.app, app)) {
             return Err(format!(
-                "application {name} has a route that belongs to the name {} now: {remedy}",
+                "application {name} has a route that belongs to the name {} now: {hint}",
                 old.app.name
             ));
         }
     }
     let closing: Vec<&Use> = uses.iter().filter(|old| !new.uses.contains(old)).collect();
-    if let Some(Use { app, address }) = closing.iter().find(|old| new.uses.iter().any(|new| new.address == old.address))
-    {
+    let is_address_reused = |old: &Use| new.uses.iter().any(|new| new.address == old.address);
+    if let Some(Use { app, address }) = closing.iter().find(|old| is_address_reused(old)) {
         return Err(format!("[[use]]: the old programs need {address} for {app} during the deploy: choose another"));
     }
     if closing.len() + new.uses.len() > USES_MAX {
@@ -137,11 +151,17 @@ impl Config {
     /// Lets a `[program]` without `name` keep the name under which it is `running`. Otherwise a change of its first
     /// application would stop it, and start another one.
     pub fn keep_program_name(&mut self, running: &[ProgramConfig]) {
-        let is_free = |old: &&ProgramConfig| self.programs.iter().all(|new| new.name != old.name);
-        let Some(old) = running.iter().find(|old| old.form != Form::List).filter(is_free) else { return };
+        let Some(old) = running.iter().find(|old| old.form != Form::List) else { return };
+        let is_name_taken = self.programs.iter().any(|new| new.name == old.name);
+        if is_name_taken {
+            return;
+        }
         let Some(new) = self.programs.iter_mut().find(|new| new.form == Form::Unnamed) else { return };
-        let implied = Some(std::mem::replace(&mut new.name, old.name.clone()));
-        self.apps.iter_mut().filter(|app| app.program == implied).for_each(|app| app.program = Some(old.name.clone()));
+
+        let implied_name = Some(std::mem::replace(&mut new.name, old.name.clone()));
+        for app in self.apps.iter_mut().filter(|app| app.program == implied_name) {
+            app.program = Some(old.name.clone());
+        }
     }
 }
 
@@ -149,13 +169,14 @@ impl Config {
 #[must_use]
 pub fn restart_needed(old: &Config, new: &Config) -> Vec<&'static str> {
     let is_backend = new.role != Some(Role::Balancer);
-    let has_single = old.single_program().is_some() && new.single_program().is_some();
+    let has_single_program = old.single_program().is_some() && new.single_program().is_some();
+
     [
         ("node.name", old.node.name != new.node.name),
         ("node.bind", old.node.bind != new.node.bind),
         ("node.advertise", old.node.advertise != new.node.advertise),
         ("node.notices", old.node.notices != new.node.notices),
-        ("node.restart", old.node.restart != new.node.restart && has_single && is_backend),
+        ("node.restart", old.node.restart != new.node.restart && has_single_program && is_backend),
         ("cluster.name", old.cluster.name != new.cluster.name),
         ("cluster.seeds", old.cluster.seeds != new.cluster.seeds),
         ("admin.listen", old.admin.listen != new.admin.listen),
@@ -177,12 +198,16 @@ impl LbConfig {
     /// Takes all settings of `new` except those that [`restart_needed`] names.
     pub fn reload(&mut self, new: Self) {
         let Self { mode: _, https: _, proxy, pools, generate, alerts, failover, given } = new;
-        (self.alerts, self.failover) = (alerts, failover);
+
         self.proxy = scrimp_model::proxy_settings::Config {
             bind: self.proxy.bind.clone(),
             workers: self.proxy.workers,
             ..proxy
         };
-        (self.pools, self.generate, self.given) = (pools, generate, given);
+        self.pools = pools;
+        self.generate = generate;
+        self.alerts = alerts;
+        self.failover = failover;
+        self.given = given;
     }
 }

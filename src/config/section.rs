@@ -11,11 +11,11 @@ pub(super) struct Section<'n> {
     position: SourcePosition,
     /// The entries that were not taken yet.
     entries: BTreeMap<String, Entry>,
-    /// Every key that the caller has asked for, with the source position of its value if it has one. These are all
-    /// known keys.
-    asked: BTreeMap<&'static str, Option<SourcePosition>>,
-    /// The keys whose value was wrong, at least in part.
-    wrong: Vec<&'static str>,
+    /// Every key that the caller has tried to take, with the source position of its value if the table had one. These
+    /// are the keys that an error about an unknown key suggests.
+    known_keys: BTreeMap<&'static str, Option<SourcePosition>>,
+    /// The keys whose value was invalid. For a list, one invalid element is enough.
+    invalid_keys: Vec<&'static str>,
     config_errors: &'n ErrorCollector,
 }
 
@@ -31,7 +31,7 @@ impl<'n> Section<'n> {
             }
         };
         let entries = entries.into_iter().map(|entry| (entry.key.clone(), entry)).collect();
-        Self { position: node.position, entries, asked: BTreeMap::new(), wrong: Vec::new(), config_errors }
+        Self { position: node.position, entries, known_keys: BTreeMap::new(), invalid_keys: Vec::new(), config_errors }
     }
 
     /// Returns whether the table has this key and it was not taken yet.
@@ -60,21 +60,20 @@ impl<'n> Section<'n> {
         self.entries.get(key).is_some_and(|entry| matches!(entry.node.value, Value::List(_)))
     }
 
-    /// Returns whether the value of `key` is a string with this beginning.
-    pub(super) fn begins_with(&self, key: &str, beginning: &str) -> bool {
-        let is_it =
-            |node: &Node| matches!(&node.value, Value::Text(text) | Value::Word(text) if text.starts_with(beginning));
-        self.entries.get(key).is_some_and(|entry| is_it(&entry.node))
+    /// Returns whether the value of `key` is a string that starts with `prefix`.
+    pub(super) fn starts_with(&self, key: &str, prefix: &str) -> bool {
+        let value = self.entries.get(key).map(|entry| &entry.node.value);
+        matches!(value, Some(Value::Text(text) | Value::Word(text)) if text.starts_with(prefix))
     }
 
     /// Returns whether the key had a value when it was taken, even a wrong one.
     pub(super) fn was_given(&self, key: &str) -> bool {
-        self.asked.get(key).is_some_and(Option::is_some)
+        self.known_keys.get(key).is_some_and(Option::is_some)
     }
 
-    /// Returns whether the value of `key` was wrong, at least in part.
-    pub(super) fn is_wrong(&self, key: &str) -> bool {
-        self.wrong.contains(&key)
+    /// Returns whether the value of `key` was invalid when it was taken. For a list, one invalid element is enough.
+    pub(super) fn is_invalid(&self, key: &str) -> bool {
+        self.invalid_keys.contains(&key)
     }
 
     /// Returns whether the value of `key` is an empty list.
@@ -84,7 +83,7 @@ impl<'n> Section<'n> {
 
     /// Returns the source position of the value of `key`, or where it would be.
     pub(super) fn position(&self, key: &'static str) -> SourcePosition {
-        match self.asked.get(key) {
+        match self.known_keys.get(key) {
             Some(Some(position)) => position.clone(),
             _ => self.position.key(key),
         }
@@ -98,7 +97,7 @@ impl<'n> Section<'n> {
     /// Takes the value of a key. Returns `None` if it is missing, or wrong, which is recorded.
     pub(super) fn take<T>(&mut self, key: &'static str, convert: impl FnOnce(&Node) -> Result<T, String>) -> Option<T> {
         let node = self.take_node(key)?;
-        self.noted(key, &node, convert)
+        self.convert_or_record(key, &node, convert)
     }
 
     /// Takes the value of a key, or `default` if it is missing. Returns `None` only if it is wrong, which is recorded.
@@ -111,7 +110,8 @@ impl<'n> Section<'n> {
         if self.has(key) {
             return self.take(key, convert);
         }
-        self.asked.insert(key, None);
+
+        self.known_keys.insert(key, None);
         Some(default)
     }
 
@@ -120,24 +120,25 @@ impl<'n> Section<'n> {
     pub(super) fn take_or_override<T>(
         &mut self,
         key: &'static str,
-        over: Option<&Node>,
+        overriding: Option<&Node>,
         convert: impl Fn(&Node) -> Result<T, String>,
     ) -> Option<T> {
         let from_file = self.take(key, &convert);
-        let Some(over) = over else { return from_file };
-        self.asked.insert(key, Some(over.position.clone()));
-        self.noted(key, over, convert)
+
+        let Some(overriding) = overriding else { return from_file };
+        self.known_keys.insert(key, Some(overriding.position.clone()));
+        self.convert_or_record(key, overriding, convert)
     }
 
     /// Takes a value that must not be missing. `remedy` tells the user what to write.
     pub(super) fn require<T>(
         &mut self,
         key: &'static str,
-        remedy: &str,
+        hint: &str,
         convert: impl FnOnce(&Node) -> Result<T, String>,
     ) -> Option<T> {
         if !self.has(key) {
-            self.config_errors.add(self.position.clone(), format!("{key} is missing: {remedy}"));
+            self.config_errors.add(self.position.clone(), format!("{key} is missing: {hint}"));
         }
         self.take(key, convert)
     }
@@ -153,7 +154,7 @@ impl<'n> Section<'n> {
     }
 
     /// Like [`Section::take_list`], but an empty list is recorded as an error.
-    pub(super) fn take_filled_list<T>(
+    pub(super) fn take_non_empty_list<T>(
         &mut self,
         key: &'static str,
         convert: impl FnMut(&Node) -> Result<T, String>,
@@ -161,8 +162,8 @@ impl<'n> Section<'n> {
         let is_empty = self.has_empty_list(key);
         let list = self.take_list(key, convert)?;
         if is_empty {
-            self.note(self.position(key), format!("the list is empty: add a value, or remove {key}"));
-            self.wrong.push(key);
+            self.add_error(self.position(key), format!("the list is empty: add a value, or remove {key}"));
+            self.invalid_keys.push(key);
         }
         Some(list)
     }
@@ -172,7 +173,7 @@ impl<'n> Section<'n> {
     pub(super) fn take_list_or_override<T>(
         &mut self,
         key: &'static str,
-        over: Vec<Node>,
+        overriding: Vec<Node>,
         mut convert: impl FnMut(&Node) -> Result<T, String>,
     ) -> Option<Vec<T>> {
         let from_file = self.take_node(key).map(|node| match node.value {
@@ -180,10 +181,11 @@ impl<'n> Section<'n> {
             _ => vec![node],
         });
         let mut read = |nodes: Vec<Node>| -> Vec<T> {
-            nodes.iter().filter_map(|node| self.noted(key, node, &mut convert)).collect()
+            nodes.iter().filter_map(|node| self.convert_or_record(key, node, &mut convert)).collect()
         };
         let from_file = from_file.map(&mut read);
-        if over.is_empty() { from_file } else { Some(read(over)) }
+
+        if overriding.is_empty() { from_file } else { Some(read(overriding)) }
     }
 
     /// Takes the table under `key`, or an empty one if it is missing.
@@ -198,11 +200,10 @@ impl<'n> Section<'n> {
         match node.value {
             Value::List(list) => list.into_iter().map(|node| Section::new(node, self.config_errors)).collect(),
             other => {
-                let (found, path) = (other.describe(), self.position.key(key).key_path().to_owned());
-                // The header of `app[1].rule` is `app.rule`.
-                let path: String = path.split(['[', ']']).step_by(2).collect();
-                self.config_errors
-                    .add(node.position, format!("expected a list of tables, found {found}: write [[{path}]]"));
+                // Build the TOML header by dropping the indexes from the key's path: `app[1].rule` becomes `app.rule`.
+                let header: String = self.position.key(key).key_path().split(['[', ']']).step_by(2).collect();
+                let message = format!("expected a list of tables, found {}: write [[{header}]]", other.describe());
+                self.config_errors.add(node.position, message);
                 Vec::new()
             }
         }
@@ -215,7 +216,7 @@ impl<'n> Section<'n> {
 
     /// Like [`Section::finish`], for a caller that needs the source positions for further checks.
     pub(super) fn finish_keys(&mut self) {
-        let known: Vec<&str> = self.asked.keys().copied().collect();
+        let known: Vec<&str> = self.known_keys.keys().copied().collect();
         for entry in std::mem::take(&mut self.entries).into_values() {
             self.config_errors.add(entry.position, unknown(&entry.key, &known));
         }
@@ -223,10 +224,14 @@ impl<'n> Section<'n> {
 
     /// Takes all entries of a table whose keys the user chooses. Wrong ones are recorded and left out.
     pub(super) fn take_all<T>(self, convert: impl Fn(&str, &Node) -> Result<T, String>) -> Vec<T> {
-        let one = |entry: &Entry| {
-            convert(&entry.key, &entry.node).map_err(|message| self.note(entry.position.clone(), message)).ok()
-        };
-        self.entries.values().filter_map(one).collect()
+        let mut values = Vec::new();
+        for entry in self.entries.values() {
+            match convert(&entry.key, &entry.node) {
+                Ok(value) => values.push(value),
+                Err(message) => self.add_error(entry.position.clone(), message),
+            }
+        }
+        values
     }
 
     /// Returns this section with another collector for further errors.
@@ -234,17 +239,18 @@ impl<'n> Section<'n> {
         Self { config_errors, ..self }
     }
 
-    pub(super) fn note(&self, position: SourcePosition, message: impl Into<String>) {
+    pub(super) fn add_error(&self, position: SourcePosition, message: impl Into<String>) {
         self.config_errors.add(position, message);
     }
 
     fn take_node(&mut self, key: &'static str) -> Option<Node> {
         let node = self.entries.remove(key).map(|entry| entry.node);
-        self.asked.insert(key, node.as_ref().map(|node| node.position.clone()));
+        self.known_keys.insert(key, node.as_ref().map(|node| node.position.clone()));
         node
     }
 
-    fn noted<T>(
+    /// Converts `node`, a value of `key`. If that fails, records the error and marks the key as invalid.
+    fn convert_or_record<T>(
         &mut self,
         key: &'static str,
         node: &Node,
@@ -254,7 +260,7 @@ impl<'n> Section<'n> {
             Ok(value) => Some(value),
             Err(message) => {
                 self.config_errors.add(node.position.clone(), message);
-                self.wrong.push(key);
+                self.invalid_keys.push(key);
                 None
             }
         }
@@ -264,19 +270,22 @@ impl<'n> Section<'n> {
 /// Returns the message for a word that is not among the `known` ones. It names the most similar one, or all of them.
 pub(super) fn unknown(word: &str, known: &[&str]) -> String {
     let word_in_kebab_case = word.to_ascii_lowercase().replace('_', "-");
-    // Allow one wrong character for every three, and at most three. With more, the suggestion would be a guess.
-    let near = known
+
+    // Suggest a word only if it needs at most one edit for every three characters, and at most three edits in total. A
+    // more distant word would be a guess.
+    let closest = known
         .iter()
         .map(|candidate| (strsim::damerau_levenshtein(&word_in_kebab_case, candidate), candidate))
         .filter(|(distance, candidate)| *distance <= (candidate.len() / 3).clamp(1, 3))
         .min();
-    match near {
+
+    match closest {
         Some((_, candidate)) => format!("{} is not known here: did you mean {candidate}?", quote(word)),
-        None => format!("{} is not known here: use {}", quote(word), join(known)),
+        None => format!("{} is not known here: use {}", quote(word), join_with_or(known)),
     }
 }
 
-fn join(words: &[&str]) -> String {
+fn join_with_or(words: &[&str]) -> String {
     match words {
         [] => "nothing".to_owned(),
         [one] => (*one).to_owned(),

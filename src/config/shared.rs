@@ -112,9 +112,9 @@ fn allow_rule(AllowRule { domains, ports, networks }: &AllowRule) -> String {
     format!("{{{}}}", given.collect::<Vec<_>>().join(", "))
 }
 
-/// Lists networks. The name of a preset replaces its networks.
-fn networks(all: &[IpNet]) -> SharedValue {
-    let mut words: BTreeSet<String> = all.iter().map(ToString::to_string).collect();
+/// Formats a list of networks. If it has all networks of `private` or `cloudflare`, that word replaces them.
+fn networks(given: &[IpNet]) -> SharedValue {
+    let mut words: BTreeSet<String> = given.iter().map(ToString::to_string).collect();
     let private: BTreeSet<String> = PRIVATE_NETWORKS.iter().map(ToString::to_string).collect();
     for (name, networks) in [("private", private), ("cloudflare", CLOUDFLARE.map(str::to_owned).into())] {
         if networks.is_subset(&words) {

@@ -52,8 +52,10 @@ impl SiteFile {
     /// # Errors
     /// If it cannot be read, is longer than 1 MiB, or is not UTF-8. The text names the file.
     pub fn read(name: &SiteName, path: PathBuf) -> Result<Self, String> {
-        let failed = |error| format!("cannot read {}: {error}{}", path.display(), source::remedy(&path));
-        Ok(Self { name: name.clone(), text: source::read_text(&path).map_err(failed)?, path })
+        match source::read_text(&path) {
+            Ok(text) => Ok(Self { name: name.clone(), path, text }),
+            Err(error) => Err(format!("cannot read {}: {error}{}", path.display(), source::unreadable_hint(&path))),
+        }
     }
 
     /// Returns the candidates that this process can read.
@@ -65,14 +67,16 @@ impl SiteFile {
     /// Appends the table `[release]`. At the end of the file, it changes no line number.
     pub fn set_release(&mut self, directory: &str, variables: Option<&str>) {
         self.text += &format!("\n# Written by `scrimp deploy`.\n[release]\ndirectory = {}\n", quote(directory));
-        self.text.extend(variables.map(|id| format!("variables = {}\n", quote(id))));
+        if let Some(id) = variables {
+            self.text += &format!("variables = {}\n", quote(id));
+        }
     }
 
     /// Returns the id of the variables in `[release]`.
     #[must_use]
     pub fn variables_id(&self) -> Option<String> {
         let ignored = ErrorCollector::default();
-        read_release(Section::new(self.parse(&ignored).root, &ignored).section("release")).1
+        read_release(Section::new(self.parse(&ignored).root, &ignored).section("release")).variables_id
     }
 
     fn parse(&self, config_errors: &ErrorCollector) -> Parsed {
@@ -109,9 +113,9 @@ pub(super) struct Site<'n> {
     pub(super) name: SiteName,
     pub(super) path: PathBuf,
     pub(super) root: Section<'n>,
-    /// See [`Parsed::is_whole`].
-    pub(super) is_whole: bool,
-    /// The directory of its release, if it was deployed.
+    /// Whether the file was read and parsed without an error.
+    pub(super) is_fully_parsed: bool,
+    /// The directory of the site's release, if it was deployed.
     pub(super) release: Option<PathBuf>,
     /// See [`ProcessConfig::site_variables`](crate::ProcessConfig::site_variables).
     pub(super) variables: Vec<PathBuf>,
@@ -131,14 +135,15 @@ pub(super) fn read_all<'n>(files: &Files, sources: &Sources<'_>, config_errors: 
         match name_of(&path) {
             Ok(name) if sources.site.is_some_and(|new| new.name == name) => {}
             Ok(name) => {
-                let parsed = source::read_main(Some(&path), None, config_errors);
+                let parsed = source::parse_file(Some(&path), None, config_errors);
                 sites.push(open(name, path, parsed, &directory, config_errors));
             }
             Err(error) => config_errors.add(SourcePosition::file(&path.into()), error.to_string()),
         }
     }
     if let Some(new) = sources.site {
-        if files.directory != sources.etc || !source::specs_from_flag_or_env(sources.apps, sources.env).is_empty() {
+        let has_app_flags = || !source::specs_from_flag_or_env(sources.apps, sources.env).is_empty();
+        if files.directory != sources.etc || has_app_flags() {
             let message =
                 format!("this node does not take its applications from {ETC}: start it without --config and --app");
             config_errors.add(SourcePosition::nowhere(), message);
@@ -147,7 +152,8 @@ pub(super) fn read_all<'n>(files: &Files, sources: &Sources<'_>, config_errors: 
     }
     // Ignoring the directories of earlier versions would drop sites and their protections.
     for (old, table) in [("apps.d", "[[app]]"), ("programs.d", "[[program]]")] {
-        for file in std::fs::read_dir(files.directory.join(old)).into_iter().flatten().flatten().take(1) {
+        let first_file = std::fs::read_dir(files.directory.join(old)).ok().and_then(|entries| entries.flatten().next());
+        if let Some(file) = first_file {
             let message = format!("{old} is no longer read: move this to {SITES_D}/NAME.toml, below a line {table}");
             config_errors.add(SourcePosition::file(&file.path().into()), message);
         }
@@ -167,36 +173,49 @@ fn open<'n>(
     sites: &Path,
     config_errors: &'n ErrorCollector,
 ) -> Site<'n> {
-    let (is_whole, mut tree) = (parsed.is_whole, parsed.whole());
-    let (release, id) = read_release(Section::new(tree.clone(), config_errors).section("release"));
+    let is_fully_parsed = parsed.is_fully_parsed;
+    let mut tree = parsed.root_or_empty();
+    let release = read_release(Section::new(tree.clone(), config_errors).section("release"));
+
     if let Value::Table(tables) = &mut tree.value {
         tables.retain(|table| table.key != "release");
-        for table in tables {
-            release.iter().for_each(|release| resolve_paths(&mut table.node, release));
+        if let Some(directory) = &release.directory {
+            for table in tables {
+                resolve_paths(&mut table.node, directory);
+            }
         }
     }
-    let VariableFiles { candidate, staged, installed } = VariableFiles::new(sites, &name, id.as_deref());
+
+    let VariableFiles { candidate, staged, installed } =
+        VariableFiles::new(sites, &name, release.variables_id.as_deref());
     let variables = vec![candidate, staged, installed];
-    Site { name, path, root: Section::new(tree, config_errors), is_whole, release, variables }
+    Site { name, path, root: Section::new(tree, config_errors), is_fully_parsed, release: release.directory, variables }
 }
 
-/// Returns the directory, and the id of the variables.
-fn read_release(mut section: Section<'_>) -> (Option<PathBuf>, Option<String>) {
+/// The table `[release]` of a site.
+struct ReleaseTable {
+    directory: Option<PathBuf>,
+    variables_id: Option<String>,
+}
+
+fn read_release(mut section: Section<'_>) -> ReleaseTable {
     let directory = section.take("directory", value::path);
-    // The id becomes part of a file name.
-    let id = section.take("variables", value::word::<AppName>);
+    // The id becomes part of a file name, so allow only the characters of an application's name.
+    let id = section.take("variables", value::parse::<AppName>);
     section.finish();
-    (directory, id.map(String::from))
+
+    ReleaseTable { directory, variables_id: id.map(String::from) }
 }
 
-/// Makes the paths in a list of tables, and in their rules, begin at `release`.
+/// Resolves the relative paths in a list of tables, and in their rules, against the directory `release`.
 fn resolve_paths(list: &mut Node, release: &Path) {
     let Value::List(tables) = &mut list.value else { return };
     for table in tables {
         let Value::Table(entries) = &mut table.value else { continue };
         for entry in entries {
             match &mut entry.node.value {
-                Value::Text(text) if text.is_empty() || entry.key == "users" && text == "off" => {}
+                // These values are not paths, so they stay as they are.
+                Value::Text(text) if text.is_empty() || (entry.key == "users" && text == "off") => {}
                 Value::Text(text) if PATH_KEYS.contains(&entry.key.as_str()) => {
                     *text = release.join(&*text).components().collect::<PathBuf>().to_string_lossy().into_owned();
                 }
@@ -214,8 +233,9 @@ mod tests {
     #[test]
     fn format_of_a_site_for_an_old_launcher() {
         use scrimp_model::testing::{Growth, check_text};
-        let (etc, flags, env) =
-            (tempfile::tempdir().unwrap(), crate::args::Common::default(), |_: &str| None::<String>);
+        let etc = tempfile::tempdir().unwrap();
+        let flags = crate::args::Common::default();
+        let env = |_: &str| None::<String>;
         let path = etc.path().join("sites.d/shop.toml");
         std::fs::create_dir(path.parent().unwrap()).unwrap();
         std::fs::write(etc.path().join("scrimp.toml"), "").unwrap();

@@ -87,18 +87,21 @@ pub(super) fn locate(named: Option<&Path>, etc: &Path, config_errors: &ErrorColl
     Files { main, directory: etc.to_owned() }
 }
 
-/// Reads the main file. If that fails, records an error at `named` (the flag or variable that names the file), or else
-/// at the file itself.
-pub(super) fn read_main(main: Option<&Path>, named: Option<SourcePosition>, config_errors: &ErrorCollector) -> Parsed {
-    let Some(path) = main else { return Parsed { root: Node::empty(SourcePosition::nowhere()), is_whole: true } };
+/// Reads and parses a file. If it cannot be read, records an error at `named` (the flag or variable that specifies the
+/// file), or else at the file itself. Without a file, returns an empty tree.
+pub(super) fn parse_file(path: Option<&Path>, named: Option<SourcePosition>, config_errors: &ErrorCollector) -> Parsed {
+    let Some(path) = path else {
+        return Parsed { root: Node::empty(SourcePosition::nowhere()), is_fully_parsed: true };
+    };
+
     let file = Arc::from(path);
     match read_text(path) {
         Ok(text) => tree::parse(&file, &text, config_errors),
         Err(error) => {
             let position = SourcePosition::file(&file);
-            let message = format!("cannot read {}: {error}{}", path.display(), remedy(path));
+            let message = format!("cannot read {}: {error}{}", path.display(), unreadable_hint(path));
             config_errors.add(named.unwrap_or_else(|| position.clone()), message);
-            Parsed { root: Node::empty(position), is_whole: false }
+            Parsed { root: Node::empty(position), is_fully_parsed: false }
         }
     }
 }
@@ -107,7 +110,7 @@ pub(super) fn read_main(main: Option<&Path>, named: Option<SourcePosition>, conf
 pub(super) fn list_directory(directory: &Path, config_errors: &ErrorCollector) -> Vec<PathBuf> {
     let position = || SourcePosition::file(&Arc::from(directory));
     let mut files: Vec<PathBuf> = match std::fs::read_dir(directory) {
-        Ok(entries) => entries.flatten().map(|entry| entry.path()).filter(|path| is_part(path)).collect(),
+        Ok(entries) => entries.flatten().map(|entry| entry.path()).filter(|path| is_visible_toml(path)).collect(),
         Err(error) if error.kind() == ErrorKind::NotFound => return Vec::new(),
         Err(error) => {
             config_errors.add(position(), format!("cannot read this directory: {error}: check its permissions"));
@@ -123,16 +126,18 @@ pub(super) fn list_directory(directory: &Path, config_errors: &ErrorCollector) -
     files
 }
 
-fn is_part(path: &Path) -> bool {
+fn is_visible_toml(path: &Path) -> bool {
     let is_hidden = path.file_name().is_none_or(|name| name.as_encoded_bytes().starts_with(b"."));
     !is_hidden && path.extension().is_some_and(|extension| extension == "toml")
 }
 
-/// Returns what to do about a file that cannot be read, to be appended to the error.
-pub(super) fn remedy(path: &Path) -> &'static str {
+/// Returns a hint to append to the error about a file that cannot be read. It is empty if the cause is unknown.
+pub(super) fn unreadable_hint(path: &Path) -> &'static str {
     match paths::open(path).map_err(|error| error.kind()) {
         Err(ErrorKind::NotFound) => ": check the path",
-        Err(ErrorKind::PermissionDenied) => ": run scrimp as a user that may read it, or give that user the right to",
+        Err(ErrorKind::PermissionDenied) => {
+            ": run scrimp as a user that may read it, or give that user read permission"
+        }
         Ok(_) if path.is_dir() => ": name a file in it",
         _ => "",
     }

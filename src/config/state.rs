@@ -9,10 +9,12 @@ use scrimp_sys::state_file::StateDirectory;
 use super::node::host_name;
 use super::source::Environment;
 
-/// The state directory of root. It is not that of a service, whose user could plant symbolic links there.
-const OF_ROOT: &str = "/var/lib/scrimp-root";
+/// The state directory of root. It differs from the directory of the service, because the service's user could plant
+/// symbolic links there for root to follow.
+const ROOT_DIRECTORY: &str = "/var/lib/scrimp-root";
+
 /// The state directory of a user without a home directory.
-const WITHOUT_HOME: &str = "/var/lib/scrimp";
+const FALLBACK_DIRECTORY: &str = "/var/lib/scrimp";
 
 /// Returns where a node keeps its state.
 pub(super) fn choose(
@@ -28,18 +30,18 @@ pub(super) fn choose(
 }
 
 fn directory(env: Environment<'_>, is_root: bool) -> PathBuf {
-    // systemd creates the directories of `StateDirectory=`, and separates them by colons.
-    let named = env("STATE_DIRECTORY").filter(|all| !all.is_empty());
-    if let Some(first) = named.as_deref().and_then(|all| all.split(':').next()) {
+    // systemd creates the directories of `StateDirectory=`, and passes them separated by colons. Use the first.
+    let from_systemd = env("STATE_DIRECTORY").filter(|list| !list.is_empty());
+    if let Some(first) = from_systemd.as_deref().and_then(|list| list.split(':').next()) {
         return first.into();
     }
     if is_root {
-        return OF_ROOT.into();
+        return ROOT_DIRECTORY.into();
     }
     // As in the XDG Base Directory Specification.
     let absolute = |variable| env(variable).map(PathBuf::from).filter(|path| path.is_absolute());
     let base = absolute("XDG_STATE_HOME").or_else(|| Some(absolute("HOME")?.join(".local/state")));
-    base.map_or_else(|| WITHOUT_HOME.into(), |base| base.join("scrimp"))
+    base.map_or_else(|| FALLBACK_DIRECTORY.into(), |base| base.join("scrimp"))
 }
 
 #[cfg(test)]
@@ -50,10 +52,10 @@ mod tests {
     fn variable_comes_before_the_directory_of_the_user() {
         for (variables, is_root, expected) in [
             (&[("STATE_DIRECTORY", "/a:/b"), ("HOME", "/h")][..], true, "/a"),
-            (&[("STATE_DIRECTORY", ""), ("HOME", "/h")], true, OF_ROOT),
+            (&[("STATE_DIRECTORY", ""), ("HOME", "/h")], true, ROOT_DIRECTORY),
             (&[("XDG_STATE_HOME", "/x"), ("HOME", "/h")], false, "/x/scrimp"),
             (&[("XDG_STATE_HOME", "x"), ("HOME", "/h")], false, "/h/.local/state/scrimp"),
-            (&[], false, WITHOUT_HOME),
+            (&[], false, FALLBACK_DIRECTORY),
         ] {
             let env =
                 |name: &str| variables.iter().find(|(known, _)| *known == name).map(|(_, text)| (*text).to_owned());

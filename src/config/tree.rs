@@ -53,7 +53,7 @@ impl Value {
     /// Describes the value for an error message: `the number 10`.
     pub(super) fn describe(&self) -> String {
         match self {
-            Self::Boolean(is) => is.to_string(),
+            Self::Boolean(value) => value.to_string(),
             Self::Integer(number) => format!("the number {number}"),
             Self::List(_) => "a list".to_owned(),
             Self::Other(kind) => (*kind).to_owned(),
@@ -79,19 +79,19 @@ pub(super) struct Parsed {
     /// The parts of the file that could be parsed.
     pub(super) root: Node,
     /// Whether the whole file could be parsed. If not, settings can seem to be missing although the file has them.
-    pub(super) is_whole: bool,
+    pub(super) is_fully_parsed: bool,
 }
 
 impl Parsed {
     /// Returns the tree, or an empty one if there were syntax errors. Checking an incomplete tree would report errors
     /// that the file does not have.
-    pub(super) fn whole(self) -> Node {
-        if self.is_whole { self.root } else { Node::empty(self.root.position) }
+    pub(super) fn root_or_empty(self) -> Node {
+        if self.is_fully_parsed { self.root } else { Node::empty(self.root.position) }
     }
 
     /// Returns whether nothing could be parsed at all.
     pub(super) fn is_empty(&self) -> bool {
-        !self.is_whole && matches!(&self.root.value, Value::Table(entries) if entries.is_empty())
+        !self.is_fully_parsed && matches!(&self.root.value, Value::Table(entries) if entries.is_empty())
     }
 }
 
@@ -113,13 +113,13 @@ fn parse_toml(file: &SourcePosition, text: &str, config_errors: &ErrorCollector)
         let (line, column) = lines.line_and_column(error.span().map_or(text.len(), |span| span.start));
         // Report one error per line: further ones are mostly consequences of the first.
         if line != last_line {
-            config_errors
-                .add(file.at(line, column), format!("this is not TOML: {}", error.message().replace('\n', ", ")));
+            let message = format!("this is not TOML: {}", error.message().replace('\n', ", "));
+            config_errors.add(file.at(line, column), message);
         }
         last_line = line;
     }
     let root = Node { position: file.clone(), value: lines.table(root.get_ref(), file) };
-    Parsed { root, is_whole: errors.is_empty() }
+    Parsed { root, is_fully_parsed: errors.is_empty() }
 }
 
 /// Converts byte offsets in a text to lines and columns.
@@ -156,7 +156,7 @@ impl<'t> Lines<'t> {
             DeValue::Integer(digits) => i64::from_str_radix(digits.as_str(), digits.radix())
                 .map_or(Value::Other("a number that is too large"), Value::Integer),
             DeValue::Float(_) => Value::Other("a number with a fraction"),
-            DeValue::Boolean(is) => Value::Boolean(*is),
+            DeValue::Boolean(value) => Value::Boolean(*value),
             DeValue::Datetime(_) => Value::Other("a date"),
             DeValue::Array(array) => Value::List(
                 array
@@ -173,11 +173,11 @@ impl<'t> Lines<'t> {
     fn table(&self, table: &DeTable<'_>, key_position: &SourcePosition) -> Value {
         let entry = |(key, value): (&toml::Spanned<_>, _)| {
             let name: &std::borrow::Cow<'_, str> = key.get_ref();
-            let below = key_position.key(name);
+            let entry_position = key_position.key(name);
             Entry {
                 key: name.to_string(),
-                position: self.position(&below, key.span().start),
-                node: self.node(value, &below),
+                position: self.position(&entry_position, key.span().start),
+                node: self.node(value, &entry_position),
             }
         };
         Value::Table(table.iter().map(entry).collect())
@@ -186,12 +186,12 @@ impl<'t> Lines<'t> {
 
 fn parse_json(file: &SourcePosition, text: &str, config_errors: &ErrorCollector) -> Parsed {
     match serde_json::from_str::<Json>(text) {
-        Ok(json) => Parsed { root: json.node(file.clone()), is_whole: true },
+        Ok(json) => Parsed { root: json.node(file.clone()), is_fully_parsed: true },
         Err(error) => {
             let message = error.to_string();
             let message = message.split(" at line ").next().unwrap_or(&message);
             config_errors.add(file.at(error.line(), error.column().max(1)), format!("this is not JSON: {message}"));
-            Parsed { root: Node::empty(file.clone()), is_whole: false }
+            Parsed { root: Node::empty(file.clone()), is_fully_parsed: false }
         }
     }
 }
@@ -240,8 +240,8 @@ impl<'de> Visitor<'de> for JsonVisitor {
         f.write_str("a JSON value")
     }
 
-    fn visit_bool<E>(self, is: bool) -> Result<Json, E> {
-        Ok(Json::Leaf(Value::Boolean(is)))
+    fn visit_bool<E>(self, value: bool) -> Result<Json, E> {
+        Ok(Json::Leaf(Value::Boolean(value)))
     }
 
     fn visit_i64<E>(self, number: i64) -> Result<Json, E> {

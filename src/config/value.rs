@@ -22,8 +22,8 @@ pub(super) fn text<'n>(node: &'n Node, expected: &str) -> Result<&'n str, String
     }
 }
 
-/// Parses a string with the type's own parser. The parser's error becomes the message for the user.
-pub(super) fn word<T: FromStr<Err: std::fmt::Display>>(node: &Node) -> Result<T, String> {
+/// Parses a string with the `FromStr` of `T`. The parser's error becomes the message for the user.
+pub(super) fn parse<T: FromStr<Err: std::fmt::Display>>(node: &Node) -> Result<T, String> {
     text(node, "a text in quotes")?.parse().map_err(|error: T::Err| error.to_string())
 }
 
@@ -38,7 +38,7 @@ pub(super) fn choice<T: Copy>(node: &Node, choices: &[(&str, T)]) -> Result<T, S
 /// Returns `true` or `false`. From a flag it is text; in a file it must not be in quotes.
 pub(super) fn boolean(node: &Node) -> Result<bool, String> {
     match &node.value {
-        Value::Boolean(is) => Ok(*is),
+        Value::Boolean(value) => Ok(*value),
         Value::Word(word) if word == "true" => Ok(true),
         Value::Word(word) if word == "false" => Ok(false),
         other => Err(format!("expected true or false, found {}", other.describe())),
@@ -80,18 +80,20 @@ pub(super) fn ip(node: &Node) -> Result<IpAddr, String> {
 pub(super) fn duration(node: &Node, range: RangeInclusive<Duration>) -> Result<Duration, String> {
     const EXPECTED: &str = "a duration with its unit, like \"10s\" or \"500ms\"";
     let given = text(node, EXPECTED)?;
-    let span = humantime::parse_duration(given).map_err(|_| format!("expected {EXPECTED}, found {}", quote(given)))?;
-    if range.contains(&span) {
-        return Ok(span);
+    let duration =
+        humantime::parse_duration(given).map_err(|_| format!("expected {EXPECTED}, found {}", quote(given)))?;
+    if range.contains(&duration) {
+        return Ok(duration);
     }
-    let [least, most] = [range.start(), range.end()].map(|bound| humantime::format_duration(*bound));
-    Err(format!("expected a duration from {least} to {most}, found {}", quote(given)))
+
+    let [min, max] = [range.start(), range.end()].map(|bound| humantime::format_duration(*bound));
+    Err(format!("expected a duration from {min} to {max}, found {}", quote(given)))
 }
 
 /// Returns a number of bytes, given with a unit (`"64KiB"`, `"1.5MB"`) or as a plain number.
 pub(super) fn size(node: &Node, range: RangeInclusive<u64>) -> Result<u64, String> {
-    let [least, most] = [range.start(), range.end()].map(|bytes| format!("{:.0}", ByteSize(*bytes)).replace(' ', ""));
-    bytes(node, range, &format!("a size from \"{least}\" to \"{most}\""))
+    let [min, max] = [range.start(), range.end()].map(|bytes| format!("{:.0}", ByteSize(*bytes)).replace(' ', ""));
+    bytes(node, range, &format!("a size from \"{min}\" to \"{max}\""))
 }
 
 /// Returns a number of bytes per second, written like a [`size`].

@@ -31,17 +31,20 @@ impl<'n> RuleReader<'n> {
     pub(super) fn rules(&mut self, app: &mut Section<'n>) -> Vec<Rule> {
         let mut rules = Vec::new();
         for mut section in app.sections("rule") {
-            let path = section.require("path", "for example path = \"/admin\"", value::word::<PathPrefix>);
-            let redirect = section.take("redirect", value::word);
+            let path = section.require("path", "for example path = \"/admin\"", value::parse::<PathPrefix>);
+            let redirect = section.take("redirect", value::parse);
             let exact = section.take("exact", value::boolean).unwrap_or_default();
-            let extensions = section.take_filled_list("extensions", value::word).into_iter().flatten().collect();
-            let methods = section.take_filled_list("methods", value::word).into_iter().flatten().collect();
+            let extensions = section.take_non_empty_list("extensions", value::parse).into_iter().flatten().collect();
+            let methods = section.take_non_empty_list("methods", value::parse).into_iter().flatten().collect();
             let respond = respond(&mut section);
             let values = self.values(&mut section);
             section.finish_keys();
-            // Without its conditions, it would cause further errors.
-            if let Some(path) =
-                path.filter(|_| !["exact", "extensions", "methods"].iter().any(|key| section.is_wrong(key)))
+
+            // Leave out a rule with an invalid condition. It would match more than intended, and cause follow-up
+            // errors.
+            let has_invalid_condition = ["exact", "extensions", "methods"].iter().any(|key| section.is_invalid(key));
+            if let Some(path) = path
+                && !has_invalid_condition
             {
                 rules.push(Rule { path, exact, extensions, methods, respond, redirect, ..values });
                 self.sections.push(section);
@@ -55,6 +58,9 @@ impl<'n> RuleReader<'n> {
     pub(super) fn values(&mut self, section: &mut Section<'_>) -> Rule {
         let rate = section.take("rate", rate);
         let burst = section.take("burst", |node| value::integer(node, 1..=Rate::COUNT_MAX.into()));
+        // Drop the burst if the rate is invalid. A burst without a rate would cause a follow-up error.
+        let burst = if section.is_invalid("rate") { None } else { burst };
+
         let range = Duration::from_millis(1)..=Duration::from_hours(24);
         let timeout = section.take("response-timeout", |node| value::duration(node, range));
         Rule {
@@ -63,10 +69,7 @@ impl<'n> RuleReader<'n> {
             headers: headers(section, "headers"),
             request_headers: headers(section, "request-headers"),
             rate,
-            // Beside a wrong rate, it would cause a second error.
-            burst: burst
-                .filter(|_| !section.is_wrong("rate"))
-                .and_then(|burst| NonZeroU32::new(burst.try_into().ok()?)),
+            burst: burst.and_then(|burst| NonZeroU32::new(burst.try_into().ok()?)),
             clients: clients(section),
             users: section.take("users", |node| self.users(node)),
             auth: section.take("auth", auth),
@@ -87,11 +90,12 @@ impl<'n> RuleReader<'n> {
         Ok(Switch::On(users))
     }
 
-    /// Records the keys of the normalized `app` that do not fit together. Returns the files in `users`.
-    pub(super) fn finish(self, app: &App, own: &Section<'_>) -> Vec<PathBuf> {
+    /// Records an error for each key of the normalized `app` that conflicts with another. `app_section` is the
+    /// application's own table. Returns the files that the key `users` refers to.
+    pub(super) fn finish(self, app: &App, app_section: &Section<'_>) -> Vec<PathBuf> {
         for RuleError { rule, key, message } in app.check() {
-            let section = rule.and_then(|at| self.sections.get(at)).unwrap_or(own);
-            section.note(section.position(key), message);
+            let section = rule.and_then(|at| self.sections.get(at)).unwrap_or(app_section);
+            section.add_error(section.position(key), message);
         }
         self.users_files
     }
@@ -108,7 +112,7 @@ fn rate(node: &Node) -> Result<Switch<Rate>, String> {
 fn cache(node: &Node) -> Result<Switch<u32>, String> {
     match value::text(node, "a time like \"10s\", or \"off\"")? {
         "off" => Ok(Switch::Off),
-        "0" => Err("0 has no unit: write \"off\", or \"0s\" for copies that answer only in an outage".to_owned()),
+        "0" => Err("0 has no unit: write \"off\", or \"0s\" to serve cached responses only in an outage".to_owned()),
         _ => value::duration(node, Duration::ZERO..=CACHE_TIME_MAX).map(|time| Switch::On(time.as_millis() as u32)),
     }
 }
@@ -133,22 +137,28 @@ fn respond(section: &mut Section<'_>) -> Option<Switch<FixedResponse>> {
     let body = table.take("body", |node| value::text(node, "a text in quotes").map(str::to_owned));
     table.finish_keys();
     let response = FixedResponse::try_from((status?, body.unwrap_or_default()));
-    response.map(Switch::On).map_err(|message| table.note(table.position("body"), message)).ok()
+    response.map(Switch::On).map_err(|message| table.add_error(table.position("body"), message)).ok()
 }
 
 fn max_body(node: &Node) -> Result<Switch<NonZeroU64>, String> {
+    const BYTES_MAX: u64 = 1 << 50;
     if is_off(node) {
         return Ok(Switch::Off);
     }
-    let bytes = value::bytes(node, 0..=1 << 50, "a size like \"25MB\", or \"off\"")?;
+
+    let bytes = value::bytes(node, 0..=BYTES_MAX, "a size like \"25MB\", or \"off\"")?;
     let zero = || "0 would refuse every body: write \"off\" for no limit, or a size like \"25MB\"".to_owned();
     NonZeroU64::new(bytes).map(Switch::On).ok_or_else(zero)
 }
 
 /// Reads `clients`: one entry, or a list.
 fn clients(section: &mut Section<'_>) -> Option<Clients> {
-    let ranges = section.take_list("clients", value::word::<ClientRange>).filter(|_| !section.is_wrong("clients"))?;
-    Clients::try_from(ranges).map_err(|message| section.note(section.position("clients"), message)).ok()
+    let ranges = section.take_list("clients", value::parse::<ClientRange>)?;
+    if section.is_invalid("clients") {
+        return None;
+    }
+
+    Clients::try_from(ranges).map_err(|message| section.add_error(section.position("clients"), message)).ok()
 }
 
 fn headers(section: &mut Section<'_>, key: &'static str) -> FixedHeaders {
@@ -156,7 +166,7 @@ fn headers(section: &mut Section<'_>, key: &'static str) -> FixedHeaders {
         FixedHeader::new(name, value::text(node, "a text in quotes, or \"\" to remove the header")?)
     };
     let headers = FixedHeaders::try_from(section.section(key).take_all(header));
-    headers.map_err(|message| section.note(section.position(key), message)).unwrap_or_default()
+    headers.map_err(|message| section.add_error(section.position(key), message)).unwrap_or_default()
 }
 
 /// Reads a file of users. An error never quotes its content.
@@ -166,7 +176,8 @@ fn read_users(file: &Path) -> Result<Users, String> {
     if fs::metadata(file).is_ok_and(|metadata| !metadata.is_file()) {
         return Err(format!("{shown} is not a regular file: name a file with lines from `scrimp password NAME`"));
     }
-    let text =
-        source::read_text(file).map_err(|error| format!("cannot read {shown}: {error}{}", source::remedy(file)))?;
+
+    let text = source::read_text(file)
+        .map_err(|error| format!("cannot read {shown}: {error}{}", source::unreadable_hint(file)))?;
     text.parse().map_err(|error| format!("{shown}: {error}"))
 }

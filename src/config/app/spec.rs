@@ -74,8 +74,11 @@ pub(crate) fn spec_table(position: &SourcePosition, spec: &str, config_errors: &
     let mut parts = spec.split(',');
     let head = parts.next().unwrap_or_default();
     let has_socket = parts.clone().any(|part| part.starts_with("socket="));
-    // A URL in place of NAME:PORT would be quoted in pieces, which cannot be redacted.
-    if !head.contains(':') && !has_socket || head.contains(['@', '?']) || head.contains("://") {
+
+    let lacks_port = !head.contains(':') && !has_socket;
+    // Reject a URL in place of NAME:PORT here. Later errors would quote it in pieces, whose secrets cannot be redacted.
+    let looks_like_url = head.contains(['@', '?']) || head.contains("://");
+    if lacks_port || looks_like_url {
         config_errors.add(position.clone(), format!("expected NAME:PORT, found {}: {FORM}", quote(head)));
         return None;
     }
@@ -91,7 +94,9 @@ pub(crate) fn spec_table(position: &SourcePosition, spec: &str, config_errors: &
     };
     let mut spec = Spec { app: Table::new(position.clone()), rules: Vec::new() };
     for (key, value) in [("name", Some(name)), ("port", port), ("protocol", protocol)] {
-        spec.app.entries.extend(value.map(|value| entry(key, Node::word(position.key(key), value))));
+        if let Some(value) = value {
+            spec.app.entries.push(entry(key, Node::word(position.key(key), value)));
+        }
     }
     for part in parts {
         let added = match part.split_once('=') {
@@ -168,12 +173,19 @@ impl Table {
         let node = Node::word(self.position.key(key), value);
         let is_new = match key {
             "domain" | "backend" | "client" | "extension" | "method" => {
-                append(&mut self.entries, &format!("{key}s"), node)
+                append(&mut self.entries, &format!("{key}s"), node);
+                true
             }
-            "path" | "smoke-test" | "cache-ignore" => append(&mut self.entries, key, node),
+            "path" | "smoke-test" | "cache-ignore" => {
+                append(&mut self.entries, key, node);
+                true
+            }
+            "health-status" => {
+                append(&mut self.health, "status", node);
+                true
+            }
             "health" => insert(&mut self.health, "path", node),
             "health-port" => insert(&mut self.health, "port", node),
-            "health-status" => append(&mut self.health, "status", node),
             "header" | "request-header" => return self.add_header(key, value),
             _ => insert(&mut self.entries, key, node),
         };
@@ -208,17 +220,18 @@ impl Table {
 /// Adds a key that has one value. Returns `false` if it is there already.
 fn insert(entries: &mut Vec<Entry>, key: &str, node: Node) -> bool {
     let is_new = entries.iter().all(|entry| entry.key != key);
-    entries.extend(is_new.then(|| entry(key, node)));
+    if is_new {
+        entries.push(entry(key, node));
+    }
     is_new
 }
 
-/// Adds a value to the list of a key. Always returns `true`, to be used like [`insert`].
-fn append(entries: &mut Vec<Entry>, key: &str, node: Node) -> bool {
+/// Adds a value to the list of a key, and creates that list if needed.
+fn append(entries: &mut Vec<Entry>, key: &str, node: Node) {
     match entries.iter_mut().find(|entry| entry.key == key).map(|entry| &mut entry.node.value) {
         Some(Value::List(list)) => list.push(node),
         _ => entries.push(entry(key, Node { position: node.position.clone(), value: Value::List(vec![node]) })),
     }
-    true
 }
 
 #[cfg(test)]
@@ -252,7 +265,8 @@ mod tests {
             let file = compose_site(None, &options, None).unwrap_or_else(|error| panic!("{error}")).unwrap();
             let errors = ErrorCollector::default();
             let read = |section| app::read(section).expect(&file.text).1;
-            let mut root = Section::new(tree::parse(&file.path.as_path().into(), &file.text, &errors).whole(), &errors);
+            let mut root =
+                Section::new(tree::parse(&file.path.as_path().into(), &file.text, &errors).root_or_empty(), &errors);
             let given = Section::new(spec_table(&SourcePosition::nowhere(), spec, &errors).unwrap(), &errors);
             assert_eq!(read(root.sections("app").remove(0)), read(given));
         }
