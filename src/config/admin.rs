@@ -30,17 +30,18 @@ pub struct AdminConfig {
     /// The addresses of the admin API. The default is the socket of the role, or both sockets if the role is unknown.
     /// An empty list turns the API off.
     pub listen: Vec<AdminAddr>,
-    /// Whether `listen` is the default. A node then also starts if it cannot open the socket.
+    /// Whether `listen` is the default. If so, a node starts even if it cannot open the socket.
     pub is_default: bool,
     /// The file whose first line is the bearer token for `POST` requests over TCP.
     pub token: Option<PathBuf>,
-    /// A hash of that file, which changes with the token.
+    /// A hash of the token file, to detect a changed token at a reload.
     pub token_hash: u64,
-    /// Host names that clients may use for a TCP address, besides those of this machine and the node.
+    /// Host names that clients may use for a TCP address, in addition to the names of this machine and of the node.
     pub hosts: Vec<DomainPattern>,
 }
 
-/// Reads `[admin]` for a role, if one is known. The token's file is checked only if `is_checked`.
+/// Reads `[admin]`. The `role`, if it is known, selects the default socket. The token file is read only if
+/// `checks_token`.
 pub(super) fn read(
     mut section: Section<'_>,
     flags: &args::Common,
@@ -67,6 +68,7 @@ pub(super) fn read(
         section.add_error(section.position("hosts"), format!("more than {LIST_MAX} host names"));
     }
     section.finish();
+
     let is_default = listen.is_none();
     let listen = match (listen, role) {
         (Some(listen), _) => listen,
@@ -89,12 +91,14 @@ fn token_file(node: &Node) -> Result<PathBuf, String> {
 
 fn admin_address(node: &Node) -> Result<AdminAddr, String> {
     const EXPECTED: &str = "unix:/PATH or IP:PORT, like unix:/run/scrimp-lb/scrimp.sock or 127.0.0.1:9377";
-    // `sockaddr_un` has 108 bytes, and the last one is zero.
+    // The path in a `sockaddr_un` has 108 bytes, including the terminating zero.
     const PATH_BYTES_MAX: usize = 107;
+
     let given = value::text(node, EXPECTED)?;
     let Some(path) = given.strip_prefix("unix:") else {
         return given.parse().map_err(|_| format!("expected {EXPECTED}, found {}", quote(given)));
     };
+
     let path = path.strip_prefix("//").unwrap_or(path);
     let path = node.position.directory().join(path);
     let bytes = path.as_os_str().len();

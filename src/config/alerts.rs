@@ -1,4 +1,4 @@
-//! Reads `[lb.alerts]`: the webhook and the heartbeat. No error quotes one of their URLs.
+//! Reads `[lb.alerts]`: the webhook and the heartbeat. Their URLs are secrets, so no error quotes them.
 
 use std::time::Duration;
 
@@ -16,7 +16,8 @@ const FORMATS: [(&str, Option<Format>); 5] = [
     ("json", Some(Format::Json)),
 ];
 
-/// Takes the table `alerts` from `[lb]`. The usual error for another value would quote it, and it may be the URL.
+/// Takes the table `alerts` from `[lb]`. If the value is not a table, it may be the secret URL. So this records its own
+/// error in place of the usual one, which would quote the value.
 pub(super) fn section<'n>(lb: &mut Section<'n>) -> Section<'n> {
     if lb.has("alerts") && !lb.has_table("alerts") {
         lb.take::<()>("alerts", |_| Err("expected a table: write [lb.alerts], and webhook = \"URL\" below it".into()));
@@ -24,7 +25,7 @@ pub(super) fn section<'n>(lb: &mut Section<'n>) -> Section<'n> {
     lb.section("alerts")
 }
 
-/// Reads `[lb.alerts]`. Without `needs_files`, a URL in a file counts as missing.
+/// Reads `[lb.alerts]`. Without `needs_files`, no file is read, and a URL that is kept in a file counts as missing.
 pub(super) fn read(mut section: Section<'_>, needs_files: bool) -> Settings {
     let default = Settings::default();
     let duration = |node: &Node| value::duration(node, Duration::from_millis(100)..=Duration::from_hours(24));
@@ -42,6 +43,7 @@ pub(super) fn read(mut section: Section<'_>, needs_files: bool) -> Settings {
         }
     }
     section.finish();
+
     Settings {
         webhook: url.map(|url| Webhook { format: format.unwrap_or_else(|| Format::of(&url)), url }),
         after: after.unwrap_or(default.after),
@@ -50,7 +52,7 @@ pub(super) fn read(mut section: Section<'_>, needs_files: bool) -> Settings {
     }
 }
 
-/// Reads a URL, or the path of a file whose first line is the URL.
+/// Reads a URL, or the path of a file whose first line is the URL. Returns `None` for a path without `needs_files`.
 fn secret_url(node: &Node, needs_files: bool) -> Result<Option<SecretUrl>, String> {
     const EXPECTED: &str = "a URL that begins with https://, or the path of a file with the URL";
     let given = value::text(node, EXPECTED)?;

@@ -40,7 +40,8 @@ pub struct AppConfig {
     /// The address that health checks and the tunnel connect to, at the application's port. With `None`, the node
     /// tries the loopback addresses and its own address.
     pub address: Option<IpAddr>,
-    /// The Unix socket at which the application listens, in place of a port. Then `app.port` is [`SOCKET_PORT`].
+    /// The Unix socket at which the application listens, in place of a port. If it is set, `app.port` is
+    /// [`SOCKET_PORT`].
     pub socket: Option<PathBuf>,
     /// The kind of health check.
     pub health: Check,
@@ -48,11 +49,12 @@ pub struct AppConfig {
     pub health_options: CheckOptions,
     /// The time between two health checks while the application is healthy.
     pub health_interval: Duration,
-    /// The lists of its backends, if they run no scrimp. Only balancers use them.
+    /// The service discovery sources that list the application's backends, for backends that do not run scrimp. Only
+    /// balancers use them.
     pub backends: Vec<scrimp_discovery::Source>,
-    /// The directory that this node serves at `app.port`. Such an application needs no program, also with port `auto`.
+    /// The directory that this node serves at `app.port`. Such an application needs no program, even with port `auto`.
     pub files: Option<FilesConfig>,
-    /// The files that `users` names in the application and its rules. Their content is in `app`.
+    /// The files that the key `users` refers to, in the application and in its rules. Their content is in `app`.
     pub users_files: Vec<PathBuf>,
 }
 
@@ -94,6 +96,7 @@ pub(super) fn read(mut section: Section<'_>) -> Option<PositionedApp> {
     let name = section.require("name", "for example name = \"web\"", value::parse::<AppName>);
     let has_socket = section.has("socket");
     let socket = section.take_or("socket", None, |node| socket_path(node).map(Some));
+    // `Some(None)` means that the application has no fixed port, because it has a socket or the port `auto`.
     let port = if has_socket {
         section.take("port", port_or_auto);
         Some(None)
@@ -109,6 +112,7 @@ pub(super) fn read(mut section: Section<'_>) -> Option<PositionedApp> {
     {
         check_port_is_for_http(&section, port);
     }
+
     let address = section.take_or("address", None, |node| health_address(node).map(Some));
     let is_internal = section.take_or("internal", false, value::boolean) != Some(false);
     let listen = section.take_or("listen", None, |node| value::port(node).map(Some));
@@ -121,6 +125,7 @@ pub(super) fn read(mut section: Section<'_>) -> Option<PositionedApp> {
     let files = files::read(&mut section);
     let mut rule_reader = RuleReader::default();
     let settings = read_settings(&mut section, &mut rule_reader, protocol);
+
     let is_http = protocol.is_none_or(|protocol| protocol.transport() == Transport::Http);
     if has_no_fixed_port && !is_http && !is_internal && !section.was_given("listen") {
         let cause = if has_socket { "a socket" } else { "port auto" };
@@ -128,6 +133,7 @@ pub(super) fn read(mut section: Section<'_>) -> Option<PositionedApp> {
             format!("listen is missing: with {cause}, name the port at which balancers serve the application");
         section.add_error(section.own_position().clone(), message);
     }
+
     let health = health::read(&mut section, protocol);
     if has_auto_port && health.as_ref().is_some_and(|health| health.options.port.is_some()) {
         let message = "with port auto, a new program runs alongside the old one, and both cannot have the port of the \
@@ -153,6 +159,7 @@ pub(super) fn read(mut section: Section<'_>) -> Option<PositionedApp> {
         let message = format!("port {listen} is reserved for the tunnel: set listen to another");
         section.add_error(section.position("listen"), message);
     }
+
     let mut app = App {
         name: name?,
         protocol: protocol?,
@@ -163,6 +170,7 @@ pub(super) fn read(mut section: Section<'_>) -> Option<PositionedApp> {
         weight: weight?,
         settings: Arc::new(AppSettings { serves_files: files.is_some(), ..settings? }),
     };
+
     normalize(&mut app);
     let users_files = rule_reader.finish(&app, &section);
     let health = health?;
@@ -184,7 +192,8 @@ pub(super) fn read(mut section: Section<'_>) -> Option<PositionedApp> {
     Some((section.own_position().clone(), config))
 }
 
-/// Normalizes an application. Its checks keep the first domain and the first path, as they were written.
+/// Normalizes an application. That can reorder its domains and paths, but health checks and smoke tests must keep using
+/// the first ones that the user wrote. So these are saved in the settings if they have moved.
 fn normalize(app: &mut App) {
     let host = app.check_host();
     let path = app.paths.first().cloned();
@@ -193,6 +202,7 @@ fn normalize(app: &mut App) {
     if app.protocol.transport() != Transport::Http {
         return;
     }
+
     if app.check_host() != host {
         app.settings_mut().first_domain = host.and_then(|host| host.parse().ok());
     }
@@ -201,7 +211,7 @@ fn normalize(app: &mut App) {
     }
 }
 
-/// Reads `smoke-test`: a list of paths, or `"off"`.
+/// Reads `smoke-test`: a list of paths, or `"off"`, which gives an empty list. Returns `None` if the key is missing.
 fn smoke_test(section: &mut Section<'_>) -> Option<Vec<SmokePath>> {
     let path = |node: &Node| if rules::is_off(node) { Ok(None) } else { value::parse(node).map(Some) };
     let given = section.take_list("smoke-test", |node| path(node).map(|path| (node.position.clone(), path)))?;
@@ -218,6 +228,7 @@ fn smoke_test(section: &mut Section<'_>) -> Option<Vec<SmokePath>> {
 /// `backends`. Call this after all keys were taken.
 fn reject_unsupported_keys(section: &Section<'_>, protocol: Option<Protocol>, is_internal: bool) {
     let mut unsupported = protocol.map(unsupported_keys).unwrap_or_default();
+
     if is_internal {
         let http_keys = AppSettings::http_keys().into_iter().filter(|key| *key != "smoke-test");
         let reason = "an internal application has no visitors, and balancers only pass on its connections";
@@ -230,6 +241,7 @@ fn reject_unsupported_keys(section: &Section<'_>, protocol: Option<Protocol>, is
             );
         }
     }
+
     if protocol.is_some_and(|protocol| protocol.transport() != Transport::Http) {
         unsupported.extend(AppSettings::http_keys().into_iter().map(|key| (key, "only HTTP applications can have it")));
     } else if section.was_given("files") {
@@ -238,6 +250,7 @@ fn reject_unsupported_keys(section: &Section<'_>, protocol: Option<Protocol>, is
             unsupported.push(("protocol", "scrimp serves files with protocol http"));
         }
     }
+
     if section.was_given("backends") {
         unsupported.push(("program", "scrimp does not start the programs of listed backends"));
     }
@@ -273,14 +286,15 @@ pub(super) fn read_app_or_engine(mut section: Section<'_>) -> Option<AppOrEngine
     Some(AppOrEngine::Engine(position, engine?))
 }
 
-/// Reads an application from the label of a container. Its port is the one in the container.
+/// Reads an application from the label of a container. The label's port is the port inside the container.
 ///
 /// # Errors
-/// If the label has errors. The text names the first one.
+/// If the label has errors. The message describes the first one.
 pub fn container_app(spec: &str) -> Result<AppConfig, String> {
     let config_errors = ErrorCollector::default();
     let position = SourcePosition::flag(format!("scrimp.app={}", quote(spec)));
     let app = spec_table(&position, spec, &config_errors).and_then(|table| read(Section::new(table, &config_errors)));
+
     match config_errors.into_result(app) {
         Ok(Some((_, app))) if app.files.is_some() => {
             Err(format!("{position}: files: a label cannot publish a directory of this machine: move it to an [[app]]"))
@@ -294,8 +308,8 @@ pub fn container_app(spec: &str) -> Result<AppConfig, String> {
     }
 }
 
-/// Reads the settings of an application. Returns `None` if one has a mistake, which is noted. `protocol` is `None` if that
-/// has a mistake itself.
+/// Reads the settings of an application, and records their errors. Returns `None` if an invalid value leaves no usable
+/// settings. `protocol` is `None` if it is invalid itself.
 fn read_settings<'n>(
     section: &mut Section<'n>,
     rule_reader: &mut RuleReader<'n>,
@@ -307,6 +321,7 @@ fn read_settings<'n>(
         let versions = [ProxyProtocol::V1, ProxyProtocol::V2].map(|version| (version.as_str(), version));
         value::choice(node, &versions).map(Some)
     });
+
     let compress = section.take_or("compress", false, value::boolean);
     let buffer_requests = section.take_or("buffer-requests", None, |node| value::boolean(node).map(Some));
     let limits = read_limits(section);
@@ -321,18 +336,23 @@ fn read_settings<'n>(
     let auth_path = section.take("auth-path", value::parse);
     let cache_ignore = section.take_list("cache-ignore", value::parse).into_iter().flatten().collect();
     let smoke_test = smoke_test(section);
+
     let root = rule_reader.values(section);
     let rules = rule_reader.rules(section);
+
+    // Take the keys that only rules can have, so that they get a better error than "not known here".
     for key in ["redirect", "respond", "exact", "extensions", "methods"] {
         section.take::<()>(key, |_| {
             Err("only a rule can have it: move it to an [[app.rule]] with a path, or in --app behind rule=PATH"
                 .to_owned())
         });
     }
+
     if protocol.is_some_and(|protocol| protocol != Protocol::Tcp) && section.was_given("proxy-protocol") {
         section
             .add_error(section.position("proxy-protocol"), "only tcp applications can have it: remove proxy-protocol");
     }
+
     Some(AppSettings {
         policy: policy?,
         priority: priority.and_then(|number| number.try_into().ok()).unwrap_or_default(),
@@ -375,9 +395,10 @@ fn port_or_auto(node: &Node) -> Result<Option<Port>, String> {
 
 /// Reads the path of a Unix socket.
 pub(super) fn socket_path(node: &Node) -> Result<PathBuf, String> {
-    /// The size of `sun_path` without its final zero: see unix(7).
+    /// The size of `sun_path` without its terminating zero: see unix(7).
     const BYTES_MAX: usize = 107;
     let path = value::path(node)?;
+
     match path.as_os_str().len() {
         ..=BYTES_MAX => Ok(path),
         bytes => {
@@ -429,7 +450,7 @@ fn check_port_is_for_http(section: &Section<'_>, port: Port) {
     }
 }
 
-/// The keys that an internal application cannot have, besides those of websites.
+/// The keys that an internal application cannot have, in addition to those that are only for HTTP.
 const NOT_INTERNAL: [&str; 8] =
     ["listen", "domains", "path", "clients", "backends", "proxy-protocol", "connection-bandwidth", "bandwidth"];
 
@@ -451,6 +472,7 @@ const NOT_WITH_SOCKET: [(&str, &str); 3] = [
 fn unsupported_keys(protocol: Protocol) -> Vec<(&'static str, &'static str)> {
     const BY_PORT: &str = "a udp application is selected only by its listen port";
     const NO_CONNECTIONS: &str = "a udp application has no connections that could be limited";
+
     match protocol {
         Protocol::Http | Protocol::Https | Protocol::H2c | Protocol::H2 => vec![],
         Protocol::Tcp => vec![("path", "a tcp application has no paths")],
@@ -506,18 +528,22 @@ pub(super) fn check_conflicts(apps: &[PositionedApp], config_errors: &ErrorColle
     let mut names: HashMap<&AppName, &SourcePosition> = HashMap::new();
     let mut ports: HashMap<Port, (&App, &SourcePosition)> = HashMap::new();
     let mut routes: HashMap<RouteKey<'_>, (&App, &SourcePosition)> = HashMap::new();
+
     for (position, AppConfig { app, .. }) in apps {
         if let Some(other) = names.insert(&app.name, position) {
             config_errors
                 .add(position.clone(), format!("the name {} is taken by another application ({other})", app.name));
         }
+
         if app.is_internal() {
             continue;
         }
+
         if let Some(message) = port_clash(&mut ports, app, position) {
             config_errors.add(position.clone(), message);
             continue;
         }
+
         for key in route_keys(app) {
             if let Some((other, other_position)) = routes.insert(key, (app, position)) {
                 config_errors.add(position.clone(), route_clash(key, app, other, other_position));
@@ -565,8 +591,8 @@ pub(super) fn share_route(one: &App, other: &App) -> bool {
     !one.is_internal() && route_keys(one).iter().any(|key| others.contains(key))
 }
 
-/// Returns a message if another application uses the listen port for another transport. HTTP and TCP cannot share a
-/// port. UDP has its own port numbers and never conflicts.
+/// Registers the listen port of `app` in `ports`. Returns an error message if another application uses that port for
+/// another transport: HTTP and TCP cannot share a port. UDP has its own port numbers and never conflicts.
 fn port_clash<'a>(
     ports: &mut HashMap<Port, (&'a App, &'a SourcePosition)>,
     app: &'a App,
@@ -575,6 +601,7 @@ fn port_clash<'a>(
     if app.protocol.transport() == Transport::Udp {
         return None;
     }
+
     let (other, other_position) = *ports.entry(app.listen).or_insert((app, position));
     (other.protocol.transport() != app.protocol.transport()).then(|| {
         format!(
@@ -584,6 +611,7 @@ fn port_clash<'a>(
     })
 }
 
+/// Returns the error message for a route that `app` shares with `other`, which is defined at `position`.
 fn route_clash(
     (listen, transport, domain, path): RouteKey<'_>,
     app: &App,
@@ -597,6 +625,7 @@ fn route_clash(
         Transport::Tcp => (format!("TCP port {listen}"), "listen"),
         Transport::Udp => (format!("UDP port {listen}"), "listen"),
     };
+
     let protocols = if app.protocol == other.protocol {
         String::new()
     } else {

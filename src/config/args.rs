@@ -15,12 +15,13 @@ use scrimp_model::app::UserName;
 use scrimp_model::member::Role;
 use scrimp_model::name::{AppName, NodeName, ProgramName, SiteName};
 
-/// The exit status for a wrong configuration (`EX_CONFIG` in sysexits.h). For wrong usage, clap exits with 2.
+/// The exit status for an invalid configuration (`EX_CONFIG` in sysexits.h). For a usage error, clap exits with 2.
 pub const EXIT_CONFIG: u8 = 78;
+
 /// The exit status of `scrimp status` while a node has a problem.
 pub const EXIT_PROBLEMS: u8 = 3;
 
-/// Returns the version, and the commit if the build of a package has named it.
+/// Returns the version. It includes the commit if `SCRIMP_COMMIT` was set at build time, as it is for packages.
 fn version() -> String {
     let version = scrimp_model::version::VERSION;
     option_env!("SCRIMP_COMMIT").map_or_else(|| version.to_owned(), |commit| format!("{version} ({commit})"))
@@ -46,7 +47,8 @@ const GROUPS: &[(&str, &[&str])] = &[
     ("Other tools", &["php", "healthcheck", "alert", "seeds", "render", "addresses", "completions"]),
 ];
 
-/// Returns what to do in place of a command that other tools have. clap would suggest one with a similar spelling.
+/// Returns a tip for a command that scrimp lacks but similar tools have, such as `logs`. Without the tip, clap would
+/// suggest an unrelated command with a similar spelling.
 #[must_use]
 pub fn tip_for(command: &str) -> Option<&'static str> {
     Some(match command {
@@ -59,11 +61,13 @@ pub fn tip_for(command: &str) -> Option<&'static str> {
     })
 }
 
-/// Returns the layout of `scrimp --help`. clap has only one heading for commands, so it renders each group separately.
+/// Returns the layout of `scrimp --help`. clap has only one heading for commands, so this renders each group
+/// separately.
 fn help_template() -> String {
     let root = Command::augment_subcommands(clap::Command::new("scrimp"));
     let style = root.get_styles().get_header();
     let mut template = "{about-with-newline}\n{usage-heading} {usage}\n\n".to_owned();
+
     for (heading, names) in GROUPS {
         let commands = names.iter().filter_map(|name| root.find_subcommand(name)).cloned();
         let commands = commands.enumerate().map(|(index, command)| command.display_order(index));
@@ -71,6 +75,7 @@ fn help_template() -> String {
         let list = group.help_template("{subcommands}").render_help();
         template += &format!("{style}{heading}:{style:#}\n{}\n", list.ansi());
     }
+
     template + &format!("{style}Options:{style:#}\n") + "{options}{after-help}"
 }
 
@@ -880,7 +885,7 @@ pub struct Invite {
 }
 
 impl Invite {
-    /// Whether the arguments ask for an invitation that is made without a balancer.
+    /// Whether the invitation is to be made offline, without a running balancer.
     #[must_use]
     pub fn is_offline(&self) -> bool {
         self.key.is_some() || self.cluster.is_some() || !self.seeds.is_empty()
@@ -919,7 +924,7 @@ pub struct Join {
 
 impl std::fmt::Debug for Join {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        // The invitation is a secret.
+        // Leave out the invitation, because it is a secret.
         f.debug_struct("Join").field("apps", &self.site.apps).field("lb", &self.lb).finish_non_exhaustive()
     }
 }
@@ -1083,8 +1088,8 @@ fn role() -> impl TypedValueParser<Value = Role> {
         .map(|word| if word == "backend" { Role::Backend } else { Role::Balancer })
 }
 
-/// Accepts any text, and offers these values in the completions of a shell. [`crate`] checks the text, because
-/// it can also come from the environment or a file.
+/// A value parser that accepts any string, and offers these values as shell completions. The value is checked later, by
+/// [`crate::load`], because it can also come from the environment or a file.
 #[derive(Debug, Clone)]
 struct Suggest(&'static [&'static str]);
 
@@ -1138,6 +1143,7 @@ mod tests {
         ] {
             assert_eq!(parse(words).unwrap_err().exit_code(), status, "{words}");
         }
+
         assert!(parse("scrimp join -").is_ok());
         assert_eq!(parse("scrimp").unwrap_err().kind(), ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand);
     }
@@ -1195,7 +1201,8 @@ mod tests {
         }
     }
 
-    /// Without a terminal, clap breaks longer lines after 100 columns and leaves single words behind.
+    /// Without a terminal, clap wraps lines after 100 columns. A longer line would leave single words on a line of
+    /// their own.
     #[test]
     fn written_help_fits_100_columns() {
         let cli = Cli::command();
@@ -1210,6 +1217,7 @@ mod tests {
         let visible = cli.get_subcommands().filter(|command| !command.is_hide_set());
         let mut visible: Vec<&str> = visible.map(clap::Command::get_name).collect();
         let mut grouped: Vec<&str> = GROUPS.iter().flat_map(|(_, names)| names.iter().copied()).collect();
+
         visible.sort_unstable();
         grouped.sort_unstable();
         assert_eq!(grouped, visible);
@@ -1220,6 +1228,7 @@ mod tests {
         let help = Cli::command().render_help().to_string();
         assert!(help.contains("scrimp demo ") && help.contains("scrimp init "), "{help}");
         assert!(!help.contains("demo-app"), "{help}");
+
         let mut cli = Cli::command();
         let backend = cli.find_subcommand_mut("backend").unwrap().render_help().to_string();
         assert!(backend.contains("NAME:PORT[/PROTOCOL]") && backend.contains("SCRIMP_SEED"), "{backend}");

@@ -25,8 +25,8 @@ pub struct ClusterConfig {
     /// The seeds at which nodes find each other, without duplicates: `s3://…`, `file:///…` or `HOST:PORT`, in the
     /// canonical form that [`Sources::read_seed`] returns.
     pub seeds: Vec<String>,
-    /// The cluster keys. The first one is in use, the others are accepted too. An invited backend has none. Keys are not
-    /// read for [`crate::Purpose::Inspect`].
+    /// The cluster keys. The first one is in use, and the others are accepted too. An invited backend has none. Keys
+    /// are not read for [`crate::Purpose::Inspect`].
     pub keys: Vec<ClusterKey>,
     /// The pass and the key of an invited backend.
     pub invited: Option<Credentials>,
@@ -35,7 +35,7 @@ pub struct ClusterConfig {
 }
 
 impl ClusterConfig {
-    /// Whether the node has a key of either kind. Without one, it can only use loopback addresses.
+    /// Whether the node has a cluster key or a backend key. Without a key, it can only use loopback addresses.
     #[must_use]
     pub fn has_key(&self) -> bool {
         self.invited.is_some() || !self.keys.is_empty()
@@ -52,9 +52,10 @@ impl ClusterConfig {
 pub(super) enum KeysFor<'a> {
     /// Do not read the keys.
     None,
-    /// Read the keys for this node. It needs one, unless only this machine can reach it.
+    /// Read the keys for this node. A missing key is an error, unless only this machine can reach the node.
     Node(&'a NodeConfig),
-    /// Read the keys. Whether the node needs one is unknown, because its settings have errors.
+    /// Read the keys, but do not report a missing key. The node's settings have errors, so it is unknown whether it
+    /// needs one.
     Unknown,
 }
 
@@ -138,6 +139,7 @@ fn read_seed(node: &Node, read: fn(&str) -> Result<String, String>) -> Result<St
         let found = if given.is_empty() { "\"\"" } else { "a text with spaces in it" };
         return Err(format!("expected {EXPECTED}, found {found}"));
     }
+
     read(given)
 }
 

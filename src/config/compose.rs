@@ -1,4 +1,5 @@
-//! Writes the configuration file of a machine that begins or joins a cluster, and the file of a site that flags describe.
+//! Writes configuration files: the main file of a machine that creates or joins a cluster, and the file of a site that
+//! is described by flags.
 
 use std::ffi::OsStr;
 use std::fmt::Write as _;
@@ -18,17 +19,18 @@ use super::{AppConfig, ProcessConfig, SiteFile, app, args, shared, uses};
 /// The settings that `scrimp init` and `scrimp join` write.
 #[derive(Clone, Copy)]
 pub struct Machine<'a> {
-    /// The role. A balancer's file also serves for a backend on its machine.
+    /// The role of the machine. A backend on a balancer's machine can use the balancer's file too.
     pub role: Role,
     /// The name of the cluster.
     pub cluster: &'a ClusterName,
-    /// The seeds.
+    /// The value of `cluster.seeds`.
     pub seeds: &'a [String],
     /// The name of the node, if it is not the host's name.
     pub name: Option<&'a NodeName>,
     /// The value of `node.advertise`, if it is not the default.
     pub advertise: Option<&'a str>,
-    /// The settings of another balancer. A new balancer gets all but the [excluded ones](crate::not_copied).
+    /// The shared settings of another balancer. A new balancer gets all of them, except those that
+    /// [`not_copied`](crate::not_copied) lists.
     pub settings: &'a [SharedSetting],
 }
 
@@ -51,6 +53,7 @@ pub fn compose(machine: &Machine<'_>) -> String {
         quote(cluster.as_str()),
         seeds.join(", ")
     );
+
     if name.is_some() || advertise.is_some() {
         text += "\n[node]\n";
         if let Some(name) = name {
@@ -60,16 +63,20 @@ pub fn compose(machine: &Machine<'_>) -> String {
             text += &format!("advertise = {}\n", quote(address));
         }
     }
+
     if role == Role::Balancer {
         text += "\n# This section makes the machine a balancer, even without a setting in it.";
         text += &shared::tables(settings);
     }
+
     text
 }
 
-/// Returns the site that `options` describe, or `None` if they are empty. `process` is the checked program of `options`.
+/// Returns the site that `options` describe, or `None` if they are empty. `process` is the program in `options`, after
+/// the caller has validated it.
 ///
-/// The program has the name of the site. Without `name`, that is the name of its first application.
+/// The program gets the name of the site. Without `name`, the site is named after the first application that the
+/// program serves, or after the first application at all if there is no program.
 ///
 /// # Errors
 /// If an application, a `--use` or the program has errors.
@@ -89,9 +96,12 @@ pub fn compose_site(
     };
     let (tables, apps): (Vec<Node>, Vec<app::PositionedApp>) = specs.into_iter().filter_map(read_spec).unzip();
     let use_tables: Vec<Node> = options.uses.iter().filter_map(|spec| uses::spec_table(spec, &config_errors)).collect();
+
+    // Run the checks that a node would run on the new file. Only their errors matter here.
     uses::read(use_tables.iter().map(|table| Section::new(table.clone(), &config_errors)), &apps);
     app::check_auto_ports(&apps, process.is_some(), &config_errors);
     app::check_conflicts(&apps, &config_errors);
+
     let needs_program = |app: &AppConfig| process.is_some() && app.files.is_none() && app.backends.is_empty();
     let default_name = match apps.iter().find(|(_, app)| needs_program(app) || process.is_none()) {
         Some((_, first)) => first.app.name.as_str(),
@@ -126,6 +136,7 @@ pub fn compose_site(
         }
         write_keys(&mut text, "app.rule", table);
     }
+
     let site = SiteFile { path: SiteFile::installed_path(&name), name, text: text.trim_start().to_owned() };
     config_errors.into_result((!text.is_empty()).then_some(site))
 }
@@ -135,6 +146,7 @@ fn read_as_written(table: Node, config_errors: &ErrorCollector) -> Option<app::P
     let mut text = String::new();
     write_keys(&mut text, "rule", &table);
     let given = app::read(Section::new(table, config_errors))?;
+
     if config_errors.is_empty() {
         let written = tree::parse(&Path::new("the new file").into(), &text, config_errors).root_or_empty();
         app::read(Section::new(written, config_errors))?;
@@ -153,6 +165,7 @@ fn write_program(text: &mut String, program: &ProcessConfig, config_errors: &Err
 
     let command: Vec<String> = program.command.iter().map(|argument| quote_os(argument)).collect();
     let _ = writeln!(text, "command = [{}]", command.join(", "));
+
     for (key, path) in [("directory", &program.directory), ("environment-file", &program.environment_file)] {
         if let Some(path) = path {
             let _ = writeln!(text, "{key} = {}", quote_os(path.as_os_str()));
@@ -166,9 +179,11 @@ fn write_program(text: &mut String, program: &ProcessConfig, config_errors: &Err
 /// Appends the keys of a table, and then each of its rules under `[[rule_header]]`.
 fn write_keys(text: &mut String, rule_header: &str, table: &Node) {
     let Value::Table(entries) = &table.value else { return };
-    // A key behind `[[app.rule]]` would belong to that rule.
+
+    // Write the rules last, because in TOML any key after `[[app.rule]]` belongs to that rule.
     let mut entries: Vec<&Entry> = entries.iter().collect();
     entries.sort_by_key(|entry| entry.key == "rule");
+
     for Entry { key, node, .. } in entries {
         match &node.value {
             Value::List(rules) if key == "rule" => {
@@ -182,7 +197,7 @@ fn write_keys(text: &mut String, rule_header: &str, table: &Node) {
     }
 }
 
-/// Formats a value. In the format of `--app`, every value is a word.
+/// Formats the value of a SPEC as TOML. A SPEC has only untyped words, so `key` decides which ones need quotes.
 fn value(key: &str, node: &Node) -> String {
     match &node.value {
         Value::List(nodes) if key == "path" && nodes.len() == 1 => value(key, &nodes[0]),
@@ -193,7 +208,8 @@ fn value(key: &str, node: &Node) -> String {
         Value::Table(entries) => {
             let pair = |entry: &Entry| match key {
                 "health" => format!("{} = {}", entry.key, value(&entry.key, &entry.node)),
-                // The user chooses the names in all other tables.
+                // All other tables hold headers. The user chooses their names, so the names need quotes, and say
+                // nothing about the type of the value.
                 _ => format!("{} = {}", quote(&entry.key), value("", &entry.node)),
             };
             format!("{{ {} }}", entries.iter().map(pair).collect::<Vec<_>>().join(", "))
@@ -202,7 +218,8 @@ fn value(key: &str, node: &Node) -> String {
         Value::Word(word) if app::INTEGER_KEYS.contains(&key) => {
             word.parse::<u32>().map_or_else(|_| quote(word), |number| number.to_string())
         }
-        // In the file, a relative path would refer to another directory.
+        // Make the path absolute. In a flag it is relative to the current directory, but in a file it would be relative
+        // to that file.
         Value::Word(word) if key == "socket" || (key == "users" && word != "off") => {
             std::path::absolute(word).map_or_else(|_| quote(word), |path| quote(&path.to_string_lossy()))
         }
@@ -211,7 +228,8 @@ fn value(key: &str, node: &Node) -> String {
     }
 }
 
-/// Quotes a string without control characters. For that, JSON and TOML have the same rules.
+/// Quotes a string for TOML. The string must have no control characters: only then does JSON's quoting, which this
+/// uses, follow the same rules.
 pub(super) fn quote(text: &str) -> String {
     serde_json::Value::from(text).to_string()
 }
@@ -245,6 +263,7 @@ mod tests {
             user: Some("shop".to_owned()),
             site_variables: Vec::new(),
         };
+
         let text = compose(&Machine {
             seeds: &seeds,
             name: Some(&name),
@@ -255,12 +274,14 @@ mod tests {
         let site = compose_site(None, &options, Some(&program)).unwrap();
         let directory = tempfile::tempdir().unwrap();
         std::fs::write(directory.path().join("scrimp.toml"), text).unwrap();
+
         let none = |_: &str| None;
         let flags = args::Common::default();
         let sources = Sources { etc: directory.path(), ..Sources::new(&flags, &none) };
         let written = crate::load(&Sources { site: site.as_ref(), ..sources }, Purpose::Inspect).unwrap();
         let given =
             crate::load(&Sources { apps: &specs, command: &program.command, ..sources }, Purpose::Inspect).unwrap();
+
         assert_eq!((written.apps.len(), &written.apps), (4, &given.apps));
         assert!(written.engine.is_some() && written.engine == given.engine);
         assert_eq!((&written.cluster.name, &written.node.name), (&cluster, &name));

@@ -13,9 +13,10 @@ use super::section::{Section, unknown};
 use super::tree::{Node, quote};
 use super::{key, value};
 
-/// The default of `ttl`, unless the provider needs more.
+/// The default of `ttl`, unless the provider's minimum is higher.
 const TTL: Duration = Duration::from_secs(60);
-/// The longest TTL that Cloudflare allows.
+
+/// The maximum of `ttl`. It is the longest TTL that Cloudflare allows.
 const TTL_MAX: Duration = Duration::from_hours(24);
 
 /// The value of `provider`.
@@ -26,8 +27,8 @@ enum Choice {
     Exec(Program),
 }
 
-/// Takes `provider`, `token`, `endpoint` and `ttl`. If `needs_files`, the token or the program must exist. Returns `None`
-/// after an error, which is recorded.
+/// Takes `provider`, `token`, `endpoint` and `ttl`. If `needs_files`, the token file or the program must exist. Returns
+/// `None` after an error, which is recorded.
 pub(super) fn read(section: &mut Section<'_>, needs_files: bool) -> Option<DnsSettings> {
     let hint = format!("write one of {}", providers().join(", "));
     let choice = section.require("provider", &hint, |node| choice(node, needs_files));
@@ -35,6 +36,7 @@ pub(super) fn read(section: &mut Section<'_>, needs_files: bool) -> Option<DnsSe
     let service = if let Some(Choice::Hosted(service)) = choice { Some(service) } else { None };
     let default_ttl = service.map_or(TTL, |service| service.ttl_min.max(TTL));
     let ttl = section.take_or("ttl", default_ttl, |node| ttl(node, service));
+
     let provider = match choice {
         Some(Choice::Rfc2136) => {
             let hint = "write the path of a file with a TSIG key in the form hmac-sha256:KEYNAME:BASE64";
@@ -58,12 +60,14 @@ pub(super) fn read(section: &mut Section<'_>, needs_files: bool) -> Option<DnsSe
             DnsProvider::Program(program)
         }
         None => {
-            // Their meaning depends on the provider, but they are no unknown keys.
+            // Without a valid provider, `token` and `endpoint` cannot be checked. Take them anyway, so that they are
+            // not reported as unknown keys.
             section.take("token", |_| Ok(()));
             section.take("endpoint", |_| Ok(()));
             return None;
         }
     };
+
     Some(DnsSettings { provider, ttl: ttl? })
 }
 
@@ -89,6 +93,7 @@ fn reject_key(section: &mut Section<'_>, key: &'static str, reason: &str) {
 
 fn ttl(node: &Node, service: Option<&Service>) -> Result<Duration, String> {
     let ttl = value::duration(node, Duration::from_secs(1)..=TTL_MAX)?;
+
     if let Some(service) = service.filter(|service| ttl < service.ttl_min) {
         let min = service.ttl_min.as_secs();
         return Err(format!("the shortest TTL for {} is {min} s: write \"{min}s\" or more", service.name));
@@ -99,11 +104,13 @@ fn ttl(node: &Node, service: Option<&Service>) -> Result<Duration, String> {
     Ok(ttl)
 }
 
+/// Reads the path of a file with a TSIG key. If `needs_files`, the first line of the file must be a valid key.
 fn tsig_file(node: &Node, needs_files: bool) -> Result<TokenFile, String> {
     let given = value::text(node, "a path in quotes")?;
     if given.starts_with("hmac-") && given.contains(':') {
         return Err("expected the path of a file, found a key: write the key to a file, and give its path".to_owned());
     }
+
     let file = token_file(node, needs_files)?;
     if needs_files {
         let text = key::read_secret(&file.0)?;
@@ -113,7 +120,7 @@ fn tsig_file(node: &Node, needs_files: bool) -> Result<TokenFile, String> {
     Ok(file)
 }
 
-/// Returns `HOST:PORT`. The port is 53 if it is left out.
+/// Reads the address of a name server, and returns it as `HOST:PORT`. The default port is 53.
 fn name_server(node: &Node) -> Result<String, String> {
     const EXPECTED: &str = "a name server as HOST:PORT, like \"ns1.example.com:53\"";
     let given = value::text(node, EXPECTED)?;
@@ -129,6 +136,7 @@ fn name_server(node: &Node) -> Result<String, String> {
         Ok(_) => Some(host.to_owned()),
         Err(_) => host.parse::<Hostname>().ok().map(String::from),
     };
+
     match (host, port.and_then(Port::new)) {
         (Some(host), Some(port)) => Ok(format!("{host}:{port}")),
         _ => Err(format!("expected {EXPECTED}, found {}", quote(given))),

@@ -17,13 +17,13 @@ pub struct SourcePosition {
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 enum Origin {
-    /// A command line flag, if needed with its value: `--bind`, `--app web:8080`.
+    /// A command line flag. A flag that can be repeated may include its value: `--bind`, `--app web:8080`.
     Flag(String),
     /// An environment variable.
     Variable(&'static str),
     /// A configuration file.
     File(Arc<Path>),
-    /// None of these, because no configuration file exists.
+    /// No flag, variable or file, for example for a missing setting when there is no configuration file.
     Nowhere,
 }
 
@@ -53,7 +53,7 @@ impl SourcePosition {
         Self { line_column: Some((line, column)), ..self.clone() }
     }
 
-    /// Returns the source position of a key in this table.
+    /// Returns the source position of `key` inside the table at this position.
     pub(super) fn key(&self, key: &str) -> Self {
         let dot = if self.key.is_empty() { "" } else { "." };
         // Keys come from the file and are printed to a terminal, so control characters must be escaped.
@@ -61,7 +61,7 @@ impl SourcePosition {
         Self { key, ..self.clone() }
     }
 
-    /// Returns the source position of an element of this list, counted from 1.
+    /// Returns the source position of an element of the list at this position. `number` counts from 1.
     pub(super) fn element(&self, number: usize) -> Self {
         Self { key: format!("{}[{number}]", self.key), ..self.clone() }
     }
@@ -80,7 +80,7 @@ impl SourcePosition {
         }
     }
 
-    /// Returns the file, if the source is one.
+    /// Returns the path of the file, or `None` if this position is not in a file.
     pub(super) fn path(&self) -> Option<&Path> {
         if let Origin::File(file) = &self.origin { Some(file) } else { None }
     }
@@ -99,9 +99,11 @@ impl fmt::Display for SourcePosition {
             Origin::File(file) => file.display().fmt(f)?,
             Origin::Nowhere => return f.write_str(if self.key.is_empty() { "configuration" } else { &self.key }),
         }
+
         if let Some((line, column)) = self.line_column {
             write!(f, ":{line}:{column}")?;
         }
+
         if self.key.is_empty() { Ok(()) } else { write!(f, ": {}", self.key) }
     }
 }
@@ -109,7 +111,7 @@ impl fmt::Display for SourcePosition {
 /// One configuration error.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ConfigError {
-    /// The source position of the wrong or missing setting.
+    /// The source position of the invalid or missing setting.
     pub position: SourcePosition,
     /// The problem and how to correct it.
     pub message: String,
@@ -130,6 +132,7 @@ impl fmt::Display for ConfigErrors {
         for config_error in &self.0 {
             writeln!(f, "{config_error}")?;
         }
+
         match self.0.len() {
             1 => f.write_str("1 error in the configuration"),
             many => write!(f, "{many} errors in the configuration"),
@@ -139,7 +142,7 @@ impl fmt::Display for ConfigErrors {
 
 impl std::error::Error for ConfigErrors {}
 
-/// Collects errors, so that reading goes on after the first one and all are reported together.
+/// Collects errors, so that reading continues after the first one and all are reported together.
 #[derive(Debug, Default)]
 pub(super) struct ErrorCollector(RefCell<Vec<ConfigError>>);
 
@@ -158,6 +161,7 @@ impl ErrorCollector {
         if config_errors.is_empty() {
             return Ok(value);
         }
+
         config_errors.sort();
         config_errors.dedup();
         Err(ConfigErrors(config_errors))

@@ -10,20 +10,25 @@ use super::section::Section;
 use super::tree::Node;
 use super::value;
 
-/// Maximum number of public addresses. Each other balancer probes each of them twice a second.
+/// Maximum number of public addresses. The limit bounds the probes: every other balancer probes each address twice a
+/// second.
 const ADDRESSES_MAX: usize = 8;
-/// Maximum number of names. Each costs up to three reads every 5 s after a change, and providers limit the calls.
+
+/// Maximum number of DNS names. After a change, each name costs up to three API reads every 5 s, and providers have
+/// rate limits.
 const NAMES_MAX: usize = 16;
-/// The default of `lb.standby-timeout`. A reboot or the replacement of a spot instance takes less.
+
+/// The default of `lb.standby-timeout`. It is longer than a reboot or the replacement of a spot instance takes.
 const STANDBY_TIMEOUT: Duration = Duration::from_mins(15);
 
-/// Takes the settings of the failover from `[lb]`. If `needs_files`, the tokens and programs must exist.
+/// Takes the settings of the failover from `[lb]`. If `needs_files`, the token files and programs must exist.
 pub(super) fn read(lb: &mut Section<'_>, needs_files: bool) -> Settings {
     let public_addresses = public_addresses(lb);
     let floating = table(lb, "floating-ip").and_then(|section| super::floating::read(section, needs_files));
     let dns = table(lb, "dns").and_then(|section| records(section, needs_files));
     let standby_timeout = lb.take_or("standby-timeout", Some(STANDBY_TIMEOUT), standby_timeout).flatten();
     let settings = Settings { public_addresses, floating: floating.unwrap_or_default(), dns, standby_timeout };
+
     for own in settings.public_addresses.iter().flatten().filter(|own| settings.floating_addresses().contains(own)) {
         let message = format!("{own} is the floating address: list only this machine's own addresses");
         lb.add_error(lb.position("public-addresses"), message);
@@ -67,6 +72,7 @@ fn public_address(node: &Node) -> Result<IpAddr, String> {
     Ok(address)
 }
 
+/// Reads `[lb.dns]`. Returns `None` if its provider has errors. Errors are recorded.
 fn records(mut section: Section<'_>, needs_files: bool) -> Option<Records> {
     let provider = super::dns::read(&mut section, needs_files);
 
@@ -76,11 +82,13 @@ fn records(mut section: Section<'_>, needs_files: bool) -> Option<Records> {
                        use the provider only for wildcard certificates";
         section.add_error(section.own_position().clone(), message);
     }
+
     let names = distinct(given.unwrap_or_default());
     if names.len() > NAMES_MAX {
         let message = format!("the list has more than {NAMES_MAX} names: make the others CNAME records of one of them");
         section.add_error(section.position("names"), message);
     }
+
     section.finish();
     Some(Records { provider: provider?, names })
 }

@@ -20,8 +20,8 @@ enum Choice {
     Exec(Program),
 }
 
-/// Reads `[lb.floating-ip]`. If `needs_files`, the token or the program must exist. Returns `None` after an error,
-/// which is recorded.
+/// Reads `[lb.floating-ip]`, and returns the settings of each address. If `needs_files`, the token file or the program
+/// must exist. Returns `None` after an error, which is recorded.
 pub(super) fn read(mut section: Section<'_>, needs_files: bool) -> Option<Vec<FloatingSettings>> {
     let hint = format!("write one of {}", PROVIDERS.join(", "));
     let choice = section.require("provider", &hint, |node| choice(node, needs_files));
@@ -39,11 +39,13 @@ pub(super) fn read(mut section: Section<'_>, needs_files: bool) -> Option<Vec<Fl
         Some(Choice::Exec(_)) => section.take("token", |_| Err("the program gets no token: remove this".to_owned())),
         None => section.take("token", file),
     };
+
     let endpoint = section.take("endpoint", |node| match choice {
         Some(Choice::Exec(_)) => Err("the program gets no endpoint: remove this".to_owned()),
         _ => value::parse::<Endpoint>(node),
     });
     section.finish();
+
     let provider = match choice? {
         Choice::Hetzner => FloatingProvider::Hetzner(token?),
         Choice::DigitalOcean => FloatingProvider::DigitalOcean(token?),
@@ -71,6 +73,7 @@ fn addresses(node: &Node, supports_ipv6: bool) -> Result<Vec<IpAddr>, String> {
     let nodes = if let Value::List(list) = &node.value { list } else { std::slice::from_ref(node) };
     let mut addresses = nodes.iter().map(|node| address(node, supports_ipv6)).collect::<Result<Vec<_>, _>>()?;
     addresses.sort();
+
     match addresses[..] {
         [_] | [IpAddr::V4(_), IpAddr::V6(_)] => Ok(addresses),
         _ => Err("expected one address, or a list with one IPv4 and one IPv6 address".to_owned()),
@@ -81,6 +84,7 @@ fn address(node: &Node, supports_ipv6: bool) -> Result<IpAddr, String> {
     if value::text(node, "an IP address in quotes")?.contains('/') {
         return Err("expected one address, found a network: write the address in it that clients use".to_owned());
     }
+
     let address = value::ip(node)?.to_canonical();
     if address.is_unspecified() || address.is_multicast() {
         return Err(format!("clients cannot connect to {address}: write the address that the provider has given you"));
@@ -91,7 +95,7 @@ fn address(node: &Node, supports_ipv6: bool) -> Result<IpAddr, String> {
     Ok(address)
 }
 
-/// Reads the path of a file with a token. If `needs_files`, it must exist and be private.
+/// Reads the path of a file with a token. If `needs_files`, the file must exist and be inaccessible to other users.
 pub(super) fn token_file(node: &Node, needs_files: bool) -> Result<TokenFile, String> {
     let file = key::path_of_secret("token", node)?;
     if needs_files {
@@ -105,6 +109,7 @@ pub(super) fn program(node: &Node, path: &str, needs_files: bool) -> Result<Prog
     if path.is_empty() {
         return Err("the program is missing: write exec:/PATH/OF/PROGRAM".to_owned());
     }
+
     let path = node.position.directory().join(path);
     let is_executable = path.metadata().is_ok_and(|found| found.is_file() && found.permissions().mode() & 0o111 != 0);
     if needs_files && !is_executable {

@@ -9,7 +9,7 @@ use super::section::Section;
 use super::tree::Node;
 use super::{key, source, value};
 
-/// Reads `[lb.https]`. Returns `None` if it is off. The file in `eab` is read only if `needs_files`.
+/// Reads `[lb.https]`. Returns `None` if automatic HTTPS is off. The file in `eab` is read only if `needs_files`.
 pub(super) fn read(mut section: Section<'_>, needs_files: bool) -> Option<Settings> {
     let modes = [("auto", Some(Mode::Auto)), ("on", Some(Mode::On)), ("off", None)];
     let mode = section.take("mode", |node| value::choice(node, &modes)).unwrap_or(Some(Mode::Auto));
@@ -30,6 +30,7 @@ pub(super) fn read(mut section: Section<'_>, needs_files: bool) -> Option<Settin
         );
         section.add_error(section.position("authority"), message);
     }
+
     section.finish();
     mode.map(|mode| Settings { mode, authority, binding, binding_file, pass_challenges })
 }

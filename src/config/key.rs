@@ -1,7 +1,7 @@
 //! Reads the key file, and other files that hold secrets.
 //!
-//! The key file of a balancer has the cluster keys, one per line. That of an invited backend has the one line `backend
-//! PASS KEY`. All values are hex digits.
+//! The key file of a balancer has the cluster keys, one per line. The key file of an invited backend has the single
+//! line `backend PASS KEY`. All values are hex digits.
 
 use std::fs::File;
 use std::io::{ErrorKind, Read};
@@ -18,6 +18,7 @@ use super::{source, value};
 
 /// Maximum size of a key file. Four keys with some comments are much shorter.
 const FILE_BYTES_MAX: u64 = 16 * 1024;
+
 /// The first word of the line with a backend key.
 const BACKEND: &str = "backend";
 
@@ -49,7 +50,7 @@ pub fn key_line(key: &ClusterKey) -> String {
     to_hex(&key.0)
 }
 
-/// Returns the text of an invited backend's key file, without the last line end.
+/// Returns the text of an invited backend's key file, without the final newline.
 #[must_use]
 pub fn backend_key_text(Credentials { pass, key, .. }: &Credentials) -> String {
     format!(
@@ -71,8 +72,11 @@ fn from_hex(text: &str) -> Option<Vec<u8>> {
     text.as_bytes().chunks(2).map(byte).collect()
 }
 
-/// Reads the path of a file that holds a secret (`what`: "key" or "token"). Some users write the secret itself there.
-/// So a value that may be a secret is refused and not shown: no such file exists, and it does not look like a path.
+/// Reads the path of a file that holds a secret. `what` is "key" or "token", for the error message.
+///
+/// Some users write the secret itself in place of the path, and an error must not print it. So two kinds of values are
+/// rejected without being shown: a long run of hex digits, and the name of a missing file that does not look like a
+/// path.
 pub(super) fn path_of_secret(what: &str, node: &Node) -> Result<PathBuf, String> {
     let given = value::text(node, "a path in quotes")?;
     let is_key = |word: &str| word.len() >= SECRET_LENGTH_MIN && word.bytes().all(|byte| byte.is_ascii_hexdigit());
@@ -82,6 +86,7 @@ pub(super) fn path_of_secret(what: &str, node: &Node) -> Result<PathBuf, String>
              (mode 0600), and give the path of that file"
         ));
     }
+
     let path = value::path(node)?;
     let looks_like_path =
         given.starts_with(['/', '.', '~']) || (given.len() < SECRET_LENGTH_MIN && given.contains(['/', '.']));
@@ -91,9 +96,11 @@ pub(super) fn path_of_secret(what: &str, node: &Node) -> Result<PathBuf, String>
              itself: write the {what} to a file, and give the path of that file"
         ));
     }
+
     Ok(path)
 }
 
+/// Returns whether `file` is known not to exist. A file that cannot be accessed does not count as missing.
 pub(super) fn is_missing(file: &Path) -> bool {
     matches!(file.metadata(), Err(error) if error.kind() == ErrorKind::NotFound)
 }
@@ -106,6 +113,7 @@ pub(super) fn open_secret(file: &Path) -> Result<File, String> {
     if metadata.is_dir() {
         return Err(format!("{shown} is a directory"));
     }
+
     let mode = metadata.permissions().mode();
     let is_open_to_others = mode & 0o007 != 0;
     if is_open_to_others {
@@ -126,7 +134,7 @@ pub(super) fn read_secret(file: &Path) -> Result<String, String> {
 /// Reads the key file of a node.
 ///
 /// # Errors
-/// If it cannot be read, is open to all users or is malformed. No error shows a key.
+/// If the file cannot be read, is accessible to all users or is malformed. No error shows a key.
 pub fn read_key_file(file: &Path) -> Result<KeyFile, Vec<String>> {
     let shown = file.display();
     let text = read_secret(file).map_err(|error| vec![format!("{error}{}", key_file_hint(file))])?;
@@ -141,13 +149,13 @@ fn key_file_hint(file: &Path) -> String {
     format!(": scrimp keygen {} on the first balancer; other machines get their key from `scrimp join`", file.display())
 }
 
-/// Returns the lines that are neither empty nor comments, with their numbers.
+/// Returns the lines that are neither empty nor comments, with their numbers, counted from 1.
 fn lines(text: &str) -> impl Iterator<Item = (usize, &str)> {
     let numbered = text.lines().enumerate().map(|(at, line)| (at + 1, line.trim()));
     numbered.filter(|(_, line)| !line.is_empty() && !line.starts_with('#'))
 }
 
-/// Like [`parse`], but also accepts the key of a backend.
+/// Parses a key file of either kind. Each error is meant to be appended to the path of the file.
 fn parse_key_file(text: &str) -> Result<KeyFile, Vec<String>> {
     let backend_line = lines(text).find_map(|(number, line)| Some((number, line.strip_prefix(BACKEND)?)));
     let Some((number, rest)) = backend_line else {
@@ -168,6 +176,7 @@ fn parse_key_file(text: &str) -> Result<KeyFile, Vec<String>> {
     })
 }
 
+/// Parses the `PASS KEY` that follows the word `backend`. Returns `None` if it is damaged.
 fn parse_backend_key(words: &str) -> Option<Credentials> {
     let (pass, key) = words.trim().split_once(' ')?;
     let pass = Pass::decode(&from_hex(pass)?).filter(|pass| pass.origin != Origin::ClusterKey)?;
@@ -186,12 +195,14 @@ fn parse_cluster_keys(text: &str) -> Result<Vec<ClusterKey>, Vec<String>> {
             Err(error) => errors.push(format!(":{number}: {error}")),
         }
     }
+
     if keys.len() > KEYS_MAX {
         errors.push(format!(": {} keys, but at most {KEYS_MAX} are allowed: remove old ones", keys.len()));
     }
     if keys.is_empty() && errors.is_empty() {
         errors.push(": the file has no key: write one to it with scrimp keygen".to_owned());
     }
+
     if errors.is_empty() { Ok(keys) } else { Err(errors) }
 }
 
@@ -201,6 +212,7 @@ fn parse_key(line: &str) -> Result<ClusterKey, String> {
     if count != KEY_DIGITS {
         return Err(format!("{count} characters: {HINT}"));
     }
+
     let key: Option<[u8; 32]> = from_hex(line).and_then(|bytes| bytes.try_into().ok());
     let key = key.ok_or_else(|| format!("not all characters are hex digits: {HINT}"))?;
     if key.iter().all(|byte| *byte == key[0]) {
@@ -234,11 +246,14 @@ mod tests {
         let pass =
             Pass { id: [1; 16], node, origin: Origin::Invitation, rights: scrimp_model::invitation::Rights::default() };
         let credentials = Credentials::invited(pass, &ClusterKey([7; 32]));
+
         let text = backend_key_text(&credentials);
         assert_eq!(parse_key_file(&text), Ok(KeyFile::Backend(credentials)));
+
         for both in [format!("{}\n{text}", keygen()), format!("{text}\n{text}")] {
             assert!(parse_key_file(&both).unwrap_err()[0].contains("the only key"));
         }
+
         for length in 0..text.len() {
             assert!(parse_key_file(&text[..length]).is_err(), "the first {length} characters");
         }
@@ -259,6 +274,7 @@ mod tests {
             assert!(errors[0].contains(expected), "{errors:?}");
             assert!(!errors[0].contains("hunter2"), "{errors:?}");
         }
+
         let keys = |count: usize| (0..count).map(|_| keygen() + "\n").collect::<String>();
         assert_eq!(parse_cluster_keys(&keys(KEYS_MAX)).unwrap().len(), KEYS_MAX);
         assert!(parse_cluster_keys(&keys(KEYS_MAX + 1)).unwrap_err()[0].contains("at most 4"));
@@ -284,6 +300,7 @@ mod tests {
             let error = path(secret).unwrap_err();
             assert!(error.contains("path of a file") && !error.contains(&secret[..7]), "{error}");
         }
+
         for valid in ["/no/such/file", "no.key", "keys/cluster", "~/cluster.key", file] {
             assert_eq!(path(valid), Ok(valid.into()));
         }
@@ -294,6 +311,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let file = directory.path().join("cluster.key");
         assert!(read_key_file(&file).unwrap_err()[0].contains("scrimp keygen /"));
+
         std::fs::write(&file, keygen()).unwrap();
         for (mode, is_allowed) in [(0o600, true), (0o640, true), (0o644, false), (0o602, false)] {
             std::fs::set_permissions(&file, std::fs::Permissions::from_mode(mode)).unwrap();
@@ -302,6 +320,7 @@ mod tests {
                 Err(errors) => assert!(!is_allowed && errors[0].contains("chmod o="), "{mode:o} {errors:?}"),
             }
         }
+
         assert!(read_key_file(directory.path()).unwrap_err()[0].contains("is a directory"));
     }
 

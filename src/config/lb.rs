@@ -48,7 +48,7 @@ pub struct LbConfig {
     pub alerts: scrimp_alert::Settings,
     /// The public addresses, the floating IP address and the DNS records.
     pub failover: scrimp_failover::Settings,
-    /// The source position of each key that the file has.
+    /// The source position of each key that is set in the file, for [`LbConfig::ignored_keys`].
     pub(crate) given: Vec<SourcePosition>,
 }
 
@@ -63,11 +63,12 @@ pub enum Mode {
 }
 
 impl LbConfig {
-    /// Reads `[lb]`. If `needs_files`, the files that it names must exist.
+    /// Reads `[lb]`. If `needs_files`, the files that it refers to must exist.
     pub(super) fn read(mut section: Section<'_>, needs_files: bool) -> Self {
         let given = section.given_keys();
         let modes = [("proxy", Mode::Proxy), ("generate", Mode::Generate)];
         let mode = section.take("mode", |node| value::choice(node, &modes)).unwrap_or_default();
+
         let rules = allow(&mut section);
         // An empty list allows nothing. Without the key, the default rules apply.
         let allow = if section.was_given("allow") { Allow { rules } } else { Allow::default() };
@@ -76,6 +77,7 @@ impl LbConfig {
             None => PRIVATE_NETWORKS.to_vec(),
         };
         let policy = section.take("policy", policy).unwrap_or_default();
+
         let proxy = read_proxy(&mut section, needs_files);
         let generate = section.section("generate");
         let mut generate = read_generate(generate, mode, needs_files, &proxy);
@@ -100,6 +102,7 @@ impl LbConfig {
             trusts_any_proxy,
             buffered_bytes_max: is_proxy.then_some(proxy.temporary_files.size_max),
         };
+
         if let Some(generate) = &mut generate {
             generate.lb.needs_ready_path = failover.is_on();
             generate.lb.pass_challenges = https.iter().flat_map(|https| &https.pass_challenges).cloned().collect();
@@ -129,6 +132,7 @@ impl LbConfig {
             };
             Some(format!("{position}: this setting has no effect {why}, or remove it"))
         };
+
         self.given.iter().filter_map(sentence).collect()
     }
 
@@ -136,6 +140,7 @@ impl LbConfig {
     #[must_use]
     pub fn generate_or_default(&self) -> scrimp_generate::Config {
         let default = || generate_config(TemplateSource::Nginx, "/etc/nginx/conf.d/scrimp.conf".into(), &self.proxy);
+
         self.generate.clone().unwrap_or_else(default)
     }
 }
@@ -152,6 +157,7 @@ fn read_proxy(section: &mut Section<'_>, needs_files: bool) -> proxy_settings::C
             "trusted-proxies is empty, so no such header would be accepted: add the addresses of your proxies";
         section.add_error(section.position("proxy-protocol"), message);
     }
+
     proxy_settings::Config {
         trusted_proxies: trusted.concat(),
         proxy_protocol,
@@ -200,6 +206,7 @@ fn read_error_pages(section: &mut Section<'_>, needs_files: bool) -> Vec<(Option
 fn error_page(node: &Node) -> Result<(Option<AppName>, Arc<str>), String> {
     let given = value::text(node, "a path in quotes")?;
     let app = given.split_once('=').and_then(|(app, file)| Some((app.parse().ok()?, file)));
+
     let Some((app, file)) = app else { return Ok((None, html_file(node)?)) };
     let file = Node { position: node.position.clone(), value: Value::Text(file.to_owned()) };
     Ok((Some(app), html_file(&file)?))
@@ -208,6 +215,7 @@ fn error_page(node: &Node) -> Result<(Option<AppName>, Arc<str>), String> {
 fn html_file(node: &Node) -> Result<Arc<str>, String> {
     const BYTES_MAX: u64 = 64 * KIB;
     let path = value::path(node)?;
+
     let mut bytes = Vec::new();
     Resolved::new(&path, Purpose::Publish)
         .and_then(|found| found.open_regular())
@@ -230,6 +238,7 @@ fn hsts(node: &Node) -> Result<String, String> {
     if given.starts_with("max-age=") && is_header_value {
         return Ok(given.to_owned());
     }
+
     match humantime::parse_duration(given) {
         Ok(duration) => Ok(format!("max-age={}", duration.as_secs())),
         Err(_) => Err(format!("expected {EXPECTED}, found {}", quote(given))),
@@ -244,6 +253,7 @@ fn read_backend_tls(mut section: Section<'_>, needs_files: bool) -> BackendTls {
         ca: section.take("ca", file),
         server_name: section.take("server-name", value::parse),
     };
+
     if !tls.verify {
         for key in ["ca", "server-name"] {
             if section.was_given(key) {
@@ -252,6 +262,7 @@ fn read_backend_tls(mut section: Section<'_>, needs_files: bool) -> BackendTls {
             }
         }
     }
+
     section.finish();
     tls
 }
@@ -263,6 +274,7 @@ fn read_request_log(lb: &mut Section<'_>) -> Option<Arc<RequestLog>> {
     if !lb.was_given("request-log") {
         return None;
     }
+
     let formats = [("json", RequestLogFormat::Json), ("combined", RequestLogFormat::Combined)];
     let file = |node: &Node| match value::text(node, "a path in quotes, or \"journal\"")? {
         "journal" => Ok(None),
@@ -299,6 +311,7 @@ fn read_temporary_files(mut section: Section<'_>, needs_files: bool) -> Arc<Temp
 fn percentage(node: &Node) -> Result<f64, String> {
     const EXPECTED: &str = "a share from \"0%\" to \"100%\"";
     let given = value::text(node, EXPECTED)?;
+
     let percent = given.strip_suffix('%').and_then(|number| number.trim_end().parse::<f64>().ok());
     let percent = percent.filter(|percent| (0.0..=100.0).contains(percent));
     percent.map(|percent| percent / 100.0).ok_or_else(|| format!("expected {EXPECTED}, found {}", quote(given)))
@@ -308,6 +321,7 @@ fn read_timeouts(mut section: Section<'_>) -> Timeouts {
     let default = Timeouts::default();
     let range = Duration::from_millis(1)..=Duration::from_hours(24);
     let mut take = |key, default| section.take(key, |node| value::duration(node, range.clone())).unwrap_or(default);
+
     let timeouts = Timeouts {
         connect: take("connect", default.connect),
         first_byte: take("first-byte", default.first_byte),
@@ -328,6 +342,7 @@ fn read_limits(mut section: Section<'_>) -> Limits {
     let default = Limits::default();
     let connections = |node: &Node| value::integer(node, 1..=CONNECTIONS_MAX).map(|n| u32::try_from(n).ok());
     let bytes = |node: &Node, range| value::size(node, range).map(|bytes| usize::try_from(bytes).unwrap_or(usize::MAX));
+
     let mut limits = Limits {
         connections: section.take("connections", connections).unwrap_or(default.connections),
         app_connections: section.take("app-connections", connections).unwrap_or(default.app_connections),
@@ -338,7 +353,9 @@ fn read_limits(mut section: Section<'_>) -> Limits {
         header_fields: section.take("header-fields", |node| count(node, 1..=1000)).unwrap_or(default.header_fields),
         target_bytes: section.take("target-bytes", |node| bytes(node, 256..=MIB)).unwrap_or(default.target_bytes),
     };
-    // The target is part of the request head.
+
+    // The request target is part of the request head, so its limit cannot be larger. A default that is too large is
+    // lowered silently.
     if limits.target_bytes > limits.header_bytes {
         if section.was_given("target-bytes") {
             let message = format!("more than header-bytes ({}), which include the target", limits.header_bytes);
@@ -346,6 +363,7 @@ fn read_limits(mut section: Section<'_>) -> Limits {
         }
         limits.target_bytes = limits.header_bytes;
     }
+
     section.finish();
     limits
 }
@@ -354,19 +372,24 @@ fn count(node: &Node, range: RangeInclusive<i64>) -> Result<usize, String> {
     value::integer(node, range).map(|number| usize::try_from(number).unwrap_or(0))
 }
 
+/// Reads the tables `[[lb.allow]]`.
 fn allow(section: &mut Section<'_>) -> Vec<AllowRule> {
     let rule = |mut table: Section<'_>| {
         let domains = table.take_list("domains", value::parse::<DomainPattern>).unwrap_or_default();
         let ports = table.take_list("ports", value::port).unwrap_or_default();
+
         let has_no_network = table.has_empty_list("networks");
         let networks = table.take_list("networks", |node| value::text(node, NETWORK).and_then(network));
+
         if has_no_network {
             let message = "the list is empty, so no backend could offer anything: add a network, or remove networks";
             table.add_error(table.position("networks"), message);
         }
+
         table.finish();
         AllowRule { networks: networks.unwrap_or_default(), domains, ports }
     };
+
     section.sections("allow").into_iter().map(rule).collect()
 }
 
@@ -407,10 +430,11 @@ pub(super) const CLOUDFLARE: [&str; 22] = [
     "2c0f:f248::/32",
 ];
 
-/// Reads a network, or the name of a list of networks.
+/// Reads a network, or the name of a built-in list of networks: `private` or `cloudflare`.
 fn networks(node: &Node) -> Result<Vec<IpNet>, String> {
     const EXPECTED: &str = "a network like \"10.0.0.0/8\", \"private\" or \"cloudflare\"";
     let given = value::text(node, EXPECTED)?;
+
     match given {
         "private" => Ok(PRIVATE_NETWORKS.to_vec()),
         "cloudflare" => Ok(CLOUDFLARE.iter().filter_map(|network| network.parse().ok()).collect()),
@@ -423,6 +447,7 @@ fn networks(node: &Node) -> Result<Vec<IpNet>, String> {
 fn certificates(section: &mut Section<'_>, needs_files: bool) -> Vec<Certificate> {
     let file = |node: &Node| existing_path(node, needs_files);
     let mut certificates = Vec::new();
+
     for mut table in section.sections("certificate") {
         let chain = table.require("chain", "the PEM file of the certificate and those above it", file);
         let key = table.require("key", "the PEM file of the certificate's private key", file);
@@ -444,6 +469,8 @@ fn existing_path(node: &Node, needs_files: bool) -> Result<PathBuf, String> {
     if needs_files && is_missing(&path) { Err(format!("{} does not exist", path.display())) } else { Ok(path) }
 }
 
+/// Reads `[lb.generate]`, which is checked in proxy mode too. Returns `None` if `target` is missing, or if `target` or
+/// `template` is invalid.
 fn read_generate(
     mut section: Section<'_>,
     mode: Mode,
@@ -458,15 +485,18 @@ fn read_generate(
     } else {
         section.take("target", value::path)
     };
+
     let check = section.take("check", command);
     let reload = section.take("reload", command);
     let user = section.take("user", |node| user(node, is_used)).flatten();
     section.finish();
+
     let config = generate_config(template?, target?, proxy);
     Some(scrimp_generate::Config { check, reload, lb: LbSettings { user, ..config.lb }, ..config })
 }
 
-/// Reads the name or the number of a user. Returns `None` for an unknown name if it is not `is_used`.
+/// Reads the name or the number of a user, and returns the user id. An unknown name is an error if `is_used`, and gives
+/// `None` otherwise.
 fn user(node: &Node, is_used: bool) -> Result<Option<u32>, String> {
     let given = value::text(node, "the name or the number of a user in quotes, like \"www-data\"")?;
     match given.parse().ok().or_else(|| scrimp_sys::users::user(given).map(|user| user.id)) {
@@ -502,6 +532,7 @@ fn generate_config(
     }
 }
 
+/// Reads the name of a built-in template, or the path of a file. If `is_used`, that file must be readable.
 fn template(node: &Node, is_used: bool) -> Result<TemplateSource, String> {
     match value::text(node, "the name or the path of a template")? {
         "nginx" => Ok(TemplateSource::Nginx),
@@ -525,6 +556,7 @@ fn command(node: &Node) -> Result<Vec<String>, String> {
     let Value::List(list) = &node.value else {
         return Err(format!("{EXPECTED}, found {}", node.value.describe()));
     };
+
     let words: Vec<String> =
         list.iter().map(|word| value::text(word, "a list of words").map(str::to_owned)).collect::<Result<_, _>>()?;
     match words.first() {

@@ -1,15 +1,16 @@
 //! Reads the configuration from flags, environment variables, files and defaults into one [`Config`].
 //!
-//! A flag beats an environment variable (`SCRIMP_…`), a variable beats the file, and the file beats the default. Lists
-//! (seeds, admin addresses, applications) are not merged: the first source that gives one replaces all others. The
-//! applications in the main file and in `sites.d/` beside it count as one source.
+//! A flag overrides an environment variable (`SCRIMP_…`), a variable overrides the file, and the file overrides the
+//! default. Lists (seeds, admin addresses, applications) are not merged: the first source that gives one replaces all
+//! others. The applications in the main file and in the `sites.d/` next to it count as one source.
 //!
-//! Reading goes on after an error. [`ConfigErrors`] lists all of them, each with its source position and a remedy. The
-//! environment is an argument, so that tests can replace it.
+//! Reading continues after an error. [`ConfigErrors`] lists all errors, each with its source position and a hint how to
+//! fix it. The environment is passed in as an argument, so that tests can replace it.
 //!
 //! `args` defines the command line, and `source` finds the files. `tree` parses TOML and JSON, `section` and `value`
-//! read tables and values from that tree, and `config_error` collects the errors. `admin`, `app`, `cluster`, `https`, `lb`,
-//! `log` and `node` read one section each. `key` reads key files, and `compose` writes the file for `scrimp init` and `scrimp join`.
+//! read tables and values from that tree, and `error` collects the errors. `admin`, `app`, `cluster`, `https`, `lb`,
+//! `log` and `node` read one section each. `key` reads key files, and `compose` writes the file for `scrimp init` and
+//! `scrimp join`.
 
 mod admin;
 mod alerts;
@@ -66,6 +67,7 @@ use source::specs_from_flag_or_env;
 
 /// The directory of the default configuration files.
 pub const ETC: &str = "/etc/scrimp";
+
 /// Maximum number of elements in lists such as seeds and admin addresses.
 const LIST_MAX: usize = 64;
 
@@ -88,7 +90,7 @@ pub struct Config {
     pub programs: Vec<ProgramConfig>,
     /// The internal applications that the programs of a backend connect to.
     pub uses: Vec<Use>,
-    /// The container engine. A backend offers the applications in its containers.
+    /// The container engine, if one is configured. A backend offers the applications that its containers declare.
     pub engine: Option<Engine>,
     /// The settings of `[log]`.
     pub log: LogConfig,
@@ -103,7 +105,7 @@ pub struct Config {
 pub enum Purpose {
     /// To run a node. Everything is checked.
     Run(Role),
-    /// To check everything as for a run. Without a role, the sections of the configuration decide which one it is for.
+    /// To check everything as if a node were started. With `None`, the role is inferred from the configured sections.
     Check(Option<Role>),
     /// To use some of the settings in a command. Keys are not read, and settings that only a running node needs may be
     /// missing.
@@ -121,9 +123,10 @@ pub struct Sources<'a> {
     pub restart: Option<&'a str>,
     /// The words after `--`, which replace `program.command`.
     pub command: &'a [OsString],
-    /// Whether to assume a program although no source names one: the backend may get it after `--` at its start.
+    /// Whether to assume that the backend runs a program, even if no source configures one. This is for callers that
+    /// cannot know whether the backend is started with a command after `--`.
     pub has_program: bool,
-    /// A site that counts as if it were saved already.
+    /// A site that is read as if it were already saved in `sites.d`, in place of the file with its name.
     pub site: Option<&'a SiteFile>,
     /// Returns the value of an environment variable. An empty value counts as not set.
     pub env: &'a dyn Fn(&str) -> Option<String>,
@@ -180,7 +183,7 @@ pub fn load(sources: &Sources<'_>, purpose: Purpose) -> Result<Config, ConfigErr
 
     // Look at the top-level keys now, because reading a table removes it from `root`.
     let has_lb = root.has("lb");
-    // A machine that has joined may wait for its first deploy.
+    // An empty `sites.d` counts too: a machine that has just joined may be waiting for its first deploy.
     let takes_sites = !sites.is_empty() || files.directory.join(SITES_D).is_dir();
     let has_tables = |key| root.has(key) && !root.has_empty_list(key);
     let has_apps =
@@ -278,12 +281,14 @@ fn files_read(main: Option<PathBuf>, sites: &[Site<'_>], apps: &[app::Positioned
     files
 }
 
-/// Reads only the programs, for the launcher: those of the saved files, and those that a deploy is trying.
+/// Reads only the programs, for the launcher: first those in the saved files, then those in the sites that are being
+/// deployed.
 ///
-/// An upgrade leaves the launcher running, so the files may have keys and values of a newer version. It ignores these.
+/// An upgrade leaves the old launcher running, so the files may have keys and values of a newer version. Errors are
+/// therefore ignored as long as some program can be read.
 ///
 /// # Errors
-/// If errors in the files leave no program.
+/// If the files have errors, and no program can be read.
 pub fn processes(sources: &Sources<'_>) -> Result<Vec<WrittenProcess>, ConfigErrors> {
     let candidates = SiteFile::candidates();
     let of_candidates =
@@ -307,6 +312,7 @@ fn read_processes(sources: &Sources<'_>) -> Result<Vec<WrittenProcess>, ConfigEr
     let mut root =
         Section::new(source::parse_file(files.main.as_deref(), None, &config_errors).root_or_empty(), &config_errors);
     let mut sites = site::read_all(&files, sources, &config_errors);
+
     let processes = program::read(&mut root, &mut sites, sources, &config_errors).into_processes();
     if processes.is_empty() { config_errors.into_result(processes) } else { Ok(processes) }
 }
@@ -334,7 +340,7 @@ pub fn admin(sources: &Sources<'_>) -> Result<AdminConfig, ConfigErrors> {
     if is_file_broken { other_errors.into_result(admin) } else { config_errors.into_result(admin) }
 }
 
-/// Reads only the settings of `[lb.alerts]`, and the files that they name. Errors in other sections do not matter.
+/// Reads only the settings of `[lb.alerts]`, and the files that they refer to. Errors in other sections do not matter.
 ///
 /// # Errors
 /// If `[lb.alerts]` has errors.
@@ -377,8 +383,9 @@ fn take_tables<'n>(key: &'static str, root: &mut Section<'n>, sites: &mut [Site<
     root.sections(key).into_iter().chain(sites.iter_mut().flat_map(|site| site.root.sections(key))).collect()
 }
 
-/// Returns the applications from `--app`, or else from `SCRIMP_APP`, or else from the files. Those in the files are
-/// checked in any case. Also returns the engine whose containers name further ones.
+/// Returns the applications from `--app`, or else from `SCRIMP_APP`, or else from the files. The `tables` from the
+/// files are checked for errors even if they are overridden. Also returns the container engine, if one is configured as
+/// a source of further applications.
 fn read_apps(
     sources: &Sources<'_>,
     tables: Vec<Section<'_>>,
@@ -408,9 +415,12 @@ fn read_apps(
             AppOrEngine::Engine(position, engine) => engines.push((position, engine)),
         }
     }
+
+    // A node has only one engine, but it may be listed several times.
     engines.dedup_by(|(_, one), (_, other)| one == other);
     if let [_, (position, second), ..] = engines.as_slice() {
         config_errors.add(position.clone(), format!("{second} is the second source of containers: remove one"));
     }
+
     (apps, engines.into_iter().next().map(|(_, engine)| engine))
 }

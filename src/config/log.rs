@@ -23,6 +23,7 @@ pub(super) fn read(mut section: Section<'_>, flags: &args::Common, env: Environm
     let formats = [("auto", LogFormat::Auto), ("text", LogFormat::Text), ("json", LogFormat::Json)];
     let format = from_flag_or_env(flags.log_format.as_deref(), "--log-format", "SCRIMP_LOG_FORMAT", env);
     let level = from_flag_or_env(flags.log.as_deref(), "--log", "SCRIMP_LOG", env);
+
     let config = LogConfig {
         format: section
             .take_or_override("format", format.as_ref(), |node| value::choice(node, &formats))
@@ -35,11 +36,12 @@ pub(super) fn read(mut section: Section<'_>, flags: &args::Common, env: Environm
 
 /// Checks a log filter: a level, or `target=level`, or several of them separated by commas.
 ///
-/// `Targets` accepts any single word as a target. Here a word that is not a level is refused, because it is most likely
-/// a misspelled level.
+/// `Targets` would accept any single word as a target. This function rejects a single word that is not a level, because
+/// it is most likely a misspelled level.
 fn log_filter(node: &Node) -> Result<String, String> {
     const LEVELS: [&str; 6] = ["error", "warn", "info", "debug", "trace", "off"];
     let given = value::text(node, "a level like \"info\"")?.to_ascii_lowercase();
+
     for directive in given.split(',') {
         let directive = directive.trim();
         let (target, level) = directive.split_once('=').unwrap_or(("scrimp", directive));
@@ -55,6 +57,7 @@ fn log_filter(node: &Node) -> Result<String, String> {
             return Err(unknown(level, &LEVELS));
         }
     }
+
     Ok(given.split(',').map(str::trim).collect::<Vec<_>>().join(","))
 }
 
@@ -66,6 +69,7 @@ mod tests {
     #[test]
     fn misspelled_level_is_not_taken_for_a_target() {
         let filter = |text: &str| log_filter(&Node::word(SourcePosition::nowhere(), text));
+
         assert_eq!(filter("INFO"), Ok("info".to_owned()));
         assert_eq!(filter("warn,scrimp::seed=debug"), Ok("warn,scrimp::seed=debug".to_owned()));
         assert_eq!(filter("warn, scrimp::seed=debug"), Ok("warn,scrimp::seed=debug".to_owned()));

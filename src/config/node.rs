@@ -24,7 +24,7 @@ const NAME_CHARS_MAX: usize = 64;
 pub struct NodeConfig {
     /// The node's name. The default is the host's name. An invited backend has the name in its pass.
     pub name: NodeName,
-    /// The configured name, if the pass has another one.
+    /// The configured name, if it is ignored because the pass of an invited backend has another name.
     pub ignored_name: Option<NodeName>,
     /// The address to bind for the gossip, for both UDP and TCP. With port 0 the system chooses a port.
     pub bind: SocketAddr,
@@ -41,9 +41,9 @@ pub struct NodeConfig {
 /// The value of `node.restart`. The words are those of systemd's `Restart=`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RestartPolicy {
-    /// scrimp ends with the program.
+    /// scrimp exits when the program exits.
     Never,
-    /// scrimp restarts a program that has failed. After exit status 0, scrimp ends too.
+    /// scrimp restarts a program that has failed. If the program exits with status 0, scrimp exits too.
     OnFailure,
     /// scrimp restarts a program that has exited, with any status.
     Always,
@@ -62,7 +62,7 @@ impl RestartPolicy {
 }
 
 impl NodeConfig {
-    /// Replaces the name by the one in the node's pass.
+    /// Replaces the name with the one that was `issued` in the node's pass. Remembers a configured name that differs.
     pub(super) fn take_name(&mut self, issued: &NodeName) {
         let configured = std::mem::replace(&mut self.name, issued.clone());
         let is_ignored = configured != *issued && configured != host_name();
@@ -75,7 +75,7 @@ impl NodeConfig {
         self.advertise == Advertise::Auto && self.bind.ip().is_unspecified()
     }
 
-    /// Returns the address that the node advertises, if the settings name it.
+    /// Returns the address that the node advertises, or `None` if it is only known at run time.
     pub(super) fn fixed_address(&self) -> Option<IpAddr> {
         let address = match &self.advertise {
             Advertise::Ip(ip) => *ip,
@@ -87,7 +87,7 @@ impl NodeConfig {
     }
 }
 
-/// Reads `[node]`. Also returns whether its addresses are valid: wrong ones are replaced by defaults.
+/// Reads `[node]`. Also returns whether `bind` and `advertise` are valid. If not, the result has their defaults.
 pub(super) fn read(
     mut section: Section<'_>,
     sources: &Sources<'_>,
@@ -155,12 +155,13 @@ enum Notices {
     File(PathBuf),
 }
 
-/// Reads `node.notices` and `node.notices-endpoint`. The environment variables with which other programs find the
-/// metadata services count too.
+/// Reads `node.notices` and `node.notices-endpoint`. Also honours the environment variables with which other programs
+/// find the metadata services of AWS and Google.
 fn read_notices(section: &mut Section<'_>, env: Environment<'_>) -> Setting {
     const AWS_ENDPOINT: &str = "AWS_EC2_METADATA_SERVICE_ENDPOINT";
     const AWS_DISABLED: &str = "AWS_EC2_METADATA_DISABLED";
     const GCP_HOST: &str = "GCE_METADATA_HOST";
+
     let notices = from_flag_or_env(None, "", "SCRIMP_NOTICES", env);
     let notices = section.take_or_override("notices", notices.as_ref(), parse_notices);
     let configured: Option<Endpoint> = section.take("notices-endpoint", value::parse);
@@ -204,6 +205,7 @@ fn read_notices(section: &mut Section<'_>, env: Environment<'_>) -> Setting {
 fn parse_notices(node: &Node) -> Result<Notices, String> {
     const EXPECTED: &str = "auto, off, aws, gcp, azure or file:/PATH";
     let given = value::text(node, EXPECTED)?;
+
     Ok(match given {
         "auto" => Notices::Auto,
         "off" => Notices::Off,

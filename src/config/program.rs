@@ -1,4 +1,4 @@
-//! Reads the programs that a backend runs, from `[program]` and `[[program]]`. Gives each its applications.
+//! Reads the programs that a backend runs, from `[program]` and `[[program]]`. Assigns the applications to them.
 
 use std::collections::HashMap;
 use std::ffi::OsString;
@@ -17,8 +17,11 @@ use super::{AppConfig, Sources, value};
 
 /// Maximum number of programs of a backend.
 pub const PROGRAMS_MAX: usize = 16;
-/// Default and maximum of `stop-timeout`.
+
+/// The default of `stop-timeout`.
 const STOP_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The maximum of `stop-timeout`.
 const STOP_TIMEOUT_MAX: Duration = Duration::from_hours(1);
 
 /// The settings of a program. An upgrade passes them to the next version as JSON.
@@ -26,15 +29,16 @@ const STOP_TIMEOUT_MAX: Duration = Duration::from_hours(1);
 pub struct ProgramConfig {
     /// The name, which no other program of this machine has.
     pub name: ProgramName,
-    /// How it is written.
+    /// How the program is written in the configuration.
     pub form: Form,
-    /// How it is started.
+    /// How the program is started.
     pub process: ProcessConfig,
     /// The time from SIGTERM to SIGKILL.
     pub stop_timeout: Duration,
-    /// Its site. `None` in the main file.
+    /// The site that has the program. `None` in the main file.
     pub site: Option<SiteName>,
-    /// The release of its site, if that was deployed. Otherwise its directory names the release.
+    /// The release of the program's site, if that was deployed. With `None`, the release is named after the program's
+    /// directory.
     pub release: Option<Release>,
 }
 
@@ -49,17 +53,19 @@ pub enum Form {
     List,
 }
 
-/// The settings that decide what a program may do. The launcher compares them with the files.
+/// The settings that decide what a program may do. Before the launcher starts a program, it checks that the
+/// configuration files have the same settings.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ProcessConfig {
     /// The program and its arguments. Never empty.
     pub command: Vec<OsString>,
-    /// The working directory. Links in it are followed at the first start and at each deploy.
+    /// The working directory. Symbolic links in it are resolved at the first start and at each deploy.
     pub directory: Option<PathBuf>,
-    /// The file with the program's variables.
+    /// The file with the program's environment variables.
     pub environment_file: Option<PathBuf>,
-    /// Without that file, the first of these that exists: see [`VariableFiles`](crate::VariableFiles).
+    /// The possible paths of the site's environment variables, used if `environment_file` is `None`. The first one that
+    /// exists is read: see [`VariableFiles`](crate::VariableFiles).
     pub site_variables: Vec<PathBuf>,
     /// The name of the user that runs the program.
     pub user: Option<String>,
@@ -76,34 +82,36 @@ impl ProcessConfig {
 /// A program as the launcher finds it in the configuration.
 #[derive(Debug)]
 pub struct WrittenProcess {
-    /// Its name, if that is written.
+    /// The program's name, if the configuration has an explicit one.
     pub name: Option<ProgramName>,
-    /// How it is started.
+    /// How the program is started.
     pub process: ProcessConfig,
-    /// The file that has it. `None` for `-- COMMAND` without a file.
+    /// The file that defines the program. `None` for `-- COMMAND` without a file.
     pub file: Option<PathBuf>,
 }
 
 /// The programs as they are written in the configuration, including those with errors.
 pub(super) struct ProgramTables {
     tables: Vec<Table>,
-    /// Whether no application and no program has an error. Otherwise the first application may be missing.
+    /// Whether the applications and programs were read without an error. If not, an application may have been dropped,
+    /// so a program without an application is not reported.
     is_complete: bool,
 }
 
+/// One `[program]` or `[[program]]`.
 struct Table {
     position: SourcePosition,
     form: Form,
-    /// `None` if it is missing or wrong.
+    /// `None` if the name is missing or invalid.
     name: Option<ProgramName>,
-    /// Its command is empty if that is missing or wrong.
+    /// How the program is started. The command is empty if it is missing or invalid.
     process: ProcessConfig,
     has_user: bool,
     /// Whether every key that sets `name` or `process` was valid. If not, defaults have replaced the user's values, and
     /// the launcher must not start the program.
     is_process_valid: bool,
     stop_timeout: Duration,
-    /// Whether only `-- COMMAND` names it.
+    /// Whether the program comes only from `-- COMMAND`, without a `[program]` table.
     is_only_flag: bool,
     site: Option<SiteName>,
     release: Option<Release>,
@@ -167,6 +175,7 @@ fn read_table(mut section: Section<'_>, form: Form, needs_command: bool) -> Tabl
     } else {
         section.take("command", command)
     };
+
     let process = ProcessConfig {
         command: command.unwrap_or_default(),
         directory: section.take("directory", value::path),
@@ -205,7 +214,7 @@ fn read_table(mut section: Section<'_>, form: Form, needs_command: bool) -> Tabl
 }
 
 impl Table {
-    /// Adds the defaults of a site.
+    /// Marks the program as part of `site`, and fills in the site's defaults for the directory and the variables.
     fn in_site(mut self, site: &Site<'_>) -> Self {
         self.process.directory = self.process.directory.or_else(|| site.release.clone());
         if self.process.environment_file.is_none() {
@@ -220,7 +229,7 @@ impl ProgramTables {
         self.tables.is_empty()
     }
 
-    /// Whether a program has `name`, so that it needs no application.
+    /// Whether some program has an explicit `name`. Such a program can run without an application.
     pub(super) fn has_named(&self) -> bool {
         self.tables.iter().any(|table| table.form != Form::Unnamed)
     }
@@ -229,7 +238,8 @@ impl ProgramTables {
         self.tables.iter().any(|table| table.form == Form::List)
     }
 
-    /// Records an error for each program without `user`, on the machine of a balancer.
+    /// Records an error for each program without `user`. This is for the machine of a balancer, where programs must not
+    /// run as the user that can read the cluster key.
     pub(super) fn require_users(&self, config_errors: &ErrorCollector) {
         let message = "this machine is a balancer and has the cluster key, so the program needs a user of its own: write \
                        user = \"scrimp-program\" into its table, or name another one";
@@ -238,6 +248,7 @@ impl ProgramTables {
         }
     }
 
+    /// Returns the programs for the launcher. Leaves out those with an invalid name or process setting.
     pub(super) fn into_processes(self) -> Vec<WrittenProcess> {
         let written = |Table { name, process, position, .. }| WrittenProcess {
             name,
@@ -247,8 +258,9 @@ impl ProgramTables {
         self.tables.into_iter().filter(|table| table.is_process_valid).map(written).collect()
     }
 
-    /// Gives each application its program, and names a `[program]` after its first one.
-    /// Both must be in the same site, so that a deploy changes no other one.
+    /// Assigns each application to its program, names an unnamed `[program]` after its first application, and returns
+    /// the valid programs. An application and its program must be in the same site, so that the deploy of one site
+    /// changes no other site.
     pub(super) fn assign(
         mut self,
         apps: &mut [PositionedApp],
@@ -366,12 +378,13 @@ impl ProgramTables {
         owner
     }
 
-    /// Checks the rules that concern all programs together.
+    /// Checks the rules that concern all programs together: their number, unique names, and separate users.
     fn check(&self, config_errors: &ErrorCollector) {
         if let Some(table) = self.tables.get(PROGRAMS_MAX) {
             let message = format!("{} programs are more than {PROGRAMS_MAX}: remove some", self.tables.len());
             return config_errors.add(table.position.clone(), message);
         }
+
         for (at, table) in self.tables.iter().enumerate() {
             let earlier = &self.tables[..at];
             if let Some(name) = &table.name
@@ -407,6 +420,7 @@ fn command(node: &Node) -> Result<Vec<OsString>, String> {
     let Value::List(list) = &node.value else {
         return Err(format!("expected {EXPECTED}, found {}", node.value.describe()));
     };
+
     let words = list.iter().map(|word| value::text(word, "each word in quotes")).collect::<Result<Vec<_>, _>>()?;
     if words.first().is_none_or(|name| name.is_empty()) || words.iter().any(|word| word.contains('\0')) {
         return Err(format!("expected {EXPECTED}"));
@@ -429,6 +443,7 @@ fn check_ports(apps: &[PositionedApp], config_errors: &ErrorCollector) {
     for (position, AppConfig { app, program, socket, .. }) in apps.iter().filter(|(_, app)| !app.has_auto_port) {
         let Some(program) = program else { continue };
         let owner = *owners.entry((app.port, socket, app.protocol.transport().ip_protocol())).or_insert(program);
+
         if owner != program {
             let key = if socket.is_some() { "socket" } else { "port" };
             config_errors.add(

@@ -1,4 +1,4 @@
-//! Decides which changes a reload applies, which ones wait for a restart, and which ones it refuses.
+//! Decides which changes a reload applies, which ones wait for a restart, and which ones it rejects.
 //!
 //! This module does no I/O.
 
@@ -19,7 +19,7 @@ const KEY_RENAMES_NODE: &str =
 /// Checks whether a node that runs with `old` can reload `new`.
 ///
 /// # Errors
-/// The reason and the remedy, if one of the two has a key and the other has none, or if a new key would rename the node.
+/// If only one of the two configurations has a key, or if a new key would rename the node. The error includes the fix.
 pub fn check_reload(old: &Config, new: &Config) -> Result<(), &'static str> {
     match (old.cluster.has_key(), new.cluster.has_key()) {
         (true, false) => Err(KEY_REMOVED),
@@ -29,11 +29,12 @@ pub fn check_reload(old: &Config, new: &Config) -> Result<(), &'static str> {
     }
 }
 
-/// Checks that the pass in `new` allows what it adds to the `running` applications and to the `used` ones. Those do not
-/// count, so that a backend can always take a new key.
+/// Checks that the pass in `new` allows everything that `new` adds to the `running` applications and to the `used`
+/// internal applications. Parts that are already running or in use are not checked, so that a backend can always reload
+/// with a new key, even one that allows less.
 ///
 /// # Errors
-/// The first part that balancers would refuse, and one invitation that allows all of them.
+/// The first part that balancers would reject, with a suggestion for one invitation that allows all rejected parts.
 pub fn check_rights(running: &[AppConfig], used: &[Use], new: &Config) -> Result<(), String> {
     let Some(pass) = new.cluster.invited.as_ref().map(|invited| &invited.pass) else { return Ok(()) };
     let mut needed_rights = pass.rights.clone();
@@ -78,11 +79,11 @@ pub fn check_rights(running: &[AppConfig], used: &[Use], new: &Config) -> Result
     }
 }
 
-/// Checks that `new` moves no application to another of the `running` programs. `owner` returns the present program of
-/// an application.
+/// Checks that `new` moves no application to another of the `running` programs. `owner` returns the program that
+/// currently serves an application.
 ///
 /// # Errors
-/// The first such application, and the remedy.
+/// The first application that would move, with the fix.
 pub fn check_moves(
     running: &[ProgramConfig],
     owner: impl Fn(&AppName) -> Option<ProgramName>,
@@ -106,7 +107,7 @@ pub fn check_moves(
 /// Checks that a deploy of `site` can lead from the running `programs`, `apps` and `uses` to `new` without an outage.
 ///
 /// # Errors
-/// The first obstacle, and its remedy.
+/// The first obstacle, with the fix.
 pub fn check_deploy(
     site: &SiteName,
     programs: &[ProgramConfig],
@@ -128,7 +129,8 @@ pub fn check_deploy(
                 old.program.as_ref().map_or_else(|| "no program".to_owned(), |name| format!("the program {name}"));
             return Err(format!("application {name} has {owner} now: {hint}"));
         }
-        // Balancers leave a route to the application that has it.
+
+        // Balancers keep a route with the application that already has it, so another name could not take it over.
         if let Some(old) = apps.iter().find(|old| old.app.name != *name && crate::app::share_route(&old.app, app)) {
             return Err(format!(
                 "application {name} has a route that belongs to the name {} now: {hint}",
@@ -136,6 +138,8 @@ pub fn check_deploy(
             ));
         }
     }
+
+    // The old and the new programs overlap during a deploy, so the old and the new `[[use]]` must fit together.
     let closing: Vec<&Use> = uses.iter().filter(|old| !new.uses.contains(old)).collect();
     let is_address_reused = |old: &Use| new.uses.iter().any(|new| new.address == old.address);
     if let Some(Use { app, address }) = closing.iter().find(|old| is_address_reused(old)) {
@@ -148,8 +152,8 @@ pub fn check_deploy(
 }
 
 impl Config {
-    /// Lets a `[program]` without `name` keep the name under which it is `running`. Otherwise a change of its first
-    /// application would stop it, and start another one.
+    /// Lets a `[program]` without `name` keep the name under which it is `running`. Such a program is named after its
+    /// first application, so renaming that application would otherwise stop the program and start another one.
     pub fn keep_program_name(&mut self, running: &[ProgramConfig]) {
         let Some(old) = running.iter().find(|old| old.form != Form::List) else { return };
         let is_name_taken = self.programs.iter().any(|new| new.name == old.name);
@@ -195,7 +199,7 @@ pub fn restart_needed(old: &Config, new: &Config) -> Vec<&'static str> {
 }
 
 impl LbConfig {
-    /// Takes all settings of `new` except those that [`restart_needed`] names.
+    /// Adopts all settings of `new`, except those that need a restart: see [`restart_needed`].
     pub fn reload(&mut self, new: Self) {
         let Self { mode: _, https: _, proxy, pools, generate, alerts, failover, given } = new;
 

@@ -20,7 +20,7 @@ pub(super) struct Section<'n> {
 }
 
 impl<'n> Section<'n> {
-    /// Begins to read a table. A value that is not a table is recorded as an error and counts as an empty one.
+    /// Starts to read a table. If `node` is not a table, records an error and reads it as an empty table.
     pub(super) fn new(node: Node, config_errors: &'n ErrorCollector) -> Self {
         let entries = match node.value {
             Value::Table(entries) => entries,
@@ -30,6 +30,7 @@ impl<'n> Section<'n> {
                 Vec::new()
             }
         };
+
         let entries = entries.into_iter().map(|entry| (entry.key.clone(), entry)).collect();
         Self { position: node.position, entries, known_keys: BTreeMap::new(), invalid_keys: Vec::new(), config_errors }
     }
@@ -39,7 +40,8 @@ impl<'n> Section<'n> {
         self.entries.contains_key(key)
     }
 
-    /// Returns the source positions of all keys that were not taken yet, also in nested tables. A list counts as one value.
+    /// Returns the source positions of all keys that were not taken yet, including those in nested tables. A list
+    /// counts as one value.
     pub(super) fn given_keys(&self) -> Vec<SourcePosition> {
         fn leaves(entry: &Entry) -> Vec<SourcePosition> {
             match &entry.node.value {
@@ -47,6 +49,7 @@ impl<'n> Section<'n> {
                 _ => vec![entry.position.clone()],
             }
         }
+
         self.entries.values().flat_map(leaves).collect()
     }
 
@@ -66,7 +69,7 @@ impl<'n> Section<'n> {
         matches!(value, Some(Value::Text(text) | Value::Word(text)) if text.starts_with(prefix))
     }
 
-    /// Returns whether the key had a value when it was taken, even a wrong one.
+    /// Returns whether the key had a value, valid or not, when it was taken. Returns `false` before it is taken.
     pub(super) fn was_given(&self, key: &str) -> bool {
         self.known_keys.get(key).is_some_and(Option::is_some)
     }
@@ -81,7 +84,8 @@ impl<'n> Section<'n> {
         self.entries.get(key).is_some_and(|entry| matches!(&entry.node.value, Value::List(list) if list.is_empty()))
     }
 
-    /// Returns the source position of the value of `key`, or where it would be.
+    /// Returns the source position of the value that was taken for `key`. Without such a value, returns the position of
+    /// the table, with `key` appended to its path.
     pub(super) fn position(&self, key: &'static str) -> SourcePosition {
         match self.known_keys.get(key) {
             Some(Some(position)) => position.clone(),
@@ -94,13 +98,15 @@ impl<'n> Section<'n> {
         &self.position
     }
 
-    /// Takes the value of a key. Returns `None` if it is missing, or wrong, which is recorded.
+    /// Takes and converts the value of a key. Returns `None` if it is missing or invalid. An invalid value is recorded
+    /// as an error.
     pub(super) fn take<T>(&mut self, key: &'static str, convert: impl FnOnce(&Node) -> Result<T, String>) -> Option<T> {
         let node = self.take_node(key)?;
         self.convert_or_record(key, &node, convert)
     }
 
-    /// Takes the value of a key, or `default` if it is missing. Returns `None` only if it is wrong, which is recorded.
+    /// Takes and converts the value of a key, or returns `default` if it is missing. Returns `None` only for an invalid
+    /// value, which is recorded as an error.
     pub(super) fn take_or<T>(
         &mut self,
         key: &'static str,
@@ -115,8 +121,8 @@ impl<'n> Section<'n> {
         Some(default)
     }
 
-    /// Like [`Section::take`], but a value from a flag or the environment (`over`) replaces the one in the file. Both
-    /// are checked for errors.
+    /// Like [`Section::take`], but an `overriding` value from a flag or the environment replaces the one in the file.
+    /// Both are checked for errors.
     pub(super) fn take_or_override<T>(
         &mut self,
         key: &'static str,
@@ -130,7 +136,7 @@ impl<'n> Section<'n> {
         self.convert_or_record(key, overriding, convert)
     }
 
-    /// Takes a value that must not be missing. `remedy` tells the user what to write.
+    /// Takes the value of a required key. If it is missing, records an error with `hint`, which says what to write.
     pub(super) fn require<T>(
         &mut self,
         key: &'static str,
@@ -143,8 +149,8 @@ impl<'n> Section<'n> {
         self.take(key, convert)
     }
 
-    /// Takes a list and converts each element. Wrong ones are recorded and left out. A single value counts as a list
-    /// with one element.
+    /// Takes a list and converts each element. Invalid elements are recorded as errors and left out. A single value
+    /// counts as a list with one element. Returns `None` if the key is missing.
     pub(super) fn take_list<T>(
         &mut self,
         key: &'static str,
@@ -161,6 +167,7 @@ impl<'n> Section<'n> {
     ) -> Option<Vec<T>> {
         let is_empty = self.has_empty_list(key);
         let list = self.take_list(key, convert)?;
+
         if is_empty {
             self.add_error(self.position(key), format!("the list is empty: add a value, or remove {key}"));
             self.invalid_keys.push(key);
@@ -168,8 +175,8 @@ impl<'n> Section<'n> {
         Some(list)
     }
 
-    /// Like [`Section::take_list`], but values from flags or the environment (`over`) replace the whole list. Both are
-    /// checked for errors.
+    /// Like [`Section::take_list`], but `overriding` values from flags or the environment replace the whole list. Both
+    /// are checked for errors.
     pub(super) fn take_list_or_override<T>(
         &mut self,
         key: &'static str,
@@ -180,6 +187,7 @@ impl<'n> Section<'n> {
             Value::List(list) => list,
             _ => vec![node],
         });
+
         let mut read = |nodes: Vec<Node>| -> Vec<T> {
             nodes.iter().filter_map(|node| self.convert_or_record(key, node, &mut convert)).collect()
         };
@@ -197,6 +205,7 @@ impl<'n> Section<'n> {
     /// Takes a list of tables (`[[key]]`).
     pub(super) fn sections(&mut self, key: &'static str) -> Vec<Self> {
         let Some(node) = self.take_node(key) else { return Vec::new() };
+
         match node.value {
             Value::List(list) => list.into_iter().map(|node| Section::new(node, self.config_errors)).collect(),
             other => {
@@ -214,7 +223,7 @@ impl<'n> Section<'n> {
         self.finish_keys();
     }
 
-    /// Like [`Section::finish`], for a caller that needs the source positions for further checks.
+    /// Like [`Section::finish`], but keeps the section, so that later checks can still look up source positions.
     pub(super) fn finish_keys(&mut self) {
         let known: Vec<&str> = self.known_keys.keys().copied().collect();
         for entry in std::mem::take(&mut self.entries).into_values() {
@@ -222,7 +231,8 @@ impl<'n> Section<'n> {
         }
     }
 
-    /// Takes all entries of a table whose keys the user chooses. Wrong ones are recorded and left out.
+    /// Takes and converts all entries of a table whose keys the user chooses. Invalid entries are recorded as errors
+    /// and left out.
     pub(super) fn take_all<T>(self, convert: impl Fn(&str, &Node) -> Result<T, String>) -> Vec<T> {
         let mut values = Vec::new();
         for entry in self.entries.values() {
@@ -234,7 +244,7 @@ impl<'n> Section<'n> {
         values
     }
 
-    /// Returns this section with another collector for further errors.
+    /// Returns this section, changed to record its further errors in `config_errors`.
     pub(super) fn with_collector(self, config_errors: &'n ErrorCollector) -> Self {
         Self { config_errors, ..self }
     }
@@ -267,7 +277,8 @@ impl<'n> Section<'n> {
     }
 }
 
-/// Returns the message for a word that is not among the `known` ones. It names the most similar one, or all of them.
+/// Returns the error message for a word that is not among the `known` words. It suggests the most similar one, or lists
+/// all of them if none is close.
 pub(super) fn unknown(word: &str, known: &[&str]) -> String {
     let word_in_kebab_case = word.to_ascii_lowercase().replace('_', "-");
 

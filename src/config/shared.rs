@@ -1,5 +1,7 @@
-//! The list of the settings in which all balancers must agree. Otherwise a client's answer would depend on the balancer
-//! that it reaches. Balancers compare these settings, and `scrimp join --lb` copies them. This module does no I/O.
+//! The list of the settings in which all balancers must agree. Otherwise the response to a client would depend on the
+//! balancer that it reaches. Balancers compare these settings, and `scrimp join --lb` copies them.
+//!
+//! This module does no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
@@ -63,7 +65,8 @@ pub fn not_copied(settings: &[SharedSetting]) -> Vec<&'static str> {
     changed(settings).into_iter().filter(|(_, toml)| toml.is_none()).map(|(key, _)| key).collect()
 }
 
-/// Writes `[lb]` and the tables below it, with another balancer's settings.
+/// Returns the TOML of `[lb]` and the tables below it, with the `settings` of another balancer. A setting that cannot
+/// be copied becomes a comment.
 pub(super) fn tables(settings: &[SharedSetting]) -> String {
     let mut tables = BTreeMap::from([("lb", String::new())]);
     for (key, toml) in changed(settings) {
@@ -73,14 +76,16 @@ pub(super) fn tables(settings: &[SharedSetting]) -> String {
             None => writeln!(tables.entry("lb").or_default(), "# Copy {key} from another balancer."),
         };
     }
+
     tables.iter().map(|(table, lines)| format!("\n[{table}]\n{lines}")).collect()
 }
 
-/// Returns the known settings that do not have their default, each with its TOML if that can be copied. A value with a
-/// line break cannot: it could set other keys.
+/// Returns the known settings that differ from their default. Each comes with its value as TOML, or with `None` if it
+/// cannot be copied. That includes a value with a control character, because a line break could inject other keys.
 fn changed(settings: &[SharedSetting]) -> Vec<(&'static str, Option<&str>)> {
     let errors = ErrorCollector::default();
     let default = LbConfig::read(Section::new(Node::empty(SourcePosition::nowhere()), &errors), false);
+
     let change = |(key, get): &(&'static str, Get)| {
         let value = &settings.iter().find(|setting| setting.key == *key)?.value;
         match value {
@@ -96,7 +101,7 @@ fn text(text: &str) -> SharedValue {
     SharedValue::public(quote(text))
 }
 
-/// Formats a list whose order has no meaning.
+/// Formats a TOML list. The values are sorted and deduplicated, so that lists compare as equal in any order.
 fn list(values: impl IntoIterator<Item = impl ToString>) -> String {
     let sorted: BTreeSet<String> = values.into_iter().map(|value| value.to_string()).collect();
     format!("[{}]", Vec::from_iter(sorted).join(", "))
@@ -116,12 +121,14 @@ fn allow_rule(AllowRule { domains, ports, networks }: &AllowRule) -> String {
 fn networks(given: &[IpNet]) -> SharedValue {
     let mut words: BTreeSet<String> = given.iter().map(ToString::to_string).collect();
     let private: BTreeSet<String> = PRIVATE_NETWORKS.iter().map(ToString::to_string).collect();
+
     for (name, networks) in [("private", private), ("cloudflare", CLOUDFLARE.map(str::to_owned).into())] {
         if networks.is_subset(&words) {
             words = &words - &networks;
             words.insert(name.to_owned());
         }
     }
+
     SharedValue::public(texts(words))
 }
 
@@ -141,7 +148,8 @@ fn dns(lb: &LbConfig) -> Option<&DnsSettings> {
     lb.failover.dns.as_ref().map(|dns| &dns.provider)
 }
 
-/// Like the file of a token and an endpoint, the path of a program may differ between machines. So it is not copied.
+/// Formats the name of a provider. `exec` counts as a secret and is not copied, because the path of its program may
+/// differ between machines.
 fn provider(name: Option<&str>) -> SharedValue {
     match name {
         None => SharedValue::Unset,
@@ -228,6 +236,7 @@ mod tests {
                  [lb.dns]\nprovider = 'rfc2136'\nnames = []\ntoken = '/hidden/{machine}'\nendpoint = 'hidden:{machine}'"
             ))
         };
+
         assert_eq!(on("1"), on("2"));
         assert!(!format!("{:?}", on("1")).contains("hidden"));
         assert_eq!(not_copied(&on("1")), ["lb.floating-ip.provider", "lb.dns.token", "lb.dns.endpoint"]);
@@ -238,8 +247,10 @@ mod tests {
     fn secrets_and_foreign_keys_are_not_copied() {
         let mut settings = shared("[lb.https]\nauthority = 'https://ca.example/directory?token=hidden'");
         assert!(!format!("{settings:?}").contains("hidden"));
+
         settings[0].value = SharedValue::Toml("[]\nmode = 'generate'".into());
         settings.push(SharedSetting { key: "lb.generate.reload".into(), value: text("reboot") });
+
         assert_eq!(not_copied(&settings), ["lb.allow", "lb.https.authority"]);
         assert_eq!(shared(&tables(&settings)), shared(""));
     }

@@ -1,7 +1,8 @@
 //! Reads the sites: the files in `sites.d`, each with `[[program]]`, `[[app]]` and `[[use]]`.
 //!
 //! `scrimp deploy` appends a table `[release]` to the user's file. It has the release's directory, and the id of the
-//! variables. New variables wait under that id until the site's file is in place, so one rename applies both.
+//! site's environment variables. New variables are staged in a file with that id in its name. They are found only
+//! through the new site file, so one rename of that file applies both.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -16,19 +17,22 @@ use super::source::{self, Files};
 use super::tree::{self, Node, Parsed, Value};
 use super::{ETC, Sources, value};
 
-/// The directory beside the main file that has a file for each site.
+/// The directory next to the main file that has a file for each site.
 pub const SITES_D: &str = "sites.d";
-/// The directory for the site that a deploy is trying: its candidate. A reboot empties it.
+
+/// The directory for *candidates*: site files that are being deployed and are not saved yet. A reboot empties it.
 pub const CANDIDATES: &str = "/run/scrimp-deploy";
-/// The keys whose paths begin at the release's directory.
+
+/// The keys whose relative paths are resolved against the release's directory.
 const PATH_KEYS: [&str; 5] = ["directory", "environment-file", "files", "socket", "users"];
 
-/// The text of a site that is not in `sites.d`. It hides the file of that name. An empty text deletes the site.
+/// The text of a site that is not saved in `sites.d`. It is read in place of the saved file with the same name. An
+/// empty text deletes the site.
 #[derive(Debug, Clone)]
 pub struct SiteFile {
     /// The name of the site.
     pub name: SiteName,
-    /// The path that errors name.
+    /// The path that error messages show.
     pub path: PathBuf,
     /// The content, in TOML.
     pub text: String,
@@ -50,7 +54,7 @@ impl SiteFile {
     /// Reads the file at `path` as the site `name`.
     ///
     /// # Errors
-    /// If it cannot be read, is longer than 1 MiB, or is not UTF-8. The text names the file.
+    /// If the file cannot be read, is longer than 1 MiB, or is not UTF-8. The message includes its path.
     pub fn read(name: &SiteName, path: PathBuf) -> Result<Self, String> {
         match source::read_text(&path) {
             Ok(text) => Ok(Self { name: name.clone(), path, text }),
@@ -58,13 +62,13 @@ impl SiteFile {
         }
     }
 
-    /// Returns the candidates that this process can read.
+    /// Returns the sites that are being deployed, from [`CANDIDATES`]. Skips the files that this process cannot read.
     pub(super) fn candidates() -> Vec<Self> {
         let files = source::list_directory(Path::new(CANDIDATES), &ErrorCollector::default());
         files.into_iter().filter_map(|path| Self::read(&name_of(&path).ok()?, path).ok()).collect()
     }
 
-    /// Appends the table `[release]`. At the end of the file, it changes no line number.
+    /// Adds the table `[release]`. It goes to the end of the file, so that errors keep the user's line numbers.
     pub fn set_release(&mut self, directory: &str, variables: Option<&str>) {
         self.text += &format!("\n# Written by `scrimp deploy`.\n[release]\ndirectory = {}\n", quote(directory));
         if let Some(id) = variables {
@@ -72,7 +76,7 @@ impl SiteFile {
         }
     }
 
-    /// Returns the id of the variables in `[release]`.
+    /// Returns the id of the site's environment variables from `[release]`, or `None` if it is missing or invalid.
     #[must_use]
     pub fn variables_id(&self) -> Option<String> {
         let ignored = ErrorCollector::default();
@@ -84,14 +88,14 @@ impl SiteFile {
     }
 }
 
-/// The files that have the variables of a site, one after the other.
+/// The paths that the file with a site's environment variables has in the three stages of a deploy.
 #[derive(Debug, Clone)]
 pub struct VariableFiles {
-    /// The file during a deploy.
+    /// The path while the deploy tries the new release.
     pub candidate: PathBuf,
-    /// The file while the deploy saves the site.
+    /// The path while the deploy saves the site.
     pub staged: PathBuf,
-    /// The file afterwards: `NAME.env`.
+    /// The path after the deploy: `NAME.env`.
     pub installed: PathBuf,
 }
 
@@ -108,7 +112,7 @@ impl VariableFiles {
     }
 }
 
-/// A site whose tables are not read yet.
+/// A site that is parsed, but whose tables are not read yet.
 pub(super) struct Site<'n> {
     pub(super) name: SiteName,
     pub(super) path: PathBuf,
@@ -117,7 +121,7 @@ pub(super) struct Site<'n> {
     pub(super) is_fully_parsed: bool,
     /// The directory of the site's release, if it was deployed.
     pub(super) release: Option<PathBuf>,
-    /// See [`ProcessConfig::site_variables`](crate::ProcessConfig::site_variables).
+    /// The possible paths of its environment variables: see [`VariableFiles`].
     pub(super) variables: Vec<PathBuf>,
 }
 
@@ -127,10 +131,11 @@ impl Site<'_> {
     }
 }
 
-/// Reads the sites beside the main file, and [`Sources::site`], sorted by name.
+/// Reads the sites in `sites.d`, sorted by name. [`Sources::site`] replaces the saved site with the same name.
 pub(super) fn read_all<'n>(files: &Files, sources: &Sources<'_>, config_errors: &'n ErrorCollector) -> Vec<Site<'n>> {
     let directory = files.directory.join(SITES_D);
     let mut sites = Vec::new();
+
     for path in source::list_directory(&directory, config_errors) {
         match name_of(&path) {
             Ok(name) if sources.site.is_some_and(|new| new.name == name) => {}
@@ -141,6 +146,7 @@ pub(super) fn read_all<'n>(files: &Files, sources: &Sources<'_>, config_errors: 
             Err(error) => config_errors.add(SourcePosition::file(&path.into()), error.to_string()),
         }
     }
+
     if let Some(new) = sources.site {
         let has_app_flags = || !source::specs_from_flag_or_env(sources.apps, sources.env).is_empty();
         if files.directory != sources.etc || has_app_flags() {
@@ -150,7 +156,9 @@ pub(super) fn read_all<'n>(files: &Files, sources: &Sources<'_>, config_errors: 
         }
         sites.push(open(new.name.clone(), new.path.clone(), new.parse(config_errors), &directory, config_errors));
     }
-    // Ignoring the directories of earlier versions would drop sites and their protections.
+
+    // Report files in the directories that earlier versions used. Ignoring them would silently drop sites, or the
+    // settings that protect them.
     for (old, table) in [("apps.d", "[[app]]"), ("programs.d", "[[program]]")] {
         let first_file = std::fs::read_dir(files.directory.join(old)).ok().and_then(|entries| entries.flatten().next());
         if let Some(file) = first_file {
@@ -158,6 +166,7 @@ pub(super) fn read_all<'n>(files: &Files, sources: &Sources<'_>, config_errors: 
             config_errors.add(SourcePosition::file(&file.path().into()), message);
         }
     }
+
     sites.sort_by(|one, other| one.name.cmp(&other.name));
     sites
 }
@@ -166,6 +175,7 @@ fn name_of(path: &Path) -> io::Result<SiteName> {
     path.file_stem().unwrap_or_default().to_string_lossy().parse().map_err(io::Error::other)
 }
 
+/// Turns a parsed file into a [`Site`]: takes out `[release]`, and resolves the paths against its directory.
 fn open<'n>(
     name: SiteName,
     path: PathBuf,
@@ -239,14 +249,18 @@ mod tests {
         let path = etc.path().join("sites.d/shop.toml");
         std::fs::create_dir(path.parent().unwrap()).unwrap();
         std::fs::write(etc.path().join("scrimp.toml"), "").unwrap();
+
         let read = |text: &str| {
             std::fs::write(&path, text).unwrap();
             Some(crate::processes(&Sources { etc: etc.path(), ..Sources::new(&flags, &env) }).ok()?.pop()?.process)
         };
+
         let text = "[[program]]\nname = 'shop'\ncommand = ['serve']\nuser = 'shop'\n".to_owned();
         let mut site = SiteFile { name: "shop".parse().unwrap(), path: path.clone(), text };
         site.set_release("/srv/shop/v1", Some("0123456789abcdef"));
         let process = check_text("site.toml", Growth::Never, &site.text, read);
+
+        // Unknown keys and values from a newer version are ignored, unless they change how the program is started.
         assert_eq!(
             read(&(site.text.replace("user =", "newer = 1\nstop-timeout = 'never'\nuser =") + "newer = 1")),
             Some(process)

@@ -11,6 +11,7 @@ use super::tree::{self, Node, Parsed, quote};
 
 /// Maximum size of a configuration file, enough for about 10,000 applications.
 const FILE_BYTES_MAX: u64 = 1024 * 1024;
+
 /// Maximum number of files in `sites.d`. A node offers at most 256 applications.
 const FILES_MAX: usize = 1024;
 
@@ -27,6 +28,7 @@ pub(super) fn from_flag_or_env(
     if let Some(text) = flag {
         return Some(Node::word(SourcePosition::flag(name), text));
     }
+
     let text = env(variable).filter(|text| !text.trim().is_empty())?;
     Some(Node::word(SourcePosition::variable(variable), text.trim()))
 }
@@ -42,19 +44,21 @@ pub(super) fn list_from_flag_or_env(
     if !flags.is_empty() {
         return flags.iter().map(|text| Node::word(SourcePosition::flag(name), text)).collect();
     }
+
     let text = env(variable).unwrap_or_default();
     let words = text.split(',').map(str::trim).filter(|word| !word.is_empty());
     words.map(|word| Node::word(SourcePosition::variable(variable), word)).collect()
 }
 
-/// Returns the application SPECs from `--app`, or else from `SCRIMP_APP`, where white space separates them. Each has a
-/// source position that shows the SPEC.
+/// Returns the application SPECs from `--app`, or else from `SCRIMP_APP`, where white space separates them. The source
+/// position of each includes the SPEC, so that an error shows which one is meant.
 pub(super) fn specs_from_flag_or_env(flags: &[String], env: Environment<'_>) -> Vec<(SourcePosition, String)> {
     let positioned =
         |origin: &str, spec: &str| (SourcePosition::flag(format!("{origin} {}", quote(spec))), spec.to_owned());
     if !flags.is_empty() {
         return flags.iter().map(|spec| positioned("--app", spec)).collect();
     }
+
     let text = env("SCRIMP_APP").unwrap_or_default();
     text.split_whitespace().map(|spec| positioned("SCRIMP_APP", spec)).collect()
 }
@@ -63,20 +67,23 @@ pub(super) fn specs_from_flag_or_env(flags: &[String], env: Environment<'_>) -> 
 pub(super) struct Files {
     /// The main file, if there is one.
     pub(super) main: Option<PathBuf>,
-    /// Its directory, which may have `sites.d`.
+    /// The directory of the main file, in which `sites.d` is looked up.
     pub(super) directory: PathBuf,
 }
 
-/// Chooses the files to read: the `named` one, or else `scrimp.toml` or `scrimp.json` in `etc`, if one of them exists.
+/// Chooses the files to read. The main file is `named` if that is given, or else `scrimp.toml` or `scrimp.json` in
+/// `etc`, if one of them exists.
 pub(super) fn locate(named: Option<&Path>, etc: &Path, config_errors: &ErrorCollector) -> Files {
     if let Some(file) = named {
         let directory = file.parent().unwrap_or_else(|| Path::new(""));
         return Files { main: Some(file.to_owned()), directory: directory.to_owned() };
     }
+
     // A file that cannot be accessed counts as existing, so that reading it reports the error.
     let exists = |file: &PathBuf| !matches!(file.metadata(), Err(error) if error.kind() == ErrorKind::NotFound);
     let mut found = ["scrimp.toml", "scrimp.json"].map(|name| etc.join(name)).into_iter().filter(exists);
     let main = found.next();
+
     if let Some(second) = found.next() {
         let first = etc.join("scrimp.toml");
         config_errors.add(
@@ -84,6 +91,7 @@ pub(super) fn locate(named: Option<&Path>, etc: &Path, config_errors: &ErrorColl
             format!("both files exist, this one and {}: remove one", first.display()),
         );
     }
+
     Files { main, directory: etc.to_owned() }
 }
 
@@ -117,6 +125,7 @@ pub(super) fn list_directory(directory: &Path, config_errors: &ErrorCollector) -
             return Vec::new();
         }
     };
+
     files.sort();
     if files.len() > FILES_MAX {
         let count = files.len();

@@ -24,8 +24,10 @@ pub(super) fn choose(
     env: Environment<'_>,
 ) -> StateDirectory {
     let role = role.map_or("node", Role::as_str);
-    // A cloud may change the host's name at a reboot. Two nodes of one role on a machine have names of their own.
+    // Leave the host's name out of the file names, because a cloud may change it at a reboot. Include any other name,
+    // so that two nodes with the same role on one machine do not share files.
     let prefix = if *name == host_name() { format!("{cluster}.{role}") } else { format!("{cluster}.{role}.{name}") };
+
     StateDirectory { path: directory(env, rustix::process::geteuid().is_root()), prefix }
 }
 
@@ -35,10 +37,12 @@ fn directory(env: Environment<'_>, is_root: bool) -> PathBuf {
     if let Some(first) = from_systemd.as_deref().and_then(|list| list.split(':').next()) {
         return first.into();
     }
+
     if is_root {
         return ROOT_DIRECTORY.into();
     }
-    // As in the XDG Base Directory Specification.
+
+    // Other users follow the XDG Base Directory Specification, which ignores relative paths.
     let absolute = |variable| env(variable).map(PathBuf::from).filter(|path| path.is_absolute());
     let base = absolute("XDG_STATE_HOME").or_else(|| Some(absolute("HOME")?.join(".local/state")));
     base.map_or_else(|| FALLBACK_DIRECTORY.into(), |base| base.join("scrimp"))

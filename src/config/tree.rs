@@ -68,6 +68,7 @@ impl Value {
 pub(super) fn quote(text: &str) -> String {
     const CHARS_MAX: usize = 80;
     let text = redact::url(text);
+
     match text.char_indices().nth(CHARS_MAX) {
         None => format!("{text:?}"),
         Some((end, _)) => format!("{:?}…", &text[..end]),
@@ -89,7 +90,7 @@ impl Parsed {
         if self.is_fully_parsed { self.root } else { Node::empty(self.root.position) }
     }
 
-    /// Returns whether nothing could be parsed at all.
+    /// Returns whether the file has errors and no key could be recovered from it.
     pub(super) fn is_empty(&self) -> bool {
         !self.is_fully_parsed && matches!(&self.root.value, Value::Table(entries) if entries.is_empty())
     }
@@ -108,16 +109,18 @@ pub(super) fn parse(file: &Arc<Path>, text: &str, config_errors: &ErrorCollector
 fn parse_toml(file: &SourcePosition, text: &str, config_errors: &ErrorCollector) -> Parsed {
     let lines = Lines::new(text);
     let (root, errors) = DeTable::parse_recoverable(text);
+
     let mut last_line = 0;
     for error in &errors {
         let (line, column) = lines.line_and_column(error.span().map_or(text.len(), |span| span.start));
-        // Report one error per line: further ones are mostly consequences of the first.
+        // Report only the first error of each line. Further errors are mostly consequences of the first.
         if line != last_line {
             let message = format!("this is not TOML: {}", error.message().replace('\n', ", "));
             config_errors.add(file.at(line, column), message);
         }
         last_line = line;
     }
+
     let root = Node { position: file.clone(), value: lines.table(root.get_ref(), file) };
     Parsed { root, is_fully_parsed: errors.is_empty() }
 }
@@ -135,6 +138,7 @@ impl<'t> Lines<'t> {
         Self { text, starts }
     }
 
+    /// Returns the line and the column of a byte offset, both counted from 1. Columns count characters, not bytes.
     fn line_and_column(&self, offset: usize) -> (usize, usize) {
         let line = self.starts.partition_point(|start| *start <= offset);
         let start = line.checked_sub(1).and_then(|at| self.starts.get(at)).copied().unwrap_or(0);
@@ -148,7 +152,7 @@ impl<'t> Lines<'t> {
         key_position.at(line, column)
     }
 
-    // The recursion is bounded, because the toml crate refuses more than 80 levels.
+    // The recursion cannot overflow the stack, because the toml crate rejects more than 80 levels of nesting.
     fn node(&self, value: &toml::Spanned<DeValue<'_>>, key_position: &SourcePosition) -> Node {
         let position = self.position(key_position, value.span().start);
         let value = match value.get_ref() {
@@ -167,6 +171,7 @@ impl<'t> Lines<'t> {
             ),
             DeValue::Table(table) => self.table(table, key_position),
         };
+
         Node { position, value }
     }
 
@@ -180,6 +185,7 @@ impl<'t> Lines<'t> {
                 node: self.node(value, &entry_position),
             }
         };
+
         Value::Table(table.iter().map(entry).collect())
     }
 }
@@ -188,6 +194,7 @@ fn parse_json(file: &SourcePosition, text: &str, config_errors: &ErrorCollector)
     match serde_json::from_str::<Json>(text) {
         Ok(json) => Parsed { root: json.node(file.clone()), is_fully_parsed: true },
         Err(error) => {
+            // Cut off the line and column that serde_json appends. The source position already has them.
             let message = error.to_string();
             let message = message.split(" at line ").next().unwrap_or(&message);
             config_errors.add(file.at(error.line(), error.column().max(1)), format!("this is not JSON: {message}"));
@@ -196,7 +203,7 @@ fn parse_json(file: &SourcePosition, text: &str, config_errors: &ErrorCollector)
     }
 }
 
-/// A JSON value without its source position. Unlike `serde_json::Value`, it refuses duplicate keys.
+/// A JSON value without its source position. Unlike `serde_json::Value`, it rejects duplicate keys.
 enum Json {
     Leaf(Value),
     List(Vec<Self>),
@@ -204,7 +211,7 @@ enum Json {
 }
 
 impl Json {
-    // The recursion is bounded, because serde_json refuses more than 128 levels.
+    // The recursion cannot overflow the stack, because serde_json rejects more than 128 levels of nesting.
     fn node(self, position: SourcePosition) -> Node {
         let value = match self {
             Self::Leaf(value) => value,
@@ -289,6 +296,7 @@ impl<'de> Visitor<'de> for JsonVisitor {
 mod tests {
     use super::*;
 
+    /// Parses `text`, and returns a line for each value that is not a table, with its position, and for each error.
     fn positions(file: &str, text: &str) -> Vec<String> {
         fn walk(node: &Node, found: &mut Vec<String>) {
             found.push(format!("{} = {}", node.position, node.value.describe()));
@@ -298,13 +306,16 @@ mod tests {
                 _ => {}
             }
         }
+
         let config_errors = ErrorCollector::default();
         let parsed = parse(&Arc::from(Path::new(file)), text, &config_errors);
+
         let mut found = Vec::new();
         walk(&parsed.root, &mut found);
         if let Err(config_errors) = config_errors.into_result(()) {
             found.extend(config_errors.0.iter().map(ToString::to_string));
         }
+
         found.retain(|line| !line.ends_with("a table"));
         found
     }
@@ -343,10 +354,13 @@ mod tests {
     #[test]
     fn syntax_errors_name_their_position() {
         let one = |file: &str, text: &str| positions(file, text).pop().unwrap_or_default();
+
         assert!(one("s.toml", "[lb]\nbind = [\"::\"\nworkers = 2").starts_with("s.toml:"));
         assert!(one("s.toml", "a = 1\na = 2").starts_with("s.toml:2:1: this is not TOML"));
         assert!(one("s.json", "{\n \"a\": 1,\n}").starts_with("s.json:3:1: this is not JSON: trailing comma"));
         assert!(one("s.json", "{\"a\": 1, \"a\": 2}").contains("\"a\" is given twice"));
+
+        // Deep nesting must not overflow the stack.
         assert!(!positions("s.toml", &"[".repeat(100_000)).is_empty());
         assert!(!positions("s.json", &"[".repeat(100_000)).is_empty());
     }

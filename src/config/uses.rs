@@ -11,13 +11,15 @@ use super::section::Section;
 use super::tree::{Entry, Node, Value, quote};
 use super::value;
 
-/// Converts `APP:PORT` or `APP:/PATH` to the table that `[[use]]` would have. Returns `None` for another form.
+/// Converts `APP:PORT` or `APP:/PATH` to the table that `[[use]]` would have. For any other form, records an error and
+/// returns `None`.
 pub(super) fn spec_table(spec: &str, config_errors: &ErrorCollector) -> Option<Node> {
     let position = SourcePosition::flag(format!("--use {}", quote(spec)));
     let Some((app, address)) = spec.split_once(':') else {
         config_errors.add(position, "write APP:PORT with a free port of this machine, for example db:5432");
         return None;
     };
+
     let entry = |(key, value): (&str, &str)| Entry {
         key: key.to_owned(),
         position: position.key(key),
@@ -84,6 +86,7 @@ fn read_one(section: &mut Section<'_>) -> Option<Use> {
         let port = section.require("port", "the port at which programs connect to 127.0.0.1", value::port);
         port.map(|port| LocalAddress::Ip((Ipv4Addr::LOCALHOST, port.get()).into()))
     };
+
     section.finish_keys();
     Some(Use { app: app?, address: address? })
 }

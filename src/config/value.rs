@@ -27,15 +27,16 @@ pub(super) fn parse<T: FromStr<Err: std::fmt::Display>>(node: &Node) -> Result<T
     text(node, "a text in quotes")?.parse().map_err(|error: T::Err| error.to_string())
 }
 
-/// Returns the meaning of a word that must be one of `choices`.
+/// Looks up a string in `choices`, and returns the value that is paired with it.
 pub(super) fn choice<T: Copy>(node: &Node, choices: &[(&str, T)]) -> Result<T, String> {
     let words: Vec<&str> = choices.iter().map(|(word, _)| *word).collect();
     let given = text(node, &format!("one of {}", words.join(", ")))?;
+
     let chosen = choices.iter().find(|(word, _)| *word == given);
     chosen.map(|(_, meaning)| *meaning).ok_or_else(|| unknown(given, &words))
 }
 
-/// Returns `true` or `false`. From a flag it is text; in a file it must not be in quotes.
+/// Returns a boolean. A flag gives it as the text `true` or `false`. In a file it must not be in quotes.
 pub(super) fn boolean(node: &Node) -> Result<bool, String> {
     match &node.value {
         Value::Boolean(value) => Ok(*value),
@@ -45,25 +46,27 @@ pub(super) fn boolean(node: &Node) -> Result<bool, String> {
     }
 }
 
-/// Returns an integer. From a flag or the environment it is text; in a file it must not be in quotes.
+/// Returns an integer within `range`. A flag or a variable gives it as text. In a file it must not be in quotes.
 pub(super) fn integer(node: &Node, range: RangeInclusive<i64>) -> Result<i64, String> {
     let number = match &node.value {
         Value::Integer(number) => Some(*number),
         Value::Word(text) => text.parse().ok(),
         _ => None,
     };
+
     number.filter(|number| range.contains(number)).ok_or_else(|| {
         format!("expected a whole number from {} to {}, found {}", range.start(), range.end(), node.value.describe())
     })
 }
 
-/// Returns a port. In a file it may also be in quotes.
+/// Returns a port. Unlike other numbers, it may be in quotes in a file.
 pub(super) fn port(node: &Node) -> Result<Port, String> {
     let number = match &node.value {
         Value::Integer(number) => u16::try_from(*number).ok(),
         Value::Text(text) | Value::Word(text) => text.parse().ok(),
         _ => None,
     };
+
     number
         .and_then(Port::new)
         .ok_or_else(|| format!("expected a port from 1 to 65535, found {}", node.value.describe()))
@@ -103,17 +106,18 @@ pub(super) fn bandwidth(node: &Node) -> Result<NonZeroU64, String> {
     Ok(NonZeroU64::new(rate).expect("the range excludes 0"))
 }
 
-/// Parses a number of bytes. `kB`, `MB`, `GB` and `k`, `M`, `G` are powers of 1000; `KiB`, `MiB` and `GiB` are powers of
-/// 1024. `expected` describes the range for the error message.
+/// Parses a number of bytes. `kB`, `MB`, `GB` and `k`, `M`, `G` are powers of 1000; `KiB`, `MiB` and `GiB` are powers
+/// of 1024. `expected` describes the range for the error message.
 pub(super) fn bytes(node: &Node, range: RangeInclusive<u64>, expected: &str) -> Result<u64, String> {
     let error = || format!("expected {expected}, found {}", node.value.describe());
     let bytes = match &node.value {
         Value::Integer(number) => u64::try_from(*number).ok(),
         Value::Text(text) | Value::Word(text) => {
             let text = text.trim();
-            // bytesize accepts a plus sign, and returns the largest number after an overflow.
+            // Reject two inputs that bytesize accepts: a plus sign, and an overflow, which it turns into `u64::MAX`.
             let size = text.parse::<ByteSize>().ok().filter(|size| !text.starts_with('+') && size.0 < u64::MAX);
-            // bytesize reads `Mb` as megabytes, which is 8 times what the user may mean.
+
+            // Reject a small `b`. The user may mean megabits by `Mb`, but bytesize reads megabytes: 8 times as much.
             if size.is_some() && text.ends_with('b') {
                 return Err(format!("{}: a small b means bits, so give the value in bytes, with B", error()));
             }
@@ -121,6 +125,7 @@ pub(super) fn bytes(node: &Node, range: RangeInclusive<u64>, expected: &str) -> 
         }
         _ => None,
     };
+
     bytes.filter(|bytes| range.contains(bytes)).ok_or_else(error)
 }
 
@@ -153,9 +158,11 @@ mod tests {
         for (text, bytes) in [("64KiB", 65536), ("1MiB", 1 << 20), ("2 GiB", 2 << 30), ("512", 512), ("7B", 7)] {
             assert_eq!(size(&quoted(text), all.clone()), Ok(bytes), "{text}");
         }
+
         for text in ["", "KiB", "-1", "+1", "99999999999999GiB", "1 2"] {
             assert!(size(&quoted(text), all.clone()).is_err(), "{text}");
         }
+
         let error = size(&node(Value::Integer(5)), 1024..=1 << 20).unwrap_err();
         assert!(error.contains("\"1KiB\" to \"1MiB\", found the number 5"), "{error}");
     }
@@ -165,6 +172,7 @@ mod tests {
         let of = |text: &str| bandwidth(&quoted(text)).map(NonZeroU64::get);
         let bytes = ["1MB", "500 KB", "1MiB", "20000"].map(of);
         assert_eq!(bytes, [Ok(1_000_000), Ok(500_000), Ok(1 << 20), Ok(20_000)]);
+
         for text in ["", "MB", "1Mbit", "9KB", "1001GB", "-1MB"] {
             assert!(of(text).is_err(), "{text}");
         }
@@ -199,6 +207,7 @@ mod tests {
     fn durations_need_a_unit_and_a_range() {
         let range = Duration::from_millis(1)..=Duration::from_secs(86400);
         assert_eq!(duration(&quoted("1m 30s"), range.clone()), Ok(Duration::from_secs(90)));
+
         for (given, found) in [
             (quoted("10"), "found \"10\""),
             (node(Value::Integer(10)), "found the number 10"),
@@ -216,6 +225,7 @@ mod tests {
         for bad in [quoted("0"), quoted("65536"), quoted(""), node(Value::Integer(-1)), node(Value::Boolean(true))] {
             assert!(port(&bad).is_err(), "{bad:?}");
         }
+
         assert!(integer(&quoted("5"), 0..=9).is_err());
         assert_eq!(integer(&node(Value::Word("5".to_owned())), 0..=9), Ok(5));
     }

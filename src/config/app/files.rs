@@ -9,16 +9,16 @@ use crate::value;
 /// The directory that `scrimp backend` serves as an application. Only that node knows it: it is not gossiped.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FilesConfig {
-    /// An absolute path. It need not exist yet.
+    /// The absolute path of the directory. It need not exist yet.
     pub directory: PathBuf,
-    /// The file for paths that match no file, such as `/index.html`. It begins with `/`, which stands for `directory`.
-    /// No segment is empty or begins with a dot, and it has no escapes.
+    /// The file to serve for paths that match no file, such as `/index.html`. It starts with `/`, which stands for
+    /// `directory`. No segment is empty or starts with a dot, and it has no percent escapes.
     pub fallback: Option<String>,
-    /// The release of its site, if that was deployed.
+    /// The release of the application's site, if that was deployed.
     pub release: Option<scrimp_model::name::Release>,
 }
 
-/// Reads both keys. Returns `None` if `files` is missing or wrong. Errors are recorded.
+/// Reads `files` and `fallback`. Returns `None` if `files` is missing or invalid. Errors are recorded.
 pub(super) fn read(section: &mut Section<'_>) -> Option<FilesConfig> {
     let directory = section.take("files", directory);
     let fallback = section.take("fallback", fallback);
@@ -26,6 +26,7 @@ pub(super) fn read(section: &mut Section<'_>) -> Option<FilesConfig> {
         section
             .add_error(section.position("fallback"), "fallback names a file in `files`: set files, or remove fallback");
     }
+
     Some(FilesConfig { directory: directory?, fallback, release: None })
 }
 
@@ -42,6 +43,7 @@ fn fallback(node: &Node) -> Result<String, String> {
     const EXPECTED: &str = "the path of a file inside `files`, like \"/index.html\"";
     const BYTES_MAX: usize = 256;
     let given = value::text(node, EXPECTED)?;
+
     let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-._~+@".contains(&byte);
     let is_name = |name: &str| !name.is_empty() && !name.starts_with('.') && name.bytes().all(is_plain);
     if given.len() <= BYTES_MAX && given.strip_prefix('/').is_some_and(|rest| rest.split('/').all(is_name)) {

@@ -17,12 +17,12 @@ use crate::section::Section;
 use crate::tree::{Node, Value, quote};
 use crate::{source, value};
 
-/// Reads the rules of one application, and remembers where they came from.
+/// Reads the rules of one application. Keeps their tables, so that later errors get the right source position.
 #[derive(Default)]
 pub(super) struct RuleReader<'n> {
     /// The table of each rule that [`RuleReader::rules`] has returned.
     sections: Vec<Section<'n>>,
-    /// The files in `users`.
+    /// The files that the key `users` refers to.
     users_files: Vec<PathBuf>,
 }
 
@@ -53,8 +53,8 @@ impl<'n> RuleReader<'n> {
         rules
     }
 
-    /// Reads the keys that both an application and a rule can have, as a rule for `/`. A wrong value is recorded, and
-    /// counts as not set.
+    /// Reads the keys that both an application and a rule can have, as a rule for `/`. An invalid value is recorded as
+    /// an error, and counts as not set.
     pub(super) fn values(&mut self, section: &mut Section<'_>) -> Rule {
         let rate = section.take("rate", rate);
         let burst = section.take("burst", |node| value::integer(node, 1..=Rate::COUNT_MAX.into()));
@@ -63,6 +63,7 @@ impl<'n> RuleReader<'n> {
 
         let range = Duration::from_millis(1)..=Duration::from_hours(24);
         let timeout = section.take("response-timeout", |node| value::duration(node, range));
+
         Rule {
             max_body: section.take("max-body", max_body),
             response_timeout_ms: timeout.and_then(|timeout| NonZeroU32::new(timeout.as_millis().try_into().ok()?)),
@@ -83,6 +84,8 @@ impl<'n> RuleReader<'n> {
         if is_off(node) {
             return Ok(Switch::Off);
         }
+
+        // Check the type first, for a more helpful error than that of `value::path`.
         value::text(node, "the path of a file with lines from `scrimp password NAME`, or \"off\"")?;
         let file = value::path(node)?;
         let users = read_users(&file)?;
@@ -109,6 +112,7 @@ fn rate(node: &Node) -> Result<Switch<Rate>, String> {
     value::text(node, "requests with a unit, like \"20/s\", \"5/m\" or \"100/h\", or \"off\"")?.parse()
 }
 
+/// Reads `cache`: how long responses are cached, in milliseconds, or `"off"`.
 fn cache(node: &Node) -> Result<Switch<u32>, String> {
     match value::text(node, "a time like \"10s\", or \"off\"")? {
         "off" => Ok(Switch::Off),
@@ -132,10 +136,12 @@ fn respond(section: &mut Section<'_>) -> Option<Switch<FixedResponse>> {
         let response = |node: &Node| FixedResponse::try_from((status(node)?, String::new())).map(Switch::On);
         return section.take("respond", |node| if is_off(node) { Ok(Switch::Off) } else { response(node) });
     }
+
     let mut table = section.section("respond");
     let status = table.require("status", "for example status = 200", status);
     let body = table.take("body", |node| value::text(node, "a text in quotes").map(str::to_owned));
     table.finish_keys();
+
     let response = FixedResponse::try_from((status?, body.unwrap_or_default()));
     response.map(Switch::On).map_err(|message| table.add_error(table.position("body"), message)).ok()
 }
@@ -169,10 +175,10 @@ fn headers(section: &mut Section<'_>, key: &'static str) -> FixedHeaders {
     headers.map_err(|message| section.add_error(section.position(key), message)).unwrap_or_default()
 }
 
-/// Reads a file of users. An error never quotes its content.
+/// Reads a file of users and their password hashes. An error never quotes its content.
 fn read_users(file: &Path) -> Result<Users, String> {
     let shown = file.display();
-    // Opening a named pipe would block.
+    // Accept only a regular file, because opening a named pipe would block.
     if fs::metadata(file).is_ok_and(|metadata| !metadata.is_file()) {
         return Err(format!("{shown} is not a regular file: name a file with lines from `scrimp password NAME`"));
     }

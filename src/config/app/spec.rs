@@ -6,7 +6,7 @@ use crate::error::{ErrorCollector, SourcePosition};
 use crate::section::unknown;
 use crate::tree::{Entry, Node, Value, quote};
 
-/// The keys that only the application has. They come before the first `rule=`.
+/// The keys that only the application can have, and not its rules. In a SPEC they come before the first `rule=`.
 const APP_KEYS: [&str; 30] = [
     "listen",
     "internal",
@@ -39,7 +39,8 @@ const APP_KEYS: [&str; 30] = [
     "connection-bandwidth",
     "bandwidth",
 ];
-/// The keys that a rule can have. Those before `rule` are also keys of the application.
+
+/// The keys that a rule can have. The application itself can have those that precede `rule` in this list.
 const RULE_KEYS: [&str; 17] = [
     "client",
     "users",
@@ -59,18 +60,21 @@ const RULE_KEYS: [&str; 17] = [
     "redirect",
     "respond",
 ];
+
 /// The keys whose value is `true` or `false`. A file has these without quotes.
 pub(crate) const BOOLEAN_KEYS: [&str; 7] =
     ["internal", "strip-path", "rewrite-location", "compress", "buffer-requests", "challenge", "exact"];
+
 /// The keys whose value can be a number, by their names in a file. A file has numbers without quotes.
 pub(crate) const INTEGER_KEYS: [&str; 8] =
     ["port", "listen", "weight", "priority", "connections", "burst", "status", "respond"];
 
-/// Converts `NAME:PORT[/PROTOCOL][,key=value]...`. Records an error for each part that does not have this form. With the
-/// key `socket`, `:PORT` is left out. Returns `None` if there is not even a `NAME:PORT`.
+/// Converts `NAME:PORT[/PROTOCOL][,key=value]...` to a table. With the key `socket`, `:PORT` is left out. Records an
+/// error for each part that does not have this form. Returns `None` if the first part, `NAME:PORT`, is malformed.
 pub(crate) fn spec_table(position: &SourcePosition, spec: &str, config_errors: &ErrorCollector) -> Option<Node> {
     const FORM: &str = "write NAME:PORT[/PROTOCOL][,key=value]..., for example web:8080,domain=example.com";
     let has_secret = redact::url(spec) != spec;
+
     let mut parts = spec.split(',');
     let head = parts.next().unwrap_or_default();
     let has_socket = parts.clone().any(|part| part.starts_with("socket="));
@@ -82,6 +86,7 @@ pub(crate) fn spec_table(position: &SourcePosition, spec: &str, config_errors: &
         config_errors.add(position.clone(), format!("expected NAME:PORT, found {}: {FORM}", quote(head)));
         return None;
     }
+
     let (name, port, protocol) = match head.split_once(':') {
         Some((name, rest)) => {
             let (port, protocol) = split_protocol(rest);
@@ -92,31 +97,35 @@ pub(crate) fn spec_table(position: &SourcePosition, spec: &str, config_errors: &
             (name, None, protocol)
         }
     };
+
     let mut spec = Spec { app: Table::new(position.clone()), rules: Vec::new() };
     for (key, value) in [("name", Some(name)), ("port", port), ("protocol", protocol)] {
         if let Some(value) = value {
             spec.app.entries.push(entry(key, Node::word(position.key(key), value)));
         }
     }
+
     for part in parts {
         let added = match part.split_once('=') {
             Some((key, value)) => spec.add(key, value),
-            // A comma in a password or a query cuts off a part of it.
+            // Do not quote the part: it may be the rest of a password or a query that contains a comma.
             None if has_secret => Err(format!("expected key=value after each comma (in a URL, write %2C): {FORM}")),
             None => {
                 Err(format!("expected key=value, found {}: {FORM}. A value with a comma needs a file", quote(part)))
             }
         };
-        // The rest is read all the same, so that all errors are reported at once.
+        // Continue with the next part after an error, so that all errors are reported at once.
         if let Err(message) = added {
             config_errors.add(position.clone(), message);
         }
     }
+
     let Spec { mut app, rules } = spec;
     if !rules.is_empty() {
         let value = Value::List(rules.into_iter().map(Table::into_node).collect());
         app.entries.push(entry("rule", Node { position: position.key("rule"), value }));
     }
+
     Some(app.into_node())
 }
 
@@ -138,14 +147,16 @@ struct Spec {
 impl Spec {
     /// Adds one `key=value` to the last rule, or to the application before the first rule.
     fn add(&mut self, key: &str, value: &str) -> Result<(), String> {
-        // The log and the file say `clients`.
+        // Accept `clients` too, because that is the key's name in files and in the log.
         let key = if key == "clients" { "client" } else { key };
+
         if key == "rule" {
             let position = self.app.position.key("rule").element(self.rules.len() + 1);
             let path = entry("path", Node::word(position.clone(), value));
             self.rules.push(Table { entries: vec![path], ..Table::new(position) });
             return Ok(());
         }
+
         match (self.rules.last_mut(), APP_KEYS.contains(&key)) {
             (_, false) if !RULE_KEYS.contains(&key) => Err(unknown(key, &[&APP_KEYS[..], &RULE_KEYS[..]].concat())),
             (Some(_), true) => Err(format!("a rule cannot have {key}: write it before the first rule=")),
@@ -169,6 +180,7 @@ impl Table {
         Self { position, entries: Vec::new(), headers: Vec::new(), request_headers: Vec::new(), health: Vec::new() }
     }
 
+    /// Adds one `key=value` under the key that a file would use. Fails if a key with a single value is repeated.
     fn add(&mut self, key: &str, value: &str) -> Result<(), String> {
         let node = Node::word(self.position.key(key), value);
         let is_new = match key {
@@ -189,12 +201,14 @@ impl Table {
             "header" | "request-header" => return self.add_header(key, value),
             _ => insert(&mut self.entries, key, node),
         };
+
         if is_new { Ok(()) } else { Err(format!("{key} is given twice")) }
     }
 
     fn add_header(&mut self, key: &str, header: &str) -> Result<(), String> {
         let no_colon = || format!("expected {key}=NAME:VALUE, or {key}=NAME: to remove it, found {}", quote(header));
         let (name, value) = header.split_once(':').ok_or_else(no_colon)?;
+
         let list = if key == "header" { &mut self.headers } else { &mut self.request_headers };
         let is_new = insert(list, name, Node::word(self.position.key(key).key(name), value.trim()));
         if is_new { Ok(()) } else { Err(format!("the header {} is given twice", quote(name))) }
@@ -202,22 +216,25 @@ impl Table {
 
     fn into_node(mut self) -> Node {
         let table = |word, entries| Node { position: self.position.key(word), value: Value::Table(entries) };
+
         if !self.headers.is_empty() {
             self.entries.push(entry("headers", table("header", self.headers)));
         }
         if !self.request_headers.is_empty() {
             self.entries.push(entry("request-headers", table("request-header", self.request_headers)));
         }
+
         match self.health.as_slice() {
             [] => {}
             [only] if only.key == "path" => self.entries.push(entry("health", only.node.clone())),
             _ => self.entries.push(entry("health", table("health", self.health))),
         }
+
         Node { position: self.position, value: Value::Table(self.entries) }
     }
 }
 
-/// Adds a key that has one value. Returns `false` if it is there already.
+/// Adds a key that has one value. Returns `false`, and changes nothing, if the key is already there.
 fn insert(entries: &mut Vec<Entry>, key: &str, node: Node) -> bool {
     let is_new = entries.iter().all(|entry| entry.key != key);
     if is_new {
@@ -257,17 +274,21 @@ mod tests {
             "site:auto,files=/srv/site,fallback=/index.html,users=off",
             "php,socket=/run/php.sock",
         ];
+
         for key in APP_KEYS.iter().chain(&RULE_KEYS) {
             assert!(specs.concat().contains(&format!(",{key}=")), "add {key} to this test");
         }
+
         for spec in specs {
             let options = SiteOptions { apps: vec![spec.to_owned()], ..SiteOptions::default() };
             let file = compose_site(None, &options, None).unwrap_or_else(|error| panic!("{error}")).unwrap();
+
             let errors = ErrorCollector::default();
             let read = |section| app::read(section).expect(&file.text).1;
             let mut root =
                 Section::new(tree::parse(&file.path.as_path().into(), &file.text, &errors).root_or_empty(), &errors);
             let given = Section::new(spec_table(&SourcePosition::nowhere(), spec, &errors).unwrap(), &errors);
+
             assert_eq!(read(root.sections("app").remove(0)), read(given));
         }
     }
