@@ -104,8 +104,8 @@ Examples:
   scrimp demo --for 20s    stops after 20 s
   scrimp demo --nginx      the same cluster drives a real nginx
 
-Exit status: 0 if no request failed, apart from those that the bad version answers before its
-rollback. The demo counts these separately. The balancer must end without a problem.")]
+Exit status: 0 if no request failed, apart from those that the bad version serves before its
+rollback. The demo counts these separately. The balancer must have no problem at the end.")]
     Demo(Demo),
     /// Make this machine the first balancer: create the key and the configuration, and start the service
     #[command(after_help = "\
@@ -121,7 +121,7 @@ With --app, --use or COMMAND, it also writes a site, as `scrimp add` does.
 SPEC is described in `scrimp backend --help`. Add more machines with `scrimp invite`.
 
 Exit status: 0 if the balancer runs, 1 if not or if the existing file lacks one of the arguments,
-78 for a wrong setting.")]
+78 for an invalid setting.")]
     Init(Init),
     /// Run a balancer in the foreground
     #[command(after_help = "\
@@ -215,14 +215,14 @@ SPEC is NAME:PORT[/PROTOCOL][,key=value]...
   users      file with lines from `scrimp password`: asks for a password
              (default: off)
   auth       domain of a login server, which admits each request (default: off)
-  auth-path  makes this a login server, which answers checks at that path
-  rule       begins a rule for a path; repeatable; the keys after it hold for
+  auth-path  makes this a login server, which handles checks at that path
+  rule       begins a rule for a path; repeatable; the keys after it apply to
              that path: client, users, auth, rate, burst, max-body, header,
              request-header, response-timeout, challenge, cache, and these:
   exact      only in a rule; true: not for the paths below
   extension  only in a rule: for files like css; repeatable
   method     only in a rule: for a method like OPTIONS; repeatable
-  respond    only in a rule: answers with this status, such as 404
+  respond    only in a rule: responds with this status, such as 404
   redirect   only in a rule: a URL or a path; with /* at its end, the paths
              below the rule's are redirected too
 
@@ -252,8 +252,8 @@ Exit status: 0 if the configuration is valid, 78 if not.")]
     Check(Check),
     /// Show the state and the problems of the running node
     #[command(after_help = "\
-Exit status: 0 without problems, 3 while there is a problem (also with --json), 1 if no node
-answers. A terminal gets colours, unless the variable NO_COLOR is set.")]
+Exit status: 0 without problems, 3 while there is a problem (even with --json), 1 if no node
+responds. A terminal gets colours, unless the variable NO_COLOR is set.")]
     Status(Show),
     /// List the members of the cluster as the running node sees them
     Members(Show),
@@ -262,7 +262,7 @@ answers. A terminal gets colours, unless the variable NO_COLOR is set.")]
     /// Open the status page of a node in the browser
     #[command(after_help = "\
 Examples:
-  scrimp ui root@10.0.0.1        from a laptop, through ssh; ends with Ctrl-C
+  scrimp ui root@10.0.0.1        from a laptop, through ssh; stop it with Ctrl-C
   scrimp ui                      for the node on this machine
 
 Without scrimp on the laptop, let ssh make the connection, and open http://localhost:9377/:
@@ -270,7 +270,7 @@ Without scrimp on the laptop, let ssh make the connection, and open http://local
     Ui(Ui),
     /// Show applications, requests and response times, and update them every 2 s
     #[command(after_help = "\
-Keys: q ends, the arrows choose a row, / filters (Escape removes the filter),
+Keys: q quits, the arrows choose a row, / filters (Escape removes the filter),
 Enter explains what requests for the application get, d copies the command that drains the machine.")]
     Top(Show),
     /// Explain what a request for a URL gets: which application, which backends, and why
@@ -298,17 +298,17 @@ It reads the configuration file, so the balancer need not run. After a change, r
 
 Exit status: 0 if the webhook has accepted the message, 1 if not.")]
     Alert(Alert),
-    /// Make the running node read its configuration again; if it is wrong, nothing changes
+    /// Make the running node read its configuration again; if it is invalid, nothing changes
     #[command(after_help = "If a balancer and a backend run on this machine, both reload.")]
     Reload(Client),
-    /// Make the balancers send nothing new to this machine, and wait until they have finished what is open
+    /// Make the balancers stop sending new requests to this machine, and wait for the open ones
     #[command(after_help = "\
 Examples:
   scrimp drain && sudo poweroff    when it succeeds, no balancer uses this machine any more
   scrimp drain --deadline 5m       for long downloads
   scrimp drain web -- systemctl restart web
       restarts one application without a failed request: drains it, runs the command, waits until
-      the application answers, and offers it again
+      the application responds, and offers it again
 
 Requests and downloads may finish until the deadline. WebSockets, event streams, gRPC streams and
 idle TCP connections are closed gracefully after 3 s (the application's drain-grace), and busy TCP
@@ -321,35 +321,35 @@ Exit status: 0 if no balancer uses the applications any more, 1 if a request is 
 deadline, or if no other balancer takes over. With a COMMAND, its status; it runs at the deadline
 at the latest.
 
-Without a COMMAND, the applications stay drained until `scrimp undrain`, also after a reboot. If all
+Without a COMMAND, the applications stay drained until `scrimp undrain`, even after a reboot. If all
 backends of an application are drained, it is in maintenance: visitors get the error page at once.
 A balancer's own drain ends at its next start, except that of a database.")]
     Drain(Drain),
-    /// Offer the applications of this machine again, as soon as they answer
+    /// Offer the applications of this machine again, as soon as they respond
     Undrain(Undrain),
     /// Replace a program that the backend runs by a new one, without a failed request
     #[command(after_help = "\
 Examples:
   scrimp restart                   also reads its settings and its environment file again
   scrimp restart shop jobs         in this order, until one fails
-  scrimp restart --watch 30s       goes back to the old program if the new one answers with errors
+  scrimp restart --watch 30s       rolls back if the new program responds with errors
   scrimp restart --deadline 2m     for a program that starts slowly, or for long downloads
 
-With port auto, a new program is started beside the old one. When it has passed its health check and
+With port auto, a new program starts alongside the old one. When it has passed its health check and
 its smoke test, it gets all new requests. If it does not pass, nothing has changed. The old one gets
-the signal TERM when its last request has ended, or at the deadline. It takes over again if, within
-4 s, the new one ends, fails its health check, or a balancer cannot connect to it. WebSockets and
+the signal TERM after its last request, or at the deadline. It takes over again if, within 4 s,
+the new one exits, fails its health check, or a balancer cannot connect to it. WebSockets and
 other streams are closed as by `scrimp drain`.
 
 With --watch, that trial lasts as long as you say. A GET that the new program fails goes to the old
-one, whose answer the visitor gets. scrimp then compares that page in both programs, and rolls back
+one, whose response the visitor gets. scrimp then compares the page in both programs, and rolls back
 if only the new one keeps failing or hanging. Other requests need 16 failures. Without such proof,
 the new program stays, and the command says that it was not judged.
 
-With a fixed port, both cannot run at the same time. The old program is drained and ended first.
+With a fixed port, both cannot run at the same time. The old program is drained and stopped first.
 Meanwhile, other machines serve its requests. If there are none, the requests wait for up to 5 s.
 
-A worker never runs twice. The old one exits first, and the new one must outlast its trial.
+A worker never runs twice. The old one exits first, and the new one must survive its trial.
 
 Exit status: 0 if each new program serves and has passed its trial, 1 if not, 2 if NAME is missing.")]
     Restart(Restart),
@@ -391,7 +391,7 @@ It starts the site like `scrimp deploy`, and then writes /etc/scrimp/sites.d/NAM
 `scrimp delete NAME` removes it.
 SPEC is described in `scrimp backend --help`.
 
-Exit status: 0 if it was added, 78 for a wrong setting, 1 for other errors. After an error,
+Exit status: 0 if it was added, 78 for an invalid setting, 1 for other errors. After an error,
 nothing has changed.")]
     Add(Add),
     /// Print the configuration that generate mode would write, without writing it
@@ -466,9 +466,9 @@ A balancer gets the settings in which all balancers must agree, but no secret am
 SPEC is described in `scrimp backend --help`.
 The balancers must accept UDP and TCP port 7377. A backend needs no open port.")]
     Join(Join),
-    /// Remove a backend from the cluster for good, or end a reusable invitation
+    /// Remove a backend from the cluster permanently, or revoke a reusable invitation
     #[command(after_help = "\
-Run it on a balancer. All balancers cut their connections to the backend, and refuse its key from
+Run it on a balancer. All balancers close their connections to the backend, and reject its key from
 now on. The machine can join again with a new invitation from `scrimp invite`.
 
 Examples:
@@ -561,7 +561,7 @@ pub struct DemoApp {
     /// The file that says which version this is
     #[arg(long, value_name = "FILE")]
     pub release: Option<PathBuf>,
-    /// The name in the answers
+    /// The name in the responses
     #[arg(long)]
     pub name: String,
 }
@@ -636,10 +636,10 @@ pub struct Deploy {
     /// Watch the responses of each new program with port auto for this long, and roll back if a page is broken
     #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
     pub watch: Option<Duration>,
-    /// How long a new program may take to answer, and then the balancers to finish open requests
+    /// How long to wait for a new program to respond, and then for open requests to finish
     #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = humantime::parse_duration)]
     pub deadline: Duration,
-    /// A migration: it runs before the restarts, like the first program in the new release
+    /// A migration: it runs before the restarts, with the settings of the new release's first program
     #[arg(last = true, value_name = "COMMAND", value_hint = ValueHint::CommandWithArguments)]
     pub command: Vec<OsString>,
 }
@@ -649,7 +649,7 @@ pub struct Deploy {
 pub struct Run {
     /// The name of the program
     pub program: ProgramName,
-    /// Become the command
+    /// Replace this process with the command
     #[arg(long, hide = true)]
     pub child: bool,
     /// Take this site from the deploy in progress
@@ -673,7 +673,7 @@ pub struct SiteOptions {
     /// An application that runs on this machine; repeatable
     #[arg(long = "app", value_name = "SPEC", value_hint = ValueHint::Other)]
     pub apps: Vec<String>,
-    /// Lead this port of 127.0.0.1 to an internal application, as in db:5432; repeatable
+    /// Forward this port of 127.0.0.1 to an internal application, as in db:5432; repeatable
     #[arg(long = "use", value_name = "APP:PORT", value_hint = ValueHint::Other)]
     pub uses: Vec<String>,
     /// How long the program may take to exit [default: 30s]
@@ -716,7 +716,7 @@ pub struct Undrain {
     /// The applications to offer again (default: all of this machine)
     #[arg(value_name = "APP")]
     pub apps: Vec<AppName>,
-    /// Take over a database from a machine that is lost for good
+    /// Take over a database from a machine that is permanently lost
     #[arg(long, requires = "apps")]
     pub force: bool,
     /// How to reach the running node.
@@ -750,7 +750,7 @@ pub struct Admit {
     /// Remove this backend or reusable invitation first; can be repeated
     #[arg(long, value_name = "NAME", value_hint = ValueHint::Other)]
     pub except: Vec<NodeName>,
-    /// The node to ask.
+    /// How to reach the running node.
     #[command(flatten)]
     pub client: Client,
 }
@@ -778,7 +778,7 @@ pub struct Restart {
     /// Watch the new program's responses for this long, and roll back if a page is broken. Needs port auto
     #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
     pub watch: Option<Duration>,
-    /// How long the new program may take to answer, and then the balancers to finish open requests
+    /// How long to wait for the new program to respond, and then for open requests to finish
     #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = humantime::parse_duration)]
     pub deadline: Duration,
     /// How to reach the running node.
@@ -857,10 +857,10 @@ pub struct Invite {
     /// Print an invitation for any number of backends, which works until `scrimp remove NAME`; needs --domain, --offer or --use
     #[arg(long, value_name = "NAME", requires = "rights", conflicts_with = "valid_for", value_hint = ValueHint::Other)]
     pub reusable: Option<NodeName>,
-    /// Print an invitation that gives only this backend a new key; --domain, --offer and --use add to its rights
+    /// Print an invitation that gives only this backend a new key; --domain, --offer and --use add to its permissions
     #[arg(long, value_name = "NAME", conflicts_with_all = ["lb", "reusable", "list", "revoke"], value_hint = ValueHint::Other)]
     pub renew: Option<NodeName>,
-    /// With --renew: replace the rights of the backend
+    /// With --renew: replace the permissions of the backend
     #[arg(long, requires_all = ["renew", "rights"])]
     pub only: bool,
     /// Make the reusable invitation from this key file, without a balancer
@@ -902,7 +902,7 @@ pub struct Join {
     /// Make this machine a balancer
     #[arg(long)]
     pub lb: bool,
-    /// The name to ask for; a machine gets another one if a member has it [SCRIMP_NAME] [default: the host's name]
+    /// The name to request; the machine gets another one if it is taken [SCRIMP_NAME] [default: the host's name]
     #[arg(long, value_name = "NAME", value_hint = ValueHint::Other)]
     pub name: Option<String>,
     /// Replace only the key of this backend: drain, reload and serve again under the same name
@@ -996,10 +996,10 @@ pub struct Errors {
 /// Arguments of `events`.
 #[derive(Debug, Clone, Default, Args)]
 pub struct Events {
-    /// Go on with new events as they come
+    /// Keep printing new events as they happen
     #[arg(short, long)]
     pub follow: bool,
-    /// Only events of this time, for example 10m
+    /// Only events newer than this, for example 10m
     #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
     pub since: Option<Duration>,
     /// The arguments of all commands that show something.
@@ -1033,8 +1033,8 @@ pub struct Client {
     pub role: Option<Role>,
 }
 
-/// The arguments that all nodes have. Each also has an environment variable. A flag beats the variable, and the
-/// variable beats the file.
+/// The arguments that all nodes have. Each also has an environment variable. A flag overrides the variable, and the
+/// variable overrides the file.
 #[derive(Debug, Clone, Default, Args)]
 #[command(next_help_heading = "Options of every node (each also in the environment)")]
 pub struct Common {
