@@ -89,8 +89,8 @@ pub(crate) struct View {
 
 /// The problems that a subject has on this balancer.
 #[derive(Debug)]
-struct Standing {
-    /// The uptime since which it has had problems without a break.
+struct Ongoing {
+    /// The uptime since which the subject has had problems without a break.
     since: Duration,
     /// The time that counts towards `after`. It includes the time before short breaks.
     lasted: Duration,
@@ -133,15 +133,16 @@ pub(crate) struct Core {
     id: NodeId,
     random: fastrand::Rng,
     state: AlertState,
-    standing: BTreeMap<Subject, Standing>,
+    ongoing: BTreeMap<Subject, Ongoing>,
     breaks: BTreeMap<Subject, Break>,
     open: BTreeMap<Subject, LastSeen>,
     waiting: Waiting,
     /// The subjects whose alerts are older than the start or the last suspension, until `settled`.
     restored: BTreeSet<Subject>,
-    settled: Duration,
-    updated: Duration,
-    /// The uptime since which another balancer is silent, and no other machine answers.
+    settled_at: Duration,
+    updated_at: Duration,
+    /// The uptime since which this balancer has reached neither another balancer nor a backend on another machine.
+    /// `None` unless it also reports a silent balancer.
     alone_since: Option<Duration>,
     is_cut_off: bool,
     is_posting: bool,
@@ -159,13 +160,13 @@ impl Core {
             id,
             random: fastrand::Rng::with_seed(seed),
             state: AlertState::default(),
-            standing: BTreeMap::new(),
+            ongoing: BTreeMap::new(),
             breaks: BTreeMap::new(),
             open: BTreeMap::new(),
             waiting: Waiting::default(),
             restored: BTreeSet::new(),
-            settled: Duration::ZERO,
-            updated: Duration::ZERO,
+            settled_at: Duration::ZERO,
+            updated_at: Duration::ZERO,
             alone_since: None,
             is_cut_off: false,
             is_posting: false,
@@ -195,7 +196,7 @@ impl Core {
 
     /// Whether there is neither a problem nor an alert.
     pub(crate) fn is_idle(&self) -> bool {
-        self.standing.is_empty() && self.state.ledger.alerts().is_empty()
+        self.ongoing.is_empty() && self.state.ledger.alerts().is_empty()
     }
 
     /// Whether the last post has failed, and a message still waits.
@@ -211,42 +212,46 @@ impl Core {
 
     /// Forgets the failed posts, so that the next one is made at once.
     pub(crate) fn reset_backoff(&mut self) {
-        (self.failures, self.retry_at) = (0, Duration::ZERO);
+        self.failures = 0;
+        self.retry_at = Duration::ZERO;
     }
 
     /// Takes the present view. Call this at least once a second. Returns a message to post, whose outcome must be
     /// passed to [`Core::posted`].
     pub(crate) fn update(&mut self, view: &View) -> Option<Message> {
         let uptime = view.now.uptime;
-        if uptime.saturating_sub(self.updated) > UPDATE_GAP_MAX {
+        let previous_update = std::mem::replace(&mut self.updated_at, uptime);
+        let was_suspended = uptime.saturating_sub(previous_update) > UPDATE_GAP_MAX;
+        if was_suspended {
             self.settle(uptime);
-        } else if uptime >= self.settled {
+        } else if uptime >= self.settled_at {
             self.restored.clear();
         }
-        let previous = std::mem::replace(&mut self.updated, uptime);
-        for state in view.peers.iter().filter_map(|peer| peer.state.as_ref()) {
+
+        for state in view.peer_states() {
             self.state.ledger.merge(&state.ledger, view.now.clock);
         }
-        self.note_isolation(view);
-        self.note_standing(view, previous);
+
+        self.track_isolation(view);
+        self.track_problems(view, previous_update);
         let has_overflow = self.raise_alerts(view);
-        let is_present = |subject: &&Subject| {
-            self.standing.contains_key(*subject)
-                || self.restored.contains(*subject)
-                || has_overflow && **subject == overflow()
-        };
-        let subjects = self.state.ledger.alerts().iter().map(|alert| &alert.subject);
-        self.state.present = subjects.filter(is_present).cloned().collect();
+        self.state.present = self.subjects_with_problems(has_overflow);
         self.state.hears = view.peers.iter().map(|peer| peer.id).collect();
         self.end_alerts(view);
-        self.note_waiting(uptime);
-        self.state.rank =
-            view.can_send.then_some(self.failures / FAILURES_PER_TURN + u32::from(self.hears_too_few(view)));
+        self.track_waiting(uptime);
+
+        // The lowest rank sends. Failed posts and a partial view of the cluster both let another balancer go first.
+        let rank = self.failures / FAILURES_PER_TURN + u32::from(self.misses_a_balancer(view));
+        self.state.rank = view.can_send.then_some(rank);
         let is_chosen = self.is_chosen(view);
         self.state.is_sender = is_chosen || self.is_posting;
-        let message = (is_chosen && self.may_post(view)).then(|| self.next_message(view.now)).flatten();
-        self.is_posting |= message.is_some();
-        message
+        if !is_chosen || !self.may_post(view) {
+            return None;
+        }
+
+        let message = self.next_message(view.now)?;
+        self.is_posting = true;
+        Some(message)
     }
 
     /// Takes the outcome of a post.
@@ -264,80 +269,113 @@ impl Core {
 
     /// Distrusts all that this process has seen before `uptime`.
     fn settle(&mut self, uptime: Duration) {
-        self.standing.clear();
+        self.ongoing.clear();
         self.breaks.clear();
         self.open.clear();
         self.waiting = Waiting::default();
         self.restored = self.state.ledger.alerts().iter().map(|alert| alert.subject.clone()).collect();
-        self.settled = uptime + SETTLE;
+        self.settled_at = uptime + SETTLE;
     }
 
-    /// Whether another balancer hears one that this one does not. That one may have a problem, or be the sender.
-    fn hears_too_few(&self, view: &View) -> bool {
-        let mut heard = view.peers.iter().flat_map(|peer| &peer.state).flat_map(|state| &state.hears);
-        heard.any(|id| *id != self.id && !self.state.hears.contains(id))
+    /// Returns the subjects in the ledger that have a problem on this balancer. Restored alerts count too, because
+    /// their problems may not have been rediscovered yet.
+    fn subjects_with_problems(&self, has_overflow: bool) -> BTreeSet<Subject> {
+        let has_problem = |subject: &&Subject| {
+            self.ongoing.contains_key(*subject)
+                || self.restored.contains(*subject)
+                || (has_overflow && **subject == overflow())
+        };
+
+        let subjects = self.state.ledger.alerts().iter().map(|alert| &alert.subject);
+        subjects.filter(has_problem).cloned().collect()
     }
 
-    fn note_isolation(&mut self, view: &View) {
-        let is_silence = |finding: &Finding| matches!(finding.subject, Subject::Balancer(_));
-        let is_alone = view.peers.is_empty() && !view.reaches_remote_backend && view.findings.iter().any(is_silence);
+    /// Whether a peer is in contact with a balancer that this balancer cannot reach. The unreachable balancer may still
+    /// have a problem or be the sender, so this balancer's view is incomplete.
+    fn misses_a_balancer(&self, view: &View) -> bool {
+        let mut heard_by_peers = view.peer_states().flat_map(|state| &state.hears);
+        heard_by_peers.any(|id| *id != self.id && !self.state.hears.contains(id))
+    }
+
+    /// Updates whether this balancer may be cut off from the network.
+    fn track_isolation(&mut self, view: &View) {
+        let is_silent_balancer = |finding: &Finding| matches!(finding.subject, Subject::Balancer(_));
+        let is_alone =
+            view.peers.is_empty() && !view.reaches_remote_backend && view.findings.iter().any(is_silent_balancer);
+
         self.alone_since = is_alone.then_some(self.alone_since.unwrap_or(view.now.uptime));
         self.is_cut_off = view.can_send && self.alone_since.is_some_and(|since| view.webhook_reached < Some(since));
     }
 
-    /// Notes the present problems, and how long each has lasted. `previous` is the uptime of the last update.
-    fn note_standing(&mut self, view: &View, previous: Duration) {
+    /// Records the current problems, and how long each has lasted. `previous_update` is the uptime of the last update.
+    fn track_problems(&mut self, view: &View, previous_update: Duration) {
         let uptime = view.now.uptime;
-        self.breaks.retain(|_, pause| uptime < pause.since + view.after);
-        let mut last = std::mem::take(&mut self.standing);
+        self.breaks.retain(|_, gap| uptime < gap.since + view.after);
+
+        // A problem that continues, or returns after a short break, keeps the time that it has already lasted.
+        let mut earlier = std::mem::take(&mut self.ongoing);
         for Finding { subject, sentence, is_tentative } in &view.findings {
-            let (since, lasted) = match last.remove(subject) {
-                Some(standing) => (standing.since, standing.lasted),
-                None => (uptime, self.breaks.remove(subject).map_or(Duration::ZERO, |pause| pause.lasted)),
+            let (since, lasted) = match earlier.remove(subject) {
+                Some(ongoing) => (ongoing.since, ongoing.lasted),
+                None => (uptime, self.breaks.remove(subject).map_or(Duration::ZERO, |gap| gap.lasted)),
             };
-            let first = Standing { since, lasted, sentences: Vec::new() };
-            let standing = self.standing.entry(subject.clone()).or_insert(first);
-            standing.sentences.extend((!is_tentative).then(|| sentence.clone()));
-        }
-        for (subject, standing) in last {
-            let has_lost_its_route = matches!(&subject, Subject::Site(name, _) if !view.served.contains(name))
-                && uptime >= standing.since + ROUTE_LOST_AFTER
-                && self.state.ledger.get(&subject).is_none_or(Alert::is_over);
-            if has_lost_its_route {
-                self.standing.insert(subject, standing);
-            } else if self.breaks.len() < BREAKS_MAX {
-                self.breaks.insert(subject, Break { since: previous, lasted: standing.lasted });
+
+            let first = Ongoing { since, lasted, sentences: Vec::new() };
+            let ongoing = self.ongoing.entry(subject.clone()).or_insert(first);
+            if !is_tentative {
+                ongoing.sentences.push(sentence.clone());
             }
         }
-        for (subject, standing) in &mut self.standing {
+
+        // The problems that remain in `earlier` have disappeared. A site whose route has expired is still down, so
+        // its problem continues until it has caused an alert.
+        for (subject, ongoing) in earlier {
+            let has_lost_its_route = matches!(&subject, Subject::Site(name, _) if !view.served.contains(name))
+                && uptime >= ongoing.since + ROUTE_LOST_AFTER
+                && !self.has_open_alert(&subject);
+            if has_lost_its_route {
+                self.ongoing.insert(subject, ongoing);
+            } else if self.breaks.len() < BREAKS_MAX {
+                self.breaks.insert(subject, Break { since: previous_update, lasted: ongoing.lasted });
+            }
+        }
+
+        // A balancer that is cut off cannot judge other machines, so only the problems of its own parts gain time.
+        for (subject, ongoing) in &mut self.ongoing {
             if !self.is_cut_off || matches!(subject, Subject::Part(..)) {
-                standing.lasted += uptime.saturating_sub(previous.max(standing.since));
+                ongoing.lasted += uptime.saturating_sub(previous_update.max(ongoing.since));
             }
         }
     }
 
-    /// Raises an alert for each subject whose problem has lasted. Returns whether some found no room in the ledger.
+    fn has_open_alert(&self, subject: &Subject) -> bool {
+        self.state.ledger.get(subject).is_some_and(|alert| !alert.is_over())
+    }
+
+    /// Raises an alert for each subject whose problems have lasted for the setting `after`. Returns whether some
+    /// subjects did not fit into the ledger, and so share the overflow alert.
     fn raise_alerts(&mut self, view: &View) -> bool {
-        let is_new = |(subject, standing): &(&Subject, &Standing)| {
-            standing.lasted >= view.after
-                && !standing.sentences.is_empty()
-                && self.state.ledger.get(subject).is_none_or(Alert::is_over)
+        let needs_alert = |(subject, ongoing): &(&Subject, &Ongoing)| {
+            ongoing.lasted >= view.after && !ongoing.sentences.is_empty() && !self.has_open_alert(subject)
         };
-        let new = self.standing.iter().filter(is_new);
-        let new: Vec<_> = new.map(|(subject, standing)| (subject.clone(), standing.sentences.join("; "))).collect();
+        let new = self.ongoing.iter().filter(needs_alert);
+        let new: Vec<_> = new.map(|(subject, ongoing)| (subject.clone(), ongoing.sentences.join("; "))).collect();
+
         let mut left_out = Vec::new();
         for (subject, text) in new {
-            let most = if subject.is_outage() { OUTAGES_MAX } else { RAISED_MAX };
-            if self.state.ledger.get(&subject).is_none() && self.state.ledger.alerts().len() >= most {
+            let limit = if subject.is_outage() { OUTAGES_MAX } else { RAISED_MAX };
+            if self.state.ledger.get(&subject).is_none() && self.state.ledger.alerts().len() >= limit {
                 left_out.push(subject.to_string());
             } else {
                 self.raise(subject, &text, view);
             }
         }
-        if !left_out.is_empty() && self.state.ledger.get(&overflow()).is_none_or(Alert::is_over) {
+
+        let has_overflow = !left_out.is_empty();
+        if has_overflow && !self.has_open_alert(&overflow()) {
             self.raise(overflow(), &left_out.join(", "), view);
         }
-        !left_out.is_empty()
+        has_overflow
     }
 
     fn raise(&mut self, subject: Subject, text: &str, view: &View) {
@@ -349,18 +387,19 @@ impl Core {
     /// Whether the subject of an alert exists. The problems of a dead machine vanish when the cluster forgets it, or
     /// when this balancer restarts. Neither means that it has recovered.
     fn exists(&self, alert: &Alert, view: &View) -> bool {
-        let answers = |name: &NodeName| *name == self.name || view.peers.iter().any(|peer| peer.name == *name);
+        let is_running = |name: &NodeName| *name == self.name || view.peers.iter().any(|peer| peer.name == *name);
+
         match &alert.subject {
             // A site has not recovered while it has another outage.
             Subject::Site(name, _) => {
-                let mut outages = self.standing.keys().filter(|other| other.is_outage());
+                let mut outages = self.ongoing.keys().filter(|other| other.is_outage());
                 view.served.contains(name)
                     && !outages.any(|other| matches!(other, Subject::Site(site, _) if site == name))
             }
             Subject::Balancer(name) => {
-                answers(name) || view.ready(&self.name).iter().any(|name| !alert.was_ready(name))
+                is_running(name) || view.ready(&self.name).iter().any(|name| !alert.was_ready(name))
             }
-            Subject::Part(_, name) => answers(name),
+            Subject::Part(_, name) => is_running(name),
             Subject::Shared(_) => true,
         }
     }
@@ -374,17 +413,24 @@ impl Core {
             let subject = &alert.subject;
             let first = LastSeen { present: uptime, existing: uptime, missing: uptime };
             let mut last = last_seen.remove(subject).unwrap_or(first);
-            let mut states = view.peers.iter().filter_map(|peer| peer.state.as_ref());
-            let is_present =
-                self.state.present.contains(subject) || states.any(|state| state.present.contains(subject));
-            if is_present || self.hears_too_few(view) {
+
+            let has_problem =
+                self.state.present.contains(subject) || view.peer_states().any(|state| state.present.contains(subject));
+            if has_problem || self.misses_a_balancer(view) {
                 last.present = uptime;
             }
-            *(if self.exists(&alert, view) { &mut last.existing } else { &mut last.missing }) = uptime;
-            // A balancer says that it has the problem only after it has heard of the alert.
+            if self.exists(&alert, view) {
+                last.existing = uptime;
+            } else {
+                last.missing = uptime;
+            }
+
+            // A peer reports that it has the problem only after it has learned of the alert. So trust the absence of
+            // such reports only once all peers know the alert, or after a timeout.
             let is_overdue = uptime >= last.present + view.after + PEER_TIMEOUT;
             let is_gone = is_overdue || view.peers.iter().all(|peer| peer.knows(&alert));
-            if is_gone && uptime >= last.present.max(last.missing) + view.after {
+            let has_recovered = is_gone && uptime >= last.present.max(last.missing) + view.after;
+            if has_recovered {
                 self.state.ledger.end(subject);
             } else if is_overdue && alert.due().is_none() && uptime >= last.existing + kept_while_missing(subject) {
                 self.state.ledger.forget(subject);
@@ -398,14 +444,16 @@ impl Core {
         self.state.ledger.alerts().iter().filter_map(|alert| Some((alert, alert.due()?)))
     }
 
-    fn note_waiting(&mut self, uptime: Duration) {
+    /// Updates the list of due messages, and the times since which they have waited.
+    fn track_waiting(&mut self, uptime: Duration) {
         let due: Vec<_> = self.due().map(|(alert, news)| (alert.subject.clone(), news)).collect();
         if due.is_empty() {
             self.reset_backoff();
         }
         if due != self.waiting.due {
-            let has_old = due.iter().any(|one| self.waiting.due.contains(one));
-            self.waiting = Waiting { due, since: if has_old { self.waiting.since } else { uptime }, changed: uptime };
+            let has_older_message = due.iter().any(|message| self.waiting.due.contains(message));
+            let since = if has_older_message { self.waiting.since } else { uptime };
+            self.waiting = Waiting { due, since, changed: uptime };
         }
     }
 
@@ -421,8 +469,9 @@ impl Core {
             let other = peer.state.as_ref().and_then(|state| state.rank);
             other.is_some_and(|other| (other, &peer.name, peer.id) < (rank, &self.name, self.id))
         };
-        let is_deaf = |peer: &Peer| self.is_stuck(view) && !self.due().all(|(alert, _)| peer.knows(alert));
-        view.peers.iter().filter(comes_first).all(is_deaf)
+        let is_unaware = |peer: &Peer| self.is_stuck(view) && !self.due().all(|(alert, _)| peer.knows(alert));
+
+        view.peers.iter().filter(comes_first).all(is_unaware)
     }
 
     fn may_post(&self, view: &View) -> bool {
@@ -436,18 +485,30 @@ impl Core {
     /// Returns the next message, or `None` if none is due or the limit is reached. Problems and recoveries take turns. The
     /// first message about an outage waits for neither.
     fn next_message(&self, now: Now) -> Option<Message> {
-        let left = MESSAGES_PER_HOUR.checked_sub(self.state.ledger.messages_in_last_hour(now.clock) + 1);
+        let sent = self.state.ledger.messages_in_last_hour(now.clock);
         let is_new_outage =
             |(alert, news): (&Alert, News)| news == News::Problem && alert.subject.is_outage() && !alert.is_relapse;
-        let in_turn = self.due().map(|(_, news)| news).min_by_key(|news| (Some(*news) == self.last_news, *news as u8));
-        let news = if self.due().any(is_new_outage) { News::Problem } else { left.and(in_turn)? };
+
+        let news = if self.due().any(is_new_outage) {
+            News::Problem
+        } else if sent >= MESSAGES_PER_HOUR {
+            return None;
+        } else {
+            self.due().map(|(_, news)| news).min_by_key(|news| (Some(*news) == self.last_news, *news as u8))?
+        };
+
         let alerts = self.due().filter(|(_, due)| *due == news).map(|(alert, _)| alert.clone()).collect();
-        Some(Message { news, alerts, reaches_limit: left.is_none_or(|left| left == 0) })
+        Some(Message { news, alerts, reaches_limit: sent + 1 >= MESSAGES_PER_HOUR })
     }
 }
 
 impl View {
-    /// Returns the names of the ready balancers. `own` is the name of this one.
+    /// Returns the alert states that have arrived from the peers.
+    fn peer_states(&self) -> impl Iterator<Item = &AlertState> {
+        self.peers.iter().filter_map(|peer| peer.state.as_ref())
+    }
+
+    /// Returns the names of the ready balancers, including this balancer, whose name is `own`.
     fn ready<'a>(&'a self, own: &'a NodeName) -> Vec<&'a NodeName> {
         let others = self.peers.iter().filter(|peer| peer.is_ready).map(|peer| &peer.name);
         others.chain(self.is_ready.then_some(own)).collect()

@@ -66,13 +66,16 @@ pub struct Inputs {
 /// Sends alerts until `closed` is cancelled. Then it finishes the post in flight within 10 s, and saves the ledger
 /// within 5 s. While no balancer has a webhook, it does nothing.
 pub async fn run(inputs: Inputs, closed: CancellationToken) {
-    let (mut settings, mut others) = (inputs.settings.clone(), inputs.balancers.others());
-    let (stopping, mut driver) = (inputs.stopping.clone(), Driver::new(inputs));
+    let mut settings = inputs.settings.clone();
+    let mut others = inputs.balancers.others();
+    let stopping = inputs.stopping.clone();
+    let mut driver = Driver::new(inputs);
     let writer = tokio::spawn(keep_saved(driver.inputs.file.clone(), driver.saved.subscribe()));
     let mut probe = Probe::default();
     probe.configure(settings.get_and_update());
     loop {
-        let (is_stopping, was_cut_off) = (stopping.is_cancelled(), driver.core.is_cut_off());
+        let is_stopping = stopping.is_cancelled();
+        let was_cut_off = driver.core.is_cut_off();
         let next = driver.update(&others.get_and_update(), &probe);
         if driver.core.is_cut_off() && !was_cut_off {
             probe.schedule(Duration::ZERO);
@@ -104,7 +107,8 @@ pub async fn run(inputs: Inputs, closed: CancellationToken) {
 /// during a graceful shutdown, before leaving the cluster.
 pub async fn hand_over(balancers: &Balancers) {
     let is_done = || {
-        let (own, others) = (balancers.own().get(), balancers.others().get());
+        let own = balancers.own().get();
+        let others = balancers.others().get();
         let Some(own) = &own.alerts else { return true };
         let mut states = others.iter().filter(|other| other.is_present()).filter_map(state_of);
         !own.is_sender && states.all(|state| state.ledger.covers(&own.ledger))
@@ -150,8 +154,10 @@ impl Driver {
     /// Updates the core. Returns when to do that again, or `None` if no balancer has a webhook.
     fn update(&mut self, others: &[OtherBalancer], probe: &Probe) -> Option<Instant> {
         let Settings { webhook, after, .. } = self.inputs.settings.get();
-        // A balancer without a webhook takes part too, so that another one sends its problems.
-        if webhook.is_none() && !others.iter().filter_map(state_of).any(|state| state.rank.is_some()) {
+
+        // A balancer without a webhook takes part as long as another one can send, so that its problems are sent too.
+        let can_another_send = others.iter().filter_map(state_of).any(|state| state.rank.is_some());
+        if webhook.is_none() && !can_another_send {
             self.inputs.balancers.publish(|state| state.alerts = None);
             self.post_error = None;
             return None;
@@ -175,7 +181,9 @@ impl Driver {
 
     /// Sets the one problem of the webhook. A failed post says more than a failed probe.
     fn show_problem(&self, probe: &Probe) {
-        let error = self.post_error.as_deref().filter(|_| self.core.is_failing()).or(probe.error.as_deref());
+        let post_error = if self.core.is_failing() { self.post_error.as_deref() } else { None };
+        let error = post_error.or(probe.error.as_deref());
+
         WEBHOOK.set(error.map(|error| {
             Problem::new("lb.alerts.webhook", error).with_remedy("check lb.alerts.webhook with `scrimp alert --test`")
         }));
@@ -233,13 +241,16 @@ impl Driver {
 async fn keep_saved(file: StateFile, mut ledgers: watch::Receiver<Ledger>) {
     let mut is_open = ledgers.changed().await.is_ok();
     while is_open {
-        let (file, mut ledger) = (file.clone(), ledgers.get_and_update());
+        let file = file.clone();
+        let mut ledger = ledgers.get_and_update();
         let write = move || {
             // During an upgrade two processes write the file, so each adds to it.
             ledger.merge(&read(&file), clock());
             file.write_durably(&serde_json::to_string(&ledger).unwrap_or_default())
         };
-        is_open = if matches!(spawn_blocking(write).await, Ok(Ok(()))) {
+        let is_written = matches!(spawn_blocking(write).await, Ok(Ok(())));
+
+        is_open = if is_written {
             ledgers.changed().await.is_ok()
         } else {
             !matches!(timeout(SAVE_RETRY, ledgers.changed()).await, Ok(Err(_)))

@@ -9,7 +9,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::settings::{SecretUrl, Settings};
-use crate::webhook::{check, client};
+use crate::webhook::{check_status, client};
 
 /// The last request has failed. The service behind the URL sends the alert for that.
 const HEARTBEAT: Kind = Kind::new("heartbeat", Alerting::Never);
@@ -43,7 +43,8 @@ async fn beat(url: &SecretUrl, interval: Duration, is_ready: &(impl Fn() -> bool
         }
         let next = Instant::now() + interval;
         let response = client.get(url.expose(), "*/*").await.map_err(|error| error.to_string());
-        let outcome = response.and_then(|(response, _)| check(response.status()));
+        let outcome = response.and_then(|(response, _)| check_status(response.status()));
+
         HEARTBEAT.set(outcome.err().map(|error| {
             Problem::new("lb.alerts.heartbeat", format!("cannot send the heartbeat to {url}: {error}"))
                 .with_remedy("check lb.alerts.heartbeat")

@@ -104,22 +104,18 @@ mod tests {
             raise(&mut ledger, Subject::Balancer(name(0)));
             ledger.forget(&Subject::Balancer(name(0)));
         }
-        (0..1000).for_each(|number| raise(&mut ledger, Subject::Balancer(name(number % 100))));
+        for number in 0..1000 {
+            raise(&mut ledger, Subject::Balancer(name(number % 100)));
+        }
+
         let message = Message { news: News::Problem, alerts: ledger.alerts().to_vec(), reaches_limit: true };
         let post = message.content().post(Format::Discord, &"c".repeat(64).parse().unwrap(), &name(0));
         let body: Value = serde_json::from_str(&post.body).unwrap();
         let content = body["content"].as_str().unwrap();
         assert!(content.len() <= MESSAGE_BYTES_MAX && content.lines().count() == ALERTS_MAX + 2, "{content}");
         let present = ledger.alerts().iter().map(|alert| alert.subject.clone()).collect();
-        let bytes = serde_json::to_vec(&AlertState {
-            ledger,
-            present,
-            rank: Some(0),
-            is_sender: true,
-            ..AlertState::default()
-        })
-        .unwrap()
-        .len();
+        let state = AlertState { ledger, present, rank: Some(0), is_sender: true, ..AlertState::default() };
+        let bytes = serde_json::to_vec(&state).unwrap().len();
         assert!(bytes < 30 * 1024, "{bytes}");
     }
 

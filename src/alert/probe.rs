@@ -58,9 +58,19 @@ impl Probe {
     pub(crate) async fn finish(&mut self) {
         let Some(outcome) = self.next.join_next().await else { return pending().await };
         let outcome = outcome.unwrap_or_else(|error| Err(format!("cannot probe the webhook: {error}")));
-        self.failures = if outcome.is_ok() { 0 } else { self.failures.saturating_add(1) };
-        self.reached = outcome.is_ok().then(Instant::now).or(self.reached);
-        self.error = outcome.err().filter(|_| self.failures > 1);
-        self.schedule(self.failures.checked_sub(1).map_or(INTERVAL, |retries| RETRY.delay(retries)));
+
+        match outcome {
+            Ok(()) => {
+                self.failures = 0;
+                self.reached = Some(Instant::now());
+                self.error = None;
+                self.schedule(INTERVAL);
+            }
+            Err(error) => {
+                self.failures = self.failures.saturating_add(1);
+                self.error = (self.failures > 1).then_some(error);
+                self.schedule(RETRY.delay(self.failures - 1));
+            }
+        }
     }
 }

@@ -22,10 +22,14 @@ pub async fn send_test(webhook: &Webhook, cluster: &ClusterName, node: &NodeName
 /// Posts once, on a new connection. Fails like [`send_test`].
 pub(crate) async fn send(url: &SecretUrl, post: Post) -> Result<(), String> {
     let exchange = async {
-        let request = Request::post(url.expose().as_str());
-        let request = post.headers.into_iter().fold(request, |request, (name, value)| request.header(name, value));
+        let mut request = Request::post(url.expose().as_str());
+        for (name, value) in post.headers {
+            request = request.header(name, value);
+        }
         let request = request.body(Bytes::from(post.body)).map_err(|error| format!("the URL is not valid: {error}"))?;
-        check(client(url).await.send(&request).await.map_err(|error| error.to_string())?.status())
+
+        let response = client(url).await.send(&request).await.map_err(|error| error.to_string())?;
+        check_status(response.status())
     };
     exchange.await.map_err(|error| format!("cannot send an alert to {url}: {error}"))
 }
@@ -43,7 +47,7 @@ pub(crate) async fn trust(url: &SecretUrl) -> Trust {
     }
 }
 
-/// Accepts a status 2xx. The error leaves out the body of the response, which may quote the URL.
-pub(crate) fn check(status: StatusCode) -> Result<(), String> {
-    if status.is_success() { Ok(()) } else { Err(format!("it answers with status {status}")) }
+/// Returns an error unless the status is 2xx. The error omits the response body, which may quote the secret URL.
+pub(crate) fn check_status(status: StatusCode) -> Result<(), String> {
+    if status.is_success() { Ok(()) } else { Err(format!("it responded with status {status}")) }
 }

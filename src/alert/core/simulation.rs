@@ -86,7 +86,10 @@ impl World {
             attempts: Vec::new(),
             received: Vec::new(),
         };
-        (0..balancers).for_each(|index| world.start(index));
+
+        for index in 0..balancers {
+            world.start(index);
+        }
         world
     }
 
@@ -146,7 +149,11 @@ impl World {
         let own = &self.machines[index];
         let is_due = (self.time.as_millis() / self.step.as_millis()).is_multiple_of(2);
         for (other, machine) in self.machines.iter().enumerate().filter(|(_, machine)| machine.side == own.side) {
-            let Some(peer) = machine.process.as_ref().filter(|_| own.misses != Some(other)) else { continue };
+            let Some(peer) = &machine.process else { continue };
+            if own.misses == Some(other) {
+                continue;
+            }
+
             let (at, state) = process.heard.entry(other).or_default();
             if self.time > *at + SILENCE.max(self.step) {
                 *state = None;
@@ -169,10 +176,17 @@ impl World {
         });
         // A new process needs some time to find its problems.
         let uptime = self.time - process.started;
-        let problems = self.problems.union(&machine.problems).filter(|_| uptime > SECOND * 2);
         let finding =
             |subject: &Subject| Finding { subject: subject.clone(), sentence: "x".into(), is_tentative: false };
-        process.reached = (!machine.is_offline).then_some(uptime).or(process.reached);
+        let findings = if uptime > SECOND * 2 {
+            self.problems.union(&machine.problems).map(finding).collect()
+        } else {
+            Vec::new()
+        };
+
+        if !machine.is_offline {
+            process.reached = Some(uptime);
+        }
         let view = View {
             now: Now { uptime, clock: self.time },
             after: self.after,
@@ -180,7 +194,7 @@ impl World {
             webhook_reached: process.reached,
             reaches_remote_backend: machine.reaches_remote_backend,
             is_ready: true,
-            findings: problems.map(finding).collect(),
+            findings,
             served: self.served.clone(),
             peers: peers.collect(),
         };
@@ -223,7 +237,9 @@ impl World {
         self.run(SECOND * 3);
         for step in 0..OUTAGE_STEPS {
             self.set_outage(step < 80);
-            if let Some(event) = event.take_if(|_| step == steps) {
+            if step == steps
+                && let Some(event) = event.take()
+            {
                 event(self);
             }
             self.run(STEP);
@@ -258,7 +274,8 @@ fn lowest_name_sends_one_message_and_one_recovery() {
 fn kill_of_the_sender_at_any_moment_loses_nothing() {
     for (balancers, pause) in [(1, Some(1)), (2, None), (2, Some(0)), (2, Some(8)), (3, Some(20))] {
         for steps in fault_steps() {
-            let (mut world, mut killed) = (World::new(steps.into(), balancers), Duration::ZERO);
+            let mut world = World::new(steps.into(), balancers);
+            let mut killed = Duration::ZERO;
             let mut told = world.outage_with(steps, |world| {
                 killed = world.time;
                 world.kill(0);
@@ -325,7 +342,8 @@ fn last_message_is_true_after_partitions_and_kills() {
             world.run(pause);
         }
         for index in 0..3 {
-            (world.machines[index].side, world.machines[index].is_offline) = (0, false);
+            world.machines[index].side = 0;
+            world.machines[index].is_offline = false;
             world.upgrade(index);
         }
         world.set_outage(true);
@@ -333,7 +351,8 @@ fn last_message_is_true_after_partitions_and_kills() {
         world.set_outage(false);
         world.run(MINUTE);
         if world.received.len() >= MESSAGES_PER_HOUR {
-            (world.step, world.post_time) = (SECOND * 5, Duration::ZERO);
+            world.step = SECOND * 5;
+            world.post_time = Duration::ZERO;
             world.run(HOUR);
         }
         let told = world.told(&app("web"));
@@ -345,10 +364,13 @@ fn last_message_is_true_after_partitions_and_kills() {
 #[test]
 fn week_of_deploys_drains_and_notices_sends_nothing() {
     let mut world = World::new(test_seed(), 3);
-    (world.step, world.after) = (SECOND * 5, MINUTE);
+    world.step = SECOND * 5;
+    world.after = MINUTE;
+
     let end = world.time + HOUR * 24 * quick_or_usual(1, 7);
     while world.time < end {
-        let (index, pause) = (world.random.usize(..3), world.seconds(5..50));
+        let index = world.random.usize(..3);
+        let pause = world.seconds(5..50);
         match world.random.u8(..4) {
             // The only backend of an application restarts.
             0 => world.set_outage(true),
@@ -395,7 +417,8 @@ fn problem_that_returns_within_after_adds_up() {
 
 #[test]
 fn problem_of_one_balancer_is_sent_by_another() {
-    let (mut world, ports) = (World::new(0, 3), Subject::Part("ports".to_owned().into(), name(2)));
+    let mut world = World::new(0, 3);
+    let ports = Subject::Part("ports".to_owned().into(), name(2));
     world.machines[0].has_no_webhook = true;
     world.machines[2].problems.insert(ports.clone());
     world.run(MINUTE);
@@ -413,7 +436,9 @@ fn problem_of_one_balancer_is_sent_by_another() {
 fn next_balancer_sends_if_the_first_cannot() {
     for is_deaf in [false, true] {
         let mut world = World::new(0, 2);
-        (world.machines[0].is_deaf, world.machines[0].is_offline) = (is_deaf, !is_deaf);
+        world.machines[0].is_deaf = is_deaf;
+        world.machines[0].is_offline = !is_deaf;
+
         world.machines[1].problems.insert(app("web"));
         world.run(MINUTE);
         world.machines[1].problems.clear();
@@ -469,7 +494,9 @@ fn hundred_problems_share_one_message() {
 fn application_that_vanishes_is_down_until_it_returns() {
     for (seconds, expected) in [(10, &[][..]), (59, &BOTH)] {
         let mut world = World::new(0, 2);
-        (world.step, world.after) = (SECOND, MINUTE * 2);
+        world.step = SECOND;
+        world.after = MINUTE * 2;
+
         world.set_outage(true);
         world.run(SECOND * seconds);
         world.set_outage(false);
@@ -485,9 +512,12 @@ fn application_that_vanishes_is_down_until_it_returns() {
 #[test]
 fn silent_balancer_recovers_by_return_or_replacement_only() {
     for (returning, expected) in [(Some(0), &BOTH[..]), (Some(2), &BOTH), (None, &[News::Problem])] {
-        let (mut world, silent) = (World::new(0, 3), Subject::Balancer(name(0)));
+        let mut world = World::new(0, 3);
+        let silent = Subject::Balancer(name(0));
         world.step = SECOND;
-        [0, 2].into_iter().for_each(|index| world.kill(index));
+
+        world.kill(0);
+        world.kill(2);
         world.problems.insert(silent.clone());
         world.run(MINUTE);
         // The survivor restarts, and has never heard of the silent one.
@@ -495,7 +525,10 @@ fn silent_balancer_recovers_by_return_or_replacement_only() {
         world.problems.clear();
         world.run(MINUTE);
         assert_eq!(world.told(&silent), [News::Problem]);
-        returning.into_iter().for_each(|index| world.start(index));
+
+        if let Some(index) = returning {
+            world.start(index);
+        }
         world.run(HOUR);
         assert_eq!((&world.told(&silent)[..], world.machines[1].file.alerts()), (expected, &[][..]));
     }
@@ -507,7 +540,9 @@ fn cut_off_balancer_blames_no_other() {
         let mut world = World::new(0, 2);
         world.after = SECOND * 10;
         world.run(SECOND * 3);
-        (world.machines[cut].side, world.machines[cut].is_offline) = (1, true);
+
+        world.machines[cut].side = 1;
+        world.machines[cut].is_offline = true;
         world.machines[cut].problems.extend([Subject::Balancer(name(healthy)), app("web")]);
         world.machines[healthy].problems.insert(Subject::Balancer(name(cut)));
         world.run(SECOND * 25);
@@ -524,9 +559,12 @@ fn cut_off_balancer_blames_no_other() {
 
 #[test]
 fn death_of_the_balancer_with_the_webhook_is_told_after_its_return() {
-    let (mut world, silent) = (World::new(0, 2), Subject::Balancer(name(0)));
+    let mut world = World::new(0, 2);
+    let silent = Subject::Balancer(name(0));
+
     world.kill(0);
-    (world.machines[1].is_offline, world.machines[1].reaches_remote_backend) = (true, true);
+    world.machines[1].is_offline = true;
+    world.machines[1].reaches_remote_backend = true;
     world.machines[1].problems.insert(silent.clone());
     world.run(MINUTE * 2);
     world.start(0);
@@ -538,7 +576,9 @@ fn death_of_the_balancer_with_the_webhook_is_told_after_its_return() {
 
 #[test]
 fn last_balancer_sends_when_the_webhook_is_back() {
-    let (mut world, silent) = (World::new(0, 2), Subject::Balancer(name(0)));
+    let mut world = World::new(0, 2);
+    let silent = Subject::Balancer(name(0));
+
     world.kill(0);
     world.machines[1].is_offline = true;
     world.problems.extend([silent.clone(), app("web")]);
