@@ -1,13 +1,14 @@
 //! Decides when an alert begins and ends, which balancer sends, and when. This module does no I/O.
 //!
-//! - Any balancer raises an alert when a subject has had a problem for `after`. Any balancer ends it when no balancer
-//!   has had that problem for `after`. Both steps are in the shared [`Ledger`], so they survive the sender.
-//! - The times of a problem add up if it returns within `after`.
-//! - A balancer that has lost all other balancers, and reaches no backend on another machine, may be cut off itself.
-//!   Only its own problems count until it has reached the webhook.
-//! - The sender is the balancer with the lowest name that is not silent. It posts what is due, and notes that in the
-//!   ledger afterwards. So a sender that dies in between causes a repeat, and never a loss.
-//! - If two balancers do not hear each other, a third one that hears both sends, and ends the alerts.
+//! - Any balancer raises an alert when a subject has had a problem for the duration of the setting `after`. Any
+//!   balancer ends the alert when no balancer has had that problem for `after`. Both steps are recorded in the shared
+//!   [`Ledger`], so they survive a crash of the sender.
+//! - If a problem returns within `after`, the durations of its occurrences add up.
+//! - A balancer that has lost all other balancers, and reaches no backend on another machine, may itself be cut off
+//!   from the network. Until it has reached the webhook, it counts only the problems of its own parts.
+//! - The sender is the balancer with the lowest name that is not silent. It posts the due messages, and records them in
+//!   the ledger afterwards. So a sender that dies in between causes a duplicate message, but never a lost one.
+//! - If two balancers cannot reach each other, a third one that reaches both becomes the sender and ends the alerts.
 
 #[cfg(test)]
 mod simulation;
@@ -23,37 +24,50 @@ use scrimp_report::problem::Finding;
 
 use crate::message::Message;
 
-/// Timeout of a post.
+/// Timeout of one request to the webhook.
 pub(crate) const POST_TIMEOUT: Duration = Duration::from_secs(10);
-/// Time that a process needs to find its problems and the other balancers again. The process that it has replaced
-/// finishes its last post within this time. Until then, alerts from before the start neither end nor are sent.
+
+/// Time that a new process needs to rediscover its problems and the other balancers. During this time it neither ends
+/// nor sends alerts from before its start, because the process that it has replaced may still be posting them.
 const SETTLE: Duration = POST_TIMEOUT.saturating_add(Duration::from_secs(1));
-/// Delay of a message. It lets the other balancers hear of the alert first, and collects alerts with one cause.
+
+/// Delay before a due message is posted. It lets the other balancers learn of the alert first, and lets alerts with a
+/// common cause share one message.
 const GATHER: Duration = Duration::from_secs(1);
-/// Longest wait for a balancer that answers, but whose state does not arrive or does not change.
+
+/// Maximum wait for a balancer that responds to the gossip, but whose alert state does not arrive or does not change.
 const PEER_TIMEOUT: Duration = Duration::from_secs(30);
-/// A longer time between two updates means that this process was suspended, and that its view is stale.
+
+/// Maximum time between two updates. A longer gap means that this process was suspended, so its observations are stale.
 const UPDATE_GAP_MAX: Duration = Duration::from_secs(10);
-/// A route, and so its problem, ends 60 s after its last backend has left. An application that vanishes after a problem
-/// of this length is still down. One that vanishes sooner was removed or renamed.
+
+/// A route, and with it its problem, disappears 60 s after its last backend has left. So if an application disappears
+/// after its problem has lasted this long, it counts as still down. If it disappears sooner, it was removed or renamed.
 const ROUTE_LOST_AFTER: Duration = Duration::from_secs(50);
-/// Delays of the retries of a post.
+
+/// Backoff between the retries of a failed post.
 const RETRY: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_mins(5));
-/// Number of failed posts after which the next balancer takes a turn. The first 5 take 15 s.
+
+/// Number of failed posts after which the next balancer takes over as the sender. The first 5 attempts take 15 s.
 const FAILURES_PER_TURN: u32 = 5;
-/// Number of alerts from which further subjects share one. The rest of the ledger is for those of other balancers.
+
+/// Once the ledger has this many alerts, further subjects share one overflow alert. The rest of the ledger is reserved
+/// for alerts that other balancers raise.
 const RAISED_MAX: usize = ALERTS_MAX * 3 / 4;
-/// Like [`RAISED_MAX`] for outages, so that other problems cannot take their room.
+
+/// Once the ledger has this many alerts, even further outages share one overflow alert. It is higher than
+/// [`RAISED_MAX`], so that lesser problems cannot crowd out an outage.
 const OUTAGES_MAX: usize = ALERTS_MAX - 1;
-/// Maximum number of subjects whose problems are remembered during a break.
+
+/// Maximum number of subjects that are remembered after their problems have gone, in case the problems return.
 const BREAKS_MAX: usize = 4096;
 
-/// The present time.
+/// The current time, by two clocks.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Now {
     /// The time since the start of this process, by a monotonic clock.
     pub(crate) uptime: Duration,
-    /// The time since 1970. Only the limit of messages uses it.
+    /// The wall-clock time since 1970. It is used only for the hourly limit of messages.
     pub(crate) clock: Duration,
 }
 
@@ -63,7 +77,7 @@ pub(crate) struct Peer {
     pub(crate) name: NodeName,
     pub(crate) id: NodeId,
     pub(crate) is_ready: bool,
-    /// `None` until its state has arrived.
+    /// The alert state that the peer shares. `None` until it has arrived.
     pub(crate) state: Option<AlertState>,
 }
 
@@ -71,58 +85,61 @@ pub(crate) struct Peer {
 #[derive(Debug)]
 pub(crate) struct View {
     pub(crate) now: Now,
-    /// The setting `after`.
+    /// The setting `lb.alerts.after`: how long a problem must last, or be gone, before a message is due.
     pub(crate) after: Duration,
-    /// Whether it has a webhook and is not stopping.
+    /// Whether this balancer has a webhook and is not stopping.
     pub(crate) can_send: bool,
     /// The uptime at which a probe last reached the webhook.
     pub(crate) webhook_reached: Option<Duration>,
-    /// Whether a backend on another machine answers.
+    /// Whether a backend on another machine responds to this balancer.
     pub(crate) reaches_remote_backend: bool,
     pub(crate) is_ready: bool,
-    /// Its problems that cause alerts.
+    /// The problems of this balancer whose kinds cause alerts.
     pub(crate) findings: Vec<Finding>,
-    /// The sites for which it has a backend.
+    /// The sites for which this balancer has a backend.
     pub(crate) served: BTreeSet<SiteName>,
     pub(crate) peers: Vec<Peer>,
 }
 
-/// The problems that a subject has on this balancer.
+/// The ongoing problems that one subject has on this balancer.
 #[derive(Debug)]
 struct Ongoing {
     /// The uptime since which the subject has had problems without a break.
     since: Duration,
-    /// The time that counts towards `after`. It includes the time before short breaks.
+    /// How long the subject has had problems, including the time before short breaks. An alert is raised when this
+    /// reaches the setting `after`.
     lasted: Duration,
-    /// The problems that are not tentative.
+    /// The descriptions of the problems, for the text of the alert. Tentative problems are left out.
     sentences: Vec<String>,
 }
 
-/// A subject whose problems have ended less than `after` ago.
+/// A subject whose problems have ended recently. If they return within the setting `after`, their durations add up.
 #[derive(Debug)]
 struct Break {
-    /// The uptime at which it last had a problem.
+    /// The uptime at which the subject last had a problem.
     since: Duration,
-    /// [`Standing::lasted`] at that time.
+    /// How long the subject's problems had lasted when the break began: see [`Ongoing::lasted`].
     lasted: Duration,
 }
 
-/// The last times at which things were true of an open alert, as uptimes.
+/// The uptimes of the latest observations about an open alert. They decide when the alert ends.
 #[derive(Debug, Clone, Copy)]
 struct LastSeen {
-    /// A balancer had the problem.
+    /// When any balancer last had the problem.
     present: Duration,
-    /// The subject existed.
+    /// When the alert's subject last existed.
     existing: Duration,
-    /// The subject did not exist.
+    /// When the alert's subject was last missing.
     missing: Duration,
 }
 
-/// The messages that wait, and since when.
+/// The messages that are due but not sent yet.
 #[derive(Debug, Default)]
 struct Waiting {
     due: Vec<(Subject, News)>,
+    /// The uptime at which the current batch of due messages began to gather.
     since: Duration,
+    /// The uptime at which `due` last changed.
     changed: Duration,
 }
 
@@ -137,7 +154,7 @@ pub(crate) struct Core {
     breaks: BTreeMap<Subject, Break>,
     open: BTreeMap<Subject, LastSeen>,
     waiting: Waiting,
-    /// The subjects whose alerts are older than the start or the last suspension, until `settled`.
+    /// The subjects whose alerts date from before the start or the last suspension. Cleared at `settled_at`.
     restored: BTreeSet<Subject>,
     settled_at: Duration,
     updated_at: Duration,
@@ -174,12 +191,13 @@ impl Core {
             failures: 0,
             retry_at: Duration::ZERO,
         };
+
         core.merge(saved, clock);
         core.settle(Duration::ZERO);
         core
     }
 
-    /// Returns the state for the other balancers. Its ledger must be saved whenever it changes.
+    /// Returns the state to share with the other balancers. The caller must save its ledger whenever that changes.
     pub(crate) fn state(&self) -> &AlertState {
         &self.state
     }
@@ -189,7 +207,8 @@ impl Core {
         self.state.ledger.merge(saved, clock);
     }
 
-    /// Whether alerts from before the start wait. The process that this one has replaced may still save their ledger.
+    /// Whether alerts from before the start are still held back. Meanwhile the replaced process may still save its
+    /// ledger, so the caller should keep merging the saved file.
     pub(crate) fn is_settling(&self) -> bool {
         !self.restored.is_empty()
     }
@@ -204,8 +223,8 @@ impl Core {
         self.failures > 0
     }
 
-    /// Whether this balancer has lost all other machines, and has not reached the webhook since. Probe the webhook at
-    /// once when this begins.
+    /// Whether this balancer has lost all other machines, and has not reached the webhook since. The caller should
+    /// probe the webhook as soon as this becomes true.
     pub(crate) fn is_cut_off(&self) -> bool {
         self.is_cut_off
     }
@@ -216,8 +235,8 @@ impl Core {
         self.retry_at = Duration::ZERO;
     }
 
-    /// Takes the present view. Call this at least once a second. Returns a message to post, whose outcome must be
-    /// passed to [`Core::posted`].
+    /// Raises and ends alerts according to the current view. Call this at least once a second. Returns a message to
+    /// post, whose outcome must be passed to [`Core::posted`].
     pub(crate) fn update(&mut self, view: &View) -> Option<Message> {
         let uptime = view.now.uptime;
         let previous_update = std::mem::replace(&mut self.updated_at, uptime);
@@ -254,9 +273,11 @@ impl Core {
         Some(message)
     }
 
-    /// Takes the outcome of a post.
+    /// Records the outcome of a post: an accepted message goes into the ledger, and a failed one is retried with
+    /// backoff.
     pub(crate) fn posted(&mut self, message: &Message, is_accepted: bool, now: Now) {
         self.is_posting = false;
+
         if is_accepted {
             self.state.ledger.delivered(message.news, &message.alerts, now.clock, || self.random.u32(..));
             self.last_news = Some(message.news);
@@ -267,12 +288,13 @@ impl Core {
         }
     }
 
-    /// Distrusts all that this process has seen before `uptime`.
+    /// Discards this process's observations, and holds back the existing alerts for [`SETTLE`] from `uptime` on.
     fn settle(&mut self, uptime: Duration) {
         self.ongoing.clear();
         self.breaks.clear();
         self.open.clear();
         self.waiting = Waiting::default();
+
         self.restored = self.state.ledger.alerts().iter().map(|alert| alert.subject.clone()).collect();
         self.settled_at = uptime + SETTLE;
     }
@@ -384,8 +406,9 @@ impl Core {
         self.state.ledger.raise(subject, text, &ready, self.random.u32(..));
     }
 
-    /// Whether the subject of an alert exists. The problems of a dead machine vanish when the cluster forgets it, or
-    /// when this balancer restarts. Neither means that it has recovered.
+    /// Whether the subject of an alert exists, which it must before the alert can be resolved. The mere absence of a
+    /// problem proves no recovery: the problems of a dead machine also disappear when the cluster forgets the machine,
+    /// or when this balancer restarts.
     fn exists(&self, alert: &Alert, view: &View) -> bool {
         let is_running = |name: &NodeName| *name == self.name || view.peers.iter().any(|peer| peer.name == *name);
 
@@ -396,6 +419,7 @@ impl Core {
                 view.served.contains(name)
                     && !outages.any(|other| matches!(other, Subject::Site(site, _) if site == name))
             }
+            // A balancer that has become ready since the alert was raised counts as the silent one's replacement.
             Subject::Balancer(name) => {
                 is_running(name) || view.ready(&self.name).iter().any(|name| !alert.was_ready(name))
             }
@@ -404,11 +428,12 @@ impl Core {
         }
     }
 
-    /// Ends the alerts whose subjects have recovered, and forgets those whose subjects stay away.
+    /// Ends the alerts whose subjects have recovered, and forgets those whose subjects have been missing for too long.
     fn end_alerts(&mut self, view: &View) {
         let uptime = view.now.uptime;
         let mut last_seen = std::mem::take(&mut self.open);
         let open: Vec<Alert> = self.state.ledger.alerts().iter().filter(|alert| !alert.is_over()).cloned().collect();
+
         for alert in open {
             let subject = &alert.subject;
             let first = LastSeen { present: uptime, existing: uptime, missing: uptime };
@@ -450,6 +475,7 @@ impl Core {
         if due.is_empty() {
             self.reset_backoff();
         }
+
         if due != self.waiting.due {
             let has_older_message = due.iter().any(|message| self.waiting.due.contains(message));
             let since = if has_older_message { self.waiting.since } else { uptime };
@@ -457,14 +483,16 @@ impl Core {
         }
     }
 
-    /// Whether the same messages have waited for [`PEER_TIMEOUT`].
+    /// Whether messages are due, and their list has not changed for [`PEER_TIMEOUT`].
     fn is_stuck(&self, view: &View) -> bool {
         !self.waiting.due.is_empty() && view.now.uptime >= self.waiting.changed + PEER_TIMEOUT
     }
 
-    /// Whether this balancer is the sender. A balancer that does not hear of the due alerts cannot send them.
+    /// Whether this balancer is the sender: no peer comes before it by rank and name. Once the due messages are stuck,
+    /// a peer that has not learned of their alerts is skipped, because it cannot send them.
     fn is_chosen(&self, view: &View) -> bool {
         let Some(rank) = self.state.rank else { return false };
+
         let comes_first = |peer: &&Peer| {
             let other = peer.state.as_ref().and_then(|state| state.rank);
             other.is_some_and(|other| (other, &peer.name, peer.id) < (rank, &self.name, self.id))
@@ -474,16 +502,19 @@ impl Core {
         view.peers.iter().filter(comes_first).all(is_unaware)
     }
 
+    /// Whether the sender may start a post now. To avoid duplicates, it waits for each peer that may still be posting,
+    /// unless the messages are stuck.
     fn may_post(&self, view: &View) -> bool {
         let may_be_posting = |peer: &Peer| peer.state.as_ref().is_none_or(|state| state.is_sender);
+
         !self.is_posting
             && !self.is_settling()
             && view.now.uptime >= self.retry_at.max(self.waiting.since + GATHER)
             && (self.is_stuck(view) || !view.peers.iter().any(may_be_posting))
     }
 
-    /// Returns the next message, or `None` if none is due or the limit is reached. Problems and recoveries take turns. The
-    /// first message about an outage waits for neither.
+    /// Returns the next message, or `None` if none is due or the hourly limit is reached. Messages about problems and
+    /// about recoveries alternate. The first message about an outage ignores both the limit and the alternation.
     fn next_message(&self, now: Now) -> Option<Message> {
         let sent = self.state.ledger.messages_in_last_hour(now.clock);
         let is_new_outage =
@@ -521,12 +552,13 @@ impl Peer {
     }
 }
 
-/// Returns the subject that stands for those beyond [`RAISED_MAX`].
+/// Returns the subject of the overflow alert, which stands for all subjects that do not fit into the ledger.
 fn overflow() -> Subject {
     Subject::Shared("further problems".to_owned().into())
 }
 
-/// Returns how long an alert waits for a subject that does not exist. Then it ends without a message.
+/// Returns how long an alert is kept while its subject does not exist. After that, the alert is dropped without a
+/// message.
 fn kept_while_missing(subject: &Subject) -> Duration {
     Duration::from_hours(if matches!(subject, Subject::Site(..)) { 7 * 24 } else { 1 })
 }

@@ -1,4 +1,5 @@
-//! Runs the core: shows it the problems and the other balancers, shares and saves its ledger, and posts its messages.
+//! Does the I/O for the core: feeds it the problems and the states of the other balancers, shares and saves its ledger,
+//! and posts its messages.
 
 use std::future::pending;
 use std::sync::Arc;
@@ -25,19 +26,25 @@ use crate::probe::Probe;
 use crate::settings::{Settings, Webhook};
 use crate::webhook;
 
-/// The webhook has not accepted a message that still waits, or is unreachable.
+/// The problem that the webhook is unreachable, or has not accepted a message that is still due.
 const WEBHOOK: Kind = Kind::new("alert-webhook", Alerting::Never);
+
 /// Interval of updates while there is a problem or an alert.
 const BUSY_INTERVAL: Duration = Duration::from_millis(250);
-/// Interval of updates at other times.
+
+/// Interval of updates while there is neither a problem nor an alert.
 const IDLE_INTERVAL: Duration = Duration::from_secs(1);
-/// Longest wait of a stopping balancer until the others know what it has sent.
+
+/// Maximum time that a stopping balancer waits for the other balancers to learn which messages it has sent.
 const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(5);
-/// How often a stopping balancer checks that.
+
+/// How often a stopping balancer checks whether the other balancers have learned which messages it has sent.
 const HAND_OVER_INTERVAL: Duration = Duration::from_millis(20);
-/// Delay before a failed write of the ledger is repeated.
+
+/// Delay before a failed write of the ledger is retried.
 const SAVE_RETRY: Duration = Duration::from_secs(2);
-/// Longest wait of a stopping balancer for the last write of the ledger.
+
+/// Maximum time that a stopping balancer waits for the last write of the ledger.
 const SAVE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The parts of a balancer that alerts need.
@@ -57,7 +64,7 @@ pub struct Inputs {
     pub roster: watch::Receiver<Arc<Roster>>,
     /// The pools of this balancer.
     pub pools: watch::Receiver<Arc<Pools>>,
-    /// Keeps the ledger for the next process.
+    /// The file that keeps the ledger for the next process.
     pub file: StateFile,
     /// Cancelled when the graceful shutdown begins. Another balancer sends from then on.
     pub stopping: CancellationToken,
@@ -71,8 +78,10 @@ pub async fn run(inputs: Inputs, closed: CancellationToken) {
     let stopping = inputs.stopping.clone();
     let mut driver = Driver::new(inputs);
     let writer = tokio::spawn(keep_saved(driver.inputs.file.clone(), driver.saved.subscribe()));
+
     let mut probe = Probe::default();
     probe.configure(settings.get_and_update());
+
     loop {
         let is_stopping = stopping.is_cancelled();
         let was_cut_off = driver.core.is_cut_off();
@@ -81,6 +90,7 @@ pub async fn run(inputs: Inputs, closed: CancellationToken) {
             probe.schedule(Duration::ZERO);
         }
         driver.show_problem(&probe);
+
         tokio::select! {
             biased;
             () = closed.cancelled() => break,
@@ -95,24 +105,29 @@ pub async fn run(inputs: Inputs, closed: CancellationToken) {
             () = sleep_until(next) => {}
         }
     }
+
     if driver.post.is_some() {
         driver.finish_post().await;
         driver.save();
     }
+
+    // Dropping the driver closes the channel to the writer, which then finishes its last write and exits.
     drop(driver);
     let _ = timeout(SAVE_TIMEOUT, writer).await;
 }
 
-/// Waits until this balancer has stopped sending, and the others know what it has sent, for at most 5 s. Call this
-/// during a graceful shutdown, before leaving the cluster.
+/// Waits for at most 5 s until this balancer is no longer the sender, and the other balancers know which messages it
+/// has sent. Call this during a graceful shutdown, before leaving the cluster.
 pub async fn hand_over(balancers: &Balancers) {
     let is_done = || {
         let own = balancers.own().get();
         let others = balancers.others().get();
         let Some(own) = &own.alerts else { return true };
+
         let mut states = others.iter().filter(|other| other.is_present()).filter_map(state_of);
         !own.is_sender && states.all(|state| state.ledger.covers(&own.ledger))
     };
+
     let wait = async {
         while !is_done() {
             sleep(HAND_OVER_INTERVAL).await;
@@ -129,7 +144,7 @@ struct Driver {
     inputs: Inputs,
     core: Core,
     started: Instant,
-    /// The ledger for [`keep_saved`].
+    /// Passes each new ledger to the task [`keep_saved`], which writes it to the state file.
     saved: watch::Sender<Ledger>,
     /// The message in flight, and the task that posts it.
     post: Option<(Message, JoinHandle<Result<(), String>>)>,
@@ -140,9 +155,11 @@ struct Driver {
 impl Driver {
     fn new(inputs: Inputs) -> Self {
         let saved = read(&inputs.file);
-        // An upgrade passes the state on, also if the file cannot be written.
+
+        // Start from the state that an upgrade has passed on: it is complete even if the file could not be written.
         let mut ledger = inputs.balancers.own().get().alerts.clone().unwrap_or_default().ledger;
         ledger.merge(&saved, clock());
+
         let core = Core::new(inputs.name.clone(), inputs.id, &ledger, clock(), fastrand::u64(..));
         Self { inputs, core, started: Instant::now(), saved: watch::Sender::new(saved), post: None, post_error: None }
     }
@@ -151,7 +168,8 @@ impl Driver {
         Now { uptime: self.started.elapsed(), clock: clock() }
     }
 
-    /// Updates the core. Returns when to do that again, or `None` if no balancer has a webhook.
+    /// Updates the core, publishes its state, and starts a post if one is due. Returns the time of the next update, or
+    /// `None` if no balancer has a webhook.
     fn update(&mut self, others: &[OtherBalancer], probe: &Probe) -> Option<Instant> {
         let Settings { webhook, after, .. } = self.inputs.settings.get();
 
@@ -162,24 +180,29 @@ impl Driver {
             self.post_error = None;
             return None;
         }
+
+        // The replaced process, or a balancer that has gone since, may have sent messages that must not be repeated.
         if self.core.is_settling() {
             self.core.merge(&read(&self.inputs.file), clock());
         }
         for last in others.iter().filter(|other| !other.is_present()).filter_map(state_of) {
             self.core.merge(&last.ledger, clock());
         }
+
         let message = self.core.update(&self.view(others, after, webhook.is_some(), probe));
         self.save();
         if self.inputs.balancers.own().get().alerts.as_ref() != Some(self.core.state()) {
             self.inputs.balancers.publish(|state| state.alerts = Some(self.core.state().clone()));
         }
+
         if let Some((message, webhook)) = message.zip(webhook) {
             self.start_post(message, webhook);
         }
         Some(Instant::now() + if self.core.is_idle() { IDLE_INTERVAL } else { BUSY_INTERVAL })
     }
 
-    /// Sets the one problem of the webhook. A failed post says more than a failed probe.
+    /// Sets or clears the problem of the webhook. The error of a post is preferred to that of a probe, because it is
+    /// more informative.
     fn show_problem(&self, probe: &Probe) {
         let post_error = if self.core.is_failing() { self.post_error.as_deref() } else { None };
         let error = post_error.or(probe.error.as_deref());
@@ -197,10 +220,12 @@ impl Driver {
             is_ready: other.is_ready(),
             state: state_of(other).cloned(),
         };
+
         let pools = pools.get();
         let sites = pools.routes.iter().map(|route| (route.site_name(), &route.pool));
         let internal = pools.internal.iter().map(|(app, pool)| (format!("application {app}"), pool));
         let served = sites.chain(internal).filter(|(_, pool)| !pool.backends.is_empty());
+
         View {
             now: self.now(),
             after,
@@ -224,6 +249,7 @@ impl Driver {
         let Some((_, task)) = &mut self.post else { return pending().await };
         let outcome = task.await.unwrap_or_else(|error| Err(format!("cannot send an alert: {error}")));
         let Some((message, _)) = self.post.take() else { return };
+
         self.core.posted(&message, outcome.is_ok(), self.now());
         match outcome {
             Ok(()) => info!("sent an alert ({}): {}", message.content().state, message.subjects()),
@@ -237,14 +263,15 @@ impl Driver {
     }
 }
 
-/// Writes each new ledger so that it survives a power failure, and repeats a failed write. Ends with the sender.
+/// Writes each new ledger so that it survives a power failure, and retries a failed write. Returns when the sender of
+/// `ledgers` is dropped.
 async fn keep_saved(file: StateFile, mut ledgers: watch::Receiver<Ledger>) {
     let mut is_open = ledgers.changed().await.is_ok();
     while is_open {
         let file = file.clone();
         let mut ledger = ledgers.get_and_update();
         let write = move || {
-            // During an upgrade two processes write the file, so each adds to it.
+            // During an upgrade two processes write the file, so merge with its content instead of overwriting it.
             ledger.merge(&read(&file), clock());
             file.write_durably(&serde_json::to_string(&ledger).unwrap_or_default())
         };
@@ -253,6 +280,7 @@ async fn keep_saved(file: StateFile, mut ledgers: watch::Receiver<Ledger>) {
         is_open = if is_written {
             ledgers.changed().await.is_ok()
         } else {
+            // Retry after a delay, or as soon as there is a newer ledger.
             !matches!(timeout(SAVE_RETRY, ledgers.changed()).await, Ok(Err(_)))
         };
     }

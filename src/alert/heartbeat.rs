@@ -1,4 +1,5 @@
-//! Requests the heartbeat URL while this balancer is ready. A service outside the cluster notices when that stops.
+//! Requests the heartbeat URL regularly while this balancer is ready. The monitoring service behind the URL raises the
+//! alarm when the requests stop.
 
 use std::future::pending;
 use std::time::Duration;
@@ -11,12 +12,14 @@ use tokio::time::{Instant, sleep, sleep_until};
 use crate::settings::{SecretUrl, Settings};
 use crate::webhook::{check_status, client};
 
-/// The last request has failed. The service behind the URL sends the alert for that.
+/// The problem that the last heartbeat request has failed. It causes no alert, because the monitoring service behind
+/// the URL reports a missing heartbeat itself.
 const HEARTBEAT: Kind = Kind::new("heartbeat", Alerting::Never);
-/// How often a balancer that is not ready looks whether it is.
+
+/// How often a balancer that is not ready checks whether it has become ready.
 const READY_CHECK: Duration = Duration::from_secs(1);
 
-/// Sends heartbeats while `is_ready` returns `true`. Ends with the sender of the settings.
+/// Sends heartbeats while `is_ready` returns `true`. Returns when the sender of `settings` is dropped.
 pub async fn run(mut settings: watch::Receiver<Settings>, is_ready: impl Fn() -> bool + Sync) {
     loop {
         let Settings { heartbeat, heartbeat_every, .. } = settings.get_and_update();
@@ -26,6 +29,7 @@ pub async fn run(mut settings: watch::Receiver<Settings>, is_ready: impl Fn() ->
                 None => pending().await,
             }
         };
+
         tokio::select! {
             () = beat => {}
             changed = settings.changed() => if changed.is_err() { return },
@@ -34,13 +38,15 @@ pub async fn run(mut settings: watch::Receiver<Settings>, is_ready: impl Fn() ->
     }
 }
 
-/// Requests one URL. Never returns.
+/// Requests `url` once per `interval` while `is_ready` returns `true`, and reports a failure as a problem. Never
+/// returns.
 async fn beat(url: &SecretUrl, interval: Duration, is_ready: &(impl Fn() -> bool + Sync)) {
     let client = client(url).await;
     loop {
         while !is_ready() {
             sleep(READY_CHECK).await;
         }
+
         let next = Instant::now() + interval;
         let response = client.get(url.expose(), "*/*").await.map_err(|error| error.to_string());
         let outcome = response.and_then(|(response, _)| check_status(response.status()));
@@ -49,6 +55,7 @@ async fn beat(url: &SecretUrl, interval: Duration, is_ready: &(impl Fn() -> bool
             Problem::new("lb.alerts.heartbeat", format!("cannot send the heartbeat to {url}: {error}"))
                 .with_remedy("check lb.alerts.heartbeat")
         }));
+
         sleep_until(next).await;
     }
 }

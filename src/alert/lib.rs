@@ -6,9 +6,10 @@
 //!                       other balancers, state file
 //! ```
 //!
-//! Each kind of problem says whether it alerts: see [`scrimp_report::problem::Alerting`]. `core` decides, and `driver`
-//! does the I/O for it. `message` has the formats, and `webhook` posts them. [`heartbeat`] covers the case that no
-//! balancer is left to send. `probe` finds a webhook that is down before a message is due.
+//! Each kind of problem declares whether it causes an alert: see [`scrimp_report::problem::Alerting`]. `core` makes the
+//! decisions, and `driver` does the I/O for it. `message` formats the messages, and `webhook` posts them. [`heartbeat`]
+//! lets an outside service raise the alarm if no balancer is left to send one. `probe` detects an unreachable webhook
+//! before a message is due.
 
 mod core;
 mod driver;

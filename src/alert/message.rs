@@ -1,4 +1,4 @@
-//! The text of a message, and its form for each kind of webhook. This module does no I/O.
+//! Builds the text of a message, and formats it for each kind of webhook. This module does no I/O.
 
 use scrimp_model::alert::{Alert, MESSAGES_PER_HOUR, News, shorten};
 use scrimp_model::name::{ClusterName, NodeName};
@@ -8,7 +8,8 @@ use crate::settings::Format;
 
 /// Maximum length of a message. Discord allows 2,000 characters, and ntfy 4,096 bytes.
 const MESSAGE_BYTES_MAX: usize = 2000;
-/// The part of a message that is kept free for its title and the note about the limit.
+
+/// Bytes of a message that are reserved for its title and for the note about the hourly limit.
 const FRAME_BYTES: usize = 200;
 
 /// The problems or the recoveries that are due together.
@@ -16,7 +17,7 @@ const FRAME_BYTES: usize = 200;
 pub(crate) struct Message {
     pub(crate) news: News,
     pub(crate) alerts: Vec<Alert>,
-    /// Whether further messages must wait for the limit.
+    /// Whether this message uses up the hourly limit, so that further messages will be delayed.
     pub(crate) reaches_limit: bool,
 }
 
@@ -26,7 +27,8 @@ impl Message {
         self.alerts.iter().map(|alert| alert.subject.to_string()).collect::<Vec<_>>().join(", ")
     }
 
-    /// Returns the content, with a line for each alert. Long lines are cut, so that all fit.
+    /// Returns the content, with a line for each alert. Long lines are truncated, so that all alerts fit into one
+    /// message.
     pub(crate) fn content(&self) -> Content {
         let line = |alert: &Alert| match self.news {
             News::Problem if alert.is_over() => format!("{} (over by now): {}", alert.subject, alert.text),
@@ -34,11 +36,13 @@ impl Message {
             News::Problem => format!("{}: {}", alert.subject, alert.text),
             News::Resolved => format!("{}: no problem any more", alert.subject),
         };
+
         let line_bytes = (MESSAGE_BYTES_MAX - FRAME_BYTES) / self.alerts.len().max(1) - 1;
         let mut lines: Vec<String> = self.alerts.iter().map(|alert| shorten(line(alert), line_bytes)).collect();
         if self.reaches_limit {
             lines.push(format!("Further messages may be late: scrimp sends at most {MESSAGES_PER_HOUR} in an hour."));
         }
+
         let state = match self.news {
             News::Problem => "problem",
             News::Resolved => "resolved",
@@ -47,7 +51,7 @@ impl Message {
     }
 }
 
-/// The content of a message, before it gets its format.
+/// The content of a message, independent of the webhook's format.
 #[derive(Debug)]
 pub(crate) struct Content {
     /// `problem`, `resolved` or `test`.
@@ -63,10 +67,11 @@ pub(crate) struct Post {
 }
 
 impl Content {
-    /// Returns the post with which `node` sends this content.
+    /// Formats this content as a request to a webhook. `node` is the balancer that sends it.
     pub(crate) fn post(&self, format: Format, cluster: &ClusterName, node: &NodeName) -> Post {
         let Self { state, text } = self;
         let title = format!("scrimp cluster {cluster}: {state}");
+
         let body = match format {
             Format::Json => json!({ "cluster": cluster, "node": node, "state": state, "text": text }),
             Format::Slack => json!({ "text": format!("{title}\n{text}") }),
@@ -76,6 +81,7 @@ impl Content {
                 return Post { headers, body: text.clone() };
             }
         };
+
         Post { headers: vec![("content-type", "application/json".to_owned())], body: body.to_string() }
     }
 }
@@ -94,12 +100,14 @@ mod tests {
         let name = |number: u32| format!("{number:064}").parse::<NodeName>().unwrap();
         let names: [NodeName; 20] = std::array::from_fn(|number| name(number as u32));
         let mut ledger = Ledger::default();
+
         let mut ids = 1_000_000_000..;
         let mut raise = |ledger: &mut Ledger, subject: Subject| {
             let mut other = Ledger::default();
             other.raise(subject, "\"@\n".repeat(999).into(), &names.each_ref(), ids.next().unwrap());
             ledger.merge(&other, Duration::ZERO);
         };
+
         for _ in 0..300 {
             raise(&mut ledger, Subject::Balancer(name(0)));
             ledger.forget(&Subject::Balancer(name(0)));
@@ -113,6 +121,7 @@ mod tests {
         let body: Value = serde_json::from_str(&post.body).unwrap();
         let content = body["content"].as_str().unwrap();
         assert!(content.len() <= MESSAGE_BYTES_MAX && content.lines().count() == ALERTS_MAX + 2, "{content}");
+
         let present = ledger.alerts().iter().map(|alert| alert.subject.clone()).collect();
         let state = AlertState { ledger, present, rank: Some(0), is_sender: true, ..AlertState::default() };
         let bytes = serde_json::to_vec(&state).unwrap().len();
@@ -124,6 +133,7 @@ mod tests {
         let alert =
             json!({ "subject": { "Shared": "<!here>" }, "text": "@everyone <@1>", "ready": [], "episodes": {} });
         let alerts = vec![serde_json::from_value(alert).unwrap()];
+
         let content = Message { news: News::Problem, alerts, reaches_limit: false }.content();
         assert!(!content.text.contains(['@', '<']) && content.text.contains("everyone"), "{content:?}");
     }

@@ -1,6 +1,8 @@
-//! Connects to the webhook regularly, so that the status names a wrong or dead one before a message is due.
+//! Connects to the webhook regularly, so that the status reports a wrong or unreachable webhook before a message is
+//! due.
 //!
-//! The probe sends no request: many webhooks take a request with any method for a message. So it cannot check the path.
+//! The probe sends no request, because many webhooks treat a request with any method as a message. So it cannot check
+//! the URL's path.
 
 use std::future::pending;
 use std::time::{Duration, Instant};
@@ -16,7 +18,8 @@ use crate::webhook::trust;
 
 /// Interval of the probes while they succeed.
 const INTERVAL: Duration = Duration::from_mins(1);
-/// Delays after failed probes.
+
+/// Backoff after failed probes.
 const RETRY: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(10));
 
 /// The probes of one webhook.
@@ -34,7 +37,7 @@ pub(crate) struct Probe {
 }
 
 impl Probe {
-    /// Takes the settings of the start or of a reload, and probes at once.
+    /// Applies the settings at the start or after a reload, and probes at once.
     pub(crate) fn configure(&mut self, settings: Settings) {
         let url = settings.webhook.map(|webhook| webhook.url);
         if url != self.url {
@@ -47,6 +50,7 @@ impl Probe {
     pub(crate) fn schedule(&mut self, delay: Duration) {
         self.next = JoinSet::new();
         let Some(url) = self.url.clone() else { return };
+
         self.next.spawn(async move {
             sleep(delay).await;
             let outcome = check_connection(url.expose(), &trust(&url).await, POST_TIMEOUT).await;

@@ -15,7 +15,7 @@ pub struct Settings {
     pub after: Duration,
     /// The URL that a ready balancer requests regularly, if any.
     pub heartbeat: Option<SecretUrl>,
-    /// The interval of these requests.
+    /// The interval between two requests to the heartbeat URL.
     pub heartbeat_every: Duration,
 }
 
@@ -31,20 +31,20 @@ impl Default for Settings {
 pub struct Webhook {
     /// The URL to which messages are posted.
     pub url: SecretUrl,
-    /// The format that it expects.
+    /// The message format that the webhook expects.
     pub format: Format,
 }
 
 /// The format of a message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Format {
-    /// `{"cluster", "node", "state", "text"}`.
+    /// A JSON object with the fields `cluster`, `node`, `state` and `text`.
     Json,
-    /// Plain text with the header `Title`.
+    /// Plain text with the header `Title`, as ntfy expects it.
     Ntfy,
-    /// `{"text"}`.
+    /// A JSON object with the field `text`, as Slack expects it.
     Slack,
-    /// `{"content"}`.
+    /// A JSON object with the field `content`, as Discord expects it.
     Discord,
 }
 
@@ -54,6 +54,7 @@ impl Format {
     pub fn of(url: &SecretUrl) -> Self {
         let host = url.0.host_str().unwrap_or_default().trim_end_matches('.');
         let is_in = |domain: &str| host.strip_suffix(domain).is_some_and(|sub| sub.is_empty() || sub.ends_with('.'));
+
         if host.starts_with("ntfy.") {
             Self::Ntfy
         } else if is_in("slack.com") {
@@ -66,7 +67,7 @@ impl Format {
     }
 }
 
-/// An HTTP or HTTPS URL whose path is a secret too. It is displayed as `https://ntfy.sh/***`.
+/// An HTTP or HTTPS URL whose credentials, path and query are secret. It is displayed as `https://ntfy.sh/***`.
 #[derive(Clone, PartialEq, Eq)]
 pub struct SecretUrl(Url);
 
@@ -80,12 +81,13 @@ impl SecretUrl {
 impl FromStr for SecretUrl {
     type Err = String;
 
-    /// Parses a URL. The error does not quote it.
+    /// Parses a URL. The error does not quote the URL, because it is secret.
     fn from_str(text: &str) -> Result<Self, String> {
         let url = Url::parse(text).map_err(|error| format!("the URL is not valid: {error}"))?;
         if !matches!(url.scheme(), "http" | "https") {
             return Err("the URL must begin with https:// or http://".to_owned());
         }
+
         Ok(Self(url))
     }
 }
@@ -125,6 +127,7 @@ mod tests {
     fn only_the_server_of_a_url_is_shown() {
         let url: SecretUrl = "https://secret:secret@a.test:8443/secret?secret#secret".parse().unwrap();
         assert_eq!(format!("{url} {url:?}"), "https://a.test:8443/*** https://a.test:8443/***");
+
         for wrong in ["secret://a.test/secret", "https://a.test:secret/", "secret"] {
             assert!(!wrong.parse::<SecretUrl>().unwrap_err().contains("secret"));
         }

@@ -13,13 +13,13 @@ use crate::settings::{SecretUrl, Webhook};
 /// Sends a test message in the name of `node`.
 ///
 /// # Errors
-/// If the webhook does not accept it. The error is a sentence without the secret parts of the URL.
+/// If the webhook does not accept the message. The error is a sentence without the secret parts of the URL.
 pub async fn send_test(webhook: &Webhook, cluster: &ClusterName, node: &NodeName) -> Result<(), String> {
     let text = format!("This is a test from {node}. Lasting problems will arrive here.");
     send(&webhook.url, Content { state: "test", text }.post(webhook.format, cluster, node)).await
 }
 
-/// Posts once, on a new connection. Fails like [`send_test`].
+/// Posts a message once, on a new connection. The error is a sentence without the secret parts of the URL.
 pub(crate) async fn send(url: &SecretUrl, post: Post) -> Result<(), String> {
     let exchange = async {
         let mut request = Request::post(url.expose().as_str());
@@ -31,6 +31,7 @@ pub(crate) async fn send(url: &SecretUrl, post: Post) -> Result<(), String> {
         let response = client(url).await.send(&request).await.map_err(|error| error.to_string())?;
         check_status(response.status())
     };
+
     exchange.await.map_err(|error| format!("cannot send an alert to {url}: {error}"))
 }
 
@@ -39,7 +40,7 @@ pub(crate) async fn client(url: &SecretUrl) -> Client {
     Client::new(&Route::Environment, &trust(url).await, Some(POST_TIMEOUT))
 }
 
-/// Returns the CAs for a URL. It reads those of this machine only for HTTPS.
+/// Returns the CAs to trust for a URL. The system's CA certificates are loaded only for HTTPS.
 pub(crate) async fn trust(url: &SecretUrl) -> Trust {
     match url.expose().scheme() {
         "https" => tokio::task::spawn_blocking(Trust::system).await.unwrap_or_default(),

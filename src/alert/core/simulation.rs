@@ -11,7 +11,7 @@ const SECOND: Duration = Duration::from_secs(1);
 const MINUTE: Duration = Duration::from_mins(1);
 const HOUR: Duration = Duration::from_hours(1);
 const STEP: Duration = Duration::from_millis(250);
-/// Time after which the gossip calls a balancer silent.
+/// Time without contact after which the gossip considers a balancer silent.
 const SILENCE: Duration = Duration::from_millis(1500);
 const BOTH: [News; 2] = [News::Problem, News::Resolved];
 
@@ -28,28 +28,28 @@ struct Process {
     started: Duration,
     /// The message in flight, and when its post began.
     post: Option<(Message, Duration)>,
-    /// The uptime at which it last reached the webhook.
+    /// The uptime at which this process last reached the webhook.
     reached: Option<Duration>,
-    /// When it last heard each other balancer, and the last state from there.
+    /// For each other balancer: when this process last heard from it, and the last state that it received from it.
     heard: BTreeMap<usize, (Duration, Option<AlertState>)>,
 }
 
 #[derive(Default)]
 struct Machine {
     process: Option<Process>,
-    /// The process before an upgrade, which only finishes its post.
+    /// The process that an upgrade has replaced. It only finishes its post.
     replaced: Option<Process>,
     file: Ledger,
     has_no_webhook: bool,
     is_stopping: bool,
-    /// Whether its posts fail.
+    /// Whether this machine cannot reach the webhook, so that its posts fail.
     is_offline: bool,
     reaches_remote_backend: bool,
-    /// Whether the states of others do not reach it, although it hears them.
+    /// Whether the alert states of the other balancers never arrive, although the gossip reaches them.
     is_deaf: bool,
-    /// Machines on different sides of a partition do not hear each other.
+    /// The side of a network partition. Machines on different sides cannot reach each other.
     side: u8,
-    /// A machine on the same side that it does not hear.
+    /// The index of a machine that this machine cannot reach, although both are on the same side of the partition.
     misses: Option<usize>,
     /// Problems that only this balancer has.
     problems: BTreeSet<Subject>,
@@ -60,7 +60,7 @@ struct World {
     time: Duration,
     step: Duration,
     after: Duration,
-    /// The duration of a post. The webhook gets the message in the middle.
+    /// The duration of a post. The webhook receives the message after half of this time.
     post_time: Duration,
     machines: Vec<Machine>,
     /// Problems that all balancers have.
@@ -134,6 +134,7 @@ impl World {
                     self.advance_post(index, &mut old);
                     self.machines[index].replaced = old.post.is_some().then_some(old);
                 }
+
                 if let Some(mut process) = self.machines[index].process.take() {
                     self.listen(index, &mut process);
                     self.update(index, &mut process);
@@ -144,10 +145,11 @@ impl World {
         }
     }
 
-    /// Lets a balancer hear the others. A state is up to two steps late.
+    /// Delivers the states of the other balancers to one balancer. A state arrives up to two steps late.
     fn listen(&mut self, index: usize, process: &mut Process) {
         let own = &self.machines[index];
         let is_due = (self.time.as_millis() / self.step.as_millis()).is_multiple_of(2);
+
         for (other, machine) in self.machines.iter().enumerate().filter(|(_, machine)| machine.side == own.side) {
             let Some(peer) = &machine.process else { continue };
             if own.misses == Some(other) {
@@ -159,6 +161,7 @@ impl World {
                 *state = None;
             }
             *at = self.time;
+
             if !own.is_deaf && (is_due || self.random.bool()) {
                 *state = Some(peer.core.state().clone());
             }
@@ -174,6 +177,7 @@ impl World {
             is_ready: true,
             state: state.clone(),
         });
+
         // A new process needs some time to find its problems.
         let uptime = self.time - process.started;
         let finding =
@@ -198,6 +202,7 @@ impl World {
             served: self.served.clone(),
             peers: peers.collect(),
         };
+
         if process.core.is_settling() {
             process.core.merge(&machine.file, self.time);
         }
@@ -215,26 +220,30 @@ impl World {
             if !machine.is_offline && (arrival..arrival + self.step).contains(&self.time) {
                 self.received.push((self.time, index, message.clone()));
             }
+
             if machine.is_offline || self.time >= began + self.post_time {
                 process.core.posted(&message, !machine.is_offline, now);
             } else {
                 process.post = Some((message, began));
             }
         }
+
         machine.file.merge(&process.core.state().ledger, self.time);
     }
 
-    /// Returns what the user has been told about a subject.
+    /// Returns the kinds of the messages about a subject that the webhook has received, in order.
     fn told(&self, subject: &Subject) -> Vec<News> {
         let messages = self.received.iter().map(|(_, _, message)| message);
         let is_about = |message: &&Message| message.alerts.iter().any(|alert| alert.subject == *subject);
         messages.filter(is_about).map(|message| message.news).collect()
     }
 
-    /// Runs an outage of 20 s, and calls `event` after `steps` steps. Returns the messages.
+    /// Simulates an outage of 20 s, and calls `event` after `steps` steps. Returns the messages received about the
+    /// outage.
     fn outage_with(&mut self, steps: u32, event: impl FnOnce(&mut Self)) -> Vec<News> {
         let mut event = Some(event);
         self.run(SECOND * 3);
+
         for step in 0..OUTAGE_STEPS {
             self.set_outage(step < 80);
             if step == steps
@@ -244,12 +253,13 @@ impl World {
             }
             self.run(STEP);
         }
+
         self.run(SECOND * 25);
         self.told(&app("web"))
     }
 }
 
-/// The steps from the beginning of an outage until after its recovery has been sent.
+/// Number of steps from the beginning of an outage until after its recovery has been sent.
 const OUTAGE_STEPS: u32 = 120;
 
 /// Returns the steps of an outage at which a test injects its fault.
@@ -263,6 +273,7 @@ fn lowest_name_sends_one_message_and_one_recovery() {
         let mut world = World::new(balancers as u64, balancers);
         let began = world.time + SECOND * 3;
         assert_eq!(world.outage_with(0, |_| {}), BOTH);
+
         let [(problem, 0, _), (resolved, 0, _)] = world.received[..] else { panic!("{:?}", world.received) };
         for delay in [problem - began, resolved - began - SECOND * 20] {
             assert!((world.after..world.after + SECOND * 3).contains(&delay), "{delay:?}");
@@ -284,7 +295,8 @@ fn kill_of_the_sender_at_any_moment_loses_nothing() {
                     world.start(0);
                 }
             });
-            // The delivery lasts until the other balancers have heard of it.
+
+            // A duplicate is allowed if the sender was killed before the other balancers could learn of its delivery.
             let is_delivering = |(at, _, _): &(Duration, usize, Message)| (*at..=*at + SECOND).contains(&killed);
             if world.received.iter().any(is_delivering) {
                 told.dedup();
@@ -300,6 +312,7 @@ fn restart_or_upgrade_at_any_moment_repeats_nothing() {
         for steps in fault_steps() {
             let mut world = World::new(steps.into(), balancers);
             world.post_time = SECOND * world.random.u32(1..=4);
+
             let told = world.outage_with(steps, |world| {
                 if is_upgrade {
                     return world.upgrade(0);
@@ -307,6 +320,7 @@ fn restart_or_upgrade_at_any_moment_repeats_nothing() {
                 world.stop(0);
                 world.start(0);
             });
+
             assert_eq!(told, BOTH, "{balancers} balancers, upgrade: {is_upgrade}");
         }
     }
@@ -318,6 +332,7 @@ fn newcomer_with_a_lower_name_repeats_nothing() {
         let mut world = World::new(steps.into(), 3);
         world.post_time = SECOND * 8;
         world.kill(0);
+
         assert_eq!(world.outage_with(steps, |world| world.start(0)), BOTH);
     }
 }
@@ -327,6 +342,7 @@ fn last_message_is_true_after_partitions_and_kills() {
     for seed in seeds(40) {
         let mut world = World::new(seed, 3);
         world.run(SECOND * 3);
+
         for _ in 0..12 {
             let index = world.random.usize(..3);
             match world.random.u8(..6) {
@@ -338,9 +354,11 @@ fn last_message_is_true_after_partitions_and_kills() {
                 3 => world.machines[index].is_offline ^= true,
                 _ => world.set_outage(world.problems.is_empty()),
             }
+
             let pause = world.seconds(0..25);
             world.run(pause);
         }
+
         for index in 0..3 {
             world.machines[index].side = 0;
             world.machines[index].is_offline = false;
@@ -350,11 +368,13 @@ fn last_message_is_true_after_partitions_and_kills() {
         world.run(MINUTE);
         world.set_outage(false);
         world.run(MINUTE);
+
         if world.received.len() >= MESSAGES_PER_HOUR {
             world.step = SECOND * 5;
             world.post_time = Duration::ZERO;
             world.run(HOUR);
         }
+
         let told = world.told(&app("web"));
         assert_eq!((told.first(), told.last()), (Some(&News::Problem), Some(&News::Resolved)));
         assert!(world.machines.iter().all(|machine| machine.file.alerts().is_empty()));
@@ -379,7 +399,7 @@ fn week_of_deploys_drains_and_notices_sends_nothing() {
                 world.kill(index);
                 world.problems.insert(Subject::Balancer(name(index)));
             }
-            // A spot instance gets its notice. Its replacement has an empty disk.
+            // A spot instance gets its termination notice. Its replacement starts with an empty disk.
             2 => {
                 world.stop(index);
                 world.machines[index].file = Ledger::default();
@@ -387,6 +407,7 @@ fn week_of_deploys_drains_and_notices_sends_nothing() {
             _ => world.upgrade(index),
         }
         world.run(pause);
+
         world.problems.clear();
         if world.machines[index].process.is_none() {
             world.start(index);
@@ -394,6 +415,7 @@ fn week_of_deploys_drains_and_notices_sends_nothing() {
         let pause = world.seconds(65..1800);
         world.run(pause);
     }
+
     assert_eq!(world.attempts.len(), 0);
 }
 
@@ -403,6 +425,7 @@ fn problem_that_returns_within_after_adds_up() {
         let mut world = World::new(0, 2);
         world.after = SECOND * 10;
         world.run(SECOND * 3);
+
         for _ in 0..5 {
             world.set_outage(true);
             world.run(SECOND * 9);
@@ -410,6 +433,7 @@ fn problem_that_returns_within_after_adds_up() {
             world.run(SECOND * calm_seconds);
         }
         assert_eq!(world.told(&app("web")), expected[..expected.len() / 2]);
+
         world.run(MINUTE);
         assert_eq!(world.told(&app("web")), expected);
     }
@@ -422,9 +446,11 @@ fn problem_of_one_balancer_is_sent_by_another() {
     world.machines[0].has_no_webhook = true;
     world.machines[2].problems.insert(ports.clone());
     world.run(MINUTE);
+
     world.kill(2);
     world.run(MINUTE);
     assert_eq!(world.told(&ports), [News::Problem], "a dead balancer has solved nothing");
+
     world.machines[2].problems.clear();
     world.start(2);
     world.run(MINUTE);
@@ -443,6 +469,7 @@ fn next_balancer_sends_if_the_first_cannot() {
         world.run(MINUTE);
         world.machines[1].problems.clear();
         world.run(MINUTE * 2);
+
         assert_eq!(world.told(&app("web")), BOTH);
     }
 }
@@ -453,8 +480,10 @@ fn failed_post_is_retried_with_backoff_and_outlives_its_problem() {
     world.machines[0].is_offline = true;
     world.outage_with(0, |_| {});
     world.run(MINUTE * 20);
+
     let pauses: Vec<u64> = world.attempts.windows(2).map(|pair| (pair[1] - pair[0]).as_secs()).collect();
     assert_eq!(pauses, [1, 2, 4, 8, 16, 32, 64, 128, 256, 300, 300]);
+
     world.machines[0].is_offline = false;
     world.run(MINUTE * 6);
     assert_eq!(world.told(&app("web")), BOTH);
@@ -464,6 +493,7 @@ fn failed_post_is_retried_with_backoff_and_outlives_its_problem() {
 fn messages_beyond_the_limit_are_collected() {
     let mut world = World::new(0, 2);
     let subjects: Vec<Subject> = (0..20).map(|number| Subject::Shared(number.to_string().into())).collect();
+
     for (number, subject) in subjects.iter().enumerate() {
         world.problems = BTreeSet::from([subject.clone()]);
         world.run(SECOND * 30);
@@ -472,8 +502,10 @@ fn messages_beyond_the_limit_are_collected() {
         }
     }
     world.problems.clear();
+
     assert_eq!(world.received.len(), MESSAGES_PER_HOUR, "the limit holds for the successor too");
     assert!(world.received[MESSAGES_PER_HOUR - 1].2.reaches_limit);
+
     world.step = SECOND;
     world.run(HOUR);
     assert!(subjects.iter().all(|subject| world.told(subject) == BOTH));
@@ -485,6 +517,7 @@ fn hundred_problems_share_one_message() {
     let mut world = World::new(0, 3);
     world.problems = (0..100).map(|number| Subject::Shared(number.to_string().into())).collect();
     world.run(SECOND * 20);
+
     world.problems.clear();
     world.run(SECOND * 20);
     assert_eq!((world.received.len(), world.told(&overflow())), (2, BOTH.into()));
@@ -500,9 +533,11 @@ fn application_that_vanishes_is_down_until_it_returns() {
         world.set_outage(true);
         world.run(SECOND * seconds);
         world.set_outage(false);
+
         let served = std::mem::take(&mut world.served);
         world.run(HOUR * 2);
         assert_eq!(world.told(&app("web")), expected[..expected.len() / 2]);
+
         world.served = served;
         world.run(MINUTE * 3);
         assert_eq!(world.told(&app("web")), expected);
@@ -520,7 +555,8 @@ fn silent_balancer_recovers_by_return_or_replacement_only() {
         world.kill(2);
         world.problems.insert(silent.clone());
         world.run(MINUTE);
-        // The survivor restarts, and has never heard of the silent one.
+
+        // The surviving balancer restarts, so it no longer knows the silent balancer and has no problem about it.
         world.upgrade(1);
         world.problems.clear();
         world.run(MINUTE);
@@ -546,12 +582,15 @@ fn cut_off_balancer_blames_no_other() {
         world.machines[cut].problems.extend([Subject::Balancer(name(healthy)), app("web")]);
         world.machines[healthy].problems.insert(Subject::Balancer(name(cut)));
         world.run(SECOND * 25);
-        // The webhook answers before the gossip has found the others again.
+
+        // The webhook becomes reachable before the gossip has found the other balancer again.
         world.machines[cut].is_offline = false;
         world.run(SECOND * 4);
+
         world.machines[cut].side = 0;
         world.machines.iter_mut().for_each(|machine| machine.problems.clear());
         world.run(MINUTE);
+
         assert_eq!(world.told(&Subject::Balancer(name(cut))), BOTH);
         assert!(world.told(&Subject::Balancer(name(healthy))).is_empty() && world.told(&app("web")).is_empty());
     }
@@ -567,6 +606,7 @@ fn death_of_the_balancer_with_the_webhook_is_told_after_its_return() {
     world.machines[1].reaches_remote_backend = true;
     world.machines[1].problems.insert(silent.clone());
     world.run(MINUTE * 2);
+
     world.start(0);
     world.machines[1].is_offline = false;
     world.machines[1].problems.clear();
@@ -583,10 +623,12 @@ fn last_balancer_sends_when_the_webhook_is_back() {
     world.machines[1].is_offline = true;
     world.problems.extend([silent.clone(), app("web")]);
     world.run(MINUTE * 2);
-    // The route of the application ends meanwhile, and its problem with it.
+
+    // While the webhook is unreachable, the application's route expires, and its problem disappears with it.
     world.problems.remove(&app("web"));
     world.served.clear();
     world.run(MINUTE);
+
     world.machines[1].is_offline = false;
     world.run(SECOND * 10);
     assert_eq!([world.told(&silent), world.told(&app("web"))], [[News::Problem]; 2]);
@@ -599,6 +641,7 @@ fn suspended_sender_repeats_nothing() {
         let suspended = world.machines[0].process.take();
         world.run(SECOND * 20);
         world.machines[0].process = suspended;
+
         // The gossip needs a moment to find the other balancer again.
         world.machines[0].side = 1;
         world.run(SECOND * 3);
@@ -612,12 +655,14 @@ fn cut_between_two_of_three_balancers_is_one_message() {
     for (one, other) in [(0, 1), (0, 2), (1, 2)] {
         let mut world = World::new(0, 3);
         world.run(SECOND * 3);
+
         for (own, missed) in [(one, other), (other, one)] {
             world.machines[own].misses = Some(missed);
             world.machines[own].problems.insert(Subject::Balancer(name(missed)));
         }
         world.run(MINUTE * 2);
         assert_eq!(world.received.len(), 1);
+
         for machine in &mut world.machines {
             machine.misses = None;
             machine.problems.clear();
@@ -631,12 +676,14 @@ fn cut_between_two_of_three_balancers_is_one_message() {
 fn nothing_holds_back_the_first_message_about_an_outage() {
     let mut world = World::new(0, 2);
     world.problems.extend([app("staging"), Subject::Site("web".to_owned().into(), Harm::Pages)]);
-    // These use up the messages of the hour, and then the ledger.
+
+    // Raise enough lesser problems to use up the hourly limit of messages, and then the room in the ledger.
     for number in 0..30 {
         world.problems.insert(Subject::Shared(number.to_string().into()));
         world.run(SECOND * 10);
     }
     assert_eq!(world.received.len(), MESSAGES_PER_HOUR);
+
     for is_down in [true, false].repeat(3) {
         world.set_outage(is_down);
         world.run(SECOND * 15);
