@@ -17,6 +17,12 @@ use super::AdminAddr;
 /// Length of the kernel's queue of connections that were not accepted yet.
 const BACKLOG: i32 = 64;
 
+/// Number of attempts to lock the directory of a unix socket.
+const LOCK_ATTEMPTS: u32 = 100;
+
+/// Delay between two attempts to lock the directory of a unix socket.
+const LOCK_RETRY_DELAY: Duration = Duration::from_millis(10);
+
 /// An admin address cannot be bound. The message says why, and what to do.
 #[derive(Debug, thiserror::Error)]
 pub enum AdminError {
@@ -70,8 +76,8 @@ impl Listener {
         }
     }
 
-    /// Copies the socket, for the process that replaces this one.
-    pub(super) fn copy(&self) -> io::Result<PassedSocket> {
+    /// Duplicates the socket, so that an upgrade can pass it to the new process.
+    pub(super) fn duplicate(&self) -> io::Result<PassedSocket> {
         match self {
             Self::Unix { listener, file, .. } => PassedSocket::copy(listener, file.is_kept),
             Self::Tcp { listener, .. } => PassedSocket::copy(listener, false),
@@ -93,7 +99,9 @@ impl Drop for SocketFile {
         if self.is_kept || inherited::are_shared() {
             return;
         }
-        if fs::symlink_metadata(&self.path).is_ok_and(|now| (now.dev(), now.ino()) == self.inode) {
+
+        let is_same_file = fs::symlink_metadata(&self.path).is_ok_and(|file| (file.dev(), file.ino()) == self.inode);
+        if is_same_file {
             let _ = fs::remove_file(&self.path);
         }
     }
@@ -101,8 +109,10 @@ impl Drop for SocketFile {
 
 fn bind_tcp(address: SocketAddr) -> Result<Listener, AdminError> {
     let bind = || {
-        let given = inherited::take(Type::STREAM, &address.into());
-        let listener = given.map_or_else(|| TcpListener::bind(address), |given| Ok(given.socket.into()))?;
+        let listener = match inherited::take(Type::STREAM, &address.into()) {
+            Some(passed) => passed.socket.into(),
+            None => TcpListener::bind(address)?,
+        };
         listener.set_nonblocking(true)?;
         let bound = listener.local_addr()?;
         Ok(Listener::Tcp { listener, address: AdminAddr::Tcp(bound) })
@@ -114,7 +124,7 @@ fn bind_tcp(address: SocketAddr) -> Result<Listener, AdminError> {
 }
 
 fn bind_unix(path: &Path) -> Result<Listener, AdminError> {
-    let fail = |source: io::Error| AdminError::Socket { path: path.to_owned(), remedy: remedy(&source), source };
+    let fail = |source| socket_error(path, source);
     let name = SockAddr::unix(path).map_err(fail)?;
     if let Some(PassedSocket { socket, is_kept }) = inherited::take(Type::STREAM, &name) {
         // Clients then see this process as their peer. So no node takes the socket for that of an application.
@@ -139,8 +149,9 @@ fn bind_unix(path: &Path) -> Result<Listener, AdminError> {
 
 fn unix_listener(socket: Socket, path: &Path, is_kept: bool) -> io::Result<Listener> {
     socket.set_nonblocking(true)?;
-    let made = fs::symlink_metadata(path)?;
-    let file = SocketFile { path: path.to_owned(), inode: (made.dev(), made.ino()), is_kept };
+
+    let metadata = fs::symlink_metadata(path)?;
+    let file = SocketFile { path: path.to_owned(), inode: (metadata.dev(), metadata.ino()), is_kept };
     let address = AdminAddr::Unix(path.to_owned());
     Ok(Listener::Unix { listener: UnixListener::from(std::os::fd::OwnedFd::from(socket)), address, file })
 }
@@ -150,11 +161,12 @@ fn unix_listener(socket: Socket, path: &Path, is_kept: bool) -> io::Result<Liste
 /// it too.
 fn lock_directory(directory: &Path) -> Option<File> {
     let file = File::open(directory).ok()?;
-    for _ in 0..100 {
+
+    for _ in 0..LOCK_ATTEMPTS {
         if file.try_lock().is_ok() {
             return Some(file);
         }
-        thread::sleep(Duration::from_millis(10));
+        thread::sleep(LOCK_RETRY_DELAY);
     }
     None
 }
@@ -162,7 +174,8 @@ fn lock_directory(directory: &Path) -> Option<File> {
 /// Removes the socket of a process that has ended. Without the lock of the folder this returns an error instead,
 /// because another node may just be opening the socket.
 fn remove_stale_socket(path: &Path, name: &SockAddr, has_lock: bool) -> Result<(), AdminError> {
-    let fail = |source: io::Error| AdminError::Socket { path: path.to_owned(), remedy: remedy(&source), source };
+    let fail = |source| socket_error(path, source);
+
     match fs::symlink_metadata(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
         Err(error) => return Err(fail(error)),
@@ -187,13 +200,15 @@ fn has_listener(name: &SockAddr) -> io::Result<bool> {
     }
 }
 
-fn remedy(error: &io::Error) -> &'static str {
-    match error.kind() {
+/// Wraps an error with the unix socket at `path`, and adds a hint on how to fix it.
+fn socket_error(path: &Path, source: io::Error) -> AdminError {
+    let remedy = match source.kind() {
         io::ErrorKind::PermissionDenied => "run scrimp as a user that may write there, or choose a path with --admin",
         io::ErrorKind::ReadOnlyFilesystem => "choose a path that can be written with --admin",
         io::ErrorKind::InvalidInput => "a socket's path has at most 107 bytes: choose a shorter one with --admin",
         _ => "choose another path with --admin",
-    }
+    };
+    AdminError::Socket { path: path.to_owned(), source, remedy }
 }
 
 #[cfg(test)]

@@ -15,19 +15,23 @@ const REASON_CHARS_MAX: usize = 600;
 /// Returns the content of a file, or `None` if it is not a regular file or cannot be read.
 #[must_use]
 pub fn read_regular(path: &Path) -> Option<Vec<u8>> {
-    fs::metadata(path).ok().filter(fs::Metadata::is_file).and_then(|_| paths::read(path, u64::MAX).ok())
+    if !fs::metadata(path).ok()?.is_file() {
+        return None;
+    }
+    paths::read(path, u64::MAX).ok()
 }
 
 /// Returns whether two versions of a configuration file have the same settings outside of `[program]` and `[[program]]`.
 #[must_use]
 pub fn same_except_programs(old: &[u8], new: &[u8]) -> bool {
-    let rest = |bytes: &[u8]| {
+    let without_programs = |bytes: &[u8]| {
         let text = str::from_utf8(bytes).ok()?;
         let mut root: serde_json::Value = toml::from_str(text).ok().or_else(|| serde_json::from_str(text).ok())?;
         root.as_object_mut()?.remove("program");
         Some(root)
     };
-    rest(old).is_some_and(|old| Some(old) == rest(new))
+
+    without_programs(old).is_some_and(|old| Some(old) == without_programs(new))
 }
 
 /// Returns the problem of the files on disk, if they are not in use.
@@ -41,7 +45,8 @@ pub(super) fn file_problem(report: &ConfigReport) -> Option<Problem> {
         }
         return Some(problem.with_remedy("correct this, then run `scrimp reload`, because a restart would fail"));
     }
-    let is_same = |old: &[u8], new: &[u8]| old == new || report.ignores_program && same_except_programs(old, new);
+
+    let is_same = |old: &[u8], new: &[u8]| old == new || (report.ignores_program && same_except_programs(old, new));
     let changed = report.files.iter().find(|(file, old)| !read_regular(file).is_some_and(|new| is_same(old, &new)));
     if let Some((file, _)) = changed {
         let file = file.display();
@@ -56,21 +61,24 @@ pub(super) fn file_problem(report: &ConfigReport) -> Option<Problem> {
 /// Returns a problem for each application with port `auto` or `files` that only the configuration of this balancer has.
 /// A `[[use]]` there needs a backend too.
 pub(super) fn ignored_apps(report: &ConfigReport, roster: &Roster) -> Vec<Problem> {
+    let remedy = "start `scrimp backend` on this machine: `systemctl enable --now scrimp-backend`";
+    let mut problems = Vec::new();
+
     let members = roster.members.iter().filter(|member| member.state != MemberState::Left);
     let offered: Vec<_> = members.flat_map(|member| &member.offer).flat_map(|offer| &offer.apps).collect();
-    let ignored = report.ignored_apps.iter().filter(|name| offered.iter().all(|(app, _)| app.name != **name));
-    let texts = ignored.map(|name| {
-        (
-            name.as_str(),
-            format!("application {name} has port auto or files, which need a backend, and no backend offers it"),
-        )
-    });
-    let here = roster.this_node().map(|me| me.address.ip());
-    let is_beside = |member: &Member| {
-        member.role == Some(Role::Backend) && member.state.is_active() && Some(member.address.ip()) == here
+    for name in report.ignored_apps.iter().filter(|name| offered.iter().all(|(app, _)| app.name != **name)) {
+        let text = format!("application {name} has port auto or files, which need a backend, and no backend offers it");
+        problems.push(Problem::new(name.as_str(), text).with_remedy(remedy));
+    }
+
+    let own_ip = roster.this_node().map(|me| me.address.ip());
+    let is_local_backend = |member: &Member| {
+        member.role == Some(Role::Backend) && member.state.is_active() && Some(member.address.ip()) == own_ip
     };
-    let uses = (report.ignores_uses && !roster.members.iter().any(is_beside))
-        .then(|| ("[[use]]", "only a backend opens the port of a [[use]], and this machine has none".to_owned()));
-    let remedy = "start `scrimp backend` beside it: `systemctl enable --now scrimp-backend`";
-    texts.chain(uses).map(|(subject, text)| Problem::new(subject, text).with_remedy(remedy)).collect()
+    if report.ignores_uses && !roster.members.iter().any(is_local_backend) {
+        let text = "only a backend opens the port of a [[use]], and this machine has none";
+        problems.push(Problem::new("[[use]]", text).with_remedy(remedy));
+    }
+
+    problems
 }

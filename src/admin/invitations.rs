@@ -14,10 +14,13 @@ use tokio::sync::oneshot;
 use super::routes::{Node, Shared, Via, failure, parameter};
 use super::view::DoneView;
 
-/// Default and maximum time that an invitation is valid.
-const LIMITS: [Duration; 2] = [Duration::from_secs(3600), Duration::from_secs(24 * 3600)];
+/// How long an invitation is valid if the request does not say.
+const VALIDITY_DEFAULT: Duration = Duration::from_secs(3600);
 
-/// A request about invitations, which only a balancer can fulfil. Each has a channel for its answer.
+/// Maximum time that an invitation is valid.
+const VALIDITY_MAX: Duration = Duration::from_secs(24 * 3600);
+
+/// A request about invitations, which only a balancer can handle. Each variant has a channel for the reply.
 #[derive(Debug)]
 pub enum InvitationRequest {
     /// Creates an invitation with these terms. The answer is its text, or the reason why there is none.
@@ -30,63 +33,69 @@ pub enum InvitationRequest {
 
 /// Creates an invitation. The query has its [`terms`]. Reads the body only to refuse a long one.
 pub(super) async fn create(State(shared): Node, RawQuery(query): RawQuery, _: Bytes) -> Response {
-    let terms = match terms(query.as_deref()) {
+    let terms = match parse_terms(query.as_deref()) {
         Ok(terms) => terms,
         Err(error) => return failure(StatusCode::BAD_REQUEST, error),
     };
-    match ask(&shared, |answer| InvitationRequest::Create(terms, answer)).await {
+
+    match send_request(&shared, |reply| InvitationRequest::Create(terms, reply)).await {
         Ok(Ok(message)) => Json(DoneView { message }).into_response(),
         Ok(Err(error)) => failure(StatusCode::UNPROCESSABLE_ENTITY, error),
         Err((status, error)) => failure(status, error),
     }
 }
 
-/// Reads `for=1h`, `lb=true`, `reusable=NAME`, `renew=NAME`, `only=true` and any number of `domain=DOMAIN`, `offer=APP` and `use=APP`.
-/// Refuses other parameters: with a misspelled `domain`, the invitation would allow all domains.
-fn terms(query: Option<&str>) -> Result<Terms, String> {
-    const NAMES: [&str; 6] = ["for=", "reusable=", "renew=", "domain=", "offer=", "use="];
+/// Parses `for=1h`, `lb=true`, `reusable=NAME`, `renew=NAME`, `only=true` and any number of `domain=DOMAIN`,
+/// `offer=APP` and `use=APP`. Rejects other parameters: if a misspelled `domain` were ignored, the invitation would
+/// allow all domains.
+fn parse_terms(query: Option<&str>) -> Result<Terms, String> {
+    const PREFIXES: [&str; 6] = ["for=", "reusable=", "renew=", "domain=", "offer=", "use="];
+
     let parts = query.unwrap_or_default().split('&').filter(|part| !part.is_empty());
-    if parts
-        .clone()
-        .any(|part| !NAMES.iter().any(|name| part.starts_with(name)) && part != "lb=true" && part != "only=true")
-    {
+    let is_known =
+        |part: &str| PREFIXES.iter().any(|prefix| part.starts_with(prefix)) || matches!(part, "lb=true" | "only=true");
+    if !parts.clone().all(is_known) {
         return Err(
             "the parameters are for=DURATION, lb=true, reusable=NAME, renew=NAME, only=true, domain=DOMAIN, offer=APP and use=APP"
                 .to_owned(),
         );
     }
-    let [default, max] = LIMITS;
-    let valid_for = parameter(query, "for").map_or(Ok(default), humantime::parse_duration).ok();
-    let valid_for =
-        valid_for.filter(|time| *time <= max).ok_or("an invitation is valid for a duration such as 1h, at most 24h")?;
-    let all = |name: &str| -> Vec<&str> { parts.clone().filter_map(|part| part.strip_prefix(name)).collect() };
-    let rights = Rights::parse(&all("domain="), &all("offer="), &all("use="))?;
-    let (lb, reusable) = (parameter(query, "lb"), parameter(query, "reusable"));
+
+    let valid_for = match parameter(query, "for").map_or(Ok(VALIDITY_DEFAULT), humantime::parse_duration) {
+        Ok(duration) if duration <= VALIDITY_MAX => duration,
+        _ => return Err("an invitation is valid for a duration such as 1h, at most 24h".to_owned()),
+    };
+    let values = |prefix: &str| -> Vec<&str> { parts.clone().filter_map(|part| part.strip_prefix(prefix)).collect() };
+    let permissions = Rights::parse(&values("domain="), &values("offer="), &values("use="))?;
+    let lb = parameter(query, "lb");
+    let reusable = parameter(query, "reusable");
+
     if let Some(name) = parameter(query, "renew") {
-        if lb.or(reusable).is_some() {
+        if lb.is_some() || reusable.is_some() {
             return Err("a renewal is for one backend, and is never reusable".to_owned());
         }
         let name = name.parse().map_err(|error| format!("renew: {error}"))?;
-        return Ok(match rights {
-            Some(more) if parameter(query, "only").is_none() => Terms::Extension(valid_for, name, more),
-            rights => Terms::Renewal(valid_for, name, rights),
+        return Ok(match permissions {
+            Some(added) if parameter(query, "only").is_none() => Terms::Extension(valid_for, name, added),
+            permissions => Terms::Renewal(valid_for, name, permissions),
         });
     }
-    match (lb, reusable, rights) {
+
+    match (lb, reusable, permissions) {
         (Some(_), None, None) => Ok(Terms::Balancer(valid_for)),
         (Some(_), ..) => Err("the invitation of a balancer has no domains, and is never reusable".to_owned()),
-        (None, None, rights) => Ok(Terms::Backend(valid_for, rights)),
+        (None, None, permissions) => Ok(Terms::Backend(valid_for, permissions)),
         (None, Some(_), None) => Err("a reusable invitation needs a domain, or * for all".to_owned()),
-        (None, Some(name), Some(rights)) => {
-            name.parse().map(|name| Terms::Reusable(name, rights)).map_err(|error| format!("reusable: {error}"))
+        (None, Some(name), Some(permissions)) => {
+            name.parse().map(|name| Terms::Reusable(name, permissions)).map_err(|error| format!("reusable: {error}"))
         }
     }
 }
 
 /// Lists the invitations that can still be used.
 pub(super) async fn list(State(shared): Node) -> Response {
-    match ask(&shared, InvitationRequest::List).await {
-        Ok(all) => Json(all).into_response(),
+    match send_request(&shared, InvitationRequest::List).await {
+        Ok(invitations) => Json(invitations).into_response(),
         Err((status, error)) => failure(status, error),
     }
 }
@@ -96,8 +105,9 @@ pub(super) async fn revoke(State(shared): Node, RawQuery(query): RawQuery, _: By
     let Some(id) = parameter(query.as_deref(), "id") else {
         return failure(StatusCode::BAD_REQUEST, "name the invitation with id=ID, or all with id=all");
     };
-    let one = (id != "all").then(|| id.to_ascii_lowercase());
-    let message = match ask(&shared, |answer| InvitationRequest::Revoke(one, answer)).await {
+    let selected = (id != "all").then(|| id.to_ascii_lowercase());
+
+    let message = match send_request(&shared, |reply| InvitationRequest::Revoke(selected, reply)).await {
         Ok(0) if id != "all" => {
             let error = "this balancer has no such invitation: it was used, has expired or is from another balancer; \
                          see `scrimp invite --list` and the log";
@@ -110,8 +120,8 @@ pub(super) async fn revoke(State(shared): Node, RawQuery(query): RawQuery, _: By
     Json(DoneView { message }).into_response()
 }
 
-/// Passes a request to the balancer, and returns its answer.
-async fn ask<T>(
+/// Passes a request to the balancer, and returns its reply. The error is the status and the message for the client.
+async fn send_request<T>(
     shared: &Shared,
     request: impl FnOnce(oneshot::Sender<T>) -> InvitationRequest,
 ) -> Result<T, (StatusCode, &'static str)> {
@@ -123,7 +133,9 @@ async fn ask<T>(
     let Some(requests) = &shared.sources.invitations else {
         return Err((StatusCode::UNPROCESSABLE_ENTITY, "this node is a backend: run `scrimp invite` on a balancer"));
     };
-    let (answer, answered) = oneshot::channel();
-    let _ = requests.send(request(answer)).await;
-    answered.await.map_err(|_| (StatusCode::SERVICE_UNAVAILABLE, "the node is shutting down"))
+
+    // A failed send drops `reply`, which is handled below as a shutdown.
+    let (reply, replied) = oneshot::channel();
+    let _ = requests.send(request(reply)).await;
+    replied.await.map_err(|_| (StatusCode::SERVICE_UNAVAILABLE, "the node is shutting down"))
 }

@@ -173,7 +173,9 @@ impl Admin {
     /// If an address cannot be bound. The error says what to do.
     pub fn bind(addresses: &[AdminAddr], token: Option<String>) -> Result<Self, AdminError> {
         let mut listeners: Vec<_> = addresses.iter().map(bind::Listener::bind).collect::<Result<_, _>>()?;
-        for address in addresses.iter().filter_map(AdminAddr::read_only).filter(|one| !addresses.contains(one)) {
+
+        for address in addresses.iter().filter_map(AdminAddr::read_only).filter(|address| !addresses.contains(address))
+        {
             match bind::Listener::bind(&address) {
                 Ok(listener) => listeners.push(listener),
                 // This socket was not asked for, so the node also runs without it.
@@ -201,7 +203,7 @@ impl Admin {
     /// # Errors
     /// If all descriptors are in use.
     pub fn sockets(&self) -> io::Result<Vec<PassedSocket>> {
-        self.listeners.iter().map(bind::Listener::copy).collect()
+        self.listeners.iter().map(bind::Listener::duplicate).collect()
     }
 
     /// Answers requests until `shutdown`. Open requests then have one second to finish. Returns earlier only if an

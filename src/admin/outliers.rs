@@ -24,9 +24,11 @@ pub(super) fn set_problems(board: &Board, pools: &Pools, sites: &[Site<'_>]) {
         let subject = format!("{app} of {node} at {}", endpoint.shown_address(*address));
         let site = sites.iter().find(|site| site.has(app, node) && site.route.domain.is_some());
         let site = site.map(|site| format!(" ({})", site.route.site_name())).unwrap_or_default();
-        let text = match in_use.contains(&(app, *address)) {
-            false => format!("{subject}{site} is ejected: {}", outlier.reason),
-            true => format!("{subject}{site} is broken, but still gets requests: {}", outlier.reason),
+
+        let text = if in_use.contains(&(app, *address)) {
+            format!("{subject}{site} is broken, but still gets requests: {}", outlier.reason)
+        } else {
+            format!("{subject}{site} is ejected: {}", outlier.reason)
         };
         let remedy = format!("read the application's log on {node}");
         Some(Problem::new(&subject, text).with_remedy(remedy).alerts_as(format_args!("{app} of {node}")))
@@ -34,17 +36,18 @@ pub(super) fn set_problems(board: &Board, pools: &Pools, sites: &[Site<'_>]) {
     board.set(BACKEND_ERRORS, backends);
 }
 
-/// The outlook for an ejected backend.
-const TRIED: &str = "it returns when that works again";
-/// Why an outlier is not ejected.
-const STAYS: &str = "it still gets requests, because at most half of the backends are ejected";
+/// The note that tells the user when an ejected backend gets requests again.
+const EJECTED_OUTLOOK: &str = "it returns when that works again";
+
+/// The note that tells the user why an outlier is not ejected.
+const NOT_EJECTED_OUTLOOK: &str = "it still gets requests, because at most half of the backends are ejected";
 
 /// Returns the state of an outlier, and the reason.
 pub(super) fn state(outlier: &Outlier, is_ejected: bool) -> (&'static str, Option<String>) {
     let (state, outlook) = match outlier.severity {
-        _ if !is_ejected => ("ready", STAYS),
+        _ if !is_ejected => ("ready", NOT_EJECTED_OUTLOOK),
         Severity::Unproven => ("busy", "other backends get its requests while that page is checked"),
-        Severity::SmokeTest | Severity::Requests => ("ejected", TRIED),
+        Severity::SmokeTest | Severity::Requests => ("ejected", EJECTED_OUTLOOK),
     };
     (state, Some(format!("{}; {outlook}", outlier.reason)))
 }

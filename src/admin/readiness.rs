@@ -10,12 +10,19 @@ use super::view::{BalancerView, ReadinessView};
 /// Returns this balancer and then the others, without those that have left or have been started again.
 pub(super) fn balancers(sources: &Sources) -> Vec<BalancerView> {
     let Some(balancers) = &sources.balancers else { return Vec::new() };
-    let (own, others) = (balancers.own().get(), balancers.others().get());
+    let own = balancers.own().get();
+    let others = balancers.others().get();
+
+    let has_restarted = |old: &OtherBalancer| others.iter().any(|other| other.name == old.name && other.is_present());
+    let is_shown =
+        |other: &&OtherBalancer| other.is_present() || (other.membership != MemberState::Left && !has_restarted(other));
+    let to_view = |other: &OtherBalancer| BalancerView {
+        name: other.name.to_string(),
+        readiness: view(other.readiness().as_ref()),
+    };
+
     let me = BalancerView { name: sources.node.name.to_string(), readiness: view(Some(&own.readiness)) };
-    let runs_again = |old: &OtherBalancer| others.iter().any(|other| other.name == old.name && other.is_present());
-    let shown = others.iter().filter(|one| one.is_present() || one.membership != MemberState::Left && !runs_again(one));
-    let shown = shown.map(|one| BalancerView { name: one.name.to_string(), readiness: view(one.readiness().as_ref()) });
-    std::iter::once(me).chain(shown).collect()
+    std::iter::once(me).chain(others.iter().filter(is_shown).map(to_view)).collect()
 }
 
 /// Returns the readiness of a member. It is empty for a backend, and if this node does not know it.

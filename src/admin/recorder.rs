@@ -50,14 +50,19 @@ impl Recorder {
     /// nothing. `is_upgrade` says that this process has just replaced a running one.
     #[must_use]
     pub fn restore(sources: Sources, state: &StateDirectory, is_upgrade: bool) -> Self {
-        let (file, owner) = (state.file("history"), state.prefix.clone());
-        let recorder = Self { sources, file, owner, has_unsaved_traffic: AtomicBool::new(false) };
+        let recorder = Self {
+            sources,
+            file: state.file("history"),
+            owner: state.prefix.clone(),
+            has_unsaved_traffic: AtomicBool::new(false),
+        };
+
         if let Some(Saved { history, mut events, failed_requests, .. }) = recorder.read() {
             if let Some(counters) = &recorder.sources.proxy_counters {
-                // The addresses of clients are not saved.
-                failed_requests
-                    .into_iter()
-                    .for_each(|one| counters.failed_requests.add(Ipv4Addr::UNSPECIFIED.into(), one));
+                // The file has no client addresses, so use a placeholder.
+                for request in failed_requests {
+                    counters.failed_requests.add(Ipv4Addr::UNSPECIFIED.into(), request);
+                }
             }
             recorder.sources.history.lock().restore(history, SystemTime::now());
             events.events.push(start_event(&recorder.sources.node, is_upgrade));
@@ -69,7 +74,9 @@ impl Recorder {
 
     /// Takes a sample at the beginning of each step, and writes the file regularly. Never returns.
     pub async fn run(&self) {
-        let (mut checked_at, mut saved_event) = (Instant::now(), None);
+        let mut checked_at = Instant::now();
+        let mut saved_event = None;
+
         loop {
             let has_proxy = self.sources.proxy_counters.is_some();
             sleep(if has_proxy { until_next_step(SystemTime::now()) } else { SAVE_INTERVAL }).await;
@@ -79,7 +86,8 @@ impl Recorder {
                 if self.has_unsaved_traffic.swap(false, Ordering::Relaxed) || last_event != saved_event {
                     self.write();
                 }
-                (checked_at, saved_event) = (Instant::now(), last_event);
+                checked_at = Instant::now();
+                saved_event = last_event;
             }
         }
     }
@@ -92,14 +100,15 @@ impl Recorder {
 
     /// Reads the counters, if this node forwards requests itself.
     fn sample(&self) {
-        if let (Some(pools), Some(counters)) = (&self.sources.pools, &self.sources.proxy_counters) {
-            let own = OwnResponses {
-                unanswered: counters.unanswered.get(),
-                hits: counters.cache[CacheResult::Hit as usize].get(),
-            };
-            let has_traffic = self.sources.history.lock().sample(&pools.get(), own, SystemTime::now());
-            self.has_unsaved_traffic.fetch_or(has_traffic, Ordering::Relaxed);
-        }
+        let Some(pools) = &self.sources.pools else { return };
+        let Some(counters) = &self.sources.proxy_counters else { return };
+
+        let own = OwnResponses {
+            unanswered: counters.unanswered.get(),
+            hits: counters.cache[CacheResult::Hit as usize].get(),
+        };
+        let has_traffic = self.sources.history.lock().sample(&pools.get(), own, SystemTime::now());
+        self.has_unsaved_traffic.fetch_or(has_traffic, Ordering::Relaxed);
     }
 
     fn read(&self) -> Option<Saved> {
@@ -109,8 +118,10 @@ impl Recorder {
     }
 
     fn write(&self) {
-        let (events, history) = (self.events(), self.sources.history.lock().record());
-        let failed_requests = self.sources.proxy_counters.iter().flat_map(|all| all.failed_requests.list()).collect();
+        let events = self.events();
+        let history = self.sources.history.lock().record();
+        let failed_requests =
+            self.sources.proxy_counters.iter().flat_map(|counters| counters.failed_requests.list()).collect();
         let saved = Saved { version: FORMAT, owner: self.owner.clone(), events, history, failed_requests };
         if let Ok(text) = serde_json::to_string(&saved) {
             self.file.write(&text);

@@ -8,7 +8,7 @@ use axum::response::{IntoResponse as _, Response};
 use scrimp_report::requests::{RemovalAction, RemovalRequest};
 use tokio::sync::oneshot;
 
-use super::routes::{Node, Via, failure, parameter};
+use super::routes::{Node, Via, failure, parameter, shutting_down};
 use super::view::DoneView;
 
 /// Removes the name in the query: `name=web-1`, optionally with `force=true`. Reads the body only to refuse a long one.
@@ -16,31 +16,37 @@ pub(super) async fn remove(node: Node, RawQuery(query): RawQuery, _: Bytes) -> R
     let Some(Ok(name)) = parameter(query.as_deref(), "name").map(str::parse) else {
         return failure(StatusCode::BAD_REQUEST, "name the backend or the reusable invitation with name=NAME");
     };
-    ask(node, RemovalAction::Remove { name, is_forced: parameter(query.as_deref(), "force") == Some("true") }).await
+
+    let is_forced = parameter(query.as_deref(), "force") == Some("true");
+    send_request(node, RemovalAction::Remove { name, is_forced }).await
 }
 
 /// Ends the wait for the list of removals. The query may name backends to remove first: `except=web-1,web-2`.
 pub(super) async fn admit(node: Node, RawQuery(query): RawQuery, _: Bytes) -> Response {
     let lists = query.iter().flat_map(|query| query.split('&')).filter_map(|part| part.strip_prefix("except="));
     match lists.flat_map(|names| names.split_terminator(',')).map(str::parse).collect() {
-        Ok(exceptions) => ask(node, RemovalAction::Admit(exceptions)).await,
+        Ok(exceptions) => send_request(node, RemovalAction::Admit(exceptions)).await,
         Err(_) => failure(StatusCode::BAD_REQUEST, "except is not a list of names such as web-1,web-2"),
     }
 }
 
-async fn ask(State(shared): Node, action: RemovalAction) -> Response {
-    // All users of this machine can use a loopback address, and a removal cannot be undone.
+/// Passes a request to the balancer, and turns its reply into a response.
+async fn send_request(State(shared): Node, action: RemovalAction) -> Response {
+    // Require the unix socket or a token: any user of this machine can connect to a loopback address, and a removal
+    // cannot be undone.
     if shared.via != Via::Unix && shared.token.is_none() {
         return failure(StatusCode::FORBIDDEN, "a removal needs the node's unix socket, or admin.token");
     }
     let Some(requests) = &shared.sources.removals else {
         return failure(StatusCode::UNPROCESSABLE_ENTITY, "this node is a backend: run this command on a balancer");
     };
-    let (answer, answered) = oneshot::channel();
-    let _ = requests.send(RemovalRequest { action, answer }).await;
-    match answered.await {
+
+    // A failed send drops `reply`, which is handled below as a shutdown.
+    let (reply, replied) = oneshot::channel();
+    let _ = requests.send(RemovalRequest { action, answer: reply }).await;
+    match replied.await {
         Ok(Ok(message)) => Json(DoneView { message }).into_response(),
         Ok(Err(error)) => failure(StatusCode::UNPROCESSABLE_ENTITY, error),
-        Err(_) => failure(StatusCode::SERVICE_UNAVAILABLE, "the node is shutting down"),
+        Err(_) => shutting_down(),
     }
 }

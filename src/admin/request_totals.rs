@@ -51,15 +51,18 @@ impl RequestTotals {
     /// Replaces the present backends by those of `pools`.
     pub(super) fn update(&mut self, pools: &Pools) {
         let live = pools.endpoints.iter().map(|(key, endpoint)| (key.clone(), Arc::clone(&endpoint.load))).collect();
-        let last = std::mem::replace(&mut self.live, live);
-        for (key, load) in last {
-            if !self.live.get(&key).is_some_and(|now| Arc::ptr_eq(now, &load)) {
+        let previous = std::mem::replace(&mut self.live, live);
+        for (key, load) in previous {
+            let is_still_live = self.live.get(&key).is_some_and(|current| Arc::ptr_eq(current, &load));
+            if !is_still_live {
                 self.leaving.push((key.0, load));
             }
         }
-        let mut new: Vec<&AppName> = self.live.keys().map(|(app, _)| app).collect();
-        new.sort_unstable();
-        for app in new {
+
+        // Assign labels to new applications while there is room. Sorting makes the choice deterministic.
+        let mut apps: Vec<&AppName> = self.live.keys().map(|(app, _)| app).collect();
+        apps.sort_unstable();
+        for app in apps {
             if self.removed.len() < LABELS_MAX && !self.removed.contains_key(app.as_str()) {
                 self.removed.insert(app.to_string(), Total::default());
             }
@@ -122,7 +125,8 @@ mod tests {
 
     #[test]
     fn total_does_not_decrease_when_a_backend_goes() {
-        let (one, two) = (load(100, 1, 0), load(50, 2, 0));
+        let one = load(100, 1, 0);
+        let two = load(50, 2, 0);
         let mut totals = RequestTotals::default();
         totals.update(&pools(&[("web", 1, &one), ("web", 2, &two)]));
         assert_eq!(totals.totals()["web"], Total { requests: 150, failures: 3, active: 0, ..Total::default() });

@@ -36,9 +36,13 @@ const BODY_BYTES_MAX: usize = 4 * 1024;
 /// Timeout for a reload. It can include a check of a large nginx configuration.
 const RELOAD_TIMEOUT: Duration = Duration::from_secs(50);
 
-/// Default and maximum time that a request to drain or to restart waits.
-const DRAIN_LIMITS: [Duration; 2] = [Duration::from_secs(30), Duration::from_secs(24 * 3600)];
+/// How long a drain, restart or deploy may take if the request has no parameter `deadline`.
+const DEADLINE_DEFAULT: Duration = Duration::from_secs(30);
 
+/// Maximum value of the parameters `deadline` and `watch`.
+const DURATION_MAX: Duration = Duration::from_secs(24 * 3600);
+
+/// The list of all paths, for the error about an unknown path or method.
 const PATHS: &str = "GET /, /healthz, /readyz, /metrics, /v1/status, /v1/members, /v1/apps, /v1/overview, /v1/events, \
                      /v1/errors, /v1/explain, /v1/routing, /v1/revision, /v1/invitations; POST /v1/reload, /v1/drain, \
                      /v1/undrain, /v1/restart, /v1/deploy, /v1/invite, /v1/invitations/revoke, /v1/remove, /v1/admit";
@@ -77,7 +81,7 @@ pub(super) struct Shared {
     pub(super) sources: Sources,
     pub(super) totals: Arc<Mutex<RequestTotals>>,
     pub(super) token: Option<Arc<str>>,
-    pub(super) names: Names,
+    pub(super) allowed_hosts: AllowedHosts,
     pub(super) via: Via,
 }
 
@@ -86,21 +90,21 @@ pub(super) struct Shared {
 /// A web page can have its own host name point to this machine (DNS rebinding), and then read the answers. The `Host`
 /// header of its requests gives it away, because it carries that name.
 #[derive(Debug, Clone)]
-pub(super) struct Names {
+pub(super) struct AllowedHosts {
     /// The names of this machine and of the node.
     own: [String; 2],
     configured: Vec<DomainPattern>,
 }
 
-impl Names {
+impl AllowedHosts {
     pub(super) fn new(node: &NodeName, configured: Vec<DomainPattern>) -> Self {
         let machine = rustix::system::uname().nodename().to_string_lossy().into_owned();
         Self { own: [machine, node.to_string()], configured }
     }
 
-    /// Returns whether a `Host` header names this node. Every IP address is allowed, because DNS rebinding needs a host
-    /// name.
-    fn has(&self, host: &str) -> bool {
+    /// Returns whether a `Host` header refers to this node. Every IP address is allowed, because DNS rebinding needs a
+    /// host name.
+    fn allows(&self, host: &str) -> bool {
         let name = without_port(host);
         let is_configured = |host: DomainPattern| self.configured.iter().any(|known| known.covers(&host));
         is_this_machine(host)
@@ -168,31 +172,41 @@ pub(super) fn failure(status: StatusCode, error: impl Into<String>) -> Response 
     (status, Json(ErrorView { error: error.into() })).into_response()
 }
 
+/// Returns the response for a request that the node can no longer handle, because it is shutting down.
+pub(super) fn shutting_down() -> Response {
+    failure(StatusCode::SERVICE_UNAVAILABLE, "the node is shutting down")
+}
+
+/// The middleware for all paths. Rejects unauthorized requests and unknown parameters, and adds [`VERSION_HEADER`].
 async fn guard(State(shared): Node, request: Request, next: Next) -> Response {
     tracing::trace!("started: admin request {}", request.uri().path());
-    let mut names =
-        request.uri().query().into_iter().flat_map(|query| query.split('&')).filter_map(|part| part.split('=').next());
-    let is_newer =
-        request.method() == Method::POST && names.any(|name| !name.is_empty() && !PARAMETERS.contains(&name));
-    let mut response =
-        match authorize(shared.via, shared.token.as_deref(), &shared.names, request.method(), request.headers()) {
-            Ok(()) if is_newer => failure(
-                StatusCode::BAD_REQUEST,
-                format!("this node runs scrimp {VERSION}, which does not know a parameter of the request"),
-            ),
-            Ok(()) => next.run(request).await,
-            Err((status, reason)) => failure(status, reason),
-        };
+
+    let authorized =
+        authorize(shared.via, shared.token.as_deref(), &shared.allowed_hosts, request.method(), request.headers());
+    let mut response = match authorized {
+        Ok(()) if request.method() == Method::POST && has_unknown_parameter(request.uri().query()) => failure(
+            StatusCode::BAD_REQUEST,
+            format!("this node runs scrimp {VERSION}, which does not know a parameter of the request"),
+        ),
+        Ok(()) => next.run(request).await,
+        Err((status, reason)) => failure(status, reason),
+    };
+
     response.headers_mut().insert(VERSION_HEADER, HeaderValue::from_static(VERSION));
     response
 }
 
-/// Returns an error if the request must not be answered. Two headers reveal web pages of other sites: browsers add
-/// `Origin` to the requests of such pages, and after DNS rebinding `Host` has the name of the site.
+fn has_unknown_parameter(query: Option<&str>) -> bool {
+    let mut names = query.unwrap_or_default().split('&').filter_map(|part| part.split('=').next());
+    names.any(|name| !name.is_empty() && !PARAMETERS.contains(&name))
+}
+
+/// Returns the status and the reason if the request must be rejected. Two headers reveal requests from foreign web
+/// pages: browsers add `Origin` to cross-origin requests, and after DNS rebinding `Host` has the foreign site's name.
 fn authorize(
     via: Via,
     token: Option<&str>,
-    names: &Names,
+    allowed_hosts: &AllowedHosts,
     method: &Method,
     headers: &HeaderMap,
 ) -> Result<(), (StatusCode, &'static str)> {
@@ -200,23 +214,23 @@ fn authorize(
         return Err((StatusCode::FORBIDDEN, "requests from web pages are not allowed"));
     }
     let is_reading = matches!(*method, Method::GET | Method::HEAD);
-    let is_known = match headers.get(HOST) {
-        Some(host) => host.to_str().is_ok_and(|host| names.has(host)),
-        // Monitors with HTTP/1.0 may send none. Browsers always do.
+    let is_host_allowed = match headers.get(HOST) {
+        Some(host) => host.to_str().is_ok_and(|host| allowed_hosts.allows(host)),
+        // Allow reads without `Host`: monitors that use HTTP/1.0 may omit it, while browsers always send it.
         None => is_reading,
     };
+    let has_dotted_host = headers.get(HOST).is_some_and(|host| host.as_bytes().contains(&b'.'));
+
     match via {
         Via::ReadOnlyUnix if !is_reading => {
             Err((StatusCode::FORBIDDEN, "this socket only reads: for changes, use the one without .readonly"))
         }
-        // Tools such as curl need a host for a socket too, and may name any. But a browser can reach the socket through a
-        // tunnel of ssh, and its requests always have a host with a dot, if that is not localhost.
-        Via::Unix | Via::ReadOnlyUnix if headers.get(HOST).is_none_or(|host| !host.as_bytes().contains(&b'.')) => {
-            Ok(())
-        }
+        // Tools such as curl need a host even for a unix socket, and users choose any word for it. Only check hosts
+        // with a dot: a browser can reach the socket through an SSH tunnel, and a foreign site's name always has one.
+        Via::Unix | Via::ReadOnlyUnix if !has_dotted_host => Ok(()),
         Via::Network if !is_reading => check_token(token, headers),
         Via::Loopback if !is_reading && token.is_some() => check_token(token, headers),
-        _ if is_known => Ok(()),
+        _ if is_host_allowed => Ok(()),
         _ => Err((
             StatusCode::FORBIDDEN,
             "the Host header does not name this node: use an IP address, localhost, or the name of the node or its \
@@ -252,7 +266,7 @@ async fn readyz(State(shared): Node) -> Response {
         Lifecycle::Ready if shared.sources.node.role == Role::Balancer && notice.reaction == Some(Reaction::Drain) => {
             (StatusCode::SERVICE_UNAVAILABLE, notice.text.clone().unwrap_or_default() + "\n").into_response()
         }
-        Lifecycle::Ready if shared.sources.balancers.as_ref().is_some_and(|all| all.own().get().is_leaving) => {
+        Lifecycle::Ready if shared.sources.balancers.as_ref().is_some_and(|states| states.own().get().is_leaving) => {
             (StatusCode::SERVICE_UNAVAILABLE, "leaving\n").into_response()
         }
         Lifecycle::Ready => "ready\n".into_response(),
@@ -287,8 +301,9 @@ async fn apps(State(shared): Node) -> Response {
 async fn routing(State(shared): Node) -> Json<Option<RoutingView>> {
     let Some(pools) = &shared.sources.pools else { return Json(None) };
     let pools = pools.get();
-    let sentence = |one: &Refused| {
-        Failure::new(format!("application {} is left out: {}", one.app, one.reason), one.remedy).to_string()
+
+    let sentence = |refused: &Refused| {
+        Failure::new(format!("application {} is left out: {}", refused.app, refused.reason), refused.remedy).to_string()
     };
     let left_out = pools.refused.iter().map(sentence).collect();
     Json(Some(RoutingView {
@@ -305,12 +320,11 @@ async fn revision(State(shared): Node) -> Json<Option<RevisionView>> {
     let pools = pools.get();
     // A running computation may use an older roster. The next computation uses this one or a newer one.
     let is_behind = pools.roster.as_ptr() != Arc::as_ptr(&sources.roster.get());
+    let newest = if is_behind { pools.revision + 2 } else { pools.revision };
+
     let of_proxy = sources.proxy_counters.as_ref().map(|counters| counters.revision.get());
     let of_file = sources.generate_counters.as_ref().map(|counters| counters.revision.get());
-    Json(Some(RevisionView {
-        newest: pools.revision + 2 * u64::from(is_behind),
-        in_use: of_proxy.or(of_file).unwrap_or(0),
-    }))
+    Json(Some(RevisionView { newest, in_use: of_proxy.or(of_file).unwrap_or(0) }))
 }
 
 /// Returns the state of the cluster. The history is that of the last 5 minutes, or with `history=hour` or `history=day` a
@@ -329,42 +343,50 @@ async fn events(State(shared): Node, RawQuery(query): RawQuery) -> Response {
     let Ok(after) = parameter(query.as_deref(), "after").map_or(Ok(0), str::parse) else {
         return failure(StatusCode::BAD_REQUEST, "after is not the number of an event");
     };
-    let (events, started) = (shared.sources.problems.events(), shared.sources.node.started);
-    Json(events.view(after, started, SystemTime::now())).into_response()
+
+    let events = shared.sources.problems.events();
+    Json(events.view(after, shared.sources.node.started, SystemTime::now())).into_response()
 }
 
 async fn errors(State(shared): Node) -> Response {
-    let reason = match (&shared.sources.proxy_counters, shared.sources.node.role) {
-        (Some(counters), _) => {
-            let view = ErrorsView {
-                errors: counters.failed_requests.list(),
-                saved: counters.saved_requests.list(),
-                slow: counters.slow_requests.list(),
-            };
-            return Json(view).into_response();
-        }
-        (None, Role::Backend) => "this node is a backend: ask a balancer for its failed requests",
-        (None, Role::Balancer) => "nginx or HAProxy serves the requests: read its log",
+    let Some(counters) = &shared.sources.proxy_counters else {
+        let reason = match shared.sources.node.role {
+            Role::Backend => "this node is a backend: ask a balancer for its failed requests",
+            Role::Balancer => "nginx or HAProxy serves the requests: read its log",
+        };
+        return failure(StatusCode::UNPROCESSABLE_ENTITY, reason);
     };
-    failure(StatusCode::UNPROCESSABLE_ENTITY, reason)
+
+    let view = ErrorsView {
+        errors: counters.failed_requests.list(),
+        saved: counters.saved_requests.list(),
+        slow: counters.slow_requests.list(),
+    };
+    Json(view).into_response()
 }
 
 /// The query of `/v1/explain`.
 #[derive(serde::Deserialize)]
-struct Url {
+struct ExplainQuery {
     url: String,
     method: Option<scrimp_model::app::Method>,
 }
 
-/// Explains what a request for a URL gets.
-async fn explain(State(shared): Node, query: Result<Query<Url>, QueryRejection>) -> Response {
-    let target = query.map_err(|error| error.body_text()).and_then(|Query(Url { url, method })| {
-        Ok((method.map_or_else(|| "GET".to_owned(), String::from), url.parse()?))
-    });
-    match target.map(|(method, target)| explain::explain(&shared.sources, &method, &target)) {
-        Ok(Some(view)) => Json(view).into_response(),
-        Ok(None) => failure(StatusCode::UNPROCESSABLE_ENTITY, "this node is a backend: ask a balancer what it serves"),
-        Err(error) => failure(StatusCode::BAD_REQUEST, error),
+/// Explains how this balancer would handle a request for the URL in the query.
+async fn explain(State(shared): Node, query: Result<Query<ExplainQuery>, QueryRejection>) -> Response {
+    let ExplainQuery { url, method } = match query {
+        Ok(Query(query)) => query,
+        Err(error) => return failure(StatusCode::BAD_REQUEST, error.body_text()),
+    };
+    let method = method.map_or_else(|| "GET".to_owned(), String::from);
+    let target = match url.parse::<explain::Target>() {
+        Ok(target) => target,
+        Err(error) => return failure(StatusCode::BAD_REQUEST, error),
+    };
+
+    match explain::explain(&shared.sources, &method, &target) {
+        Some(view) => Json(view).into_response(),
+        None => failure(StatusCode::UNPROCESSABLE_ENTITY, "this node is a backend: ask a balancer what it serves"),
     }
 }
 
@@ -375,20 +397,19 @@ pub(super) fn parameter<'q>(query: Option<&'q str>, name: &str) -> Option<&'q st
 
 /// Reloads the configuration. Reads the body only to refuse a long one.
 async fn reload(State(shared): Node, _: Bytes) -> Response {
-    let (answer, answered) = oneshot::channel();
-    match shared.sources.reload.try_send(answer) {
+    let (reply, replied) = oneshot::channel();
+    match shared.sources.reload.try_send(reply) {
         Ok(()) => {}
         Err(mpsc::error::TrySendError::Full(_)) => {
             return failure(StatusCode::SERVICE_UNAVAILABLE, "another reload is in progress; try again in a moment");
         }
-        Err(mpsc::error::TrySendError::Closed(_)) => {
-            return failure(StatusCode::SERVICE_UNAVAILABLE, "the node is shutting down");
-        }
+        Err(mpsc::error::TrySendError::Closed(_)) => return shutting_down(),
     }
-    match timeout(RELOAD_TIMEOUT, answered).await {
+
+    match timeout(RELOAD_TIMEOUT, replied).await {
         Ok(Ok(Ok(message))) => Json(DoneView { message }).into_response(),
         Ok(Ok(Err(error))) => failure(StatusCode::UNPROCESSABLE_ENTITY, error),
-        Ok(Err(_)) => failure(StatusCode::SERVICE_UNAVAILABLE, "the node is shutting down"),
+        Ok(Err(_)) => shutting_down(),
         Err(_) => failure(
             StatusCode::GATEWAY_TIMEOUT,
             "the reload takes longer than 50 s; `scrimp status` will show the result",
@@ -396,15 +417,26 @@ async fn reload(State(shared): Node, _: Bytes) -> Response {
     }
 }
 
-/// Reads the parameters `deadline` and `watch`.
-fn times(query: Option<&str>) -> Result<(Duration, Option<Duration>), &'static str> {
-    let [default, max] = DRAIN_LIMITS;
-    let limit = parameter(query, "deadline").map_or(Ok(default), humantime::parse_duration);
-    let limit = limit.map_err(|_| "deadline is not a duration such as 30s or 5m")?.min(max);
-    match parameter(query, "watch").map(humantime::parse_duration) {
-        None => Ok((limit, None)),
-        Some(Ok(watch)) if !watch.is_zero() && watch <= max => Ok((limit, Some(watch))),
-        Some(_) => Err("watch is not a duration above 0 and up to 24h, such as 30s"),
+/// The durations in the query of a drain, restart or deploy.
+struct Timing {
+    /// How long the operation may take.
+    deadline: Duration,
+    /// How long the responses of a new program are watched, so that it can be rolled back.
+    watch: Option<Duration>,
+}
+
+impl Timing {
+    /// Parses the parameters `deadline` and `watch`. The error is a message for the client.
+    fn parse(query: Option<&str>) -> Result<Self, &'static str> {
+        let deadline = parameter(query, "deadline").map_or(Ok(DEADLINE_DEFAULT), humantime::parse_duration);
+        let deadline = deadline.map_err(|_| "deadline is not a duration such as 30s or 5m")?.min(DURATION_MAX);
+
+        let watch = match parameter(query, "watch").map(humantime::parse_duration) {
+            None => None,
+            Some(Ok(watch)) if !watch.is_zero() && watch <= DURATION_MAX => Some(watch),
+            Some(_) => return Err("watch is not a duration above 0 and up to 24h, such as 30s"),
+        };
+        Ok(Self { deadline, watch })
     }
 }
 
@@ -413,21 +445,26 @@ async fn deploy(State(shared): Node, RawQuery(query): RawQuery, _: Bytes) -> Res
     let Some(requests) = &shared.sources.deploys else {
         return failure(StatusCode::UNPROCESSABLE_ENTITY, "this node is a balancer, and only a backend runs sites");
     };
-    let (query, (answer, answered)) = (query.as_deref(), oneshot::channel());
-    let request = times(query).and_then(|(limit, watch)| {
-        let site =
-            parameter(query, "site").and_then(|name| name.parse().ok()).ok_or("site is not the name of a site")?;
-        let step = DeployStep::ALL.into_iter().find(|step| parameter(query, "step") == Some(step.as_str()));
-        Ok(DeployRequest { site, step: step.ok_or("step is not prepare, apply or finish")?, limit, watch, answer })
-    });
-    match request {
-        Ok(request) => drop(requests.send(request).await),
+
+    let query = query.as_deref();
+    let Timing { deadline, watch } = match Timing::parse(query) {
+        Ok(timing) => timing,
         Err(error) => return failure(StatusCode::BAD_REQUEST, error),
-    }
-    match answered.await {
+    };
+    let Some(Ok(site)) = parameter(query, "site").map(str::parse) else {
+        return failure(StatusCode::BAD_REQUEST, "site is not the name of a site");
+    };
+    let Some(step) = DeployStep::ALL.into_iter().find(|step| parameter(query, "step") == Some(step.as_str())) else {
+        return failure(StatusCode::BAD_REQUEST, "step is not prepare, apply or finish");
+    };
+
+    // A failed send drops `reply`, which is handled below as a shutdown.
+    let (reply, replied) = oneshot::channel();
+    let _ = requests.send(DeployRequest { site, step, limit: deadline, watch, answer: reply }).await;
+    match replied.await {
         Ok(Ok(message)) => Json(DoneView { message }).into_response(),
         Ok(Err(error)) => failure(StatusCode::UNPROCESSABLE_ENTITY, error),
-        Err(_) => failure(StatusCode::SERVICE_UNAVAILABLE, "the node is shutting down"),
+        Err(_) => shutting_down(),
     }
 }
 
@@ -438,8 +475,9 @@ async fn change_backend(State(shared): Node, action: BackendAction, RawQuery(que
     let Some(requests) = &shared.sources.backend else {
         return failure(StatusCode::UNPROCESSABLE_ENTITY, "this node has no applications");
     };
-    let (limit, watch) = match times(query.as_deref()) {
-        Ok(times) => times,
+
+    let Timing { deadline, watch } = match Timing::parse(query.as_deref()) {
+        Ok(timing) => timing,
         Err(error) => return failure(StatusCode::BAD_REQUEST, error),
     };
     let names = query.iter().flat_map(|query| query.split('&')).filter_map(|part| part.strip_prefix("apps="));
@@ -468,13 +506,16 @@ async fn change_backend(State(shared): Node, action: BackendAction, RawQuery(que
         _ => action,
     };
     let is_forced = parameter(query.as_deref(), "force") == Some("true");
-    let (answer, answered) = oneshot::channel();
-    let _ = requests.send(BackendRequest { action, scope, apps, program, limit, watch, is_forced, answer }).await;
-    match answered.await {
+
+    // A failed send drops `reply`, which is handled below as a shutdown.
+    let (reply, replied) = oneshot::channel();
+    let request = BackendRequest { action, scope, apps, program, limit: deadline, watch, is_forced, answer: reply };
+    let _ = requests.send(request).await;
+    match replied.await {
         Ok(Ok(message)) => Json(DoneView { message }).into_response(),
         Ok(Err(BackendError::Failed(error))) => failure(StatusCode::UNPROCESSABLE_ENTITY, error),
         Ok(Err(BackendError::Deadline(error))) => failure(StatusCode::GATEWAY_TIMEOUT, error),
-        Err(_) => failure(StatusCode::SERVICE_UNAVAILABLE, "the node is shutting down"),
+        Err(_) => shutting_down(),
     }
 }
 
@@ -488,8 +529,8 @@ mod tests {
             headers.insert(name.parse::<http::HeaderName>().unwrap(), value.parse().unwrap());
         }
         let configured = ["lb.example.com", "*.internal"].map(|name| name.parse().unwrap());
-        let names = Names { own: ["machine".into(), "web_1".into()], configured: configured.into() };
-        authorize(via, token, &names, method, &headers).map_or_else(|(status, _)| status.as_u16(), |()| 200)
+        let hosts = AllowedHosts { own: ["machine".into(), "web_1".into()], configured: configured.into() };
+        authorize(via, token, &hosts, method, &headers).map_or_else(|(status, _)| status.as_u16(), |()| 200)
     }
 
     #[test]

@@ -6,24 +6,27 @@ use scrimp_model::member::{Role, Roster};
 use scrimp_report::problem::Problem;
 use scrimp_report::{Contact, JoinReport, SeedReport, StoreReport};
 
-/// Returns the reports of all seed stores. A fixed address needs no read, so its report tells whether an active member has
-/// answered there.
+/// Maximum number of seeds whose errors the problem of an isolated node lists.
+const CONTACTS_SHOWN_MAX: usize = 5;
+
+/// Returns the reports of all seed stores. A seed that is a fixed address has nothing to read, so its report instead
+/// says whether an active member has responded at that address.
 pub(super) fn seed_stores(report: &SeedReport, join: &JoinReport, roster: &Roster) -> Vec<StoreReport> {
     let me = roster.members.iter().find(|member| member.id == roster.me).map(|member| member.address);
-    let has_answered = |address: &SocketAddr| {
+    let has_responded = |address: &SocketAddr| {
         let mut active = roster.members.iter().filter(|member| member.state.is_active());
         active.any(|member| member.address == *address || join.answered.get(address) == Some(&member.address))
     };
     let is_own = |address: &SocketAddr| {
-        let is_here =
+        let is_own_port_on_loopback =
             |me: SocketAddr| address.ip().is_loopback() && !me.ip().is_loopback() && address.port() == me.port();
-        me.is_some_and(|me| *address == me || is_here(me))
+        me.is_some_and(|me| *address == me || is_own_port_on_loopback(me))
     };
     let mut stores = report.stores.clone();
     for store in stores.iter_mut().filter(|store| !store.addresses.is_empty()) {
         let contact = if store.addresses.iter().all(is_own) {
             Contact::Itself
-        } else if store.addresses.iter().any(|address| !is_own(address) && has_answered(address)) {
+        } else if store.addresses.iter().any(|address| !is_own(address) && has_responded(address)) {
             Contact::Answered
         } else {
             store.last_ok = None;
@@ -37,11 +40,12 @@ pub(super) fn seed_stores(report: &SeedReport, join: &JoinReport, roster: &Roste
 /// Returns the problem of a node that knows no other member.
 pub(super) fn alone(role: Role, join: &JoinReport, stores: &[StoreReport]) -> Problem {
     let problem = |reason: &str| Problem::new("cluster", format!("this node is alone{reason}"));
-    let tried: Vec<_> =
-        join.contacts.iter().take(5).map(|contact| contact.outcome.context(contact.address.to_string())).collect();
+    let contacts = join.contacts.iter().take(CONTACTS_SHOWN_MAX);
+    let tried: Vec<_> = contacts.map(|contact| contact.outcome.context(contact.address.to_string())).collect();
     let has_no_other_seed = stores.iter().all(|store| store.contact == Some(Contact::Itself));
-    if let Some(all) = scrimp_report::list_errors(&tried) {
-        Problem::new("cluster", all.reword(|reasons| format!("this node is alone: no seed let it in ({reasons})")))
+
+    if let Some(errors) = scrimp_report::list_errors(&tried) {
+        Problem::new("cluster", errors.reword(|reasons| format!("this node is alone: no seed let it in ({reasons})")))
             .with_remedy("check that a balancer runs there, and that its gossip port is open")
     } else if stores.is_empty() && role == Role::Backend {
         problem(": it has no seed, so it finds no balancer").with_remedy("name a balancer or a store with --seed")

@@ -21,7 +21,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::bind::{Listener, SocketFile};
 use super::request_totals::RequestTotals;
-use super::routes::{Names, Shared, Via, router};
+use super::routes::{AllowedHosts, Shared, Via, router};
 use super::{Admin, AdminAddr, Sources};
 
 /// Maximum number of connections at one address. Further ones wait in the kernel's queue.
@@ -35,18 +35,23 @@ const CONNECTION_TIMEOUT: Duration = Duration::from_secs(60);
 const HEAD_BYTES_MAX: usize = 16 * 1024;
 /// How long open requests can continue after the shutdown.
 const GRACE: Duration = Duration::from_secs(1);
-/// Pause after a failed accept, for example when no file descriptor is free.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+
+/// Delay after a failed accept, for example when no file descriptor is available.
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 pub(super) async fn run(admin: Admin, sources: Sources, shutdown: CancellationToken) {
     let totals = Arc::new(Mutex::new(RequestTotals::default()));
-    let names = Names::new(&sources.node.name, admin.hosts);
+    let allowed_hosts = AllowedHosts::new(&sources.node.name, admin.hosts);
+
     let mut listeners = JoinSet::new();
     for listener in admin.listeners {
-        let via = via(listener.address());
-        let totals = Arc::clone(&totals);
-        let (sources, token, names) = (sources.clone(), admin.token.clone(), names.clone());
-        let shared = Shared { sources, totals, token, names, via };
+        let shared = Shared {
+            sources: sources.clone(),
+            totals: Arc::clone(&totals),
+            token: admin.token.clone(),
+            allowed_hosts: allowed_hosts.clone(),
+            via: via(listener.address()),
+        };
         listeners.spawn(listen(listener, router(shared), shutdown.clone()));
     }
     tokio::select! {
@@ -113,15 +118,15 @@ async fn accept_all<F, S, A>(
         while connections.try_join_next().is_some() {}
         let is_full = connections.len() >= CONNECTIONS_MAX;
         tokio::select! {
-            () = shutdown.cancelled() => break,
-            _ = connections.join_next(), if is_full => {}
-            accepted = accept(), if !is_full => match accepted {
-                Ok((stream, _)) => {
-                    connections.spawn(serve_connection(stream, router.clone(), shutdown.clone()));
+                    () = shutdown.cancelled() => break,
+                    _ = connections.join_next(), if is_full => {}
+                    accepted = accept(), if !is_full => match accepted {
+                        Ok((stream, _)) => {
+                            connections.spawn(serve_connection(stream, router.clone(), shutdown.clone()));
+                        }
+        Err(_) => sleep(ACCEPT_RETRY_DELAY).await,
+                    },
                 }
-                Err(_) => sleep(ACCEPT_PAUSE).await,
-            },
-        }
     }
     drop(file);
     while connections.join_next().await.is_some() {}
@@ -130,14 +135,17 @@ async fn accept_all<F, S, A>(
 /// Serves one connection until the client closes it, its time is up or the server shuts down. Errors are not logged,
 /// because they only concern the client.
 async fn serve_connection(stream: impl AsyncRead + AsyncWrite + Unpin, router: Router, shutdown: CancellationToken) {
-    let (router, answering) = (TowerToHyperService::new(router), Arc::new(tokio::sync::Mutex::new(())));
+    // This lock is held while a request is being handled, which postpones the connection's timeout.
+    let busy = Arc::new(tokio::sync::Mutex::new(()));
+    let router = TowerToHyperService::new(router);
     let service = service_fn(|request: Request<Incoming>| {
-        // A client may never send the rest of a body.
-        let is_whole = request.body().is_end_stream();
-        let (answer, answering) = (router.call(request), Arc::clone(&answering));
+        // A request with a body does not postpone the timeout, because the client may never finish sending it.
+        let is_complete = request.body().is_end_stream();
+        let response = router.call(request);
+        let busy = Arc::clone(&busy);
         async move {
-            let _answering = if is_whole { Some(answering.lock().await) } else { None };
-            answer.await
+            let _busy = if is_complete { Some(busy.lock().await) } else { None };
+            response.await
         }
     });
     let connection = http1::Builder::new()
@@ -145,16 +153,17 @@ async fn serve_connection(stream: impl AsyncRead + AsyncWrite + Unpin, router: R
         .header_read_timeout(HEADER_TIMEOUT)
         .max_buf_size(HEAD_BYTES_MAX)
         .serve_connection(TokioIo::new(stream), service);
-    let time_is_up = async {
+    let timed_out = async {
         sleep(CONNECTION_TIMEOUT).await;
-        drop(answering.lock().await);
+        let _idle = busy.lock().await;
     };
     let mut connection = std::pin::pin!(connection);
     tokio::select! {
-        _ = connection.as_mut() => return,
-        () = time_is_up => {}
-        () = shutdown.cancelled() => {}
-    }
+            _ = connection.as_mut() => return,
+    () = timed_out => {}
+            () = shutdown.cancelled() => {}
+        }
+
     connection.as_mut().graceful_shutdown();
     let _ = timeout(GRACE, connection).await;
 }
@@ -173,7 +182,8 @@ mod tests {
             "drained"
         };
         let router = Router::new().route("/drain", post(drain));
-        for (request, answer, limit) in [
+
+        for (request, response, limit) in [
             ("POST /drain HTTP/1.1\r\nHost: a\r\n\r\n", "drained", 3 * CONNECTION_TIMEOUT),
             ("POST /dr", "", HEADER_TIMEOUT),
         ] {
@@ -183,7 +193,8 @@ mod tests {
             client.write_all(request.as_bytes()).await.unwrap();
             let mut text = String::new();
             client.read_to_string(&mut text).await.unwrap();
-            assert!(text.ends_with(answer) && text.is_empty() == answer.is_empty(), "{text}");
+
+            assert!(text.ends_with(response) && text.is_empty() == response.is_empty(), "{text}");
             assert_eq!(start.elapsed().as_secs(), limit.as_secs(), "{request}");
             serving.await.unwrap();
         }

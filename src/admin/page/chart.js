@@ -10,7 +10,7 @@ const AXIS_HEIGHT = 28;
 const LABELS_WIDTH = 54;
 /** The possible distances between two labels of the time axis, in seconds. */
 const TIME_STEPS = [1, 2, 120, 180, 240, 360, 720].map((minutes) => minutes * 60);
-/** Maximum distance in CSS pixels between deploys with one mark, and between the cursor and those in the tooltip. */
+/** Distance in CSS pixels within which deploys share one mark, and within which the tooltip lists a deploy at the cursor. */
 const DEPLOY_REACH = 18;
 
 /** Returns the panels, the top one first. `key` names a series of the history, and its colour in style.css. */
@@ -27,18 +27,18 @@ function panelsOf(app) {
 
 const heightOf = (panels) => sum(panels.map((panel) => panel.height + TITLE_HEIGHT));
 
-/** Returns the end of an axis: a round number of at least `value`, whose half is round too. */
+/** Returns the maximum of an axis: a round number of at least `value`, whose half is round too. */
 function axisEnd(value) {
   if (!(value > 0)) return 1;
   const power = 10 ** Math.floor(Math.log10(value));
   return power * [1, 2, 3, 4, 6, 8, 10].find((factor) => factor * power >= value * 0.999);
 }
 
-/** Removes the zeros between the peaks. A red line along the axis would be a false alarm. */
+/** Replaces the zeros between error peaks by gaps, because a red line along the axis would look like an alarm. */
 const onlyPeaks = (values) => values.map((value, at) => (value || values[at - 1] || values[at + 1] ? value : null));
 
 class Chart {
-  /** A slider for assistive technology: the arrow keys move the cursor, and its value is the text of the tooltip. */
+  /** The root element. Screen readers see a slider: the arrow keys move the cursor, and the value is the tooltip's text. */
   element = html("div", { class: "chart", tabindex: 0, role: "slider", "aria-valuemin": 0, "aria-valuenow": 0 });
   #tooltip = html("div", { class: "tooltip", hidden: "" });
   #resizes = new ResizeObserver(() => this.#plot.setSize(this.#size()));
@@ -182,10 +182,10 @@ function seriesOptions(panel, { key, isArea }) {
   };
 }
 
-/** Returns the distance of a deploy from the left edge in CSS pixels. A deploy after the last step is at the end. */
+/** Returns the distance of a deploy from the left edge in CSS pixels. A deploy after the last step is at the right edge. */
 const positionOf = (plot, { time }) => plot.valToPos(Math.min(time, plot.scales.x.max), "x");
 
-/** Returns the deploys that get a mark. Of several near ones, that is the worst, and then the newest. */
+/** Returns the deploys that get a mark. Among deploys that are close together, the worst wins, and then the newest. */
 function marksOf(plot, deploys) {
   const marks = [];
   for (const deploy of deploys.toSorted((a, b) => URGENCY.indexOf(b.tone) - URGENCY.indexOf(a.tone) || b.time - a.time)) {

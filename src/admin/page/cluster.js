@@ -1,23 +1,27 @@
-// Reads the answer of /v1/overview (OverviewView in view.rs), and decides on the verdict. Creates no elements.
+// Interprets the response of /v1/overview (OverviewView in view.rs), and decides on the verdict: the overall status at
+// the top of the page. Creates no DOM elements.
 "use strict";
 
-/** An application has errors from this share and number within a minute on. Fewer can be one visitor's bad luck. */
+/**
+ * An application is shown as having errors if both this share and `ERRORS_MIN` of its requests have failed within a
+ * minute. Fewer errors may be just one visitor's bad luck.
+ */
 const ERROR_SHARE_MIN = 0.01;
 const ERRORS_MIN = 5;
-/** From this share on, the number does not matter. A quiet site may have fewer than 5 requests a minute. */
+/** At this error share, `ERRORS_MIN` no longer applies, because a quiet site may have fewer than 5 requests a minute. */
 const ERROR_SHARE_HIGH = 0.5;
-/** An application that gives no response hangs from this number of open requests on. */
+/** Minimum number of open requests at which an application that sends no responses counts as hanging. */
 const OPEN_MIN = 5;
 
 /** The ranges of the history, by their name in the query. */
 const RANGES = { recent: "5 minutes", hour: "hour", day: "24 hours" };
 
-/** The tones of the states of backends and members. Any other state is bad. */
+/** The tone (colour and icon) of each state of a backend or member. Any other state has the tone "bad". */
 const TONES = new Map(Object.entries({
   ready: "good", alive: "good", starting: "warn", busy: "warn", suspect: "warn", draining: "neutral", left: "neutral",
   running: "good",
 }));
-/** The order of the applications. Those with other tones come last. */
+/** The tones that move an application up in the list, the most urgent one last. All other tones rank below them. */
 const URGENCY = ["warn", "bad"];
 const DEPLOY_TONES = new Map(Object.entries({ succeeded: "deploy", "rolled-back": "warn" }));
 
@@ -32,11 +36,11 @@ function groupBy(items, keyOf) {
   return groups;
 }
 
-/** Returns all that the page shows. */
+/** Converts the overview into the data for all sections of the page. */
 function readCluster(overview, range) {
   const now = parseTime(overview.now);
   const events = overview.events.events.map(readEvent);
-  // A count stands at the end of its step, so that the effect of a deploy never comes before its mark.
+  // Plot each count at the end of its step, so that the effect of a deploy never appears before the deploy's mark.
   const times = overview.times.map((start) => Math.min(start + overview.step_seconds, now));
   const context = { overview, events, times, range };
   const isCounting = times.length > 0;
@@ -63,7 +67,10 @@ function readEvent({ at, bad, node, text, deploy }) {
   return { time: parseTime(at), node, text: asSentence(text), tone, deployedApp: deploy?.app };
 }
 
-/** Splits the routes with one name into sites, such as production and staging. Routes with a common domain are one. */
+/**
+ * Splits the routes of one application name into sites, such as production and staging. Routes that share a domain
+ * belong to the same site.
+ */
 function sitesOf(routes) {
   const overlap = (a, b) => a.internal === b.internal
     && (a.domains.some((domain) => b.domains.includes(domain)) || !a.domains.length || !b.domains.length);
@@ -73,7 +80,10 @@ function sitesOf(routes) {
   }, []);
 }
 
-/** Adds up the traffic of backends, because that of an application is counted by its name. Times are the longest. */
+/**
+ * Adds up the traffic of one site's backends. The node counts an application's traffic by name, which would mix sites
+ * with the same name. For response times, this takes the maximum.
+ */
 function addTraffic(all) {
   const longest = (times) => (times.some((time) => time != null) ? Math.max(...times) : null);
   const one = (join) => (key) => [key, join(all.map((traffic) => traffic[key]))];
@@ -84,7 +94,7 @@ function addTraffic(all) {
   ]);
 }
 
-/** Joins the routes of one site. `sites` are all with its name. */
+/** Combines the routes of one site into one application of the page. `sites` are all sites with the same name. */
 function readApp(routes, sites, context) {
   const [{ name }] = routes;
   const allTraffic = context.overview.traffic.filter((traffic) => traffic.app === name);
@@ -99,7 +109,7 @@ function readApp(routes, sites, context) {
   const site = routes[0].internal ? "internal" : domains[0];
   const isOwn = (node) => isOnly || backends.some((backend) => backend.node === node);
   const serves = (host) => domains.some((domain) => domain === host || (domain[0] === "*" && host.endsWith(domain.slice(1))));
-  // The subject of a problem is a name, as in "shop", "shop at example.com/api" or "shop of web-1 at 10.0.0.1:8080".
+  // Match problems by their subject, which looks like "shop", "shop at example.com/api" or "shop of web-1 at 10.0.0.1:8080".
   const isNamed = ({ subject }) => {
     const [first, word, place] = subject.split(" ");
     return first === name && (word === "of" ? isOwn(place) : word !== "at" || serves(place.split(/[:/]/)[0]));
@@ -141,17 +151,20 @@ function readWorker({ name, nodes: all }) {
   return { name, state, places: [], nodes: nodes.map((one) => one.node), releases: distinct(nodes.map((one) => one.release)) };
 }
 
-/** Returns whether an HTTP route is served with TLS. With a certificate file, every port except 80 is. */
+/** Returns whether an HTTP route is served with TLS. If there is a certificate file, every port except 80 uses TLS. */
 const usesTls = ({ listen, https }, certificates) =>
   https || listen === 443 || (listen !== 80 && certificates.some((certificate) => certificate.file));
 
-/** Returns `part` as a share of `whole`, or `null` if both are 0. A failure can be counted later than its request. */
+/**
+ * Returns `part` as a share of `whole`, or `null` if both are 0. The share is capped at 1, because a failure can be
+ * counted in a later period than its request.
+ */
 const shareOf = (part, whole) => (part || whole ? part / Math.max(part, whole) : null);
 
 /** Returns the `figures` of the last minute and the `history` per second, or neither if this node counts nothing. */
 function readTraffic(traffic, { overview, times, range }) {
   if (!traffic) return {};
-  // A step in which the balancer did not run is a gap.
+  // A step in which the balancer did not run becomes `null`, which the chart draws as a gap.
   const perSecond = (counts) => counts.map((count, at) => (overview.seconds[at] ? count / overview.seconds[at] : null));
   const [total, failed] = [sum(traffic.requests), sum(traffic.errors)];
   const errorShare = shareOf(traffic.recent_errors, traffic.recent_requests);
@@ -178,8 +191,8 @@ function readTraffic(traffic, { overview, times, range }) {
 }
 
 /**
- * Returns whether requests arrive and none gets a response. They are no errors until their timeout. The rate of a backend
- * counts the requests that begin, and that of an HTTP application those that are answered.
+ * Returns whether requests arrive but none gets a response. Such requests count as errors only after their timeout, so
+ * this compares two rates: a backend's rate counts started requests, and an HTTP application's rate counts responses.
  */
 const hangs = ({ isHttp, backends, figures }) =>
   isHttp && figures?.rate === 0 && backends.some((backend) => backend.figures?.rate > 0)
@@ -199,7 +212,7 @@ function appState(app) {
 
 const isActive = ({ state }) => state === "alive" || state === "suspect";
 
-/** Leaves out the earlier runs of a node that has started again. The roster keeps them for an hour. */
+/** Leaves out the earlier runs of a node that has restarted. The list of members keeps them for an hour. */
 function lastRuns(members) {
   const last = (runs) => runs.reduce((a, b) => (parseTime(b.since) > parseTime(a.since) ? b : a));
   const nodes = groupBy(members, ({ id, name, role }) => `${role} ${name ?? id}`);
@@ -215,7 +228,10 @@ function readMember(member) {
   return { ...view, state: { tone: "warn", label: "Not ready" }, since: null, reason: member.not_ready_reason };
 }
 
-/** Joins a balancer and the backend beside it. A machine has the worst state of its nodes, and `runs` some of `services`. */
+/**
+ * Merges a balancer and a backend on the same machine into one entry. The entry has the worst state of its nodes, and
+ * its field `runs` lists those of the `services` that run on it.
+ */
 function machinesOf(members, services) {
   const ipOf = ({ address }) => address.replace(/:\d+$/, "");
   const rank = ({ state }) => ["good", ...URGENCY].indexOf(state.tone);
@@ -226,7 +242,7 @@ function machinesOf(members, services) {
   });
 }
 
-/** Describes the floating address or a DNS name. The problems say whether its destinations answer. */
+/** Describes the floating IP address or a DNS name. Unreachable destinations are left to the list of problems. */
 function readFailover({ target, is_floating: isFloating, provider, ok, read_at: readAt, destinations }, now) {
   const holder = ({ balancer, machine }) => `Held by ${balancer ?? `machine ${machine}, which is no known balancer`}`;
   const record = ({ address, balancer, is_managed: isManaged }) =>
@@ -256,8 +272,8 @@ function readCertificate({ names, file, expires, state, renews, missing_reason, 
 
 /**
  * Returns the tone, title and summary of the verdict. It is red whenever `scrimp status` has a problem. It is green
- * only if each application has a ready backend, and none has errors or hangs. No certificate may be missing, and no
- * other balancer may have a problem.
+ * only if each application has a ready backend and neither has errors nor hangs, no certificate is missing, and no
+ * other balancer has a problem.
  */
 function verdictOf({ problem_count: count, members, certificates, maintenance }, apps, isCounting) {
   const problems = `${plural(count, "problem")} ${count === 1 ? "needs" : "need"} attention`;
@@ -287,6 +303,6 @@ function verdictOf({ problem_count: count, members, certificates, maintenance },
   if (missing.length) return { tone: "warn", title: `No certificate yet for ${formatNames(missing)}`, summary };
   if (maintenance.length) return { tone: "neutral", title: `In maintenance: ${formatNames(maintenance)}`, summary };
   if (!apps.length) return { tone: "neutral", title: "No applications yet", summary: "This node has no problems." };
-  // Without counters the node cannot tell whether visitors are served.
+  // Make a weaker claim if this node counts no requests, because it cannot tell whether visitors are served.
   return { tone: "good", title: isCounting ? "All applications are served" : "This node sees no problems", summary };
 }

@@ -1,9 +1,10 @@
-// Creates and updates elements. Names and sentences come from other nodes, so a string always becomes a text node.
+// Creates and updates DOM elements. Strings always become text nodes and never HTML, because names and messages come
+// from other nodes and could otherwise inject markup.
 "use strict";
 
 const SVG = "http://www.w3.org/2000/svg";
 
-/** The icon of each tone, as a path in a square of 16 units. The shapes differ, so that no state needs its colour. */
+/** The icon of each tone, as an SVG path in a 16 by 16 square. The shapes differ, so that no state relies on colour. */
 const ICONS = {
   good: "M4.6 8.3l2.3 2.3 4.5-4.9",
   warn: "M8 4.4v4.2M8 11.4v.1",
@@ -49,8 +50,8 @@ function iconUrl(tone) {
 const stateLabel = ({ tone, label }) => html("span", `state ${tone}`, icon(tone), label);
 
 /**
- * Gives `parent` these children, and changes only the nodes that differ. Focus and selected text survive an update,
- * and a screen reader does not repeat an unchanged verdict.
+ * Gives `parent` these children, and changes only the nodes that differ. That way, focus and selected text survive an
+ * update, and a screen reader does not repeat an unchanged verdict.
  */
 function update(parent, ...children) {
   const wanted = present(children).map((child) => (typeof child === "string" ? new Text(child) : child));

@@ -1,7 +1,7 @@
 // Formats numbers and times. A time is a number of seconds since 1970, and is shown in the browser's time zone.
 "use strict";
 
-/** Stands for a value that is not known. */
+/** The placeholder for a value that is not known. */
 const NONE = "–";
 
 const parseTime = (text) => Date.parse(text) / 1000;
@@ -12,10 +12,10 @@ const distinct = (items) => [...new Set(present(items))];
 const plural = (count, noun) => `${count} ${noun}${count === 1 ? "" : "s"}`;
 const capitalize = (text) => text.charAt(0).toUpperCase() + text.slice(1);
 
-/** The first words of log lines that are no names. A name keeps its spelling. */
+/** The words that are capitalized at the start of a log line. Any other first word may be a name, and keeps its case. */
 const FIRST_WORD = /^(a|an|the|this|no|all|several|application|backend|balancer|certificate|deploy|node|port|resolved:|cannot|got) /;
 
-/** Makes a sentence of a log line. It leaves out the address after a machine's name. */
+/** Turns a log line into a sentence, and leaves out the address after a machine's name. */
 function asSentence(line) {
   const text = line.replace(/ \(\S+:\d+\)/, "").replace(/( of \S+) at \S+:\d+\b/, "$1").replace(/^(resolved: .*), after (\d+ \w+)$/, "$1. It lasted $2");
   return text.replace(FIRST_WORD, capitalize) + (/[.?]$/.test(text) ? "" : ".");
@@ -38,7 +38,7 @@ function formatShare(share) {
   return share > 0 && share < 0.001 ? "< 0.1 %" : `${formatNumber(share * 100)} %`;
 }
 
-/** Formats a share near 1 as "99.97 %". It rounds down, so that 100 % means all. */
+/** Formats a share near 1 as "99.97 %". Rounds down, so that "100 %" appears only if nothing has failed. */
 const formatSuccess = (share) => `${Math.floor(share * 10_000 + 1e-9) / 100} %`;
 
 function formatMillis(millis) {

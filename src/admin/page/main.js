@@ -1,7 +1,7 @@
-// Asks the node for /v1/overview, and keeps the page, the tab's title and the tab's icon up to date.
+// Polls /v1/overview, and keeps the page, the tab's title and the tab's icon up to date.
 "use strict";
 
-/** Pauses between two requests, in milliseconds. A hidden tab keeps asking, because its title shows the verdict. */
+/** Delays between two requests, in milliseconds. A hidden tab keeps polling, because its title shows the verdict. */
 const PAUSE_MS = 2000;
 const HIDDEN_PAUSE_MS = 10_000;
 const TIMEOUT_MS = 5000;
@@ -10,11 +10,11 @@ const TITLE_SIGNS = { good: "✓", warn: "!", bad: "✗", neutral: "–", unknow
 
 /** The elements and the chart of each application, by its id. */
 const cards = new Map();
-/** The last answer as `{ overview, range, receivedAt }`, or `null` before the first one. */
+/** The last response as `{ overview, range, receivedAt }`, or `null` before the first one. */
 let latest = null;
 /** Why the last request failed, or `null` if it succeeded. */
 let failure = null;
-/** Counts the requests, so that a late answer does not replace a newer one. */
+/** Numbers the requests, so that a late response does not replace a newer one. */
 let requests = 0;
 let timer;
 
@@ -25,14 +25,14 @@ async function poll() {
   const { overview, error = null } = await fetchOverview(range);
   if (request !== requests) return;
   timer = setTimeout(poll, document.hidden ? HIDDEN_PAUSE_MS : PAUSE_MS);
-  // After an upgrade the JSON may have another shape, which only the new scripts know.
+  // Reload the page after an upgrade of the node: the JSON may have a new shape, which only the new scripts know.
   if (overview && latest && overview.version !== latest.overview.version) return location.reload();
   if (overview) latest = { overview, range, receivedAt: Date.now() / 1000 };
   failure = error;
   try {
     render();
   } catch (defect) {
-    // An old green verdict must not stay.
+    // Replace the verdict if rendering fails, so that a stale green one does not stay on the screen.
     showVerdict({ tone: "unknown", title: "Cannot show the status", summary: "Run `scrimp status` instead." });
     throw defect;
   }
@@ -84,7 +84,7 @@ function showVerdict(verdict, details) {
 
 function showApps({ apps, now }) {
   for (const [id, card] of cards) {
-    // The panels of a chart depend on the protocol.
+    // Keep a card only if its application still exists with the same unit, which determines the panels of its chart.
     if (apps.some((app) => app.id === id && app.unit === card.unit)) continue;
     card.chart?.destroy();
     card.element.remove();
@@ -102,7 +102,7 @@ function showApps({ apps, now }) {
   });
 }
 
-/** Shows the chart of an application, or removes it if the application is closed or there is nothing to draw. */
+/** Shows the chart of an application, or removes it if the card is collapsed or there is nothing to draw. */
 function showChart(card, app) {
   const { history, deploys } = app;
   if (!card.element.open || !history || (history.isEmpty && !deploys.some(({ time }) => time >= history.period[0]))) {

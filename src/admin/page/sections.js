@@ -1,7 +1,7 @@
 // Creates the elements of each section from the result of `readCluster`.
 "use strict";
 
-/** Lengths of the lists in their short form. */
+/** Number of items that each list shows until the user expands it. */
 const SHORT = { problems: 5, routes: 6, backends: 10, errors: 5, members: 10, failover: 4, certificates: 6, events: 7 };
 /** Number of bars in the small history of a backend. */
 const BARS = 30;
@@ -10,7 +10,7 @@ const OUTCOMES = new Map(Object.entries({
   incomplete: "incomplete response", "saved-by-retry": "saved by a retry", "saved-by-old-program": "saved by the old program",
 }));
 
-/** The names of the lists that show all their items. */
+/** The names of the lists that the user has expanded. */
 const expanded = new Set();
 
 function moreButton(name, count) {
@@ -18,14 +18,14 @@ function moreButton(name, count) {
   return html("button", attributes, expanded.has(name) ? "Show fewer" : `Show all ${count}`);
 }
 
-/** Returns the items to show, and the button for the others. Items that match `isUrgent` are hidden last. */
+/** Returns the items to show, and the button that expands the list. Items that match `isUrgent` are the last to be hidden. */
 function shorten(name, items, length, isUrgent = () => false) {
   if (items.length <= length + 1) return [items, null];
   const kept = new Set([...items.filter(isUrgent), ...items.filter((item) => !isUrgent(item))].slice(0, length));
   return [expanded.has(name) ? items : items.filter((item) => kept.has(item)), moreButton(name, items.length)];
 }
 
-/** Shows a sentence of the node, in which commands stand between backticks. */
+/** Renders a message of the node. Text between backticks becomes a `code` element. */
 const sentence = (text) =>
   text.split(/`([^`]+)`/).map((part, index) => (index % 2 ? html("code", "", part) : part.replaceAll(" %", "\u00a0%")));
 
@@ -46,7 +46,7 @@ function problemList({ problem_details: problems, problem_count: count }, now) {
 
 // Applications
 
-/** Returns what stands above the applications: the reason if there are none, or no charts. */
+/** Returns the note above the applications, which explains why there are no applications or no charts. */
 function appsIntro({ node }, { apps, isCounting }) {
   if (!apps.length) {
     const text = "No backend offers an application. Run `scrimp invite` on a balancer to add a machine.";
@@ -58,13 +58,13 @@ function appsIntro({ node }, { apps, isCounting }) {
   return !isCounting && html("p", "note", reason);
 }
 
-/** Names an application or a worker, with its domains, machines and releases. */
+/** Renders the name of an application or a worker, with its domains, machines and releases. */
 function serviceName({ name, places, nodes, releases }) {
   const facts = present([nodes.length && `on ${formatNames(nodes)}`, formatNames(releases)]).join(" · ");
   return html("span", "name", html("b", "", name), " ", html("span", "", formatNames(places)), html("span", "detail", facts));
 }
 
-/** Returns the row of an application. While it has trouble, its last failed request stands below. */
+/** Returns the summary row of an application. While the application has trouble, the row includes its last failed request. */
 function appRow(app, now) {
   const { state, figures, history, errors, isHttp } = app;
   const number = (title, text, classes = "") =>
@@ -90,7 +90,7 @@ function failedRequest({ at, method, host, path, status, backend, duration_ms: m
   return [html("b", "", `${method} ${host}${path}`), ` · ${facts.join(" · ")} · `, html("code", "", id)];
 }
 
-/** Lists the requests that a visitor saw fail, those that a later attempt has saved, and the slowest ones. */
+/** Lists the requests that failed for a visitor, those that succeeded only on a retry, and the slowest ones. */
 function errorLists({ id, name, errors, saved, slow }, now) {
   const list = (kind, title, requests) => {
     const [shown, button] = shorten(`${kind} ${id}`, requests, SHORT.errors);
@@ -125,7 +125,7 @@ function cacheNote({ hit, stale, miss, bypass }) {
   return `Cache hits: ${share}${stale ? `, with ${plural(stale, "stale answer")}` : ""}`;
 }
 
-/** Returns the large numbers of an application. A number that is not known is left out. */
+/** Returns the key figures of an application, which are shown in large type. Unknown figures are left out. */
 function figureList({ figures, history, backends, isHttp, unit }) {
   const figure = (title, value, period, classes = "") =>
     html("div", "", html("dt", "", title), html("dd", classes, value, html("small", "", period)));
@@ -165,7 +165,7 @@ function routeItems({ protocol, listen, https, usesTls, domains, domains_hidden,
 
 function backendTable(app) {
   if (!app.backends.length) return html("p", "empty", "All machines that offered this application are gone.");
-  // The errors of a backend include saved requests. They are alarming only if visitors see errors too.
+  // A backend's errors include attempts that a retry has saved. Highlight them only if visitors see errors too.
   const classOf = (figures) => (app.figures.errorShare ? errorClass(figures) : "");
   const columns = app.figures ? present([
     { title: capitalize(app.unit), text: (figures) => formatRate(figures.rate) },
@@ -199,14 +199,14 @@ function backendRows({ node, address, via, state, reason, settings, figures, his
   return html("tbody", "", html("tr", "", cells), why);
 }
 
-/** Returns the mean rates in equal parts of a history. All histories have the same time axis. */
+/** Divides a history into `BARS` equal periods, and returns the mean rates in each. All histories share one time axis. */
 function barsOf({ times, requests, errors }) {
   const start = (bar) => Math.floor((bar * times.length) / BARS);
   const mean = (rates, bar) => sum(rates.slice(start(bar), start(bar + 1))) / (start(bar + 1) - start(bar));
   return Array.from({ length: BARS }, (_, bar) => ({ requests: mean(requests, bar), errors: mean(errors, bar) }));
 }
 
-/** Draws requests as bars, with the errors at their foot. `tallest` is the rate of a full bar. */
+/** Draws requests as bars, with the errors at the bottom of each bar. `tallest` is the rate of a bar of full height. */
 function barChart(bars, tallest) {
   const height = (count) => (count ? Math.max(2, (count / tallest) * 22).toFixed(1) : 0);
   const layer = (name, heightOf) =>
