@@ -14,15 +14,16 @@ pub enum AdminAddr {
     Tcp(SocketAddr),
 }
 
-/// The end of the name of a unix socket that only reads.
+/// The suffix of the path of a read-only unix socket.
 const READ_ONLY: &str = ".readonly";
 
 impl AdminAddr {
-    /// Returns the socket beside this one that only reads, such as `scrimp.sock.readonly`. It is safe to forward.
-    /// Returns `None` for a TCP address.
+    /// Returns the read-only socket that belongs to this unix socket, such as `scrimp.sock.readonly`. It accepts no
+    /// changes, so it is safe to forward to another machine. Returns `None` for a TCP address.
     #[must_use]
     pub fn read_only(&self) -> Option<Self> {
         let Self::Unix(path) = self else { return None };
+
         let mut path = path.clone();
         if !self.is_read_only() {
             path.as_mut_os_string().push(READ_ONLY);
@@ -44,13 +45,16 @@ impl FromStr for AdminAddr {
     type Err = AdminAddrError;
     fn from_str(text: &str) -> Result<Self, AdminAddrError> {
         let error = || AdminAddrError(text.chars().take(200).collect());
+
         if let Some(path) = text.strip_prefix("unix:") {
             return if path.is_empty() { Err(error()) } else { Ok(Self::Unix(path.into())) };
         }
+
         if let Some(port) = text.strip_prefix("localhost:") {
             let port = port.parse().map_err(|_| error())?;
             return Ok(Self::Tcp((Ipv4Addr::LOCALHOST, port).into()));
         }
+
         text.parse().map(Self::Tcp).map_err(|_| error())
     }
 }
@@ -73,6 +77,7 @@ mod tests {
         for text in ["unix:/run/scrimp-lb/scrimp.sock", "127.0.0.1:9377", "[::1]:9377", "0.0.0.0:0"] {
             assert_eq!(text.parse::<AdminAddr>().unwrap().to_string(), text);
         }
+
         assert_eq!("localhost:1".parse::<AdminAddr>().unwrap().to_string(), "127.0.0.1:1");
     }
 

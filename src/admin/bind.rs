@@ -29,7 +29,7 @@ pub enum AdminError {
     /// Another process listens at the unix socket.
     #[error("another scrimp node uses {0}; stop that node, or choose another socket with --admin")]
     SocketInUse(PathBuf),
-    /// The path of the unix socket belongs to a file of another kind.
+    /// The path of the unix socket is taken by a file that is not a socket.
     #[error("{0} exists and is not a socket; move it away, or choose another path with --admin")]
     NotASocket(PathBuf),
     /// The unix socket cannot be created.
@@ -39,7 +39,7 @@ pub enum AdminError {
         path: PathBuf,
         /// The error of the system.
         source: io::Error,
-        /// The remedy.
+        /// A hint for the user on how to fix the error.
         remedy: &'static str,
     },
     /// Another program uses the TCP port.
@@ -114,9 +114,11 @@ fn bind_tcp(address: SocketAddr) -> Result<Listener, AdminError> {
             None => TcpListener::bind(address)?,
         };
         listener.set_nonblocking(true)?;
+
         let bound = listener.local_addr()?;
         Ok(Listener::Tcp { listener, address: AdminAddr::Tcp(bound) })
     };
+
     bind().map_err(|source: io::Error| match source.kind() {
         io::ErrorKind::AddrInUse => AdminError::PortInUse(address),
         _ => AdminError::Port { address, source },
@@ -126,24 +128,31 @@ fn bind_tcp(address: SocketAddr) -> Result<Listener, AdminError> {
 fn bind_unix(path: &Path) -> Result<Listener, AdminError> {
     let fail = |source| socket_error(path, source);
     let name = SockAddr::unix(path).map_err(fail)?;
+
     if let Some(PassedSocket { socket, is_kept }) = inherited::take(Type::STREAM, &name) {
-        // Clients then see this process as their peer. So no node takes the socket for that of an application.
+        // Call `listen` again on the inherited socket, so that clients see this process in its peer credentials.
+        // Otherwise a node could mistake the admin socket for the socket of an application.
         socket.listen(BACKLOG).map_err(fail)?;
         return unix_listener(socket, path, is_kept).map_err(fail);
     }
+
     let parent = path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or_else(|| Path::new("."));
     fs::create_dir_all(parent).map_err(fail)?;
     let lock = lock_directory(parent);
     remove_stale_socket(path, &name, lock.is_some())?;
+
     let bind = || {
         let socket = Socket::new(Domain::UNIX, Type::STREAM, None)?;
         socket.bind(&name)?;
+
         // Restrict the permissions before `listen`, because clients can connect after it.
         fs::set_permissions(path, Permissions::from_mode(0o600))?;
         users::share_with_group(path, 0o660);
+
         socket.listen(BACKLOG)?;
         unix_listener(socket, path, false)
     };
+
     bind().map_err(fail)
 }
 
@@ -156,9 +165,9 @@ fn unix_listener(socket: Socket, path: &Path, is_kept: bool) -> io::Result<Liste
     Ok(Listener::Unix { listener: UnixListener::from(std::os::fd::OwnedFd::from(socket)), address, file })
 }
 
-/// Locks the folder of a socket. Without the lock, two nodes that start at the same time could each take the other's
-/// new socket for a stale one. Returns `None` if the folder is still locked after 1 s, because other programs may lock
-/// it too.
+/// Locks the directory of a socket. Without the lock, two nodes that start at the same time could each mistake the
+/// other's new socket for a stale one. Gives up and returns `None` after 1 s, because an unrelated program may hold a
+/// lock on the directory.
 fn lock_directory(directory: &Path) -> Option<File> {
     let file = File::open(directory).ok()?;
 
@@ -171,8 +180,8 @@ fn lock_directory(directory: &Path) -> Option<File> {
     None
 }
 
-/// Removes the socket of a process that has ended. Without the lock of the folder this returns an error instead,
-/// because another node may just be opening the socket.
+/// Removes a socket file that an exited process has left behind. Without the lock on the directory (`has_lock`), any
+/// existing socket counts as in use, because another node may be between `bind` and `listen`.
 fn remove_stale_socket(path: &Path, name: &SockAddr, has_lock: bool) -> Result<(), AdminError> {
     let fail = |source| socket_error(path, source);
 
@@ -182,6 +191,7 @@ fn remove_stale_socket(path: &Path, name: &SockAddr, has_lock: bool) -> Result<(
         Ok(found) if !found.file_type().is_socket() => return Err(AdminError::NotASocket(path.to_owned())),
         Ok(_) => {}
     }
+
     if !has_lock || has_listener(name).map_err(fail)? {
         return Err(AdminError::SocketInUse(path.to_owned()));
     }
@@ -190,8 +200,9 @@ fn remove_stale_socket(path: &Path, name: &SockAddr, has_lock: bool) -> Result<(
 
 fn has_listener(name: &SockAddr) -> io::Result<bool> {
     let socket = Socket::new(Domain::UNIX, Type::STREAM, None)?;
-    // Otherwise connecting to a listener with a full queue would block.
+    // Use a non-blocking socket, because connecting to a listener with a full queue would block.
     socket.set_nonblocking(true)?;
+
     match socket.connect(name) {
         Ok(()) => Ok(true),
         Err(error) if error.kind() == io::ErrorKind::WouldBlock => Ok(true),
@@ -223,8 +234,10 @@ mod tests {
     fn socket_is_closed_to_others_and_removed_with_its_listener() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("new/folder/s.sock");
+
         let listener = unix(&path).unwrap();
         assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o007, 0);
+
         drop(listener);
         assert!(!path.exists());
     }
@@ -234,9 +247,11 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("s.sock");
         let other = UnixListener::bind(&path).unwrap();
+
         let error = unix(&path).unwrap_err();
         assert!(matches!(error, AdminError::SocketInUse(_)), "{error}");
         assert!(error.to_string().contains("--admin"), "{error}");
+
         drop(other);
         assert!(path.exists(), "the stale socket file is missing");
         scrimp_sys::testing::until("the socket is closed", || std::os::unix::net::UnixStream::connect(&path).is_err());
@@ -250,7 +265,9 @@ mod tests {
         let _lock = lock_directory(directory.path()).unwrap();
         let socket = Socket::new(Domain::UNIX, Type::STREAM, None).unwrap();
         socket.bind(&SockAddr::unix(&path).unwrap()).unwrap();
+
         assert!(matches!(unix(&path), Err(AdminError::SocketInUse(_))));
+
         socket.listen(1).unwrap();
         std::os::unix::net::UnixStream::connect(&path).unwrap();
     }
@@ -260,6 +277,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("precious");
         fs::write(&path, "data").unwrap();
+
         assert!(matches!(unix(&path), Err(AdminError::NotASocket(_))));
         assert_eq!(fs::read_to_string(&path).unwrap(), "data");
     }
@@ -269,8 +287,10 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("s.sock");
         let ours = unix(&path).unwrap();
+
         fs::rename(&path, directory.path().join("away")).unwrap();
         let _theirs = UnixListener::bind(&path).unwrap();
+
         drop(ours);
         assert!(path.exists());
     }
@@ -279,6 +299,7 @@ mod tests {
     fn bind_errors_have_a_remedy() {
         let long = PathBuf::from(format!("/tmp/{}", "x".repeat(200)));
         assert!(unix(&long).unwrap_err().to_string().contains("107 bytes"));
+
         let taken = TcpListener::bind("127.0.0.1:0").unwrap();
         let error = Listener::bind(&AdminAddr::Tcp(taken.local_addr().unwrap())).unwrap_err().to_string();
         assert!(error.contains("is in use") && error.contains("--admin"), "{error}");

@@ -1,5 +1,5 @@
-//! Finds problems with the configuration files of a running node: they were refused, changed but not read again, or
-//! have settings that do nothing.
+//! Finds problems with the configuration files of a running node: a reload has rejected them, they have changed without
+//! a reload, or they have settings without effect.
 
 use std::fs;
 use std::path::Path;
@@ -9,7 +9,7 @@ use scrimp_report::ConfigReport;
 use scrimp_report::problem::Problem;
 use scrimp_sys::paths;
 
-/// Maximum length of the reason for a refusal. `scrimp check` prints the whole one.
+/// Maximum length of the reason why a reload was rejected. `scrimp check` prints the full reason.
 const REASON_CHARS_MAX: usize = 600;
 
 /// Returns the content of a file, or `None` if it is not a regular file or cannot be read.
@@ -34,7 +34,8 @@ pub fn same_except_programs(old: &[u8], new: &[u8]) -> bool {
     without_programs(old).is_some_and(|old| Some(old) == without_programs(new))
 }
 
-/// Returns the problem of the files on disk, if they are not in use.
+/// Returns a problem if the configuration on disk is not the one in use: it was rejected, is not reloaded yet, or needs
+/// a restart.
 pub(super) fn file_problem(report: &ConfigReport) -> Option<Problem> {
     if let Some((at, reason)) = report.refused_at.zip(report.error.as_ref()) {
         let reason: String = reason.replace('\n', "; ").chars().take(REASON_CHARS_MAX).collect();
@@ -53,13 +54,14 @@ pub(super) fn file_problem(report: &ConfigReport) -> Option<Problem> {
         let problem = Problem::new(&file, format!("{file} has changed, but this node has not read it again"));
         return Some(problem.with_remedy("run `scrimp check`, then `scrimp reload`"));
     }
+
     let changed = report.needs_restart.join(", ");
     let text = format!("the configuration has new values that only a restart applies: {changed}");
     (!changed.is_empty()).then(|| Problem::new("restart", text))
 }
 
-/// Returns a problem for each application with port `auto` or `files` that only the configuration of this balancer has.
-/// A `[[use]]` there needs a backend too.
+/// Returns a problem for each setting of this balancer that only a backend can apply, if no backend does. These are
+/// applications with port `auto` or `files`, and `[[use]]` sections.
 pub(super) fn ignored_apps(report: &ConfigReport, roster: &Roster) -> Vec<Problem> {
     let remedy = "start `scrimp backend` on this machine: `systemctl enable --now scrimp-backend`";
     let mut problems = Vec::new();

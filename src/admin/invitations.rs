@@ -1,4 +1,5 @@
-//! The paths that create, list and revoke invitations. Only the full unix socket of a balancer serves them.
+//! The handlers that create, list and revoke invitations. They work only on a balancer's unix socket, and not on its
+//! read-only one.
 
 use std::time::Duration;
 
@@ -23,15 +24,18 @@ const VALIDITY_MAX: Duration = Duration::from_secs(24 * 3600);
 /// A request about invitations, which only a balancer can handle. Each variant has a channel for the reply.
 #[derive(Debug)]
 pub enum InvitationRequest {
-    /// Creates an invitation with these terms. The answer is its text, or the reason why there is none.
+    /// Creates an invitation with these terms. The reply is the invitation's text, or the reason why it was not
+    /// created.
     Create(Terms, oneshot::Sender<Result<String, String>>),
     /// Lists the invitations that can still be used.
     List(oneshot::Sender<Vec<InvitationReport>>),
-    /// Revokes the invitation with this id, or all for `None`. The answer is their number.
+    /// Revokes the invitation with this id, or all invitations for `None`. The reply is the number of revoked
+    /// invitations.
     Revoke(Option<String>, oneshot::Sender<usize>),
 }
 
-/// Creates an invitation. The query has its [`terms`]. Reads the body only to refuse a long one.
+/// Creates an invitation with the terms in the query: see [`parse_terms`]. The request body is read only to enforce its
+/// size limit.
 pub(super) async fn create(State(shared): Node, RawQuery(query): RawQuery, _: Bytes) -> Response {
     let terms = match parse_terms(query.as_deref()) {
         Ok(terms) => terms,
@@ -74,6 +78,7 @@ fn parse_terms(query: Option<&str>) -> Result<Terms, String> {
         if lb.is_some() || reusable.is_some() {
             return Err("a renewal is for one backend, and is never reusable".to_owned());
         }
+
         let name = name.parse().map_err(|error| format!("renew: {error}"))?;
         return Ok(match permissions {
             Some(added) if parameter(query, "only").is_none() => Terms::Extension(valid_for, name, added),
@@ -100,7 +105,8 @@ pub(super) async fn list(State(shared): Node) -> Response {
     }
 }
 
-/// Revokes the invitations that the query names: `id=1a2b3c4d` or `id=all`. Reads the body only to refuse a long one.
+/// Revokes the invitations that the query selects: `id=1a2b3c4d` or `id=all`. The request body is read only to enforce
+/// its size limit.
 pub(super) async fn revoke(State(shared): Node, RawQuery(query): RawQuery, _: Bytes) -> Response {
     let Some(id) = parameter(query.as_deref(), "id") else {
         return failure(StatusCode::BAD_REQUEST, "name the invitation with id=ID, or all with id=all");
@@ -125,7 +131,8 @@ async fn send_request<T>(
     shared: &Shared,
     request: impl FnOnce(oneshot::Sender<T>) -> InvitationRequest,
 ) -> Result<T, (StatusCode, &'static str)> {
-    // All users of this machine can use a loopback address, and others can read what passes through the network.
+    // Keep invitations off TCP: any user of this machine can connect to a loopback address, and traffic over the
+    // network can be intercepted.
     if shared.via != Via::Unix {
         let error = "an invitation gives access to the cluster key, so ask for it through the node's unix socket";
         return Err((StatusCode::FORBIDDEN, error));

@@ -75,22 +75,25 @@ pub struct NodeInfo {
     pub started: SystemTime,
 }
 
-/// Receives the answer to `POST /v1/reload`: a sentence about the changes, or the reason why nothing was changed.
+/// The channel for the reply to `POST /v1/reload`: a summary of the changes, or the reason why nothing was changed.
 pub type ReloadAnswer = oneshot::Sender<Result<String, String>>;
 
-/// A balancer serves on while its clients move to others. `scrimp drain` shows the text as its progress.
+/// The problem of a balancer that is leaving: it keeps serving while its clients move to other balancers. `scrimp
+/// drain` shows the problem's text as its progress.
 pub const LEAVING: Kind = Kind::new(LEAVING_NAME, Alerting::Never).not_logged();
+
 /// The name of [`LEAVING`] in JSON.
 pub const LEAVING_NAME: &str = "leaving";
+
 /// The name in JSON of the problems that balancers have with the applications of a backend.
 pub const FEEDBACK_NAME: &str = "balancer-feedback";
 
-/// The sources of all answers of the admin API.
+/// The state of all parts of a node, from which the admin API builds its responses.
 #[derive(Debug, Clone)]
 pub struct Sources {
     /// This node.
     pub node: NodeInfo,
-    /// The phase of its life.
+    /// Whether the node is starting, ready or draining.
     pub lifecycle: watch::Receiver<Lifecycle>,
     /// The members of the cluster.
     pub roster: watch::Receiver<Arc<Roster>>,
@@ -98,7 +101,7 @@ pub struct Sources {
     pub balancers: Option<Balancers>,
     /// The pools, `None` on a backend.
     pub pools: Option<watch::Receiver<Arc<Pools>>>,
-    /// The certificates that this balancer gets by itself. Only their [`Managed::summary`] is shown.
+    /// The certificates that this balancer obtains automatically (ACME). Only their [`Managed::summary`] is shown.
     pub managed: watch::Receiver<Arc<Managed>>,
     /// Whether this node is alone, and why.
     pub join: watch::Receiver<Arc<JoinReport>>,
@@ -108,7 +111,7 @@ pub struct Sources {
     pub seeds: watch::Receiver<Arc<SeedReport>>,
     /// The state of the configuration files.
     pub files: watch::Receiver<Arc<ConfigReport>>,
-    /// The notices that this machine stops.
+    /// The termination notices for this machine.
     pub notices: watch::Receiver<Arc<NoticeReport>>,
     /// The listen ports of the proxy, if this node has one.
     pub listeners: Option<watch::Receiver<Arc<Vec<ListenReport>>>>,
@@ -116,11 +119,13 @@ pub struct Sources {
     pub generate: Option<watch::Receiver<Arc<GenerateReport>>>,
     /// The certificates for clients, if this node is a balancer.
     pub certificates: Option<watch::Receiver<Arc<Vec<CertificateReport>>>>,
-    /// The names for which this balancer gets certificates by itself, if it does.
+    /// The state of each name for which this balancer obtains certificates automatically. `None` without automatic
+    /// HTTPS.
     pub https: Option<watch::Receiver<Arc<Vec<CertificateReport>>>>,
-    /// Counts the orders of certificates, if this balancer gets them by itself.
+    /// The counters of certificate orders. `None` without automatic HTTPS.
     pub https_counters: Option<Arc<HttpsCounters>>,
-    /// The floating address and the DNS names that follow the ready balancers. `None` on a backend.
+    /// The state of the floating IP address and the DNS names that the failover moves to ready balancers. `None` on a
+    /// backend.
     pub failover: Option<watch::Receiver<Arc<Vec<FailoverReport>>>>,
     /// The counters of the failover. `None` on a backend.
     pub failover_counters: Option<Arc<FailoverCounters>>,
@@ -132,7 +137,7 @@ pub struct Sources {
     pub local_apps: Option<watch::Receiver<Arc<Vec<LocalAppReport>>>>,
     /// The programs of a backend.
     pub programs: Option<watch::Receiver<ProgramsReport>>,
-    /// The lists of backends that run no scrimp, or the containers of a backend.
+    /// The state of service discovery: the lists of backends that do not run scrimp, or the containers of a backend.
     pub lists: Option<watch::Receiver<Arc<Vec<ListReport>>>>,
     /// The nodes that use internal applications, on a balancer.
     pub uses: Option<watch::Receiver<Arc<Vec<scrimp_report::UseReport>>>>,
@@ -144,7 +149,7 @@ pub struct Sources {
     pub proxy_counters: Option<Arc<ProxyCounters>>,
     /// The counters of generate mode, if this node uses it.
     pub generate_counters: Option<Arc<GenerateCounters>>,
-    /// Receives requests to reload the configuration. If it is full, a reload is in progress.
+    /// The channel for requests to reload the configuration. A full channel means that a reload is in progress.
     pub reload: mpsc::Sender<ReloadAnswer>,
     /// Receives requests to drain the applications of this machine and to restart their program.
     pub backend: Option<mpsc::Sender<BackendRequest>>,
@@ -165,9 +170,9 @@ pub struct Admin {
 }
 
 impl Admin {
-    /// Binds all addresses, and a [read-only socket](AdminAddr::read_only) beside each unix socket. `POST` requests need
-    /// `token` on all TCP addresses. This can be called outside of a tokio runtime. The socket files are removed when
-    /// the value is dropped or [`Admin::serve`] ends.
+    /// Binds all addresses, and a [read-only socket](AdminAddr::read_only) next to each unix socket. If `token` is set,
+    /// `POST` requests need it on all TCP addresses. This can be called outside of a tokio runtime. The socket files
+    /// are removed when the value is dropped or [`Admin::serve`] returns.
     ///
     /// # Errors
     /// If an address cannot be bound. The error says what to do.
@@ -178,10 +183,11 @@ impl Admin {
         {
             match bind::Listener::bind(&address) {
                 Ok(listener) => listeners.push(listener),
-                // This socket was not asked for, so the node also runs without it.
+                // Only warn: the user did not configure the read-only socket, so its failure must not stop the node.
                 Err(error) => tracing::warn!("`scrimp ui` will not reach this node: {error}"),
             }
         }
+
         Ok(Self { listeners, token: token.map(Arc::from), hosts: Vec::new() })
     }
 
@@ -198,16 +204,16 @@ impl Admin {
         self.listeners.iter().map(|listener| listener.address().clone()).collect()
     }
 
-    /// Returns copies of all sockets, for the process that replaces this one.
+    /// Duplicates all listening sockets, so that an upgrade can pass them to the new process.
     ///
     /// # Errors
-    /// If all descriptors are in use.
+    /// If no file descriptor is available.
     pub fn sockets(&self) -> io::Result<Vec<PassedSocket>> {
         self.listeners.iter().map(bind::Listener::duplicate).collect()
     }
 
-    /// Answers requests until `shutdown`. Open requests then have one second to finish. Returns earlier only if an
-    /// address can no longer be served. Must be called in a tokio runtime.
+    /// Serves requests until `shutdown` is cancelled. Open requests then have one second to finish. Returns earlier
+    /// only if an address can no longer be served. Must be called in a tokio runtime.
     pub async fn serve(self, sources: Sources, shutdown: CancellationToken) {
         serve::run(self, sources, shutdown).await;
     }

@@ -1,4 +1,4 @@
-//! The findings of outlier detection ([`scrimp_model::outlier`]) as problems, and as the state of a backend.
+//! Shows the findings of outlier detection ([`scrimp_model::outlier`]) as problems, and as the state of a backend.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -10,13 +10,14 @@ use scrimp_report::problem::{Alerting, Board, Kind, Problem};
 
 use crate::problems::sites::Site;
 
-/// A backend fails requests that the others serve.
+/// The problem that a backend fails requests which the other backends serve.
 const BACKEND_ERRORS: Kind = Kind::new("backend-errors", Alerting::Shared("backend"));
 
-/// Sets the problems of the backends that answer with errors.
+/// Sets a problem for each backend that outlier detection has proven to be broken.
 pub(super) fn set_problems(board: &Board, pools: &Pools, sites: &[Site<'_>]) {
     let in_use = pools.all_pools().flat_map(|pool| pool.all_backends());
     let in_use: BTreeSet<(&AppName, SocketAddr)> = in_use.map(|backend| (&backend.app, backend.address)).collect();
+
     let proven = pools.findings.outliers.iter().filter(|(_, outlier)| outlier.severity != Severity::Unproven);
     let backends = proven.filter_map(|(key @ (app, address), outlier)| {
         let endpoint = pools.endpoints.get(key)?;
@@ -33,6 +34,7 @@ pub(super) fn set_problems(board: &Board, pools: &Pools, sites: &[Site<'_>]) {
         let remedy = format!("read the application's log on {node}");
         Some(Problem::new(&subject, text).with_remedy(remedy).alerts_as(format_args!("{app} of {node}")))
     });
+
     board.set(BACKEND_ERRORS, backends);
 }
 

@@ -1,5 +1,5 @@
-//! The status page. Its files are in the directory `page`, and part of the binary. The page asks for `/v1/overview`
-//! every 2 s, changes nothing, and loads nothing from elsewhere.
+//! Serves the status page. Its files are in the directory `page`, and are embedded in the binary. The page polls
+//! `/v1/overview` every 2 s, changes nothing, and loads nothing from other servers.
 //!
 //! `page/vendor` has the chart library uPlot 1.6.32: three unchanged files of its npm package.
 
@@ -10,8 +10,8 @@ use axum::http::header::{
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 
-/// Allows only files of this node. Trusted Types forbid scripts to turn a string into HTML, so a text from another node
-/// stays a text.
+/// The Content Security Policy of the page, which allows only this node's files. Trusted Types stop scripts from
+/// turning a string into HTML, so text from another node cannot inject markup.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; img-src data:; \
                       base-uri 'none'; form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'";
 
@@ -46,7 +46,7 @@ fn respond(content_type: &'static str, content: &'static str) -> Response {
         (CONTENT_SECURITY_POLICY, POLICY),
         (X_CONTENT_TYPE_OPTIONS, "nosniff"),
         (REFERRER_POLICY, "no-referrer"),
-        // An upgrade changes the files.
+        // Make browsers revalidate the files, because an upgrade changes them.
         (CACHE_CONTROL, "no-cache"),
     ];
     (headers, content).into_response()

@@ -7,7 +7,7 @@ use scrimp_sys::watch::Watched as _;
 use super::Sources;
 use super::view::{BalancerView, ReadinessView};
 
-/// Returns this balancer and then the others, without those that have left or have been started again.
+/// Returns this balancer and then the others. Omits balancers that have left, and the earlier runs of restarted ones.
 pub(super) fn balancers(sources: &Sources) -> Vec<BalancerView> {
     let Some(balancers) = &sources.balancers else { return Vec::new() };
     let own = balancers.own().get();
@@ -31,6 +31,7 @@ pub(super) fn of_member(sources: &Sources, member: NodeId) -> ReadinessView {
     if member == sources.roster.get().me {
         return view(Some(&balancers.own().get().readiness));
     }
+
     let others = balancers.others().get();
     let other = others.iter().find(|other| other.id == member);
     let state = other.filter(|other| other.is_present()).and_then(|other| other.state.as_ref());

@@ -1,7 +1,8 @@
-//! Fills the history, and keeps it and the events in a state file for the next process of this node.
+//! Samples the traffic into the history. Saves the history and the events in a state file, for the next process of this
+//! node.
 //!
-//! One file serves upgrades, restarts and reboots. A node writes it before another process replaces it, when it stops,
-//! and once a minute if something has happened. It reads the file once, before its admin API answers.
+//! The same file is used for upgrades, restarts and reboots. A node writes it before another process replaces it, when
+//! it stops, and once a minute if something has happened. It reads the file once, before its admin API starts serving.
 
 use std::net::Ipv4Addr;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -21,6 +22,7 @@ use super::{NodeInfo, Sources};
 
 /// Minimum time between two regular writes of the file. A crash loses at most this much.
 const SAVE_INTERVAL: Duration = Duration::from_secs(60);
+
 /// The version of the file's format.
 const FORMAT: u64 = 1;
 
@@ -46,8 +48,8 @@ pub struct Recorder {
 }
 
 impl Recorder {
-    /// Restores the history and the events of this node's last process. A missing, damaged or foreign file changes
-    /// nothing. `is_upgrade` says that this process has just replaced a running one.
+    /// Restores the history and the events of this node's last process. Starts empty if the file is missing, is damaged
+    /// or belongs to another node. `is_upgrade` says that this process has just replaced a running one.
     #[must_use]
     pub fn restore(sources: Sources, state: &StateDirectory, is_upgrade: bool) -> Self {
         let recorder = Self {
@@ -64,15 +66,17 @@ impl Recorder {
                     counters.failed_requests.add(Ipv4Addr::UNSPECIFIED.into(), request);
                 }
             }
+
             recorder.sources.history.lock().restore(history, SystemTime::now());
             events.events.push(start_event(&recorder.sources.node, is_upgrade));
             recorder.sources.problems.events().restore(events, is_upgrade);
         }
+
         recorder.sample();
         recorder
     }
 
-    /// Takes a sample at the beginning of each step, and writes the file regularly. Never returns.
+    /// Takes a sample at the beginning of each step of the history, and writes the file regularly. Never returns.
     pub async fn run(&self) {
         let mut checked_at = Instant::now();
         let mut saved_event = None;
@@ -81,6 +85,7 @@ impl Recorder {
             let has_proxy = self.sources.proxy_counters.is_some();
             sleep(if has_proxy { until_next_step(SystemTime::now()) } else { SAVE_INTERVAL }).await;
             self.sample();
+
             if checked_at.elapsed() >= SAVE_INTERVAL {
                 let last_event = self.events().events.last().map(|event| event.number);
                 if self.has_unsaved_traffic.swap(false, Ordering::Relaxed) || last_event != saved_event {
@@ -98,7 +103,7 @@ impl Recorder {
         self.write();
     }
 
-    /// Reads the counters, if this node forwards requests itself.
+    /// Adds the proxy's counters to the history. Does nothing unless this node forwards requests itself.
     fn sample(&self) {
         let Some(pools) = &self.sources.pools else { return };
         let Some(counters) = &self.sources.proxy_counters else { return };
@@ -112,7 +117,7 @@ impl Recorder {
     }
 
     fn read(&self) -> Option<Saved> {
-        // A power failure can leave an empty file.
+        // Treat an empty file as missing rather than damaged: a power failure can leave one behind.
         let parse = |text: &str| (!text.is_empty()).then(|| wire::decode_stored(text.as_bytes(), FORMAT)).transpose();
         self.file.load(parse).content()?.filter(|saved: &Saved| saved.owner == self.owner)
     }
@@ -123,6 +128,7 @@ impl Recorder {
         let failed_requests =
             self.sources.proxy_counters.iter().flat_map(|counters| counters.failed_requests.list()).collect();
         let saved = Saved { version: FORMAT, owner: self.owner.clone(), events, history, failed_requests };
+
         if let Ok(text) = serde_json::to_string(&saved) {
             self.file.write(&text);
         }
@@ -133,14 +139,15 @@ impl Recorder {
     }
 }
 
-/// Returns the event that separates those of an earlier process from those of this one. The event log numbers it.
+/// Returns the event "upgraded" or "started again", which separates the restored events from the new ones. The event
+/// log assigns its number.
 fn start_event(node: &NodeInfo, is_upgrade: bool) -> EventView {
     let change = if is_upgrade { "was upgraded to" } else { "has started again with" };
     let text = format!("{} {change} scrimp {}", node.name, env!("CARGO_PKG_VERSION"));
     EventView { number: 0, at: node.started.into(), bad: false, node: Some(node.name.to_string()), text, deploy: None }
 }
 
-/// Returns the time from `now` to the beginning of the next step.
+/// Returns the time from `now` to the beginning of the next step of the history.
 fn until_next_step(now: SystemTime) -> Duration {
     let passed = now.duration_since(UNIX_EPOCH).unwrap_or_default().as_nanos() % STEP.as_nanos();
     STEP - Duration::from_nanos(passed as u64)

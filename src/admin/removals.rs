@@ -1,4 +1,4 @@
-//! The paths that remove backends from the cluster, and admit them.
+//! The handlers of `scrimp remove` and `scrimp admit`, which remove backends from the cluster and admit them.
 
 use axum::Json;
 use axum::body::Bytes;
@@ -11,7 +11,8 @@ use tokio::sync::oneshot;
 use super::routes::{Node, Via, failure, parameter, shutting_down};
 use super::view::DoneView;
 
-/// Removes the name in the query: `name=web-1`, optionally with `force=true`. Reads the body only to refuse a long one.
+/// Removes the backend or reusable invitation in the query: `name=web-1`, optionally with `force=true`. The request
+/// body is read only to enforce its size limit.
 pub(super) async fn remove(node: Node, RawQuery(query): RawQuery, _: Bytes) -> Response {
     let Some(Ok(name)) = parameter(query.as_deref(), "name").map(str::parse) else {
         return failure(StatusCode::BAD_REQUEST, "name the backend or the reusable invitation with name=NAME");
@@ -21,7 +22,8 @@ pub(super) async fn remove(node: Node, RawQuery(query): RawQuery, _: Bytes) -> R
     send_request(node, RemovalAction::Remove { name, is_forced }).await
 }
 
-/// Ends the wait for the list of removals. The query may name backends to remove first: `except=web-1,web-2`.
+/// Makes the balancer stop waiting for the list of removed backends, so that it admits backends again. The query may
+/// list backends to remove first: `except=web-1,web-2`.
 pub(super) async fn admit(node: Node, RawQuery(query): RawQuery, _: Bytes) -> Response {
     let lists = query.iter().flat_map(|query| query.split('&')).filter_map(|part| part.strip_prefix("except="));
     match lists.flat_map(|names| names.split_terminator(',')).map(str::parse).collect() {

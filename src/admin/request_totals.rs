@@ -1,7 +1,7 @@
 //! Sums up the requests of each application for the metrics.
 //!
-//! The proxy counts requests per backend address, and drops a counter when its backend goes. A plain sum over the
-//! present backends would then decrease, which Prometheus takes for a restart of the node. So the counts of removed
+//! The proxy counts requests per backend address, and drops a counter when its backend is removed. A plain sum over the
+//! current backends would then decrease, which Prometheus interprets as a restart of the node. So the counts of removed
 //! backends are kept and added.
 
 use std::collections::{BTreeMap, HashMap};
@@ -15,7 +15,8 @@ use scrimp_model::pool::Pools;
 
 /// Maximum number of applications with their own label. The first ones get a label; the others share [`OTHER`].
 const LABELS_MAX: usize = 1000;
-/// The label of all further applications.
+
+/// The label that all applications beyond the first [`LABELS_MAX`] share.
 const OTHER: &str = "other";
 
 /// The requests of one application.
@@ -39,16 +40,17 @@ impl Total {
 /// Counts requests by label. A label is the name of an application, or [`OTHER`].
 #[derive(Debug, Default)]
 pub(super) struct RequestTotals {
-    /// The counters of the present backends.
+    /// The counters of the current backends.
     live: HashMap<(AppName, SocketAddr), Arc<Load>>,
     /// The counters of removed backends that still have open requests or connections.
     leaving: Vec<(AppName, Arc<Load>)>,
-    /// The sums over all other removed backends, by label. Has an entry for every label that was ever used.
+    /// The sums over the removed backends without open requests, by label. It has an entry for every label that was
+    /// ever assigned.
     removed: BTreeMap<String, Total>,
 }
 
 impl RequestTotals {
-    /// Replaces the present backends by those of `pools`.
+    /// Replaces the current backends by those of `pools`, and keeps the counts of the backends that are gone.
     pub(super) fn update(&mut self, pools: &Pools) {
         let live = pools.endpoints.iter().map(|(key, endpoint)| (key.clone(), Arc::clone(&endpoint.load))).collect();
         let previous = std::mem::replace(&mut self.live, live);
@@ -67,12 +69,14 @@ impl RequestTotals {
                 self.removed.insert(app.to_string(), Total::default());
             }
         }
+
         self.sum_up_idle();
     }
 
-    /// Returns the present totals by label.
+    /// Returns the current totals by label.
     pub(super) fn totals(&mut self) -> BTreeMap<String, Total> {
         self.sum_up_idle();
+
         let mut totals = self.removed.clone();
         let live = self.live.iter().map(|((app, _), load)| (app, load));
         for (app, load) in live.chain(self.leaving.iter().map(|(app, load)| (app, load))) {
@@ -87,6 +91,7 @@ impl RequestTotals {
             .into_iter()
             .partition(|(_, load)| load.active.load(Ordering::Relaxed) > 0);
         self.leaving = busy;
+
         for (app, load) in idle {
             let label = self.label(&app).to_owned();
             self.removed.entry(label).or_default().add(&load);
@@ -95,7 +100,7 @@ impl RequestTotals {
 
     /// Returns the label for an application.
     pub(super) fn label<'a>(&self, app: &'a AppName) -> &'a str {
-        // An application that is really named `other` shares the label with those beyond the limit.
+        // An application that is really named `other` shares its label with the applications beyond [`LABELS_MAX`].
         if self.removed.contains_key(app.as_str()) { app.as_str() } else { OTHER }
     }
 }
@@ -128,13 +133,17 @@ mod tests {
         let one = load(100, 1, 0);
         let two = load(50, 2, 0);
         let mut totals = RequestTotals::default();
+
         totals.update(&pools(&[("web", 1, &one), ("web", 2, &two)]));
         assert_eq!(totals.totals()["web"], Total { requests: 150, failures: 3, active: 0, ..Total::default() });
+
         totals.update(&pools(&[("web", 1, &one)]));
         assert_eq!(totals.totals()["web"].requests, 150);
+
         // The backend returns with the same address and a new counter.
         totals.update(&pools(&[("web", 1, &one), ("web", 2, &load(7, 0, 0))]));
         assert_eq!(totals.totals()["web"].requests, 157);
+
         totals.update(&pools(&[]));
         assert_eq!(totals.totals()["web"], Total { requests: 157, failures: 3, active: 0, ..Total::default() });
     }
@@ -143,9 +152,11 @@ mod tests {
     fn open_requests_of_removed_backends_still_count() {
         let old = load(10, 0, 1);
         let mut totals = RequestTotals::default();
+
         totals.update(&pools(&[("web", 1, &old)]));
         totals.update(&pools(&[]));
         assert_eq!(totals.totals()["web"], Total { requests: 10, failures: 0, active: 1, ..Total::default() });
+
         old.failures.store(1, Ordering::Relaxed);
         old.active.store(0, Ordering::Relaxed);
         assert_eq!(totals.totals()["web"], Total { requests: 10, failures: 1, active: 0, ..Total::default() });
@@ -158,10 +169,12 @@ mod tests {
         let one = load(1, 0, 0);
         let all: Vec<_> = names.iter().map(|name| (name.as_str(), 1, &one)).collect();
         let mut totals = RequestTotals::default();
+
         totals.update(&pools(&all));
         let by_label = totals.totals();
         assert_eq!(by_label.len(), LABELS_MAX + 1);
         assert_eq!(by_label[OTHER].requests, 50);
+
         totals.update(&pools(&all[40..]));
         assert_eq!(totals.totals(), by_label);
     }

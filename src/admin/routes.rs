@@ -33,6 +33,7 @@ use super::{Lifecycle, Sources, explain, invitations, page, removals, show};
 
 /// Maximum size of a request body. No request needs a body so far.
 const BODY_BYTES_MAX: usize = 4 * 1024;
+
 /// Timeout for a reload. It can include a check of a large nginx configuration.
 const RELOAD_TIMEOUT: Duration = Duration::from_secs(50);
 
@@ -46,11 +47,14 @@ const DURATION_MAX: Duration = Duration::from_secs(24 * 3600);
 const PATHS: &str = "GET /, /healthz, /readyz, /metrics, /v1/status, /v1/members, /v1/apps, /v1/overview, /v1/events, \
                      /v1/errors, /v1/explain, /v1/routing, /v1/revision, /v1/invitations; POST /v1/reload, /v1/drain, \
                      /v1/undrain, /v1/restart, /v1/deploy, /v1/invite, /v1/invitations/revoke, /v1/remove, /v1/admit";
-/// The parameters of all `POST` paths. Ignoring one of a newer version would run a command without its option.
+
+/// The query parameters of all `POST` paths. A request with any other parameter is rejected: it may come from a newer
+/// client, and ignoring the parameter would run the command without one of its options.
 const PARAMETERS: [&str; 18] = [
     "apps", "deadline", "domain", "except", "for", "force", "id", "lb", "name", "offer", "only", "program", "renew",
     "reusable", "site", "step", "use", "watch",
 ];
+
 /// The response header with the node's version of scrimp.
 pub const VERSION_HEADER: &str = "scrimp-version";
 
@@ -59,7 +63,7 @@ pub const VERSION_HEADER: &str = "scrimp-version";
 pub(super) enum Via {
     /// The unix socket. File permissions already restrict its users.
     Unix,
-    /// The unix socket that only reads. Through a tunnel of ssh, its client is any process of another machine.
+    /// The read-only unix socket. It may be forwarded over SSH, so the client can be any process on another machine.
     ReadOnlyUnix,
     /// TCP on a loopback address. The client is any user of this machine, or a web page in a browser on it.
     Loopback,
@@ -87,8 +91,8 @@ pub(super) struct Shared {
 
 /// The host names by which clients may call this node over TCP.
 ///
-/// A web page can have its own host name point to this machine (DNS rebinding), and then read the answers. The `Host`
-/// header of its requests gives it away, because it carries that name.
+/// A web page can point its own host name at this machine (DNS rebinding), and then read the responses. Such requests
+/// are recognized by their `Host` header, which carries the page's host name.
 #[derive(Debug, Clone)]
 pub(super) struct AllowedHosts {
     /// The names of this machine and of the node.
@@ -107,6 +111,7 @@ impl AllowedHosts {
     fn allows(&self, host: &str) -> bool {
         let name = without_port(host);
         let is_configured = |host: DomainPattern| self.configured.iter().any(|known| known.covers(&host));
+
         is_this_machine(host)
             || self.own.iter().any(|own| !own.is_empty() && name.eq_ignore_ascii_case(own))
             || name.parse::<Hostname>().is_ok_and(|host| is_configured(DomainPattern::Exact(host)))
@@ -129,8 +134,10 @@ pub fn is_this_machine(host: &str) -> bool {
 
 pub(super) fn router(shared: Shared) -> Router {
     let shared = Arc::new(shared);
-    // Reads the body only to refuse a long one.
+
+    // The unused `Bytes` argument makes axum read the request body, and so enforce its size limit.
     let change = |action| post(move |node: Node, query: RawQuery, _: Bytes| change_backend(node, action, query));
+
     page::router()
         .route("/healthz", get(|| async { "ok\n" }))
         .route("/readyz", get(readyz))
@@ -213,6 +220,7 @@ fn authorize(
     if headers.contains_key(ORIGIN) {
         return Err((StatusCode::FORBIDDEN, "requests from web pages are not allowed"));
     }
+
     let is_reading = matches!(*method, Method::GET | Method::HEAD);
     let is_host_allowed = match headers.get(HOST) {
         Some(host) => host.to_str().is_ok_and(|host| allowed_hosts.allows(host)),
@@ -246,6 +254,7 @@ fn check_token(token: Option<&str>, headers: &HeaderMap) -> Result<(), (StatusCo
             "changes over the network need a token, and admin.token is not configured: set it, or use the unix socket",
         ));
     };
+
     let given = headers.get(AUTHORIZATION).map(HeaderValue::as_bytes);
     let given = given.and_then(|value| value.strip_prefix(b"Bearer ")).unwrap_or_default();
     if !given.is_empty() && aws_lc_rs::constant_time::verify_slices_are_equal(given, token.as_bytes()).is_ok() {
@@ -261,8 +270,10 @@ fn check_token(token: Option<&str>, headers: &HeaderMap) -> Result<(), (StatusCo
 async fn readyz(State(shared): Node) -> Response {
     let lifecycle = shared.sources.lifecycle.get();
     let notice = shared.sources.notices.get();
+
     match lifecycle {
-        // Clients choose balancers by this answer. A backend tells the balancers itself that it drains.
+        // Clients choose balancers by this response, so a balancer with a termination notice must fail it. A backend
+        // need not, because it notifies the balancers directly that it drains.
         Lifecycle::Ready if shared.sources.node.role == Role::Balancer && notice.reaction == Some(Reaction::Drain) => {
             (StatusCode::SERVICE_UNAVAILABLE, notice.text.clone().unwrap_or_default() + "\n").into_response()
         }
@@ -278,6 +289,7 @@ async fn readyz(State(shared): Node) -> Response {
 async fn metrics(State(shared): Node, headers: HeaderMap) -> Response {
     let accept = headers.get(ACCEPT).and_then(|accept| accept.to_str().ok()).unwrap_or_default();
     let format = Format::accepted(accept);
+
     let mut totals = shared.totals.lock();
     match metrics::encode(&shared.sources, &mut totals, format) {
         Ok(text) => ([(CONTENT_TYPE, format.content_type())], text).into_response(),
@@ -306,6 +318,7 @@ async fn routing(State(shared): Node) -> Json<Option<RoutingView>> {
         Failure::new(format!("application {} is left out: {}", refused.app, refused.reason), refused.remedy).to_string()
     };
     let left_out = pools.refused.iter().map(sentence).collect();
+
     Json(Some(RoutingView {
         snapshot: pools.snapshot(),
         certificates: shared.sources.managed.get().summary(),
@@ -313,12 +326,14 @@ async fn routing(State(shared): Node) -> Json<Option<RoutingView>> {
     }))
 }
 
-/// Returns whether requests follow the newest routing table, or `null` on a backend.
+/// Returns the newest revision of the routing table and the revision that requests use, or `null` on a backend.
 async fn revision(State(shared): Node) -> Json<Option<RevisionView>> {
     let sources = &shared.sources;
     let Some(pools) = &sources.pools else { return Json(None) };
     let pools = pools.get();
-    // A running computation may use an older roster. The next computation uses this one or a newer one.
+
+    // If the pools lag behind the roster, the caller must wait for two more revisions: the computation in progress may
+    // still use an older roster, and only the one after it is sure to use the current roster.
     let is_behind = pools.roster.as_ptr() != Arc::as_ptr(&sources.roster.get());
     let newest = if is_behind { pools.revision + 2 } else { pools.revision };
 
@@ -327,13 +342,14 @@ async fn revision(State(shared): Node) -> Json<Option<RevisionView>> {
     Json(Some(RevisionView { newest, in_use: of_proxy.or(of_file).unwrap_or(0) }))
 }
 
-/// Returns the state of the cluster. The history is that of the last 5 minutes, or with `history=hour` or `history=day` a
-/// longer one.
+/// Returns the state of the cluster. Its traffic history covers the last 5 minutes, unless the query has `history=hour`
+/// or `history=day`.
 async fn overview(State(shared): Node, RawQuery(query): RawQuery) -> Response {
     let range = match parameter(query.as_deref(), "history").map_or(Ok(Range::Recent), str::parse) {
         Ok(range) => range,
         Err(error) => return failure(StatusCode::BAD_REQUEST, error),
     };
+
     let history = shared.sources.history.lock().view(range);
     Json(show::overview(&shared.sources, history, SystemTime::now())).into_response()
 }
@@ -395,7 +411,7 @@ pub(super) fn parameter<'q>(query: Option<&'q str>, name: &str) -> Option<&'q st
     query?.split('&').find_map(|part| part.strip_prefix(name)?.strip_prefix('='))
 }
 
-/// Reloads the configuration. Reads the body only to refuse a long one.
+/// Reloads the configuration. The request body is read only to enforce its size limit.
 async fn reload(State(shared): Node, _: Bytes) -> Response {
     let (reply, replied) = oneshot::channel();
     match shared.sources.reload.try_send(reply) {
@@ -440,7 +456,8 @@ impl Timing {
     }
 }
 
-/// Takes a step of `scrimp deploy`: `site=shop&step=apply`, with the [`times`]. Reads the body only to refuse a long one.
+/// Runs one step of `scrimp deploy`. The query is like `site=shop&step=apply`, and may have the parameters of
+/// [`Timing`]. The request body is read only to enforce its size limit.
 async fn deploy(State(shared): Node, RawQuery(query): RawQuery, _: Bytes) -> Response {
     let Some(requests) = &shared.sources.deploys else {
         return failure(StatusCode::UNPROCESSABLE_ENTITY, "this node is a balancer, and only a backend runs sites");
@@ -468,9 +485,13 @@ async fn deploy(State(shared): Node, RawQuery(query): RawQuery, _: Bytes) -> Res
     }
 }
 
-/// Drains or restarts this backend, or offers its applications again. Answers when that is done, or after the time in the
-/// query: `deadline=30s`. `apps=web,api` limits a drain and its end to these applications. `watch=30s` makes a restart judge
-/// the responses of the new program, and `program=shop` names it. `for` sets the [`Scope`]. The time in which a balancer's clients move comes on top.
+/// Drains, undrains or restarts this node's applications, and responds when that is done. The query may have:
+///
+/// - `deadline=30s`: the maximum wait. On a balancer, the time that its clients need to move is added.
+/// - `apps=web,api`: drains or undrains only these applications.
+/// - `program=shop`: the program to restart.
+/// - `watch=30s`: how long a restart watches the responses of the new program.
+/// - `for=restart` or `for=failover`: the purpose of a drain, which selects its [`Scope`].
 async fn change_backend(State(shared): Node, action: BackendAction, RawQuery(query): RawQuery) -> Response {
     let Some(requests) = &shared.sources.backend else {
         return failure(StatusCode::UNPROCESSABLE_ENTITY, "this node has no applications");
@@ -487,6 +508,7 @@ async fn change_backend(State(shared): Node, action: BackendAction, RawQuery(que
     let Ok(program) = parameter(query.as_deref(), "program").map(str::parse).transpose() else {
         return failure(StatusCode::BAD_REQUEST, "program is not the name of a program, such as shop");
     };
+
     let purpose = parameter(query.as_deref(), "for");
     let scope = match purpose {
         Some(other) if other != "restart" && other != "failover" => {
@@ -528,6 +550,7 @@ mod tests {
         for (name, value) in header {
             headers.insert(name.parse::<http::HeaderName>().unwrap(), value.parse().unwrap());
         }
+
         let configured = ["lb.example.com", "*.internal"].map(|name| name.parse().unwrap());
         let hosts = AllowedHosts { own: ["machine".into(), "web_1".into()], configured: configured.into() };
         authorize(via, token, &hosts, method, &headers).map_or_else(|(status, _)| status.as_u16(), |()| 200)
@@ -548,12 +571,15 @@ mod tests {
         let with = |value: &str| {
             status_for(Via::Network, Some("s3cret"), &Method::POST, &[("host", "node-1"), ("authorization", value)])
         };
+
         assert_eq!(with("Bearer s3cret"), 200);
         for wrong in ["", "Bearer ", "Bearer wrong!", "Bearer s3cre", "Bearer s3cret1", "s3cret", "Basic s3cret"] {
             assert_eq!(with(wrong), 401, "{wrong:?}");
         }
+
         assert_eq!(status_for(Via::Network, Some("s3cret"), &Method::POST, &[]), 401);
         assert_eq!(status_for(Via::Network, Some("s3cret"), &Method::GET, &[]), 200, "reading needs no token");
+
         let with_origin = [("origin", "http://node-1"), ("authorization", "Bearer s3cret")];
         assert_eq!(status_for(Via::Network, Some("s3cret"), &Method::POST, &with_origin), 403);
     }
@@ -591,6 +617,7 @@ mod tests {
             "internal",
             "x.lb.example.com",
         ];
+
         for via in [Via::Loopback, Via::Network] {
             for host in known {
                 assert_eq!(status_for(via, None, &Method::GET, &[("host", host)]), 200, "{host}");
@@ -600,9 +627,11 @@ mod tests {
             }
             assert_eq!(status_for(via, None, &Method::GET, &[]), 200, "HTTP/1.0 has no such header");
         }
+
         assert_eq!(status_for(Via::Loopback, None, &Method::POST, &[("host", "localhost")]), 200);
         assert_eq!(status_for(Via::Loopback, None, &Method::POST, &[("host", "evil.example")]), 403);
         assert_eq!(status_for(Via::Loopback, None, &Method::POST, &[]), 403);
+
         for (host, status) in [("evil.example", 403), ("127.0.0.1:9377", 200), ("localhost:9377", 200), ("x", 200)] {
             assert_eq!(status_for(Via::Unix, None, &Method::GET, &[("host", host)]), status, "{host}");
             assert_eq!(status_for(Via::Unix, None, &Method::POST, &[("host", host)]), status, "{host}");

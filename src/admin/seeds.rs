@@ -22,6 +22,7 @@ pub(super) fn seed_stores(report: &SeedReport, join: &JoinReport, roster: &Roste
             |me: SocketAddr| address.ip().is_loopback() && !me.ip().is_loopback() && address.port() == me.port();
         me.is_some_and(|me| *address == me || is_own_port_on_loopback(me))
     };
+
     let mut stores = report.stores.clone();
     for store in stores.iter_mut().filter(|store| !store.addresses.is_empty()) {
         let contact = if store.addresses.iter().all(is_own) {
@@ -72,14 +73,16 @@ mod tests {
         Member::new(NodeId(id), address.parse().unwrap())
     }
 
-    /// Returns what the status says about a fixed address.
+    /// Returns what the status says about a seed that is a fixed address.
     fn contact(seed: &str) -> &'static str {
         let retired = Member { state: MemberState::Left, ..member(4, "10.0.0.4:7377") };
         let members = vec![member(1, "10.0.0.1:7377"), member(2, "10.0.0.2:7377"), retired];
         let roster = Roster { cluster: "c".parse().unwrap(), me: NodeId(1), members };
+
         let answered =
             [(3, 2), (5, 4)].map(|(seed, member)| (([10, 0, 0, seed], 7377).into(), ([10, 0, 0, member], 7377).into()));
         let join = JoinReport { answered: answered.into(), ..JoinReport::default() };
+
         let store = StoreReport { addresses: vec![seed.parse().unwrap()], ..StoreReport::default() };
         seed_stores(&SeedReport { stores: vec![store] }, &join, &roster).remove(0).contact.unwrap().as_str()
     }
@@ -97,8 +100,10 @@ mod tests {
     fn lonely_node_with_its_own_address_as_seed_is_told_so() {
         let store = |contact: Option<Contact>| StoreReport { ok: true, contact, ..StoreReport::default() };
         let why = |stores: &[StoreReport]| alone(Role::Backend, &JoinReport::default(), stores).to_string();
+
         assert!(why(&[store(Some(Contact::Itself))]).contains("its own address"));
         assert!(why(&[store(Some(Contact::Itself)), store(None)]).contains("a directory must be shared"));
+
         let first = alone(Role::Balancer, &JoinReport::default(), &[store(Some(Contact::Itself))]);
         assert!(first.to_string().contains("scrimp invite"), "{first}");
     }

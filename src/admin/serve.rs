@@ -26,13 +26,17 @@ use super::{Admin, AdminAddr, Sources};
 
 /// Maximum number of connections at one address. Further ones wait in the kernel's queue.
 const CONNECTIONS_MAX: usize = 64;
-/// Timeout for a client to send a request head, and for the pause between two requests.
+
+/// Timeout for a client to send a request head. It also limits the idle time between two requests.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum duration of a connection, unless the node is still working on a request, such as one to drain. Otherwise clients
-/// that read slowly could occupy all connections.
+
+/// Maximum lifetime of a connection, so that clients that read slowly cannot occupy all connections. It is extended
+/// while the node is still handling a request, such as a drain.
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(60);
+
 /// Maximum size of a request head. hyper does not allow less than 8 KiB.
 const HEAD_BYTES_MAX: usize = 16 * 1024;
+
 /// How long open requests can continue after the shutdown.
 const GRACE: Duration = Duration::from_secs(1);
 
@@ -54,14 +58,16 @@ pub(super) async fn run(admin: Admin, sources: Sources, shutdown: CancellationTo
         };
         listeners.spawn(listen(listener, router(shared), shutdown.clone()));
     }
+
     tokio::select! {
-        // Check for shutdown first: all listeners end then, and none of them has failed.
+        // Check for shutdown first: all listeners return at a shutdown, which must not be mistaken for a failure.
         biased;
         () = shutdown.cancelled() => {}
         () = follow_pools(&sources, &totals) => {}
-        // A listener has panicked, or its address cannot be served.
+        // Give up if a listener has panicked, or cannot serve its address.
         Some(_) = listeners.join_next() => return,
     }
+
     while listeners.join_next().await.is_some() {}
 }
 
@@ -84,13 +90,15 @@ async fn follow_pools(sources: &Sources, totals: &Mutex<RequestTotals>) {
             }
         }
     }
+
     std::future::pending::<()>().await;
 }
 
 async fn listen(listener: Listener, router: Router, shutdown: CancellationToken) {
     let address = listener.address().clone();
-    // This fails only if the runtime cannot register another socket.
+    // `from_std` fails only if the runtime cannot register another socket.
     let log_error = |error: io::Error| tracing::error!("cannot serve the admin API at {address}: {error}");
+
     match listener {
         Listener::Unix { listener, file, .. } => match UnixListener::from_std(listener) {
             Ok(listener) => accept_all(|| listener.accept(), router, shutdown, Some(file)).await,
@@ -103,6 +111,8 @@ async fn listen(listener: Listener, router: Router, shutdown: CancellationToken)
     }
 }
 
+/// Serves at most [`CONNECTIONS_MAX`] connections at a time until `shutdown`. Then removes the socket `file`, and waits
+/// for the open connections to close.
 async fn accept_all<F, S, A>(
     accept: impl Fn() -> F,
     router: Router,
@@ -114,9 +124,11 @@ async fn accept_all<F, S, A>(
 {
     let mut connections = JoinSet::new();
     tracing::trace!("started: admin listener");
+
     loop {
         while connections.try_join_next().is_some() {}
         let is_full = connections.len() >= CONNECTIONS_MAX;
+
         tokio::select! {
                     () = shutdown.cancelled() => break,
                     _ = connections.join_next(), if is_full => {}
@@ -128,11 +140,12 @@ async fn accept_all<F, S, A>(
                     },
                 }
     }
+
     drop(file);
     while connections.join_next().await.is_some() {}
 }
 
-/// Serves one connection until the client closes it, its time is up or the server shuts down. Errors are not logged,
+/// Serves one connection until the client closes it, it times out, or the server shuts down. Errors are not logged,
 /// because they only concern the client.
 async fn serve_connection(stream: impl AsyncRead + AsyncWrite + Unpin, router: Router, shutdown: CancellationToken) {
     // This lock is held while a request is being handled, which postpones the connection's timeout.
@@ -148,6 +161,7 @@ async fn serve_connection(stream: impl AsyncRead + AsyncWrite + Unpin, router: R
             response.await
         }
     });
+
     let connection = http1::Builder::new()
         .timer(TokioTimer::new())
         .header_read_timeout(HEADER_TIMEOUT)
@@ -157,6 +171,7 @@ async fn serve_connection(stream: impl AsyncRead + AsyncWrite + Unpin, router: R
         sleep(CONNECTION_TIMEOUT).await;
         let _idle = busy.lock().await;
     };
+
     let mut connection = std::pin::pin!(connection);
     tokio::select! {
             _ = connection.as_mut() => return,
@@ -190,6 +205,7 @@ mod tests {
             let start = tokio::time::Instant::now();
             let (mut client, server) = tokio::io::duplex(1000);
             let serving = tokio::spawn(serve_connection(server, router.clone(), CancellationToken::new()));
+
             client.write_all(request.as_bytes()).await.unwrap();
             let mut text = String::new();
             client.read_to_string(&mut text).await.unwrap();
