@@ -22,8 +22,11 @@ use scrimp_sys::watch::Watched as _;
 use super::view::{AppView, BackendView, ExplainView};
 use super::{Sources, show};
 
-/// A name is suggested if it is at least this similar.
-const SIMILAR: f64 = 0.7;
+/// Minimum Jaro-Winkler similarity, from 0 to 1, at which a served domain is suggested for an unknown host.
+const SIMILARITY_MIN: f64 = 0.7;
+
+/// Maximum number of refused offers in an explanation.
+const REFUSED_MAX: usize = 20;
 
 /// A parsed URL.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -34,6 +37,13 @@ pub struct Target {
     port: Port,
     /// Path and query.
     path: String,
+}
+
+impl Target {
+    /// Returns the host as an exact domain, or `None` if it is not a valid host name.
+    fn domain(&self) -> Option<DomainPattern> {
+        self.host.parse::<Hostname>().ok().map(DomainPattern::Exact)
+    }
 }
 
 /// Converts the host of a URL to its ASCII form, if it is an international name.
@@ -123,8 +133,9 @@ pub(super) fn explain(sources: &Sources, method: &str, target: &Target) -> Optio
     let pools = sources.pools.as_ref()?.get();
     let roster = sources.roster.get();
     let certificates = show::certificates(sources).unwrap_or_default();
-    let mut view = ExplainView { host: target.host.clone(), port: target.port.get(), ..ExplainView::default() };
     let serves_tls = serves_tls(sources);
+
+    let mut view = ExplainView { host: target.host.clone(), port: target.port.get(), ..ExplainView::default() };
     match decide(&pools, target, serves_tls) {
         Verdict::Pool(pool) => {
             view.app = Some(pool.app.to_string());
@@ -135,12 +146,11 @@ pub(super) fn explain(sources: &Sources, method: &str, target: &Target) -> Optio
                 Some(table) => rules::notes(&pools, table, method, target, merge_first_slashes(&target.path), next),
                 None => vec![next],
             });
-            if pool.all_backends().any(|backend| backend.settings.challenges(method, &RequestPath::read(&target.path)))
-            {
-                view.notes.push(
-                    "the setting `challenge` lets clients with a cookie go first while all backends are full"
-                        .to_owned(),
-                );
+
+            let path = RequestPath::read(&target.path);
+            if pool.all_backends().any(|backend| backend.settings.challenges(method, &path)) {
+                let note = "the setting `challenge` lets clients with a cookie go first while all backends are full";
+                view.notes.push(note.to_owned());
             }
         }
         Verdict::Redirect => {
@@ -189,7 +199,7 @@ fn serves_tls(sources: &Sources) -> bool {
 
 /// Names the application and the route that matched.
 fn served(pools: &Pools, target: &Target, pool: &Arc<Pool>) -> String {
-    let host = target.host.parse::<Hostname>().ok().map(DomainPattern::Exact);
+    let host = target.domain();
     let path = RequestPath::read(&target.path);
     let matches = |route: &&Route| {
         let has_host = |domain: &DomainPattern| host.as_ref().is_some_and(|host| domain.covers(host));
@@ -224,11 +234,12 @@ fn backends(apps: &[AppView], pools: &Pools, target: &Target, pool: &Arc<Pool>) 
             route.domain.as_ref().map_or(app.domains.is_empty(), |domain| app.domains.contains(&domain.to_string()))
         })
     };
-    let mine = apps.iter().filter(|app| app.name == pool.app.as_str() && app.listen == listen.get()).filter(has_route);
-    let mut all: Vec<_> = mine.flat_map(|app| app.backends.clone()).collect();
-    all.sort_by(|a, b| (&a.node, &a.address).cmp(&(&b.node, &b.address)));
-    all.dedup_by(|a, b| (&a.node, &a.address) == (&b.node, &b.address));
-    all
+
+    let apps = apps.iter().filter(|app| app.name == pool.app.as_str() && app.listen == listen.get()).filter(has_route);
+    let mut backends: Vec<_> = apps.flat_map(|app| app.backends.clone()).collect();
+    backends.sort_by(|a, b| (&a.node, &a.address).cmp(&(&b.node, &b.address)));
+    backends.dedup_by(|a, b| (&a.node, &a.address) == (&b.node, &b.address));
+    backends
 }
 
 fn next_backend(pool: &Pool) -> String {
@@ -247,27 +258,32 @@ fn next_backend(pool: &Pool) -> String {
 
 fn not_served(pools: &Pools, target: &Target, certificates: &[CertificateReport], serves_tls: bool) -> String {
     let Target { host, port, path, .. } = target;
-    let at_tls = match pools.stream(HTTPS_PORT) {
+    let is_served_on_443 = match pools.stream(HTTPS_PORT) {
         Some(PortRoutes::Http(routes)) if *port == HTTP_PORT => {
             matches!(routes.route(host, &RequestPath::read(path)), Ok(Some(_)))
         }
         _ => false,
     };
-    let is_redirected = |one: &CertificateReport| one.state.why_missing().is_none() && one.no_redirect.is_none();
-    if at_tls && serves_tls && pools.settings.https_redirect && covering(certificates, host).is_some_and(is_redirected)
-    {
+
+    let has_redirect =
+        |report: &CertificateReport| report.state.why_missing().is_none() && report.no_redirect.is_none();
+    let is_redirected = is_served_on_443
+        && serves_tls
+        && pools.settings.https_redirect
+        && covering(certificates, host).is_some_and(has_redirect);
+    if is_redirected {
         return format!("{target}: clients are sent to https://{host}{path}");
     }
     match pools.stream(*port) {
-        _ if at_tls => format!("nothing is served for {host} at port 80, only at port 443 (https)"),
+        _ if is_served_on_443 => format!("nothing is served for {host} at port 80, only at port 443 (https)"),
         Some(PortRoutes::Http(_)) => format!("nothing is served for {host}{path} at port {port}: a request gets 404"),
-        Some(PortRoutes::Tcp(routes)) => tcp_answer(routes, target),
+        Some(PortRoutes::Tcp(routes)) => explain_tcp(routes, target),
         _ => format!("no application is offered for port {port}"),
     }
 }
 
-/// Explains what a client of a TCP port gets. Only clients that use TLS can ask for a host.
-fn tcp_answer(routes: &TcpRoutes, target: &Target) -> String {
+/// Explains what happens to a client of a TCP port. Only TLS clients can select an application by host, through SNI.
+fn explain_tcp(routes: &TcpRoutes, target: &Target) -> String {
     let Target { host, port, is_tls, .. } = target;
     let by_name = routes.find(Some(host));
     match (by_name, routes.find(None)) {
@@ -298,7 +314,7 @@ fn nearest(pools: &Pools, target: &Target) -> Option<String> {
 }
 
 fn served_elsewhere(pools: &Pools, target: &Target) -> Option<String> {
-    let host = target.host.parse::<Hostname>().ok().map(DomainPattern::Exact);
+    let host = target.domain();
     let is_for_host = |route: &&Route| match &route.domain {
         Some(domain) => host.as_ref().is_some_and(|host| domain.covers(host)),
         None => route.transport == Transport::Http,
@@ -315,8 +331,10 @@ fn similar_host(pools: &Pools, target: &Target) -> Option<String> {
         let domain = route.domain.as_ref()?.to_string();
         Some((strsim::jaro_winkler(&domain, &target.host), domain, route.pool.app.clone()))
     };
-    let all = pools.routes.iter().filter_map(similar).filter(|(how, ..)| (SIMILAR..1.0).contains(how));
-    let (_, domain, app) = all.max_by(|a, b| a.0.total_cmp(&b.0).then_with(|| b.1.cmp(&a.1)))?;
+
+    let candidates =
+        pools.routes.iter().filter_map(similar).filter(|(score, ..)| (SIMILARITY_MIN..1.0).contains(score));
+    let (_, domain, app) = candidates.max_by(|a, b| a.0.total_cmp(&b.0).then_with(|| b.1.cmp(&a.1)))?;
     Some(format!(
         "the nearest name is {domain} ({app}); a backend offers this one by --app NAME:PORT,domain={}",
         target.host
@@ -325,41 +343,45 @@ fn similar_host(pools: &Pools, target: &Target) -> Option<String> {
 
 /// Returns a sentence for each refused offer for this host and port.
 fn refused(pools: &Pools, roster: &Roster, target: &Target) -> Vec<String> {
-    let host = target.host.parse::<Hostname>().ok().map(DomainPattern::Exact);
+    let host = target.domain();
     let is_for = |domain: &DomainPattern| host.as_ref().is_some_and(|host| domain.covers(host));
     let ports = if target.port == HTTPS_PORT { [HTTPS_PORT, HTTP_PORT] } else { [target.port; 2] };
     let sentence = |refused: &Refused| {
         let member: &Member = roster.members.iter().find(|member| member.id == refused.node)?;
         let mut apps = member.offer.iter().flat_map(|offer| &offer.apps).map(|(app, _)| app);
-        apps.find(|app| {
+        let is_for_target = apps.any(|app| {
             app.name == refused.app
                 && ports.contains(&app.listen)
                 && (app.domains.is_empty() || app.domains.iter().any(is_for))
-        })?;
+        });
+        if !is_for_target {
+            return None;
+        }
+
         let node = member.name.as_ref().map_or_else(|| member.id.to_string(), ToString::to_string);
         Some(format!("refused: {} of {node}: {}: {}", refused.app, refused.reason, refused.remedy))
     };
-    pools.refused.iter().filter_map(sentence).take(20).collect()
+
+    pools.refused.iter().filter_map(sentence).take(REFUSED_MAX).collect()
 }
 
 fn covering<'a>(certificates: &'a [CertificateReport], host: &str) -> Option<&'a CertificateReport> {
-    certificates.iter().find(|one| one.names.iter().any(|name| certificate::covers(name, host)))
+    certificates.iter().find(|report| report.names.iter().any(|name| certificate::covers(name, host)))
 }
 
 fn certificate(certificates: &[CertificateReport], host: &str) -> String {
-    let found = covering(certificates, host);
-    if let Some(CertificateReport { state, .. }) = found
-        && let Some(reason) = state.why_missing()
-    {
-        let yet = if matches!(state, CertificateState::LeftOut { .. }) { "" } else { " yet" };
+    let Some(report) = covering(certificates, host) else {
+        return format!("no certificate covers {host}: browsers refuse the connection");
+    };
+    if let Some(reason) = report.state.why_missing() {
+        let yet = if matches!(report.state, CertificateState::LeftOut { .. }) { "" } else { " yet" };
         return format!("{host} has no certificate{yet}, so browsers refuse it: {reason}");
     }
-    match found.map(|one| (one, one.expires)) {
-        Some((one, Some(expires))) => {
-            format!("certificate: {}, until {:.10}", one.names.join(", "), expires.to_string())
-        }
-        Some((one, None)) => format!("certificate: {}", one.names.join(", ")),
-        None => format!("no certificate covers {host}: browsers refuse the connection"),
+
+    let names = report.names.join(", ");
+    match report.expires {
+        Some(expires) => format!("certificate: {names}, until {:.10}", expires.to_string()),
+        None => format!("certificate: {names}"),
     }
 }
 

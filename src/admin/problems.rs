@@ -20,7 +20,7 @@ use scrimp_model::alert::Harm;
 use scrimp_model::app::{AppState, Transport};
 use scrimp_model::backend::{BackendHealth, ConnectFailure};
 use scrimp_model::certificate::covers;
-use scrimp_model::member::{Role, Roster};
+use scrimp_model::member::{NodeId, Role, Roster};
 use scrimp_model::name::{DomainPattern, NodeName, Port};
 use scrimp_model::outlier::Severity;
 use scrimp_model::pool::{AutoHttps, Endpoint, EndpointKey, Pools, Refused, Route, Unreachable};
@@ -41,12 +41,18 @@ use super::{Lifecycle, Sources, config_files, outliers, show};
 const JOIN_TIME: Duration = Duration::from_secs(5);
 /// Number of failures in a minute without a success after which an application counts as failing.
 const FAILURES_MIN: u64 = 3;
-/// Shortest pause between two updates by [`follow`]. It limits their cost while the cluster changes quickly.
-const PAUSE_MIN: Duration = Duration::from_millis(100);
-/// Longest pause between two updates. Some problems depend on the time or on counters.
-const PAUSE_MAX: Duration = Duration::from_secs(5);
-/// Delay for the log of problems that are normal while nodes start or restart.
+
+/// Minimum interval between two updates by [`follow`]. It limits their CPU time while the cluster changes quickly.
+const UPDATE_INTERVAL_MIN: Duration = Duration::from_millis(100);
+
+/// Maximum interval between two updates. Some problems depend on the time or on counters, which trigger no update.
+const UPDATE_INTERVAL_MAX: Duration = Duration::from_secs(5);
+
+/// How long a problem that is normal while nodes start or restart must last before it is logged.
 const START_DELAY: Duration = Duration::from_secs(10);
+
+/// Maximum number of addresses that the problem of a duplicate node name lists.
+const DUPLICATES_SHOWN_MAX: usize = 5;
 
 /// Keeps the problems on the board up to date, and writes their delayed log lines. Never returns.
 pub async fn follow(mut sources: Sources) {
@@ -58,23 +64,24 @@ pub async fn follow(mut sources: Sources) {
         }
         let due = sources.problems.log_due(Instant::now());
         tokio::select! {
-            () = changed(Some(&mut sources.roster)) => {}
-            () = changed(Some(&mut sources.join)) => {}
-            () = changed(Some(&mut sources.seeds)) => {}
-            () = changed(sources.pools.as_mut()) => {}
-            () = changed(sources.listeners.as_mut()) => {}
-            () = changed(sources.generate.as_mut()) => {}
-            () = changed(sources.lists.as_mut()) => {}
-            () = changed(sources.local_apps.as_mut()) => {}
-            () = sleep_until(due) => {}
-            () = sleep(PAUSE_MAX) => {}
+                    () = changed(Some(&mut sources.roster)) => {}
+                    () = changed(Some(&mut sources.join)) => {}
+                    () = changed(Some(&mut sources.seeds)) => {}
+                    () = changed(sources.pools.as_mut()) => {}
+                    () = changed(sources.listeners.as_mut()) => {}
+                    () = changed(sources.generate.as_mut()) => {}
+                    () = changed(sources.lists.as_mut()) => {}
+                    () = changed(sources.local_apps.as_mut()) => {}
+                    () = sleep_until(due) => {}
+        () = sleep(UPDATE_INTERVAL_MAX) => {}
         }
-        sleep(PAUSE_MIN).await;
+        sleep(UPDATE_INTERVAL_MIN).await;
     }
 }
 
-/// Returns a remark with the versions of this balancer and of `node`. It is empty if that one's is not known.
-fn versions(roster: &Roster, node: scrimp_model::member::NodeId) -> String {
+/// Returns a suffix for a message, with the scrimp versions of the backend `node` and of this balancer. It is empty if
+/// the backend's version is not known.
+fn versions_suffix(roster: &Roster, node: NodeId) -> String {
     let version = roster.members.iter().find(|member| member.id == node).and_then(|member| member.version.as_ref());
     version
         .map(|version| format!(": the backend runs {version}, and the balancer {}", scrimp_model::version::VERSION))
@@ -104,10 +111,10 @@ pub(super) fn summary(sources: &Sources, now: SystemTime) -> Summary {
 fn update(sources: &Sources, now: SystemTime) {
     const IGNORED_APP: Kind = Kind::new("ignored-app", Alerting::Never).logged_after(START_DELAY);
     const DUPLICATE_NAME: Kind = Kind::new("duplicate-name", Alerting::Never).logged_after(START_DELAY);
-    const NO_CERTIFICATE: Kind = Kind::new("no-certificate", Alerting::Shared("certificate")).logged_after(START_DELAY);
-    const FAILING_APP: Kind = Kind::new("failing-app", Alerting::Site(Harm::Errors));
+
     let board = &*sources.problems;
-    let (roster, join) = (sources.roster.get(), sources.join.get());
+    let roster = sources.roster.get();
+    let join = sources.join.get();
     let stores = seed_stores(&sources.seeds.get(), &join, &roster);
     let lists = sources.lists.as_ref().map(|lists| lists.get().to_vec()).unwrap_or_default();
     let apps = sources.local_apps.as_ref().map(|apps| apps.get().to_vec()).unwrap_or_default();
@@ -115,7 +122,7 @@ fn update(sources: &Sources, now: SystemTime) {
     set_process(board, sources, now);
     // A balancer that only has lists or applications of its own machine needs no other node.
     let has_own_backends =
-        lists.iter().any(|list| list.app.is_some()) || sources.node.role == Role::Balancer && !apps.is_empty();
+        lists.iter().any(|list| list.app.is_some()) || (sources.node.role == Role::Balancer && !apps.is_empty());
     if !has_own_backends || !stores.is_empty() {
         set_alone(board, sources.node.role, uptime, &roster, &join, &stores);
     } else {
@@ -130,21 +137,13 @@ fn update(sources: &Sources, now: SystemTime) {
     if let Some(generate) = &sources.generate {
         set_generate(board, &generate.get());
     }
-    let mut named = Vec::new();
-    if let Some(pools) = &sources.pools {
-        let pools = pools.get();
-        set_offers(board, &roster, &pools);
-        paths::set(board, &roster, &pools, Instant::now());
-        rules::set(board, &roster, &pools);
-        databases::set(board, &pools);
-        let sites = sites::all(&pools);
-        named = sites::set(board, &sites, &roster, &pools, Instant::now());
-        board.set(FAILING_APP, failing(&pools, &sites, Instant::now()));
-        outliers::set_problems(board, &pools, &sites);
-        let certificates = show::certificates(sources);
-        board.set(NO_CERTIFICATE, certificates.iter().flat_map(|all| without_certificate(&pools, all)));
-    }
-    // Otherwise, a notice or the end of this node is the reason for a drain.
+
+    let mut reported_nodes = match &sources.pools {
+        Some(pools) => set_routing(sources, &roster, &pools.get()),
+        None => Vec::new(),
+    };
+
+    // A drain counts as manual unless a termination notice or the shutdown of this node has caused it.
     let is_drain_manual = sources.notices.get().text.is_none() && sources.lifecycle.get() == Lifecycle::Ready;
     set_local_apps(board, &apps, is_drain_manual);
     if uptime >= JOIN_TIME {
@@ -153,13 +152,37 @@ fn update(sources: &Sources, now: SystemTime) {
     set_feedback(board, &join);
     if let Some(balancers) = &sources.balancers {
         settings::set(board, &sources.node.name, balancers);
-        named.extend(workers::set(board, &roster));
+        reported_nodes.extend(workers::set(board, &roster));
     }
-    vanished::set(board, sources.node.role, &roster, &named);
+    vanished::set(board, sources.node.role, &roster, &reported_nodes);
     board.set(DUPLICATE_NAME, duplicate_names(&roster));
 }
 
-/// Sets the problems of this process and its program. The log has a line for each stop and each failure of the program.
+/// Sets the problems of a balancer's routes and backends. Returns the vanished machines that these problems already
+/// report as their cause.
+fn set_routing<'a>(sources: &Sources, roster: &'a Roster, pools: &Pools) -> Vec<&'a NodeName> {
+    const NO_CERTIFICATE: Kind = Kind::new("no-certificate", Alerting::Shared("certificate")).logged_after(START_DELAY);
+    const FAILING_APP: Kind = Kind::new("failing-app", Alerting::Site(Harm::Errors));
+
+    let board = &*sources.problems;
+    set_offers(board, roster, pools);
+    paths::set(board, roster, pools, Instant::now());
+    rules::set(board, roster, pools);
+    databases::set(board, pools);
+
+    let sites = sites::all(pools);
+    let reported_nodes = sites::set(board, &sites, roster, pools, Instant::now());
+    board.set(FAILING_APP, failing(pools, &sites, Instant::now()));
+    outliers::set_problems(board, pools, &sites);
+
+    let certificates = show::certificates(sources);
+    board.set(NO_CERTIFICATE, certificates.iter().flat_map(|reports| without_certificate(pools, reports)));
+
+    reported_nodes
+}
+
+/// Sets the problems of this process, its programs and its log. None of them is logged: each shutdown and each failure
+/// of a program already has its own log line.
 fn set_process(board: &Board, sources: &Sources, now: SystemTime) {
     const STOPPING: Kind = Kind::new("stopping", Alerting::Never).not_logged();
     const PROGRAM: Kind = Kind::new("program", Alerting::Never).not_logged();
@@ -187,19 +210,19 @@ fn set_alone(board: &Board, role: Role, uptime: Duration, roster: &Roster, join:
     }
     let may_have_balancer =
         roster.members.iter().any(|member| member.state.is_active() && member.role != Some(Role::Backend));
-    let (alone, no_balancer) = match (role, join.alone) {
-        (Role::Backend, true) if join.contacts.is_empty() => (None, Some(alone(role, join, stores))),
-        (_, true) => (Some(alone(role, join, stores)), None),
-        (Role::Backend, false) if !may_have_balancer => (
-            None,
-            Some(
-                Problem::new("cluster", "no balancer is in the cluster: this backend gets no requests")
-                    .with_remedy("start a balancer, or look at its log"),
-            ),
-        ),
-        (_, false) => (None, None),
-    };
-    board.set(ALONE, alone);
+    let mut no_member = None;
+    let mut no_balancer = None;
+    match (role, join.alone) {
+        (Role::Backend, true) if join.contacts.is_empty() => no_balancer = Some(alone(role, join, stores)),
+        (_, true) => no_member = Some(alone(role, join, stores)),
+        (Role::Backend, false) if !may_have_balancer => {
+            let problem = Problem::new("cluster", "no balancer is in the cluster: this backend gets no requests");
+            no_balancer = Some(problem.with_remedy("start a balancer, or look at its log"));
+        }
+        (_, false) => {}
+    }
+
+    board.set(ALONE, no_member);
     board.set(NO_BALANCER, no_balancer);
 }
 
@@ -235,12 +258,13 @@ fn set_ports(board: &Board, listeners: &[ListenReport]) {
     let subject = |listener: &ListenReport| format!("{}/{}", listener.port, listener.transport.as_str());
     let problem = |listener: &ListenReport| {
         let error = listener.error.as_ref()?;
-        let (port, transport) = (listener.port, listener.transport);
-        // The error names the port and the address.
-        Some(Problem::new(subject(listener), error.clone()).with_impact(Impact::ClosedPort { port, transport }))
+        let impact = Impact::ClosedPort { port: listener.port, transport: listener.transport };
+        // The error needs no further context: it already contains the port and the address.
+        Some(Problem::new(subject(listener), error.clone()).with_impact(impact))
     };
     let ending = |ended: &Problem| {
-        let open = listeners.iter().find(|one| one.error.is_none() && subject(one) == ended.subject())?;
+        let open =
+            listeners.iter().find(|listener| listener.error.is_none() && subject(listener) == ended.subject())?;
         Some(format!("port {} is open now", open.port))
     };
     board.set_with_endings(LISTEN_PORT, listeners.iter().filter_map(problem), ending);
@@ -254,8 +278,13 @@ fn set_generate(board: &Board, report: &GenerateReport) {
     let problem = |reason: &Failure| {
         Problem::new(target, reason.context(format!("the new configuration is not in use in {target}")))
     };
-    let failed = report.error.as_ref().filter(|_| !report.ok).map(|error| problem(error).logged_again_with_text());
-    board.set(PENDING, (!report.ok && failed.is_none()).then(|| problem(&"it is not written yet".into())));
+    let failed = match &report.error {
+        Some(error) if !report.ok => Some(problem(error).logged_again_with_text()),
+        _ => None,
+    };
+    let is_pending = !report.ok && failed.is_none();
+
+    board.set(PENDING, is_pending.then(|| problem(&"it is not written yet".into())));
     board.set_with_endings(FAILED, failed, |_| {
         report.ok.then(|| format!("the new configuration is in use in {target}"))
     });
@@ -264,42 +293,59 @@ fn set_generate(board: &Board, report: &GenerateReport) {
 
 /// Sets the problems of a balancer with the offers in `pools`. Call this before the feedback answers an offer.
 pub fn set_offers(board: &Board, roster: &Roster, pools: &Pools) {
-    /// Claims may conflict for a moment while an application moves.
+    set_refused(board, roster, pools);
+    set_unreachable(board, pools);
+}
+
+/// Sets a problem for each offer that this balancer does not serve in full.
+fn set_refused(board: &Board, roster: &Roster, pools: &Pools) {
+    /// The problem of a refused offer. Logging is delayed, because two claims may conflict for a moment while an
+    /// application moves to another machine.
     const REFUSED: Kind =
         Kind::new("refused-offer", Alerting::Shared("offer of application")).logged_after(Duration::from_secs(2));
-    const UNREACHABLE: Kind = Kind::new("unreachable-app", Alerting::Never);
+
     let name = show::node_names(roster, pools);
-    let refused = |Refused { node, app, reason, remedy }: &Refused| {
+    let problem = |Refused { node, app, reason, remedy }: &Refused| {
         let subject = format!("{app} of {}", name(*node));
-        let reason = &if *remedy == scrimp_model::pool::UPGRADE {
-            format!("{reason}{}", versions(roster, *node))
-        } else {
-            reason.clone()
-        };
-        let feedback = OfferProblem::Refused(app.clone(), Failure::new(reason, *remedy).into());
+        let needs_upgrade = *remedy == scrimp_model::pool::UPGRADE;
+        let reason = if needs_upgrade { format!("{reason}{}", versions_suffix(roster, *node)) } else { reason.clone() };
+
+        let feedback = OfferProblem::Refused(app.clone(), Failure::new(&reason, *remedy).into());
         Problem::new(&subject, format!("application {subject} is not served in full: {reason}"))
             .with_remedy(*remedy)
             .alerts_as(app)
             .with_impact(Impact::Offer(*node, feedback))
     };
-    board.set(REFUSED, pools.refused.iter().map(refused));
-    let mut all = pools.unreachable();
-    all.retain(|one| one.failure != ConnectFailure::Silent || is_stuck(pools, one));
-    let sites = if all.is_empty() { Vec::new() } else { sites::all(pools) };
-    let unreachable = all.iter().map(|one| {
-        let is_quoted = |site: &sites::Site<'_>| match one.failure {
-            ConnectFailure::Silent => site.route.pool.is_last_resort && site.has(&one.app, &one.node_name),
-            _ => site.cause(pools, &all) == Some(one),
+
+    board.set(REFUSED, pools.refused.iter().map(problem));
+}
+
+/// Sets a problem for each backend that this balancer cannot connect to, or that has stopped responding.
+fn set_unreachable(board: &Board, pools: &Pools) {
+    const UNREACHABLE: Kind = Kind::new("unreachable-app", Alerting::Never);
+
+    let mut backends = pools.unreachable();
+    backends.retain(|backend| backend.failure != ConnectFailure::Silent || is_stuck(pools, backend));
+    let sites = if backends.is_empty() { Vec::new() } else { sites::all(pools) };
+
+    let problem = |backend: &Unreachable| {
+        let Unreachable { node, node_name, app, address, failure, .. } = backend;
+        let is_quoted_by = |site: &sites::Site<'_>| match failure {
+            ConnectFailure::Silent => site.route.pool.is_last_resort && site.has(app, node_name),
+            _ => site.cause(pools, &backends) == Some(backend),
         };
-        let feedback = match one.failure {
-            ConnectFailure::Silent => OfferProblem::Silent(one.app.clone(), one.address),
-            _ => OfferProblem::Unreachable(one.app.clone(), one.address, one.reason().into()),
+        let feedback = match failure {
+            ConnectFailure::Silent => OfferProblem::Silent(app.clone(), *address),
+            _ => OfferProblem::Unreachable(app.clone(), *address, backend.reason().into()),
         };
-        Problem::new(format_args!("{} of {} at {}", one.app, one.node_name, one.address), one)
-            .logged_again_with(one.reason())
-            .quoted(sites.iter().any(is_quoted))
-            .with_impact(Impact::Offer(one.node, feedback))
-    });
+
+        Problem::new(format_args!("{app} of {node_name} at {address}"), backend)
+            .logged_again_with(backend.reason())
+            .quoted(sites.iter().any(is_quoted_by))
+            .with_impact(Impact::Offer(*node, feedback))
+    };
+
+    // The problem also ends when its backend is removed. Log a recovery only if the backend is healthy again.
     let ending = |ended: &Problem| {
         let Some(Impact::Offer(node, OfferProblem::Unreachable(app, address, _) | OfferProblem::Silent(app, address))) =
             ended.impact()
@@ -308,22 +354,26 @@ pub fn set_offers(board: &Board, roster: &Roster, pools: &Pools) {
         };
         let key = pools.addresses.get(&(*node, app.clone(), Port::new(address.port())?)).unwrap_or(address);
         let endpoint = pools.endpoints.get(&(app.clone(), *key))?;
-        let is_well =
-            endpoint.condition.health() == BackendHealth::Healthy && endpoint.condition.app_state == AppState::Ready;
-        is_well.then(|| format!("can connect to {app} at {address} again"))
+        is_healthy_and_ready(endpoint).then(|| format!("can connect to {app} at {address} again"))
     };
-    board.set_with_endings(UNREACHABLE, unreachable, ending);
+
+    board.set_with_endings(UNREACHABLE, backends.iter().map(problem), ending);
 }
 
-/// Whether a backend that answers nothing is a problem of its own: that has lasted, and the judge has not named it.
+fn is_healthy_and_ready(endpoint: &Endpoint) -> bool {
+    endpoint.condition.health() == BackendHealth::Healthy && endpoint.condition.app_state == AppState::Ready
+}
+
+/// Whether a backend that does not respond needs a problem of its own: it has been silent for [`DEADLINE`], and no
+/// finding of `scrimp_judge` reports it already.
 fn is_stuck(pools: &Pools, Unreachable { node, node_name, app, address, .. }: &Unreachable) -> bool {
     let alias = Port::new(address.port()).and_then(|port| pools.addresses.get(&(*node, app.clone(), port)));
     let key = (app.clone(), *alias.unwrap_or(address));
     pools.endpoints.get(&key).is_some_and(|endpoint| endpoint.condition.since.elapsed() >= DEADLINE)
-        && !is_named_by_judge(pools, &key, node_name)
+        && !is_reported_by_judge(pools, &key, node_name)
 }
 
-fn is_named_by_judge(pools: &Pools, key: &EndpointKey, node: &NodeName) -> bool {
+fn is_reported_by_judge(pools: &Pools, key: &EndpointKey, node: &NodeName) -> bool {
     pools.findings.outliers.get(key).is_some_and(|outlier| outlier.severity != Severity::Unproven)
         || pools.findings.symptoms.contains_key(&(key.0.clone(), node.clone()))
 }
@@ -345,9 +395,10 @@ fn set_local_apps(board: &Board, apps: &[LocalAppReport], is_drain_manual: bool)
     }
     // A plain `scrimp drain` is no problem. The balancers name a maintenance that lasts too long.
     let is_paused = |report: &&LocalAppReport| report.state.is_draining() && !report.app.settings.stays_drained;
-    // During a deploy, one of the two programs drains.
-    let serves = |name| apps.iter().any(|other| other.app.name == name && !other.state.is_draining());
-    let drained = apps.iter().filter(is_paused).filter(|report| is_drain_manual && !serves(report.app.name.clone()));
+    // During a deploy the old program drains while the new one serves the same application, which is not a problem.
+    let is_served = |name| apps.iter().any(|other| other.app.name == name && !other.state.is_draining());
+
+    let drained = apps.iter().filter(is_paused).filter(|report| is_drain_manual && !is_served(report.app.name.clone()));
     let drained = drained.map(|LocalAppReport { app, .. }| {
         let text = format!("application {} is drained", app.name);
         Problem::new(&app.name, text).with_remedy("run `scrimp undrain` to offer it again")
@@ -373,13 +424,15 @@ fn set_feedback(board: &Board, join: &JoinReport) {
 /// may speak another protocol than its backend says. Of the failures before a recovery, only those of requests that it
 /// has received count: it may crash at each of them.
 fn failing(pools: &Pools, sites: &[sites::Site<'_>], now: Instant) -> Vec<Problem> {
+    // Ignore failures from before the backend became healthy, except those of requests that the application has
+    // received: it may be crashing on each request, and recovering in between.
+    let failures = |endpoint: &Endpoint| {
+        let attributable = endpoint.failures_in_condition().max(endpoint.load.recent_errors(now));
+        endpoint.load.recent_failures(now).min(attributable)
+    };
     let has_failed = |endpoint: &Endpoint| {
-        (endpoint.condition.health(), endpoint.condition.app_state) == (BackendHealth::Healthy, AppState::Ready)
-            && endpoint
-                .load
-                .recent_failures(now)
-                .min(endpoint.failures_in_condition().max(endpoint.load.recent_errors(now)))
-                >= FAILURES_MIN
+        is_healthy_and_ready(endpoint)
+            && failures(endpoint) >= FAILURES_MIN
             && endpoint.load.since_success(now).is_none_or(|since| since > Duration::from_mins(1))
     };
     let failed: BTreeMap<_, _> = pools.endpoints.iter().filter(|(_, endpoint)| has_failed(endpoint)).collect();
@@ -388,7 +441,7 @@ fn failing(pools: &Pools, sites: &[sites::Site<'_>], now: Instant) -> Vec<Proble
         let subject = format!("{app} of {} at {}", endpoint.node_name, endpoint.shown_address(*address));
         Problem::new(&subject, format!("{subject} has failed all requests of the last minute"))
             .alerts_as(site.map_or_else(|| format!("application {app}"), |site| site.route.site_name()))
-            .quoted(is_named_by_judge(pools, key, &endpoint.node_name))
+            .quoted(is_reported_by_judge(pools, key, &endpoint.node_name))
             .with_remedy("check that the application speaks the protocol of its [[app]], and read this balancer's log")
     });
     problems.collect()
@@ -397,34 +450,18 @@ fn failing(pools: &Pools, sites: &[sites::Site<'_>], now: Instant) -> Vec<Proble
 /// Returns a problem for each application that clients cannot reach over HTTPS for want of a certificate.
 fn without_certificate(pools: &Pools, certificates: &[CertificateReport]) -> Vec<Problem> {
     let certificates: Vec<_> =
-        certificates.iter().filter(|one| !matches!(one.state, CertificateState::LeftOut { .. })).collect();
-    let has_files = certificates.iter().any(|one| one.state == CertificateState::File);
-    let uses_tls = |port: u16| port == 443 || port != 80 && has_files;
-    let is_covered = |domain: &DomainPattern| {
-        let domain = domain.to_string();
-        // nginx may read a file that this process cannot read, so its names are unknown.
-        let is_unknown = |one: &CertificateReport| one.expires.is_none() && one.state == CertificateState::File;
-        let covers = |one: &CertificateReport| {
-            one.state.why_missing().is_none() && one.names.iter().any(|name| covers(name, &domain))
-        };
-        certificates.iter().any(|one| is_unknown(one) || covers(one))
-    };
-    // The report of such a name has its own problem. A wildcard may wait for a manual step, which only HTTPS needs.
-    let waits = |domain: &DomainPattern| {
-        let (is_wildcard, domain) = (matches!(domain, DomainPattern::Wildcard(_)), domain.to_string());
-        let is_known = |one: &CertificateReport| match one.state {
-            CertificateState::Failed { .. } => true,
-            CertificateState::Waiting { .. } => !is_wildcard,
-            _ => false,
-        };
-        certificates.iter().any(|one| is_known(one) && one.names.contains(&domain))
-    };
+        certificates.iter().filter(|report| !matches!(report.state, CertificateState::LeftOut { .. })).collect();
+
+    // With a certificate file, every port except 80 uses TLS.
+    let has_files = certificates.iter().any(|report| report.state == CertificateState::File);
+    let uses_tls = |port: u16| port == 443 || (port != 80 && has_files);
     let is_claimed = |route: &&Route| route.transport == Transport::Http && route.https != AutoHttps::Copy;
     let routes = pools.routes.iter().filter(is_claimed).filter(|route| uses_tls(route.listen.get()));
     let problem = |route: &Route| {
-        let (app, listen) = (&route.pool.app, route.listen);
+        let app = &route.pool.app;
+        let listen = route.listen;
         match &route.domain {
-            Some(domain) if waits(domain) => None,
+            Some(domain) if is_being_ordered(&certificates, domain) => None,
             _ if certificates.is_empty() => {
                 let text = format!(
                     "application {app} cannot be reached on port {listen}, which is for HTTPS, because this balancer has \
@@ -434,7 +471,7 @@ fn without_certificate(pools: &Pools, certificates: &[CertificateReport]) -> Vec
                     "add [[lb.certificate]] with chain and key, then run `scrimp reload`, or offer it with listen=80";
                 Some(Problem::new(app, text).with_remedy(remedy))
             }
-            Some(domain) if !is_covered(domain) => {
+            Some(domain) if !is_covered(&certificates, domain) => {
                 let text = format!(
                     "no certificate covers {domain} (application {app} on port {listen}), so browsers refuse it"
                 );
@@ -452,8 +489,34 @@ fn without_certificate(pools: &Pools, certificates: &[CertificateReport]) -> Vec
     routes.filter_map(problem).collect()
 }
 
-/// Returns a problem for each name that several nodes have, as cloned hosts often do. Seed stores and people tell nodes
-/// apart by name. A balancer and a backend may share the name of their machine: seed stores keep them apart.
+/// Whether one of the certificates covers `domain`, or may cover it.
+fn is_covered(certificates: &[&CertificateReport], domain: &DomainPattern) -> bool {
+    let domain = domain.to_string();
+    certificates.iter().any(|report| {
+        // nginx may use a file that this process cannot read. Its names are unknown, so assume that they match.
+        let is_unreadable = report.expires.is_none() && report.state == CertificateState::File;
+        is_unreadable || (report.state.why_missing().is_none() && report.names.iter().any(|name| covers(name, &domain)))
+    })
+}
+
+/// Whether automatic HTTPS has a pending or failed order for `domain`. The order reports its own problem, so the
+/// missing certificate needs no second one.
+fn is_being_ordered(certificates: &[&CertificateReport], domain: &DomainPattern) -> bool {
+    let is_wildcard = matches!(domain, DomainPattern::Wildcard(_));
+    let is_ordered = |report: &CertificateReport| match report.state {
+        CertificateState::Failed { .. } => true,
+        // A waiting wildcard does not count: it may wait for a manual step, which only an HTTPS route makes necessary.
+        CertificateState::Waiting { .. } => !is_wildcard,
+        _ => false,
+    };
+
+    let domain = domain.to_string();
+    certificates.iter().any(|report| is_ordered(report) && report.names.contains(&domain))
+}
+
+/// Returns a problem for each name that several nodes share, as cloned hosts often do. Names must be unique, because
+/// seed stores and users identify nodes by name. A balancer and a backend may share the name of their machine, because
+/// seed stores keep the two roles apart.
 fn duplicate_names(roster: &Roster) -> Vec<Problem> {
     let mut nodes: BTreeMap<(&NodeName, Option<Role>), Vec<String>> = BTreeMap::new();
     for member in roster.members.iter().filter(|member| member.state.is_active()) {
@@ -464,7 +527,7 @@ fn duplicate_names(roster: &Roster) -> Vec<Problem> {
     let duplicates = nodes.into_iter().filter(|(_, addresses)| addresses.len() > 1);
     let problem = |((name, _), addresses): ((&NodeName, Option<Role>), Vec<String>)| {
         let count = addresses.len();
-        let shown: Vec<String> = addresses.into_iter().take(5).collect();
+        let shown: Vec<String> = addresses.into_iter().take(DUPLICATES_SHOWN_MAX).collect();
         Problem::new(name, format!("{count} nodes are named {name} ({})", shown.join(", ")))
             .with_remedy("give each a name of its own (node.name or --name)")
     };
@@ -541,10 +604,13 @@ mod tests {
 
     #[test]
     fn failures_before_a_recovery_are_no_problem() {
-        let (start, inputs) = (Instant::now(), PoolInputs::default());
+        let start = Instant::now();
+        let inputs = PoolInputs::default();
         let at = |seconds| start + Duration::from_secs(seconds);
         let fail = |pools: &Pools, now| {
-            (0..FAILURES_MIN).for_each(|_| pools.loads().for_each(|load| load.record_failure(now)));
+            for _ in 0..FAILURES_MIN {
+                pools.loads().for_each(|load| load.record_failure(now));
+            }
         };
         let silent = Roster::of_one(([10, 0, 0, 1], 8080).into(), Protocol::Http, port(), Reach::Silent);
         let away = Pools::default().next(&silent, &inputs, at(0));
@@ -563,7 +629,8 @@ mod tests {
                 .contains("seed store file:///s fails (it has never answered): 503")
         );
 
-        let (transport, error) = (Transport::Http, Some("taken by nginx".to_owned()));
+        let transport = Transport::Http;
+        let error = Some("taken by nginx".to_owned());
         let taken =
             ListenReport { port: port(), transport, addresses: Vec::new(), error: error.clone().map(Into::into) };
         assert!(only_problem(|board| set_ports(board, &[taken])).contains("taken by nginx"));

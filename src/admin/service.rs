@@ -12,7 +12,7 @@ use scrimp_model::pool::{Pool, Pools, Unreachable};
 
 /// How a balancer uses a backend.
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct Service {
+pub(super) struct Usage {
     /// The backend gets requests only because its route has no healthy one.
     pub(super) is_last_resort: bool,
     /// The backend is new, and does not get its full share yet.
@@ -25,50 +25,54 @@ pub(super) struct Service {
     pub(super) is_ejected: bool,
 }
 
-/// Returns state and reason of a backend whose application is ready. `unreachable` is set if this node cannot connect to
-/// it. `service` is `None` if it gets no requests.
-pub(super) fn ready(
+/// Returns the state and the reason to show for a backend whose application is ready. `unreachable` is set if this node
+/// cannot connect to the backend. `usage` is `None` if the backend is in no pool, and so gets no requests.
+pub(super) fn ready_state(
     reason: HealthReason,
     unreachable: Option<&Unreachable>,
-    service: Option<Service>,
+    usage: Option<Usage>,
 ) -> (&'static str, Option<Cow<'static, str>>) {
-    let service = service.unwrap_or_default();
+    let usage = usage.unwrap_or_default();
     let explanation = reason.explanation();
     if reason.health() == BackendHealth::Healthy {
-        let new = service.is_new.then_some("it is new, and gets its full share of requests within 10 s");
-        let backup = service
-            .is_backup
-            .then_some("a backup: it gets requests while no backend with a smaller `priority` can take them");
-        let far =
-            service.is_far.then_some("far: while nearer backends have room, the far ones get 2 % of the requests");
-        return ("ready", explanation.or(backup).or(far).or(new).map(Into::into));
+        let note = if usage.is_backup {
+            Some("a backup: it gets requests while no backend with a smaller `priority` can take them")
+        } else if usage.is_far {
+            Some("far: while nearer backends have room, the far ones get 2 % of the requests")
+        } else if usage.is_new {
+            Some("it is new, and gets its full share of requests within 10 s")
+        } else {
+            None
+        };
+        return ("ready", explanation.or(note).map(Into::into));
     }
     let mut text = explanation.unwrap_or_default().to_owned();
     if let Some(unreachable) = unreachable {
         text += &format!(": {}", unreachable.reason());
     }
-    if service.is_last_resort {
+    if usage.is_last_resort {
         text += "; last resort, no other is left";
     }
     ("suspected", Some(text.into()))
 }
 
-/// Returns the backends of all pools.
-pub(super) fn served(pools: &Pools) -> HashMap<(NodeId, &AppName, SocketAddr), Service> {
+/// Returns how each backend of all pools is used, by its node, application and address.
+pub(super) fn usage_by_backend(pools: &Pools) -> HashMap<(NodeId, &AppName, SocketAddr), Usage> {
     let mut seen: HashSet<*const Pool> = HashSet::new();
-    let mut served: HashMap<_, Service> = HashMap::new();
-    // Many routes can share one pool.
+    let mut usages: HashMap<_, Usage> = HashMap::new();
+
+    // Many routes can share one pool, so visit each pool only once.
     for pool in pools.all_pools().filter(|pool| seen.insert(Arc::as_ptr(pool))) {
-        for (at, backend) in pool.all_backends().enumerate() {
-            let service: &mut Service = served.entry((backend.node, &pool.app, backend.address)).or_default();
-            service.is_last_resort |= pool.is_last_resort;
-            service.is_backup |= at >= pool.backends.len();
-            service.is_far |= backend.is_far;
-            service.is_new |= backend.tenths < FULL_SHARE;
+        for (index, backend) in pool.all_backends().enumerate() {
+            let usage = usages.entry((backend.node, &pool.app, backend.address)).or_default();
+            usage.is_last_resort |= pool.is_last_resort;
+            usage.is_backup |= index >= pool.backends.len();
+            usage.is_far |= backend.is_far;
+            usage.is_new |= backend.tenths < FULL_SHARE;
         }
         for backend in &pool.ejection.ejected {
-            served.entry((backend.node, &pool.app, backend.address)).or_default().is_ejected = true;
+            usages.entry((backend.node, &pool.app, backend.address)).or_default().is_ejected = true;
         }
     }
-    served
+    usages
 }

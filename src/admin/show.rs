@@ -10,10 +10,10 @@ use scrimp_model::app::{App, AppState, Clients, Protocol, Transport};
 use scrimp_model::backend::{BackendHealth, HealthReason, Load};
 use scrimp_model::invitation::Rights;
 use scrimp_model::member::{Member, MemberState, NodeId, Reach, Role, Roster};
-use scrimp_model::name::{AppName, DomainPattern, NodeName, PathPrefix};
+use scrimp_model::name::{AppName, DomainPattern, NodeName, PathPrefix, Port};
 use scrimp_model::outlier::Severity;
 use scrimp_model::pass::Origin;
-use scrimp_model::pool::{AutoHttps, Path, Pool, Pools, Refused, Route, Unreachable};
+use scrimp_model::pool::{AutoHttps, Endpoint, Path, Pool, Pools, Refused, Route, Unreachable};
 use scrimp_model::tunnel::{INTERNAL_LISTEN, LocalAddress};
 use scrimp_report::{
     AppCounters, Availability, CertificateReport, ConfigReport, GenerateReport, JoinReport, KeyReport, LocalAppReport,
@@ -23,7 +23,7 @@ use scrimp_sys::time::Time;
 use scrimp_sys::watch::Watched;
 
 use super::seeds::seed_stores;
-use super::service::{Service, ready, served};
+use super::service::{Usage, ready_state, usage_by_backend};
 use super::view::{
     AppView, AppsView, BackendView, CacheView, EmptyRouteView, HistoryView, KeyView, LocalAppView, MemberCountsView,
     MemberView, MembersView, MemoryView, NodeView, OverviewView, PathCountsView, ReadinessView, RefusedView,
@@ -55,8 +55,10 @@ impl Lifecycle {
 pub(super) fn status(sources: &Sources, now: SystemTime) -> StatusView {
     let roster = sources.roster.get();
     let pools = sources.pools.as_ref().map(Watched::get);
-    let (join, notices) = (sources.join.get(), sources.notices.get());
-    let (problems, programs) = (problems::summary(sources, now), programs(sources));
+    let join = sources.join.get();
+    let notices = sources.notices.get();
+    let problems = problems::summary(sources, now);
+    let programs = programs(sources);
     let drained = pools.iter().flat_map(|pools| routes(pools, Pool::is_in_maintenance));
     StatusView {
         node: node(sources, &roster),
@@ -88,9 +90,9 @@ pub(super) fn status(sources: &Sources, now: SystemTime) -> StatusView {
         all_backends_fail: pools.as_ref().is_some_and(|pools| pools.all_backends_fail()),
         local_apps: sources.local_apps.as_ref().map(|apps| apps.get().iter().map(local_app).collect()),
         notice: notices.text.clone(),
-        program: programs.first().filter(|_| programs.len() == 1).cloned(),
+        program: if let [only] = programs.as_slice() { Some(only.clone()) } else { None },
         programs,
-        old_launcher: sources.programs.as_ref().and_then(|all| all.get().old_launcher),
+        old_launcher: sources.programs.as_ref().and_then(|report| report.get().old_launcher),
         problems: problems.sentences,
         problem_count: problems.counts.values().sum(),
         problem_details: problems.details,
@@ -98,7 +100,7 @@ pub(super) fn status(sources: &Sources, now: SystemTime) -> StatusView {
 }
 
 pub(super) fn programs(sources: &Sources) -> Vec<scrimp_report::ProgramReport> {
-    sources.programs.iter().flat_map(|all| all.get().programs).map(|program| program.get()).collect()
+    sources.programs.iter().flat_map(|report| report.get().programs).map(|program| program.get()).collect()
 }
 
 /// Creates the answer to `GET /v1/overview`.
@@ -118,7 +120,7 @@ pub(super) fn overview(sources: &Sources, history: HistoryView, now: SystemTime)
         ..
     } = status(sources, now);
     let roster = sources.roster.get();
-    let active = roster.members.iter().filter(|member| member.state.is_active());
+
     OverviewView {
         node,
         cluster,
@@ -138,22 +140,28 @@ pub(super) fn overview(sources: &Sources, history: HistoryView, now: SystemTime)
         apps: apps(sources).apps,
         workers: workers(&roster),
         members: members(sources).members,
-        machines: active
-            .map(|one| (one.address.ip(), one.is_behind_nat.then_some(&one.name)))
-            .collect::<BTreeSet<_>>()
-            .len(),
+        machines: machine_count(&roster),
         history,
         events: sources.problems.events().view(0, sources.node.started, now),
     }
 }
 
-/// Creates the answer to `GET /v1/members`.
+/// Counts the machines with active members. Machines behind NAT can share an IP address, so their names count too.
+fn machine_count(roster: &Roster) -> usize {
+    let active = roster.members.iter().filter(|member| member.state.is_active());
+    let machines = active.map(|member| (member.address.ip(), member.is_behind_nat.then_some(&member.name)));
+    machines.collect::<BTreeSet<_>>().len()
+}
+
+/// Creates the response to `GET /v1/members`.
 pub(super) fn members(sources: &Sources) -> MembersView {
-    let (roster, keys) = (sources.roster.get(), sources.keys.get());
-    let members = roster.members.iter().map(|one| MemberView {
-        key: key_of(one, &roster, &keys),
-        readiness: readiness::of_member(sources, one.id),
-        ..member(one)
+    let roster = sources.roster.get();
+    let keys = sources.keys.get();
+
+    let members = roster.members.iter().map(|member| MemberView {
+        key: key_of(member, &roster, &keys),
+        readiness: readiness::of_member(sources, member.id),
+        ..member_view(member)
     });
     MembersView { cluster: roster.cluster.to_string(), members: members.collect() }
 }
@@ -163,116 +171,59 @@ pub(super) fn apps(sources: &Sources) -> AppsView {
     let roster = sources.roster.get();
     let pools = sources.pools.as_ref().map(Watched::get);
     let local = sources.local_apps.as_ref().map(Watched::get);
-    let refused = pools.iter().flat_map(|pools| &pools.refused);
-    let databases = pools.iter().flat_map(|pools| &pools.databases);
-    let waiting =
-        databases.flat_map(|(app, one)| one.waiting.iter().map(move |offer| ((offer.node, app), ONE_MACHINE)));
-    let served = pools.as_ref().map(|pools| served(pools)).unwrap_or_default();
     let join = sources.join.get();
     let context = Context {
+        sources,
         roster: &roster,
         pools: pools.as_deref(),
         local: local.as_deref(),
         join: &join,
-        refused: refused.map(|one| ((one.node, &one.app), one.reason.as_str())).chain(waiting).collect(),
-        unreachable: pools.as_ref().map(|pools| pools.unreachable()).unwrap_or_default(),
-        served,
+        refused: pools.as_deref().map(refusal_reasons).unwrap_or_default(),
+        unreachable: pools.as_deref().map(Pools::unreachable).unwrap_or_default(),
+        usages: pools.as_deref().map(usage_by_backend).unwrap_or_default(),
         vanished: roster.vanished().iter().map(|member| member.id).collect(),
+        cache_counts: sources.proxy_counters.as_ref().map(|counters| counters.cache.each_ref().map(AppCounters::get)),
         is_counting: sources.proxy_counters.is_some(),
     };
-    // The known routes whose machines are not in the roster.
-    let is_unheard = |node: &NodeName| {
-        roster.members.iter().all(|member| {
-            member.name.as_ref() != Some(node) || member.offer.is_none() && member.state != MemberState::Left
-        })
-    };
-    let orphans = pools.iter().flat_map(|pools| &pools.routes).filter(|route| route.ends_at.is_some());
-    let orphans = orphans.filter(|route| route.https != AutoHttps::Copy && route.nodes.iter().any(is_unheard));
-    let orphans =
-        Vec::from_iter(orphans.map(|route| (route, Vec::from_iter(route.domain.clone()), vec![route.path.clone()])));
-    let mut entries: BTreeMap<_, (Vec<BackendView>, Vec<Clients>)> = BTreeMap::new();
-    let listed = pools.iter().flat_map(|pools| pools.listed.iter()).flat_map(|app| &app.backends);
-    let listed = listed.map(|backend| (&backend.member, backend.priority));
-    let members = roster.members.iter().filter(|member| member.state != MemberState::Left).map(|member| (member, 0));
-    let backend = roster.this_node().filter(|me| me.role == Some(Role::Backend));
-    let own_apps = backend.into_iter().flat_map(|me| &me.offer).flat_map(|offer| &offer.apps).map(|(app, _)| app);
-    for (member, priority) in members.chain(listed) {
-        for (app, state) in member.offer.iter().flat_map(|offer| &offer.apps) {
-            // A backend knows the domains and settings only of its own applications.
-            let is_same = |own: &&App| (&own.name, own.listen, own.protocol) == (&app.name, app.listen, app.protocol);
-            let known = own_apps.clone().filter(|_| member.id != roster.me).find(is_same).unwrap_or(app);
-            let key = (&app.name, app.listen, app.protocol, &known.domains, &known.paths);
-            let priority = app.settings.priority.saturating_add(priority);
-            let view = context.backend(member, app, *state).map(|view| BackendView { priority, ..view });
-            let (backends, lists) = entries.entry(key).or_default();
-            backends.extend(view);
-            lists.extend((!app.is_internal()).then(|| known.clients()));
+
+    let mut entries = context.offered_apps();
+    context.add_orphaned_routes(&mut entries);
+
+    let apps = entries.into_iter().map(|(key, entry)| context.app(&key, entry)).collect();
+    AppsView { apps, workers: workers(&roster) }
+}
+
+/// Returns the reason for each offer that is not served in full, by node and application.
+fn refusal_reasons(pools: &Pools) -> HashMap<(NodeId, &AppName), &str> {
+    let mut reasons = HashMap::new();
+    for refused in &pools.refused {
+        reasons.insert((refused.node, &refused.app), refused.reason.as_str());
+    }
+    for (app, database) in &pools.databases {
+        for offer in &database.waiting {
+            reasons.insert((offer.node, app), ONE_MACHINE);
         }
     }
-    for (route, domains, paths) in &orphans {
-        let protocol = match route.transport {
-            Transport::Http => Protocol::Http,
-            Transport::Tcp => Protocol::Tcp,
-            Transport::Udp => Protocol::Udp,
-        };
-        let machine = |node: &NodeName| BackendView {
-            node: node.to_string(),
-            state: "down".to_owned(),
-            reason: Some(format!("this balancer has not heard from it: `scrimp remove --force {node}` ends the route")),
-            ..BackendView::default()
-        };
-        let (backends, _) = entries.entry((&route.pool.app, route.listen, protocol, domains, paths)).or_default();
-        backends.extend(route.nodes.iter().map(machine));
-    }
-    let cached = sources.proxy_counters.as_ref().map(|counters| counters.cache.each_ref().map(AppCounters::get));
-    let cache = |app: &AppName| {
-        let [hit, stale, miss, bypass] =
-            cached.as_ref()?.each_ref().map(|counts| counts.get(app).copied().unwrap_or(0));
-        Some(CacheView { hit, stale, miss, bypass }).filter(|view| *view != CacheView::default())
-    };
-    let apps = entries.into_iter().map(|((name, listen, protocol, domains, paths), (backends, lists))| AppView {
-        name: name.to_string(),
-        protocol: protocol.to_string(),
-        listen: if listen == INTERNAL_LISTEN { 0 } else { listen.get() },
-        internal: listen == INTERNAL_LISTEN,
-        used_by: sources.uses.as_ref().filter(|_| listen == INTERNAL_LISTEN).map(|uses| users_of(name, &uses.get())),
-        https: listen.get() == 80
-            && routes_of(pools.as_deref(), name, domains, paths).any(|route| route.https == AutoHttps::Copy),
-        maintenance: listen != INTERNAL_LISTEN
-            && routes_of(pools.as_deref(), name, domains, paths).any(|route| route.pool.is_in_maintenance()),
-        cache: cache(name),
-        turned_away: routes_of(pools.as_deref(), name, domains, paths)
-            .find_map(|route| Some(route.pool.limited_app(&[])?.recently_turned_away(Instant::now())))
-            .filter(|count| *count > 0),
-        domains: domains.iter().map(ToString::to_string).collect(),
-        domains_hidden: backend.is_some()
-            && listen != INTERNAL_LISTEN
-            && domains.is_empty()
-            && !own_apps.clone().any(|own| (&own.name, own.listen, own.protocol) == (name, listen, protocol)),
-        path: paths.first().map_or_else(String::new, ToString::to_string),
-        more_paths: paths.iter().skip(1).map(ToString::to_string).collect(),
-        clients: Clients::merge(lists.iter()),
-        backends,
-    });
-    AppsView { apps: apps.collect(), workers: workers(&roster) }
+    reasons
 }
 
 fn workers(roster: &Roster) -> Vec<WorkerView> {
-    let mut all: BTreeMap<_, Vec<_>> = BTreeMap::new();
-    for one in roster.workers() {
-        all.entry(one.worker.name.to_string()).or_default().push(WorkerNodeView {
-            node: one.node.to_string(),
-            state: one.state.as_str().to_owned(),
-            release: one.worker.release.as_ref().map(ToString::to_string),
+    let mut by_name: BTreeMap<_, Vec<_>> = BTreeMap::new();
+    for instance in roster.workers() {
+        by_name.entry(instance.worker.name.to_string()).or_default().push(WorkerNodeView {
+            node: instance.node.to_string(),
+            state: instance.state.as_str().to_owned(),
+            release: instance.worker.release.as_ref().map(ToString::to_string),
         });
     }
-    all.into_iter().map(|(name, nodes)| WorkerView { name, nodes }).collect()
+
+    by_name.into_iter().map(|(name, nodes)| WorkerView { name, nodes }).collect()
 }
 
 /// Returns the names of the nodes that use an internal application.
 fn users_of(app: &AppName, uses: &[UseReport]) -> Vec<String> {
-    let allowed = uses.iter().filter(|one| one.app == *app && one.state != Availability::NotAllowed);
-    allowed.map(|one| one.node.to_string()).collect()
+    let allowed = uses.iter().filter(|report| report.app == *app && report.state != Availability::NotAllowed);
+    allowed.map(|report| report.node.to_string()).collect()
 }
 
 /// Returns the routes of the application with these domains and paths.
@@ -288,82 +239,204 @@ fn routes_of<'a>(
     routes.filter(move |route| route.pool.app == *app && is_for(route))
 }
 
-/// The sources of the entries of `/v1/apps`.
+/// Identifies one entry of `/v1/apps`. The entries are sorted by these fields, in this order.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct AppKey<'a> {
+    name: &'a AppName,
+    listen: Port,
+    protocol: Protocol,
+    domains: &'a [DomainPattern],
+    paths: &'a [PathPrefix],
+}
+
+/// The data that the offers with the same [`AppKey`] contribute to their entry of `/v1/apps`.
+#[derive(Default)]
+struct AppEntry {
+    backends: Vec<BackendView>,
+    /// The clients that each offer admits.
+    clients: Vec<Clients>,
+}
+
+/// The snapshots and lookup tables from which the entries of `/v1/apps` are built.
 struct Context<'a> {
+    sources: &'a Sources,
     roster: &'a Roster,
     pools: Option<&'a Pools>,
     local: Option<&'a Vec<LocalAppReport>>,
     join: &'a JoinReport,
     refused: HashMap<(NodeId, &'a AppName), &'a str>,
     unreachable: Vec<Unreachable>,
-    /// The backends of all pools.
-    served: HashMap<(NodeId, &'a AppName, SocketAddr), Service>,
+    /// How this balancer uses each backend of its pools.
+    usages: HashMap<(NodeId, &'a AppName, SocketAddr), Usage>,
     /// The members that are down and have not returned.
     vanished: HashSet<NodeId>,
+    /// The requests of each application, for each `CacheResult`. `None` unless this node is a proxy.
+    cache_counts: Option<[BTreeMap<AppName, u64>; 4]>,
     /// Whether this node forwards requests, and so counts them.
     is_counting: bool,
 }
 
-impl Context<'_> {
+impl<'a> Context<'a> {
+    /// Groups the offers of all members, and the backends from service discovery, into entries.
+    fn offered_apps(&self) -> BTreeMap<AppKey<'a>, AppEntry> {
+        let members = self.roster.members.iter().filter(|member| member.state != MemberState::Left);
+        let members = members.map(|member| (member, 0));
+        let listed = self.pools.into_iter().flat_map(|pools| pools.listed.iter()).flat_map(|app| &app.backends);
+        let listed = listed.map(|backend| (&backend.member, backend.priority));
+
+        let mut entries: BTreeMap<_, AppEntry> = BTreeMap::new();
+        for (member, list_priority) in members.chain(listed) {
+            for (app, state) in member.offer.iter().flat_map(|offer| &offer.apps) {
+                let App { name, listen, protocol, .. } = app;
+
+                // A backend does not learn the domains and settings of other backends. If it offers the same
+                // application, substitute its own values, so that both offers end up in one entry.
+                let is_me = member.id == self.roster.me;
+                let known = if is_me { app } else { self.own_app(name, *listen, *protocol).unwrap_or(app) };
+                let key =
+                    AppKey { name, listen: *listen, protocol: *protocol, domains: &known.domains, paths: &known.paths };
+                let entry = entries.entry(key).or_default();
+
+                if let Some(view) = self.backend(member, app, *state) {
+                    let priority = app.settings.priority.saturating_add(list_priority);
+                    entry.backends.push(BackendView { priority, ..view });
+                }
+                if !app.is_internal() {
+                    entry.clients.push(known.clients());
+                }
+            }
+        }
+        entries
+    }
+
+    /// Adds the routes that this balancer remembers although it has no offer from one of their machines. Their machines
+    /// are shown as down.
+    fn add_orphaned_routes(&self, entries: &mut BTreeMap<AppKey<'a>, AppEntry>) {
+        let is_unheard = |node: &NodeName| {
+            let mut runs = self.roster.members.iter().filter(|member| member.name.as_ref() == Some(node));
+            runs.all(|member| member.offer.is_none() && member.state != MemberState::Left)
+        };
+        let is_orphaned = |route: &&Route| {
+            route.ends_at.is_some() && route.https != AutoHttps::Copy && route.nodes.iter().any(is_unheard)
+        };
+        let machine = |node: &NodeName| BackendView {
+            node: node.to_string(),
+            state: "down".to_owned(),
+            reason: Some(format!("this balancer has not heard from it: `scrimp remove --force {node}` ends the route")),
+            ..BackendView::default()
+        };
+
+        for route in self.pools.into_iter().flat_map(|pools| &pools.routes).filter(is_orphaned) {
+            let key = AppKey {
+                name: &route.pool.app,
+                listen: route.listen,
+                protocol: match route.transport {
+                    Transport::Http => Protocol::Http,
+                    Transport::Tcp => Protocol::Tcp,
+                    Transport::Udp => Protocol::Udp,
+                },
+                domains: route.domain.as_slice(),
+                paths: std::slice::from_ref(&route.path),
+            };
+            entries.entry(key).or_default().backends.extend(route.nodes.iter().map(machine));
+        }
+    }
+
+    /// Returns this node's member if the node is a backend.
+    fn this_backend(&self) -> Option<&'a Member> {
+        self.roster.this_node().filter(|me| me.role == Some(Role::Backend))
+    }
+
+    /// Returns the matching application that this node offers. Always `None` unless this node is a backend.
+    fn own_app(&self, name: &AppName, listen: Port, protocol: Protocol) -> Option<&'a App> {
+        let mut apps = self.this_backend()?.offer.as_ref()?.apps.iter().map(|(app, _)| app);
+        apps.find(|app| app.name == *name && app.listen == listen && app.protocol == protocol)
+    }
+
+    /// Describes one application.
+    fn app(&self, key: &AppKey<'_>, entry: AppEntry) -> AppView {
+        let AppKey { name, listen, protocol, domains, paths } = *key;
+        let routes = || routes_of(self.pools, name, domains, paths);
+
+        let is_internal = listen == INTERNAL_LISTEN;
+        let used_by = match &self.sources.uses {
+            Some(uses) if is_internal => Some(users_of(name, &uses.get())),
+            _ => None,
+        };
+        let domains_hidden = self.this_backend().is_some()
+            && !is_internal
+            && domains.is_empty()
+            && self.own_app(name, listen, protocol).is_none();
+
+        AppView {
+            name: name.to_string(),
+            protocol: protocol.to_string(),
+            listen: if is_internal { 0 } else { listen.get() },
+            internal: is_internal,
+            used_by,
+            https: listen.get() == 80 && routes().any(|route| route.https == AutoHttps::Copy),
+            maintenance: !is_internal && routes().any(|route| route.pool.is_in_maintenance()),
+            cache: self.cache(name),
+            turned_away: routes()
+                .find_map(|route| Some(route.pool.limited_app(&[])?.recently_turned_away(Instant::now())))
+                .filter(|count| *count > 0),
+            domains: domains.iter().map(ToString::to_string).collect(),
+            domains_hidden,
+            path: paths.first().map_or_else(String::new, ToString::to_string),
+            more_paths: paths.iter().skip(1).map(ToString::to_string).collect(),
+            clients: Clients::merge(entry.clients.iter()),
+            backends: entry.backends,
+        }
+    }
+
+    /// Returns the cache statistics of an application, or `None` if the cache has counted no request for it.
+    fn cache(&self, app: &AppName) -> Option<CacheView> {
+        let [hit, stale, miss, bypass] =
+            self.cache_counts.as_ref()?.each_ref().map(|counts| counts.get(app).copied().unwrap_or(0));
+        let view = CacheView { hit, stale, miss, bypass };
+        (view != CacheView::default()).then_some(view)
+    }
+
     /// Describes one backend. Returns `None` if it gets no requests and another run of its node has replaced it.
     fn backend(&self, member: &Member, app: &App, state: AppState) -> Option<BackendView> {
         let offered = SocketAddr::new(member.address.ip(), app.port.get());
         let address = self.pools.map_or(offered, |pools| pools.address_of(member, app));
-        let service = self.served.get(&(member.id, &app.name, address)).copied();
-        let is_down = HealthReason::of(member).health() == BackendHealth::Down && service.is_none();
+        let usage = self.usages.get(&(member.id, &app.name, address)).copied();
+        let is_down = HealthReason::of(member).health() == BackendHealth::Down && usage.is_none();
         if is_down && !self.vanished.contains(&member.id) {
             return None;
         }
-        let endpoint = self.pools.and_then(|pools| pools.endpoints.get(&(app.name.clone(), address)));
-        // A newer run of the node can have the same address. The condition is then that of the newer run.
-        let condition = endpoint.filter(|endpoint| endpoint.node == member.id).map(|endpoint| endpoint.condition);
-        let own = self.local.filter(|_| member.id == self.roster.me);
-        let is_own = |report: &&LocalAppReport| (&report.app.name, report.app.port) == (&app.name, app.port);
-        let own = own.and_then(|reports| reports.iter().find(is_own));
-        let own_reason = own.and_then(|report| Some(Cow::Owned(report.reason.as_ref()?.to_string())));
-        let load = |read: fn(&Load) -> u64| endpoint.map_or(0, |endpoint| read(&endpoint.load));
-        let outlier = self.pools.and_then(|pools| pools.findings.outliers.get(&(app.name.clone(), address)));
-        let is_ejected = service.is_some_and(|service| service.is_ejected);
-        let (state, reason) = match (self.refused.get(&(member.id, &app.name)), state) {
-            _ if is_down => ("down", HealthReason::NodeDown.explanation().map(Into::into)),
-            (Some(reason), AppState::Ready | AppState::Busy) if service.is_none() => {
-                ("refused", Some(format!("it is not served here: {reason}").into()))
-            }
-            (Some(reason), _) => (state.as_str(), Some(format!("not all of it is served here: {reason}").into())),
-            (None, AppState::Ready) if member.id == self.roster.me && self.pools.is_none() => {
-                ("ready", self.balancer_reason(app))
-            }
-            (None, AppState::Busy) if condition.is_none() => {
-                ("busy", own_reason.or_else(|| HealthReason::CheckTimesOut.explanation().map(Into::into)))
-            }
-            (None, AppState::Ready | AppState::Busy) => {
-                let is_it = |one: &&Unreachable| one.node == member.id && one.app == app.name;
-                let reason = condition.map_or_else(|| HealthReason::of(member), |condition| condition.reason);
-                // nginx gives a new backend its full share at once.
-                let service = service.map(|one| Service { is_new: one.is_new && self.is_counting, ..one });
-                ready(reason, self.unreachable.iter().find(is_it), service)
-            }
-            (None, AppState::Starting) if member.id == self.roster.me => ("starting", own_reason),
-            (None, AppState::Starting) => ("starting", Some(FAILS_CHECK.into())),
-            (None, AppState::Finishing) => {
-                ("draining", Some("it finishes open requests, and gets new ones only if no other can".into()))
-            }
-            (None, AppState::Draining) if app.settings.stays_drained => {
-                ("draining", Some("it gets no new requests until `scrimp undrain`".into()))
-            }
-            (None, AppState::Draining | AppState::Pausing | AppState::Closing) => {
-                ("draining", Some("it gets no new requests, and finishes those that are open".into()))
-            }
+
+        // A newer run of the node can have the same address. The endpoint's condition then describes the newer run,
+        // so it must not be shown for this member.
+        let key = (app.name.clone(), address);
+        let endpoint = self.pools.and_then(|pools| pools.endpoints.get(&key));
+        let own_endpoint = endpoint.filter(|endpoint| endpoint.node == member.id);
+        let (state, reason) = if is_down {
+            ("down", HealthReason::NodeDown.explanation().map(Into::into))
+        } else {
+            self.backend_state(member, app, state, own_endpoint, usage)
         };
-        let outlier = outlier.filter(|_| state == "ready");
+
+        // Outlier detection overrides the state of a backend that is otherwise ready.
+        let outlier =
+            if state == "ready" { self.pools.and_then(|pools| pools.findings.outliers.get(&key)) } else { None };
+        let is_ejected = usage.is_some_and(|usage| usage.is_ejected);
         let (state, reason) = match outlier {
             Some(outlier) => outliers::state(outlier, is_ejected),
             None => (state, reason.map(Cow::into_owned)),
         };
+        let since = match (outlier, own_endpoint) {
+            (Some(outlier), _) if is_ejected => time_of(outlier.since),
+            (_, Some(endpoint)) => time_of(endpoint.condition.since),
+            (_, None) => self.local_report(member, app).and_then(|report| report.since),
+        };
+
         let is_blocked = endpoint.is_some_and(|endpoint| endpoint.path == Path::Blocked);
-        let since = outlier.filter(|_| is_ejected).map(|outlier| outlier.since).or_else(|| Some(condition?.since));
         let has_responses = self.is_counting && app.protocol.transport() == Transport::Http && !app.is_internal();
-        let is_counting = self.is_counting || self.pools.is_some() && app.is_internal();
+        let is_counting = self.is_counting || (self.pools.is_some() && app.is_internal());
+        let load = |read: fn(&Load) -> u64| endpoint.map_or(0, |endpoint| read(&endpoint.load));
+
         Some(BackendView {
             node: member_name(member),
             address: endpoint.map_or(offered, |endpoint| endpoint.shown_address(address)).to_string(),
@@ -371,7 +444,7 @@ impl Context<'_> {
             state: state.to_owned(),
             is_ejected: is_ejected && outlier.is_some_and(|outlier| outlier.severity != Severity::Unproven),
             reason: reason.or_else(|| is_blocked.then(|| BLOCKED.to_owned())),
-            since: since.map_or_else(|| own?.since, time_of),
+            since,
             weight: app.weight.get(),
             priority: 0,
             policy: app.settings.policy.map(|policy| policy.as_str().to_owned()),
@@ -385,7 +458,62 @@ impl Context<'_> {
         })
     }
 
-    /// Returns the first problem of a balancer with an application of this node.
+    /// Returns the state and the reason to show for a backend that is not down, regardless of outlier detection.
+    fn backend_state(
+        &self,
+        member: &Member,
+        app: &App,
+        state: AppState,
+        endpoint: Option<&Endpoint>,
+        usage: Option<Usage>,
+    ) -> (&'static str, Option<Cow<'_, str>>) {
+        let is_me = member.id == self.roster.me;
+        let local_reason = self.local_report(member, app).and_then(|report| report.reason.as_ref());
+        let local_reason = local_reason.map(|reason| Cow::Owned(reason.to_string()));
+
+        match (self.refused.get(&(member.id, &app.name)), state) {
+            (Some(reason), AppState::Ready | AppState::Busy) if usage.is_none() => {
+                ("refused", Some(format!("it is not served here: {reason}").into()))
+            }
+            (Some(reason), _) => (state.as_str(), Some(format!("not all of it is served here: {reason}").into())),
+
+            (None, AppState::Ready) if is_me && self.pools.is_none() => ("ready", self.balancer_reason(app)),
+            (None, AppState::Busy) if endpoint.is_none() => {
+                ("busy", local_reason.or_else(|| HealthReason::CheckTimesOut.explanation().map(Into::into)))
+            }
+            (None, AppState::Ready | AppState::Busy) => {
+                let reason = endpoint.map_or_else(|| HealthReason::of(member), |endpoint| endpoint.condition.reason);
+                let unreachable =
+                    self.unreachable.iter().find(|other| other.node == member.id && other.app == app.name);
+                // Only the built-in proxy ramps up a new backend. nginx gives it its full share at once.
+                let usage = usage.map(|usage| Usage { is_new: usage.is_new && self.is_counting, ..usage });
+                ready_state(reason, unreachable, usage)
+            }
+
+            (None, AppState::Starting) if is_me => ("starting", local_reason),
+            (None, AppState::Starting) => ("starting", Some(FAILS_CHECK.into())),
+
+            (None, AppState::Finishing) => {
+                ("draining", Some("it finishes open requests, and gets new ones only if no other can".into()))
+            }
+            (None, AppState::Draining) if app.settings.stays_drained => {
+                ("draining", Some("it gets no new requests until `scrimp undrain`".into()))
+            }
+            (None, AppState::Draining | AppState::Pausing | AppState::Closing) => {
+                ("draining", Some("it gets no new requests, and finishes those that are open".into()))
+            }
+        }
+    }
+
+    /// Returns this node's own report about `app`, or `None` if `member` is another node.
+    fn local_report(&self, member: &Member, app: &App) -> Option<&'a LocalAppReport> {
+        if member.id != self.roster.me {
+            return None;
+        }
+        self.local?.iter().find(|report| report.app.name == app.name && report.app.port == app.port)
+    }
+
+    /// Returns the first problem that a balancer has reported about `app`, which is an application of this node.
     fn balancer_reason(&self, app: &App) -> Option<Cow<'_, str>> {
         let (balancer, problem) =
             self.join.offer_problems().find(|(_, problem)| problem.app().is_none_or(|name| *name == app.name))?;
@@ -394,9 +522,9 @@ impl Context<'_> {
 }
 
 fn path_counts(pools: &Pools) -> PathCountsView {
-    let present = || pools.endpoints.values().filter(|endpoint| endpoint.condition.health() != BackendHealth::Down);
-    let tunnel = present().filter(|endpoint| endpoint.tunnel.is_some()).count();
-    PathCountsView { tunnel, direct: present().count() - tunnel }
+    let not_down = || pools.endpoints.values().filter(|endpoint| endpoint.condition.health() != BackendHealth::Down);
+    let tunnel = not_down().filter(|endpoint| endpoint.tunnel.is_some()).count();
+    PathCountsView { tunnel, direct: not_down().count() - tunnel }
 }
 
 fn time_of(instant: Instant) -> Option<Time> {
@@ -405,9 +533,9 @@ fn time_of(instant: Instant) -> Option<Time> {
 
 /// Returns the certificates in files, then those that this balancer gets by itself.
 pub(super) fn certificates(sources: &Sources) -> Option<Vec<CertificateReport>> {
-    let mut all = sources.certificates.as_ref()?.get().to_vec();
-    all.extend(sources.https.iter().flat_map(|https| https.get().to_vec()));
-    Some(all)
+    let mut reports = sources.certificates.as_ref()?.get().to_vec();
+    reports.extend(sources.https.iter().flat_map(|https| https.get().to_vec()));
+    Some(reports)
 }
 
 fn node(sources: &Sources, roster: &Roster) -> NodeView {
@@ -439,7 +567,8 @@ fn member_counts(roster: &Roster) -> MemberCountsView {
 
 /// Describes this node's cluster keys, and which active members use each of them.
 pub(super) fn keys(sources: &Sources) -> Vec<KeyView> {
-    let (roster, report) = (sources.roster.get(), sources.keys.get());
+    let roster = sources.roster.get();
+    let report = sources.keys.get();
     let mut views: Vec<KeyView> =
         report.own.iter().map(|id| KeyView { id: id.to_string(), ..KeyView::default() }).collect();
     for member in roster.members.iter().filter(|member| member.id != roster.me && member.state.is_active()) {
@@ -449,33 +578,38 @@ pub(super) fn keys(sources: &Sources) -> Vec<KeyView> {
                 view.unheard.push(member_name(member));
                 continue;
             };
-            let opens_another = || report.own.iter().any(|other| other != id && keys.opens.contains(other));
-            let opens = keys.opens.contains(id);
-            if keys.sealed_with == *id || opens && !opens_another() {
+
+            // A member depends on a key if it encrypts with it, or if it has no other key in common with this node.
+            let has_key = keys.opens.contains(id);
+            let has_another_key = || report.own.iter().any(|other| other != id && keys.opens.contains(other));
+            if keys.sealed_with == *id || (has_key && !has_another_key()) {
                 view.used_by.push(member_name(member));
             }
-            if !opens {
+            if !has_key {
                 view.missing_at.push(member_name(member));
             }
         }
     }
     let certificates = sources.https.iter().flat_map(|reports| reports.get().to_vec());
     let certificates = certificates.filter(|report| report.needs_old_key).count();
-    views.iter_mut().skip(1).for_each(|view| view.certificates = certificates);
+    for view in views.iter_mut().skip(1) {
+        view.certificates = certificates;
+    }
+
     views
 }
 
 fn key_of(member: &Member, roster: &Roster, report: &KeyReport) -> Option<String> {
-    let own = report.own.first().filter(|_| member.id == roster.me);
-    let keys = report.members.get(&member.id).filter(|_| !report.own.is_empty());
-    own.or_else(|| keys.map(|keys| &keys.sealed_with)).map(ToString::to_string)
+    let preferred = report.own.first()?;
+    let key = if member.id == roster.me { preferred } else { &report.members.get(&member.id)?.sealed_with };
+    Some(key.to_string())
 }
 
 /// Returns a function that names a member or a listed backend, by its id if the name is not known.
 pub(super) fn node_names<'a>(roster: &'a Roster, pools: &'a Pools) -> impl Fn(NodeId) -> String {
     let listed = pools.listed.iter().flat_map(|app| &app.backends).map(|backend| &backend.member);
-    let all = roster.members.iter().chain(listed);
-    let names: HashMap<NodeId, &Member> = all.map(|member| (member.id, member)).collect();
+    let members = roster.members.iter().chain(listed);
+    let names: HashMap<NodeId, &Member> = members.map(|member| (member.id, member)).collect();
     move |id| names.get(&id).map_or_else(|| id.to_string(), |member| member_name(member))
 }
 
@@ -517,7 +651,7 @@ fn local_app(report: &LocalAppReport) -> LocalAppView {
     }
 }
 
-fn member(member: &Member) -> MemberView {
+fn member_view(member: &Member) -> MemberView {
     let Rights { domains, offers, uses } = member.pass.as_ref().map(|pass| pass.rights.clone()).unwrap_or_default();
     MemberView {
         id: member.id.to_string(),

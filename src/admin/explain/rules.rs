@@ -20,16 +20,19 @@ pub(super) fn notes(
 ) -> Vec<String> {
     let path = &RequestPath::read(path);
     let found = rules.find(method, path, false);
-    let (guard, values, mut notes) = (found.guard, found.values, Vec::new());
+    let guard = found.guard;
+    let values = found.values;
+    let for_backend = values.of_backend(None);
+
+    let mut notes = Vec::new();
     if !std::ptr::eq(values, &raw const rules.base) {
         notes.push(format!("the rule for {}{} applies", values.path, conditions(&values.case)));
     }
     let mut add = |key: &str, text: String| notes.push(format!("the setting `{key}` {text}"));
-    let response = values.of_backend(None);
-    let moves = |key, location: &str| Some((key, format!("sends clients to {location}")));
-    let answer = 'steps: {
+    let redirect = |key, location: &str| Some((key, format!("sends clients to {location}")));
+    let early_response = 'steps: {
         if let Some(host) = rules.canonical.as_ref().filter(|host| host.as_str() != target.host) {
-            break 'steps moves("canonical", host.as_str());
+            break 'steps redirect("canonical", host.as_str());
         }
         if let Some(clients) = &guard.clients {
             add("clients", format!("admits: {clients}; others get 403"));
@@ -44,13 +47,13 @@ pub(super) fn notes(
             add("auth", login(pools, server));
         }
         if rules.hides(path) {
-            break 'steps Some(("dotfiles", "answers with 404".to_owned()));
+            break 'steps Some(("dotfiles", "responds with 404".to_owned()));
         }
         if let Some(response) = found.respond() {
-            break 'steps Some(("respond", format!("answers with {}", response.status())));
+            break 'steps Some(("respond", format!("responds with {}", response.status())));
         }
         if let Some(location) = values.redirect(path) {
-            break 'steps moves("redirect", &location);
+            break 'steps redirect("redirect", &location);
         }
         if let Some(bytes) = values.max_body {
             add("max-body", format!("allows {}; larger bodies get 413", size(bytes.get())));
@@ -58,26 +61,37 @@ pub(super) fn notes(
         if let Some(time) = values.cache {
             add("cache", cache(time, method, guard.users.is_some() || guard.auth.is_some()));
         }
-        if let Some(rest) = path.rest(&rules.prefix).filter(|_| rules.strip_path) {
+
+        if rules.strip_path
+            && let Some(rest) = path.rest(&rules.prefix)
+        {
             if rest.is_empty() && matches!(method, "GET" | "HEAD") {
                 let query = path.query().map(|query| format!("?{query}")).unwrap_or_default();
-                break 'steps moves("strip-path", &format!("{}/{query}", rules.prefix));
+                break 'steps redirect("strip-path", &format!("{}/{query}", rules.prefix));
             }
             let rest = rest.trim_start_matches('/');
             add("strip-path", format!("removes {}, so a backend gets /{rest}", rules.prefix));
         }
-        response.request_headers.as_slice().iter().for_each(|header| add("request-headers", change(header, false)));
-        if let Some(timeout) = response.timeout {
+
+        for header in for_backend.request_headers.as_slice() {
+            add("request-headers", header_change(header, false));
+        }
+        if let Some(timeout) = for_backend.timeout {
             add("response-timeout", format!("gives a backend {}", humantime::format_duration(timeout)));
         }
         None
     };
-    if let Some((key, effect)) = &answer {
+
+    if let Some((key, effect)) = &early_response {
         add(key, format!("{effect}, so no backend gets this request"));
     }
-    let changes = response.headers.as_slice().iter().filter(|header| !header.is_added() || !header.value().is_empty());
-    changes.for_each(|header| add("headers", change(header, true)));
-    if answer.is_none() {
+    for header in for_backend.headers.as_slice() {
+        if !header.is_added() || !header.value().is_empty() {
+            add("headers", header_change(header, true));
+        }
+    }
+
+    if early_response.is_none() {
         notes.insert(0, next_backend);
     }
     if !rules.differences.is_empty() {
@@ -94,7 +108,7 @@ fn cache(time: Duration, method: &str, needs_login: bool) -> String {
     } else {
         let time = humantime::format_duration(time);
         format!(
-            "answers anonymous requests with a copy for up to {time}, and longer in an outage; see the header Cache-Status"
+            "serves anonymous requests from the cache for up to {time}, and longer in an outage; see the header Cache-Status"
         )
     }
 }
@@ -129,8 +143,9 @@ fn login(pools: &Pools, server: &LoginServer) -> String {
     format!("asks the login server {domain}, {state}")
 }
 
-/// Describes the effect of a header. That of a request may hold a secret, so its value is not shown.
-fn change(header: &FixedHeader, shows_value: bool) -> String {
+/// Describes how a setting changes a header. Pass `false` as `shows_value` for a request header, whose value may be a
+/// secret.
+fn header_change(header: &FixedHeader, shows_value: bool) -> String {
     let verb = if header.is_added() { "adds" } else { "sets" };
     match header.value() {
         "" => format!("removes {}", header.name()),

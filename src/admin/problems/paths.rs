@@ -47,7 +47,7 @@ fn plain_tcp(pools: &Pools, now: Instant) -> Vec<Problem> {
 
 fn without_tunnel(roster: &Roster, pools: &Pools, now: Instant) -> Vec<Problem> {
     let Some(me) = roster.this_node().map(|me| me.address) else { return Vec::new() };
-    let waits = |endpoint: &&Endpoint| {
+    let is_overdue = |endpoint: &&Endpoint| {
         endpoint.lacks_tunnel()
             && endpoint.condition.app_state == AppState::Ready
             && now.saturating_duration_since(endpoint.condition.since) >= DIAL_TIME
@@ -56,11 +56,13 @@ fn without_tunnel(roster: &Roster, pools: &Pools, now: Instant) -> Vec<Problem> 
         let remedy = format!("allow TCP {} to {}", me.port(), me.ip());
         (node.clone(), Problem::new(node, format!("{node} has no tunnel")).with_remedy(remedy))
     };
-    pools.endpoints.values().filter(waits).map(problem).collect::<BTreeMap<_, _>>().into_values().collect()
+
+    pools.endpoints.values().filter(is_overdue).map(problem).collect::<BTreeMap<_, _>>().into_values().collect()
 }
 
 fn exposed((app, alias): &EndpointKey, endpoint: &Endpoint) -> Problem {
-    let (node, address) = (&endpoint.node_name, endpoint.shown_address(*alias));
+    let node = &endpoint.node_name;
+    let address = endpoint.shown_address(*alias);
     Problem::new(format_args!("{app} of {node} at {address}"), format!("{app} is open to the internet at {address}"))
         .with_remedy(format!("make it listen on 127.0.0.1 on {node}"))
 }
@@ -77,5 +79,5 @@ fn unencrypted(pools: &Pools) -> Vec<Problem> {
         let remedy = "run scrimp on that machine, use the protocol https or tls, or add a trusted network to lb.direct";
         Some(Problem::new(app, text).with_remedy(remedy))
     };
-    keys.chunk_by(|one, next| one.0 == next.0).filter_map(problem).collect()
+    keys.chunk_by(|a, b| a.0 == b.0).filter_map(problem).collect()
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use scrimp_model::app::{LoginServer, PathValues, Transport};
 use scrimp_model::member::Roster;
 use scrimp_model::name::AppName;
-use scrimp_model::pool::{Endpoint, EndpointKey, Pool, Pools, Route};
+use scrimp_model::pool::{Pool, Pools, Route};
 use scrimp_report::problem::{Alerting, Board, Kind, Problem};
 
 /// The backends of a route have other values for a key. That is normal during a deployment.
@@ -27,10 +27,7 @@ const NO_QUEUE: Kind = Kind::new("no-queue", Alerting::Never);
 /// Sets the problems of the keys in `pools`.
 pub(super) fn set(board: &Board, roster: &Roster, pools: &Pools) {
     board.set(BACKENDS_DIFFER, differences(pools));
-    board.set(
-        UNKNOWN_SETTING,
-        pools.endpoints.iter().filter_map(|one| unknown(roster, one)).collect::<BTreeMap<_, _>>().into_values(),
-    );
+    board.set(UNKNOWN_SETTING, unknown_settings(roster, pools));
     board.set(FORGEABLE_CLIENT, forgeable(pools));
     board.set(NO_LOGIN_SERVER, missing_login_servers(pools));
     board.set(BODY_LIMIT, body_conflicts(pools));
@@ -41,7 +38,10 @@ pub(super) fn set(board: &Board, roster: &Roster, pools: &Pools) {
 fn idle_challenges(pools: &Pools) -> Vec<Problem> {
     let problem = |pool: &Pool| {
         let app = &pool.app;
-        pool.all_backends().find(|backend| backend.settings.has_challenge())?;
+        if !pool.all_backends().any(|backend| backend.settings.has_challenge()) {
+            return None;
+        }
+
         let (cause, remedy) = match pool.all_backends().find(|backend| backend.limits.connections.is_none()) {
             Some(backend) => (format!("its backend {} has no limit", backend.node_name), "set `connections` there too"),
             None if pools.settings.lacks_queue => ("no request may wait".to_owned(), "remove lb.hold = \"0s\""),
@@ -56,7 +56,10 @@ fn idle_challenges(pools: &Pools) -> Vec<Problem> {
 /// Returns one problem for each application whose login server cannot be asked.
 fn missing_login_servers(pools: &Pools) -> Vec<Problem> {
     let tables = pools.routes.iter().filter_map(|route| Some((&route.pool.app, route.pool.rules.as_ref()?)));
-    let needed = tables.flat_map(|(app, table)| table.entries().filter_map(move |one| Some((app, one.auth.as_ref()?))));
+    let needed =
+        tables.flat_map(|(app, table)| table.entries().filter_map(move |values| Some((app, values.auth.as_ref()?))));
+    let needed: BTreeSet<_> = needed.collect();
+
     let problem = |(app, server): (&AppName, &LoginServer)| {
         let LoginServer::At(domain) = server else {
             let text = format!("{app} answers 503, because equally many of its backends name different login servers");
@@ -70,7 +73,8 @@ fn missing_login_servers(pools: &Pools) -> Vec<Problem> {
         let text = format!("{app} needs the login server {domain}, which {state}");
         Some((app.clone(), Problem::new(app, text).with_remedy(remedy)))
     };
-    needed.collect::<BTreeSet<_>>().into_iter().filter_map(problem).collect::<BTreeMap<_, _>>().into_values().collect()
+
+    needed.into_iter().filter_map(problem).collect::<BTreeMap<_, _>>().into_values().collect()
 }
 
 /// Returns one problem for each application whose `max-body` this balancer cannot reach.
@@ -102,18 +106,26 @@ pub(crate) fn differences(pools: &Pools) -> Vec<Problem> {
     keys.into_iter().map(problem).collect()
 }
 
-/// Returns the subject and the problem of an endpoint whose settings are ignored in part.
-fn unknown(roster: &Roster, ((app, _), endpoint): (&EndpointKey, &Endpoint)) -> Option<(String, Problem)> {
-    let tags: BTreeSet<u16> = endpoint.settings.unknown_tags(false).collect();
-    let tags: Vec<String> = tags.iter().map(ToString::to_string).collect();
-    (!tags.is_empty()).then(|| {
+/// Returns one problem for each application and node with settings that this balancer does not understand, and ignores.
+fn unknown_settings(roster: &Roster, pools: &Pools) -> Vec<Problem> {
+    let mut problems = BTreeMap::new();
+    for ((app, _), endpoint) in &pools.endpoints {
+        let tags: BTreeSet<u16> = endpoint.settings.unknown_tags(false).collect();
+        if tags.is_empty() {
+            continue;
+        }
+
         let subject = format!("{app} of {}", endpoint.node_name);
+        let tags = tags.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
+        let versions = super::versions_suffix(roster, endpoint.node);
         let text = format!(
-            "application {subject} is served without a setting that this balancer's version does not understand (tag {}){}", tags.join(", "), super::versions(roster, endpoint.node)
+            "application {subject} is served without a setting that this balancer's version does not understand \
+             (tag {tags}){versions}"
         );
         let problem = Problem::new(&subject, text).with_remedy("upgrade scrimp on the balancer");
-        (subject, problem)
-    })
+        problems.insert(subject, problem);
+    }
+    problems.into_values().collect()
 }
 
 /// Returns one problem for each application that relies on the client's address, if each client counts as a trusted proxy.

@@ -16,12 +16,18 @@ const SETTINGS_DIFFER: Kind = Kind::new("settings-differ", Alerting::Never).logg
 
 /// Sets a problem for each setting of this balancer, named `me`, that another running balancer has with another value.
 pub(super) fn set(board: &Board, me: &NodeName, balancers: &Balancers) {
-    let (own, others) = (balancers.own().get(), balancers.others().get());
-    let present = others.iter().filter(|other| other.is_present());
-    let mut all: Vec<_> =
-        present.filter_map(|other| Some((&other.name, &other.state.as_ref()?.settings[..]))).collect();
-    all.push((me, &own.settings));
-    board.set(SETTINGS_DIFFER, own.settings.iter().filter_map(|setting| difference(&setting.key, &all)));
+    let own = balancers.own().get();
+    let others = balancers.others().get();
+
+    let running = others.iter().filter(|other| other.is_present());
+    let mut settings_by_balancer: Vec<_> =
+        running.filter_map(|other| Some((&other.name, &other.state.as_ref()?.settings[..]))).collect();
+    settings_by_balancer.push((me, &own.settings));
+
+    board.set(
+        SETTINGS_DIFFER,
+        own.settings.iter().filter_map(|setting| difference(&setting.key, &settings_by_balancer)),
+    );
 }
 
 /// Describes the values of one setting, or returns `None` if they are equal. A balancer without the key does not count:
@@ -36,10 +42,11 @@ fn difference(key: &str, balancers: &[(&NodeName, &[SharedSetting])]) -> Option<
     if values.len() < 2 {
         return None;
     }
-    let place = |(value, names)| format!("{value} on {}", Vec::from_iter(names).join(", "));
-    let places: Vec<String> = values.into_iter().map(place).collect();
+
+    let describe = |(value, names)| format!("{value} on {}", Vec::from_iter(names).join(", "));
+    let values: Vec<String> = values.into_iter().map(describe).collect();
     let step = if key.starts_with("lb.https.") { "restart those that you change" } else { "run `scrimp reload`" };
-    let problem = Problem::new(key, format!("the balancers differ in {key} ({})", places.join("; ")));
+    let problem = Problem::new(key, format!("the balancers differ in {key} ({})", values.join("; ")));
     Some(problem.with_remedy(format!("give all of them the same value, then {step}")))
 }
 
@@ -51,7 +58,8 @@ mod tests {
     fn balancers_are_grouped_by_their_values() {
         let names = ["a", "b", "c", "old"].map(|name| name.parse::<NodeName>().unwrap());
         let of = |value| [SharedSetting { key: "lb.hsts".into(), value }.brief()];
-        let (unset, evil) = (of(SharedValue::Unset), of(SharedValue::public("1\n\x1b2".into())));
+        let unset = of(SharedValue::Unset);
+        let evil = of(SharedValue::public("1\n\x1b2".into()));
         let all = [(&names[3], &[][..]), (&names[0], &unset), (&names[1], &unset), (&names[2], &evil)];
         assert_eq!(difference("lb.hsts", &all[..3]), None);
         let text = difference("lb.hsts", &all).unwrap().to_string();

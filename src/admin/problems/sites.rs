@@ -61,47 +61,64 @@ pub(super) fn set<'a>(
     now: Instant,
 ) -> Vec<&'a NodeName> {
     let vanished = roster.vanished();
-    let (unreachable, mut problems, mut named) = (pools.unreachable(), Vec::new(), Vec::new());
-    let mut lost: BTreeMap<Vec<&NodeName>, Vec<&Site<'_>>> = BTreeMap::new();
+    let unreachable = pools.unreachable();
+    let mut site_problems = Vec::new();
+    let mut sites_by_dead_nodes: BTreeMap<Vec<&NodeName>, Vec<&Site<'_>>> = BTreeMap::new();
+    let mut reported_nodes = Vec::new();
+
     for site in sites {
-        let down: Vec<&NodeName> = vanished.iter().filter_map(|member| site.name_of(member)).collect();
-        // If another of its machines still runs, the cause is there.
+        // Blame the vanished machines only if the site has no other. If one still runs, the cause is on that machine.
+        let down: Vec<&NodeName> = vanished.iter().filter_map(|member| site.name_if_backend(member)).collect();
         let are_all_down = !down.is_empty() && site.route.nodes.iter().all(|node| down.contains(&node));
-        if let Some(since) = site.route.pool.drained_since.filter(|_| site.route.pool.is_in_maintenance()) {
-            problems.extend((now >= since + MAINTENANCE_MAX).then(|| (MAINTENANCE, site.long_maintenance())));
+
+        if let Some(since) = site.route.pool.drained_since
+            && site.route.pool.is_in_maintenance()
+        {
+            if now >= since + MAINTENANCE_MAX {
+                site_problems.push((MAINTENANCE, site.long_maintenance()));
+            }
         } else if are_all_down && site.is_down(pools) {
-            lost.entry(down.clone()).or_default().push(site);
-            named.extend(down.into_iter().take(NAMES_MAX));
+            sites_by_dead_nodes.entry(down.clone()).or_default().push(site);
+            reported_nodes.extend(down.into_iter().take(NAMES_MAX));
         } else {
-            problems.extend(site.diagnose(pools, &unreachable, now));
+            site_problems.extend(site.diagnose(pools, &unreachable, now));
         }
     }
-    // A dead machine may have caused the others, so it comes first.
-    let others = std::mem::take(&mut problems);
-    for (nodes, sites) in lost {
-        // Each site has its alert, but the status names their common cause once.
-        let has_several = sites.len() > 1;
-        problems
-            .extend(sites.iter().map(|site| (NO_BACKEND, site.problem(outage(&nodes, &[site])).quoted(has_several))));
-        problems.extend(
-            has_several.then(|| (MACHINE_DOWN, Problem::new(list_names(nodes.iter()), outage(&nodes, &sites)))),
-        );
+
+    // List the problems of dead machines first, because they may have caused the other problems.
+    let mut problems = dead_machine_problems(sites_by_dead_nodes);
+    problems.extend(site_problems);
+
+    for (app, pool) in &pools.internal {
+        if pool.drained_since.is_some_and(|since| now >= since + MAINTENANCE_MAX) {
+            let text = format!("the internal application {app} has been in maintenance for more than an hour");
+            problems.push((MAINTENANCE, Problem::new(app, text).with_remedy("run `scrimp undrain` on its machine")));
+        }
     }
-    problems.extend(others);
-    for (app, _) in
-        pools.internal.iter().filter(|(_, pool)| pool.drained_since.is_some_and(|at| now >= at + MAINTENANCE_MAX))
-    {
-        let problem =
-            Problem::new(app, format!("the internal application {app} has been in maintenance for more than an hour"));
-        problems.push((MAINTENANCE, problem.with_remedy("run `scrimp undrain` on its machine")));
-    }
+
     for kind in [MACHINE_DOWN, NO_BACKEND, LAST_RESORT, APP_ERRORS, PAGE_ERRORS, OVERLOAD, MAINTENANCE] {
         board.set(kind, problems.extract_if(.., |(other, _)| *other == kind).map(|(_, problem)| problem));
     }
-    named
+    reported_nodes
 }
 
-/// Says that `sites` do not answer because all their `nodes` are down.
+/// Returns the problems of sites whose machines are all down. Each site gets its own problem, for its alert. If several
+/// sites have lost the same machines, the status shows one problem for those machines instead.
+fn dead_machine_problems(sites_by_dead_nodes: BTreeMap<Vec<&NodeName>, Vec<&Site<'_>>>) -> Vec<(Kind, Problem)> {
+    let mut problems = Vec::new();
+    for (nodes, sites) in sites_by_dead_nodes {
+        let has_several = sites.len() > 1;
+        for site in &sites {
+            problems.push((NO_BACKEND, site.problem(outage(&nodes, &[site])).quoted(has_several)));
+        }
+        if has_several {
+            problems.push((MACHINE_DOWN, Problem::new(list_names(nodes.iter()), outage(&nodes, &sites))));
+        }
+    }
+    problems
+}
+
+/// Returns the error that `sites` are unavailable because all their `nodes` are down.
 fn outage(nodes: &[&NodeName], sites: &[&Site<'_>]) -> Failure {
     let are = if nodes.len() == 1 { "is" } else { "are" };
     let does = if sites.len() == 1 { "does" } else { "do" };
@@ -115,17 +132,24 @@ impl Site<'_> {
         self.route.pool.app == *app && self.route.nodes.contains(node)
     }
 
-    /// Returns the name of `member` if that has offered the site. The route remembers only the last machines that did.
-    fn name_of<'a>(&self, member: &'a Member) -> Option<&'a NodeName> {
+    /// Returns the name of `member` if it has offered this site. Checks the member's own offer where that is known,
+    /// because the route remembers only the last machines that offered it.
+    fn name_if_backend<'a>(&self, member: &'a Member) -> Option<&'a NodeName> {
         let Route { pool, domain, nodes, .. } = self.route;
         let is_site = |app: &App| app.name == pool.app && domain.iter().all(|domain| app.domains.contains(domain));
-        let has_offered = member.offer.iter().flat_map(|offer| &offer.apps).any(|(app, _)| is_site(app));
-        member.name.as_ref().filter(|name| has_offered || member.offer.is_none() && nodes.contains(name))
+        let name = member.name.as_ref()?;
+
+        let has_offered = match &member.offer {
+            Some(offer) => offer.apps.iter().any(|(app, _)| is_site(app)),
+            None => nodes.contains(name),
+        };
+        has_offered.then_some(name)
     }
 
     /// Creates a problem of this site.
     fn problem(&self, text: impl Into<Failure>) -> Problem {
-        let (app, name) = (&self.route.pool.app, self.route.site_name());
+        let app = &self.route.pool.app;
+        let name = self.route.site_name();
         let subject = match name.strip_prefix("application ") {
             Some(without_domain) => without_domain.to_owned(),
             None => format!("{app} at {name}"),
@@ -140,8 +164,12 @@ impl Site<'_> {
 
     /// Returns the backend that the site's problem quotes as its cause.
     pub(super) fn cause<'a>(&self, pools: &Pools, unreachable: &'a [Unreachable]) -> Option<&'a Unreachable> {
-        let is_cause = |one: &&Unreachable| one.failure != ConnectFailure::Silent && self.has(&one.app, &one.node_name);
-        unreachable.iter().find(is_cause).filter(|_| self.route.pool.is_last_resort && self.is_down(pools))
+        let is_cause = |backend: &&Unreachable| {
+            backend.failure != ConnectFailure::Silent && self.has(&backend.app, &backend.node_name)
+        };
+
+        let cause = unreachable.iter().find(is_cause)?;
+        (self.route.pool.is_last_resort && self.is_down(pools)).then_some(cause)
     }
 
     fn long_maintenance(&self) -> Problem {
@@ -157,11 +185,11 @@ impl Site<'_> {
             None => self.to_string(),
         };
         if pool.backends.is_empty() {
-            let remedy = match self.route.nodes.first().filter(|_| self.route.ends_at.is_some()) {
-                Some(node) => {
+            let remedy = match self.route.nodes.first() {
+                Some(node) if self.route.ends_at.is_some() => {
                     format!("start it on {node}, or run `scrimp remove --force {node}` if that is gone for good")
                 }
-                None => "run `scrimp status` on its machines, which `scrimp apps` lists".to_owned(),
+                _ => "run `scrimp status` on its machines, which `scrimp apps` lists".to_owned(),
             };
             return Some((NO_BACKEND, self.problem(format!("{subject} has no ready backend")).with_remedy(remedy)));
         }
@@ -175,22 +203,36 @@ impl Site<'_> {
             return Some((LAST_RESORT, problem.with_remedy(remedy)));
         }
         let symptoms = pools.findings.symptoms.iter().filter(|((app, node), _)| self.has(app, node));
-        let worst = symptoms.min_by_key(|(_, symptom)| *symptom).map(|((_, node), one)| self.describe(one, node));
-        let mut conditions =
-            pool.backends.iter().filter_map(|backend| Some(pools.endpoints.get(&backend.key())?.condition));
-        let is_stuck = conditions.all(|one| one.health() == BackendHealth::Busy && now >= one.since + DEADLINE);
-        if is_stuck && worst.as_ref().is_none_or(|(kind, _)| *kind == PAGE_ERRORS) {
-            let nodes = list_names(pool.backends.iter().map(|backend| &backend.node_name));
-            let mut endpoints = pool.backends.iter().filter_map(|backend| pools.endpoints.get(&backend.key()));
-            if endpoints.all(|endpoint| endpoint.condition.reason == HealthReason::CheckTimesOut) {
-                let text = format!("the health check of {self} does not answer in time: its timeout is at most 2 s");
-                let remedy = format!("run `scrimp status` on {nodes}, and check what the page of `health` waits for");
-                return Some((APP_ERRORS, self.problem(text).with_remedy(remedy)));
-            }
-            let problem = self.problem(format!("{self} does not answer in time"));
-            return Some((APP_ERRORS, problem.with_remedy(format!("check whether it is busy or stuck on {nodes}"))));
+        let worst =
+            symptoms.min_by_key(|(_, symptom)| *symptom).map(|((_, node), symptom)| self.describe(symptom, node));
+
+        // A site whose backends are all stuck is worse than a single failing page, but any other symptom is more specific.
+        if worst.as_ref().is_none_or(|(kind, _)| *kind == PAGE_ERRORS)
+            && let Some(problem) = self.stuck(pools, now)
+        {
+            return Some((APP_ERRORS, problem));
         }
         worst
+    }
+
+    /// Returns a problem if all backends of this site have been busy for at least [`DEADLINE`].
+    fn stuck(&self, pools: &Pools, now: Instant) -> Option<Problem> {
+        let backends = &self.route.pool.backends;
+        let conditions = || backends.iter().filter_map(|backend| Some(pools.endpoints.get(&backend.key())?.condition));
+        if !conditions().all(|condition| condition.health() == BackendHealth::Busy && now >= condition.since + DEADLINE)
+        {
+            return None;
+        }
+
+        let nodes = list_names(backends.iter().map(|backend| &backend.node_name));
+        if conditions().all(|condition| condition.reason == HealthReason::CheckTimesOut) {
+            let text = format!("the health check of {self} does not answer in time: its timeout is at most 2 s");
+            let remedy = format!("run `scrimp status` on {nodes}, and check what the page of `health` waits for");
+            return Some(self.problem(text).with_remedy(remedy));
+        }
+
+        let problem = self.problem(format!("{self} does not answer in time"));
+        Some(problem.with_remedy(format!("check whether it is busy or stuck on {nodes}")))
     }
 
     fn describe(&self, symptom: &Symptom, node: &NodeName) -> (Kind, Problem) {
@@ -232,7 +274,8 @@ mod tests {
 
     #[test]
     fn maintenance_causes_an_alert_after_an_hour() {
-        let (board, began) = (Board::default(), Instant::now());
+        let board = Board::default();
+        let began = Instant::now();
         let mut pools =
             Pools::with_known_routes("80 http * / shop unlimited - web-1 0 0", (began, SystemTime::UNIX_EPOCH));
         pools.internal.insert("db".parse().unwrap(), std::sync::Arc::clone(&pools.routes[0].pool));

@@ -9,18 +9,23 @@ use scrimp_sys::time::Time;
 /// problem, which causes one.
 const VANISHED: Kind = Kind::new("vanished", Alerting::Never).not_logged();
 
-/// Sets a problem for each vanished member, as long as the roster has it: for an hour. `role` is that of this node. A
-/// balancer probes the other balancers, and has another problem for those. The problems of sites have `named` some already.
-pub(super) fn set(board: &Board, role: Role, roster: &Roster, named: &[&NodeName]) {
-    let is_named = |member: &&Member| role == Role::Backend || member.role == Some(Role::Backend);
-    board.set(VANISHED, roster.vanished().into_iter().filter(is_named).filter_map(|member| problem(member, named)));
+/// Sets a problem for each vanished member, for the hour that the roster keeps it. `role` is the role of this node.
+/// The status hides the problems of `reported_nodes`, because a site or worker already reports them as its cause.
+pub(super) fn set(board: &Board, role: Role, roster: &Roster, reported_nodes: &[&NodeName]) {
+    // A balancer reports only backends here. It probes the other balancers, and has a separate problem for them.
+    let is_relevant = |member: &&Member| role == Role::Backend || member.role == Some(Role::Backend);
+    let members = roster.vanished().into_iter().filter(is_relevant);
+    board.set(VANISHED, members.filter_map(|member| problem(member, reported_nodes)));
 }
 
-fn problem(member: &Member, named: &[&NodeName]) -> Option<Problem> {
-    let (role, name) = (member.role?.as_str(), member.name.as_ref()?);
-    let (ip, since) = (member.address.ip(), Time::from(member.since));
+fn problem(member: &Member, reported_nodes: &[&NodeName]) -> Option<Problem> {
+    let role = member.role?.as_str();
+    let name = member.name.as_ref()?;
+    let ip = member.address.ip();
+    let since = Time::from(member.since);
+
     let text = format!("{role} {name} ({ip}) has vanished without leaving the cluster, and is down since {since}");
     // A backend does not learn of removals, so it cannot tell a removed member from one that has failed.
     let remedy = "check its machine and start scrimp there, or wait an hour if it was removed on purpose";
-    Some(Problem::new(name, text).with_remedy(remedy).quoted(named.contains(&name)))
+    Some(Problem::new(name, text).with_remedy(remedy).quoted(reported_nodes.contains(&name)))
 }

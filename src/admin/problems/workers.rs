@@ -11,18 +11,22 @@ const MISSING: Kind = Kind::new("no-worker", Alerting::Shared("worker"));
 
 /// Sets the problems. Returns the machines that they name as the cause.
 pub(super) fn set<'a>(board: &Board, roster: &'a Roster) -> Vec<&'a NodeName> {
-    let all = roster.workers();
-    board.set(FAILING, all.iter().filter(|one| one.state == WorkerState::Failing).map(failing));
-    let (mut problems, mut named) = (Vec::new(), Vec::new());
-    for namesakes in all.chunk_by(|one, other| one.worker.name == other.worker.name) {
-        let is_missed =
-            |one: &&WorkerInstance<'_>| !one.is_present() && !namesakes.iter().any(|other| other.can_replace(one));
-        let missed: Vec<_> = namesakes.iter().filter(is_missed).collect();
-        problems.extend(missing(&missed));
-        named.extend(missed.iter().map(|one| one.node).take(scrimp_report::NAMES_MAX));
+    let workers = roster.workers();
+    board.set(FAILING, workers.iter().filter(|instance| instance.state == WorkerState::Failing).map(failing));
+
+    let mut problems = Vec::new();
+    let mut reported_nodes = Vec::new();
+    for same_name in workers.chunk_by(|a, b| a.worker.name == b.worker.name) {
+        let is_lost = |instance: &&WorkerInstance<'_>| {
+            !instance.is_present() && !same_name.iter().any(|other| other.can_replace(instance))
+        };
+        let lost: Vec<_> = same_name.iter().filter(is_lost).collect();
+
+        problems.extend(missing(&lost));
+        reported_nodes.extend(lost.iter().map(|instance| instance.node).take(scrimp_report::NAMES_MAX));
     }
     board.set(MISSING, problems);
-    named
+    reported_nodes
 }
 
 fn failing(WorkerInstance { worker, node, .. }: &WorkerInstance<'_>) -> Problem {
@@ -33,14 +37,11 @@ fn failing(WorkerInstance { worker, node, .. }: &WorkerInstance<'_>) -> Problem 
 
 fn missing(instances: &[&WorkerInstance<'_>]) -> Option<Problem> {
     let name = &instances.first()?.worker.name;
-    let causes = list_names(instances.iter().map(|one| match one.state {
-        WorkerState::Left => format!("{} has stopped", one.node),
-        _ => format!("{} is down", one.node),
+    let causes = list_names(instances.iter().map(|instance| match instance.state {
+        WorkerState::Left => format!("{} has stopped", instance.node),
+        _ => format!("{} is down", instance.node),
     }));
-    let problem = Problem::new(name, format!("no machine runs the worker {name}: {causes}"));
-    Some(
-        problem.with_remedy(
-            "start scrimp there, or deploy its site to another machine. `scrimp remove` forgets a machine",
-        ),
-    )
+
+    let remedy = "start scrimp there, or deploy its site to another machine. `scrimp remove` forgets a machine";
+    Some(Problem::new(name, format!("no machine runs the worker {name}: {causes}")).with_remedy(remedy))
 }

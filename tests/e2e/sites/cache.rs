@@ -170,7 +170,11 @@ fn hits_get_rules_conditions_and_compression_and_are_counted() {
         fs::read_to_string(&log).unwrap().matches(r#""app":"web","cache":"hit""#).count() == 3
     });
     lb.expect("apps", 0, &["cache: 50 % hits (3 fresh, 0 stale, 1 missed, 2 bypassed)"]);
-    lb.expect(&format!("explain http://a.example:{}/", blog.site.listen.port()), 0, &["`cache` answers"]);
+    lb.expect(
+        &format!("explain http://a.example:{}/", blog.site.listen.port()),
+        0,
+        &["`cache` serves anonymous requests"],
+    );
     assert_eq!(lb.metric(r#"scrimp_app_cache_requests_total{app="web",result="hit"}"#), Some(3.0));
 
     assert_eq!([(); 3].map(|()| blog.get("/slow", "").status()), [200, 200, 429]);
