@@ -1,5 +1,5 @@
-//! Explains what a request for a URL gets. It asks the same functions as the proxy: `HttpRoutes::route` and
-//! [`Pools::redirects`].
+//! Explains how a balancer would handle a request for a URL. To stay accurate, it calls the same functions as the
+//! proxy: `HttpRoutes::route` and [`Pools::redirects`].
 
 mod rules;
 
@@ -32,7 +32,7 @@ const REFUSED_MAX: usize = 20;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Target {
     is_tls: bool,
-    /// In lower case, without a final dot.
+    /// The host, in lower case and without a trailing dot.
     host: String,
     port: Port,
     /// Path and query.
@@ -61,6 +61,7 @@ impl FromStr for Target {
         let shown = redact::url(text);
         let wrong =
             |why: &str| format!("{shown:.100} is not a URL: {why}; expected for example https://example.com/path");
+
         let whole = if text.contains("://") { text.to_owned() } else { format!("http://{text}") };
         let url: Uri = with_ascii_host(whole).parse().map_err(|error: InvalidUri| wrong(&error.to_string()))?;
         let is_tls = match url.scheme_str() {
@@ -68,12 +69,14 @@ impl FromStr for Target {
             Some("https") => true,
             _ => return Err(wrong("only http and https can be explained")),
         };
+
         let host = url.host().unwrap_or_default().to_ascii_lowercase();
         let host = host.strip_suffix('.').unwrap_or(&host);
         if host.is_empty() {
             return Err(wrong("it has no host"));
         }
-        // The parser ignores a wrong port.
+
+        // `Uri` treats an invalid port like a missing one, so check whether the URL has text after the host.
         let authority = url.authority().map_or("", |authority| authority.as_str());
         let has_port = authority.rsplit_once(url.host().unwrap_or_default()).is_some_and(|(_, port)| port.len() > 1);
         let port = match url.port_u16() {
@@ -82,6 +85,7 @@ impl FromStr for Target {
             None => HTTP_PORT,
             Some(port) => Port::new(port).ok_or_else(|| wrong("its port is not a number from 1 to 65535"))?,
         };
+
         let path = url.path_and_query().map_or("/", |path| path.as_str());
         Ok(Self { is_tls, host: host.to_owned(), port, path: path.to_owned() })
     }
@@ -93,32 +97,36 @@ impl fmt::Display for Target {
     }
 }
 
-/// The answer to a request.
+/// The way in which a balancer handles a request.
 #[derive(Debug, Clone)]
 pub enum Verdict {
-    /// A backend of this pool gets it.
+    /// The request is forwarded to a backend of this pool.
     Pool(Arc<Pool>),
-    /// The client is sent to the same URL with `https`.
+    /// The client is redirected to the same URL with `https`.
     Redirect,
-    /// The path could mean another application on another server, so the client gets status 400.
+    /// The path is ambiguous: another server could read it as a path of another application. The client gets status
+    /// 400.
     UnclearPath,
     /// The port is open for HTTP, but nothing is served for this host and path: status 404.
     NoRoute,
-    /// The port is for TCP or closed.
+    /// The port serves plain TCP, or is closed.
     NoHttp,
 }
 
-/// Returns what a request for `target` gets from a balancer with these pools. `serves_tls` says whether it has port 443.
+/// Returns what a balancer with these pools does with a request for `target`. `serves_tls` says whether the balancer
+/// listens on port 443.
 #[must_use]
 pub fn decide(pools: &Pools, target: &Target, serves_tls: bool) -> Verdict {
     let Some(PortRoutes::Http(routes)) = pools.stream(target.port) else { return Verdict::NoHttp };
+
     if serves_tls
         && target.port == HTTP_PORT
         && pools.redirects(HTTP_PORT, HTTPS_PORT, &target.host, &RequestPath::read(&target.path))
     {
         return Verdict::Redirect;
     }
-    // The proxy does this before it looks for the application.
+
+    // Merge leading slashes under the same conditions as the proxy, which does so before it looks up the application.
     let has_rules = target.path.starts_with("//") && routes.has_path_rules(&target.host);
     let path = if has_rules { merge_first_slashes(&target.path) } else { &target.path };
     match routes.route(&target.host, &RequestPath::read(path)) {
@@ -128,7 +136,7 @@ pub fn decide(pools: &Pools, target: &Target, serves_tls: bool) -> Verdict {
     }
 }
 
-/// Creates the answer to `GET /v1/explain`. Returns `None` on a backend, which has no routes.
+/// Creates the response to `GET /v1/explain`. Returns `None` on a backend, which has no routes.
 pub(super) fn explain(sources: &Sources, method: &str, target: &Target) -> Option<ExplainView> {
     let pools = sources.pools.as_ref()?.get();
     let roster = sources.roster.get();
@@ -141,6 +149,7 @@ pub(super) fn explain(sources: &Sources, method: &str, target: &Target) -> Optio
             view.app = Some(pool.app.to_string());
             view.answer = served(&pools, target, &pool);
             view.backends = backends(&show::apps(sources).apps, &pools, target, &pool);
+
             let next = next_backend(&pool);
             view.notes.extend(match &pool.rules {
                 Some(table) => rules::notes(&pools, table, method, target, merge_first_slashes(&target.path), next),
@@ -166,6 +175,7 @@ pub(super) fn explain(sources: &Sources, method: &str, target: &Target) -> Optio
             view.notes.extend(nearest(&pools, target));
         }
     }
+
     if let Some(listeners) = &sources.listeners {
         add_port_problem(&mut view, &listeners.get(), target);
     }
@@ -176,13 +186,15 @@ pub(super) fn explain(sources: &Sources, method: &str, target: &Target) -> Optio
     Some(view)
 }
 
-/// Begins the answer with the reason why requests do not arrive, if the port is not open at all addresses.
+/// If the target's port is not open at all addresses, makes that the main sentence of `view`. The previous main
+/// sentence becomes the first note.
 fn add_port_problem(view: &mut ExplainView, listeners: &[ListenReport], target: &Target) {
     let is_port = |report: &&ListenReport| report.port == target.port && report.transport != Transport::Udp;
     let Some(report) = listeners.iter().find(is_port) else { return };
     let Some(error) = &report.error else { return };
+
     let problem = if report.addresses.is_empty() {
-        // No backend gets a request.
+        // Drop the notes about backends and rules: no request arrives, so none of them applies.
         view.notes.clear();
         format!("no request for {target} arrives here: {error}")
     } else {
@@ -191,13 +203,14 @@ fn add_port_problem(view: &mut ExplainView, listeners: &[ListenReport], target: 
     view.notes.insert(0, std::mem::replace(&mut view.answer, problem));
 }
 
-/// Whether this balancer has port 443. Another program on the machine may have it. nginx opens it in any case.
+/// Whether this balancer listens on port 443, which another program may occupy. In generate mode this is assumed,
+/// because nginx opens the port itself.
 fn serves_tls(sources: &Sources) -> bool {
     let is_open = |report: &ListenReport| report.port == HTTPS_PORT && !report.addresses.is_empty();
     sources.listeners.as_ref().is_none_or(|listeners| listeners.get().iter().any(is_open))
 }
 
-/// Names the application and the route that matched.
+/// Returns the sentence that says which application serves `target`, and which route has matched.
 fn served(pools: &Pools, target: &Target, pool: &Arc<Pool>) -> String {
     let host = target.domain();
     let path = RequestPath::read(&target.path);
@@ -208,15 +221,19 @@ fn served(pools: &Pools, target: &Target, pool: &Arc<Pool>) -> String {
             && route.domain.as_ref().is_none_or(has_host)
             && route.path.covers(path.resolved())
     };
-    // As in `HttpRoutes`: a name beats a wildcard, a longer one a shorter one, and a longer path a shorter one.
+
+    // Rank the routes as `HttpRoutes` does: an exact name beats a wildcard, then the longer domain wins, and then the
+    // longer path.
     let rank = |route: &&Route| {
         let domain =
             route.domain.as_ref().map(|domain| (matches!(domain, DomainPattern::Exact(_)), domain.to_string().len()));
         (domain, route.path.as_str().len())
     };
+
     let Some(route) = pools.routes.iter().filter(matches).max_by_key(rank) else {
         return format!("{target} is served by {}", pool.app);
     };
+
     let domain = route.domain.as_ref().map_or_else(|| "any host".to_owned(), |domain| format!("host {domain}"));
     let copy = if route.https == AutoHttps::Copy { ", which port 443 has from port 80" } else { "" };
     format!("{target} is served by {}: {domain}, path {}{copy}", pool.app, route.path)
@@ -227,7 +244,8 @@ fn backends(apps: &[AppView], pools: &Pools, target: &Target, pool: &Arc<Pool>) 
     let is_copy =
         |route: &Route| route.listen == target.port && Arc::ptr_eq(&route.pool, pool) && route.https == AutoHttps::Copy;
     let listen = if pools.routes.iter().any(is_copy) { HTTP_PORT } else { target.port };
-    // Applications of one name may have different domains, and then have different pools.
+
+    // Also match the domain: applications with the same name may have different domains, and then have different pools.
     let has_route = |app: &&AppView| {
         let mut routes = pools.routes.iter().filter(|route| Arc::ptr_eq(&route.pool, pool));
         routes.any(|route| {
@@ -245,6 +263,7 @@ fn backends(apps: &[AppView], pools: &Pools, target: &Target, pool: &Arc<Pool>) 
 fn next_backend(pool: &Pool) -> String {
     let mut names: Vec<&str> = pool.backends.iter().map(|backend| backend.node_name.as_str()).collect();
     names.sort_unstable();
+
     match names.as_slice() {
         [] => "no backend is ready: a request waits for one (lb.hold), then gets 503".to_owned(),
         [only] if pool.is_last_resort => format!("a request goes to {only}, which may not answer: no other is left"),
@@ -256,6 +275,7 @@ fn next_backend(pool: &Pool) -> String {
     }
 }
 
+/// Returns the sentence that says what happens to a request for which no HTTP route matches.
 fn not_served(pools: &Pools, target: &Target, certificates: &[CertificateReport], serves_tls: bool) -> String {
     let Target { host, port, path, .. } = target;
     let is_served_on_443 = match pools.stream(HTTPS_PORT) {
@@ -274,6 +294,7 @@ fn not_served(pools: &Pools, target: &Target, certificates: &[CertificateReport]
     if is_redirected {
         return format!("{target}: clients are sent to https://{host}{path}");
     }
+
     match pools.stream(*port) {
         _ if is_served_on_443 => format!("nothing is served for {host} at port 80, only at port 443 (https)"),
         Some(PortRoutes::Http(_)) => format!("nothing is served for {host}{path} at port {port}: a request gets 404"),
@@ -303,12 +324,13 @@ fn passed_on(port: Port, pool: &Pool) -> String {
     format!("port {port} passes on TCP connections to {}, which decides about the request{only}", pool.app)
 }
 
-/// Names the clients that may use a pool. Returns `None` if all may.
+/// Returns a sentence that lists the clients that may use a pool, or `None` if all clients may.
 fn only_for(pool: &Pool) -> Option<String> {
     pool.settings.root.clients.as_ref().map(|clients| format!("the setting `clients` admits: {clients}"))
 }
 
-/// Returns a port or a path at which the same host is served, or else the most similar host.
+/// Returns a hint for a URL that is not served: another port or path at which its host is served, or else the most
+/// similar host that is served.
 fn nearest(pools: &Pools, target: &Target) -> Option<String> {
     served_elsewhere(pools, target).or_else(|| similar_host(pools, target))
 }
@@ -320,6 +342,7 @@ fn served_elsewhere(pools: &Pools, target: &Target) -> Option<String> {
         None => route.transport == Transport::Http,
     };
     let is_elsewhere = |route: &&Route| route.transport == Transport::Http || route.listen != target.port;
+
     let routes = pools.routes.iter().filter(is_for_host).filter(is_elsewhere);
     let route = routes.min_by_key(|route| route.domain.is_none())?;
     let path = if route.path.as_str() == "/" { String::new() } else { format!(" for the path {}", route.path) };
@@ -346,6 +369,7 @@ fn refused(pools: &Pools, roster: &Roster, target: &Target) -> Vec<String> {
     let host = target.domain();
     let is_for = |domain: &DomainPattern| host.as_ref().is_some_and(|host| domain.covers(host));
     let ports = if target.port == HTTPS_PORT { [HTTPS_PORT, HTTP_PORT] } else { [target.port; 2] };
+
     let sentence = |refused: &Refused| {
         let member: &Member = roster.members.iter().find(|member| member.id == refused.node)?;
         let mut apps = member.offer.iter().flat_map(|offer| &offer.apps).map(|(app, _)| app);
@@ -369,6 +393,7 @@ fn covering<'a>(certificates: &'a [CertificateReport], host: &str) -> Option<&'a
     certificates.iter().find(|report| report.names.iter().any(|name| certificate::covers(name, host)))
 }
 
+/// Returns the sentence about the certificate for `host`.
 fn certificate(certificates: &[CertificateReport], host: &str) -> String {
     let Some(report) = covering(certificates, host) else {
         return format!("no certificate covers {host}: browsers refuse the connection");
@@ -418,6 +443,7 @@ mod tests {
     fn tcp_application_with_a_domain_needs_tls_clients() {
         let pools = pools([app("db", Protocol::Tcp, 5432, &["db.example.com"])]);
         let answer = |url: &str| not_served(&pools, &url.parse().unwrap(), &[], false);
+
         let plain = answer("db.example.com:5432");
         assert!(plain.contains("only clients that begin with TLS") && plain.contains("without a domain"), "{plain}");
         assert!(answer("https://db.example.com:5432").contains("passes on TCP connections to db"));
@@ -430,7 +456,9 @@ mod tests {
         let mut new = old.clone().map(|app| App { port: Port::new(8081).unwrap(), ..app });
         new[0].settings_mut().root.rate = "5/m".parse().ok();
         new[1].settings_mut().root.clients = Some(scrimp_model::app::Clients::any());
+
         assert_eq!(crate::problems::rules::differences(&pools(new.clone())), []);
+
         let problems = crate::problems::rules::differences(&pools(old.into_iter().chain(new)));
         assert!(problems[0].to_string().starts_with("the backends of application db differ in clients. "));
         assert!(problems[1].to_string().starts_with("the backends of application web differ in rate. "));
@@ -442,6 +470,7 @@ mod tests {
         let web = app("web", Protocol::Http, 80, &["example.com", "*.pages.example"]);
         let pools = pools([web, api, app("shop", Protocol::Http, 80, &["shop.example.com"])]);
         let nearest = |url: &str| nearest(&pools, &url.parse().unwrap()).unwrap_or_default();
+
         assert_eq!(nearest("https://example.com"), "example.com is served on port 80 (web)");
         assert_eq!(nearest("example.com:8080"), "example.com is served on port 80 (web)");
         assert_eq!(nearest("https://a.pages.example"), "a.pages.example is served on port 80 (web)");
@@ -457,6 +486,7 @@ mod tests {
         assert_eq!(read("https://Example.COM./a/b?c=d"), Ok((true, "example.com:443/a/b?c=d".into())));
         assert_eq!(read("http://10.0.0.1:8080"), Ok((false, "10.0.0.1:8080/".into())));
         assert_eq!(read("https://[2001:db8::1]:8443/x"), Ok((true, "[2001:db8::1]:8443/x".into())));
+
         for wrong in ["", "ftp://example.com", "http:///x", "http://a b/", "example.com:0", "http://x:99999/"] {
             assert!(read(wrong).is_err(), "{wrong}");
         }

@@ -1,6 +1,7 @@
-//! Finds the problems that follow from the reports of the node's parts, and sets them on the board.
+//! Derives problems from the reports of the node's parts, and sets them on the board.
 //!
-//! A part that knows a problem by itself sets it in its own file instead. See [`scrimp_report::problem`].
+//! A part that detects a problem directly sets it on the board itself, in its own module. See
+//! [`scrimp_report::problem`].
 
 mod databases;
 mod paths;
@@ -37,8 +38,9 @@ use tokio::time::sleep;
 use super::seeds::{alone, seed_stores};
 use super::{Lifecycle, Sources, config_files, outliers, show};
 
-/// Time that a new node has to find others. Until then, missing members are not a problem.
+/// Time that a new node has to find other members. Until then, being alone is not a problem.
 const JOIN_TIME: Duration = Duration::from_secs(5);
+
 /// Number of failures in a minute without a success after which an application counts as failing.
 const FAILURES_MIN: u64 = 3;
 
@@ -62,6 +64,7 @@ pub async fn follow(mut sources: Sources) {
             let has_problems = !sources.problems.summary().sentences.is_empty();
             balancers.publish(|state| state.has_problems = has_problems);
         }
+
         let due = sources.problems.log_due(Instant::now());
         tokio::select! {
                     () = changed(Some(&mut sources.roster)) => {}
@@ -88,7 +91,8 @@ fn versions_suffix(roster: &Roster, node: NodeId) -> String {
         .unwrap_or_default()
 }
 
-/// Waits for the next report. Never returns if the node does not have the part, or if the part has ended.
+/// Waits for the next report of a part of the node. Never returns if the node does not have the part, or if the part
+/// has stopped.
 async fn changed<T>(report: Option<&mut watch::Receiver<T>>) {
     if let Some(report) = report
         && report.changed().await.is_ok()
@@ -98,16 +102,20 @@ async fn changed<T>(report: Option<&mut watch::Receiver<T>>) {
     pending::<()>().await;
 }
 
-/// Updates the board and returns its content, so that an answer is never older than the reports.
+/// Returns the problems on the board. Updates the board first, so that a response is never older than the reports.
 pub(super) fn summary(sources: &Sources, now: SystemTime) -> Summary {
-    /// Not logged: a refused reload has its own line, and files change before every reload.
+    /// The problem that the configuration files on disk are not in use. It is not logged: a rejected reload logs its
+    /// own line, and it is normal for files to change before a reload.
     const CONFIG_FILES: Kind = Kind::new("config-files", Alerting::Never).not_logged();
+
     update(sources, now);
-    // This reads the files, so it is done only on request.
+
+    // Check the configuration files only on request, and not in each `update`, because that reads them from disk.
     sources.problems.set(CONFIG_FILES, config_files::file_problem(&sources.files.get()));
     sources.problems.summary()
 }
 
+/// Sets all problems that follow from the current reports.
 fn update(sources: &Sources, now: SystemTime) {
     const IGNORED_APP: Kind = Kind::new("ignored-app", Alerting::Never).logged_after(START_DELAY);
     const DUPLICATE_NAME: Kind = Kind::new("duplicate-name", Alerting::Never).logged_after(START_DELAY);
@@ -119,8 +127,11 @@ fn update(sources: &Sources, now: SystemTime) {
     let lists = sources.lists.as_ref().map(|lists| lists.get().to_vec()).unwrap_or_default();
     let apps = sources.local_apps.as_ref().map(|apps| apps.get().to_vec()).unwrap_or_default();
     let uptime = now.duration_since(sources.node.started).unwrap_or_default();
+
     set_process(board, sources, now);
-    // A balancer that only has lists or applications of its own machine needs no other node.
+
+    // A balancer without seeds that gets its backends from lists or from its own machine needs no other node, so
+    // being alone is not a problem for it.
     let has_own_backends =
         lists.iter().any(|list| list.app.is_some()) || (sources.node.role == Role::Balancer && !apps.is_empty());
     if !has_own_backends || !stores.is_empty() {
@@ -129,6 +140,7 @@ fn update(sources: &Sources, now: SystemTime) {
         board.set(ALONE, None);
         board.set(NO_BALANCER, None);
     }
+
     set_stores(board, &stores);
     set_lists(board, &lists);
     if let Some(listeners) = &sources.listeners {
@@ -150,6 +162,7 @@ fn update(sources: &Sources, now: SystemTime) {
         board.set(IGNORED_APP, config_files::ignored_apps(&sources.files.get(), &roster));
     }
     set_feedback(board, &join);
+
     if let Some(balancers) = &sources.balancers {
         settings::set(board, &sources.node.name, balancers);
         reported_nodes.extend(workers::set(board, &roster));
@@ -187,11 +200,14 @@ fn set_process(board: &Board, sources: &Sources, now: SystemTime) {
     const STOPPING: Kind = Kind::new("stopping", Alerting::Never).not_logged();
     const PROGRAM: Kind = Kind::new("program", Alerting::Never).not_logged();
     const LOG: Kind = Kind::new("log", Alerting::Local("log")).not_logged();
+
     let text = "this node is stopping: it finishes open requests, and gets no new ones";
     let is_stopping = sources.lifecycle.get() == Lifecycle::Draining;
     board.set(STOPPING, is_stopping.then(|| Problem::new(&sources.node.name, text)));
+
     let programs = show::programs(sources);
     board.set(PROGRAM, programs.iter().filter_map(|program| Some(Problem::new(&program.name, program.problem(now)?))));
+
     let lost = |error| {
         let text = format!("the log cannot be written: {error} ({} lines lost so far)", log::lost_lines());
         Problem::new("standard error", text).with_remedy("check the file or pipe that gets standard error")
@@ -199,15 +215,19 @@ fn set_process(board: &Board, sources: &Sources, now: SystemTime) {
     board.set(LOG, log::last_error().map(lost));
 }
 
-/// Not logged: the gossip logs why a seed does not let this node in, and the first balancer of a cluster is alone too.
+/// The problem that this node knows no other member. It is not logged: the gossip already logs why a seed rejects this
+/// node, and it is normal for the first balancer of a cluster to be alone.
 const ALONE: Kind = Kind::new("alone", Alerting::Never).not_logged();
-/// A backend that finds no balancer to ask. It has a minute from its start before the log says so.
+
+/// The problem that a backend finds no balancer. It is logged only a minute after the backend's start: 55 s after
+/// [`JOIN_TIME`].
 const NO_BALANCER: Kind = Kind::new("no-balancer", Alerting::Never).logged_after(Duration::from_secs(55));
 
 fn set_alone(board: &Board, role: Role, uptime: Duration, roster: &Roster, join: &JoinReport, stores: &[StoreReport]) {
     if uptime < JOIN_TIME {
         return;
     }
+
     let may_have_balancer =
         roster.members.iter().any(|member| member.state.is_active() && member.role != Some(Role::Backend));
     let mut no_member = None;
@@ -228,6 +248,7 @@ fn set_alone(board: &Board, role: Role, uptime: Duration, roster: &Roster, join:
 
 fn set_stores(board: &Board, stores: &[StoreReport]) {
     const SEED_STORE: Kind = Kind::new("seed-store", Alerting::Shared("seed store"));
+
     let problem = |store: &StoreReport| {
         let error = store.error.as_ref()?;
         let last = store.last_ok.map_or_else(|| "it has never answered".to_owned(), |at| format!("last answer {at}"));
@@ -235,11 +256,13 @@ fn set_stores(board: &Board, stores: &[StoreReport]) {
         Some(Problem::new(&store.url, text).logged_again_with(store.error_code))
     };
     let ending = |ended: &Problem| Some(format!("seed store {} works again", ended.subject()));
+
     board.set_with_endings(SEED_STORE, stores.iter().filter_map(problem), ending);
 }
 
 fn set_lists(board: &Board, lists: &[ListReport]) {
     const LIST: Kind = Kind::new("list", Alerting::Shared("list of"));
+
     let subject = |list: &ListReport| format!("{}: {}", list.subject(), list.source);
     let problem = |list: &ListReport| {
         let problem = list.problem.as_ref()?;
@@ -248,13 +271,16 @@ fn set_lists(board: &Board, lists: &[ListReport]) {
     let ending = |ended: &Problem| {
         lists.iter().map(subject).find(|list| list == ended.subject()).map(|list| format!("{list} is valid again"))
     };
+
     board.set_with_endings(LIST, lists.iter().filter_map(problem), ending);
 }
 
 fn set_ports(board: &Board, listeners: &[ListenReport]) {
-    /// A port may be busy for a moment, until its last user has closed it.
+    /// The problem that a listen port cannot be opened. Logging is delayed, because a port may be busy for a moment
+    /// until its previous user has closed it.
     const LISTEN_PORT: Kind =
         Kind::new("listen-port", Alerting::Local("ports")).logged_after(Duration::from_millis(500));
+
     let subject = |listener: &ListenReport| format!("{}/{}", listener.port, listener.transport.as_str());
     let problem = |listener: &ListenReport| {
         let error = listener.error.as_ref()?;
@@ -267,6 +293,7 @@ fn set_ports(board: &Board, listeners: &[ListenReport]) {
             listeners.iter().find(|listener| listener.error.is_none() && subject(listener) == ended.subject())?;
         Some(format!("port {} is open now", open.port))
     };
+
     board.set_with_endings(LISTEN_PORT, listeners.iter().filter_map(problem), ending);
 }
 
@@ -274,6 +301,7 @@ fn set_generate(board: &Board, report: &GenerateReport) {
     const FAILED: Kind = Kind::new("generate", Alerting::Local("generated configuration"));
     const PENDING: Kind = Kind::new("generate-pending", Alerting::Never).not_logged();
     const WARNING: Kind = Kind::new("generate-warning", Alerting::Local("template"));
+
     let target = &report.target;
     let problem = |reason: &Failure| {
         Problem::new(target, reason.context(format!("the new configuration is not in use in {target}")))
@@ -291,7 +319,8 @@ fn set_generate(board: &Board, report: &GenerateReport) {
     board.set(WARNING, report.warnings.iter().map(|warning| Problem::new(warning.description(), warning.clone())));
 }
 
-/// Sets the problems of a balancer with the offers in `pools`. Call this before the feedback answers an offer.
+/// Sets the problems that a balancer has with the offers in `pools`. Call this before sending feedback on an offer to
+/// its backend, because the feedback is read from the board.
 pub fn set_offers(board: &Board, roster: &Roster, pools: &Pools) {
     set_refused(board, roster, pools);
     set_unreachable(board, pools);
@@ -352,6 +381,7 @@ fn set_unreachable(board: &Board, pools: &Pools) {
         else {
             return None;
         };
+
         let key = pools.addresses.get(&(*node, app.clone(), Port::new(address.port())?)).unwrap_or(address);
         let endpoint = pools.endpoints.get(&(app.clone(), *key))?;
         is_healthy_and_ready(endpoint).then(|| format!("can connect to {app} at {address} again"))
@@ -369,6 +399,7 @@ fn is_healthy_and_ready(endpoint: &Endpoint) -> bool {
 fn is_stuck(pools: &Pools, Unreachable { node, node_name, app, address, .. }: &Unreachable) -> bool {
     let alias = Port::new(address.port()).and_then(|port| pools.addresses.get(&(*node, app.clone(), port)));
     let key = (app.clone(), *alias.unwrap_or(address));
+
     pools.endpoints.get(&key).is_some_and(|endpoint| endpoint.condition.since.elapsed() >= DEADLINE)
         && !is_reported_by_judge(pools, &key, node_name)
 }
@@ -378,22 +409,25 @@ fn is_reported_by_judge(pools: &Pools, key: &EndpointKey, node: &NodeName) -> bo
         || pools.findings.symptoms.contains_key(&(key.0.clone(), node.clone()))
 }
 
-/// Sets the problems of this node's applications. [`scrimp_report::changes::apps`] logs each result of their health
-/// checks, and a drain logs its steps.
+/// Sets the problems of this node's applications. They are not logged, because [`scrimp_report::changes::apps`] already
+/// logs the results of their health checks, and a drain logs its own steps.
 fn set_local_apps(board: &Board, apps: &[LocalAppReport], is_drain_manual: bool) {
     const NOT_READY: Kind = Kind::new("app-not-ready", Alerting::Never).not_logged();
     const DRAINED: Kind = Kind::new("app-drained", Alerting::Never).not_logged();
     const BUSY: Kind = Kind::new("app-busy", Alerting::Never).shown_after(DEADLINE).not_logged();
+
     let kinds = [(NOT_READY, AppState::Starting, "is not ready"), (BUSY, AppState::Busy, "does not answer in time")];
     for (kind, state, text) in kinds {
         let problem = |LocalAppReport { app, reason, .. }: &LocalAppReport| {
-            // Without a reason, its health was not checked yet.
+            // An application without a reason has not had its first health check, so it has no problem yet.
             let problem = Problem::new(&app.name, reason.as_ref()?.context(format!("application {} {text}", app.name)));
             Some(problem.with_remedy("read the application's log, and check its port and `health`"))
         };
         board.set(kind, apps.iter().filter(|report| report.state == state).filter_map(problem));
     }
-    // A plain `scrimp drain` is no problem. The balancers name a maintenance that lasts too long.
+
+    // A plain `scrimp drain` is deliberate maintenance, and so not a problem. The balancers report a maintenance that
+    // lasts too long.
     let is_paused = |report: &&LocalAppReport| report.state.is_draining() && !report.app.settings.stays_drained;
     // During a deploy the old program drains while the new one serves the same application, which is not a problem.
     let is_served = |name| apps.iter().any(|other| other.app.name == name && !other.state.is_draining());
@@ -409,20 +443,21 @@ fn set_local_apps(board: &Board, apps: &[LocalAppReport], is_drain_manual: bool)
 /// Sets the problems that balancers have with the applications of this node.
 fn set_feedback(board: &Board, join: &JoinReport) {
     const FEEDBACK: Kind = Kind::new(crate::FEEDBACK_NAME, Alerting::Never);
+
     let problems = join.offer_problems().map(|(balancer, problem)| {
         let subject = problem.app().map_or_else(|| balancer.to_string(), |app| format!("{app} at {balancer}"));
         Problem::new(subject, problem.failure().reword(|problem| format!("balancer {balancer} {problem}")))
             .reported_by(balancer)
             .logged_again_with_text()
     });
-    // A balancer that is gone has solved nothing.
+
+    // Log a problem as resolved only if its balancer still sends feedback. If the balancer is gone, nothing was fixed.
     let ending = |ended: &Problem| join.feedback.contains_key(ended.reporter()?).then(|| ended.no_longer());
     board.set_with_endings(FEEDBACK, problems, ending);
 }
 
-/// Returns a problem for each application that accepts connections but has failed all requests of the last minute. It
-/// may speak another protocol than its backend says. Of the failures before a recovery, only those of requests that it
-/// has received count: it may crash at each of them.
+/// Returns a problem for each application that accepts connections but has failed all requests of the last minute. A
+/// typical cause is that it speaks another protocol than its backend has configured.
 fn failing(pools: &Pools, sites: &[sites::Site<'_>], now: Instant) -> Vec<Problem> {
     // Ignore failures from before the backend became healthy, except those of requests that the application has
     // received: it may be crashing on each request, and recovering in between.
@@ -435,6 +470,7 @@ fn failing(pools: &Pools, sites: &[sites::Site<'_>], now: Instant) -> Vec<Proble
             && failures(endpoint) >= FAILURES_MIN
             && endpoint.load.since_success(now).is_none_or(|since| since > Duration::from_mins(1))
     };
+
     let failed: BTreeMap<_, _> = pools.endpoints.iter().filter(|(_, endpoint)| has_failed(endpoint)).collect();
     let problems = failed.into_iter().map(|(key @ (app, address), endpoint)| {
         let site = sites.iter().find(|site| site.has(app, &endpoint.node_name));
@@ -447,7 +483,7 @@ fn failing(pools: &Pools, sites: &[sites::Site<'_>], now: Instant) -> Vec<Proble
     problems.collect()
 }
 
-/// Returns a problem for each application that clients cannot reach over HTTPS for want of a certificate.
+/// Returns a problem for each application that clients cannot reach over HTTPS, because it has no certificate.
 fn without_certificate(pools: &Pools, certificates: &[CertificateReport]) -> Vec<Problem> {
     let certificates: Vec<_> =
         certificates.iter().filter(|report| !matches!(report.state, CertificateState::LeftOut { .. })).collect();
@@ -457,6 +493,7 @@ fn without_certificate(pools: &Pools, certificates: &[CertificateReport]) -> Vec
     let uses_tls = |port: u16| port == 443 || (port != 80 && has_files);
     let is_claimed = |route: &&Route| route.transport == Transport::Http && route.https != AutoHttps::Copy;
     let routes = pools.routes.iter().filter(is_claimed).filter(|route| uses_tls(route.listen.get()));
+
     let problem = |route: &Route| {
         let app = &route.pool.app;
         let listen = route.listen;
@@ -486,6 +523,7 @@ fn without_certificate(pools: &Pools, certificates: &[CertificateReport]) -> Vec
             _ => None,
         }
     };
+
     routes.filter_map(problem).collect()
 }
 
@@ -524,6 +562,7 @@ fn duplicate_names(roster: &Roster) -> Vec<Problem> {
             nodes.entry((name, member.role)).or_default().push(member.address.to_string());
         }
     }
+
     let duplicates = nodes.into_iter().filter(|(_, addresses)| addresses.len() > 1);
     let problem = |((name, _), addresses): ((&NodeName, Option<Role>), Vec<String>)| {
         let count = addresses.len();
@@ -588,8 +627,10 @@ mod tests {
         let why = |join: &JoinReport, stores: &[StoreReport]| {
             only_problem(|board| set_alone(board, Role::Backend, JOIN_TIME, &roster, join, stores))
         };
+
         let mut join = JoinReport::default();
         assert!(why(&join, &[store()]).contains("no balancer"));
+
         join.alone = true;
         let early =
             problems(|board| set_alone(board, Role::Backend, Duration::from_secs(1), &roster, &join, &[store()]));
@@ -597,6 +638,7 @@ mod tests {
         assert!(why(&join, &[store()]).contains("name no other node"));
         assert!(why(&join, &[StoreReport { ok: false, ..store() }]).contains("no seed store works"));
         assert!(why(&join, &[]).contains("--seed"));
+
         let outcome = "answers with another cluster key".to_owned();
         join.contacts = vec![ContactReport { address: "10.0.0.1:7377".parse().unwrap(), outcome: outcome.into() }];
         assert!(why(&join, &[]).contains("10.0.0.1:7377: answers with another cluster key"));
@@ -612,11 +654,14 @@ mod tests {
                 pools.loads().for_each(|load| load.record_failure(now));
             }
         };
+
         let silent = Roster::of_one(([10, 0, 0, 1], 8080).into(), Protocol::Http, port(), Reach::Silent);
         let away = Pools::default().next(&silent, &inputs, at(0));
         fail(&away, at(0));
+
         let back = away.next(&roster(), &inputs, at(1));
         assert_eq!(failing(&back, &[], at(1)).len(), 0);
+
         fail(&back, at(2));
         assert_eq!(failing(&back.next(&roster(), &inputs, at(3)), &[], at(3)).len(), 1);
     }

@@ -1,4 +1,4 @@
-//! How a balancer uses the backends of its pools, in words.
+//! Describes how a balancer uses each backend of its pools, for the state and the reason in `/v1/apps`.
 
 use std::borrow::Cow;
 use std::collections::{HashMap, HashSet};
@@ -19,7 +19,7 @@ pub(super) struct Usage {
     pub(super) is_new: bool,
     /// The backend gets only requests that no backend with a smaller priority number takes.
     pub(super) is_backup: bool,
-    /// The policy `nearest` gives the backend only a few requests.
+    /// The backend is far from this balancer, so the policy `nearest` gives it only a few requests.
     pub(super) is_far: bool,
     /// The backend is an outlier, and gets no requests.
     pub(super) is_ejected: bool,
@@ -34,6 +34,7 @@ pub(super) fn ready_state(
 ) -> (&'static str, Option<Cow<'static, str>>) {
     let usage = usage.unwrap_or_default();
     let explanation = reason.explanation();
+
     if reason.health() == BackendHealth::Healthy {
         let note = if usage.is_backup {
             Some("a backup: it gets requests while no backend with a smaller `priority` can take them")
@@ -46,6 +47,7 @@ pub(super) fn ready_state(
         };
         return ("ready", explanation.or(note).map(Into::into));
     }
+
     let mut text = explanation.unwrap_or_default().to_owned();
     if let Some(unreachable) = unreachable {
         text += &format!(": {}", unreachable.reason());
@@ -70,6 +72,7 @@ pub(super) fn usage_by_backend(pools: &Pools) -> HashMap<(NodeId, &AppName, Sock
             usage.is_far |= backend.is_far;
             usage.is_new |= backend.tenths < FULL_SHARE;
         }
+
         for backend in &pool.ejection.ejected {
             usages.entry((backend.node, &pool.app, backend.address)).or_default().is_ejected = true;
         }

@@ -1,4 +1,4 @@
-//! Creates the answers of the admin API from the published state of all parts of the node ([`Sources`]).
+//! Creates the responses of the admin API from the published state of all parts of the node ([`Sources`]).
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
@@ -31,12 +31,15 @@ use super::view::{
 };
 use super::{Lifecycle, Sources, outliers, problems, readiness};
 
-/// Why an application of another machine is not ready.
+/// The reason shown for an application on another machine that is not ready.
 const FAILS_CHECK: &str = "its application fails its health check: `scrimp status` on its machine says why";
-/// Why an application on a private network uses the tunnel.
+
+/// The reason shown for an application that uses the tunnel although it is on a private network.
 const BLOCKED: &str = "this balancer cannot connect to its port, so requests use the tunnel";
-/// Why an offer of a database is not used.
+
+/// The reason shown for an offer of a database that gets no connections.
 const ONE_MACHINE: &str = "a database has one machine, and the balancers have not chosen this one";
+
 /// Maximum number of refused offers in a status.
 const REFUSED_MAX: usize = 1000;
 
@@ -51,7 +54,7 @@ impl Lifecycle {
     }
 }
 
-/// Creates the answer to `GET /v1/status`.
+/// Creates the response to `GET /v1/status`.
 pub(super) fn status(sources: &Sources, now: SystemTime) -> StatusView {
     let roster = sources.roster.get();
     let pools = sources.pools.as_ref().map(Watched::get);
@@ -60,6 +63,7 @@ pub(super) fn status(sources: &Sources, now: SystemTime) -> StatusView {
     let problems = problems::summary(sources, now);
     let programs = programs(sources);
     let drained = pools.iter().flat_map(|pools| routes(pools, Pool::is_in_maintenance));
+
     StatusView {
         node: node(sources, &roster),
         cluster: roster.cluster.to_string(),
@@ -103,7 +107,7 @@ pub(super) fn programs(sources: &Sources) -> Vec<scrimp_report::ProgramReport> {
     sources.programs.iter().flat_map(|report| report.get().programs).map(|program| program.get()).collect()
 }
 
-/// Creates the answer to `GET /v1/overview`.
+/// Creates the response to `GET /v1/overview`.
 pub(super) fn overview(sources: &Sources, history: HistoryView, now: SystemTime) -> OverviewView {
     let StatusView {
         node,
@@ -166,7 +170,7 @@ pub(super) fn members(sources: &Sources) -> MembersView {
     MembersView { cluster: roster.cluster.to_string(), members: members.collect() }
 }
 
-/// Creates the answer to `GET /v1/apps`: one entry for each distinct (name, protocol, listen port, domains, path).
+/// Creates the response to `GET /v1/apps`: one entry for each distinct (name, protocol, listen port, domains, path).
 pub(super) fn apps(sources: &Sources) -> AppsView {
     let roster = sources.roster.get();
     let pools = sources.pools.as_ref().map(Watched::get);
@@ -531,7 +535,7 @@ fn time_of(instant: Instant) -> Option<Time> {
     Some(SystemTime::now().checked_sub(instant.elapsed())?.into())
 }
 
-/// Returns the certificates in files, then those that this balancer gets by itself.
+/// Returns the certificates from files, followed by those from automatic HTTPS. `None` on a backend.
 pub(super) fn certificates(sources: &Sources) -> Option<Vec<CertificateReport>> {
     let mut reports = sources.certificates.as_ref()?.get().to_vec();
     reports.extend(sources.https.iter().flat_map(|https| https.get().to_vec()));
@@ -559,6 +563,7 @@ fn member_counts(roster: &Roster) -> MemberCountsView {
                 None => counts.unknown += 1,
             },
         }
+
         counts.suspect += usize::from(member.state == MemberState::Suspect);
         counts.silent += usize::from(member.state != MemberState::Left && member.reach == Reach::Silent);
     }
@@ -571,6 +576,7 @@ pub(super) fn keys(sources: &Sources) -> Vec<KeyView> {
     let report = sources.keys.get();
     let mut views: Vec<KeyView> =
         report.own.iter().map(|id| KeyView { id: id.to_string(), ..KeyView::default() }).collect();
+
     for member in roster.members.iter().filter(|member| member.id != roster.me && member.state.is_active()) {
         let keys = report.members.get(&member.id);
         for (view, id) in views.iter_mut().zip(&report.own) {
@@ -590,6 +596,8 @@ pub(super) fn keys(sources: &Sources) -> Vec<KeyView> {
             }
         }
     }
+
+    // Every key after the first one is old, and certificates may still depend on it.
     let certificates = sources.https.iter().flat_map(|reports| reports.get().to_vec());
     let certificates = certificates.filter(|report| report.needs_old_key).count();
     for view in views.iter_mut().skip(1) {
@@ -599,13 +607,15 @@ pub(super) fn keys(sources: &Sources) -> Vec<KeyView> {
     views
 }
 
+/// Returns the id of the cluster key with which `member` encrypts. `None` if that is not known, or if this node has no key.
 fn key_of(member: &Member, roster: &Roster, report: &KeyReport) -> Option<String> {
     let preferred = report.own.first()?;
     let key = if member.id == roster.me { preferred } else { &report.members.get(&member.id)?.sealed_with };
     Some(key.to_string())
 }
 
-/// Returns a function that names a member or a listed backend, by its id if the name is not known.
+/// Returns a function that looks up the name of a member, or of a backend from service discovery. It falls back to the
+/// id if the name is not known.
 pub(super) fn node_names<'a>(roster: &'a Roster, pools: &'a Pools) -> impl Fn(NodeId) -> String {
     let listed = pools.listed.iter().flat_map(|app| &app.backends).map(|backend| &backend.member);
     let members = roster.members.iter().chain(listed);
@@ -624,7 +634,7 @@ fn refused(roster: &Roster, pools: &Pools) -> Vec<RefusedView> {
     pools.refused.iter().take(REFUSED_MAX).map(view).collect()
 }
 
-/// Returns the routes whose pool matches, each application and port once.
+/// Returns the routes whose pool satisfies `matches`. Each pair of application and port appears once.
 fn routes(pools: &Pools, matches: impl Fn(&Pool) -> bool) -> Vec<EmptyRouteView> {
     let found = pools.routes.iter().filter(|route| route.https != AutoHttps::Copy && matches(&route.pool));
     let names: BTreeSet<_> =
@@ -632,7 +642,7 @@ fn routes(pools: &Pools, matches: impl Fn(&Pool) -> bool) -> Vec<EmptyRouteView>
     names.into_iter().collect()
 }
 
-/// Returns the routes that lack a ready backend against the user's will.
+/// Returns the routes without a ready backend, except those that the user has drained for maintenance.
 fn empty_routes(pools: &Pools) -> Vec<EmptyRouteView> {
     routes(pools, |pool| pool.backends.is_empty() && !pool.is_in_maintenance())
 }
@@ -653,6 +663,7 @@ fn local_app(report: &LocalAppReport) -> LocalAppView {
 
 fn member_view(member: &Member) -> MemberView {
     let Rights { domains, offers, uses } = member.pass.as_ref().map(|pass| pass.rights.clone()).unwrap_or_default();
+
     MemberView {
         id: member.id.to_string(),
         name: member.name.as_ref().map(ToString::to_string),

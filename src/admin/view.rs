@@ -1,7 +1,7 @@
 //! The JSON of the admin API, written by the server and read by the client. Some reports of [`scrimp_report`] are part
 //! of it.
 //!
-//! States are plain strings, so that an older client can show the answer of a newer node.
+//! States are plain strings, so that an older client can show the response of a newer node.
 
 use std::sync::Arc;
 
@@ -18,14 +18,14 @@ use scrimp_report::{
 use scrimp_sys::time::Time;
 use serde::{Deserialize, Serialize};
 
-/// `GET /v1/status`.
+/// The response to `GET /v1/status`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StatusView {
     /// This node.
     pub node: NodeView,
     /// The cluster's name.
     pub cluster: String,
-    /// The version of scrimp that answers.
+    /// The version of scrimp that this node runs.
     pub version: String,
     /// Seconds since the node started.
     pub uptime_seconds: u64,
@@ -38,7 +38,8 @@ pub struct StatusView {
     /// This balancer and then the others that have not left. Empty on a backend.
     #[serde(default)]
     pub balancers: Vec<BalancerView>,
-    /// The floating address and the DNS names that follow the ready balancers. Left out of the JSON if there are none.
+    /// The floating IP address and the DNS names that the failover moves to ready balancers. Left out of the JSON if
+    /// there are none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub failover: Vec<FailoverReport>,
     /// The cluster keys of this node, the preferred one first. Empty if it runs without a key.
@@ -62,7 +63,7 @@ pub struct StatusView {
     pub refused: Vec<RefusedView>,
     /// Number of routes that this balancer serves; `None` on a backend.
     pub routes: Option<usize>,
-    /// The paths to the backends; `None` on a backend.
+    /// How many backends this balancer reaches through the tunnel, and how many directly; `None` on a backend.
     pub traffic: Option<PathCountsView>,
     /// Routes without a ready backend.
     #[serde(default)]
@@ -78,22 +79,23 @@ pub struct StatusView {
     pub all_backends_fail: bool,
     /// This node's own applications; `None` on a balancer.
     pub local_apps: Option<Vec<LocalAppView>>,
-    /// The lists of backends that run no scrimp.
+    /// The lists from service discovery, whose backends do not run scrimp.
     #[serde(default)]
     pub lists: Vec<ListReport>,
-    /// The most important notice that this machine stops or pauses, and what the node does about it.
+    /// The most important termination notice for this machine, and how the node reacts to it.
     pub notice: Option<String>,
     /// The programs that this backend runs.
     #[serde(default)]
     pub programs: Vec<ProgramReport>,
-    /// The only one of `programs`; `None` if there is none, or several.
+    /// The backend's program if it runs exactly one; `None` if it runs none or several.
     pub program: Option<ProgramReport>,
-    /// The version of the launcher, if an upgrade has left it running. Left out of the JSON if not.
+    /// The version of the launcher, if it is still the one from before an upgrade. Left out of the JSON otherwise.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub old_launcher: Option<String>,
-    /// All problems, each as a sentence with a remedy where one is known.
+    /// All problems, each as a sentence with a suggested fix where one is known.
     pub problems: Vec<String>,
-    /// The number of problems. Beyond 10 of a kind, one sentence stands for all further ones.
+    /// The total number of problems. It can exceed the length of `problems`, which lists only 10 of each kind and sums
+    /// up the rest in one sentence.
     #[serde(default)]
     pub problem_count: usize,
     /// The problems as objects, at most 10 of each kind.
@@ -101,21 +103,22 @@ pub struct StatusView {
     pub problem_details: Vec<ProblemView>,
 }
 
-/// Numbers of backends by their path. A machine counts once for each of its applications, unless it is down.
+/// Numbers of backends by how a balancer reaches them. A machine counts once for each of its applications, unless it is
+/// down.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PathCountsView {
     /// Backends that this balancer reaches through the tunnel.
     pub tunnel: usize,
-    /// Backends to which it connects itself.
+    /// Backends to which this balancer connects directly.
     pub direct: usize,
 }
 
 /// A balancer in the status.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BalancerView {
-    /// Its name.
+    /// The balancer's name.
     pub name: String,
-    /// Whether it is ready for clients.
+    /// Whether the balancer is ready for clients.
     #[serde(flatten)]
     pub readiness: ReadinessView,
 }
@@ -123,13 +126,13 @@ pub struct BalancerView {
 /// Whether a balancer is ready for clients. Fields without a value are left out of the JSON.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReadinessView {
-    /// `None` if this node does not know it. Only balancers know it.
+    /// Whether the balancer is ready; `None` if this node does not know. Only balancers learn each other's readiness.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ready: Option<bool>,
-    /// Why it is not ready, such as "it reaches no ready backend".
+    /// Why the balancer is not ready, such as "it reaches no ready backend".
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub not_ready_reason: Option<String>,
-    /// Whether it is another balancer, and its own status has a problem.
+    /// Whether the balancer reports a problem in its own status. Always `false` for the responding node itself.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_problems: bool,
 }
@@ -139,20 +142,20 @@ pub struct ReadinessView {
 pub struct MemoryView {
     /// The memory that clients hold now.
     pub used_bytes: u64,
-    /// The budget.
+    /// The maximum memory that clients may hold.
     pub limit_bytes: u64,
 }
 
-/// The node that answers.
+/// The node that sends the response.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeView {
-    /// Its name.
+    /// The node's name.
     pub name: String,
-    /// The id of this run.
+    /// The id of this run of the node.
     pub id: String,
     /// `balancer` or `backend`.
     pub role: String,
-    /// The address at which others reach its gossip; `None` until it is known.
+    /// The node's gossip address, as other members reach it; `None` until it is known.
     pub address: Option<String>,
 }
 
@@ -166,9 +169,9 @@ pub struct MemberCountsView {
     /// Active members whose role is not known yet.
     #[serde(default)]
     pub unknown: usize,
-    /// Active members that are suspected, because another member got no answer.
+    /// Active members that are suspected, because they did not respond to another member's probe.
     pub suspect: usize,
-    /// Members that do not answer this node's probes. Members that have left do not count.
+    /// Members that do not respond to this node's probes. Members that have left do not count.
     #[serde(default)]
     pub silent: usize,
     /// Members that went down within the last hour.
@@ -182,11 +185,12 @@ pub struct MemberCountsView {
 pub struct KeyView {
     /// The id of the key. It does not reveal the key.
     pub id: String,
-    /// Members that need the key: they encrypt with it for this node, or have no other key of this node.
+    /// Members that depend on this key: they use it to encrypt messages to this node, or share no other key with this
+    /// node.
     pub used_by: Vec<String>,
     /// Members that do not have the key.
     pub missing_at: Vec<String>,
-    /// Members that have not sent anything yet, so that their keys are not known.
+    /// Members whose keys are unknown, because they have not sent this node anything yet.
     pub unheard: Vec<String>,
     /// The number of certificates whose private keys come from an old cluster key.
     #[serde(default)]
@@ -200,9 +204,9 @@ pub struct RefusedView {
     pub node: String,
     /// The application.
     pub app: String,
-    /// The reason.
+    /// Why the offer is not served in full.
     pub reason: String,
-    /// The remedy.
+    /// A hint on how to fix it.
     #[serde(default)]
     pub remedy: String,
 }
@@ -219,23 +223,23 @@ pub struct EmptyRouteView {
 /// One application of this backend.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LocalAppView {
-    /// Its name.
+    /// The application's name.
     pub name: String,
-    /// The port at which it runs. It is 1 for a Unix socket.
+    /// The port on which the application listens. It is 1 for a Unix socket.
     pub port: u16,
-    /// The path of its Unix socket. Left out for an application at a port.
+    /// The path of the application's Unix socket. Left out of the JSON if it listens on a port.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub socket: Option<String>,
     /// `starting`, `ready` or `draining`.
     pub state: String,
-    /// Whether it is drained until `scrimp undrain`. Left out of the JSON if not.
+    /// Whether the application is drained until `scrimp undrain`. Left out of the JSON if not.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub stays_drained: bool,
-    /// The reason why it is not ready.
+    /// Why the application is not ready.
     pub reason: Option<String>,
 }
 
-/// `GET /v1/members`.
+/// The response to `GET /v1/members`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MembersView {
     /// The cluster's name.
@@ -249,11 +253,11 @@ pub struct MembersView {
 pub struct MemberView {
     /// The id of this run of the node.
     pub id: String,
-    /// Its name; `None` until it is known.
+    /// The member's name; `None` until it is known.
     pub name: Option<String>,
     /// `balancer` or `backend`; `None` until it is known.
     pub role: Option<String>,
-    /// Its address for gossip.
+    /// The member's gossip address.
     pub address: String,
     /// Its version of scrimp. Left out of the JSON until it is known.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -263,7 +267,8 @@ pub struct MemberView {
     /// Result of this node's own probes: `answers`, `silent`, or `unknown` if the member is not probed.
     #[serde(default)]
     pub reach: String,
-    /// The shortest round trip of these probes in the last minute, in microseconds. Left out of the JSON if there was none.
+    /// The shortest round-trip time of this node's probes to the member in the last minute, in microseconds. Left out
+    /// of the JSON if there was none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rtt_us: Option<u64>,
     /// Whether it is ready for clients, if it is a balancer.
@@ -271,11 +276,13 @@ pub struct MemberView {
     pub readiness: ReadinessView,
     /// Time of the last change of `state`.
     pub since: Time,
-    /// The cluster key with which it encrypts for this node; `None` if that is not known.
+    /// The id of the cluster key with which the member encrypts messages to this node; `None` if that is not known.
     pub key: Option<String>,
-    /// Whether it has the cluster key, and not only a key of its own. `None` if this node does not know its pass.
+    /// Whether the member has the cluster key, rather than only a backend key. `None` if this node does not know the
+    /// member's pass, which holds the terms of its invitation.
     pub has_cluster_key: Option<bool>,
-    /// The domains for which it was invited. `None` if it may claim any domain, or if this node does not know its pass.
+    /// The domains that the member's invitation lets it claim. `None` if it may claim any domain, or if this node does
+    /// not know the terms of its invitation.
     pub domains: Option<Vec<String>>,
     /// The internal applications that its invitation lets it offer. Left out of the JSON if there are none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -287,7 +294,7 @@ pub struct MemberView {
     pub apps: Vec<String>,
 }
 
-/// `GET /v1/apps`.
+/// The response to `GET /v1/apps`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AppsView {
     /// Every distinct offer, sorted.
@@ -297,12 +304,12 @@ pub struct AppsView {
     pub workers: Vec<WorkerView>,
 }
 
-/// The workers with one name.
+/// All instances of the worker with one name.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WorkerView {
     /// The name of the program.
     pub name: String,
-    /// The machines that run it, or did so within the last hour.
+    /// The machines that run this worker, or did so within the last hour.
     pub nodes: Vec<WorkerNodeView>,
 }
 
@@ -313,53 +320,56 @@ pub struct WorkerNodeView {
     pub node: String,
     /// `running`, `failing`, `down` or `left`.
     pub state: String,
-    /// The release of its last start.
+    /// The release from which the worker was last started.
     pub release: Option<String>,
 }
 
 /// The requests of one application since the balancer's start, by their [`CacheResult`](scrimp_report::CacheResult).
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CacheView {
-    /// Requests that a fresh copy has answered.
+    /// Requests served with a fresh cached response.
     pub hit: u64,
-    /// Requests that a stale copy has answered.
+    /// Requests served with a stale cached response.
     pub stale: u64,
-    /// Other anonymous requests.
+    /// Anonymous requests that were not served from the cache.
     pub miss: u64,
-    /// Requests that were not anonymous.
+    /// Requests that bypassed the cache, because they were not anonymous.
     pub bypass: u64,
 }
 
 /// One application, as one or more backends offer it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AppView {
-    /// Its name.
+    /// The application's name.
     pub name: String,
     /// The protocol that its backends speak.
     pub protocol: String,
     /// The port that balancers open for clients, or 0 if it is internal.
     pub listen: u16,
-    /// Whether only invited machines reach it. Left out of the JSON if not.
+    /// Whether this is an internal application, which only invited machines can reach. Left out of the JSON if not.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub internal: bool,
-    /// The machines that have a `[[use]]` for it and may use it, sorted. Only for an internal application, on a balancer.
+    /// The machines that have a `[[use]]` for this application and are allowed to use it, sorted. Only set for an
+    /// internal application, on a balancer.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub used_by: Option<Vec<String>>,
     /// Whether balancers serve it on port 443 too, because they have a certificate for it.
     #[serde(default)]
     pub https: bool,
-    /// Whether this balancer answers for it with the maintenance page. Left out of the JSON if not.
+    /// Whether this balancer serves the maintenance page for the application. Left out of the JSON if not.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub maintenance: bool,
     /// The HTTP requests of the last minute that found all backends full. Left out of the JSON if there were none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub turned_away: Option<u64>,
-    /// The requests for its paths with the key `cache`. Left out of the JSON if there were none.
+    /// Cache statistics for the application's paths that have the key `cache`. Left out of the JSON if there were no
+    /// such requests.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cache: Option<CacheView>,
     /// The hosts that it serves. Empty means any host, unless `domains_hidden` is set.
     pub domains: Vec<String>,
-    /// Whether this node is a backend that does not offer it, and so does not learn its hosts. Left out of the JSON if not.
+    /// Whether `domains` is empty only because this node does not know them: a backend does not learn the domains of
+    /// applications that it does not offer. Left out of the JSON if not.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub domains_hidden: bool,
     /// The first path prefix that it serves.
@@ -367,7 +377,7 @@ pub struct AppView {
     /// Its further path prefixes. Left out of the JSON if there are none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub more_paths: Vec<String>,
-    /// The clients that may use it, also by default. Left out of the JSON if all may.
+    /// The clients that may use the application, whether configured or by default. Left out of the JSON if all may.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub clients: Option<Clients>,
     /// The backends that offer it. Empty if all of them are gone.
@@ -381,7 +391,7 @@ pub struct BackendView {
     pub node: String,
     /// The address of the application. With the tunnel, that is the node's IP address and the application's port.
     pub address: String,
-    /// The path from this balancer: `tunnel` or `direct`. `None` on a backend, and if the offer is refused.
+    /// How this balancer reaches the backend: `tunnel` or `direct`. `None` on a backend, and if the offer is refused.
     pub via: Option<String>,
     /// `ready`, `starting`, `draining`, `suspected` (gets requests only as a last resort) or `ejected` (fails requests that the
     /// others serve, and gets only a few as trials).
@@ -399,7 +409,7 @@ pub struct BackendView {
     /// Its priority: backends with a larger number are backups.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub priority: u16,
-    /// The balancing policy that it asks for. With `None`, the balancer's default applies.
+    /// The load balancing policy that the backend requests. With `None`, the balancer's default applies.
     pub policy: Option<String>,
     /// All settings that it offers. Left out of the JSON if nothing is set.
     #[serde(default, skip_serializing_if = "AppSettings::is_default")]
@@ -412,10 +422,11 @@ pub struct BackendView {
     pub failures: u64,
     /// Failures of the last minute. `None` if this node counts no requests: on a backend, or if nginx serves them.
     pub recent_failures: Option<u64>,
-    /// HTTP requests that ended with 5xx: the backend's own, the same in gRPC, and each 502 or 504 that it caused.
+    /// HTTP requests that ended with a server error: a 5xx from the backend, the equivalent gRPC status, or a 502 or
+    /// 504 that the backend caused.
     #[serde(default)]
     pub errors: u64,
-    /// Errors of the last minute. `None` if `recent_failures` is, and for TCP and UDP.
+    /// Server errors of the last minute. `None` if this node counts no requests, and for TCP and UDP.
     pub recent_errors: Option<u64>,
 }
 
@@ -430,7 +441,7 @@ fn is_zero(number: &u16) -> bool {
 pub struct RoutingView {
     /// The routes and their pools.
     pub snapshot: Snapshot,
-    /// The certificates that the balancer gets by itself (ACME).
+    /// The certificates that the balancer obtains automatically (ACME).
     pub certificates: ManagedSummary,
     /// A sentence for each refused offer.
     pub left_out: Vec<String>,
@@ -443,9 +454,9 @@ pub struct OverviewView {
     pub node: NodeView,
     /// The cluster's name.
     pub cluster: String,
-    /// The version of scrimp that answers.
+    /// The version of scrimp that this node runs.
     pub version: String,
-    /// The time of this answer.
+    /// The time at which this response was created.
     pub now: Time,
     /// Seconds since the node started.
     pub uptime_seconds: u64,
@@ -485,7 +496,7 @@ pub struct OverviewView {
     pub workers: Vec<WorkerView>,
     /// The members.
     pub members: Vec<MemberView>,
-    /// The number of machines with active members. A balancer and a backend can run on one.
+    /// The number of machines with active members. A balancer and a backend on the same machine count once.
     #[serde(default)]
     pub machines: usize,
     /// Requests, errors and response times. In JSON, its fields are fields of the overview.
@@ -504,10 +515,11 @@ pub struct HistoryView {
     pub step_seconds: u64,
     /// The beginning of each step in seconds since 1970, the oldest first.
     pub times: Vec<u64>,
-    /// The seconds for which the balancer has counted in each step. Divide a count by it to get a rate. It is 0 while the
-    /// balancer did not run, and less than `step_seconds` for a step that is not over.
+    /// For each step, the seconds during which the balancer was counting. Divide a count by it to get a rate. It is 0
+    /// while the balancer did not run, and less than `step_seconds` for a step that is not over.
     pub seconds: Vec<f64>,
-    /// At most 100 applications and backends, sorted. An application stays for a day after its last request.
+    /// The traffic of at most 100 applications and backends, sorted. An application stays for a day after its last
+    /// request.
     pub traffic: Vec<TrafficView>,
 }
 
@@ -522,41 +534,44 @@ pub struct TrafficView {
     pub app: String,
     /// The address of the backend, or `None` for the whole application.
     pub address: Option<String>,
-    /// The node of a tunnelled backend, because machines behind one router have the same address. Left out otherwise.
+    /// The node of a backend behind the tunnel. It distinguishes machines behind one router, which have the same
+    /// address. Left out of the JSON for other backends.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub node: Option<String>,
-    /// Requests a second in the last 10 s.
+    /// Requests per second in the last 10 s.
     pub rate: f64,
-    /// The sum of `requests` over the last minute, in any range.
+    /// The number of requests in the last minute, regardless of the history's range.
     pub recent_requests: u64,
-    /// The sum of `errors` over the last minute, in any range.
+    /// The number of errors in the last minute, regardless of the history's range.
     pub recent_errors: u64,
     /// The median response time of the last minute, in milliseconds. `None` without a response from a backend.
     pub p50_ms: Option<f64>,
-    /// The 99th percentile of the same times.
+    /// The 99th percentile of the response times of the last minute, in milliseconds. `None` without a response from a
+    /// backend.
     pub p99_ms: Option<f64>,
-    /// The responses of an HTTP application, including the 5xx of the balancer. For a backend, and for TCP and UDP: the
-    /// requests, connections or flows that were begun.
+    /// The requests in each step. An HTTP application counts responses, including the balancer's own 5xx. A single
+    /// backend, and a TCP or UDP application, counts the requests, connections or flows that were started.
     pub requests: Vec<u32>,
-    /// The responses 5xx of an HTTP application, from its backends or from the balancer. For a backend, and for TCP and UDP:
-    /// the responses 5xx and the failures, even if a retry has succeeded.
+    /// The errors in each step. An HTTP application counts 5xx responses, from its backends or from the balancer. A
+    /// single backend, and a TCP or UDP application, counts 5xx responses and failures, even if a retry has succeeded.
     pub errors: Vec<u32>,
-    /// The median response time in milliseconds. `None` without a response from a backend.
+    /// The median response time in each step, in milliseconds. `None` without a response from a backend.
     pub p50: Vec<Option<f64>>,
-    /// The 99th percentile of the same times.
+    /// The 99th percentile of the response times in each step, in milliseconds. `None` without a response from a
+    /// backend.
     pub p99: Vec<Option<f64>>,
 }
 
 /// `GET /v1/revision`. Each process counts the revisions of its routing table from 1.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RevisionView {
-    /// The revision that has each change which the admin API has shown so far.
+    /// The revision that includes every change which the admin API has shown so far. It may not be computed yet.
     pub newest: u64,
     /// The revision that new connections use, or 0 if there is none yet.
     pub in_use: u64,
 }
 
-/// `GET /v1/errors`.
+/// The response to `GET /v1/errors`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ErrorsView {
     /// The last 100 requests that a client saw fail since this process started, the oldest first.
@@ -564,15 +579,15 @@ pub struct ErrorsView {
     /// The last 100 requests that failed at one backend, and then got a good response.
     #[serde(default)]
     pub saved: Vec<FailedRequest>,
-    /// The last 100 requests that waited 1 s or more for a response without a server error.
+    /// The last 100 slow requests: they took 1 s or more, and their response was not a server error.
     #[serde(default)]
     pub slow: Vec<FailedRequest>,
 }
 
-/// `GET /v1/explain?url=URL`.
+/// The response to `GET /v1/explain?url=URL`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ExplainView {
-    /// A sentence that says what a request gets.
+    /// The main sentence, which says what happens to a request for the URL.
     pub answer: String,
     /// The host in the URL.
     pub host: String,
@@ -580,23 +595,23 @@ pub struct ExplainView {
     pub port: u16,
     /// The application that gets the request, if there is one.
     pub app: Option<String>,
-    /// Its backends.
+    /// The backends of the application that gets the request.
     pub backends: Vec<BackendView>,
     /// Further sentences: the next backend, refused offers, the certificate.
     pub notes: Vec<String>,
 }
 
-/// The answer to a successful `POST`.
+/// The response to a successful `POST`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DoneView {
     /// The result, for people to read.
     pub message: String,
 }
 
-/// The answer to a failed request.
+/// The response to a failed request.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ErrorView {
-    /// The reason.
+    /// Why the request has failed.
     pub error: String,
 }
 
@@ -612,6 +627,7 @@ mod tests {
         let json = serde_json::to_string(&time).unwrap();
         assert_eq!(json, "\"2027-01-15T08:00:00Z\"");
         assert_eq!(serde_json::from_str::<Time>(&json).unwrap(), time);
+
         assert_eq!(Time::from(UNIX_EPOCH - Duration::from_secs(1)).to_string(), "1970-01-01T00:00:00Z");
         let far = UNIX_EPOCH + Duration::from_secs(1 << 40);
         assert_eq!(Time::from(far).to_string(), "9999-12-31T23:59:59Z");

@@ -8,8 +8,8 @@ use scrimp_model::pool::Pools;
 
 use super::Target;
 
-/// Returns a sentence for each key that applies to `target`. `path` is its path as it is routed. The first sentence is
-/// `next_backend`, unless the request gets none.
+/// Returns a sentence for each key that applies to a request for `target`. `path` is the target's path as the proxy
+/// routes it. The first sentence is `next_backend`, unless a rule responds before the request reaches a backend.
 pub(super) fn notes(
     pools: &Pools,
     rules: &RuleTable,
@@ -28,12 +28,15 @@ pub(super) fn notes(
     if !std::ptr::eq(values, &raw const rules.base) {
         notes.push(format!("the rule for {}{} applies", values.path, conditions(&values.case)));
     }
+
+    // Follow the proxy's steps until one of them responds to the request. The result is that step's key and effect.
     let mut add = |key: &str, text: String| notes.push(format!("the setting `{key}` {text}"));
     let redirect = |key, location: &str| Some((key, format!("sends clients to {location}")));
     let early_response = 'steps: {
         if let Some(host) = rules.canonical.as_ref().filter(|host| host.as_str() != target.host) {
             break 'steps redirect("canonical", host.as_str());
         }
+
         if let Some(clients) = &guard.clients {
             add("clients", format!("admits: {clients}; others get 403"));
         }
@@ -46,6 +49,7 @@ pub(super) fn notes(
         if let Some(server) = &guard.auth {
             add("auth", login(pools, server));
         }
+
         if rules.hides(path) {
             break 'steps Some(("dotfiles", "responds with 404".to_owned()));
         }
@@ -55,6 +59,7 @@ pub(super) fn notes(
         if let Some(location) = values.redirect(path) {
             break 'steps redirect("redirect", &location);
         }
+
         if let Some(bytes) = values.max_body {
             add("max-body", format!("allows {}; larger bodies get 413", size(bytes.get())));
         }
@@ -113,7 +118,8 @@ fn cache(time: Duration, method: &str, needs_login: bool) -> String {
     }
 }
 
-/// Describes the requests of a case, for the end of a sentence. Empty for all requests.
+/// Describes which requests a rule matches, as a suffix such as ` (methods GET, HEAD)`. Empty if it matches all
+/// requests.
 fn conditions(Case { place, extensions, methods }: &Case) -> String {
     let place = match place {
         Place::Any => None,
@@ -121,6 +127,7 @@ fn conditions(Case { place, extensions, methods }: &Case) -> String {
         Place::Slash => Some("with a last slash".to_owned()),
         Place::Written(path) => Some(format!("exactly {path}")),
     };
+
     let lists = [("extensions", extensions), ("methods", methods)].into_iter().filter(|(_, list)| !list.is_empty());
     let parts: Vec<String> =
         place.into_iter().chain(lists.map(|(key, list)| format!("{key} {}", list.join(", ")))).collect();
@@ -132,6 +139,7 @@ fn login(pools: &Pools, server: &LoginServer) -> String {
     let LoginServer::At(domain) = server else {
         return "names different login servers on equally many backends, so all requests get 503".to_owned();
     };
+
     let state = match pools.login_server(domain) {
         None => "which no application offers, so all requests get 503".to_owned(),
         Some(pool) => match pool.all_backends().filter(|backend| backend.settings.auth_path.is_some()).count() {
@@ -158,6 +166,7 @@ fn header_change(header: &FixedHeader, shows_value: bool) -> String {
 fn size(bytes: u64) -> String {
     const UNITS: [(u64, &str); 6] =
         [(1 << 30, "GiB"), (1_000_000_000, "GB"), (1 << 20, "MiB"), (1_000_000, "MB"), (1 << 10, "KiB"), (1000, "KB")];
+
     let (unit, name) = UNITS.into_iter().find(|(unit, _)| bytes.is_multiple_of(*unit)).unwrap_or((1, "B"));
     format!("{}{name}", bytes / unit)
 }

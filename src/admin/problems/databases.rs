@@ -1,4 +1,4 @@
-//! Names the databases that more than one machine offers. This module does no I/O.
+//! Reports the databases that more than one machine offers. This module does no I/O.
 
 use std::time::Duration;
 
@@ -7,7 +7,8 @@ use scrimp_model::pool::{Database, Pools};
 use scrimp_report::list_names;
 use scrimp_report::problem::{Alerting, Board, Kind, Problem};
 
-/// A balancer that starts needs 3 s to choose the machine of a new database.
+/// The problem that an offer of a database gets no connections. Logging is delayed, because a starting balancer needs 3
+/// s to choose the machine of a new database.
 const SECOND_OFFER: Kind =
     Kind::new("second-database", Alerting::Shared("database")).logged_after(Duration::from_secs(4));
 
@@ -38,5 +39,6 @@ fn problem(app: &AppName, Database { waiting, .. }: &Database) -> Option<Problem
             ),
         ),
     };
+
     Some(Problem::new(app, text).with_remedy(remedy))
 }

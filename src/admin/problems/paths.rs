@@ -1,4 +1,5 @@
-//! The problems of the paths to backends: a missing tunnel, an open port, and clear text. This module does no I/O.
+//! Reports problems of the network paths to backends: a missing tunnel, an exposed port, and unencrypted traffic. This
+//! module does no I/O.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -9,18 +10,23 @@ use scrimp_model::pool::{Endpoint, EndpointKey, Path, Pools};
 use scrimp_report::list_names;
 use scrimp_report::problem::{Alerting, Board, Kind, Problem};
 
-/// A backend needs the tunnel and has none.
+/// The problem that a backend can only be reached through the tunnel, but has not opened one.
 const NO_TUNNEL: Kind = Kind::new("no-tunnel", Alerting::Shared("tunnel of"));
-/// Strangers reach an application past the balancer.
+
+/// The problem that any client on the internet can reach an application directly, bypassing the balancer.
 const EXPOSED: Kind = Kind::new("exposed-app", Alerting::Never);
-/// Requests to a listed backend cross a foreign network in clear text.
+
+/// The problem that requests to a backend from service discovery cross an untrusted network unencrypted.
 const UNENCRYPTED: Kind = Kind::new("unencrypted-backend", Alerting::Never);
-/// A member connects to a TCP application across a foreign network, without the tunnel.
+
+/// The problem that a member connects to a TCP application across an untrusted network, without the tunnel.
 const PLAIN_TCP: Kind = Kind::new("plain-tcp", Alerting::Never);
 
-/// How long such a connection is named after it has begun. It stays named while the application has connections.
+/// How long the problem [`PLAIN_TCP`] is shown after a member has opened an unencrypted connection. It stays longer
+/// while the application has open connections.
 const PLAIN_TCP_SHOWN: Duration = Duration::from_hours(1);
-/// Time that a backend has to dial a balancer after one of them has started.
+
+/// Time that a backend gets to open its tunnel, after the backend or the balancer has started.
 const DIAL_TIME: Duration = Duration::from_secs(3);
 
 /// Sets the problems of the paths in `pools`.
@@ -31,7 +37,7 @@ pub(super) fn set(board: &Board, roster: &Roster, pools: &Pools, now: Instant) {
     board.set(PLAIN_TCP, plain_tcp(pools, now));
 }
 
-/// Returns one problem for each application.
+/// Returns one problem for each TCP application to which a member has recently connected without encryption.
 fn plain_tcp(pools: &Pools, now: Instant) -> Vec<Problem> {
     let problem = |((app, _), Endpoint { load, .. }): (&EndpointKey, &Endpoint)| {
         let (node, at) = load.remote_member()?;
@@ -39,9 +45,11 @@ fn plain_tcp(pools: &Pools, now: Instant) -> Vec<Problem> {
             "{node} connects to {app} at this balancer's port, and scrimp does not encrypt that on the internet"
         );
         let remedy = format!("make {app} internal and give {node} a [[use]], or add a private network to lb.direct");
+
         let is_recent = now.saturating_duration_since(at) < PLAIN_TCP_SHOWN || load.app().open() > 0;
         is_recent.then(|| (app.clone(), Problem::new(app, text).with_remedy(remedy)))
     };
+
     pools.endpoints.iter().filter_map(problem).collect::<BTreeMap<_, _>>().into_values().collect()
 }
 
@@ -67,11 +75,12 @@ fn exposed((app, alias): &EndpointKey, endpoint: &Endpoint) -> Problem {
         .with_remedy(format!("make it listen on 127.0.0.1 on {node}"))
 }
 
-/// Returns one problem for each application.
+/// Returns one problem for each application with backends whose requests cross an untrusted network unencrypted.
 fn unencrypted(pools: &Pools) -> Vec<Problem> {
     let found = pools.endpoints.iter().filter(|(_, endpoint)| endpoint.path == Path::Unencrypted);
     let mut keys: Vec<&EndpointKey> = found.map(|(key, _)| key).collect();
     keys.sort();
+
     let problem = |keys: &[&EndpointKey]| {
         let (app, _) = keys.first()?;
         let addresses = list_names(keys.iter().map(|(_, address)| address));

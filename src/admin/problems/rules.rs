@@ -1,5 +1,5 @@
-//! The problems of the applications' keys: backends disagree, a key is unknown, a login server is missing, or a protection can be forged. This module
-//! does no I/O.
+//! Reports problems with the settings of applications: backends disagree, a key is unknown, a login server is missing,
+//! or a protection can be bypassed. This module does no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -10,21 +10,29 @@ use scrimp_model::name::AppName;
 use scrimp_model::pool::{Pool, Pools, Route};
 use scrimp_report::problem::{Alerting, Board, Kind, Problem};
 
-/// The backends of a route have other values for a key. That is normal during a deployment.
+/// The problem that the backends of a route have different values for a key. It is shown only after 10 minutes, because
+/// differences are normal during a deploy.
 const BACKENDS_DIFFER: Kind = Kind::new("backends-differ", Alerting::Never).shown_after(Duration::from_mins(10));
-/// A backend has an optional key that this version does not understand. With a required one, its offer is refused.
+
+/// The problem that a backend sets an optional key which this balancer's version does not understand. An unknown
+/// required key makes the balancer refuse the offer instead.
 const UNKNOWN_SETTING: Kind = Kind::new("unknown-setting", Alerting::Never);
-/// Each client can choose the address that `clients` and `rate` see.
+
+/// The problem that any client can forge the address that the keys `clients` and `rate` check.
 const FORGEABLE_CLIENT: Kind = Kind::new("forgeable-client", Alerting::Never);
-/// An application answers 503, because its login server is missing. A restart of that server is not worth a line in the log.
+
+/// The problem that an application responds with 503, because its login server is missing. Logging is delayed, so that
+/// a restart of the login server causes no log line.
 const NO_LOGIN_SERVER: Kind =
     Kind::new("no-login-server", Alerting::Shared("login of")).logged_after(Duration::from_secs(10));
-/// `max-body` allows more than the temporary files take.
+
+/// The problem that `max-body` allows larger request bodies than the balancer can buffer in temporary files.
 const BODY_LIMIT: Kind = Kind::new("body-limit", Alerting::Never);
-/// `challenge` orders a queue that does not exist.
+
+/// The problem that `challenge` has no effect: it prioritizes waiting requests, but no request ever waits.
 const NO_QUEUE: Kind = Kind::new("no-queue", Alerting::Never);
 
-/// Sets the problems of the keys in `pools`.
+/// Sets the problems with the settings of the applications in `pools`.
 pub(super) fn set(board: &Board, roster: &Roster, pools: &Pools) {
     board.set(BACKENDS_DIFFER, differences(pools));
     board.set(UNKNOWN_SETTING, unknown_settings(roster, pools));
@@ -47,13 +55,15 @@ fn idle_challenges(pools: &Pools) -> Vec<Problem> {
             None if pools.settings.lacks_queue => ("no request may wait".to_owned(), "remove lb.hold = \"0s\""),
             None => return None,
         };
+
         let text = format!("`challenge` of application {app} has no effect, because {cause}");
         Some((app.clone(), Problem::new(app, text).with_remedy(remedy)))
     };
+
     pools.routes.iter().filter_map(|route| problem(&route.pool)).collect::<BTreeMap<_, _>>().into_values().collect()
 }
 
-/// Returns one problem for each application whose login server cannot be asked.
+/// Returns one problem for each application whose login server is ambiguous or unavailable.
 fn missing_login_servers(pools: &Pools) -> Vec<Problem> {
     let tables = pools.routes.iter().filter_map(|route| Some((&route.pool.app, route.pool.rules.as_ref()?)));
     let needed =
@@ -65,6 +75,7 @@ fn missing_login_servers(pools: &Pools) -> Vec<Problem> {
             let text = format!("{app} answers 503, because equally many of its backends name different login servers");
             return Some((app.clone(), Problem::new(app, text).with_remedy("give all of them the same `auth`")));
         };
+
         let (state, remedy) = match pools.login_server(domain) {
             None => ("no application offers", "start an application with exactly this domain and `auth-path`"),
             Some(pool) if pool.all_backends().any(|backend| backend.settings.auth_path.is_some()) => return None,
@@ -77,7 +88,7 @@ fn missing_login_servers(pools: &Pools) -> Vec<Problem> {
     needed.into_iter().filter_map(problem).collect::<BTreeMap<_, _>>().into_values().collect()
 }
 
-/// Returns one problem for each application whose `max-body` this balancer cannot reach.
+/// Returns one problem for each application whose `max-body` is larger than this balancer can buffer.
 fn body_conflicts(pools: &Pools) -> Vec<Problem> {
     let conflicts = pools.endpoints.iter().filter_map(|((app, _), endpoint)| {
         Some((app, endpoint.settings.body_conflict(pools.settings.buffered_bytes_max?)?))
@@ -86,7 +97,7 @@ fn body_conflicts(pools: &Pools) -> Vec<Problem> {
     conflicts.collect::<BTreeMap<_, _>>().into_iter().map(problem).collect()
 }
 
-/// Returns one problem for each application.
+/// Returns one problem for each application whose backends disagree about the value of a key.
 pub(crate) fn differences(pools: &Pools) -> Vec<Problem> {
     let mut keys: BTreeMap<&AppName, BTreeSet<&str>> = BTreeMap::new();
     for Route { pool, transport, .. } in &pools.routes {
@@ -99,6 +110,7 @@ pub(crate) fn differences(pools: &Pools) -> Vec<Problem> {
             }
         }
     }
+
     let problem = |(app, keys): (&AppName, BTreeSet<&str>)| {
         Problem::new(app, format!("the backends of application {app} differ in {}", Vec::from_iter(keys).join(", ")))
             .with_remedy("give all of them the same values (`scrimp explain URL` shows those in use)")
@@ -122,13 +134,15 @@ fn unknown_settings(roster: &Roster, pools: &Pools) -> Vec<Problem> {
             "application {subject} is served without a setting that this balancer's version does not understand \
              (tag {tags}){versions}"
         );
+
         let problem = Problem::new(&subject, text).with_remedy("upgrade scrimp on the balancer");
         problems.insert(subject, problem);
     }
     problems.into_values().collect()
 }
 
-/// Returns one problem for each application that relies on the client's address, if each client counts as a trusted proxy.
+/// Returns one problem for each application that relies on the client's address while `lb.trusted-proxies` trusts every
+/// address. Any client can then forge its address.
 fn forgeable(pools: &Pools) -> Vec<Problem> {
     let needs_address = |values: &PathValues| values.clients.is_some() || values.rate.is_some();
     let is_affected = |route: &&Route| {
@@ -136,6 +150,7 @@ fn forgeable(pools: &Pools) -> Vec<Problem> {
             && route.pool.rules.as_ref().is_some_and(|rules| rules.entries().any(needs_address))
     };
     let apps: BTreeSet<&AppName> = pools.routes.iter().filter(is_affected).map(|route| &route.pool.app).collect();
+
     let problem = |app: &AppName| {
         let text = format!(
             "lb.trusted-proxies has 0.0.0.0/0 or ::/0, so any client can bypass `clients` and `rate` of application \

@@ -1,4 +1,4 @@
-//! Names the settings in which balancers must agree and do not. This module does no I/O.
+//! Reports the settings that must be equal on all balancers, but differ. This module does no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,11 +10,13 @@ use scrimp_sys::watch::Watched as _;
 
 use super::START_DELAY;
 
-/// Settings differ for a moment while the user changes one balancer after the other. No alert: an application that one
-/// balancer refuses has its own problem.
+/// The problem that balancers disagree about a setting. Logging is delayed, because settings differ for a moment while
+/// the user changes one balancer after the other. It causes no alert: if a balancer refuses an application as a result,
+/// that is a separate problem.
 const SETTINGS_DIFFER: Kind = Kind::new("settings-differ", Alerting::Never).logged_after(START_DELAY);
 
-/// Sets a problem for each setting of this balancer, named `me`, that another running balancer has with another value.
+/// Sets a problem for each setting for which another running balancer has a different value. `me` is this balancer's
+/// name.
 pub(super) fn set(board: &Board, me: &NodeName, balancers: &Balancers) {
     let own = balancers.own().get();
     let others = balancers.others().get();
@@ -30,8 +32,8 @@ pub(super) fn set(board: &Board, me: &NodeName, balancers: &Balancers) {
     );
 }
 
-/// Describes the values of one setting, or returns `None` if they are equal. A balancer without the key does not count:
-/// it has an older version, or another setting turns this one off.
+/// Returns a problem that lists the balancers' values of one setting, or `None` if they are equal. A balancer without
+/// the key is ignored: it runs an older version, or has a configuration in which the key does not apply.
 fn difference(key: &str, balancers: &[(&NodeName, &[SharedSetting])]) -> Option<Problem> {
     let mut values: BTreeMap<&SharedValue, BTreeSet<&str>> = BTreeMap::new();
     for (name, settings) in balancers {
@@ -61,9 +63,11 @@ mod tests {
         let unset = of(SharedValue::Unset);
         let evil = of(SharedValue::public("1\n\x1b2".into()));
         let all = [(&names[3], &[][..]), (&names[0], &unset), (&names[1], &unset), (&names[2], &evil)];
+
         assert_eq!(difference("lb.hsts", &all[..3]), None);
         let text = difference("lb.hsts", &all).unwrap().to_string();
         assert!(text.starts_with("the balancers differ in lb.hsts (not set on a, b; 1  2 on c). "), "{text}");
+
         for bytes in [1000, 10_000] {
             let [one, other] = ["1", "2"].map(|end| of(SharedValue::public("x".repeat(bytes) + end)));
             assert!(difference("lb.hsts", &[(&names[0], &one), (&names[1], &one)]).is_none());

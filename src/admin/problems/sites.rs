@@ -1,4 +1,4 @@
-//! Gives each site at most one problem, which names what its visitors type, and the cause. This module does no I/O.
+//! Gives each site at most one problem, which states the site's domain and the cause. This module does no I/O.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -16,7 +16,8 @@ use scrimp_model::pool::{AutoHttps, Pools, Route, Unreachable};
 use scrimp_report::problem::{Alerting, Board, Kind, Problem};
 use scrimp_report::{NAMES_MAX, list_names};
 
-/// [`scrimp_report::changes::routes`] logs the first two, with the backends.
+/// The problem that a site has no ready backend. Neither it nor [`LAST_RESORT`] is logged, because
+/// [`scrimp_report::changes::routes`] already logs both changes, together with the backends.
 const NO_BACKEND: Kind = Kind::new("no-backend", Alerting::Site(Harm::Down)).not_logged();
 const LAST_RESORT: Kind = Kind::new("last-resort", Alerting::Site(Harm::Down)).not_logged();
 const MACHINE_DOWN: Kind = Kind::new("machine-down", Alerting::Never).not_logged();
@@ -24,10 +25,12 @@ const APP_ERRORS: Kind = Kind::new("app-errors", Alerting::Site(Harm::Errors));
 const PAGE_ERRORS: Kind = Kind::new("page-errors", Alerting::Site(Harm::Pages));
 const OVERLOAD: Kind = Kind::new("overload", Alerting::Site(Harm::Overload));
 const MAINTENANCE: Kind = Kind::new("long-maintenance", Alerting::Shared("maintenance of"));
-/// A longer maintenance may have been forgotten.
+
+/// A maintenance that lasts longer than this is reported as a problem, because the user may have forgotten to end it.
 const MAINTENANCE_MAX: Duration = Duration::from_hours(1);
 
-/// The routes of an application that the same machines offer. A staging copy has the same name, but other machines.
+/// The routes of one application that the same set of machines offers. A staging deployment has the same application
+/// name but other machines, and so is a separate site.
 pub(crate) struct Site<'a> {
     /// The route with the shortest name.
     pub(crate) route: &'a Route,
@@ -35,15 +38,17 @@ pub(crate) struct Site<'a> {
     aliases: Vec<String>,
 }
 
-/// Returns the sites of all routes.
+/// Groups all routes into sites.
 pub(crate) fn all(pools: &Pools) -> Vec<Site<'_>> {
     let mut routes: Vec<&Route> = pools.routes.iter().filter(|route| route.https != AutoHttps::Copy).collect();
     routes.sort_by_cached_key(|route| {
         (matches!(route.domain, Some(DomainPattern::Wildcard(_))), route.site_name().len())
     });
+
     let mut sites = BTreeMap::<_, Site<'_>>::new();
     for route in routes {
-        // Two containers of one machine can have the same name, and only one of them may be down.
+        // Group by the state of the pool too: two containers on one machine can have the same application name, and
+        // only one of them may be down.
         let state = (route.pool.backends.is_empty(), route.pool.is_last_resort, route.pool.is_in_maintenance());
         let site = sites.entry((&route.pool.app, route.listen, &route.nodes, state));
         site.and_modify(|site| site.aliases.push(route.site_name()))
@@ -52,7 +57,7 @@ pub(crate) fn all(pools: &Pools) -> Vec<Site<'_>> {
     sites.into_values().collect()
 }
 
-/// Sets the problems of `sites`. Returns the vanished machines that they name.
+/// Sets the problems of `sites`. Returns the vanished machines that these problems already report as their cause.
 pub(super) fn set<'a>(
     board: &Board,
     sites: &[Site<'_>],
@@ -127,7 +132,7 @@ fn outage(nodes: &[&NodeName], sites: &[&Site<'_>]) -> Failure {
 }
 
 impl Site<'_> {
-    /// Whether this application of this machine is one of its backends.
+    /// Whether the application `app` on the machine `node` is one of this site's backends.
     pub(crate) fn has(&self, app: &AppName, node: &NodeName) -> bool {
         self.route.pool.app == *app && self.route.nodes.contains(node)
     }
@@ -157,12 +162,12 @@ impl Site<'_> {
         Problem::new(subject, text).alerts_as(name)
     }
 
-    /// Whether it has no backend that is healthy or busy.
+    /// Whether this site has no backend that is healthy or busy.
     fn is_down(&self, pools: &Pools) -> bool {
         self.route.pool.backends.iter().all(|backend| pools.seems_gone(backend))
     }
 
-    /// Returns the backend that the site's problem quotes as its cause.
+    /// Returns the unreachable backend whose error the site's problem quotes as its cause. `None` unless the site is down.
     pub(super) fn cause<'a>(&self, pools: &Pools, unreachable: &'a [Unreachable]) -> Option<&'a Unreachable> {
         let is_cause = |backend: &&Unreachable| {
             backend.failure != ConnectFailure::Silent && self.has(&backend.app, &backend.node_name)
@@ -178,12 +183,14 @@ impl Site<'_> {
             .with_remedy(format!("run `scrimp undrain` on {node}, or `scrimp remove --force` if that is gone for good"))
     }
 
+    /// Returns the most severe problem of this site, or `None` if it has none.
     fn diagnose(&self, pools: &Pools, unreachable: &[Unreachable], now: Instant) -> Option<(Kind, Problem)> {
         let Route { pool, domain, .. } = self.route;
         let subject = match domain {
             Some(_) => format!("{self} does not answer: application {}", pool.app),
             None => self.to_string(),
         };
+
         if pool.backends.is_empty() {
             let remedy = match self.route.nodes.first() {
                 Some(node) if self.route.ends_at.is_some() => {
@@ -193,6 +200,7 @@ impl Site<'_> {
             };
             return Some((NO_BACKEND, self.problem(format!("{subject} has no ready backend")).with_remedy(remedy)));
         }
+
         if self.is_down(pools) {
             let text = format!("{subject} has no backend that answers this balancer");
             let problem = match self.cause(pools, unreachable) {
@@ -202,6 +210,7 @@ impl Site<'_> {
             let remedy = "check that the application runs, and that this balancer can reach it";
             return Some((LAST_RESORT, problem.with_remedy(remedy)));
         }
+
         let symptoms = pools.findings.symptoms.iter().filter(|((app, node), _)| self.has(app, node));
         let worst =
             symptoms.min_by_key(|(_, symptom)| *symptom).map(|((_, node), symptom)| self.describe(symptom, node));
@@ -254,6 +263,7 @@ impl Site<'_> {
                 "set `connections` to about twice its threads and `challenge = true`, or add a backend",
             ),
         };
+
         (kind, self.problem(format!("{self} {text}")).with_remedy(remedy))
     }
 }
@@ -280,6 +290,7 @@ mod tests {
             Pools::with_known_routes("80 http * / shop unlimited - web-1 0 0", (began, SystemTime::UNIX_EPOCH));
         pools.internal.insert("db".parse().unwrap(), std::sync::Arc::clone(&pools.routes[0].pool));
         let roster = Roster { cluster: "c".parse().unwrap(), me: Default::default(), members: Vec::new() };
+
         let alerts = [59, 60].map(|minutes| {
             let now = began + Duration::from_mins(minutes);
             set(&board, &all(&pools), &roster, &pools, now);

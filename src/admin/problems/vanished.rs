@@ -1,12 +1,12 @@
-//! Names the machines that have vanished without leaving the cluster. This module does no I/O.
+//! Reports the machines that have vanished without leaving the cluster. This module does no I/O.
 
 use scrimp_model::member::{Member, Role, Roster};
 use scrimp_model::name::NodeName;
 use scrimp_report::problem::{Alerting, Board, Kind, Problem};
 use scrimp_sys::time::Time;
 
-/// Not logged: the log says that the member is down. No alert: an application without a substitute has its own
-/// problem, which causes one.
+/// The problem that a member has vanished. It is not logged, because the log already says that the member is down. It
+/// causes no alert: if an application is left without a backend, that is a separate problem with its own alert.
 const VANISHED: Kind = Kind::new("vanished", Alerting::Never).not_logged();
 
 /// Sets a problem for each vanished member, for the hour that the roster keeps it. `role` is the role of this node.
@@ -25,7 +25,8 @@ fn problem(member: &Member, reported_nodes: &[&NodeName]) -> Option<Problem> {
     let since = Time::from(member.since);
 
     let text = format!("{role} {name} ({ip}) has vanished without leaving the cluster, and is down since {since}");
-    // A backend does not learn of removals, so it cannot tell a removed member from one that has failed.
+    // The hint covers both cases, because a backend does not learn of removals: it cannot tell a removed member from a
+    // failed one.
     let remedy = "check its machine and start scrimp there, or wait an hour if it was removed on purpose";
     Some(Problem::new(name, text).with_remedy(remedy).quoted(reported_nodes.contains(&name)))
 }

@@ -1,4 +1,4 @@
-//! Names the workers that keep exiting, and those that no machine runs. This module does no I/O.
+//! Reports the workers that keep exiting, and those that no machine runs. This module does no I/O.
 
 use scrimp_model::member::Roster;
 use scrimp_model::name::NodeName;
@@ -9,7 +9,7 @@ use scrimp_report::problem::{Alerting, Board, Kind, Problem};
 const FAILING: Kind = Kind::new("worker", Alerting::Shared("worker"));
 const MISSING: Kind = Kind::new("no-worker", Alerting::Shared("worker"));
 
-/// Sets the problems. Returns the machines that they name as the cause.
+/// Sets the problems of workers. Returns the machines that these problems already report as their cause.
 pub(super) fn set<'a>(board: &Board, roster: &'a Roster) -> Vec<&'a NodeName> {
     let workers = roster.workers();
     board.set(FAILING, workers.iter().filter(|instance| instance.state == WorkerState::Failing).map(failing));
@@ -25,6 +25,7 @@ pub(super) fn set<'a>(board: &Board, roster: &'a Roster) -> Vec<&'a NodeName> {
         problems.extend(missing(&lost));
         reported_nodes.extend(lost.iter().map(|instance| instance.node).take(scrimp_report::NAMES_MAX));
     }
+
     board.set(MISSING, problems);
     reported_nodes
 }
