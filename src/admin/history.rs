@@ -28,9 +28,12 @@ use super::view::HistoryView;
 
 /// Time between two samples.
 pub(super) const STEP: Duration = Duration::from_secs(Range::Recent.axis().step_seconds as u64);
-/// Maximum time between two samples. After a longer one, the machine has slept or its clock was set.
-const PAUSE_MAX: Duration = Duration::from_secs(30);
-/// Maximum number of series. Further backends have no history of their own, but count for their application.
+
+/// Maximum plausible time between two samples. A longer gap means that the machine was suspended or its clock was set.
+const SAMPLE_GAP_MAX: Duration = Duration::from_secs(30);
+
+/// Maximum number of series. Backends beyond the limit have no history of their own, but still count for their
+/// application.
 const SERIES_MAX: usize = 100;
 
 /// The part of the history that a client wants.
@@ -89,9 +92,14 @@ impl History {
     /// Reads the counters of all backends at `now`.
     /// Returns whether there was traffic since the last sample.
     pub(super) fn sample(&mut self, pools: &Pools, own: OwnResponses, now: SystemTime) -> bool {
-        let elapsed = self.sampled_at.replace(now).map_or(Some(Duration::ZERO), |last| now.duration_since(last).ok());
-        let elapsed = elapsed.filter(|elapsed| *elapsed <= PAUSE_MAX).unwrap_or(STEP);
-        // A sample belongs to the step in which its period began. So a late sample leaves no gap.
+        let elapsed = match self.sampled_at.replace(now).map(|last| now.duration_since(last)) {
+            None => Duration::ZERO,
+            Some(Ok(elapsed)) if elapsed <= SAMPLE_GAP_MAX => elapsed,
+            // The clock has jumped, or the machine was suspended. Count one regular step.
+            Some(_) => STEP,
+        };
+
+        // Assign the sample to the step in which its period began, so that a late sample leaves no gap.
         let began = before(now, elapsed);
         for (counted, range) in self.record.counted.iter_mut().zip(Range::ALL) {
             let millis = counted.entry(range.axis().step(began));
@@ -111,7 +119,8 @@ impl History {
 
     /// Returns the history up to the last complete step of 2 s. It is empty before the first sample.
     pub(super) fn view(&self, range: Range) -> HistoryView {
-        let (axis, step_seconds) = (range.axis(), u64::from(range.axis().step_seconds));
+        let axis = range.axis();
+        let step_seconds = u64::from(axis.step_seconds);
         let Some(end) = self.sampled_at.map(|time| before(time, STEP)) else {
             return HistoryView { step_seconds, ..HistoryView::default() };
         };
@@ -119,7 +128,8 @@ impl History {
             Duration::from_millis(self.record.counted[range as usize].get(step).copied().unwrap_or(0).into())
         };
         let rate_period = RATE.until(end).map(|step| counted(Range::Recent, step)).sum::<Duration>().max(STEP);
-        let is_shown = |series: &&Series| series.is_present || series.key.1.is_none();
+
+        let is_shown = |series: &&Series| series.is_present || series.is_application();
         let mut shown: Vec<&Series> = self.record.series.iter().filter(is_shown).collect();
         shown.sort_by_key(|series| &series.key);
         HistoryView {
@@ -152,22 +162,26 @@ impl Record {
         let apps: BTreeSet<&AppName> = pools.endpoints.keys().map(|(app, _)| app).chain(routed).collect();
         for series in &mut self.series {
             if let (app, Some(address)) = &series.key {
-                series.is_present = false;
-                if let Some(endpoint) = pools.endpoints.get(&(app.clone(), *address)) {
-                    (series.is_present, series.node) = (true, Some(endpoint.node_name.clone()));
+                let endpoint = pools.endpoints.get(&(app.clone(), *address));
+                series.is_present = endpoint.is_some();
+                if let Some(endpoint) = endpoint {
+                    series.node = Some(endpoint.node_name.clone());
                 }
             } else {
                 series.is_present = apps.contains(&series.key.0);
             }
         }
         let known: HashSet<_> = self.series.iter().map(|series| (&series.key.0, series.key.1)).collect();
-        let backends = pools.endpoints.iter().map(|((app, address), one)| (app, Some(*address), Some(&one.node_name)));
-        let all = apps.into_iter().map(|app| (app, None, None)).chain(backends);
-        let missing = all.filter(|(app, address, _)| !known.contains(&(*app, *address))).take(SERIES_MAX);
+        let backends =
+            pools.endpoints.iter().map(|((app, address), endpoint)| (app, Some(*address), Some(&endpoint.node_name)));
+        let wanted = apps.into_iter().map(|app| (app, None, None)).chain(backends);
+        let missing = wanted.filter(|(app, address, _)| !known.contains(&(*app, *address))).take(SERIES_MAX);
         let new: Vec<_> =
             missing.map(|(app, address, node)| Series::new((app.clone(), address), node.cloned())).collect();
         self.series.extend(new);
-        self.series.sort_by_key(|series| Reverse((series.is_present, series.key.1.is_none())));
+
+        // At the limit, prefer series that are still in the pools, then applications to backends, then old to new.
+        self.series.sort_by_key(|series| Reverse((series.is_present, series.is_application())));
         self.series.truncate(SERIES_MAX);
         for series in &mut self.series {
             let endpoint = series.key.1.and_then(|address| pools.endpoints.get(&(series.key.0.clone(), address)));
@@ -178,12 +192,14 @@ impl Record {
     /// Lets the only backend that a node has for an application continue the series of its former ones. A deploy
     /// changes the address of a container, and the port `auto`.
     fn merge_replaced(&mut self) {
-        for gone in self.series.extract_if(.., |series| !series.is_present && series.node.is_some()).collect::<Vec<_>>()
-        {
-            let is_heir = |one: &&mut Series| one.is_present && one.key.0 == gone.key.0 && one.node == gone.node;
-            let mut heirs = self.series.iter_mut().filter(is_heir);
-            match (heirs.next(), heirs.next()) {
-                (Some(heir), None) => heir.merge(&gone),
+        let removed: Vec<_> =
+            self.series.extract_if(.., |series| !series.is_present && series.node.is_some()).collect();
+        for gone in removed {
+            let is_successor =
+                |series: &&mut Series| series.is_present && series.key.0 == gone.key.0 && series.node == gone.node;
+            let mut successors = self.series.iter_mut().filter(is_successor);
+            match (successors.next(), successors.next()) {
+                (Some(successor), None) => successor.merge(&gone),
                 _ => self.series.push(gone),
             }
         }
@@ -191,8 +207,13 @@ impl Record {
 
     /// Drops all that the axes which end at `end` do not show.
     fn prune(&mut self, end: SystemTime) {
-        self.counted.iter_mut().zip(Range::ALL).for_each(|(counted, range)| counted.prune(range.axis(), end));
-        self.series.iter_mut().for_each(|series| series.prune(end));
+        for (counted, range) in self.counted.iter_mut().zip(Range::ALL) {
+            counted.prune(range.axis(), end);
+        }
+        for series in &mut self.series {
+            series.prune(end);
+        }
+
         self.series.retain(|series| series.is_present || !series.is_empty());
     }
 }

@@ -192,8 +192,9 @@ fn gauges(name: &'static str, help: &'static str, samples: impl IntoIterator<Ite
     Family { name, help, samples: Samples::Gauges(samples.into_iter().collect()) }
 }
 
-fn yes(is: bool) -> f64 {
-    f64::from(u8::from(is))
+/// Converts a condition to the value of a gauge: 1 or 0.
+fn flag(is_set: bool) -> f64 {
+    f64::from(u8::from(is_set))
 }
 
 /// Converts a count to a floating-point number. Counts are far below 2^53, so this does not round.
@@ -237,8 +238,8 @@ fn node(sources: &Sources) -> Vec<Family> {
     vec![
         gauges("scrimp_build_info", "Always 1; the labels tell what runs", [(build, 1.0)]),
         gauge("scrimp_start_time_seconds", "When the node was started", seconds(sources.node.started)),
-        gauge("scrimp_ready", "1 if the node is ready, 0 while it is starting or draining", yes(is_ready)),
-        gauge("scrimp_alone", "1 if no other member is known to be there", yes(sources.join.get().alone)),
+        gauge("scrimp_ready", "1 if the node is ready, 0 while it is starting or draining", flag(is_ready)),
+        gauge("scrimp_alone", "1 if no other member is known to be there", flag(sources.join.get().alone)),
     ]
 }
 
@@ -283,8 +284,8 @@ fn keys(sources: &Sources) -> Family {
 fn reach(sources: &Sources) -> Family {
     let roster = sources.roster.get();
     let samples = [Reach::Unknown, Reach::Answers, Reach::Silent].map(|reach| {
-        let there = roster.members.iter().filter(|member| member.state != MemberState::Left && member.id != roster.me);
-        let found = there.filter(|member| member.reach == reach);
+        let others = roster.members.iter().filter(|member| member.state != MemberState::Left && member.id != roster.me);
+        let found = others.filter(|member| member.reach == reach);
         (vec![("reach", reach.as_str().to_owned())], count(found.count()))
     });
     gauges("scrimp_cluster_reach", "Other members that have not left, by what this node's own probes say", samples)
@@ -331,15 +332,15 @@ fn seeds(sources: &Sources, of: &SeedCounters) -> Vec<Family> {
         counter("scrimp_seed_invalid_objects", "Invalid objects in seed stores", &of.invalid_objects),
         gauges(
             "scrimp_seed_store_up",
-            "1 if the store answered the last time",
-            stores().map(|(labels, store)| (labels, yes(store.ok))),
+            "1 if the last request to the store succeeded",
+            stores().map(|(labels, store)| (labels, flag(store.ok))),
         ),
         gauges(
             "scrimp_seed_store_seeds",
-            "Seeds that the store held the last time it answered",
+            "Seeds that the store held in its last response",
             stores().map(|(labels, store)| (labels, count(store.seeds))),
         ),
-        gauges("scrimp_seed_store_last_success_timestamp_seconds", "When the store last answered", last),
+        gauges("scrimp_seed_store_last_success_timestamp_seconds", "When the store last responded", last),
     ]
 }
 
@@ -358,7 +359,7 @@ fn lists(sources: &Sources) -> Vec<Family> {
         gauges(
             "scrimp_list_ok",
             "1 if the list of backends was read the last time, and is neither empty nor wrong",
-            lists().map(|(labels, list)| (labels, yes(list.problem.is_none() && list.read_at.is_some()))),
+            lists().map(|(labels, list)| (labels, flag(list.problem.is_none() && list.read_at.is_some()))),
         ),
         gauges(
             "scrimp_list_backends",
@@ -395,10 +396,11 @@ fn internal(sources: &Sources, pools: &Pools) -> Vec<Family> {
         pools.open().filter(|((name, at), _)| name == app && is_internal(*at)).map(|(_, count)| count).sum::<u32>()
     };
     let open = pools.internal.keys().take(BACKENDS_MAX).map(|app| (vec![("app", app.to_string())], open(app).into()));
-    let usable = uses
-        .iter()
-        .take(BACKENDS_MAX)
-        .map(|one| (vec![("app", one.app.to_string()), ("node", one.node.to_string())], yes(one.problem().is_none())));
+    let usable = uses.iter().take(BACKENDS_MAX).map(|report| {
+        let labels = vec![("app", report.app.to_string()), ("node", report.node.to_string())];
+        (labels, flag(report.problem().is_none()))
+    });
+
     vec![
         gauges("scrimp_internal_connections", "Open connections to an internal application", open),
         gauges(
@@ -411,19 +413,20 @@ fn internal(sources: &Sources, pools: &Pools) -> Vec<Family> {
 
 /// The errors of each backend whose HTTP responses this balancer sees.
 fn backend_errors(apps: &AppsView) -> [Family; 2] {
-    let all = apps.apps.iter().flat_map(|app| app.backends.iter().map(move |backend| (app, backend)));
-    // A backend with several routes has several entries.
+    let backends = apps.apps.iter().flat_map(|app| app.backends.iter().map(move |backend| (app, backend)));
+
+    // Deduplicate by labels, because a backend with several routes appears in several entries of `apps`.
     let mut counted: BTreeMap<Labels, &BackendView> = BTreeMap::new();
-    for (app, backend) in all.filter(|(_, backend)| backend.recent_errors.is_some()).take(BACKENDS_MAX) {
+    for (app, backend) in backends.filter(|(_, backend)| backend.recent_errors.is_some()).take(BACKENDS_MAX) {
         let labels = [("app", &app.name), ("node", &backend.node), ("address", &backend.address)];
         counted.insert(labels.map(|(name, value)| (name, value.clone())).into(), backend);
     }
     let errors = counted.iter().map(|(labels, backend)| (labels.clone(), backend.errors)).collect();
-    let ejected = counted.iter().map(|(labels, backend)| (labels.clone(), yes(backend.is_ejected)));
+    let ejected = counted.iter().map(|(labels, backend)| (labels.clone(), flag(backend.is_ejected)));
     [
         counter_family(
             "scrimp_backend_errors",
-            "Requests that a backend has answered with 5xx, or failed with 502 or 504",
+            "Requests that got a 5xx from a backend, or failed there with 502 or 504",
             errors,
         ),
         gauges("scrimp_backend_ejected", "1 while a backend is ejected because of its errors", ejected),
@@ -449,7 +452,8 @@ fn traffic(totals: &mut RequestTotals, counters: Option<&ProxyCounters>) -> Vec<
     let mut responses: BTreeMap<&str, [u64; 5]> =
         by_label.iter().map(|(app, total)| (app.as_str(), total.responses.by_class())).collect();
     for (app, count) in &unanswered {
-        responses.entry(totals.label(app)).or_default()[4] += count;
+        let [.., server_errors] = responses.entry(totals.label(app)).or_default();
+        *server_errors += count;
     }
     // TCP and UDP applications have none.
     responses.retain(|_, classes| *classes != [0; 5]);
@@ -459,20 +463,13 @@ fn traffic(totals: &mut RequestTotals, counters: Option<&ProxyCounters>) -> Vec<
         let labels = |class: &str| vec![("app", (*app).to_owned()), ("class", class.to_owned())];
         ["1xx", "2xx", "3xx", "4xx", "5xx"].map(labels).into_iter().zip(*classes)
     });
-    let mut cached = BTreeMap::new();
-    for (counts, result) in counters.iter().flat_map(|counters| &counters.cache).zip(CacheResult::ALL) {
-        for (app, count) in &counts.get() {
-            *cached
-                .entry(vec![("app", totals.label(app).to_owned()), ("result", result.as_str().to_owned())])
-                .or_default() += count;
-        }
-    }
+
     vec![
         counter_family("scrimp_app_requests", "Requests and connections begun to backends", requests),
         counter_family("scrimp_app_failures", "Requests and connections that failed on the backend's side", failures),
         counter_family(
             "scrimp_app_responses",
-            "HTTP responses for an application, also those of the balancer because no backend could answer",
+            "HTTP responses for an application, including those of the balancer when no backend could respond",
             classes.collect(),
         ),
         Family {
@@ -483,10 +480,22 @@ fn traffic(totals: &mut RequestTotals, counters: Option<&ProxyCounters>) -> Vec<
         counter_family(
             "scrimp_app_cache_requests",
             "Requests for paths with the key cache",
-            cached.into_iter().collect(),
+            cache_requests(totals, counters),
         ),
         gauges("scrimp_app_requests_open", "Requests and connections open to backends now", active),
     ]
+}
+
+/// Returns the number of cacheable requests by application label and cache result.
+fn cache_requests(totals: &RequestTotals, counters: Option<&ProxyCounters>) -> Vec<(Labels, u64)> {
+    let mut samples = BTreeMap::new();
+    for (counts, result) in counters.iter().flat_map(|counters| &counters.cache).zip(CacheResult::ALL) {
+        for (app, count) in &counts.get() {
+            let labels = vec![("app", totals.label(app).to_owned()), ("result", result.as_str().to_owned())];
+            *samples.entry(labels).or_default() += count;
+        }
+    }
+    samples.into_iter().collect()
 }
 
 fn listeners(sources: &Sources) -> Option<Family> {
@@ -497,40 +506,26 @@ fn listeners(sources: &Sources) -> Option<Family> {
     Some(gauges("scrimp_listen_ports", "Listen ports; failed if not open at every address", samples))
 }
 
-fn proxy(of: &ProxyCounters) -> Vec<Family> {
+fn proxy(of: &ProxyCounters) -> impl Iterator<Item = Family> {
+    [client_connections(of), http(of), proxy_failures(of), tcp_and_udp(of)].into_iter().flatten()
+}
+
+fn client_connections(of: &ProxyCounters) -> Vec<Family> {
     let open = of.connections.get().saturating_sub(of.connections_closed.get());
-    let [_, one, two, three, four, five] = &of.responses;
-    let responses = [("1xx", one), ("2xx", two), ("3xx", three), ("4xx", four), ("5xx", five)];
-    let errors = [
-        ("no-route", &of.no_route),
-        ("no-backend", &of.no_backend),
-        ("bad-gateway", &of.bad_gateway),
-        ("gateway-timeout", &of.gateway_timeout),
-        ("loop", &of.loops),
-    ];
-    let rule_answers = RuleStep::ALL.map(|step| (step.key(), &of.rule_answers[step as usize]));
-    let crowded_out = [
+    let shed = [
         ("connection-refused", &of.connections_refused),
         ("connection-ended", &of.connections_ended),
         ("memory", &of.memory_evictions),
         ("request-refused", &of.requests_refused),
     ];
-    let bytes = [("in", &of.bytes_in), ("out", &of.bytes_out)];
-    let flows = of.udp_flows.get().saturating_sub(of.udp_flows_closed.get());
-    let datagrams = [("in", &of.udp_in), ("out", &of.udp_out)];
-    let dropped = [
-        ("full", &of.udp_full),
-        ("no-backend", &of.udp_no_backend),
-        ("unsent", &of.udp_unsent),
-        ("unanswerable", &of.udp_unanswerable),
-    ];
+
     vec![
         counter("scrimp_connections", "Client connections accepted", &of.connections),
         gauge("scrimp_connections_open", "Client connections open now", open as f64),
         gauge("scrimp_client_memory_bytes", "Memory that clients hold now", of.memory_used.get() as f64),
         gauge("scrimp_client_memory_limit_bytes", "The memory budget for clients", of.memory_limit.get() as f64),
         counter("scrimp_accept_failures", "Accepts that failed", &of.accept_failures),
-        counters("scrimp_shed", "Connections and flows that were evicted at a limit", "reason", crowded_out),
+        counters("scrimp_shed", "Connections and flows that were evicted at a limit", "reason", shed),
         counter("scrimp_tls_handshakes", "TLS handshakes with clients finished", &of.tls_handshakes),
         counter("scrimp_tls_resumptions", "TLS handshakes that resumed an earlier session", &of.tls_resumed),
         counter("scrimp_tls_failures", "TLS handshakes with clients that failed", &of.tls_failures),
@@ -549,6 +544,22 @@ fn proxy(of: &ProxyCounters) -> Vec<Family> {
             "Requests, connections and datagrams refused by the setting clients",
             &of.forbidden,
         ),
+    ]
+}
+
+fn http(of: &ProxyCounters) -> Vec<Family> {
+    let [_, one, two, three, four, five] = &of.responses;
+    let responses = [("1xx", one), ("2xx", two), ("3xx", three), ("4xx", four), ("5xx", five)];
+    let errors = [
+        ("no-route", &of.no_route),
+        ("no-backend", &of.no_backend),
+        ("bad-gateway", &of.bad_gateway),
+        ("gateway-timeout", &of.gateway_timeout),
+        ("loop", &of.loops),
+    ];
+    let rule_responses = RuleStep::ALL.map(|step| (step.key(), &of.rule_answers[step as usize]));
+
+    vec![
         counter("scrimp_http_requests", "HTTP requests taken", &of.requests),
         counters("scrimp_http_responses", "HTTP responses of backends and of the balancer", "class", responses),
         counters("scrimp_http_errors", "HTTP responses that the balancer made itself", "reason", errors),
@@ -556,8 +567,13 @@ fn proxy(of: &ProxyCounters) -> Vec<Family> {
             "scrimp_http_rule_answers",
             "HTTP requests that a setting of their application refused or redirected",
             "step",
-            rule_answers,
+            rule_responses,
         ),
+    ]
+}
+
+fn proxy_failures(of: &ProxyCounters) -> Vec<Family> {
+    vec![
         counter("scrimp_retries", "Attempts made again on another backend", &of.retries),
         counter("scrimp_connect_failures", "Connects to backends that failed", &of.connect_failures),
         counter("scrimp_killed_connections", "Connections ended because their backend was gone", &of.killed),
@@ -568,6 +584,21 @@ fn proxy(of: &ProxyCounters) -> Vec<Family> {
             "Lines of the request log that could not be written",
             &of.request_log_lost,
         ),
+    ]
+}
+
+fn tcp_and_udp(of: &ProxyCounters) -> Vec<Family> {
+    let bytes = [("in", &of.bytes_in), ("out", &of.bytes_out)];
+    let flows = of.udp_flows.get().saturating_sub(of.udp_flows_closed.get());
+    let datagrams = [("in", &of.udp_in), ("out", &of.udp_out)];
+    let dropped = [
+        ("full", &of.udp_full),
+        ("no-backend", &of.udp_no_backend),
+        ("unsent", &of.udp_unsent),
+        ("unanswerable", &of.udp_unanswerable),
+    ];
+
+    vec![
         counters("scrimp_tcp_bytes", "Bytes of TCP applications, as seen from the clients", "direction", bytes),
         counter("scrimp_udp_flows", "UDP flows begun", &of.udp_flows),
         gauge("scrimp_udp_flows_open", "UDP flows open now", flows as f64),
@@ -585,11 +616,11 @@ fn generate(sources: &Sources, of: &GenerateCounters) -> Vec<Family> {
     ];
     if let Some(report) = &sources.generate {
         let report = report.get();
-        all.push(gauge("scrimp_generate_up_to_date", "1 if the newest state is in use", yes(report.ok)));
-        all.extend(report.last_ok.map(|last| {
+        all.push(gauge("scrimp_generate_up_to_date", "1 if the newest state is in use", flag(report.ok)));
+        if let Some(last) = report.last_ok {
             let help = "When the file was last known to be right and in use";
-            gauge("scrimp_generate_last_success_timestamp_seconds", help, seconds(last.get()))
-        }));
+            all.push(gauge("scrimp_generate_last_success_timestamp_seconds", help, seconds(last.get())));
+        }
     }
     all
 }
@@ -602,7 +633,7 @@ fn problems(sources: &Sources) -> Family {
 
 fn config(sources: &Sources) -> Family {
     let is_refused = sources.files.get().refused_at.is_some();
-    gauge("scrimp_config_refused", "1 if the last reload was refused: a restart would fail", yes(is_refused))
+    gauge("scrimp_config_refused", "1 if the last reload was refused: a restart would fail", flag(is_refused))
 }
 
 fn certificates(sources: &Sources) -> Option<Family> {
@@ -615,7 +646,9 @@ fn certificates(sources: &Sources) -> Option<Family> {
 
 /// Describes the certificates that this balancer gets by itself.
 fn own_certificates(sources: &Sources) -> Option<Vec<Family>> {
-    let (reports, own) = (sources.https.as_ref()?.get(), sources.https_counters.as_ref()?);
+    let reports = sources.https.as_ref()?.get();
+    let own = sources.https_counters.as_ref()?;
+
     let state = |one: &CertificateReport| match one.state {
         CertificateState::NotRenewed { .. } if one.problem.is_some() => Some("overdue"),
         CertificateState::Held { .. } | CertificateState::NotRenewed { .. } => Some("held"),
@@ -638,7 +671,11 @@ fn own_certificates(sources: &Sources) -> Option<Vec<Family>> {
             "Names for which this balancer gets certificates automatically, by state",
             states,
         ),
-        gauges("scrimp_certificate_next_expiry_timestamp_seconds", "When the first of them expires", next),
+        gauges(
+            "scrimp_certificate_next_expiry_timestamp_seconds",
+            "When the first automatic certificate expires",
+            next,
+        ),
         counters("scrimp_certificate_orders", "Orders at the CA, by result", "result", orders),
     ])
 }

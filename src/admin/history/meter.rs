@@ -72,7 +72,8 @@ impl Meter {
                 last: Counters::default(),
             };
             let backend = self.backends.entry(Arc::as_ptr(&endpoint.load).addr()).or_insert_with(new);
-            (backend.is_in_pools, backend.is_http) = (true, is_http);
+            backend.is_in_pools = true;
+            backend.is_http = is_http;
         }
         let mut traffic = HashMap::new();
         self.backends.retain(|_, backend| {
@@ -81,19 +82,27 @@ impl Meter {
             backend.read(&mut traffic);
             stays
         });
-        for (counts, last, is_error) in
-            [(&own.unanswered, &self.own.unanswered, true), (&own.hits, &self.own.hits, false)]
-        {
-            for (app, count) in counts {
-                if let new @ 1.. = count.saturating_sub(last.get(app).copied().unwrap_or(0)) {
-                    let errors = if is_error { new } else { 0 };
-                    traffic.entry((app.clone(), None)).or_default().add(new, errors, &ResponseTimes::default());
-                }
-            }
+
+        for (app, count) in increases(&own.unanswered, &self.own.unanswered) {
+            traffic.entry((app.clone(), None)).or_default().add(count, count, &ResponseTimes::default());
+        }
+        for (app, count) in increases(&own.hits, &self.own.hits) {
+            traffic.entry((app.clone(), None)).or_default().add(count, 0, &ResponseTimes::default());
         }
         self.own = own;
         traffic
     }
+}
+
+/// Returns each application whose count has grown from `previous` to `current`, with the increase.
+fn increases<'a>(
+    current: &'a BTreeMap<AppName, u64>,
+    previous: &BTreeMap<AppName, u64>,
+) -> impl Iterator<Item = (&'a AppName, u64)> {
+    current.iter().filter_map(|(app, count)| {
+        let increase = count.saturating_sub(previous.get(app).copied().unwrap_or(0));
+        (increase > 0).then_some((app, increase))
+    })
 }
 
 impl Backend {

@@ -60,6 +60,11 @@ impl Series {
         Self { key, node, is_present: true, behind_alias: None, tracks: Default::default(), minute: Steps::default() }
     }
 
+    /// Whether this is the series of a whole application, and not of one backend.
+    pub(super) fn is_application(&self) -> bool {
+        self.key.1.is_none()
+    }
+
     /// Whether there was no traffic in the last day.
     pub(super) fn is_empty(&self) -> bool {
         self.tracks.iter().all(|track| track.points.is_empty())
@@ -70,7 +75,8 @@ impl Series {
         let count = |count: u64| u32::try_from(count).unwrap_or(u32::MAX);
         for (track, range) in self.tracks.iter_mut().zip(Range::ALL) {
             let step = range.axis().step(time);
-            let (point, times) = (track.points.entry(step), track.times.entry(step));
+            let point = track.points.entry(step);
+            let times = track.times.entry(step);
             times.add(&traffic.times);
             let micros = |share| times.quantile(share).map_or(0, |time| count(time.as_micros() as u64));
             *point = Point {
@@ -108,9 +114,12 @@ impl Series {
         let newest: f64 = RATE.until(end).map(|step| f64::from(point(Range::Recent, step).requests)).sum();
         let recent = || ERROR_SHARE.until(end).map(|step| point(Range::Recent, step));
         let mut minute = ResponseTimes::default();
-        MINUTE.until(end).filter_map(|step| self.minute.get(step)).for_each(|times| minute.add(times));
+        for times in MINUTE.until(end).filter_map(|step| self.minute.get(step)) {
+            minute.add(times);
+        }
+        let quantile_millis = |share| minute.quantile(share).map(|time| time.as_micros() as f64 / 1000.0);
         let millis = |micros: u32| (micros > 0).then(|| f64::from(micros) / 1000.0);
-        let present = |share| minute.quantile(share).map(|time| time.as_micros() as f64 / 1000.0);
+
         TrafficView {
             app: self.key.0.to_string(),
             address: self.behind_alias.or(self.key.1).map(|address| address.to_string()),
@@ -118,8 +127,8 @@ impl Series {
             rate: newest / rate_period.as_secs_f64(),
             recent_requests: recent().map(|point| u64::from(point.requests)).sum(),
             recent_errors: recent().map(|point| u64::from(point.errors)).sum(),
-            p50_ms: present(0.5),
-            p99_ms: present(0.99),
+            p50_ms: quantile_millis(0.5),
+            p99_ms: quantile_millis(0.99),
             requests: points().map(|point| point.requests).collect(),
             errors: points().map(|point| point.errors).collect(),
             p50: points().map(|point| millis(point.p50)).collect(),

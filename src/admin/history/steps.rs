@@ -70,7 +70,9 @@ impl<T: Default> Steps<T> {
     /// Drops the steps before the axis that ends at `end`. Later steps stay while there is room, because the clock may
     /// be wrong for a moment, as after a boot. There is always room for the step after `end`.
     pub(super) fn prune(&mut self, axis: Axis, end: SystemTime) {
-        let (first, room) = (*axis.until(end).start(), axis.steps as usize + 1);
+        let first = *axis.until(end).start();
+        let room = axis.steps as usize + 1;
+
         self.0.drain(..self.0.partition_point(|(step, _)| *step < first));
         self.0.truncate(room);
         self.0.shrink_to(self.0.len() + GROWTH);
@@ -85,7 +87,9 @@ impl<T> TryFrom<Vec<(u32, T)>> for Steps<T> {
     type Error = &'static str;
 
     fn try_from(steps: Vec<(u32, T)>) -> Result<Self, Self::Error> {
-        let is_sorted = steps.is_sorted_by(|(one, _), (next, _)| one < next);
-        is_sorted.then_some(Self(steps)).ok_or("the steps are not sorted")
+        if !steps.is_sorted_by(|(step, _), (next, _)| step < next) {
+            return Err("the steps are not sorted");
+        }
+        Ok(Self(steps))
     }
 }

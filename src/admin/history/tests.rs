@@ -34,7 +34,8 @@ impl Balancer {
     fn add(&mut self, app: &str, node: &str, port: u16) -> Arc<Load> {
         let load = Arc::<Load>::default();
         let mut endpoint = Endpoint::healthy(Arc::clone(&load), Instant::now());
-        (endpoint.node_name, endpoint.protocol) = (node.parse().unwrap(), Protocol::Http);
+        endpoint.node_name = node.parse().unwrap();
+        endpoint.protocol = Protocol::Http;
         self.pools.endpoints.insert((app.parse().unwrap(), SocketAddr::from(([127, 0, 0, 1], port))), endpoint);
         load
     }
@@ -62,7 +63,11 @@ impl Balancer {
     /// Replaces the process by one that starts after `pause`.
     fn restart(&mut self, pause: Duration) {
         let json = serde_json::to_string(&self.history.record()).unwrap();
-        (self.history, self.pools, self.now) = (History::default(), Pools::default(), self.now + pause);
+
+        self.history = History::default();
+        self.pools = Pools::default();
+        self.now += pause;
+
         self.history.restore(serde_json::from_str(&json).unwrap(), self.now);
         self.wait(Duration::ZERO);
     }
@@ -102,7 +107,8 @@ fn all_series_share_one_axis() {
     assert_eq!(last(&lb.traffic(Range::Recent, Some(2)).requests, 5), [0, 0, 0, 0, 10]);
     assert!((lb.traffic(Range::Day, None).rate - 70.0 / 8.0).abs() < 0.01);
     for (range, steps) in [(Range::Recent, 150), (Range::Hour, 120), (Range::Day, 288)] {
-        let (view, web) = (lb.history.view(range), lb.traffic(range, None));
+        let view = lb.history.view(range);
+        let web = lb.traffic(range, None);
         assert_eq!([view.times.len(), view.seconds.len(), web.errors.len(), web.p50.len()], [steps; 4]);
         assert_eq!((web.requests.iter().sum::<u32>(), view.seconds.iter().sum::<f64>()), (70, 8.0));
     }
@@ -112,8 +118,11 @@ fn all_series_share_one_axis() {
 fn quantiles_are_right_in_each_range() {
     for millis in [1, 2, 7, 33, 113, 322, 1_049, 3_333, 10_000] {
         let mut lb = Balancer::new();
-        let (quick, slow) = (lb.add("web", "a", 1), lb.add("web", "b", 2));
-        // The first step of 2 s has all slow responses. They are 2 % of the longer steps.
+        let quick = lb.add("web", "a", 1);
+        let slow = lb.add("web", "b", 2);
+
+        // All slow responses fall into the first step of 2 s. In the longer steps they are 2 % of the responses, and so
+        // determine p99.
         serve(&slow, 4, 200, millis * 5);
         for _ in 0..4 {
             serve(&quick, 49, 200, millis);
@@ -135,7 +144,9 @@ fn quantiles_are_right_in_each_range() {
 #[test]
 fn application_counts_the_errors_that_clients_get() {
     let mut lb = Balancer::new();
-    let (good, bad) = (lb.add("web", "a", 1), lb.add("web", "b", 2));
+    let good = lb.add("web", "a", 1);
+    let bad = lb.add("web", "b", 2);
+
     serve(&good, 5, 404, 1);
     serve(&bad, 3, 500, 1);
     // This attempt was retried.
@@ -221,7 +232,7 @@ fn size_of_a_series_is_limited() {
     let load = lb.add("web", "a", 1);
     for step in 0..4000 {
         serve(&load, 1, 200, step % 500);
-        lb.wait(if step < 3800 { PAUSE_MAX } else { STEP });
+        lb.wait(if step < 3800 { SAMPLE_GAP_MAX } else { STEP });
     }
     let bytes = serde_json::to_string(&lb.history.record()).unwrap().len();
     assert!(bytes < 50_000, "two series take {bytes} bytes as JSON");
@@ -235,7 +246,10 @@ fn number_of_series_is_limited_and_applications_come_first() {
     lb.wait(STEP);
     assert_eq!(lb.history.record.series.len(), SERIES_MAX);
     assert_eq!(last(&lb.traffic(Range::Recent, None).requests, 1), [5000]);
-    (0..150).for_each(|number| drop(lb.add(&format!("app-{number}"), "a", 1)));
+
+    for number in 0..150 {
+        lb.add(&format!("app-{number}"), "a", 1);
+    }
     lb.wait(STEP);
     let traffic = lb.history.view(Range::Recent).traffic;
     assert!(traffic.len() == SERIES_MAX && traffic.iter().all(|one| one.address.is_none()));

@@ -3,13 +3,17 @@
 use scrimp_report::failover::FailoverReport;
 use scrimp_sys::watch::Watched as _;
 
-use super::{Family, Sources, counters, gauges, yes};
+use super::{Family, Sources, counters, flag, gauges};
 
 pub(super) fn families(sources: &Sources) -> Option<[Family; 4]> {
-    let reports = Some(sources.failover.as_ref()?.get()).filter(|reports| !reports.is_empty())?;
+    let reports = sources.failover.as_ref()?.get();
+    if reports.is_empty() {
+        return None;
+    }
+
     let of = sources.failover_counters.as_ref()?;
     let each = |is: fn(&FailoverReport) -> bool| {
-        reports.iter().map(move |report| (vec![("target", report.target.clone())], yes(is(report))))
+        reports.iter().map(move |report| (vec![("target", report.target.clone())], flag(is(report))))
     };
     let calls = [("succeeded", &of.calls_succeeded), ("failed", &of.calls_failed)];
     let changes = [("move", &of.moves), ("add", &of.records_added), ("remove", &of.records_removed)];
@@ -21,7 +25,7 @@ pub(super) fn families(sources: &Sources) -> Option<[Family; 4]> {
         ),
         gauges(
             "scrimp_failover_provider_up",
-            "1 if the provider of the floating address or the name answers, and accepts the token",
+            "1 if the provider of the floating address or the name responds, and accepts the token",
             each(|report| report.ok && report.read_at.is_some()),
         ),
         counters("scrimp_failover_provider_calls", "Reads and writes at the providers", "result", calls),
