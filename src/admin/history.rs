@@ -80,17 +80,16 @@ pub struct History {
     sampled_at: Option<SystemTime>,
 }
 
-/// The part of the history that the next process of this node continues.
+/// The part of the history that is saved, so that the next process of this node can continue it.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(super) struct Record {
-    /// For each of [`Range::ALL`], the milliseconds of each step in which a balancer ran.
+    /// For each of [`Range::ALL`]: how many milliseconds of each step the balancer was running, and so counting.
     counted: [Steps<u32>; 3],
     series: Vec<Series>,
 }
 
 impl History {
-    /// Reads the counters of all backends at `now`.
-    /// Returns whether there was traffic since the last sample.
+    /// Reads the counters of all backends at `now`. Returns whether there was traffic since the last sample.
     pub(super) fn sample(&mut self, pools: &Pools, own: OwnResponses, now: SystemTime) -> bool {
         let elapsed = match self.sampled_at.replace(now).map(|last| now.duration_since(last)) {
             None => Duration::ZERO,
@@ -105,6 +104,7 @@ impl History {
             let millis = counted.entry(range.axis().step(began));
             *millis = millis.saturating_add((elapsed.as_secs_f64() * 1000.0).round() as u32);
         }
+
         self.record.follow(pools);
         let traffic = self.meter.read(pools, own);
         for series in &mut self.record.series {
@@ -112,6 +112,7 @@ impl History {
                 series.add(traffic, began);
             }
         }
+
         self.record.merge_replaced();
         self.record.prune(before(now, STEP));
         !traffic.is_empty()
@@ -124,6 +125,7 @@ impl History {
         let Some(end) = self.sampled_at.map(|time| before(time, STEP)) else {
             return HistoryView { step_seconds, ..HistoryView::default() };
         };
+
         let counted = |range: Range, step| {
             Duration::from_millis(self.record.counted[range as usize].get(step).copied().unwrap_or(0).into())
         };
@@ -132,6 +134,7 @@ impl History {
         let is_shown = |series: &&Series| series.is_present || series.is_application();
         let mut shown: Vec<&Series> = self.record.series.iter().filter(is_shown).collect();
         shown.sort_by_key(|series| &series.key);
+
         HistoryView {
             step_seconds,
             times: axis.until(end).map(|step| u64::from(step) * step_seconds).collect(),
@@ -145,7 +148,8 @@ impl History {
         self.record.clone()
     }
 
-    /// Replaces all series by those of an earlier process. The limits apply to them too.
+    /// Replaces all series by those that an earlier process has saved. Drops duplicates, expired steps, and series
+    /// beyond [`SERIES_MAX`].
     pub(super) fn restore(&mut self, mut record: Record, now: SystemTime) {
         let mut keys = HashSet::new();
         record.series.retain(|series| keys.len() < SERIES_MAX && keys.insert(series.key.clone()));
@@ -155,11 +159,11 @@ impl History {
 }
 
 impl Record {
-    /// Creates the series of new applications and backends. If there are too many, present ones come before those that
-    /// are gone, applications before backends, and old series before new ones.
+    /// Updates the set of series to match the applications and backends in `pools`.
     fn follow(&mut self, pools: &Pools) {
         let routed = pools.routes.iter().map(|route| &route.pool.app);
         let apps: BTreeSet<&AppName> = pools.endpoints.keys().map(|(app, _)| app).chain(routed).collect();
+
         for series in &mut self.series {
             if let (app, Some(address)) = &series.key {
                 let endpoint = pools.endpoints.get(&(app.clone(), *address));
@@ -171,6 +175,8 @@ impl Record {
                 series.is_present = apps.contains(&series.key.0);
             }
         }
+
+        // Create the series of new applications and backends.
         let known: HashSet<_> = self.series.iter().map(|series| (&series.key.0, series.key.1)).collect();
         let backends =
             pools.endpoints.iter().map(|((app, address), endpoint)| (app, Some(*address), Some(&endpoint.node_name)));
@@ -183,14 +189,15 @@ impl Record {
         // At the limit, prefer series that are still in the pools, then applications to backends, then old to new.
         self.series.sort_by_key(|series| Reverse((series.is_present, series.is_application())));
         self.series.truncate(SERIES_MAX);
+
         for series in &mut self.series {
             let endpoint = series.key.1.and_then(|address| pools.endpoints.get(&(series.key.0.clone(), address)));
             series.behind_alias = endpoint.and_then(|endpoint| Some(endpoint.tunnel.as_ref()?.node_address));
         }
     }
 
-    /// Lets the only backend that a node has for an application continue the series of its former ones. A deploy
-    /// changes the address of a container, and the port `auto`.
+    /// Merges the series of a removed backend into its successor: the only remaining backend of the same application on
+    /// the same node. This keeps the chart continuous when a deploy changes a container's address or the port `auto`.
     fn merge_replaced(&mut self) {
         let removed: Vec<_> =
             self.series.extract_if(.., |series| !series.is_present && series.node.is_some()).collect();
@@ -205,7 +212,8 @@ impl Record {
         }
     }
 
-    /// Drops all that the axes which end at `end` do not show.
+    /// Drops the steps that are too old for the time axes ending at `end`, and then the empty series of applications and
+    /// backends that are gone.
     fn prune(&mut self, end: SystemTime) {
         for (counted, range) in self.counted.iter_mut().zip(Range::ALL) {
             counted.prune(range.axis(), end);

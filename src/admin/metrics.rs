@@ -1,8 +1,8 @@
 //! `GET /metrics`: the metrics of the node, for Prometheus.
 //!
 //! Each part of the node has its own counters. A scrape reads them into [`Family`]s, which `prometheus-client` formats.
-//! The number of labels is limited: they come from fixed lists, from the configured seed stores, keys, certificates and lists,
-//! and from the first thousand backends and applications ([`super::request_totals`]).
+//! Label cardinality is bounded: values come from fixed lists, from the configured seed stores, keys, certificates and
+//! lists, and from the first thousand backends and applications ([`super::request_totals`]).
 
 mod failover;
 
@@ -36,10 +36,13 @@ use super::{Lifecycle, Sources, show};
 
 /// Maximum number of seed stores with their own label.
 const STORES_MAX: usize = 32;
+
 /// Maximum number of certificates with their own label.
 const CERTIFICATES_MAX: usize = 100;
+
 /// Maximum number of backends with their own labels.
 const BACKENDS_MAX: usize = 1000;
+
 /// Maximum number of lists of backends with their own label.
 const LISTS_MAX: usize = 100;
 
@@ -48,7 +51,7 @@ const LISTS_MAX: usize = 100;
 pub(super) enum Format {
     /// The classic format of Prometheus, which every scraper can read.
     Classic,
-    /// The OpenMetrics format, for scrapers that ask for it.
+    /// The OpenMetrics format, for scrapers that request it.
     OpenMetrics,
 }
 
@@ -70,6 +73,7 @@ impl Format {
 pub(super) fn encode(sources: &Sources, totals: &mut RequestTotals, format: Format) -> Result<String, fmt::Error> {
     let mut registry = Registry::default();
     registry.register_collector(Box::new(Exposition { families: families(sources, totals), format }));
+
     let mut text = String::with_capacity(16 * 1024);
     encode_registry(&mut text, &registry)?;
     if format == Format::OpenMetrics {
@@ -93,11 +97,11 @@ struct Family {
 enum Samples {
     Counters(Vec<(Labels, u64)>),
     Gauges(Vec<(Labels, f64)>),
-    /// Times until responses began.
+    /// Histograms of the time until a response began.
     Times(Vec<(Labels, ResponseCounts)>),
 }
 
-/// Formats the times of responses as a histogram.
+/// Encodes response times as a histogram.
 struct Times(ResponseCounts);
 
 impl EncodeMetric for Times {
@@ -135,9 +139,9 @@ impl Collector for Exposition {
                     let samples = samples.iter().map(|(labels, value)| (labels, ConstCounter::new(*value)));
                     write(&mut encoder, family.name, family.help, MetricType::Counter, samples)?;
                 }
-                // In the classic format the family's name ends with `_total` too. The library adds the suffix only to
-                // the samples of a counter. So add it here, and write the samples as gauges, whose names the library
-                // does not change.
+                // In the classic format the family's name must end with `_total` too, but the library adds that suffix
+                // only to the samples of a counter. So add it to the name here, and encode the samples as gauges, so
+                // that the library does not add it a second time.
                 Samples::Counters(samples) => {
                     let samples = samples.iter().map(|(labels, value)| (labels, ConstGauge::new(*value)));
                     let name = format!("{}_total", family.name);
@@ -202,6 +206,7 @@ fn count(number: usize) -> f64 {
     number as f64
 }
 
+/// Returns the seconds since 1970.
 fn seconds(moment: SystemTime) -> f64 {
     moment.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs_f64()
 }
@@ -214,6 +219,7 @@ fn families(sources: &Sources, totals: &mut RequestTotals) -> Vec<Family> {
     all.push(reach(sources));
     all.extend(gossip(&sources.gossip_counters));
     all.extend(seeds(sources, &sources.seed_counters));
+
     if let Some(current) = &sources.pools {
         all.extend(pools(sources, &current.get()));
         all.extend(traffic(totals, sources.proxy_counters.as_deref()));
@@ -221,6 +227,7 @@ fn families(sources: &Sources, totals: &mut RequestTotals) -> Vec<Family> {
     all.extend(listeners(sources));
     all.extend(sources.proxy_counters.iter().flat_map(|counters| proxy(counters)));
     all.extend(sources.generate_counters.iter().flat_map(|counters| generate(sources, counters)));
+
     all.extend(certificates(sources));
     all.extend(own_certificates(sources).into_iter().flatten());
     all.extend(failover::families(sources).into_iter().flatten());
@@ -235,6 +242,7 @@ fn node(sources: &Sources) -> Vec<Family> {
     let build =
         vec![("version", env!("CARGO_PKG_VERSION").to_owned()), ("role", sources.node.role.as_str().to_owned())];
     let is_ready = sources.lifecycle.get() == Lifecycle::Ready;
+
     vec![
         gauges("scrimp_build_info", "Always 1; the labels tell what runs", [(build, 1.0)]),
         gauge("scrimp_start_time_seconds", "When the node was started", seconds(sources.node.started)),
@@ -255,6 +263,7 @@ fn process() -> Vec<Family> {
         "Lines of the log that could not be written",
         vec![(Labels::new(), log::lost_lines())],
     );
+
     resident.into_iter().chain(fds).chain([tasks, lost]).collect()
 }
 
@@ -262,12 +271,14 @@ fn members(sources: &Sources) -> Family {
     let roles = [Some(Role::Balancer), Some(Role::Backend), None];
     let states = [MemberState::Alive, MemberState::Suspect, MemberState::Down, MemberState::Left];
     let roster = sources.roster.get();
+
     let samples = roles.into_iter().flat_map(|role| states.map(|state| (role, state))).map(|(role, state)| {
         let labels =
             vec![("role", role.map_or("unknown", Role::as_str).to_owned()), ("state", state.as_str().to_owned())];
         let found = roster.members.iter().filter(|member| member.role == role && member.state == state);
         (labels, count(found.count()))
     });
+
     gauges("scrimp_cluster_members", "Members of the cluster as this node sees them, itself included", samples)
 }
 
@@ -288,6 +299,7 @@ fn reach(sources: &Sources) -> Family {
         let found = others.filter(|member| member.reach == reach);
         (vec![("reach", reach.as_str().to_owned())], count(found.count()))
     });
+
     gauges("scrimp_cluster_reach", "Other members that have not left, by what this node's own probes say", samples)
 }
 
@@ -302,6 +314,7 @@ fn gossip(of: &GossipCounters) -> Vec<Family> {
         ("misaddressed", &of.dropped_misaddressed),
         ("excess", &of.dropped_excess),
     ];
+
     vec![
         counters("scrimp_gossip_datagrams", "Gossip datagrams", "direction", datagrams),
         counter("scrimp_gossip_sent_bytes", "Bytes of gossip datagrams sent, without headers", &of.bytes_sent),
@@ -324,6 +337,7 @@ fn seeds(sources: &Sources, of: &SeedCounters) -> Vec<Family> {
         stores.map(|store| (vec![("store", store.url.clone())], store))
     };
     let last = stores().filter_map(|(labels, store)| Some((labels, seconds(store.last_ok?.get()))));
+
     vec![
         counter("scrimp_seed_reads", "Successful reads of seed stores", &of.reads),
         counter("scrimp_seed_read_failures", "Reads of a seed store that failed", &of.read_failures),
@@ -344,17 +358,19 @@ fn seeds(sources: &Sources, of: &SeedCounters) -> Vec<Family> {
     ]
 }
 
-/// The lists of backends that run no scrimp. Nodes without any have no such metrics.
+/// Returns the metrics of service discovery. They are omitted on a node without lists of backends.
 fn lists(sources: &Sources) -> Vec<Family> {
     let lists = sources.lists.as_ref().map(|lists| lists.get().to_vec()).unwrap_or_default();
     if lists.is_empty() {
         return Vec::new();
     }
+
     let lists = || {
         let lists = lists.iter().take(LISTS_MAX);
         lists.map(|list| (vec![("app", list.subject().to_owned()), ("source", list.source.clone())], list))
     };
     let read = lists().filter_map(|(labels, list)| Some((labels, seconds(list.read_at?.get()))));
+
     vec![
         gauges(
             "scrimp_list_ok",
@@ -374,6 +390,7 @@ fn pools(sources: &Sources, pools: &Pools) -> Vec<Family> {
     let empty = pools.routes.iter().filter(|route| route.pool.backends.is_empty()).count();
     let last_resort = pools.routes.iter().filter(|route| route.pool.is_last_resort).count();
     let apps = show::apps(sources);
+
     let mut all = vec![
         gauges("scrimp_backends", "Applications of backends, by state", backends(&apps)),
         gauge("scrimp_routes", "Routes served", count(pools.routes.len())),
@@ -381,17 +398,19 @@ fn pools(sources: &Sources, pools: &Pools) -> Vec<Family> {
         gauge("scrimp_last_resort_routes", "Routes whose backends are all suspected or down", count(last_resort)),
         gauge("scrimp_refused_offers", "Offers that are not served in full", count(pools.refused.len())),
     ];
+
     all.extend(backend_errors(&apps));
     all.extend(internal(sources, pools));
     all
 }
 
-/// The internal applications and their users. Balancers without any have no such metrics.
+/// Returns the metrics of internal applications and their users. They are omitted on a balancer that has neither.
 fn internal(sources: &Sources, pools: &Pools) -> Vec<Family> {
     let uses = sources.uses.as_ref().map(Watched::get).unwrap_or_default();
     if pools.internal.is_empty() && uses.is_empty() {
         return Vec::new();
     }
+
     let open = |app: &AppName| {
         pools.open().filter(|((name, at), _)| name == app && is_internal(*at)).map(|(_, count)| count).sum::<u32>()
     };
@@ -411,7 +430,7 @@ fn internal(sources: &Sources, pools: &Pools) -> Vec<Family> {
     ]
 }
 
-/// The errors of each backend whose HTTP responses this balancer sees.
+/// Returns the error metrics of each backend whose HTTP responses this balancer sees.
 fn backend_errors(apps: &AppsView) -> [Family; 2] {
     let backends = apps.apps.iter().flat_map(|app| app.backends.iter().map(move |backend| (app, backend)));
 
@@ -421,6 +440,7 @@ fn backend_errors(apps: &AppsView) -> [Family; 2] {
         let labels = [("app", &app.name), ("node", &backend.node), ("address", &backend.address)];
         counted.insert(labels.map(|(name, value)| (name, value.clone())).into(), backend);
     }
+
     let errors = counted.iter().map(|(labels, backend)| (labels.clone(), backend.errors)).collect();
     let ejected = counted.iter().map(|(labels, backend)| (labels.clone(), flag(backend.is_ejected)));
     [
@@ -439,6 +459,7 @@ fn backends(apps: &AppsView) -> Vec<(Labels, f64)> {
     for backend in apps.apps.iter().flat_map(|app| &app.backends) {
         *states.entry(&backend.state).or_default() += 1;
     }
+
     states.into_iter().map(|(state, found)| (vec![("state", state.to_owned())], count(found))).collect()
 }
 
@@ -448,6 +469,8 @@ fn traffic(totals: &mut RequestTotals, counters: Option<&ProxyCounters>) -> Vec<
     let requests = by_label.iter().map(|(app, total)| (labels(app), total.requests)).collect();
     let failures = by_label.iter().map(|(app, total)| (labels(app), total.failures)).collect();
     let active = by_label.iter().map(|(app, total)| (labels(app), total.active as f64));
+
+    // A request that no backend could serve got a 5xx from the balancer, so it counts in that class.
     let unanswered = counters.map(|counters| counters.unanswered.get()).unwrap_or_default();
     let mut responses: BTreeMap<&str, [u64; 5]> =
         by_label.iter().map(|(app, total)| (app.as_str(), total.responses.by_class())).collect();
@@ -455,7 +478,8 @@ fn traffic(totals: &mut RequestTotals, counters: Option<&ProxyCounters>) -> Vec<
         let [.., server_errors] = responses.entry(totals.label(app)).or_default();
         *server_errors += count;
     }
-    // TCP and UDP applications have none.
+
+    // Omit applications without HTTP responses, such as TCP and UDP applications.
     responses.retain(|_, classes| *classes != [0; 5]);
     let times = by_label.iter().filter(|(app, _)| responses.contains_key(app.as_str()));
     let times = times.map(|(app, total)| (labels(app), total.responses)).collect();
@@ -614,6 +638,7 @@ fn generate(sources: &Sources, of: &GenerateCounters) -> Vec<Family> {
         counter("scrimp_generate_reloads", "Reloads that succeeded", &of.reloads),
         counter("scrimp_generate_failures", "Renders, checks, writes and reloads that failed", &of.failures),
     ];
+
     if let Some(report) = &sources.generate {
         let report = report.get();
         all.push(gauge("scrimp_generate_up_to_date", "1 if the newest state is in use", flag(report.ok)));
@@ -639,12 +664,14 @@ fn config(sources: &Sources) -> Family {
 fn certificates(sources: &Sources) -> Option<Family> {
     let certificates = sources.certificates.as_ref()?.get();
     let sample = |one: &CertificateReport| Some((vec![("file", one.file.clone())], seconds(one.expires?.get())));
-    // Two sections can name the same file, but Prometheus refuses equal labels.
+
+    // Deduplicate by file: two sections of the configuration can use the same file, and Prometheus rejects samples with
+    // equal labels.
     let samples: BTreeMap<_, _> = certificates.iter().take(CERTIFICATES_MAX).filter_map(sample).collect();
     Some(gauges("scrimp_certificate_expiry_timestamp_seconds", "When a certificate for clients expires", samples))
 }
 
-/// Describes the certificates that this balancer gets by itself.
+/// Returns the metrics of automatic HTTPS, or `None` if this node does not use it.
 fn own_certificates(sources: &Sources) -> Option<Vec<Family>> {
     let reports = sources.https.as_ref()?.get();
     let own = sources.https_counters.as_ref()?;
@@ -662,9 +689,11 @@ fn own_certificates(sources: &Sources) -> Option<Vec<Family>> {
         (vec![("state", word.to_owned())], count(found))
     });
     let orders = [("issued", &own.issued), ("failed", &own.failed)];
-    // Names that are no longer offered are not renewed.
+
+    // Consider only certificates that will be renewed. The expiry of a name that is no longer offered does not matter.
     let next = reports.iter().filter(|one| one.state.renews().is_some()).filter_map(|one| one.expires).min();
     let next = next.map(|end| (Vec::new(), seconds(end.get())));
+
     Some(vec![
         gauges(
             "scrimp_certificates",
@@ -701,8 +730,10 @@ mod tests {
             counters("scrimp_x_dropped", "Dropped", "reason", [("bad\"\n\\", &dropped)]),
             gauge("scrimp_y", "Why", 0.5),
         ];
+
         let mut registry = Registry::default();
         registry.register_collector(Box::new(Exposition { families, format }));
+
         let mut text = String::new();
         encode_registry(&mut text, &registry).unwrap();
         text

@@ -24,17 +24,18 @@ pub(super) struct Traffic {
 /// Remembers the counters of the last reading.
 #[derive(Debug, Default)]
 pub(super) struct Meter {
-    /// The backends, by the address of their load in memory. A backend that comes back has a new load.
+    /// The backends, keyed by the memory address of their [`Load`]. A backend that is removed and added again has a new
+    /// `Load`, whose counters start at zero.
     backends: HashMap<usize, Backend>,
     own: OwnResponses,
 }
 
-/// The responses that no backend has made, since the balancer's start.
+/// The responses that the balancer has sent without a backend since its start, by application.
 #[derive(Debug, Default)]
 pub(crate) struct OwnResponses {
-    /// The requests that no backend could answer.
+    /// The error responses to requests that no backend could serve.
     pub(crate) unanswered: BTreeMap<AppName, u64>,
-    /// The fresh copies from the cache.
+    /// The fresh responses from the cache.
     pub(crate) hits: BTreeMap<AppName, u64>,
 }
 
@@ -50,7 +51,7 @@ struct Backend {
 
 #[derive(Debug, Clone, Copy, Default)]
 struct Counters {
-    /// Requests and connections that were begun, also those that were then retried on another backend.
+    /// Requests and connections that were started, including attempts that were then retried on another backend.
     attempts: u64,
     failures: u64,
     responses: u64,
@@ -75,9 +76,10 @@ impl Meter {
             backend.is_in_pools = true;
             backend.is_http = is_http;
         }
+
         let mut traffic = HashMap::new();
         self.backends.retain(|_, backend| {
-            // A backend that has left the pools is read until its last request has ended.
+            // Keep reading a backend that has left the pools until its last request has finished.
             let stays = std::mem::take(&mut backend.is_in_pools) || backend.load.active.load(Ordering::Relaxed) > 0;
             backend.read(&mut traffic);
             stays
@@ -90,6 +92,7 @@ impl Meter {
             traffic.entry((app.clone(), None)).or_default().add(count, 0, &ResponseTimes::default());
         }
         self.own = own;
+
         traffic
     }
 }
@@ -113,10 +116,13 @@ impl Backend {
         if new.attempts + new.failures + new.responses == 0 {
             return;
         }
+
         let times = self.load.responses.take_times();
         let own = traffic.entry((self.app.clone(), Some(self.address))).or_default();
         own.add(new.attempts, new.failures + new.server_errors, &times);
-        // An HTTP application counts what its clients get, so a failure is not an error if a retry succeeds.
+
+        // An HTTP application counts the responses that its clients get, so a failed attempt is not an error if a retry
+        // succeeds.
         let (requests, errors) =
             if self.is_http { (new.responses, new.server_errors) } else { (new.attempts, new.failures) };
         traffic.entry((self.app.clone(), None)).or_default().add(requests, errors, &times);

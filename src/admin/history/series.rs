@@ -12,11 +12,13 @@ use super::meter::{Key, Traffic};
 use super::steps::{Axis, Steps};
 use crate::view::TrafficView;
 
-/// The period of the present p50 and p99: the last 50 to 60 s.
+/// The window for the current p50 and p99: the last 50 to 60 s.
 const MINUTE: Axis = Axis { step_seconds: 10, steps: 6 };
-/// The period of the present rate of requests: the last 10 s of [`Range::Recent`].
+
+/// The window for the current request rate: the last 10 s of [`Range::Recent`].
 pub(super) const RATE: Axis = Axis { steps: 5, ..Range::Recent.axis() };
-/// The period of the present share of errors: the last minute of [`Range::Recent`].
+
+/// The window for the current error ratio: the last minute of [`Range::Recent`].
 const ERROR_SHARE: Axis = Axis { steps: 30, ..Range::Recent.axis() };
 
 /// The history of an application or a backend.
@@ -28,7 +30,7 @@ pub(super) struct Series {
     /// Whether the pools had the application or backend at the last sample.
     #[serde(skip)]
     pub(super) is_present: bool,
-    /// The address that people see if that in `key` is an alias for the tunnel.
+    /// The address to show to users, if the address in `key` is only an internal alias for the tunnel.
     #[serde(skip)]
     pub(super) behind_alias: Option<SocketAddr>,
     /// One track for each of [`Range::ALL`].
@@ -40,7 +42,8 @@ pub(super) struct Series {
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 struct Track {
     points: Steps<Point>,
-    /// The response times of the step in progress. Its quantiles cannot be computed from those of its samples.
+    /// The response times of the step in progress. They are kept in full, because a step's quantiles cannot be computed
+    /// from the quantiles of its samples.
     times: Steps<ResponseTimes>,
 }
 
@@ -78,6 +81,7 @@ impl Series {
             let point = track.points.entry(step);
             let times = track.times.entry(step);
             times.add(&traffic.times);
+
             let micros = |share| times.quantile(share).map_or(0, |time| count(time.as_micros() as u64));
             *point = Point {
                 requests: point.requests.saturating_add(count(traffic.requests)),
@@ -86,6 +90,7 @@ impl Series {
                 p99: micros(0.99),
             };
         }
+
         self.minute.entry(MINUTE.step(time)).add(&traffic.times);
     }
 
@@ -98,7 +103,7 @@ impl Series {
         self.minute.merge(&other.minute, ResponseTimes::add);
     }
 
-    /// Drops all that the axes which end at `end` do not show.
+    /// Drops the steps that are too old for the time axes ending at `end`.
     pub(super) fn prune(&mut self, end: SystemTime) {
         for (track, range) in self.tracks.iter_mut().zip(Range::ALL) {
             track.points.prune(range.axis(), end);
@@ -107,12 +112,14 @@ impl Series {
         self.minute.prune(MINUTE, end);
     }
 
-    /// Returns the history on an axis that ends at `end`. `rate_period` is the time that was counted within [`RATE`].
+    /// Returns the history on a time axis that ends at `end`. `rate_period` is how long the balancer was counting
+    /// within the window [`RATE`], and is the divisor of the request rate.
     pub(super) fn view(&self, range: Range, end: SystemTime, rate_period: Duration) -> TrafficView {
         let point = |range: Range, step| self.tracks[range as usize].points.get(step).copied().unwrap_or_default();
         let points = || range.axis().until(end).map(|step| point(range, step));
         let newest: f64 = RATE.until(end).map(|step| f64::from(point(Range::Recent, step).requests)).sum();
         let recent = || ERROR_SHARE.until(end).map(|step| point(Range::Recent, step));
+
         let mut minute = ResponseTimes::default();
         for times in MINUTE.until(end).filter_map(|step| self.minute.get(step)) {
             minute.add(times);
@@ -138,7 +145,7 @@ impl Series {
 }
 
 impl Point {
-    /// Adds the counts of `other`. Quantiles cannot be added, so those of the point with more requests stay.
+    /// Adds the counts of `other`. Quantiles cannot be added, so this keeps those of the point with more requests.
     fn merge(&mut self, other: &Self) {
         let larger = if other.requests > self.requests { *other } else { *self };
         *self = Self {

@@ -1,13 +1,14 @@
 //! Values on a time axis with steps of equal length. This module does no I/O.
 //!
-//! Steps are counted from 1970. So all series share their axis, also with those of other processes and balancers.
+//! Steps are numbered from 1970. So all series have the same step boundaries, even across processes and balancers.
 
 use std::ops::RangeInclusive;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use serde::{Deserialize, Serialize};
 
-/// Number of entries by which [`Steps`] grows. Doubling would leave up to half of its memory unused.
+/// Maximum number of entries by which [`Steps`] grows at once. The doubling of a `Vec` would leave up to half of its
+/// memory unused.
 const GROWTH: usize = 8;
 
 /// A time axis.
@@ -26,7 +27,7 @@ impl Axis {
         u32::try_from(seconds / u64::from(self.step_seconds)).unwrap_or(u32::MAX)
     }
 
-    /// Returns the numbers of all steps, if the last one contains `end`.
+    /// Returns the numbers of all steps of this axis, placed so that its last step contains `end`.
     pub(super) fn until(self, end: SystemTime) -> RangeInclusive<u32> {
         let last = self.step(end);
         last.saturating_sub(self.steps - 1)..=last
@@ -48,7 +49,7 @@ impl<T: Default> Steps<T> {
         self.find(step).ok().map(|index| &self.0[index].1)
     }
 
-    /// Returns the value of a step. A step without one gets the default.
+    /// Returns the value of a step, and first inserts the default if the step has none.
     pub(super) fn entry(&mut self, step: u32) -> &mut T {
         let index = self.find(step).unwrap_or_else(|index| {
             if self.0.len() == self.0.capacity() {
@@ -67,8 +68,9 @@ impl<T: Default> Steps<T> {
         }
     }
 
-    /// Drops the steps before the axis that ends at `end`. Later steps stay while there is room, because the clock may
-    /// be wrong for a moment, as after a boot. There is always room for the step after `end`.
+    /// Drops the steps that are too old for the axis that ends at `end`. Steps after `end` are kept while there is
+    /// room, because the clock may be behind for a moment, for example after a boot. There is always room for the first
+    /// step after `end`.
     pub(super) fn prune(&mut self, axis: Axis, end: SystemTime) {
         let first = *axis.until(end).start();
         let room = axis.steps as usize + 1;

@@ -1,4 +1,4 @@
-//! Tests of the history, with a clock of their own.
+//! Tests of the history, with a simulated clock.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -13,7 +13,7 @@ use scrimp_model::pool::Endpoint;
 use super::*;
 use crate::view::TrafficView;
 
-/// The beginning of a step in each range.
+/// A time, in seconds since 1970, at which a step begins in every range.
 const START: u64 = 1_800_000_000;
 
 struct Balancer {
@@ -44,7 +44,7 @@ impl Balancer {
         self.pools.endpoints.retain(|(_, address), _| address.port() != port);
     }
 
-    /// Takes one sample after `time`.
+    /// Advances the clock by `time`, and takes one sample.
     fn wait(&mut self, time: Duration) {
         self.now += time;
         self.history.sample(
@@ -60,7 +60,7 @@ impl Balancer {
         self.history.view(range).traffic.into_iter().find(|one| one.app == "web" && one.address == address).unwrap()
     }
 
-    /// Replaces the process by one that starts after `pause`.
+    /// Simulates a restart with `pause` of downtime: saves the history, and restores it in a new process.
     fn restart(&mut self, pause: Duration) {
         let json = serde_json::to_string(&self.history.record()).unwrap();
 
@@ -100,12 +100,14 @@ fn all_series_share_one_axis() {
     }
     serve(&lb.add("web", "b", 2), 10, 200, 4);
     lb.wait(STEP);
+
     let view = lb.history.view(Range::Recent);
     assert_eq!(last(&view.times, 5), [START - 2, START, START + 2, START + 4, START + 6]);
     assert_eq!(last(&view.seconds, 5), [0.0, 2.0, 2.0, 2.0, 2.0]);
     assert_eq!(last(&lb.traffic(Range::Recent, None).requests, 5), [0, 20, 20, 20, 10]);
     assert_eq!(last(&lb.traffic(Range::Recent, Some(2)).requests, 5), [0, 0, 0, 0, 10]);
     assert!((lb.traffic(Range::Day, None).rate - 70.0 / 8.0).abs() < 0.01);
+
     for (range, steps) in [(Range::Recent, 150), (Range::Hour, 120), (Range::Day, 288)] {
         let view = lb.history.view(range);
         let web = lb.traffic(range, None);
@@ -128,6 +130,7 @@ fn quantiles_are_right_in_each_range() {
             serve(&quick, 49, 200, millis);
             lb.wait(STEP);
         }
+
         for range in Range::ALL {
             let web = lb.traffic(range, None);
             assert_near(web.p50_ms, millis);
@@ -136,6 +139,7 @@ fn quantiles_are_right_in_each_range() {
             assert_near(last(&web.p99, 1)[0], if range == Range::Recent { millis } else { millis * 5 });
         }
         assert_near(lb.traffic(Range::Day, Some(2)).p50_ms, millis * 5);
+
         (0..30).for_each(|_| lb.wait(STEP));
         assert_eq!(lb.traffic(Range::Day, None).p99_ms, None, "a minute has passed");
     }
@@ -149,20 +153,23 @@ fn application_counts_the_errors_that_clients_get() {
 
     serve(&good, 5, 404, 1);
     serve(&bad, 3, 500, 1);
-    // This attempt was retried.
+    // Add a failed attempt that was retried. It counts as an error of the backend, but not of the application.
     bad.requests.fetch_add(1, Ordering::Relaxed);
     bad.record_failure(Instant::now());
     lb.wait(STEP);
     assert_eq!(last(&lb.traffic(Range::Recent, Some(2)).errors, 1), [4]);
-    // The backends leave, and one of them still has a request.
+
+    // Both backends leave the pools while `bad` still has an open request, whose response must be counted.
     serve(&good, 2, 200, 1);
     bad.active.store(1, Ordering::Relaxed);
     lb.pools = Pools::default();
     lb.wait(STEP);
+
     serve(&bad, 1, 502, 1);
     lb.unanswered.insert("web".parse().unwrap(), 7);
     lb.wait(STEP);
     lb.wait(STEP);
+
     let web = lb.traffic(Range::Recent, None);
     assert_eq!((last(&web.requests, 4), last(&web.errors, 4)), (&[8, 2, 8, 0][..], &[3, 0, 8, 0][..]));
 }
@@ -172,9 +179,11 @@ fn tcp_application_counts_connections_and_failures() {
     let mut lb = Balancer::new();
     let load = lb.add("web", "a", 1);
     lb.pools.endpoints.values_mut().for_each(|endpoint| endpoint.protocol = Protocol::Tcp);
+
     load.requests.fetch_add(5, Ordering::Relaxed);
     load.record_failure(Instant::now());
     lb.wait(STEP);
+
     let web = lb.traffic(Range::Hour, None);
     assert_eq!((last(&web.requests, 1)[0], last(&web.errors, 1)[0], last(&web.p50, 1)[0]), (5, 1, None));
 }
@@ -186,12 +195,15 @@ fn new_port_continues_the_series_of_its_node() {
     serve(&lb.add("web", "b", 9), 100, 200, 1);
     serve(&old, 10, 200, 1);
     lb.wait(STEP);
+
     serve(&old, 3, 200, 1);
     serve(&lb.add("web", "a", 2), 4, 200, 1);
     lb.wait(STEP);
+
     lb.remove(1);
     lb.remove(9);
     lb.wait(STEP);
+
     assert_eq!(last(&lb.traffic(Range::Recent, Some(2)).requests, 3), [10, 7, 0]);
     assert_eq!(lb.history.view(Range::Recent).traffic.len(), 2);
 }
@@ -201,14 +213,17 @@ fn restart_leaves_a_gap_and_loses_nothing() {
     let mut lb = Balancer::new();
     serve(&lb.add("web", "a", 1), 10, 500, 900);
     lb.wait(STEP);
+
     lb.restart(STEP * 2);
     serve(&lb.add("web", "a", 1), 90, 200, 5);
     lb.wait(STEP);
+
     assert_eq!(last(&lb.history.view(Range::Recent).seconds, 4), [2.0, 0.0, 0.0, 2.0]);
     assert_eq!(last(&lb.traffic(Range::Recent, Some(1)).requests, 4), [10, 0, 0, 90]);
     let day = lb.traffic(Range::Day, None);
     assert_eq!((last(&day.requests, 1)[0], last(&day.errors, 1)[0]), (100, 10));
     assert_near(last(&day.p99, 1)[0], 900);
+
     lb.restart(Duration::from_secs(25 * 3600));
     assert_eq!(lb.history.view(Range::Day).traffic, []);
 }
@@ -218,9 +233,11 @@ fn clock_that_is_wrong_after_a_boot_loses_nothing() {
     let mut lb = Balancer::new();
     serve(&lb.add("web", "a", 1), 10, 200, 5);
     lb.wait(STEP);
+
     let right = std::mem::replace(&mut lb.now, UNIX_EPOCH);
     lb.restart(Duration::ZERO);
     (0..5).for_each(|_| lb.wait(STEP));
+
     lb.now = right;
     lb.wait(STEP * 30);
     assert_eq!(lb.traffic(Range::Hour, None).requests.iter().sum::<u32>(), 10);
@@ -234,6 +251,7 @@ fn size_of_a_series_is_limited() {
         serve(&load, 1, 200, step % 500);
         lb.wait(if step < 3800 { SAMPLE_GAP_MAX } else { STEP });
     }
+
     let bytes = serde_json::to_string(&lb.history.record()).unwrap().len();
     assert!(bytes < 50_000, "two series take {bytes} bytes as JSON");
     assert!(lb.traffic(Range::Day, None).requests.iter().all(|count| *count > 0));

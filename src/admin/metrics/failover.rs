@@ -1,4 +1,4 @@
-//! The metrics of the failover. A balancer without a floating address and without DNS names has none.
+//! The metrics of the failover. They are omitted on a balancer that has neither a floating IP address nor DNS names.
 
 use scrimp_report::failover::FailoverReport;
 use scrimp_sys::watch::Watched as _;
@@ -17,6 +17,7 @@ pub(super) fn families(sources: &Sources) -> Option<[Family; 4]> {
     };
     let calls = [("succeeded", &of.calls_succeeded), ("failed", &of.calls_failed)];
     let changes = [("move", &of.moves), ("add", &of.records_added), ("remove", &of.records_removed)];
+
     Some([
         gauges(
             "scrimp_failover_active",
