@@ -61,9 +61,12 @@ trait Rules: std::fmt::Debug + Send + Sync {
     fn shows(&self, write: &Request) -> bool;
     /// Returns the writes that are due now or later, the most urgent first. Each is safe without the others.
     fn changes(&self, detector: &Detector, now: Instant) -> Vec<Change>;
-    /// Returns a write that moves nothing, or `None` if there is none yet.
-    fn harmless_write(&self, detector: &Detector) -> Option<Request>;
-    /// Returns whether other calls may run beside the harmless write.
+
+    /// Returns a harmless write that tests the token's permissions. `None` until this balancer knows the address or
+    /// machine id that the write needs.
+    fn write_check(&self, detector: &Detector) -> Option<Request>;
+
+    /// Returns whether other calls may start while the write check is still in progress.
     fn may_overtake_check(&self, _detector: &Detector) -> bool {
         true
     }
@@ -75,8 +78,9 @@ trait Rules: std::fmt::Debug + Send + Sync {
     fn warnings(&self, detector: &Detector, now: Instant) -> Vec<(Instant, Warning)>;
     /// Returns what the last reads found, or `None` before the first.
     fn observation(&self, detector: &Detector) -> Option<Observation>;
-    /// Returns whether this balancer waits for another one to take over.
-    fn expects_successor(&self, _judge: &Detector) -> bool {
+
+    /// Returns whether this balancer is leaving, and waits for another balancer to take over the target.
+    fn expects_successor(&self, _detector: &Detector) -> bool {
         false
     }
     /// Returns the id of this machine at the provider.
@@ -142,9 +146,11 @@ impl Core {
             schedule.restart(now);
             self.targets.insert(target, schedule);
         }
-        let names = self.targets.keys().filter(|target| matches!(target, Target::Name(_))).count();
+
+        // All DNS names share the rate limit of one provider.
+        let name_count = self.targets.keys().filter(|target| matches!(target, Target::Name(_))).count();
         for (_, schedule) in self.targets.iter_mut().filter(|(target, _)| matches!(target, Target::Name(_))) {
-            schedule.budget.share(names * schedule.rules.reads().len());
+            schedule.budget.share(name_count * schedule.rules.reads().len());
         }
     }
 
@@ -157,7 +163,7 @@ impl Core {
         for (target, schedule) in &mut self.targets {
             schedule.note_peer_change(peer_change, now);
             let id = CallId(self.last_call.0 + 1);
-            let limited_until = self.limited_until[provider(target)].filter(|end| now < *end);
+            let limited_until = self.limited_until[provider_index(target)].filter(|end| now < *end);
             if let Some(request) = schedule.update(id, &self.detector, limited_until, now) {
                 self.last_call = id;
                 calls.push(Call { id, target: target.clone(), request });
@@ -172,7 +178,7 @@ impl Core {
             return;
         };
         if let Err(ProviderError { kind: ErrorKind::RateLimited(Some(wait)), .. }) = &result {
-            let end = &mut self.limited_until[provider(target)];
+            let end = &mut self.limited_until[provider_index(target)];
             *end = (*end).max(Some(now + *wait));
         }
         self.events.extend(schedule.finish(target, result, &mut self.detector, now));
@@ -182,11 +188,12 @@ impl Core {
     /// Returns when [`Core::update`] must be called although nothing has changed. `None` without a target.
     #[must_use]
     pub fn due(&self) -> Option<Instant> {
-        let of_target = |schedule: &Schedule| {
-            let warnings = schedule.rules.warnings(&self.detector, self.now).into_iter().map(|(from, _)| from);
-            warnings.chain(schedule.due())
+        let deadlines = |schedule: &Schedule| {
+            let warning_starts = schedule.rules.warnings(&self.detector, self.now).into_iter().map(|(from, _)| from);
+            warning_starts.chain(schedule.due())
         };
-        self.targets.values().flat_map(of_target).chain(self.detector.due()).filter(|due| *due > self.now).min()
+
+        self.targets.values().flat_map(deadlines).chain(self.detector.due()).filter(|due| *due > self.now).min()
     }
 
     /// Returns whether clients are led to this balancer.
@@ -233,7 +240,9 @@ impl Core {
         let holder = |(target, schedule): (&Target, &Schedule)| {
             let Target::Floating(address) = target else { return None };
             let Observation { is_own, entries, .. } = schedule.rules.observation(&self.detector)?;
-            entries.first()?.balancer.as_ref().map(|_| (*address, if is_own { HeldBy::This } else { HeldBy::Other }))
+            let has_known_holder = entries.first()?.balancer.is_some();
+            let held_by = if is_own { HeldBy::This } else { HeldBy::Other };
+            has_known_holder.then_some((*address, held_by))
         };
         self.targets.iter().filter_map(holder).collect()
     }
@@ -256,7 +265,7 @@ impl Core {
     }
 }
 
-/// Returns the index of a target's provider.
-fn provider(target: &Target) -> usize {
+/// Returns 0 for the provider of the floating addresses, and 1 for the DNS provider.
+fn provider_index(target: &Target) -> usize {
     usize::from(matches!(target, Target::Name(_)))
 }

@@ -29,20 +29,25 @@ impl Budget {
         self.cost = READ_COST.saturating_mul(reads.try_into().unwrap_or(u32::MAX));
     }
 
-    /// Returns the shortest time between two rounds at rest, with which the debt shrinks. That makes 720 reads an hour.
-    pub(super) fn rest(&self) -> Duration {
+    /// Returns the shortest interval between rounds while nothing changes. It allows 720 reads an hour, which is below
+    /// the rate limit, so that the budget recovers after a burst.
+    pub(super) fn idle_interval(&self) -> Duration {
         self.cost * 5 / 4
     }
 
     /// Notes a round that has repaired nothing.
     pub(super) fn spend(&mut self, now: Instant) {
-        // Retries and rounds for expected repairs do not ask the budget, and must not use up the reserve for good.
-        self.paid_at = (self.paid_at.max(now) + self.cost).min(now + DEBT_MAX + self.cost * RESERVE);
+        // Cap the debt. Retries and rounds for expected repairs run even if the budget is exhausted, and would
+        // otherwise block the reserve indefinitely.
+        let paid_at_max = now + DEBT_MAX + self.cost * RESERVE;
+        self.paid_at = (self.paid_at.max(now) + self.cost).min(paid_at_max);
     }
 
     /// Returns the earliest time, not before `wanted`, for a round that may repair nothing.
-    pub(super) fn allow(&self, wanted: Instant, uses_reserve: bool) -> Instant {
-        let credit = DEBT_MAX + if uses_reserve { self.cost * RESERVE } else { Duration::ZERO };
+    pub(super) fn earliest_round(&self, wanted: Instant, uses_reserve: bool) -> Instant {
+        let reserve = if uses_reserve { self.cost * RESERVE } else { Duration::ZERO };
+        let credit = DEBT_MAX + reserve;
+
         wanted + (self.paid_at + self.cost).saturating_duration_since(wanted + credit)
     }
 }

@@ -81,13 +81,28 @@ struct History {
     missing_since: Option<Instant>,
     /// The time since which this balancer reaches all of its applications and more.
     fewer_apps_since: Option<Instant>,
-    /// Its last sign of life, and the length of the pause that follows.
-    pause: Option<(Instant, Duration)>,
-    /// When a read or the roster last named it.
-    named_at: Instant,
+    /// The protection from being replaced that the owner's last sign of life has earned it.
+    pause: Option<Pause>,
+    /// When the owner last appeared at the provider or among the known balancers.
+    seen_at: Instant,
 }
 
-/// The part of another balancer whose change makes this one read again.
+/// A period in which a silent owner is not replaced, because a change at the provider proves that it is alive.
+#[derive(Debug, Clone, Copy)]
+struct Pause {
+    /// When this balancer saw the change.
+    start: Instant,
+    length: Duration,
+}
+
+/// A probe response from a balancer of this cluster. A ready response is greater than one that is not ready.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct ProbeResponse<'a> {
+    is_ready: bool,
+    name: &'a NodeName,
+}
+
+/// A summary of another balancer's state. When it changes, this balancer reads the provider again.
 #[derive(Debug, PartialEq, Eq)]
 struct Peer {
     id: NodeId,
@@ -112,8 +127,8 @@ pub(super) enum PeerChange {
 }
 
 impl PeerChange {
-    fn new(has_other_membership: bool, has_other_readiness: bool) -> Self {
-        match (has_other_membership, has_other_readiness) {
+    fn new(membership_changed: bool, readiness_changed: bool) -> Self {
+        match (membership_changed, readiness_changed) {
             (true, _) => Self::Membership,
             (false, true) => Self::Readiness,
             (false, false) => Self::None,
@@ -171,20 +186,26 @@ impl Detector {
         self.apps_differed_at = self.apps_differed_at(now);
         let apps_differ = self.peers.iter().any(|peer| peer.has_other_apps);
         self.apps_differ_since = apps_differ.then(|| self.apps_differ_since.unwrap_or(now));
-        let mut named: BTreeMap<RecordOwner, Option<IpAddr>> = owners.map(|(one, at)| (one, Some(at))).collect();
+
+        // Also track the balancers that have no assignment, so that their history is known when they get one.
+        let mut tracked: BTreeMap<RecordOwner, Option<IpAddr>> =
+            owners.map(|(owner, address)| (owner, Some(address))).collect();
         for other in facts.others {
             for address in addresses(other) {
-                named.entry(RecordOwner::Address(*address)).or_insert(Some(*address));
+                tracked.entry(RecordOwner::Address(*address)).or_insert(Some(*address));
             }
             if let Some(machine) = machine(other) {
-                named.entry(RecordOwner::Machine(machine)).or_insert(None);
+                tracked.entry(RecordOwner::Machine(machine)).or_insert(None);
             }
         }
-        for (owner, address) in named {
+
+        for (owner, address) in tracked {
             self.update_history(facts, owner, address, now);
         }
-        let memory = if self.histories.len() > REMEMBERED_MAX { Duration::ZERO } else { MEMORY };
-        self.histories.retain(|_, history| now <= history.named_at + memory);
+
+        let retention = if self.histories.len() > REMEMBERED_MAX { Duration::ZERO } else { MEMORY };
+        self.histories.retain(|_, history| now <= history.seen_at + retention);
+
         peer_change
     }
 
@@ -193,24 +214,33 @@ impl Detector {
         let own = facts.own;
         let is_ready = own.readiness.is_ready() && !own.is_leaving && self.held_until.is_none();
         let addresses = &own.failover.public_addresses;
-        let peer_change = PeerChange::new(
-            (own.is_leaving, addresses) != (self.is_leaving, &self.addresses),
-            is_ready != self.is_ready,
-        );
-        if is_ready != self.is_ready {
+        let membership_changed = own.is_leaving != self.is_leaving || *addresses != self.addresses;
+        let readiness_changed = is_ready != self.is_ready;
+
+        if readiness_changed {
             self.since = now;
         }
-        (self.is_ready, self.is_leaving) = (is_ready, own.is_leaving);
+        self.is_ready = is_ready;
+        self.is_leaving = own.is_leaving;
         self.addresses.clone_from(addresses);
-        self.serves_since = self.serves_since.or_else(|| is_ready.then_some(now)).filter(|_| !own.is_leaving);
-        peer_change
+
+        if own.is_leaving {
+            self.serves_since = None;
+        } else if is_ready {
+            self.serves_since.get_or_insert(now);
+        }
+
+        PeerChange::new(membership_changed, readiness_changed)
     }
 
     fn update_peers(&mut self, facts: &Facts<'_>) -> PeerChange {
         let peer = |other: &OtherBalancer| {
             let is_present = other.is_present();
-            let answers = |address| matches!(answer(facts, address), Some(Answer::Ready(name)) if *name == other.name);
-            (is_present || addresses(other).iter().any(answers)).then(|| Peer {
+            let responds_ready =
+                |address| matches!(probe_answer(facts, address), Some(Answer::Ready(name)) if *name == other.name);
+            let is_heard = is_present || addresses(other).iter().any(responds_ready);
+
+            is_heard.then(|| Peer {
                 id: other.id,
                 is_ahead: other.name < self.node,
                 is_present,
@@ -221,8 +251,9 @@ impl Detector {
             })
         };
         let peers: Vec<_> = facts.others.iter().filter_map(peer).collect();
-        let is_same = peers.iter().map(Peer::membership).eq(self.peers.iter().map(Peer::membership));
-        let peer_change = PeerChange::new(!is_same, peers != self.peers);
+        let same_membership = peers.iter().map(Peer::membership).eq(self.peers.iter().map(Peer::membership));
+        let peer_change = PeerChange::new(!same_membership, peers != self.peers);
+
         self.peers = peers;
         peer_change
     }
@@ -238,18 +269,24 @@ impl Detector {
             missing_since: None,
             fewer_apps_since: None,
             pause: None,
-            named_at: now,
+            seen_at: now,
         });
-        let was_heard = history.unheard_since.is_none();
-        history.pause = history.pause.filter(|(sign, _)| now <= *sign + SIGN_WINDOW || !(is_heard || was_heard));
+
+        // A pause only protects an owner that stays silent. Drop it when the owner is heard, unless the sign of life is
+        // so recent that this side may not have noticed the partition yet.
+        let stays_silent = !is_heard && history.unheard_since.is_some();
+        history.pause = history.pause.filter(|pause| stays_silent || now <= pause.start + SIGN_WINDOW);
+
         if history.status != status {
-            (history.status, history.since) = (status, now);
+            history.status = status;
+            history.since = now;
         }
-        history.unheard_since = (!is_heard).then(|| history.unheard_since.unwrap_or(now));
+
         let probe = address.and_then(|address| facts.probes.get(&address));
+        history.unheard_since = (!is_heard).then(|| history.unheard_since.unwrap_or(now));
         history.missing_since = probe.filter(|probe| probe.answer == Answer::Missing).map(|probe| probe.since);
         history.fewer_apps_since = has_fewer_apps.then(|| history.fewer_apps_since.unwrap_or(now));
-        history.named_at = now;
+        history.seen_at = now;
     }
 
     /// Returns the status of an owner, and whether the gossip or a probe hears it.
@@ -257,56 +294,72 @@ impl Detector {
         // A new balancer may have the address, the machine or the name of a dead one.
         let balancers = facts.others.iter().filter(|other| owns(other, owner, address));
         let balancer = balancers.max_by_key(|other| (other.is_present(), is_ready(other)));
-        let own_addresses = balancer.map_or(&[][..], addresses);
-        // One answer is enough, because this machine may have no route for IPv6.
-        let answers = address.iter().chain(own_addresses).filter_map(|probed| {
-            let (name, says_ready) = match answer(facts, probed)? {
-                Answer::Ready(name) => (name, true),
-                Answer::NotReady(name) => (name, false),
-                Answer::Stranger | Answer::Missing => return None,
-            };
-            // A probe of the floating address may reach the last holder, or this machine if it is on an interface.
-            let counts =
-                *owner == RecordOwner::Address(*probed) || balancer.is_none_or(|balancer| balancer.name == *name);
-            (counts && *name != self.node).then_some((says_ready, name))
-        });
-        let answered = answers.max();
-        let is_probed = address.iter().chain(own_addresses).any(|probed| facts.probes.contains_key(probed));
         let is_present = balancer.is_some_and(OtherBalancer::is_present);
-        // A balancer that has not found its machine at the provider owns none.
+
+        // A response at any one address is enough, because this machine may have no route for IPv6.
+        let balancer_addresses = balancer.map_or(&[][..], addresses);
+        let probed_addresses = || address.iter().chain(balancer_addresses);
+        let response =
+            probed_addresses().filter_map(|probed| self.probe_response(facts, owner, balancer, *probed)).max();
+        let is_probed = probed_addresses().any(|probed| facts.probes.contains_key(probed));
+
+        // A balancer may not have looked up its machine id yet, so for a machine it is enough that the name matches.
+        let is_machine = matches!(owner, RecordOwner::Machine(_));
         let is_verified = |name: &NodeName| {
-            let mut named = facts.others.iter().filter(|other| other.is_present() && other.name == *name);
-            named.any(|other| matches!(owner, RecordOwner::Machine(_)) || owns(other, owner, address))
+            let mut members = facts.others.iter().filter(|other| other.is_present() && other.name == *name);
+            members.any(|other| is_machine || owns(other, owner, address))
         };
-        let status = match (balancer, answered) {
+        let is_foreign_server = address.is_some_and(|address| probe_answer(facts, &address) == Some(&Answer::Stranger));
+
+        let status = match (balancer, &response) {
             (Some(balancer), _) if is_present && is_leaving(balancer) => {
                 Status::Faulty(Reason::Leaving(balancer.name.clone()))
             }
-            // A probe is newer than the shared state.
-            (_, Some((true, name))) if is_verified(name) => Status::Ready(name.clone()),
-            (_, Some((true, name))) => Status::Unverified(name.clone()),
+            // A probe response is newer than the gossiped state, so it takes precedence.
+            (_, &Some(ProbeResponse { is_ready: true, name })) if is_verified(name) => Status::Ready(name.clone()),
+            (_, &Some(ProbeResponse { is_ready: true, name })) => Status::Unverified(name.clone()),
             (Some(balancer), None) if is_ready(balancer) => Status::Ready(balancer.name.clone()),
             (Some(balancer), None) if is_present && balancer.state.is_some() => {
                 Status::Faulty(Reason::NotReady(balancer.name.clone()))
             }
-            (Some(balancer), _) if !is_present && (is_probed || own_addresses.is_empty()) => {
+            (Some(balancer), _) if !is_present && (is_probed || balancer_addresses.is_empty()) => {
                 let reason = if balancer.membership == MemberState::Left { Reason::Leaving } else { Reason::Silent };
                 Status::Faulty(reason(balancer.name.clone()))
             }
-            (_, Some((false, name))) => Status::Faulty(Reason::NotReady(name.clone())),
-            (None, None)
-                if matches!(owner, RecordOwner::Machine(_))
-                    && address.is_some_and(|address| answer(facts, &address) == Some(&Answer::Stranger)) =>
-            {
-                Status::Stranger
-            }
-            // This includes a known balancer whose state or first probe is still on its way.
+            (_, &Some(ProbeResponse { is_ready: false, name })) => Status::Faulty(Reason::NotReady(name.clone())),
+            (None, None) if is_machine && is_foreign_server => Status::Stranger,
+            // A known balancer also counts as unknown until its gossiped state or its first probe result arrives.
             (_, None) => Status::Faulty(Reason::Unknown),
         };
-        (status, is_present || answered.is_some())
+
+        (status, is_present || response.is_some())
     }
 
-    /// Returns when a status changes although the facts do not.
+    /// Returns the response to the last probe of the address `probed`. `None` if there was none, or if it cannot be
+    /// attributed to `owner`. `balancer` is the known balancer that matches the owner, if any.
+    fn probe_response<'a>(
+        &self,
+        facts: &Facts<'a>,
+        owner: &RecordOwner,
+        balancer: Option<&OtherBalancer>,
+        probed: IpAddr,
+    ) -> Option<ProbeResponse<'a>> {
+        let response = match probe_answer(facts, &probed)? {
+            Answer::Ready(name) => ProbeResponse { is_ready: true, name },
+            Answer::NotReady(name) => ProbeResponse { is_ready: false, name },
+            Answer::Stranger | Answer::Missing => return None,
+        };
+
+        // Check which balancer has responded. A probe of the floating address may reach the previous holder, or this
+        // machine if the address is on one of its interfaces.
+        let is_from_owner =
+            *owner == RecordOwner::Address(probed) || balancer.is_none_or(|balancer| balancer.name == *response.name);
+        let is_from_self = *response.name == self.node;
+
+        (is_from_owner && !is_from_self).then_some(response)
+    }
+
+    /// Returns when the detector must be updated even if the facts do not change. `None` if no timer is pending.
     pub(super) fn due(&self) -> Option<Instant> {
         self.held_until
     }
@@ -370,32 +423,39 @@ impl Detector {
     /// Returns when this balancer may replace a ready owner that reaches fewer applications, but not before `earliest`.
     pub(super) fn improvement(&self, owner: &RecordOwner, earliest: Instant) -> Option<(Instant, Reason)> {
         let due = self.histories.get(owner)?.fewer_apps_since? + FEWER_APPS_WAIT;
-        Some((self.turn(due.max(earliest))?, Reason::FewerApps(self.balancer(owner)?.clone())))
+        let turn = self.turn(due.max(earliest))?;
+        Some((turn, Reason::FewerApps(self.balancer(owner)?.clone())))
     }
 
     /// Returns the last time at which different applications may have made a balancer ask for a move. That balancer can learn
     /// of them sooner than this one, so half of its wait is enough.
     pub(super) fn apps_differed_at(&self, now: Instant) -> Option<Instant> {
         let has_lasted = self.apps_differ_since.is_some_and(|since| now >= since + FEWER_APPS_WAIT / 2);
-        has_lasted.then_some(now).or(self.apps_differed_at)
+        if has_lasted { Some(now) } else { self.apps_differed_at }
     }
 
     /// Returns when this balancer has its turn for a repair that is possible from `due`. `None` if it is not ready.
     pub(super) fn turn(&self, due: Instant) -> Option<Instant> {
         let ahead = self.peers.iter().filter(|peer| peer.is_ahead && peer.is_present && !peer.is_leaving);
-        let ready = ahead.clone().filter(|peer| peer.is_ready).map(|_| TURN).sum::<Duration>();
-        // Balancers often become ready together, before they can know that of each other.
-        let present = ahead.map(|_| TURN).sum::<Duration>();
-        self.is_ready.then(|| (due + ready).max(self.since + present))
+        let wait_for_ready = ahead.clone().filter(|peer| peer.is_ready).map(|_| TURN).sum::<Duration>();
+
+        // Balancers often become ready together, before they can know that of each other. So right after becoming
+        // ready, also leave a turn to the peers that do not seem ready yet.
+        let wait_for_all = ahead.map(|_| TURN).sum::<Duration>();
+
+        self.is_ready.then(|| (due + wait_for_ready).max(self.since + wait_for_all))
     }
 
     /// Returns when this balancer must withdraw in favour of `successor`, and why. `None` if it need not.
     pub(super) fn withdrawal(&self, successor: &RecordOwner) -> Option<(Instant, Reason)> {
         let history = self.histories.get(successor).filter(|history| matches!(history.status, Status::Ready(_)))?;
         if self.is_leaving {
-            return Some((history.since, Reason::Leaving(self.node.clone())));
+            Some((history.since, Reason::Leaving(self.node.clone())))
+        } else if !self.is_ready {
+            Some((history.since.max(self.since) + NOT_READY_WAIT, Reason::NotReady(self.node.clone())))
+        } else {
+            None
         }
-        (!self.is_ready).then(|| (history.since.max(self.since) + NOT_READY_WAIT, Reason::NotReady(self.node.clone())))
     }
 
     /// Returns whether the rules let a balancer that hears the owner replace it.
@@ -408,7 +468,11 @@ impl Detector {
 
     /// Returns whether the rules have let the others replace this balancer at some time since `read_at`.
     pub(super) fn self_may_be_replaced(&self, read_at: Instant, now: Instant) -> bool {
-        self.is_leaving || if self.is_ready { self.since > read_at } else { now >= self.since + NOT_READY_WAIT }
+        if self.is_leaving {
+            return true;
+        }
+
+        if self.is_ready { self.since > read_at } else { now >= self.since + NOT_READY_WAIT }
     }
 
     /// Notes a change since the read at `read_at` that `actor` may have made. It is a sign of life if the rules do not
@@ -422,16 +486,21 @@ impl Detector {
             missing_since: None,
             fewer_apps_since: None,
             pause: None,
-            named_at: now,
+            seen_at: now,
         });
-        if !is_explained || history.unheard_since.is_some_and(|since| since <= read_at) {
-            let length = match history.pause {
-                Some((sign, length)) if now < sign + length => length,
-                Some((_, length)) if history.unheard_since.is_some() => PAUSE.after(length),
-                _ => PAUSE.initial,
-            };
-            history.pause = Some((now, length));
+
+        let was_silent_throughout = history.unheard_since.is_some_and(|since| since <= read_at);
+        if is_explained && !was_silent_throughout {
+            return;
         }
+
+        // Double the pause only if the previous one has run out, and the actor is still silent.
+        let length = match history.pause {
+            Some(last) if now < last.start + last.length => last.length,
+            Some(last) if history.unheard_since.is_some() => PAUSE.after(last.length),
+            _ => PAUSE.initial,
+        };
+        history.pause = Some(Pause { start: now, length });
     }
 
     /// Notes that a read shows an owner with an assignment that it did not have before. A balancer takes one when it is
@@ -447,11 +516,12 @@ impl Detector {
     /// Notes that another balancer has the assignment that this balancer had at `read_at`. Returns whether that is an
     /// unplanned loss.
     pub(super) fn note_loss(&mut self, read_at: Instant, now: Instant) -> bool {
-        let counts = self.serves_since.take_if(|since| *since <= read_at).is_some();
-        if counts {
+        let is_unplanned = self.serves_since.take_if(|since| *since <= read_at).is_some();
+        if is_unplanned {
             self.held_until = Some(now + LOSS_HOLD);
         }
-        counts
+
+        is_unplanned
     }
 
     /// Returns the warning for an address that answers `ready` but is not a member.
@@ -469,8 +539,8 @@ impl Detector {
     /// Returns the warning for an owner that would be replaced, but has shown a sign of life.
     pub(super) fn partition(&self, owner: &RecordOwner, target: Target, now: Instant) -> Option<(Instant, Warning)> {
         let history = self.histories.get(owner).filter(|history| history.pause_end().is_some_and(|end| now < end))?;
-        let (sign, pause) = history.pause?;
-        Some((sign, Warning::Partition { target, other: self.balancer(owner)?.clone(), pause }))
+        let Pause { start, length } = history.pause?;
+        Some((start, Warning::Partition { target, other: self.balancer(owner)?.clone(), pause: length }))
     }
 }
 
@@ -482,9 +552,9 @@ impl Peer {
 
 impl History {
     fn pause_end(&self) -> Option<Instant> {
-        let (sign, length) = self.pause?;
-        let has_left_since = matches!(self.status, Status::Faulty(Reason::Leaving(_))) && self.since > sign;
-        (self.unheard_since.is_some() && !has_left_since).then(|| sign + length)
+        let Pause { start, length } = self.pause?;
+        let has_left_since = matches!(self.status, Status::Faulty(Reason::Leaving(_))) && self.since > start;
+        (self.unheard_since.is_some() && !has_left_since).then(|| start + length)
     }
 }
 
@@ -498,7 +568,7 @@ fn wait(reason: &Reason) -> Duration {
     }
 }
 
-fn answer<'a>(facts: &Facts<'a>, address: &IpAddr) -> Option<&'a Answer> {
+fn probe_answer<'a>(facts: &Facts<'a>, address: &IpAddr) -> Option<&'a Answer> {
     facts.probes.get(address).map(|probe| &probe.answer)
 }
 
@@ -521,9 +591,15 @@ fn is_ready(other: &OtherBalancer) -> bool {
 /// Compares the applications that `other` reaches with those of this balancer: `Less` is a proper subset. Returns `None` if
 /// each reaches one that the other lacks, or if one of them is not ready.
 fn compare_apps(facts: &Facts<'_>, other: &OtherBalancer) -> Option<Ordering> {
-    let own = facts.own.failover.apps.as_ref().filter(|_| facts.own.readiness.is_ready())?;
-    let its = other.state.as_ref().filter(|_| is_ready(other))?.failover.apps.as_ref()?;
-    (its.is_subset(own) || own.is_subset(its)).then(|| its.len().cmp(&own.len()))
+    if !facts.own.readiness.is_ready() || !is_ready(other) {
+        return None;
+    }
+
+    let ours = facts.own.failover.apps.as_ref()?;
+    let theirs = other.state.as_ref()?.failover.apps.as_ref()?;
+    let is_comparable = theirs.is_subset(ours) || ours.is_subset(theirs);
+
+    is_comparable.then(|| theirs.len().cmp(&ours.len()))
 }
 
 /// Returns whether an owner, which probes reach at `address`, is this balancer.

@@ -39,9 +39,10 @@ pub(super) struct Floating {
     /// Whether `own` was found with the current settings.
     is_own_current: bool,
     read: Option<Read>,
-    /// Whether this balancer has asked for the address since the last read.
-    has_asked: bool,
-    /// The time of the read after which the provider was first busy with another balancer's move.
+    /// Whether this balancer has requested the address since the last read.
+    has_requested: bool,
+    /// Set when the provider first rejects a move because another balancer's move is in progress. It is the time of
+    /// the read before that rejection, and approximates when the other move began.
     busy_since: Option<Instant>,
     /// When this balancer last lost the address while the balancers reached different applications.
     gave_way_at: Option<Instant>,
@@ -55,7 +56,7 @@ impl Floating {
             own: None,
             is_own_current: false,
             read: None,
-            has_asked: false,
+            has_requested: false,
             busy_since: None,
             gave_way_at: None,
         }
@@ -70,25 +71,40 @@ impl Floating {
     }
 
     /// Returns the holder, unless it is this machine.
-    fn other(&self) -> Option<(RecordOwner, &Holder)> {
-        let holder = self.holder().filter(|_| !self.is_holder())?;
+    fn other_holder(&self) -> Option<(RecordOwner, &Holder)> {
+        if self.is_holder() {
+            return None;
+        }
+
+        let holder = self.holder()?;
         Some((RecordOwner::Machine(holder.machine.clone()), holder))
     }
 
     fn note_holder(&mut self, holder: Option<Holder>, detector: &mut Detector, now: Instant) -> bool {
-        let (was_holder, last_other) = (self.is_holder(), self.other().map(|(owner, _)| owner));
-        let has_asked = std::mem::take(&mut self.has_asked);
-        let is_same = self.holder().map(|last| &last.machine) == holder.as_ref().map(|new| &new.machine);
+        let was_holder = self.is_holder();
+        let last_other = self.other_holder().map(|(owner, _)| owner);
+        let has_requested = std::mem::take(&mut self.has_requested);
+        let is_same_holder = self.holder().map(|last| &last.machine) == holder.as_ref().map(|new| &new.machine);
+
         let last = self.read.take();
-        let since = last.as_ref().filter(|_| is_same).map_or(now, |last| last.since);
+        let since = match &last {
+            Some(last) if is_same_holder => last.since,
+            _ => now,
+        };
         self.read = Some(Read { holder, at: now, since });
         let busy_since = self.busy_since.filter(|since| now < *since + MOVE_TIME_MAX);
-        self.busy_since = busy_since.filter(|_| is_same);
-        let (Some(last), Some((new, _)), false) = (last, self.other(), is_same) else { return false };
+        if is_same_holder {
+            self.busy_since = busy_since;
+            return false;
+        }
+        self.busy_since = None;
+
+        // The detector only needs to learn of a move to another machine between two reads.
+        let (Some(last), Some((new_holder, _))) = (last, self.other_holder()) else { return false };
         let is_explained = if was_holder {
             detector.self_may_be_replaced(last.at, now)
         } else {
-            !has_asked && last_other.is_none_or(|other| detector.may_be_replaced(&other, now))
+            !has_requested && last_other.is_none_or(|other| detector.may_be_replaced(&other, now))
         };
         let apps_differed = detector.apps_differed_at(now).is_some_and(|at| at + MOVE_TIME_MAX >= last.at);
         // This is not a loss, which would make the balancer unready, and so cost it its DNS records.
@@ -96,9 +112,13 @@ impl Floating {
         if gives_way {
             self.gave_way_at = Some(now);
         }
-        detector.note_arrival(&new, now);
-        // A slow move proves only that its balancer lived when it asked.
-        detector.note_change(new, is_explained || apps_differed, busy_since.unwrap_or(last.at), now);
+
+        // A slow move only proves that the new holder was alive when it sent the request, so date the change back to
+        // when the provider became busy.
+        let changed_since = busy_since.unwrap_or(last.at);
+        detector.note_arrival(&new_holder, now);
+        detector.note_change(new_holder, is_explained || apps_differed, changed_since, now);
+
         was_holder && !gives_way && detector.note_loss(last.at, now)
     }
 }
@@ -120,7 +140,9 @@ impl Rules for Floating {
                 if self.own.as_ref() != Some(&machine) {
                     self.read = None;
                 }
-                (self.own, self.is_own_current) = (Some(machine), true);
+
+                self.own = Some(machine);
+                self.is_own_current = true;
             }
             Reply::Values(_) | Reply::Done => {}
         }
@@ -128,11 +150,11 @@ impl Rules for Floating {
     }
 
     fn note_write(&mut self, _: &Request) {
-        self.has_asked = true;
+        self.has_requested = true;
     }
 
     fn note_refusal(&mut self, kind: ErrorKind) {
-        self.has_asked = false;
+        self.has_requested = false;
         if kind == ErrorKind::Conflict && self.busy_since.is_none() {
             self.busy_since = self.read.as_ref().map(|read| read.at);
         }
@@ -143,42 +165,57 @@ impl Rules for Floating {
     }
 
     fn changes(&self, detector: &Detector, _: Instant) -> Vec<Change> {
-        let (Some(own), Some(read), false) = (&self.own, &self.read, self.is_holder()) else { return Vec::new() };
-        let replacement = match self.other() {
-            Some((holder, _)) => detector
-                .replacement(&holder, Duration::ZERO)
-                .or_else(|| detector.improvement(&holder, self.gave_way_at.map_or(read.since, |at| at + HOLD_DOWN))),
+        let (Some(own), Some(read)) = (&self.own, &self.read) else { return Vec::new() };
+        if self.is_holder() {
+            return Vec::new();
+        }
+
+        let takeover = match self.other_holder() {
+            Some((holder, _)) => detector.replacement(&holder, Duration::ZERO).or_else(|| {
+                let earliest = self.gave_way_at.map_or(read.since, |at| at + HOLD_DOWN);
+                detector.improvement(&holder, earliest)
+            }),
             None => detector.turn(read.since).map(|due| (due, Reason::Unassigned)),
         };
-        Vec::from_iter(replacement.map(|(due, reason)| Change {
+        let Some((due, reason)) = takeover else { return Vec::new() };
+
+        vec![Change {
             due,
             basis: Request::Holder,
             write: Request::Take(own.clone()),
             event: Some(Event::Took { address: self.address, reason }),
-        }))
+        }]
     }
 
-    fn harmless_write(&self, _: &Detector) -> Option<Request> {
+    fn write_check(&self, _: &Detector) -> Option<Request> {
         self.own.clone().map(Request::CheckFloating)
     }
 
     fn owners(&self) -> Vec<(RecordOwner, IpAddr)> {
-        let probed = |holder: &Holder| holder.address.filter(|_| !self.replaces_own_address).unwrap_or(self.address);
-        Vec::from_iter(self.other().map(|(owner, holder)| (owner, probed(holder))))
+        let Some((owner, holder)) = self.other_holder() else { return Vec::new() };
+        let probed = match holder.address {
+            Some(address) if !self.replaces_own_address => address,
+            _ => self.address,
+        };
+
+        vec![(owner, probed)]
     }
 
     fn assignments(&self, detector: &Detector) -> Vec<Assignment> {
-        vec![if self.read.is_some() && !self.is_holder() && !self.has_asked {
+        let may_hold = self.read.is_none() || self.is_holder() || self.has_requested;
+        let assignment = if !may_hold {
             Assignment::Released { cached_until: None }
         } else if detector.has_ready_peer(|_| true) {
             Assignment::Held
         } else {
             Assignment::Last
-        }]
+        };
+
+        vec![assignment]
     }
 
     fn warnings(&self, detector: &Detector, now: Instant) -> Vec<(Instant, Warning)> {
-        let Some((owner, holder)) = self.other() else { return Vec::new() };
+        let Some((owner, holder)) = self.other_holder() else { return Vec::new() };
         if detector.status(&owner) == Some(&Status::Stranger) {
             return vec![(now, Warning::Stranger { address: self.address, holder: holder.clone() })];
         }
@@ -191,11 +228,12 @@ impl Rules for Floating {
         let is_own = self.is_holder();
         let entry = self.read.as_ref()?.holder.as_ref().map(|holder| {
             let owner = RecordOwner::Machine(holder.machine.clone());
+            let balancer = if is_own { Some(detector.node()) } else { detector.balancer(&owner) };
+
             Destination {
                 address: holder.address,
                 machine: Some(holder.machine.0.clone().into()),
-                balancer: if is_own { Some(detector.node()) } else { detector.balancer(&owner) }
-                    .map(ToString::to_string),
+                balancer: balancer.map(ToString::to_string),
                 is_managed: is_own || detector.status(&owner) != Some(&Status::Stranger),
             }
         });

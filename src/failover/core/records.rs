@@ -54,8 +54,16 @@ struct Set {
 
 impl Set {
     fn new(id: RecordSet) -> Self {
-        let (values, addresses, unmarked) = (Values::new(), BTreeSet::new(), BTreeSet::new());
-        Self { id, values, addresses, unmarked, read_at: None, own_gone_at: None, is_adding: false, removing: None }
+        Self {
+            id,
+            values: Values::new(),
+            addresses: BTreeSet::new(),
+            read_at: None,
+            own_gone_at: None,
+            is_adding: false,
+            removing: None,
+            unmarked: BTreeSet::new(),
+        }
     }
 
     fn fits(&self, address: &IpAddr) -> bool {
@@ -139,7 +147,11 @@ impl Name {
         let last = std::mem::replace(&mut set.addresses, addresses);
         let removing = set.removing.take();
         set.unmarked.clear();
-        (set.values, set.is_adding) = (values, false);
+        set.values = values;
+        set.is_adding = false;
+
+        // Schedule the cleanup of marks without a record. A leaving balancer that has removed its own record will not
+        // add it again, so that mark can go at once.
         self.strays.retain(|address, _| !set.addresses.contains(address));
         for address in self.marks.keys().filter(|marked| set.fits(marked) && !set.addresses.contains(marked)) {
             let has_left =
@@ -167,7 +179,7 @@ impl Name {
 
     /// Returns the set that serves the clients of a record that is removed from `set`.
     fn fallback<'a>(&'a self, set: &'a Set, detector: &Detector) -> &'a Set {
-        let is_served = set.has_successor(detector) || detector.is_ready() && set.own(detector).next().is_some();
+        let is_served = set.has_successor(detector) || (detector.is_ready() && set.own(detector).next().is_some());
         let [ipv4, _] = &self.sets;
         if is_served { set } else { ipv4 }
     }
@@ -176,7 +188,9 @@ impl Name {
     fn belongs_in(&self, set: &Set, detector: &Detector, now: Instant) -> bool {
         let [ipv4, _] = &self.sets;
         let is_empty = set.addresses.is_empty() && ipv4.addresses.is_empty();
-        detector.is_ready() || is_empty && set.own_gone_at.is_some_and(|gone| now < gone + RESTORE_TIME)
+        let was_just_removed = set.own_gone_at.is_some_and(|gone| now < gone + RESTORE_TIME);
+
+        detector.is_ready() || (is_empty && was_just_removed)
     }
 
     fn additions(&self, set: &Set, detector: &Detector, now: Instant, changes: &mut Vec<Change>) {
@@ -196,33 +210,38 @@ impl Name {
     fn removal(&self, set: &Set, address: IpAddr, detector: &Detector) -> Option<(Instant, Reason)> {
         let set = self.fallback(set, detector);
         if detector.own_addresses().contains(&address) {
-            // Two balancers behind one NAT have the same address.
-            let is_shared = detector.has_ready_peer(|addresses| addresses.contains(&address));
+            // Keep the record if a ready balancer shares the address, as two balancers behind one NAT do.
+            if detector.has_ready_peer(|addresses| addresses.contains(&address)) {
+                return None;
+            }
+
             let withdrawals =
                 set.others(detector).filter_map(|other| detector.withdrawal(&RecordOwner::Address(other)));
-            return withdrawals.min_by_key(|(due, _)| *due).filter(|_| !is_shared);
+            return withdrawals.min_by_key(|(due, _)| *due);
         }
         let own = set.own_record(detector)?;
-        let must_wait = !self.has_conditional_writes && own > address;
-        let wait = if must_wait { CROSSING_WAIT } else { Duration::ZERO };
-        // A balancer without IPv6 cannot probe an AAAA record. It may be that of a balancer whose gossip is cut.
+
+        // A balancer without IPv6 cannot probe an AAAA record. Keep the record while an A record leads to an
+        // unverified balancer, because both may belong to a live balancer whose gossip is cut off.
         let is_unverified =
             |other| matches!(detector.status(&RecordOwner::Address(other)), Some(Status::Unverified(_)));
-        let may_live = !set.fits(&address) && set.others(detector).any(is_unverified);
-        detector.replacement(&RecordOwner::Address(address), wait).filter(|_| !may_live)
+        if !set.fits(&address) && set.others(detector).any(is_unverified) {
+            return None;
+        }
+
+        let must_wait = !self.has_conditional_writes && own > address;
+        let wait = if must_wait { CROSSING_WAIT } else { Duration::ZERO };
+        detector.replacement(&RecordOwner::Address(address), wait)
     }
 
     fn removals(&self, set: &Set, detector: &Detector, changes: &mut Vec<Change>) {
         for address in set.addresses.iter().filter(|address| self.marks.contains_key(address)).copied() {
-            if let Some((due, reason)) = self.removal(set, address, detector) {
-                let expected = self.has_conditional_writes.then(|| set.values.clone());
-                let event = Event::Removed { name: self.name.clone(), address, reason };
-                changes.push(set.change(
-                    due,
-                    Request::Remove(set.id.clone(), address.to_string(), expected),
-                    Some(event),
-                ));
-            }
+            let Some((due, reason)) = self.removal(set, address, detector) else { continue };
+
+            let expected = self.has_conditional_writes.then(|| set.values.clone());
+            let write = Request::Remove(set.id.clone(), address.to_string(), expected);
+            let event = Event::Removed { name: self.name.clone(), address, reason };
+            changes.push(set.change(due, write, Some(event)));
         }
     }
 
@@ -246,14 +265,17 @@ impl Name {
 impl Rules for Name {
     fn configure(&mut self, setup: &Setup) {
         if let Some(dns) = &setup.dns {
-            (self.ttl, self.has_conditional_writes) = (dns.ttl, dns.has_conditional_writes);
+            self.ttl = dns.ttl;
+            self.has_conditional_writes = dns.has_conditional_writes;
             self.is_program = dns.is_program;
         }
     }
 
     fn reads(&self) -> Vec<Request> {
-        // Most changes concern the A records, and can then follow without a further read.
-        [self.mark_set(), self.sets[1].id.clone(), self.sets[0].id.clone()].map(Request::List).into()
+        // Read the A records last. A write must directly follow a read of its set, and most writes concern the A
+        // records, so this order saves a read.
+        let [ipv4, ipv6] = &self.sets;
+        [self.mark_set(), ipv6.id.clone(), ipv4.id.clone()].map(Request::List).into()
     }
 
     fn note_read(&mut self, read: &Request, reply: Reply, detector: &mut Detector, now: Instant) -> bool {
@@ -292,20 +314,28 @@ impl Rules for Name {
     }
 
     fn changes(&self, detector: &Detector, now: Instant) -> Vec<Change> {
-        let mut changes = Vec::new();
-        if self.is_known() {
-            self.sets.iter().for_each(|set| self.additions(set, detector, now, &mut changes));
-            self.sets.iter().for_each(|set| self.removals(set, detector, &mut changes));
-            self.sets.iter().for_each(|set| self.cleanups(set, detector, now, &mut changes));
+        if !self.is_known() {
+            return Vec::new();
         }
+
+        // Order the changes by urgency.
+        let mut changes = Vec::new();
+        for set in &self.sets {
+            self.additions(set, detector, now, &mut changes);
+        }
+        for set in &self.sets {
+            self.removals(set, detector, &mut changes);
+        }
+        for set in &self.sets {
+            self.cleanups(set, detector, now, &mut changes);
+        }
+
         changes
     }
 
-    fn harmless_write(&self, detector: &Detector) -> Option<Request> {
-        detector
-            .own_addresses()
-            .first()
-            .map(|address| Request::CheckDns(self.name.clone(), mark(&self.cluster, *address)))
+    fn write_check(&self, detector: &Detector) -> Option<Request> {
+        let address = detector.own_addresses().first()?;
+        Some(Request::CheckDns(self.name.clone(), mark(&self.cluster, *address)))
     }
 
     fn may_overtake_check(&self, detector: &Detector) -> bool {
@@ -314,16 +344,20 @@ impl Rules for Name {
     }
 
     fn owners(&self) -> Vec<(RecordOwner, IpAddr)> {
-        let foreign = self.sets.iter().flat_map(|set| &set.addresses).filter(|one| !self.marks.contains_key(one));
+        let foreign =
+            self.sets.iter().flat_map(|set| &set.addresses).filter(|address| !self.marks.contains_key(address));
         self.marks.keys().chain(foreign).map(|address| (RecordOwner::Address(*address), *address)).collect()
     }
 
     fn assignments(&self, detector: &Detector) -> Vec<Assignment> {
+        let [ipv4, _] = &self.sets;
         let assignment = |set: &Set| {
             let is_unread = set.read_at.is_none() && set.own(detector).next().is_some();
-            if !is_unread && !set.is_adding && set.own_record(detector).is_none() {
+            let may_have_record = is_unread || set.is_adding || set.own_record(detector).is_some();
+
+            if !may_have_record {
                 Assignment::Released { cached_until: self.cached_until(set) }
-            } else if set.has_successor(detector) || self.sets[0].has_successor(detector) {
+            } else if set.has_successor(detector) || ipv4.has_successor(detector) {
                 Assignment::Held
             } else {
                 Assignment::Last
@@ -333,13 +367,14 @@ impl Rules for Name {
     }
 
     fn warnings(&self, detector: &Detector, now: Instant) -> Vec<(Instant, Warning)> {
+        let name = || self.name.clone();
         let mut warnings = Vec::new();
         for set in &self.sets {
-            let name = || self.name.clone();
             for address in set.others(detector).filter(|other| !set.unmarked.contains(other)) {
                 let owner = RecordOwner::Address(address);
                 warnings.extend(detector.unverified(&owner, address, Target::Name(name())));
-                warnings.extend(if !self.marks.contains_key(&address) {
+
+                let warning = if !self.marks.contains_key(&address) {
                     let from = detector.missing_since(&owner).map(|since| since + UNKNOWN_WAIT);
                     from.map(|from| (from, Warning::ForeignRecord { name: name(), address }))
                 } else if address.is_ipv6() || set.own(detector).next().is_some() || set.has_successor(detector) {
@@ -347,7 +382,8 @@ impl Rules for Name {
                 } else {
                     let replacement = detector.replacement(&owner, Duration::ZERO);
                     replacement.map(|(due, _)| (due, Warning::LastRecord { name: name(), address }))
-                });
+                };
+                warnings.extend(warning);
             }
         }
         warnings

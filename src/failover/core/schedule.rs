@@ -13,18 +13,26 @@ use super::budget::Budget;
 use super::detector::{Detector, PeerChange};
 use super::{CallId, Change, Event, Reply, Request, Rules, Target, Warning};
 
-/// Time between two rounds at rest. That makes 120 reads an hour, of the 3,600 calls that a Hetzner project has.
-const REST: Duration = Duration::from_secs(30);
-/// Time between two rounds for [`BUSY_TIME`] after a change.
-const BUSY: Duration = Duration::from_secs(5);
+/// Time between two rounds while nothing changes. That makes 120 reads an hour, of the 3,600 calls that a Hetzner
+/// project may make.
+const IDLE_INTERVAL: Duration = Duration::from_secs(30);
+
+/// Time between two rounds during the [`BUSY_TIME`].
+const BUSY_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Time after a write or a change of the balancers in which the provider is polled more often.
 const BUSY_TIME: Duration = Duration::from_secs(60);
-/// Replaces [`BUSY`] while this balancer waits for its successor.
-const HANDOVER: Duration = Duration::from_secs(1);
-/// The delays after failures.
+
+/// Time between two rounds while this balancer is leaving, and waits for another one to take the floating address.
+const HANDOVER_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The backoff after failed rounds.
 const RETRY: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(5));
-/// Replaces the longest delay of [`RETRY`] while no repair waits.
-const RETRY_AT_REST: Duration = Duration::from_secs(60);
-/// Number of failures in a row after which the trouble counts as lasting.
+
+/// Time between retries once failures persist, while no repair is pending and nothing has changed recently.
+const IDLE_RETRY_INTERVAL: Duration = Duration::from_secs(60);
+
+/// Number of consecutive failed rounds that are always retried quickly. Beyond it, the failure counts as persistent.
 const QUICK_RETRIES: u32 = 3;
 /// Time without a write after which a harmless one checks the token.
 const CHECK_INTERVAL: Duration = Duration::from_secs(24 * 3600);
@@ -95,15 +103,20 @@ impl Schedule {
 
     /// Abandons the round, and begins a new one that also checks the token.
     pub(super) fn restart(&mut self, now: Instant) {
-        (self.pending, self.round, self.ended_at, self.check_at) = (None, None, None, now);
-        // The error stays until a round has succeeded, but the backoff restarts.
+        self.pending = None;
+        self.round = None;
+        self.ended_at = None;
+        self.check_at = now;
+
+        // Restart the backoff, but keep reporting the error until a round has succeeded.
         self.failures = self.failures.take().map(|(_, error)| (0, error));
     }
 
     /// Notes how the balancers have changed.
     pub(super) fn note_peer_change(&mut self, peer_change: PeerChange, now: Instant) {
         if peer_change != PeerChange::None {
-            (self.peer_change, self.busy_until) = (self.peer_change.max(peer_change), now + BUSY_TIME);
+            self.peer_change = self.peer_change.max(peer_change);
+            self.busy_until = now + BUSY_TIME;
         }
     }
 
@@ -126,7 +139,8 @@ impl Schedule {
         if self.pending.as_ref().is_some_and(|pending| pending.request.is_check()) {
             self.due = self.check_overtaken_at(detector, now);
             if self.due.is_some_and(|due| due <= now) {
-                (self.pending, self.last_read) = (None, None);
+                self.pending = None;
+                self.last_read = None;
                 self.end_round(now);
             }
         }
@@ -148,43 +162,60 @@ impl Schedule {
 
     /// Returns when the pending check must give way to a new round. `None` while nothing waits for it.
     fn check_overtaken_at(&self, detector: &Detector, now: Instant) -> Option<Instant> {
-        let since = self.pending.as_ref().filter(|_| self.rules.may_overtake_check(detector))?.since;
-        let repair = self.rules.changes(detector, now).iter().map(|change| change.due).min();
+        let since = self.pending.as_ref()?.since;
+        if !self.rules.may_overtake_check(detector) {
+            return None;
+        }
+
+        let repair = self.next_repair(detector, now);
         let wanted = if self.peer_change == PeerChange::None { repair? } else { now };
         Some(wanted.max(since + CHECK_WAIT))
     }
 
+    /// Returns when the first write is due, or `None` if nothing needs repair.
+    fn next_repair(&self, detector: &Detector, now: Instant) -> Option<Instant> {
+        self.rules.changes(detector, now).iter().map(|change| change.due).min()
+    }
+
+    /// Begins a round if one is due, and returns its first read.
     fn begin_round(&mut self, detector: &Detector, now: Instant) -> Option<Request> {
         self.due = self.next_round(detector, now).filter(|due| now < *due);
         if self.due.is_some() {
             return None;
         }
-        (self.peer_change, self.has_written) = (PeerChange::None, false);
+
+        self.peer_change = PeerChange::None;
+        self.has_written = false;
         self.round.insert(self.rules.reads().into()).pop_front()
     }
 
     /// Returns when the next round begins, or `None` for at once.
     fn next_round(&self, detector: &Detector, now: Instant) -> Option<Instant> {
         let ended_at = self.ended_at?;
-        let repair = self.rules.changes(detector, now).iter().map(|change| change.due).min();
-        let is_busy = ended_at < self.busy_until;
         let failures = self.failure_count();
         let backoff = failures.checked_sub(1).map_or(Duration::ZERO, |retries| RETRY.delay(retries));
-        // Before the first read, a ready balancer must assume that a repair waits.
-        if failures > 0
-            && (failures <= QUICK_RETRIES || detector.is_ready() && self.rules.observation(detector).is_none())
-        {
+
+        // Retry the first failures regardless of the budget. A ready balancer keeps doing so until it has read the
+        // target once, because it must assume that a repair is needed.
+        let may_need_repair = || detector.is_ready() && self.rules.observation(detector).is_none();
+        if failures > 0 && (failures <= QUICK_RETRIES || may_need_repair()) {
             return Some(ended_at + backoff);
         }
+
+        let is_busy = ended_at < self.busy_until;
         let interval = match (failures, is_busy) {
             _ if self.peer_change != PeerChange::None => backoff,
-            (0, true) if self.rules.expects_successor(detector) => HANDOVER,
-            (0, true) => BUSY,
-            (0, false) => REST.max(self.budget.rest()),
+            (0, true) if self.rules.expects_successor(detector) => HANDOVER_INTERVAL,
+            (0, true) => BUSY_INTERVAL,
+            (0, false) => IDLE_INTERVAL.max(self.budget.idle_interval()),
             (_, true) => backoff,
-            (_, false) => RETRY_AT_REST,
+            (_, false) => IDLE_RETRY_INTERVAL,
         };
-        let regular = self.budget.allow(ended_at + interval, self.peer_change == PeerChange::Membership);
+        let uses_reserve = self.peer_change == PeerChange::Membership;
+        let regular = self.budget.earliest_round(ended_at + interval, uses_reserve);
+
+        // A known repair does not wait for the interval or the budget, only for the backoff.
+        let repair = self.next_repair(detector, now);
         Some(repair.map_or(regular, |due| due.clamp(ended_at + backoff, regular)))
     }
 
@@ -207,7 +238,10 @@ impl Schedule {
             self.written = Some(Written { change, is_confirmed: false });
             return Some(write);
         }
-        if let Some(check) = self.rules.harmless_write(detector).filter(|_| now >= self.check_at) {
+
+        if now >= self.check_at
+            && let Some(check) = self.rules.write_check(detector)
+        {
             return Some(check);
         }
         self.failures = None;
@@ -238,8 +272,8 @@ impl Schedule {
         };
         let is_loss = self.rules.note_read(&request, reply, detector, now);
         let mut events = Vec::new();
-        if let Some(written) = self.written.take_if(|written| read_of(&written.change.write).as_ref() == Some(&request))
-        {
+        let is_covered = |written: &mut Written| read_of(&written.change.write).as_ref() == Some(&request);
+        if let Some(written) = self.written.take_if(is_covered) {
             if self.rules.shows(&written.change.write) {
                 events.extend(written.change.event);
             } else if written.is_confirmed {
@@ -247,7 +281,11 @@ impl Schedule {
                 self.fail(ProviderError::new(ErrorKind::Conflict, message), now);
             }
         }
-        events.extend(is_loss.then(|| Event::Lost { target: target.clone() }));
+
+        if is_loss {
+            events.push(Event::Lost { target: target.clone() });
+        }
+
         self.last_read = Some(request);
         events
     }
@@ -287,7 +325,8 @@ impl Schedule {
     }
 
     fn end_round(&mut self, now: Instant) {
-        (self.round, self.ended_at) = (None, Some(now));
+        self.round = None;
+        self.ended_at = Some(now);
         if !self.has_written {
             self.budget.spend(now);
         }
@@ -302,9 +341,9 @@ impl Schedule {
     }
 
     pub(super) fn misses_provider(&self, now: Instant) -> bool {
-        // A provider that answers may still take long for a change.
-        let is_unread = self.is_slow(now) && self.pending.as_ref().is_some_and(|pending| pending.request.is_read());
-        is_unread || self.failures.as_ref().is_some_and(|(_, error)| error.kind == ErrorKind::Unavailable)
+        // Count only slow reads: a reachable provider may still take long for a write.
+        let has_slow_read = self.is_slow(now) && self.pending.as_ref().is_some_and(|pending| pending.request.is_read());
+        has_slow_read || self.failures.as_ref().is_some_and(|(_, error)| error.kind == ErrorKind::Unavailable)
     }
 
     /// Returns the trouble with the provider, if there is any.

@@ -118,8 +118,10 @@ impl World {
 
     fn disturb(&mut self) {
         let all = 0..self.machines.len();
-        let (fault, index) = (self.rng.choice(Fault::ALL).unwrap(), self.rng.usize(all.clone()));
-        let (other, flag) = ((index + self.rng.usize(1..all.end)) % all.end, self.rng.bool());
+        let fault = self.rng.choice(Fault::ALL).unwrap();
+        let index = self.rng.usize(all.clone());
+        let other = (index + self.rng.usize(1..all.end)) % all.end;
+        let flag = self.rng.bool();
         self.trace(format_args!("FAULT {fault:?} at {index}, with {other} and {flag}"));
         match fault {
             Fault::Kill => self.kill(index),
@@ -166,7 +168,9 @@ impl World {
     fn calm_down(&mut self) -> u64 {
         self.trace(format_args!("CALM"));
         self.heal();
-        let (survivor, began) = (self.rng.usize(..self.machines.len()), self.now);
+
+        let survivor = self.rng.usize(..self.machines.len());
+        let began = self.now;
         for index in 0..self.machines.len() {
             if index == survivor || self.rng.bool() {
                 if self.machines[index].run.as_ref().is_none_or(|run| run.is_stopping) {
@@ -209,7 +213,9 @@ impl Drop for Seed {
 }
 
 fn run_history(seed: u64, totals: &mut Totals) {
-    let (_seed, mut world) = (Seed(seed), World::random(seed));
+    let _seed = Seed(seed);
+    let mut world = World::random(seed);
+
     for index in 0..world.machines.len() {
         world.start(index);
         let delay = world.rng.u64(..1500);

@@ -26,9 +26,11 @@ fn is_ready(machine: &Machine) -> bool {
 impl World {
     /// Checks a call that the balancer on machine `index` has decided on.
     pub(super) fn check_request(&self, index: usize, request: &Request) {
-        let (machine, run) = (&self.machines[index], self.run(index));
-        assert!(self.now >= run.limited_until, "{index} ignores Retry-After");
+        let machine = &self.machines[index];
+        let run = self.run(index);
         let has_seen = |set: &RecordSet, value: &str| run.seen[set].contains(value);
+        assert!(self.now >= run.limited_until, "{index} ignores Retry-After");
+
         match request {
             Request::Add(RecordSet::Marks(_), text) => {
                 assert!(marked(text).is_some_and(|one| machine.addresses.contains(&one)), "{index} marks {text}");
@@ -43,40 +45,54 @@ impl World {
                 assert!(!has_seen(&RecordSet::of(name.clone(), address), &address.to_string()), "{text} has a record");
             }
             Request::Remove(set @ (RecordSet::A(name) | RecordSet::Aaaa(name)), value, _) => {
-                let address = value.parse().unwrap();
-                let is_marked = has_seen(&RecordSet::Marks(name.clone()), &format!("shop {value}"));
-                assert!(is_marked && self.balancer_addresses.contains(&address), "{index} removes the foreign {value}");
-                let ipv4 = RecordSet::A(name.clone());
-                let mut rest = run.seen[set].union(&run.seen[&ipv4]);
-                assert!(rest.any(|other| other != value), "{index} decides to empty the {set}");
-                if machine.addresses.contains(&address) {
-                    assert!(!is_ready(machine), "{index} withdraws although it is ready");
-                } else {
-                    let has_added = machine
-                        .addresses
-                        .iter()
-                        .any(|own| [set, &ipv4].iter().any(|set| has_seen(set, &own.to_string())));
-                    assert!(has_added, "{index} removes {value} before it has added itself");
-                    // A machine without IPv6 cannot probe such an address. Only the gossip tells it whose that is.
-                    let can_probe = machine.addresses.iter().any(|own| own.is_ipv4() == address.is_ipv4());
-                    let victim = self.machines.iter().position(|one| one.addresses.contains(&address));
-                    self.check_replacement(
-                        index,
-                        victim.filter(|victim| can_probe || self.links[index][*victim].gossip),
-                    );
-                }
+                self.check_removal(index, set, name, value);
             }
             Request::Take(id) => {
                 assert_eq!(*id, machine.id);
                 assert!(run.seen_holder.as_ref().is_none_or(|holder| holder.0 != "stranger") || !self.has_stranger());
-                let holder =
-                    self.holder().filter(|holder| run.seen_holder.as_ref() == Some(&self.machines[*holder].id));
+
+                // Protect the holder only if the balancer has read it, has had time to hear of it, and does not reach
+                // more applications.
                 let is_settled = self.provider.changes.last().is_none_or(|moved| self.now >= moved + SPREAD_TIME);
-                let has_all_apps = |holder: &usize| self.machines[*holder].apps.len() >= machine.apps.len();
-                self.check_replacement(index, holder.filter(|_| is_settled).filter(has_all_apps));
+                let victim = self.holder().filter(|holder| {
+                    let holder = &self.machines[*holder];
+                    is_settled
+                        && run.seen_holder.as_ref() == Some(&holder.id)
+                        && holder.apps.len() >= machine.apps.len()
+                });
+                self.check_replacement(index, victim);
             }
             _ => {}
         }
+    }
+
+    /// Checks the decision of the balancer on machine `index` to remove the address `value` from a set of `name`.
+    fn check_removal(&self, index: usize, set: &RecordSet, name: &Hostname, value: &str) {
+        let machine = &self.machines[index];
+        let run = self.run(index);
+        let has_seen = |set: &RecordSet, value: &str| run.seen[set].contains(value);
+
+        let address = value.parse().unwrap();
+        let is_marked = has_seen(&RecordSet::Marks(name.clone()), &format!("shop {value}"));
+        assert!(is_marked && self.balancer_addresses.contains(&address), "{index} removes the foreign {value}");
+
+        let ipv4 = RecordSet::A(name.clone());
+        let mut records = run.seen[set].union(&run.seen[&ipv4]);
+        assert!(records.any(|other| other != value), "{index} decides to empty the {set}");
+
+        if machine.addresses.contains(&address) {
+            assert!(!is_ready(machine), "{index} withdraws although it is ready");
+            return;
+        }
+
+        let has_added =
+            machine.addresses.iter().any(|own| [set, &ipv4].iter().any(|set| has_seen(set, &own.to_string())));
+        assert!(has_added, "{index} removes {value} before it has added itself");
+
+        // A machine without IPv6 cannot probe an IPv6 address, so it can only learn its owner from the gossip.
+        let can_probe = machine.addresses.iter().any(|own| own.is_ipv4() == address.is_ipv4());
+        let victim = self.machines.iter().position(|other| other.addresses.contains(&address));
+        self.check_replacement(index, victim.filter(|victim| can_probe || self.links[index][*victim].gossip));
     }
 
     fn has_stranger(&self) -> bool {
@@ -144,8 +160,9 @@ impl World {
         let ready: BTreeSet<IpAddr> = ready.flat_map(|machine| machine.addresses.clone()).collect();
         for (index, machine) in self.machines.iter().enumerate() {
             let Some(run) = &machine.run else { continue };
-            let has = |name| machine.addresses.iter().any(|own| self.records(name).contains(own));
-            let has_assignment = self.holder() == Some(index) || self.names.iter().any(has);
+            let has_record = |name| machine.addresses.iter().any(|own| self.records(name).contains(own));
+            let has_assignment = self.holder() == Some(index) || self.names.iter().any(has_record);
+
             let is_trouble = |one: &Warning| {
                 matches!(one, Warning::Failed { .. } | Warning::Partition { .. } | Warning::Unverified { .. })
             };
@@ -162,7 +179,8 @@ impl World {
             return (!is_right).then(|| format!("the holder is {:?}", self.provider.holder));
         }
         self.names.iter().find_map(|name| {
-            let (records, marks) = (self.records(name), self.marks(name));
+            let records = self.records(name);
+            let marks = self.marks(name);
             let managed: BTreeSet<_> = &records - &self.foreign(name);
             (managed != ready || !marks.is_superset(&ready))
                 .then(|| format!("{name} has {records:?} and {marks:?}, not {ready:?}"))

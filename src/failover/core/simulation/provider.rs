@@ -45,18 +45,23 @@ pub(super) enum Health {
 pub(super) struct Fate {
     /// When the call has its effect, if it has one.
     pub(super) applied: Option<u64>,
-    pub(super) answered: u64,
-    /// The answer, unless it is the true one.
-    pub(super) answer: Option<Result<Reply, ProviderError>>,
+    /// When the caller gets the result.
+    pub(super) responded: u64,
+    /// A result that the caller gets instead of the real one.
+    pub(super) faked_result: Option<Result<Reply, ProviderError>>,
 }
 
 impl Health {
     pub(super) fn fate(self, request: &Request, rng: &mut Rng) -> Fate {
-        let longest = if self == Self::Slow { 2000 } else { 100 };
-        let there = rng.u64(1..=longest);
-        let back = there + rng.u64(1..=longest);
-        let error =
-            |applied, answered, kind| Fate { applied, answered, answer: Some(Err(ProviderError::new(kind, ""))) };
+        let latency_max = if self == Self::Slow { 2000 } else { 100 };
+        let there = rng.u64(1..=latency_max);
+        let back = there + rng.u64(1..=latency_max);
+
+        let error = |applied, responded, kind| Fate {
+            applied,
+            responded,
+            faked_result: Some(Err(ProviderError::new(kind, ""))),
+        };
         let is_write = !matches!(request, Request::List(_) | Request::Holder | Request::OwnMachine);
         match (self, rng.u8(..10)) {
             (Self::Down, _) | (Self::Flaky, 0) => error(None, back, ErrorKind::Unavailable),
@@ -70,13 +75,21 @@ impl Health {
                 error(None, back, ErrorKind::RateLimited(Some(Duration::from_secs(rng.u64(..20)))))
             }
             (Self::ReadOnly, _) if is_write => error(None, back, ErrorKind::Refused),
-            (Self::Deaf, _) if is_write => Fate { applied: None, answered: back, answer: Some(Ok(Reply::Done)) },
-            _ => Fate { applied: Some(there), answered: back, answer: None },
+            (Self::Deaf, _) if is_write => Fate { applied: None, responded: back, faked_result: Some(Ok(Reply::Done)) },
+            _ => Fate { applied: Some(there), responded: back, faked_result: None },
         }
     }
 }
 
-/// The truth at the provider.
+/// The machine that makes a call.
+#[derive(Debug)]
+pub(super) struct Caller {
+    pub(super) machine: MachineId,
+    /// The machine's own address, if the provider reports that for the holder of a floating address.
+    pub(super) address: Option<IpAddr>,
+}
+
+/// The actual state at the provider.
 #[derive(Debug, Default)]
 pub(super) struct Provider {
     pub(super) sets: BTreeMap<RecordSet, Values>,
@@ -98,25 +111,20 @@ impl Provider {
         if now < self.busy_until {
             return Fate {
                 applied: None,
-                answered: 100,
-                answer: Some(Err(ProviderError::new(ErrorKind::Conflict, ""))),
+                responded: 100,
+                faked_result: Some(Err(ProviderError::new(ErrorKind::Conflict, ""))),
             };
         }
         self.busy_until = now + 8000;
-        Fate { applied: Some(8000), answered: 8100, answer: None }
+        Fate { applied: Some(8000), responded: 8100, faked_result: None }
     }
 
-    /// Carries out a call of the machine `caller`, whose address the provider tells as `address`.
-    pub(super) fn apply(
-        &mut self,
-        request: &Request,
-        (caller, address): (&MachineId, Option<IpAddr>),
-        now: u64,
-    ) -> Result<Reply, ProviderError> {
+    /// Executes a call, and returns its real result.
+    pub(super) fn apply(&mut self, request: &Request, caller: &Caller, now: u64) -> Result<Reply, ProviderError> {
         let is_records = |set: &RecordSet| !matches!(set, RecordSet::Marks(_));
         let has_changed = match request {
             Request::List(set) => return Ok(Reply::Values(self.values(set))),
-            Request::OwnMachine => return Ok(Reply::Machine(caller.clone())),
+            Request::OwnMachine => return Ok(Reply::Machine(caller.machine.clone())),
             Request::Holder => return Ok(Reply::Holder(self.holder.clone())),
             Request::Remove(set, _, Some(expected)) if *expected != self.values(set) => {
                 return Err(ProviderError::new(ErrorKind::Conflict, ""));
@@ -129,12 +137,16 @@ impl Provider {
                 self.sets.entry(set.clone()).or_default().remove(value) && is_records(set)
             }
             Request::Take(machine) => {
-                let last = self.holder.replace(Holder { machine: machine.clone(), address });
+                let last = self.holder.replace(Holder { machine: machine.clone(), address: caller.address });
                 last.is_none_or(|last| last.machine != *machine)
             }
             Request::CheckDns(..) | Request::CheckFloating(_) => false,
         };
-        self.changes.extend(has_changed.then_some(now));
+
+        if has_changed {
+            self.changes.push(now);
+        }
+
         Ok(Reply::Done)
     }
 }

@@ -190,7 +190,8 @@ fn set_that_two_have_emptied_is_refilled() {
     for kind in DNS {
         let mut emptied = 0;
         for seed in testing::seeds(30) {
-            let (_seed, mut world) = (Seed(seed), World::new(seed, kind, 2));
+            let _seed = Seed(seed);
+            let mut world = World::new(seed, kind, 2);
             world.start_all();
             // Each withdraws in favour of the other, and does not hear that the other does the same.
             world.set_links(0, false, false);
@@ -240,7 +241,9 @@ fn partition_of_25_seconds_makes_one_move_or_four_changes() {
         assert!(!world.kind.is_dns() || (0..world.machines.len()).all(|index| world.leads_to(index)));
         world.heal();
         world.pass(20_000);
-        let (changes, limit) = (world.provider.changes.len(), if world.kind.is_dns() { 4 } else { 1 });
+
+        let changes = world.provider.changes.len();
+        let limit = if world.kind.is_dns() { 4 } else { 1 };
         assert!((1..=limit).contains(&changes), "{changes} changes");
         assert_eq!((world.flaw(), world.emptied_count), (None, 0));
     });
@@ -339,10 +342,11 @@ fn new_balancer_replaces_all_old_ones_after_10_seconds() {
 fn last_ipv6_record_goes_while_ipv4_is_served() {
     each_new(&DNS, &[2], |world| {
         world.machines[1] = world.new_machine(true);
-        let (name, rest) = (world.names[0].clone(), [world.machines[0].addresses[0]].into());
+        let name = world.names[0].clone();
+        let remaining = [world.machines[0].addresses[0]].into();
         world.start_all();
         world.drain(1, true);
-        assert!(world.time_until(|world| world.records(&name) == rest) <= 2000);
+        assert!(world.time_until(|world| world.records(&name) == remaining) <= 2000);
         assert!(world.time_until(|world| world.run(1).stage == Stage::Gone) >= 9900);
         world.pass(60_000);
         assert_eq!((world.flaw(), world.warnings(0), world.warnings(1)), (None, Vec::new(), Vec::new()));
@@ -359,7 +363,7 @@ fn last_ipv6_record_goes_while_ipv4_is_served() {
         world.heal();
         world.pass(10_000);
         world.kill(1);
-        assert!(world.time_until(|world| world.records(&name) == rest) <= 3500);
+        assert!(world.time_until(|world| world.records(&name) == remaining) <= 3500);
     });
 }
 
@@ -368,7 +372,9 @@ fn last_ipv4_record_stays_and_is_named() {
     each_new(&DNS, &[2], |world| {
         world.machines[1] = world.new_machine(true);
         world.machines[1].addresses.remove(0);
-        let (name, address) = (world.names[0].clone(), world.machines[0].addresses[0]);
+        let name = world.names[0].clone();
+        let address = world.machines[0].addresses[0];
+
         world.start_all();
         assert_eq!(world.run(0).core.assignment(), Assignment::Last);
         world.kill(0);
@@ -427,8 +433,13 @@ fn backend_that_changes_sides_causes_one_move_and_removes_no_record() {
 #[test]
 fn own_record_is_adopted_and_foreign_ones_stay() {
     each_new(&DNS, &[1], |world| {
-        let (name, own, dead) = (world.names[0].clone(), world.machines[0].addresses[0], [198, 51, 100, 2].into());
-        [own, dead, STRANGER].iter().for_each(|address| world.put(RecordSet::A(name.clone()), address.to_string()));
+        let name = world.names[0].clone();
+        let own = world.machines[0].addresses[0];
+        let dead = [198, 51, 100, 2].into();
+
+        for address in [own, dead, STRANGER] {
+            world.put(RecordSet::A(name.clone()), address.to_string());
+        }
         for mark in ["shop 198.51.100.3", "shop-2 198.51.100.2", "shop", "v=spf1"] {
             world.put(RecordSet::Marks(name.clone()), mark.to_owned());
         }
@@ -469,7 +480,9 @@ fn balancer_at_rest_reads_120_times_an_hour_and_writes_once_a_day() {
         world.calls.clear();
         world.pass(3_600_000);
         let mut counts = BTreeMap::new();
-        world.calls.drain(..).for_each(|(.., request)| *counts.entry(format!("{request:?}")).or_insert(0) += 1);
+        for (.., request) in world.calls.drain(..) {
+            *counts.entry(format!("{request:?}")).or_insert(0) += 1;
+        }
         assert!(counts.values().all(|count| (110..=120).contains(count)), "{counts:?}");
         world.pass(24 * 3_600_000);
         world.calls.retain(|(.., request)| !matches!(request, Request::List(_) | Request::Holder));
@@ -614,7 +627,9 @@ fn change_of_a_balancer_does_not_shorten_the_backoff() {
 #[test]
 fn mark_outlasts_a_late_write_of_a_dead_balancer() {
     each(&DNS, &[2], |world, _| {
-        let (name, address) = (world.names[0].clone(), world.machines[1].addresses[0]);
+        let name = world.names[0].clone();
+        let address = world.machines[1].addresses[0];
+
         world.kill(1);
         world.time_until(|world| !world.leads_to(1));
         world.pass(28_000);

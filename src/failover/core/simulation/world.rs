@@ -15,7 +15,7 @@ use scrimp_provider::floating::MachineId;
 use scrimp_provider::{ErrorKind, ProviderError};
 use scrimp_report::balancers::{BalancerState, OtherBalancer, Readiness};
 
-use super::provider::{Health, Provider};
+use super::provider::{Caller, Health, Provider};
 use crate::core::{Call, Core, DnsSetup, Event, Facts, FloatingSetup, Reply, Request, Setup};
 use crate::leave::{self, Leave, Stage};
 use crate::probes::results::Results;
@@ -101,13 +101,23 @@ pub(super) struct Link {
 #[derive(Debug)]
 enum Step {
     Wake,
-    /// The gossip brings news of this machine, or with `true` its echo requests time out.
-    Hear(usize, bool),
-    /// The probes are answered, or with `true` time out.
-    Probe(bool),
-    /// A call reaches the provider. With a delay, the true answer follows.
-    Apply(Call, (MachineId, Option<IpAddr>), Option<u64>),
-    Answer(Call, Result<Reply, ProviderError>),
+    /// The gossip delivers the state of the machine `about`. With `is_timeout`, echo requests to it time out instead.
+    Hear {
+        about: usize,
+        is_timeout: bool,
+    },
+    /// Probe responses arrive. With `is_timeout`, the probes without a response time out too.
+    Probe {
+        is_timeout: bool,
+    },
+    /// A call reaches the provider. The real result follows after `reply_delay`, if that is set.
+    Apply {
+        call: Call,
+        caller: Caller,
+        reply_delay: Option<u64>,
+    },
+    /// The result of a call reaches the balancer.
+    Reply(Call, Result<Reply, ProviderError>),
 }
 
 #[derive(Debug)]
@@ -147,7 +157,7 @@ impl World {
             now: 0,
             start: Instant::now(),
             kind,
-            names: Vec::from_iter(kind.is_dns().then(|| "example.com".parse().unwrap())),
+            names: if kind.is_dns() { vec!["example.com".parse().unwrap()] } else { Vec::new() },
             machines: Vec::new(),
             links: vec![vec![Link { gossip: true, http: true, since: 0 }; count]; count],
             provider: Provider::default(),
@@ -173,7 +183,9 @@ impl World {
     pub(super) fn new_machine(&mut self, has_ipv6: bool) -> Machine {
         let number = u8::try_from(self.balancer_addresses.len() + 1).unwrap();
         let mut addresses = vec![IpAddr::from([203, 0, 113, number])];
-        addresses.extend(has_ipv6.then(|| IpAddr::from([0x2001, 0xdb8, 0, 0, 0, 0, 0, number.into()])));
+        if has_ipv6 {
+            addresses.push(IpAddr::from([0x2001, 0xdb8, 0, 0, 0, 0, 0, number.into()]));
+        }
         self.balancer_addresses.extend(&addresses);
         let name = format!("lb-{number:03}");
         let id = MachineId(if self.kind == Kind::Exec { name.clone() } else { number.to_string() });
@@ -215,7 +227,7 @@ impl World {
         Setup {
             cluster: "shop".parse().unwrap(),
             node: self.machines[index].name.clone(),
-            floating: Vec::from_iter((!self.kind.is_dns()).then_some(floating)),
+            floating: if self.kind.is_dns() { Vec::new() } else { vec![floating] },
             dns: self.kind.is_dns().then_some(dns),
         }
     }
@@ -226,7 +238,8 @@ impl World {
             return;
         }
         self.counter += 1;
-        let (last, now) = (self.machines[index].run.take(), self.instant());
+        let last = self.machines[index].run.take();
+        let now = self.instant();
         let state = last.as_ref().map(|last| last.state.clone()).unwrap_or_default();
         let leaving = last.as_ref().filter(|last| last.state.is_leaving);
         let leave = leaving.map(|last| Leave::resume(last.leave.drain(), self.ttl(), now)).unwrap_or_default();
@@ -253,7 +266,9 @@ impl World {
         self.troubled_at[index] = self.now;
         self.update(index);
         self.spread(index);
-        (0..self.machines.len()).for_each(|other| self.tell(index, other));
+        for other in 0..self.machines.len() {
+            self.notify(index, other);
+        }
     }
 
     pub(super) fn kill(&mut self, index: usize) {
@@ -263,7 +278,9 @@ impl World {
     }
 
     pub(super) fn reload(&mut self, index: usize) {
-        let (setup, now) = (self.setup(index), self.instant());
+        let setup = self.setup(index);
+        let now = self.instant();
+
         self.troubled_at[index] = self.now;
         self.change(index, |run| run.core.configure(setup, now));
     }
@@ -308,7 +325,7 @@ impl World {
         let link = &mut self.links[from][to];
         if (link.gossip, link.http) != (gossip, http) {
             *link = Link { gossip, http, since: self.now };
-            self.tell(from, to);
+            self.notify(from, to);
         }
     }
 
@@ -329,42 +346,60 @@ impl World {
 
     /// Lets the others learn of a change of this machine.
     fn spread(&mut self, index: usize) {
-        (0..self.machines.len()).for_each(|other| self.tell(other, index));
-    }
-
-    fn tell(&mut self, listener: usize, about: usize) {
-        if listener != about {
-            let is_heard = self.links[listener][about].gossip && self.machines[about].run.is_some();
-            let (gossip, probe) = (if is_heard { self.rng.u64(1..900) } else { 0 }, self.rng.u64(1..=500));
-            self.schedule(listener, gossip, Step::Hear(about, false));
-            self.schedule(listener, probe, Step::Probe(false));
+        for other in 0..self.machines.len() {
+            self.notify(other, index);
         }
     }
 
-    /// Lets time pass.
+    /// Lets `listener` learn the state of machine `about` by gossip and by probe, each after a random delay.
+    fn notify(&mut self, listener: usize, about: usize) {
+        if listener == about {
+            return;
+        }
+
+        let is_heard = self.links[listener][about].gossip && self.machines[about].run.is_some();
+        let gossip_delay = if is_heard { self.rng.u64(1..900) } else { 0 };
+        let probe_delay = self.rng.u64(1..=500);
+
+        self.schedule(listener, gossip_delay, Step::Hear { about, is_timeout: false });
+        self.schedule(listener, probe_delay, Step::Probe { is_timeout: false });
+    }
+
+    /// Advances the simulated time by `duration` milliseconds, and runs the steps that become due.
     pub(super) fn pass(&mut self, duration: u64) {
         let end = self.now + duration;
         while let Some(entry) = self.queue.first_entry().filter(|entry| entry.key().0 <= end) {
             let ((at, _), (index, process, step)) = entry.remove_entry();
             self.now = at;
-            let lives = self.machines[index].run.as_ref().is_some_and(|run| run.process == process);
+
+            let is_alive = self.machines[index].run.as_ref().is_some_and(|run| run.process == process);
             match step {
-                Step::Apply(call, caller, delay) => self.apply(index, call, &caller, delay.filter(|_| lives)),
-                _ if !lives => {}
+                // A call takes effect even if its process has died, but then nothing receives the reply.
+                Step::Apply { call, caller, reply_delay } => {
+                    self.apply(index, call, &caller, if is_alive { reply_delay } else { None });
+                }
+                _ if !is_alive => {}
                 Step::Wake if self.run(index).wakes_at == Some(at) => self.change(index, |run| run.wakes_at = None),
                 Step::Wake => {}
-                Step::Hear(about, is_timeout) => self.hear(index, about, is_timeout),
-                Step::Probe(is_timeout) => self.probe(index, is_timeout),
-                Step::Answer(call, result) => self.answer(index, &call, result),
+                Step::Hear { about, is_timeout } => self.hear(index, about, is_timeout),
+                Step::Probe { is_timeout } => self.probe(index, is_timeout),
+                Step::Reply(call, result) => self.receive(index, &call, result),
             }
             self.check_refill();
         }
         self.now = end;
     }
 
-    fn hear(&mut self, index: usize, about: usize, is_timeout: bool) {
+    /// Returns the balancer on machine `about` as the gossip reports it to machine `index`. `None` if it is not heard.
+    fn gossiped(&self, index: usize, about: usize) -> Option<OtherBalancer> {
+        if !self.links[index][about].gossip {
+            return None;
+        }
+
         let machine = &self.machines[about];
-        let heard = machine.run.as_ref().filter(|_| self.links[index][about].gossip).map(|run| OtherBalancer {
+        let run = machine.run.as_ref()?;
+
+        Some(OtherBalancer {
             id: run.id,
             name: machine.name.clone(),
             address: ([10, 0, 0, 1], about as u16).into(),
@@ -372,32 +407,47 @@ impl World {
             reach: Reach::Answers,
             is_stopping: false,
             state: Some(run.state.clone()),
-        });
+        })
+    }
+
+    /// Updates what the balancer on machine `index` knows about machine `about` from the gossip.
+    fn hear(&mut self, index: usize, about: usize, is_timeout: bool) {
+        let heard = self.gossiped(index, about);
+        let id = heard.as_ref().map(|heard| heard.id);
         let others = &mut self.machines[index].run.as_mut().unwrap().others;
-        let (last, id) = (others.clone(), heard.as_ref().map(|heard| heard.id));
-        let mut next = None;
-        for gone in others.iter_mut().filter(|one| usize::from(one.address.port()) == about && Some(one.id) != id) {
+        let last = others.clone();
+
+        // A run that is no longer heard becomes silent only after a timeout.
+        let mut timeout_delay = None;
+        for gone in others.iter_mut().filter(|other| usize::from(other.address.port()) == about && Some(other.id) != id)
+        {
             if is_timeout {
                 gone.reach = Reach::Silent;
             } else if gone.is_present() {
-                next = Some((self.rng.u64(1200..=1700), true));
+                timeout_delay = Some(self.rng.u64(1200..=1700));
             }
         }
-        let mut is_new = false;
-        match (others.iter_mut().find(|one| Some(one.id) == id), heard) {
+
+        // A new run appears without its state, which follows in a later step.
+        let mut state_delay = None;
+        match (others.iter_mut().find(|other| Some(other.id) == id), heard) {
             (Some(known), Some(heard)) => *known = heard,
             (None, Some(heard)) => {
                 others.push(OtherBalancer { state: None, ..heard });
-                is_new = true;
+                state_delay = Some(self.rng.u64(1..500));
             }
             (_, None) => {}
         }
         let has_changed = *others != last;
-        for (delay, is_timeout) in next.into_iter().chain(is_new.then(|| (self.rng.u64(1..500), false))) {
-            self.schedule(index, delay, Step::Hear(about, is_timeout));
+
+        if let Some(delay) = timeout_delay {
+            self.schedule(index, delay, Step::Hear { about, is_timeout: true });
+        }
+        if let Some(delay) = state_delay {
+            self.schedule(index, delay, Step::Hear { about, is_timeout: false });
         }
         if has_changed {
-            self.schedule(index, 100, Step::Probe(false));
+            self.schedule(index, 100, Step::Probe { is_timeout: false });
             self.update(index);
         }
     }
@@ -409,8 +459,8 @@ impl World {
     }
 
     fn probe_answer(&self, index: usize, address: IpAddr) -> Answer {
-        let is_strangers = self.provider.holder.as_ref().is_some_and(|holder| holder.machine.0 == "stranger");
-        if address == STRANGER || (address == FLOATING && is_strangers) {
+        let is_held_by_stranger = self.provider.holder.as_ref().is_some_and(|holder| holder.machine.0 == "stranger");
+        if address == STRANGER || (address == FLOATING && is_held_by_stranger) {
             return Answer::Stranger;
         }
         if let Some(name) = self.impostors.get(&address) {
@@ -431,29 +481,39 @@ impl World {
         let states = run.others.iter().filter(|one| one.membership != MemberState::Left).flat_map(|one| &one.state);
         let wanted = states.flat_map(|state| &state.failover.public_addresses).chain(&run.suspects).copied();
         let has_ipv6 = self.machines[index].addresses.len() > 1;
-        let wanted = wanted.chain((self.kind == Kind::Aws).then_some(FLOATING)).filter(|one| one.is_ipv4() || has_ipv6);
-        let (mut probes, mut waits) = (Probes::new(), false);
+        let floating = (self.kind == Kind::Aws).then_some(FLOATING);
+        let wanted = wanted.chain(floating).filter(|address| address.is_ipv4() || has_ipv6);
+
+        // A missing response becomes known only at the timeout. Until then, the previous result stays.
+        let mut probes = Probes::new();
+        let mut awaits_timeout = false;
         for address in wanted {
-            let (last, answer) = (run.probes.get(&address), self.probe_answer(index, address));
+            let last = run.probes.get(&address);
+            let answer = self.probe_answer(index, address);
             let is_new = last.is_none_or(|last| last.answer != answer);
             let is_known = is_timeout || answer != Answer::Missing;
-            waits |= is_new && !is_known;
+            awaits_timeout |= is_new && !is_known;
+
             let probe = if is_new && is_known { Some(Probe::new(answer, self.instant())) } else { last.cloned() };
-            probes.extend(probe.map(|probe| (address, probe)));
+            if let Some(probe) = probe {
+                probes.insert(address, probe);
+            }
         }
         if probes != run.probes {
             self.change(index, |run| run.probes = probes);
         }
-        if waits {
-            self.schedule(index, 1000, Step::Probe(true));
+        if awaits_timeout {
+            self.schedule(index, 1000, Step::Probe { is_timeout: true });
         }
     }
 
     /// Does what the driver and the other parts of a balancer do after a change.
     fn update(&mut self, index: usize) {
-        let (now, certificates) = (self.instant(), ServedNames::default());
-        let (ttl, floating) =
-            (self.ttl(), Vec::from_iter(self.setup(index).floating.into_iter().filter(|one| one.replaces_own_address)));
+        let now = self.instant();
+        let certificates = ServedNames::default();
+        let ttl = self.ttl();
+        let floating =
+            Vec::from_iter(self.setup(index).floating.into_iter().filter(|floating| floating.replaces_own_address));
         let Machine { run: Some(run), name, has_backend, apps, has_notice, addresses, .. } = &mut self.machines[index]
         else {
             return;
@@ -509,20 +569,25 @@ impl World {
         let is_stale =
             run.core.assignment() != assignment || run.core.misses_provider() != run.state.failover.misses_provider;
         let due = dues.into_iter().flatten().chain(is_stale.then_some(now)).map(millis).min();
-        let wakes_at = due.filter(|_| std::mem::replace(&mut run.wakes_at, due) != due);
-        if let Some(at) = wakes_at {
+        if let Some(at) = due
+            && run.wakes_at != due
+        {
+            run.wakes_at = due;
             self.schedule(index, at - self.now, Step::Wake);
         }
         if has_new_suspects {
             let delay = self.rng.u64(1..=500);
-            self.schedule(index, delay, Step::Probe(false));
+            self.schedule(index, delay, Step::Probe { is_timeout: false });
         }
         if has_changed {
             let BalancerState { readiness, is_leaving, .. } = &*self.run(index).state;
             self.trace(format_args!("{index} is {readiness:?}, leaving: {is_leaving}"));
             self.spread(index);
         }
-        calls.into_iter().for_each(|call| self.send(index, call));
+
+        for call in calls {
+            self.send(index, call);
+        }
     }
 
     fn exit(&mut self, index: usize) {
@@ -543,42 +608,50 @@ impl World {
         self.calls.push((self.now, index, call.request.clone()));
         let machine = &self.machines[index];
         let health = if machine.reaches_provider { self.health } else { Health::Silent };
-        let caller = (machine.id.clone(), (self.kind == Kind::Hetzner).then(|| machine.addresses[0]));
+        let caller =
+            Caller { machine: machine.id.clone(), address: (self.kind == Kind::Hetzner).then(|| machine.addresses[0]) };
+
         let mut fate = health.fate(&call.request, &mut self.rng);
         if matches!(call.request, Request::Take(_)) && health == Health::SlowMoves {
             fate = self.provider.begin_slow_move(self.now);
         }
         if health != Health::Good {
             self.troubled_at[index] =
-                self.troubled_at[index].max(self.now + fate.answered.max(fate.applied.unwrap_or(0)));
+                self.troubled_at[index].max(self.now + fate.responded.max(fate.applied.unwrap_or(0)));
         }
         if let Some(applied) = fate.applied {
-            let delay = fate.answer.is_none().then(|| fate.answered - applied);
-            self.schedule(index, applied, Step::Apply(call.clone(), caller, delay));
+            let reply_delay = fate.faked_result.is_none().then(|| fate.responded - applied);
+            self.schedule(index, applied, Step::Apply { call: call.clone(), caller, reply_delay });
         }
-        if let Some(answer) = fate.answer {
-            self.schedule(index, fate.answered, Step::Answer(call, answer));
+        if let Some(result) = fate.faked_result {
+            self.schedule(index, fate.responded, Step::Reply(call, result));
         }
     }
 
-    fn apply(&mut self, index: usize, call: Call, caller: &(MachineId, Option<IpAddr>), delay: Option<u64>) {
+    fn apply(&mut self, index: usize, call: Call, caller: &Caller, reply_delay: Option<u64>) {
         let changes = self.provider.changes.len();
-        let result = self.provider.apply(&call.request, (&caller.0, caller.1), self.now);
+        let result = self.provider.apply(&call.request, caller, self.now);
+
         if self.provider.changes.len() > changes {
             self.trace(format_args!("the provider applies {:?} of {index}", call.request));
             self.check_change(index, &call.request);
             if !self.kind.is_dns() {
-                (0..self.machines.len()).for_each(|prober| self.schedule(prober, 250, Step::Probe(false)));
+                for prober in 0..self.machines.len() {
+                    self.schedule(prober, 250, Step::Probe { is_timeout: false });
+                }
             }
         }
-        if let Some(delay) = delay {
-            self.schedule(index, delay, Step::Answer(call, result));
+
+        if let Some(delay) = reply_delay {
+            self.schedule(index, delay, Step::Reply(call, result));
         }
     }
 
-    fn answer(&mut self, index: usize, call: &Call, result: Result<Reply, ProviderError>) {
+    fn receive(&mut self, index: usize, call: &Call, result: Result<Reply, ProviderError>) {
         self.trace(format_args!("{index} gets {result:?}"));
-        let (millis, now) = (self.now, self.instant());
+        let millis = self.now;
+        let now = self.instant();
+
         if let Err(ProviderError { kind: ErrorKind::RateLimited(Some(wait)), .. }) = &result {
             self.troubled_at[index] = self.troubled_at[index].max(millis + wait.as_secs() * 1000);
         }
