@@ -1,6 +1,6 @@
-//! The rules of the failover. There is no election and no majority. The provider holds the truth, and each balancer
-//! reads it, compares and repairs, again and again. A balancer only adds itself, and it replaces another one only while
-//! it is ready itself.
+//! The rules of the failover. There is no election and no quorum. The provider is the source of truth, and each
+//! balancer repeatedly reads its state, compares it with the desired state, and repairs it. A balancer only adds
+//! itself, and it replaces another one only while it is ready itself.
 //!
 //! | module | decides |
 //! |---|---|
@@ -40,26 +40,37 @@ use crate::{Assignment, HeldBy, Holders};
 
 /// Maximum number of addresses in [`Core::suspects`].
 const SUSPECTS_MAX: usize = 64;
+
 /// Maximum number of warnings for one target.
 const WARNINGS_MAX: usize = 16;
+
 /// Maximum number of events that wait for [`Core::take_events`]. Older ones are dropped.
 const EVENTS_MAX: usize = 256;
 
-/// The rules for one [`Target`]. They know what the last reads found.
+/// The rules for one [`Target`]. They remember the results of the last reads, and derive the necessary writes from
+/// them.
 trait Rules: std::fmt::Debug + Send + Sync {
     /// Applies new settings.
     fn configure(&mut self, setup: &Setup);
+
     /// Returns the reads with which each round begins.
     fn reads(&self) -> Vec<Request>;
-    /// Takes the reply to a read. Returns whether this balancer has lost its assignment without planning to.
+
+    /// Records the reply to a read. Returns whether it shows that this balancer has lost its assignment without
+    /// planning to.
     fn note_read(&mut self, read: &Request, reply: Reply, detector: &mut Detector, now: Instant) -> bool;
-    /// Notes that a write is sent. It may happen, whatever its result says.
+
+    /// Records that a write is being sent. From now on it may take effect, even if the call times out.
     fn note_write(&mut self, write: &Request);
-    /// Notes that the provider has refused the last write, so that it will not happen.
+
+    /// Records that the provider has rejected the last write, so that it will not take effect.
     fn note_refusal(&mut self, _kind: ErrorKind) {}
+
     /// Returns whether the last read shows the effect of a write.
     fn shows(&self, write: &Request) -> bool;
-    /// Returns the writes that are due now or later, the most urgent first. Each is safe without the others.
+
+    /// Returns the writes that are due now or later, the most urgent first. Each is safe even if the other writes never
+    /// happen.
     fn changes(&self, detector: &Detector, now: Instant) -> Vec<Change>;
 
     /// Returns a harmless write that tests the token's permissions. `None` until this balancer knows the address or
@@ -70,34 +81,41 @@ trait Rules: std::fmt::Debug + Send + Sync {
     fn may_overtake_check(&self, _detector: &Detector) -> bool {
         true
     }
-    /// Returns the owners that the detector must follow, each with the address at which a probe reaches it.
+
+    /// Returns the machines to which the target leads, for the failure detector to track. Each comes with the address
+    /// at which to probe it.
     fn owners(&self) -> Vec<(RecordOwner, IpAddr)>;
-    /// Returns whether clients are led to this balancer, by the floating address or by each record set.
+
+    /// Returns whether clients are led to this balancer: one result for a floating address, or one for each record set
+    /// of a DNS name.
     fn assignments(&self, detector: &Detector) -> Vec<Assignment>;
-    /// Returns the present and future warnings, each with the time at which it begins.
+
+    /// Returns the current and future warnings, each with the time at which it begins.
     fn warnings(&self, detector: &Detector, now: Instant) -> Vec<(Instant, Warning)>;
-    /// Returns what the last reads found, or `None` before the first.
+
+    /// Returns what the last reads found, or `None` if the target has not been read yet.
     fn observation(&self, detector: &Detector) -> Option<Observation>;
 
     /// Returns whether this balancer is leaving, and waits for another balancer to take over the target.
     fn expects_successor(&self, _detector: &Detector) -> bool {
         false
     }
-    /// Returns the id of this machine at the provider.
+
+    /// Returns the provider's id of this machine. `None` until it has been looked up, and for DNS names.
     fn machine(&self) -> Option<&MachineId> {
         None
     }
 }
 
-/// A write that the rules ask for.
+/// A write to the provider that the rules have decided on.
 #[derive(Debug)]
 struct Change {
-    /// The earliest time for it.
+    /// The earliest time at which the write may be sent.
     due: Instant,
-    /// The read that must come directly before it.
+    /// The read that must directly precede the write, so that the write is based on fresh data.
     basis: Request,
     write: Request,
-    /// The event, once a read shows the effect.
+    /// The event to report once a read shows that the write has taken effect.
     event: Option<Event>,
 }
 
@@ -106,7 +124,7 @@ struct Change {
 pub struct Core {
     detector: Detector,
     targets: BTreeMap<Target, Schedule>,
-    /// The ends of the `Retry-After` of the floating address's provider and of the DNS provider.
+    /// For each provider, the time until which its `Retry-After` forbids calls. Indexed by [`provider_index`].
     limited_until: [Option<Instant>; 2],
     last_call: CallId,
     events: Vec<Event>,
@@ -115,7 +133,8 @@ pub struct Core {
 }
 
 impl Core {
-    /// Starts the rules. They need nothing from the process that this one has replaced.
+    /// Creates the failover with no knowledge of the provider's state. After an upgrade, it needs no state from the old
+    /// process.
     #[must_use]
     pub fn new(setup: Setup, now: Instant) -> Self {
         let mut core = Self {
@@ -136,12 +155,14 @@ impl Core {
     pub fn configure(&mut self, setup: Setup, now: Instant) {
         let floating = setup.floating.iter().map(|floating| Target::Floating(floating.address));
         let names = setup.dns.iter().flat_map(|dns| &dns.names).cloned().map(Target::Name);
+
         let mut old = std::mem::take(&mut self.targets);
         for target in floating.chain(names).collect::<BTreeSet<_>>() {
             let mut schedule = old.remove(&target).unwrap_or_else(|| match &target {
                 Target::Floating(address) => Schedule::new(Box::new(Floating::new(*address)), now),
                 Target::Name(name) => Schedule::new(Box::new(Name::new(name.clone(), setup.cluster.clone())), now),
             });
+
             schedule.rules.configure(&setup);
             schedule.restart(now);
             self.targets.insert(target, schedule);
@@ -154,14 +175,17 @@ impl Core {
         }
     }
 
-    /// Returns the calls to start. They may run at the same time, and each must get a result.
+    /// Applies the current facts, and returns the provider calls to start. The calls may run concurrently. The result
+    /// of each must be passed to [`Core::finish`].
     pub fn update(&mut self, facts: &Facts<'_>, now: Instant) -> Vec<Call> {
         self.now = now;
         let owners = self.targets.values().flat_map(|schedule| schedule.rules.owners());
         let peer_change = self.detector.update(facts, owners, now);
+
         let mut calls = Vec::new();
         for (target, schedule) in &mut self.targets {
             schedule.note_peer_change(peer_change, now);
+
             let id = CallId(self.last_call.0 + 1);
             let limited_until = self.limited_until[provider_index(target)].filter(|end| now < *end);
             if let Some(request) = schedule.update(id, &self.detector, limited_until, now) {
@@ -169,23 +193,26 @@ impl Core {
                 calls.push(Call { id, target: target.clone(), request });
             }
         }
+
         calls
     }
 
-    /// Takes the result of a call. Call [`Core::update`] next.
+    /// Records the result of a provider call, unless the call has been abandoned. Call [`Core::update`] next.
     pub fn finish(&mut self, id: CallId, result: Result<Reply, ProviderError>, now: Instant) {
         let Some((target, schedule)) = self.targets.iter_mut().find(|(_, schedule)| schedule.expects(id)) else {
             return;
         };
+
         if let Err(ProviderError { kind: ErrorKind::RateLimited(Some(wait)), .. }) = &result {
             let end = &mut self.limited_until[provider_index(target)];
             *end = (*end).max(Some(now + *wait));
         }
+
         self.events.extend(schedule.finish(target, result, &mut self.detector, now));
         self.events.drain(..self.events.len().saturating_sub(EVENTS_MAX));
     }
 
-    /// Returns when [`Core::update`] must be called although nothing has changed. `None` without a target.
+    /// Returns when [`Core::update`] must be called even if no input has changed. `None` if no timer is pending.
     #[must_use]
     pub fn due(&self) -> Option<Instant> {
         let deadlines = |schedule: &Schedule| {
@@ -202,29 +229,34 @@ impl Core {
         self.targets.values().flat_map(|schedule| schedule.rules.assignments(&self.detector)).max().unwrap_or_default()
     }
 
-    /// Returns the addresses of the records and of the holder, without this balancer's own. They must be probed.
+    /// Returns the addresses that must be probed because a DNS record or a floating address leads to them. This
+    /// balancer's own addresses are left out.
     #[must_use]
     pub fn suspects(&self) -> BTreeSet<IpAddr> {
         let owners = self.targets.values().flat_map(|schedule| schedule.rules.owners());
+
         let mut suspects = BTreeSet::new();
         for (_, address) in owners.filter(|(_, address)| !self.detector.own_addresses().contains(address)) {
             if suspects.len() < SUSPECTS_MAX {
                 suspects.insert(address);
             }
         }
+
         suspects
     }
 
-    /// Returns what a person should know.
+    /// Returns the conditions that currently need the operator's attention.
     #[must_use]
     pub fn warnings(&self) -> Vec<Warning> {
         let mut warnings = Vec::new();
         for (target, schedule) in &self.targets {
             warnings.extend(schedule.warning(target, self.now));
+
             let current = schedule.rules.warnings(&self.detector, self.now).into_iter();
             let current = current.filter(|(from, _)| *from <= self.now).map(|(_, warning)| warning);
             warnings.extend(current.take(WARNINGS_MAX));
         }
+
         warnings
     }
 
@@ -244,6 +276,7 @@ impl Core {
             let held_by = if is_own { HeldBy::This } else { HeldBy::Other };
             has_known_holder.then_some((*address, held_by))
         };
+
         self.targets.iter().filter_map(holder).collect()
     }
 
@@ -253,13 +286,14 @@ impl Core {
         self.targets.values().find_map(|schedule| schedule.rules.machine())
     }
 
-    /// Returns whether the last call of a provider got no answer.
+    /// Returns whether a provider seems unreachable: a call has found it unavailable, or a read has had no response for
+    /// 5 s.
     #[must_use]
     pub fn misses_provider(&self) -> bool {
         self.targets.values().any(|schedule| schedule.misses_provider(self.now))
     }
 
-    /// Returns the events since the last call.
+    /// Removes and returns the events that have accumulated.
     pub fn take_events(&mut self) -> Vec<Event> {
         std::mem::take(&mut self.events)
     }

@@ -1,21 +1,24 @@
-//! Limits the rounds that repair nothing, so that a provider's quota is left for those that do. Hetzner allows 3,600
-//! calls an hour for a project, and DigitalOcean 250 a minute. This module does no I/O.
+//! Rate-limits the rounds of provider calls that repair nothing, so that the provider's quota is left for repairs.
+//! Hetzner allows 3,600 calls an hour for a project, and DigitalOcean 250 a minute. This module does no I/O.
 
 use std::time::{Duration, Instant};
 
-/// Time in which a balancer earns one read of a provider. That makes 900 an hour.
+/// The sustained rate limit: a balancer earns one provider read every 4 s, which makes 900 an hour.
 const READ_COST: Duration = Duration::from_secs(4);
-/// The debt that a balancer may have after a round. That allows 96 reads at once.
+
+/// How far a balancer may read ahead of its rate limit. This allows a burst of 96 reads.
 const DEBT_MAX: Duration = READ_COST.saturating_mul(96);
-/// Number of further rounds for changes of the membership. They find the records that other rounds had to miss.
+
+/// Number of rounds beyond the burst limit that only a change of the membership may use. With them, a balancer that has
+/// exhausted its budget still sees the records of a balancer that joins or fails.
 const RESERVE: u32 = 4;
 
-/// One target's share of the reads of its provider.
+/// One target's share of the rate limit for reads at its provider.
 #[derive(Debug)]
 pub(super) struct Budget {
-    /// The time in which the target earns one round.
+    /// The time in which the target earns one round of reads.
     cost: Duration,
-    /// When all rounds so far have been earned.
+    /// The time at which the target will have earned all rounds that it has spent so far.
     paid_at: Instant,
 }
 
@@ -24,7 +27,8 @@ impl Budget {
         Self { cost: READ_COST, paid_at: now }
     }
 
-    /// Sets the number of reads in one round of each target of the provider together.
+    /// Divides the rate limit among the targets of one provider. `reads` is the total number of reads if each of them
+    /// makes one round.
     pub(super) fn share(&mut self, reads: usize) {
         self.cost = READ_COST.saturating_mul(reads.try_into().unwrap_or(u32::MAX));
     }
@@ -35,7 +39,7 @@ impl Budget {
         self.cost * 5 / 4
     }
 
-    /// Notes a round that has repaired nothing.
+    /// Charges the budget for a round that has repaired nothing.
     pub(super) fn spend(&mut self, now: Instant) {
         // Cap the debt. Retries and rounds for expected repairs run even if the budget is exhausted, and would
         // otherwise block the reserve indefinitely.

@@ -9,11 +9,12 @@
 //! | holds the floating address, and reaches only some of this one's applications | after 5 s |
 //! | is unknown, and its address has not answered as this cluster | after 10 s |
 //!
-//! Any machine that gets a freed address can answer `ready`. So that answer keeps an assignment, but only a present
-//! balancer can be a successor.
+//! Any machine that is given a freed IP address can respond to probes with `ready`. So that response is enough to keep
+//! an assignment, but a balancer only withdraws in favour of one that the gossip also hears.
 //!
-//! In a partition, each side believes that the other is dead, and one acts first. The other then sees a change at the
-//! provider that proves that the first one lives, and leaves it alone for a while. This module does no I/O.
+//! In a network partition, each side believes that the other is dead, and one side acts first. The other side then sees
+//! a change at the provider. That change is a *sign of life*, and starts a *pause* in which its author is not replaced.
+//! This module does no I/O.
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
@@ -29,27 +30,41 @@ use scrimp_report::balancers::OtherBalancer;
 use super::{Facts, Reason, Target, Warning};
 use crate::probes::Answer;
 
-/// Time for which a balancer must be ready while another is not. Without it, the balancers would remove each other
-/// whenever all backends fail and return.
+/// Time for which one balancer must be ready while another is not, before it replaces the other. Without this delay,
+/// the balancers would remove each other whenever all backends fail and return.
 const NOT_READY_WAIT: Duration = Duration::from_secs(2);
-/// Time for which a holder must reach fewer applications. Each balancer notices a change of a backend within about 2 s.
+
+/// Time for which the holder of the floating address must reach fewer applications than this balancer before it is
+/// replaced. The delay is needed because balancers take up to about 2 s to notice a change of a backend.
 const FEWER_APPS_WAIT: Duration = Duration::from_secs(5);
-/// Time for which an unknown address must not answer.
+
+/// Time for which an address of no known balancer must fail its probes before it is replaced or reported.
 pub(super) const UNKNOWN_WAIT: Duration = Duration::from_secs(10);
-/// Time between the turns of ready balancers, which act in the order of their names.
+
+/// Delay between the attempts of different balancers at the same repair. Ready balancers take turns in the order of
+/// their names, so that they do not all write at once.
 const TURN: Duration = Duration::from_secs(2);
-/// The pause after a sign of life. It doubles while the partition lasts.
+
+/// Time for which a silent balancer is not replaced after a change at the provider has proved that it is alive. It
+/// doubles while the partition lasts.
 const PAUSE: Backoff = Backoff::new(Duration::from_secs(60), Duration::from_secs(600));
-/// Time after a sign of life in which a balancer may fall silent. The two sides notice a partition at different times.
+
+/// Time for which a sign of life is remembered while its balancer is still heard. The two sides notice a partition at
+/// different times, so the balancer may fall silent only after its change at the provider.
 const SIGN_WINDOW: Duration = Duration::from_secs(5);
-/// Time after a loss for which this balancer counts as not ready, until its readiness has learned of the loss.
+
+/// Time for which this balancer counts as not ready after it has lost its assignment. It bridges the delay until the
+/// readiness check learns of the loss.
 const LOSS_HOLD: Duration = Duration::from_secs(3);
-/// Time for which an owner is followed after it was last seen. It is longer than the longest pause.
+
+/// Time for which the history of an owner is kept after it was last seen. It must be longer than the longest [`PAUSE`].
 const MEMORY: Duration = Duration::from_secs(3600);
-/// Number of owners above which those that are gone are forgotten at once.
+
+/// Limit on the number of owner histories. Above it, owners that are no longer seen are forgotten at once.
 const REMEMBERED_MAX: usize = 256;
 
-/// The machine to which a record or the floating address leads. A record names it by its address.
+/// The machine to which a DNS record or the floating address leads. A DNS record identifies it by IP address, and the
+/// provider of a floating address by machine id.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum RecordOwner {
     Address(IpAddr),
@@ -61,11 +76,12 @@ pub(super) enum RecordOwner {
 pub(super) enum Status {
     /// The owner is a balancer of this cluster, and is ready.
     Ready(NodeName),
-    /// The owner answers `ready` with this name, but is not a member. The gossip may be cut, or it is a stranger.
+    /// The owner responds to probes as a ready balancer with this name, but is not a member. Either the gossip is cut
+    /// off, or an impostor has the address.
     Unverified(NodeName),
     /// The owner may lose its assignment.
     Faulty(Reason),
-    /// The owner holds the floating address, is not a balancer of this cluster, and answers on port 80.
+    /// The owner holds the floating address and serves HTTP on port 80, but is not a balancer of this cluster.
     Stranger,
 }
 
@@ -73,13 +89,13 @@ pub(super) enum Status {
 #[derive(Debug)]
 struct History {
     status: Status,
-    /// The time since which it has this status.
+    /// The time since which the owner has had its current status.
     since: Instant,
-    /// The time since which neither the gossip nor a probe hears it.
+    /// The time since which the owner is silent in both the gossip and the probes. `None` while it is heard.
     unheard_since: Option<Instant>,
-    /// The time since which its probes get no response at all.
+    /// The time since which probes of the owner get no response at all.
     missing_since: Option<Instant>,
-    /// The time since which this balancer reaches all of its applications and more.
+    /// The time since which this balancer reaches all of the owner's applications and more.
     fewer_apps_since: Option<Instant>,
     /// The protection from being replaced that the owner's last sign of life has earned it.
     pause: Option<Pause>,
@@ -106,12 +122,12 @@ struct ProbeResponse<'a> {
 #[derive(Debug, PartialEq, Eq)]
 struct Peer {
     id: NodeId,
-    /// Whether its name comes before ours.
+    /// Whether the peer's name sorts before this balancer's, which gives it an earlier turn at repairs.
     is_ahead: bool,
     is_present: bool,
     is_ready: bool,
     is_leaving: bool,
-    /// Whether both are ready, and one reaches all applications of the other and more.
+    /// Whether the peer and this balancer are both ready, and one reaches all applications of the other and more.
     has_other_apps: bool,
     addresses: Vec<IpAddr>,
 }
@@ -120,9 +136,10 @@ struct Peer {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum PeerChange {
     None,
-    /// Only their readiness or their applications have changed, which a flapping backend can cause every few seconds.
+    /// Only the readiness or the applications of a balancer have changed, which a flapping backend can cause every few
+    /// seconds.
     Readiness,
-    /// One has come, has fallen silent, is leaving or has other addresses.
+    /// A balancer has joined, has fallen silent, is leaving or has changed its addresses.
     Membership,
 }
 
@@ -143,17 +160,19 @@ pub(super) struct Detector {
     addresses: Vec<IpAddr>,
     is_leaving: bool,
     is_ready: bool,
-    /// The time since which `is_ready` has its value.
+    /// The time at which `is_ready` last changed.
     since: Instant,
-    /// The time since which a loss counts: this balancer has been ready, and has neither left nor lost since.
+    /// The time at which this balancer became ready. Only an assignment that it had after that time can count as lost.
+    /// Leaving or a loss resets it to `None`.
     serves_since: Option<Instant>,
-    /// The end of [`LOSS_HOLD`].
+    /// The time until which this balancer counts as not ready after a loss: see [`LOSS_HOLD`].
     held_until: Option<Instant>,
     /// The other balancers that the gossip or a probe hears.
     peers: Vec<Peer>,
     /// The time since which a peer [has other applications](Peer::has_other_apps).
     apps_differ_since: Option<Instant>,
-    /// The last update before which that had lasted long enough to explain a move.
+    /// The time of the last update at which the balancers' applications had differed for long enough to explain a move
+    /// of the floating address.
     apps_differed_at: Option<Instant>,
     histories: BTreeMap<RecordOwner, History>,
 }
@@ -175,7 +194,8 @@ impl Detector {
         }
     }
 
-    /// Checks the owners and all known balancers. Returns how the balancers have changed.
+    /// Updates the status of `owners` and of all known balancers. Returns how the balancers have changed since the last
+    /// update.
     pub(super) fn update(
         &mut self,
         facts: &Facts<'_>,
@@ -183,6 +203,7 @@ impl Detector {
         now: Instant,
     ) -> PeerChange {
         let peer_change = self.update_self(facts, now).max(self.update_peers(facts));
+
         self.apps_differed_at = self.apps_differed_at(now);
         let apps_differ = self.peers.iter().any(|peer| peer.has_other_apps);
         self.apps_differ_since = apps_differ.then(|| self.apps_differ_since.unwrap_or(now));
@@ -211,6 +232,7 @@ impl Detector {
 
     fn update_self(&mut self, facts: &Facts<'_>, now: Instant) -> PeerChange {
         self.held_until = self.held_until.filter(|end| now < *end);
+
         let own = facts.own;
         let is_ready = own.readiness.is_ready() && !own.is_leaving && self.held_until.is_none();
         let addresses = &own.failover.public_addresses;
@@ -250,6 +272,7 @@ impl Detector {
                 addresses: addresses(other).to_vec(),
             })
         };
+
         let peers: Vec<_> = facts.others.iter().filter_map(peer).collect();
         let same_membership = peers.iter().map(Peer::membership).eq(self.peers.iter().map(Peer::membership));
         let peer_change = PeerChange::new(!same_membership, peers != self.peers);
@@ -262,6 +285,7 @@ impl Detector {
         let (status, is_heard) = self.examine(facts, &owner, address);
         let mut balancers = facts.others.iter().filter(|other| owns(other, &owner, address));
         let has_fewer_apps = balancers.any(|other| compare_apps(facts, other) == Some(Ordering::Less));
+
         let history = self.histories.entry(owner).or_insert_with(|| History {
             status: status.clone(),
             since: now,
@@ -291,7 +315,7 @@ impl Detector {
 
     /// Returns the status of an owner, and whether the gossip or a probe hears it.
     fn examine(&self, facts: &Facts<'_>, owner: &RecordOwner, address: Option<IpAddr>) -> (Status, bool) {
-        // A new balancer may have the address, the machine or the name of a dead one.
+        // A new balancer may reuse the address, the machine or the name of a dead one, so prefer a live match.
         let balancers = facts.others.iter().filter(|other| owns(other, owner, address));
         let balancer = balancers.max_by_key(|other| (other.is_present(), is_ready(other)));
         let is_present = balancer.is_some_and(OtherBalancer::is_present);
@@ -389,7 +413,7 @@ impl Detector {
         self.histories.get(owner).map(|history| &history.status)
     }
 
-    /// Returns the balancer to which an owner leads.
+    /// Returns the name of the balancer behind an owner, or `None` if it is not known to be a balancer.
     pub(super) fn balancer(&self, owner: &RecordOwner) -> Option<&NodeName> {
         match self.status(owner)? {
             Status::Ready(name)
@@ -406,16 +430,20 @@ impl Detector {
         self.histories.get(owner)?.missing_since
     }
 
-    /// Returns when this balancer may replace an owner, and why. `None` if it may not. `extra` is a further wait
-    /// before it replaces one that may be alive and do the same.
+    /// Returns when this balancer may replace an owner, and why. `None` if it may not.
+    ///
+    /// `extra` is an additional delay for a silent or unknown owner, which may be alive and replacing this balancer at
+    /// the same time.
     pub(super) fn replacement(&self, owner: &RecordOwner, extra: Duration) -> Option<(Instant, Reason)> {
         let history = self.histories.get(owner)?;
         let Status::Faulty(reason) = &history.status else { return None };
+
         let due = match reason {
             Reason::NotReady(_) => history.since.max(self.since) + NOT_READY_WAIT,
             _ => history.since + wait(reason),
         };
         let due = history.pause_end().map_or(due, |end| end.max(due));
+
         let extra = if matches!(reason, Reason::Silent(_) | Reason::Unknown) { extra } else { Duration::ZERO };
         Some((self.turn(due)? + extra, reason.clone()))
     }
@@ -427,14 +455,16 @@ impl Detector {
         Some((turn, Reason::FewerApps(self.balancer(owner)?.clone())))
     }
 
-    /// Returns the last time at which different applications may have made a balancer ask for a move. That balancer can learn
-    /// of them sooner than this one, so half of its wait is enough.
+    /// Returns the last time at which another balancer may have taken the floating address because it reached more
+    /// applications. That balancer can notice the difference sooner than this one, so a difference counts here after
+    /// half of [`FEWER_APPS_WAIT`].
     pub(super) fn apps_differed_at(&self, now: Instant) -> Option<Instant> {
         let has_lasted = self.apps_differ_since.is_some_and(|since| now >= since + FEWER_APPS_WAIT / 2);
         if has_lasted { Some(now) } else { self.apps_differed_at }
     }
 
-    /// Returns when this balancer has its turn for a repair that is possible from `due`. `None` if it is not ready.
+    /// Returns when this balancer has its turn at a repair that is possible from `due`. Balancers with lower names go
+    /// first. `None` if this balancer is not ready.
     pub(super) fn turn(&self, due: Instant) -> Option<Instant> {
         let ahead = self.peers.iter().filter(|peer| peer.is_ahead && peer.is_present && !peer.is_leaving);
         let wait_for_ready = ahead.clone().filter(|peer| peer.is_ready).map(|_| TURN).sum::<Duration>();
@@ -449,6 +479,7 @@ impl Detector {
     /// Returns when this balancer must withdraw in favour of `successor`, and why. `None` if it need not.
     pub(super) fn withdrawal(&self, successor: &RecordOwner) -> Option<(Instant, Reason)> {
         let history = self.histories.get(successor).filter(|history| matches!(history.status, Status::Ready(_)))?;
+
         if self.is_leaving {
             Some((history.since, Reason::Leaving(self.node.clone())))
         } else if !self.is_ready {
@@ -458,7 +489,8 @@ impl Detector {
         }
     }
 
-    /// Returns whether the rules let a balancer that hears the owner replace it.
+    /// Returns whether the owner has been faulty for long enough that any balancer may replace it, regardless of turns
+    /// and pauses.
     pub(super) fn may_be_replaced(&self, owner: &RecordOwner, now: Instant) -> bool {
         self.histories.get(owner).is_some_and(|history| match &history.status {
             Status::Faulty(reason) => now >= history.since + wait(reason),
@@ -466,7 +498,7 @@ impl Detector {
         })
     }
 
-    /// Returns whether the rules have let the others replace this balancer at some time since `read_at`.
+    /// Returns whether the rules have allowed other balancers to replace this one at some time since `read_at`.
     pub(super) fn self_may_be_replaced(&self, read_at: Instant, now: Instant) -> bool {
         if self.is_leaving {
             return true;
@@ -475,9 +507,12 @@ impl Detector {
         if self.is_ready { self.since > read_at } else { now >= self.since + NOT_READY_WAIT }
     }
 
-    /// Notes a change since the read at `read_at` that `actor` may have made. It is a sign of life if the rules do not
-    /// explain it, or if the actor was silent all the time. So a balancer that dies just after it has added itself or
-    /// taken over is replaced at once.
+    /// Records that `actor` may have changed something at the provider since the read at `read_at`. `is_explained` says
+    /// whether the rules allowed that change, as far as this balancer can see.
+    ///
+    /// An unexplained change, or one by an actor that has been silent since `read_at`, indicates a partition, and
+    /// protects the actor from being replaced for a while. Other changes do not, so a balancer that dies just after it
+    /// has added itself or taken over is replaced at once.
     pub(super) fn note_change(&mut self, actor: RecordOwner, is_explained: bool, read_at: Instant, now: Instant) {
         let history = self.histories.entry(actor).or_insert(History {
             status: Status::Faulty(Reason::Unknown),
@@ -503,8 +538,8 @@ impl Detector {
         history.pause = Some(Pause { start: now, length });
     }
 
-    /// Notes that a read shows an owner with an assignment that it did not have before. A balancer takes one when it is
-    /// ready, and the provider may show that sooner than a probe. So its time of not being ready begins anew.
+    /// Records that an owner has newly got an assignment, and restarts its timer for not being ready. A balancer only
+    /// takes an assignment when it is ready, and the provider may show that sooner than a probe does.
     pub(super) fn note_arrival(&mut self, owner: &RecordOwner, now: Instant) {
         if let Some(history) = self.histories.get_mut(owner)
             && matches!(history.status, Status::Faulty(Reason::NotReady(_)))
@@ -513,8 +548,8 @@ impl Detector {
         }
     }
 
-    /// Notes that another balancer has the assignment that this balancer had at `read_at`. Returns whether that is an
-    /// unplanned loss.
+    /// Records that another balancer has taken over the assignment that this balancer had at `read_at`. Returns whether
+    /// that is an unplanned loss.
     pub(super) fn note_loss(&mut self, read_at: Instant, now: Instant) -> bool {
         let is_unplanned = self.serves_since.take_if(|since| *since <= read_at).is_some();
         if is_unplanned {
@@ -524,7 +559,8 @@ impl Detector {
         is_unplanned
     }
 
-    /// Returns the warning for an address that answers `ready` but is not a member.
+    /// Returns the warning for an address that responds with `ready` but is not a member, and the time at which the
+    /// warning begins.
     pub(super) fn unverified(
         &self,
         owner: &RecordOwner,
@@ -536,7 +572,8 @@ impl Detector {
         Some((history.since + UNKNOWN_WAIT, Warning::Unverified { target, address, name: name.clone() }))
     }
 
-    /// Returns the warning for an owner that would be replaced, but has shown a sign of life.
+    /// Returns the warning for a silent owner that is not replaced because it has shown a sign of life, and the time at
+    /// which the warning began.
     pub(super) fn partition(&self, owner: &RecordOwner, target: Target, now: Instant) -> Option<(Instant, Warning)> {
         let history = self.histories.get(owner).filter(|history| history.pause_end().is_some_and(|end| now < end))?;
         let Pause { start, length } = history.pause?;
@@ -551,6 +588,8 @@ impl Peer {
 }
 
 impl History {
+    /// Returns until when a sign of life protects the owner from being replaced. `None` if there was none, if the owner
+    /// is heard, or if it has begun to leave since.
     fn pause_end(&self) -> Option<Instant> {
         let Pause { start, length } = self.pause?;
         let has_left_since = matches!(self.status, Status::Faulty(Reason::Leaving(_))) && self.since > start;
@@ -558,7 +597,7 @@ impl History {
     }
 }
 
-/// Returns how long a fault must last.
+/// Returns how long a fault must last before the faulty balancer may be replaced.
 fn wait(reason: &Reason) -> Duration {
     match reason {
         Reason::Leaving(_) | Reason::Silent(_) | Reason::Unassigned => Duration::ZERO,
@@ -602,14 +641,16 @@ fn compare_apps(facts: &Facts<'_>, other: &OtherBalancer) -> Option<Ordering> {
     is_comparable.then(|| theirs.len().cmp(&ours.len()))
 }
 
-/// Returns whether an owner, which probes reach at `address`, is this balancer.
+/// Returns whether `owner` is the balancer `other`. `address` is where probes reach the owner.
 fn owns(other: &OtherBalancer, owner: &RecordOwner, address: Option<IpAddr>) -> bool {
     let has_address = || address.is_some_and(|address| addresses(other).contains(&address));
+
     match owner {
         RecordOwner::Address(_) => has_address(),
         RecordOwner::Machine(id) => match machine(other) {
             Some(machine) => machine == *id,
-            // It has not found its machine yet. With `exec:`, a machine has the name of its node.
+            // The balancer has not looked up its machine id yet, so match by name or address. With an `exec:` provider,
+            // the machine id is the node name.
             None => other.name.as_str() == id.0 || has_address(),
         },
     }

@@ -1,9 +1,9 @@
-//! Decides when this balancer takes the floating address. The address never moves back, and is never unassigned. A
-//! holder cannot give it away: it says that it leaves, and another balancer takes it.
+//! Decides when this balancer takes the floating address. There is no failback to a recovered balancer, and the address
+//! is never unassigned. A holder cannot give it away: it announces that it is leaving, and another balancer takes it.
 //!
-//! A balancer also takes the address from a ready holder if it reaches all of the holder's applications and more. A backend
-//! can cause that by answering only one balancer. So the address does not return for an hour, and DNS records have no such rule.
-//! This module does no I/O.
+//! A balancer also takes the address from a ready holder if it reaches all of the holder's applications and more. A
+//! backend can cause that by responding to only one balancer. To limit flapping, the former holder does not take the
+//! address back for this reason for an hour, and DNS records have no such rule. This module does no I/O.
 
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
@@ -16,17 +16,19 @@ use super::detector::{Detector, RecordOwner, Status};
 use super::{Change, Event, Observation, Reason, Reply, Request, Rules, Setup, Target, Warning};
 use crate::Assignment;
 
-/// Time for which a balancer that gave way does not take the address from a ready one.
+/// Time for which a balancer that has lost the address to one with more applications does not take it back from a ready
+/// holder.
 const HOLD_DOWN: Duration = Duration::from_hours(1);
-/// Longest time that a provider needs for a move. Its client waits as long.
+
+/// Longest time that a provider needs to move the address. The provider's client waits for a move for as long.
 const MOVE_TIME_MAX: Duration = Duration::from_secs(30);
 
-/// The result of the last read.
+/// The result of the last read of the floating address's holder.
 #[derive(Debug)]
 struct Read {
     holder: Option<Holder>,
     at: Instant,
-    /// The time of the first read in a row with this holder.
+    /// The time of the first of the consecutive reads that have found this holder.
     since: Instant,
 }
 
@@ -35,8 +37,9 @@ struct Read {
 pub(super) struct Floating {
     address: IpAddr,
     replaces_own_address: bool,
+    /// The provider's id of this machine, once it has been looked up.
     own: Option<MachineId>,
-    /// Whether `own` was found with the current settings.
+    /// Whether `own` was looked up after the last reload. If not, the next round looks it up again.
     is_own_current: bool,
     read: Option<Read>,
     /// Whether this balancer has requested the address since the last read.
@@ -80,6 +83,8 @@ impl Floating {
         Some((RecordOwner::Machine(holder.machine.clone()), holder))
     }
 
+    /// Records the holder that a read has found. Returns whether this balancer has lost the address without planning
+    /// to.
     fn note_holder(&mut self, holder: Option<Holder>, detector: &mut Detector, now: Instant) -> bool {
         let was_holder = self.is_holder();
         let last_other = self.other_holder().map(|(owner, _)| owner);
@@ -92,6 +97,7 @@ impl Floating {
             _ => now,
         };
         self.read = Some(Read { holder, at: now, since });
+
         let busy_since = self.busy_since.filter(|since| now < *since + MOVE_TIME_MAX);
         if is_same_holder {
             self.busy_since = busy_since;
@@ -106,8 +112,10 @@ impl Floating {
         } else {
             !has_requested && last_other.is_none_or(|other| detector.may_be_replaced(&other, now))
         };
+
+        // Giving way to a balancer that reaches more applications does not count as a loss. A loss would make this
+        // balancer unready, and so cost it its DNS records too.
         let apps_differed = detector.apps_differed_at(now).is_some_and(|at| at + MOVE_TIME_MAX >= last.at);
-        // This is not a loss, which would make the balancer unready, and so cost it its DNS records.
         let gives_way = was_holder && apps_differed && detector.is_ready();
         if gives_way {
             self.gave_way_at = Some(now);
@@ -146,6 +154,7 @@ impl Rules for Floating {
             }
             Reply::Values(_) | Reply::Done => {}
         }
+
         false
     }
 
@@ -219,6 +228,7 @@ impl Rules for Floating {
         if detector.status(&owner) == Some(&Status::Stranger) {
             return vec![(now, Warning::Stranger { address: self.address, holder: holder.clone() })];
         }
+
         let target = || Target::Floating(self.address);
         let unverified = detector.unverified(&owner, holder.address.unwrap_or(self.address), target());
         Vec::from_iter(unverified.or_else(|| detector.partition(&owner, target(), now)))
@@ -237,6 +247,7 @@ impl Rules for Floating {
                 is_managed: is_own || detector.status(&owner) != Some(&Status::Stranger),
             }
         });
+
         Some(Observation { target: Target::Floating(self.address), is_own, entries: Vec::from_iter(entry) })
     }
 

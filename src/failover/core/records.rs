@@ -23,32 +23,38 @@ use super::detector::{Detector, RecordOwner, Status, UNKNOWN_WAIT};
 use super::{Change, Event, Observation, Reason, Reply, Request, Rules, Setup, Target, Warning};
 use crate::assignment::{Assignment, CACHE_MARGIN};
 
-/// The further wait of the balancer with the higher address, without conditional writes.
+/// Additional delay before a balancer removes the record of a lower address, if the provider has no conditional writes.
+/// It makes it rare that two balancers remove each other at the same time.
 const CROSSING_WAIT: Duration = Duration::from_secs(5);
-/// Time after the removal of its record in which a balancer refills an empty set although it is not ready.
+
+/// Time after the removal of its record in which a balancer refills an empty record set, even if it is not ready.
 const RESTORE_TIME: Duration = Duration::from_secs(60);
-/// Time for which a mark may lack its record. The record may be on its way, and without its mark it would stay for good.
-/// The slowest call, that of a program, takes 30 s.
+
+/// Time for which a TXT mark may lack its address record before the mark is deleted. The write of the record may still
+/// be in progress, and a record without a mark would never be removed. The slowest call, that of an `exec:` program,
+/// takes 30 s.
 const STRAY_WAIT: Duration = Duration::from_secs(35);
+
 /// Maximum number of entries in an [`Observation`].
 const ENTRIES_MAX: usize = 64;
 
-/// The A or the AAAA records.
+/// The state of one record set of a name: its A records or its AAAA records.
 #[derive(Debug)]
 struct Set {
     id: RecordSet,
     /// The values of the last read, as the provider gave them.
     values: Values,
     addresses: BTreeSet<IpAddr>,
-    /// `None` before the first read.
+    /// When the set was last read. `None` before the first read.
     read_at: Option<Instant>,
     /// When a read last found that a record of this balancer was gone.
     own_gone_at: Option<Instant>,
-    /// Whether this balancer has asked to add a record since the last read.
+    /// Whether this balancer has sent a request to add a record since the last read.
     is_adding: bool,
-    /// The record that this balancer has asked to remove since the last read.
+    /// The record whose removal this balancer has requested since the last read.
     removing: Option<IpAddr>,
-    /// The records that have lost their marks since the last read. They are probably gone too.
+    /// The records whose TXT marks have disappeared since the set was last read. They have probably been removed too,
+    /// so they are not reported as foreign.
     unmarked: BTreeSet<IpAddr>,
 }
 
@@ -66,6 +72,7 @@ impl Set {
         }
     }
 
+    /// Returns whether the address is of the set's family, IPv4 or IPv6.
     fn fits(&self, address: &IpAddr) -> bool {
         address.is_ipv4() == matches!(self.id, RecordSet::A(_))
     }
@@ -80,7 +87,7 @@ impl Set {
         self.addresses.iter().filter(|address| !detector.own_addresses().contains(address)).copied()
     }
 
-    /// Returns the lowest record of this balancer.
+    /// Returns the lowest address of this balancer that has a record in the set.
     fn own_record(&self, detector: &Detector) -> Option<IpAddr> {
         self.own(detector).filter(|own| self.addresses.contains(own)).min()
     }
@@ -105,9 +112,9 @@ pub(super) struct Name {
     ttl: Duration,
     has_conditional_writes: bool,
     is_program: bool,
-    /// The addresses that this cluster has marked, each with the text of its mark.
+    /// The addresses that this cluster manages, each with the value of the TXT record that marks it.
     marks: BTreeMap<IpAddr, String>,
-    /// The marks without a record, each with the time from which it may be deleted.
+    /// The TXT marks without an address record, each with the time from which the mark may be deleted.
     strays: BTreeMap<IpAddr, Instant>,
     /// The A records and the AAAA records.
     sets: [Set; 2],
@@ -131,7 +138,8 @@ impl Name {
         RecordSet::Marks(self.name.clone())
     }
 
-    /// Whether all sets have been read. The marks come first in each round.
+    /// Returns whether the A and AAAA records have been read. Then the marks are known too, because each round reads
+    /// them first.
     fn is_known(&self) -> bool {
         self.sets.iter().all(|set| set.read_at.is_some())
     }
@@ -140,7 +148,8 @@ impl Name {
         set.own_gone_at.map(|gone| gone + self.ttl + CACHE_MARGIN)
     }
 
-    /// Takes the values of a set. Returns whether this balancer has lost its assignment without planning to.
+    /// Records the values that a read has found in `self.sets[index]`. Returns whether this balancer has lost its
+    /// assignment without planning to.
     fn note_records(&mut self, index: usize, values: Values, detector: &mut Detector, now: Instant) -> bool {
         let set = &mut self.sets[index];
         let addresses = values.iter().filter_map(|value| value.parse().ok()).collect();
@@ -159,32 +168,40 @@ impl Name {
             let wait = if has_left { Duration::ZERO } else { STRAY_WAIT };
             self.strays.entry(*address).or_insert(now + wait);
         }
+
+        // After the first read there is nothing to compare with.
         let Some(read_at) = set.read_at.replace(now) else { return false };
         for new in set.addresses.difference(&last) {
             detector.note_arrival(&RecordOwner::Address(*new), now);
         }
+
         let gone = set.own(detector).find(|own| last.contains(own) && !set.addresses.contains(own));
         if gone.is_some() {
             set.own_gone_at = Some(now);
         }
-        // A balancer that removes a record has its own in the set, and any of them may have done it.
+
+        // Tell the detector which balancers may have made a change. A new record was added by its owner. If this
+        // balancer's record was removed, any balancer in the set may have done it.
         let was_removed = gone.is_some() && gone != removing;
         let is_explained = !was_removed || detector.self_may_be_replaced(read_at, now);
         let marked = set.others(detector).filter(|other| self.marks.contains_key(other));
         for actor in marked.filter(|other| was_removed || !last.contains(other)).collect::<Vec<_>>() {
             detector.note_change(RecordOwner::Address(actor), is_explained, read_at, now);
         }
+
         gone.is_some() && !set.addresses.is_empty() && detector.note_loss(read_at, now)
     }
 
-    /// Returns the set that serves the clients of a record that is removed from `set`.
+    /// Returns the record set that serves the clients once a record is removed from `set`. That is `set` itself if a
+    /// ready balancer has an address of its family, and otherwise the A records.
     fn fallback<'a>(&'a self, set: &'a Set, detector: &Detector) -> &'a Set {
         let is_served = set.has_successor(detector) || (detector.is_ready() && set.own(detector).next().is_some());
         let [ipv4, _] = &self.sets;
         if is_served { set } else { ipv4 }
     }
 
-    /// Whether this balancer's addresses belong in the set now.
+    /// Returns whether this balancer's addresses belong in the set now: it is ready, or its recent removal has left no
+    /// record to serve the set's clients.
     fn belongs_in(&self, set: &Set, detector: &Detector, now: Instant) -> bool {
         let [ipv4, _] = &self.sets;
         let is_empty = set.addresses.is_empty() && ipv4.addresses.is_empty();
@@ -193,8 +210,10 @@ impl Name {
         detector.is_ready() || (is_empty && was_just_removed)
     }
 
+    /// Appends the writes that add this balancer to `set`. The TXT mark of an address comes before its record.
     fn additions(&self, set: &Set, detector: &Detector, now: Instant, changes: &mut Vec<Change>) {
         let belongs = self.belongs_in(set, detector, now);
+
         for address in set.own(detector) {
             let has_record = set.addresses.contains(&address);
             if !self.marks.contains_key(&address) && (belongs || has_record) {
@@ -206,9 +225,10 @@ impl Name {
         }
     }
 
-    /// Returns when a marked record must go, and why. `None` if it stays.
+    /// Returns when the managed record of `address` must be removed, and why. `None` if it stays.
     fn removal(&self, set: &Set, address: IpAddr, detector: &Detector) -> Option<(Instant, Reason)> {
         let set = self.fallback(set, detector);
+
         if detector.own_addresses().contains(&address) {
             // Keep the record if a ready balancer shares the address, as two balancers behind one NAT do.
             if detector.has_ready_peer(|addresses| addresses.contains(&address)) {
@@ -219,6 +239,8 @@ impl Name {
                 set.others(detector).filter_map(|other| detector.withdrawal(&RecordOwner::Address(other)));
             return withdrawals.min_by_key(|(due, _)| *due);
         }
+
+        // Remove another balancer's record only if this balancer has a record that can serve the clients.
         let own = set.own_record(detector)?;
 
         // A balancer without IPv6 cannot probe an AAAA record. Keep the record while an A record leads to an
@@ -234,6 +256,7 @@ impl Name {
         detector.replacement(&RecordOwner::Address(address), wait)
     }
 
+    /// Appends the writes that remove managed records from `set`.
     fn removals(&self, set: &Set, detector: &Detector, changes: &mut Vec<Change>) {
         for address in set.addresses.iter().filter(|address| self.marks.contains_key(address)).copied() {
             let Some((due, reason)) = self.removal(set, address, detector) else { continue };
@@ -245,16 +268,19 @@ impl Name {
         }
     }
 
+    /// Appends the writes that delete the TXT marks whose records are missing from `set`.
     fn cleanups(&self, set: &Set, detector: &Detector, now: Instant, changes: &mut Vec<Change>) {
         for (address, from) in self.strays.iter().filter(|(address, _)| set.fits(address)) {
             let due = if detector.own_addresses().contains(address) {
                 (!self.belongs_in(set, detector, now)).then_some(*from)
             } else {
-                // Its balancer may have sent the record just before it failed.
+                // Wait longer for the mark of a failed balancer: a write of the record that it sent just before failing
+                // may still take effect.
                 detector
                     .replacement(&RecordOwner::Address(*address), Duration::ZERO)
                     .map(|(due, _)| (due + STRAY_WAIT).max(*from))
             };
+
             if let (Some(due), Some(text)) = (due, self.marks.get(address)) {
                 changes.push(set.change(due, Request::Remove(self.mark_set(), text.clone(), None), None));
             }
@@ -283,19 +309,24 @@ impl Rules for Name {
         if let Some(index) = self.sets.iter().position(|set| set.id == *id) {
             return self.note_records(index, values, detector, now);
         }
+
+        // The read is of neither address set, so it has returned the TXT marks.
         let marks = values.into_iter().filter_map(|text| Some((parse_mark(&self.cluster, &text)?, text))).collect();
         let last = std::mem::replace(&mut self.marks, marks);
+
         for set in &mut self.sets {
             let is_unmarked = |address: &&IpAddr| last.contains_key(*address) && !self.marks.contains_key(*address);
             set.unmarked.extend(set.addresses.iter().filter(is_unmarked));
         }
         self.strays.retain(|address, _| self.marks.contains_key(address));
+
         false
     }
 
     fn note_write(&mut self, write: &Request) {
         let (Request::Add(id, value) | Request::Remove(id, value, _)) = write else { return };
         let (Some(set), Ok(address)) = (self.sets.iter_mut().find(|set| set.id == *id), value.parse()) else { return };
+
         if matches!(write, Request::Add(..)) {
             set.is_adding = true;
             self.strays.remove(&address);
@@ -310,6 +341,7 @@ impl Rules for Name {
             Some(set) => value.parse().is_ok_and(|address| set.addresses.contains(&address)),
             None => parse_mark(&self.cluster, value).is_some_and(|address| self.marks.contains_key(&address)),
         };
+
         exists == matches!(write, Request::Add(..))
     }
 
@@ -339,7 +371,8 @@ impl Rules for Name {
     }
 
     fn may_overtake_check(&self, detector: &Detector) -> bool {
-        // The check of a program would remove a mark that was added meanwhile.
+        // If this balancer's TXT mark is missing, the write check of an `exec:` program adds and then removes it. That
+        // would also remove a mark that another call has added meanwhile.
         !self.is_program || detector.own_addresses().first().is_some_and(|address| self.marks.contains_key(address))
     }
 
@@ -363,12 +396,14 @@ impl Rules for Name {
                 Assignment::Last
             }
         };
+
         self.sets.iter().map(assignment).collect()
     }
 
     fn warnings(&self, detector: &Detector, now: Instant) -> Vec<(Instant, Warning)> {
         let name = || self.name.clone();
         let mut warnings = Vec::new();
+
         for set in &self.sets {
             for address in set.others(detector).filter(|other| !set.unmarked.contains(other)) {
                 let owner = RecordOwner::Address(address);
@@ -380,12 +415,14 @@ impl Rules for Name {
                 } else if address.is_ipv6() || set.own(detector).next().is_some() || set.has_successor(detector) {
                     detector.partition(&owner, Target::Name(name()), now)
                 } else {
+                    // No balancer has an IPv4 address with which to replace this A record.
                     let replacement = detector.replacement(&owner, Duration::ZERO);
                     replacement.map(|(due, _)| (due, Warning::LastRecord { name: name(), address }))
                 };
                 warnings.extend(warning);
             }
         }
+
         warnings
     }
 
@@ -395,6 +432,7 @@ impl Rules for Name {
             let balancer =
                 if is_own { Some(detector.node()) } else { detector.balancer(&RecordOwner::Address(*address)) };
             let is_managed = self.marks.contains_key(address);
+
             Destination {
                 address: Some(*address),
                 machine: None,
@@ -402,6 +440,7 @@ impl Rules for Name {
                 is_managed,
             }
         };
+
         self.is_known().then(|| Observation {
             target: Target::Name(self.name.clone()),
             is_own: self.sets.iter().any(|set| set.own_record(detector).is_some()),
@@ -410,11 +449,12 @@ impl Rules for Name {
     }
 }
 
+/// Returns the value of the TXT record that marks `address` as managed by this cluster.
 fn mark(cluster: &ClusterName, address: IpAddr) -> String {
     format!("{cluster} {address}")
 }
 
-/// Returns the address in a mark of this cluster.
+/// Returns the address in the value of a TXT record, or `None` if the value is not a mark of this cluster.
 fn parse_mark(cluster: &ClusterName, text: &str) -> Option<IpAddr> {
     text.strip_prefix(cluster.as_str())?.strip_prefix(' ')?.parse().ok()
 }
@@ -426,6 +466,7 @@ mod tests {
     #[test]
     fn format_of_a_mark() {
         use scrimp_model::testing::{Growth, check_text};
+
         let cluster = "shop".parse().unwrap();
         check_text("dns-address-mark", Growth::Never, &mark(&cluster, [192, 0, 2, 1].into()), |text| {
             parse_mark(&cluster, text)

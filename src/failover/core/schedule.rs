@@ -1,7 +1,10 @@
-//! Decides when one target is read and written. Its calls come one at a time, in *rounds*. A round reads everything,
-//! and then makes the writes that are due, each between two reads. A failure ends the round. A round for which no
-//! repair is known must fit into the [`Budget`]. Only the check of the token can be overtaken: a repair or a change of the
-//! balancers ends its round, and its result is ignored. This module does no I/O.
+//! Decides when one target is read and written. Its provider calls come one at a time, in *rounds*. A round reads
+//! everything, and then makes the writes that are due, each between two reads. A failure ends the round. A round for
+//! which no repair is known must fit into the [`Budget`].
+//!
+//! A round also makes the *write check* when it is due: a harmless write that tests the token's permissions. It is the
+//! only call that can be overtaken: a repair or a change of the balancers ends its round, and its result is ignored.
+//! This module does no I/O.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -34,11 +37,15 @@ const IDLE_RETRY_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Number of consecutive failed rounds that are always retried quickly. Beyond it, the failure counts as persistent.
 const QUICK_RETRIES: u32 = 3;
-/// Time without a write after which a harmless one checks the token.
+
+/// Time without any write after which a harmless write checks that the token still works.
 const CHECK_INTERVAL: Duration = Duration::from_secs(24 * 3600);
-/// Longest time for which a check of the token delays a round.
+
+/// Longest time for which a write check in progress delays the next round.
 const CHECK_WAIT: Duration = Duration::from_millis(500);
-/// Time after which a read or a change counts as slow. A check may wait for a minute at some providers.
+
+/// Time after which a read or a write is reported as slow. Write checks are exempt, because they may take a minute at
+/// some providers.
 const SLOW: Duration = Duration::from_secs(5);
 
 /// A call that waits for its result.
@@ -49,36 +56,39 @@ struct Pending {
     since: Instant,
 }
 
-/// A write that may have happened.
+/// A write that was sent, and may have taken effect.
 #[derive(Debug)]
 struct Written {
     change: Change,
+    /// Whether the provider has reported success.
     is_confirmed: bool,
 }
 
-/// The calls for one target.
+/// Schedules the provider calls for one target.
 #[derive(Debug)]
 pub(super) struct Schedule {
     pub(super) rules: Box<dyn Rules>,
     pending: Option<Pending>,
     /// The reads that come next in this round. `None` between rounds.
     round: Option<VecDeque<Request>>,
-    /// The read that was the last call of this round.
+    /// The previous call of this round, if it was a successful read. A write may only follow a read of what it changes.
     last_read: Option<Request>,
-    /// The last write, until a read tells whether it has happened.
+    /// The last write, kept until a read shows whether it has taken effect.
     written: Option<Written>,
-    /// When the last round has ended. `None` if the next one is due at once.
+    /// When the last round ended. `None` if the next one is due at once.
     ended_at: Option<Instant>,
     /// How the balancers have changed since the last round began.
     peer_change: PeerChange,
     pub(super) budget: Budget,
     /// Whether this round has tried to change something.
     has_written: bool,
+    /// The time until which the provider is polled more often, because something has changed.
     busy_until: Instant,
-    /// When the harmless write is due.
+    /// When the next write check is due.
     check_at: Instant,
     /// The number of failed rounds in a row, and the last error.
     failures: Option<(u32, ProviderError)>,
+    /// When [`Schedule::update`] must be called next.
     due: Option<Instant>,
 }
 
@@ -112,7 +122,7 @@ impl Schedule {
         self.failures = self.failures.take().map(|(_, error)| (0, error));
     }
 
-    /// Notes how the balancers have changed.
+    /// Records how the balancers have changed. Any change brings the next round forward.
     pub(super) fn note_peer_change(&mut self, peer_change: PeerChange, now: Instant) {
         if peer_change != PeerChange::None {
             self.peer_change = self.peer_change.max(peer_change);
@@ -128,7 +138,8 @@ impl Schedule {
         self.due
     }
 
-    /// Returns the request to send as call `id`, if one is due.
+    /// Returns the request to send as call `id`, if one is due. `limited_until` is the end of the provider's
+    /// `Retry-After`, if one is in force.
     pub(super) fn update(
         &mut self,
         id: CallId,
@@ -136,6 +147,7 @@ impl Schedule {
         limited_until: Option<Instant>,
         now: Instant,
     ) -> Option<Request> {
+        // Abandon a slow write check if a new round is waiting.
         if self.pending.as_ref().is_some_and(|pending| pending.request.is_check()) {
             self.due = self.check_overtaken_at(detector, now);
             if self.due.is_some_and(|due| due <= now) {
@@ -144,9 +156,12 @@ impl Schedule {
                 self.end_round(now);
             }
         }
+
         if self.pending.is_some() {
             return None;
         }
+
+        // While rate-limited, abandon the round. It starts over as soon as the limit ends.
         if limited_until.is_some() {
             if self.round.take().is_some() {
                 self.ended_at = None;
@@ -154,13 +169,16 @@ impl Schedule {
             self.due = limited_until;
             return None;
         }
+
         let request = self.continue_round(detector, now).or_else(|| self.begin_round(detector, now))?;
         self.pending = Some(Pending { id, request: request.clone(), since: now });
         self.due = if request.is_check() { self.check_overtaken_at(detector, now) } else { Some(now + SLOW) };
+
         Some(request)
     }
 
-    /// Returns when the pending check must give way to a new round. `None` while nothing waits for it.
+    /// Returns when the write check in progress must be abandoned for a new round. `None` if no round is waiting, or if
+    /// the check must finish first.
     fn check_overtaken_at(&self, detector: &Detector, now: Instant) -> Option<Instant> {
         let since = self.pending.as_ref()?.since;
         if !self.rules.may_overtake_check(detector) {
@@ -224,14 +242,17 @@ impl Schedule {
         if let Some(read) = self.round.as_mut()?.pop_front() {
             return Some(read);
         }
+
         let mut changes = self.rules.changes(detector, now);
         changes.retain(|change| change.due <= now);
-        // After a failure another change comes first, so that one that always fails does not block the rest.
+
+        // Pick a different change after each failure, so that a change that always fails does not block the others.
         if let Some(index) = (self.failure_count() as usize).checked_rem(changes.len()) {
             let change = changes.swap_remove(index);
             if self.last_read.as_ref() != Some(&change.basis) {
                 return Some(change.basis);
             }
+
             let write = change.write.clone();
             self.rules.note_write(&write);
             self.has_written = true;
@@ -244,12 +265,13 @@ impl Schedule {
         {
             return Some(check);
         }
+
         self.failures = None;
         self.end_round(now);
         None
     }
 
-    /// Takes the result of the pending call, and returns the events that it shows.
+    /// Records the result of the pending call, and returns the events that it reveals.
     pub(super) fn finish(
         &mut self,
         target: &Target,
@@ -259,10 +281,12 @@ impl Schedule {
     ) -> Vec<Event> {
         let Some(Pending { request, .. }) = self.pending.take() else { return Vec::new() };
         self.last_read = None;
+
         if !request.is_read() {
             self.finish_write(&request, result, now);
             return Vec::new();
         }
+
         let reply = match result {
             Ok(reply) => reply,
             Err(error) => {
@@ -271,6 +295,8 @@ impl Schedule {
             }
         };
         let is_loss = self.rules.note_read(&request, reply, detector, now);
+
+        // If this read covers the last write, check whether the write has taken effect.
         let mut events = Vec::new();
         let is_covered = |written: &mut Written| read_of(&written.change.write).as_ref() == Some(&request);
         if let Some(written) = self.written.take_if(is_covered) {
@@ -292,9 +318,12 @@ impl Schedule {
 
     fn finish_write(&mut self, write: &Request, result: Result<Reply, ProviderError>, now: Instant) {
         let read = read_of(write);
+
         match result {
             Ok(_) => {
                 self.check_at = now + CHECK_INTERVAL;
+
+                // Verify the change with a read.
                 if let (Some(read), Some(round), Some(written)) = (read, &mut self.round, &mut self.written) {
                     round.push_back(read);
                     written.is_confirmed = true;
@@ -307,13 +336,15 @@ impl Schedule {
                         self.rules.note_refusal(error.kind);
                     }
                 } else if read.is_some() {
-                    // The write may still happen.
+                    // The write may take effect even without a response, so poll more often for a while.
                     self.busy_until = now + BUSY_TIME;
                 }
-                // Only a write can show that the token works again.
+
+                // Make the write check due, because successful reads cannot show that the token may write again.
                 if error.kind != ErrorKind::Conflict {
                     self.check_at = now;
                 }
+
                 self.fail(error, now);
             }
         }
@@ -346,10 +377,11 @@ impl Schedule {
         has_slow_read || self.failures.as_ref().is_some_and(|(_, error)| error.kind == ErrorKind::Unavailable)
     }
 
-    /// Returns the trouble with the provider, if there is any.
+    /// Returns the warning about a failing or slow provider, if there is one.
     pub(super) fn warning(&self, target: &Target, now: Instant) -> Option<Warning> {
         match &self.failures {
-            // The error is from before a reload, and may concern another provider.
+            // A count of 0 means that the error is from before a reload, and may concern another provider. So prefer to
+            // report a call that is slow now.
             Some((0, _)) if self.is_slow(now) => Some(Warning::Slow { target: target.clone() }),
             Some((count, error)) if error.kind != ErrorKind::Conflict || *count > QUICK_RETRIES => {
                 Some(Warning::Failed { target: target.clone(), error: error.clone() })
@@ -359,7 +391,7 @@ impl Schedule {
     }
 }
 
-/// Returns the read that shows the effect of a write. `None` if it has no effect.
+/// Returns the read that shows the effect of a write. `None` for a request that changes nothing.
 fn read_of(write: &Request) -> Option<Request> {
     match write {
         Request::Add(set, _) | Request::Remove(set, ..) => Some(Request::List(set.clone())),

@@ -16,7 +16,8 @@ use scrimp_provider::floating::{Holder, MachineId};
 use self::provider::{Health, TIMEOUT};
 use self::world::{Kind, STRANGER, World};
 
-/// Milliseconds after which a calm world must be right. A pause and the wait after a loss take up to 10 min.
+/// Milliseconds within which a world must have converged once all faults have stopped. The protection of a silent
+/// balancer and the backoff after a lost assignment each take up to 10 min.
 const SETTLE_TIME_MAX: u64 = 720_000;
 
 #[derive(Debug, Clone, Copy)]
@@ -25,7 +26,7 @@ enum Fault {
     /// Starts a dead balancer, or upgrades a running one.
     Start,
     Restart,
-    /// A new machine, which may have the name or the addresses of the old one.
+    /// Replaces a machine with a new one, which may reuse the name or the addresses of the old one.
     Replace,
     ReplaceAll,
     Reload,
@@ -45,6 +46,7 @@ enum Fault {
 }
 
 impl Fault {
+    /// The faults to draw from. Those that appear twice are twice as likely.
     #[rustfmt::skip]
     const ALL: [Self; 23] = [
         Self::Kill, Self::Start, Self::Start, Self::Restart, Self::Replace, Self::ReplaceAll, Self::Reload, Self::Stop,
@@ -59,17 +61,20 @@ impl World {
     fn random(seed: u64) -> Self {
         let kinds = [Kind::ConditionalDns, Kind::PlainDns, Kind::ALL[2 + (seed / 9 % 3) as usize]];
         let mut world = Self::new(seed, kinds[(seed % 3) as usize], 2 + (seed / 3 % 3) as usize);
+
         if world.kind.is_dns() && world.rng.u8(..4) == 0 {
             world.names.push("example.org".parse().unwrap());
         }
         for index in 0..world.machines.len() {
             world.replace(index);
         }
-        // The order of the addresses is not always that of the names.
+
+        // Swap two machines' addresses, so that the order of the addresses is not always that of the names.
         if world.rng.bool() {
             let [first, second] = world.machines.get_disjoint_mut([0, 1]).unwrap();
             std::mem::swap(&mut first.addresses, &mut second.addresses);
         }
+
         for name in world.names.clone() {
             for address in [STRANGER, [198, 51, 100, 2].into(), world.machines[0].addresses[0]] {
                 if world.rng.u8(..6) == 0 {
@@ -78,11 +83,13 @@ impl World {
                 }
             }
         }
+
         match world.rng.u8(..12) {
             0 if !world.kind.is_dns() => world.give_to("stranger", STRANGER),
             1 if !world.kind.is_dns() => world.give_to("dead", [198, 51, 100, 2].into()),
             _ => {}
         }
+
         world
     }
 
@@ -98,9 +105,11 @@ impl World {
     /// Replaces a machine by a new one, which runs no balancer yet.
     fn replace(&mut self, index: usize) {
         self.kill(index);
+
         let has_ipv6 = self.rng.u8(..3) == 0;
         let new = self.new_machine(has_ipv6);
         let old = std::mem::replace(&mut self.machines[index], new);
+
         match self.rng.u8(..4) {
             0 => self.machines[index].addresses = old.addresses,
             1 if self.kind != Kind::Exec => self.machines[index].name = old.name,
@@ -123,6 +132,7 @@ impl World {
         let other = (index + self.rng.usize(1..all.end)) % all.end;
         let flag = self.rng.bool();
         self.trace(format_args!("FAULT {fault:?} at {index}, with {other} and {flag}"));
+
         match fault {
             Fault::Kill => self.kill(index),
             Fault::Start => self.start(index),
@@ -163,8 +173,8 @@ impl World {
         }
     }
 
-    /// Ends all faults of the network and the provider, and lets at least one balancer serve. Returns the milliseconds
-    /// until all is right.
+    /// Heals all faults of the network and the provider, and lets at least one balancer serve. Returns the milliseconds
+    /// until the world has converged.
     fn calm_down(&mut self) -> u64 {
         self.trace(format_args!("CALM"));
         self.heal();
@@ -182,26 +192,28 @@ impl World {
                 self.set_backend(index, true);
             }
         }
-        // Writes that have timed out may still happen.
+
+        // Wait for writes that have timed out, because they may still take effect.
         self.pass(2 * TIMEOUT);
         while let Some(flaw) = self.flaw() {
             assert!(self.now < began + SETTLE_TIME_MAX, "{flaw}");
             self.pass(5000);
         }
+
         self.now - began
     }
 }
 
-/// What has happened in some histories.
+/// Statistics over several histories.
 #[derive(Debug, Default)]
 struct Totals {
     changes: usize,
     emptied: usize,
-    /// Histories that took more than a minute to be right.
+    /// The number of histories that took more than a minute to converge.
     slow: u64,
 }
 
-/// Names the seed of a history that fails.
+/// A guard that prints the seed of a history if the test panics.
 struct Seed(u64);
 
 impl Drop for Seed {
@@ -221,15 +233,19 @@ fn run_history(seed: u64, totals: &mut Totals) {
         let delay = world.rng.u64(..1500);
         world.pass(delay);
     }
+
     for _ in 0..world.rng.u8(3..=12) {
         let longest = world.rng.choice([300, 3000, 3000, 12_000, 12_000, 40_000]).unwrap();
         let delay = world.rng.u64(..longest);
         world.pass(delay);
         world.disturb();
     }
+
     let delay = world.rng.u64(..15_000);
     world.pass(delay);
     totals.slow += u64::from(world.calm_down() > 60_000);
+
+    // After convergence, only leftover TXT marks may still be cleaned up.
     let changes = world.provider.changes.len();
     let end = world.now + SETTLE_TIME_MAX;
     world.pass(35_000);
@@ -237,12 +253,13 @@ fn run_history(seed: u64, totals: &mut Totals) {
         assert!(world.now < end, "a mark stays without its record");
         world.pass(5000);
     }
+
     assert_eq!(world.provider.changes.len(), changes, "a calm world has changed");
     totals.changes += changes;
     totals.emptied += world.emptied_count;
 }
 
-/// Runs the histories of one kind of provider. Each third seed belongs to it.
+/// Runs the histories of one kind of provider: every third seed, beginning with `first`.
 fn run_histories(first: u64) {
     let mut totals = Totals::default();
     if let Some(seed) = given_seed() {
@@ -251,8 +268,10 @@ fn run_histories(first: u64) {
         }
         return;
     }
+
     let count = short_or_full(quick_or_usual(30, 300), 10_000);
     (first..count).step_by(3).for_each(|seed| run_history(seed, &mut totals));
+
     println!("{} histories: {totals:?}", count / 3);
     assert!(totals.changes as u64 > count / 3, "too little has happened");
     assert!(totals.slow <= count / 30);

@@ -1,4 +1,4 @@
-//! The inputs and outputs of the rules. This module does no I/O.
+//! The inputs and outputs of the failover rules. This module does no I/O.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -16,9 +16,10 @@ use crate::probes::Probes;
 /// The settings on which the rules depend.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Setup {
-    /// The cluster, which the marks name.
+    /// The name of the cluster. It appears in each *mark*, the TXT record that says that scrimp manages an address
+    /// record.
     pub cluster: ClusterName,
-    /// This balancer. A reload cannot change it.
+    /// The name of this balancer. A reload cannot change it.
     pub node: NodeName,
     /// The floating addresses.
     pub floating: Vec<FloatingSetup>,
@@ -31,7 +32,7 @@ pub struct Setup {
 pub struct FloatingSetup {
     /// The address that moves.
     pub address: IpAddr,
-    /// Whether it replaces the own public address of its holder.
+    /// Whether the floating address replaces its holder's own public address, as at AWS.
     pub replaces_own_address: bool,
 }
 
@@ -48,20 +49,21 @@ pub struct DnsSetup {
     pub names: Vec<Hostname>,
     /// The time to live of the records.
     pub ttl: Duration,
-    /// Whether the provider obeys the condition of [`Request::Remove`].
+    /// Whether the provider can make a [`Request::Remove`] conditional on the current values of the record set.
     pub has_conditional_writes: bool,
-    /// Whether the provider is a program. Its check adds and removes the mark itself, if that is missing.
+    /// Whether the provider is an `exec:` program. Its write check temporarily adds this balancer's TXT mark if that is
+    /// missing, and removes it again.
     pub is_program: bool,
 }
 
-/// What this balancer knows without asking a provider.
+/// The inputs of the rules that this balancer knows without calling a provider.
 #[derive(Debug, Clone, Copy)]
 pub struct Facts<'a> {
-    /// Its own state. The rules use the readiness, `is_leaving`, the public addresses and the applications.
+    /// This balancer's own state. The rules use the readiness, `is_leaving`, the public addresses and the applications.
     pub own: &'a BalancerState,
     /// The other balancers.
     pub others: &'a [OtherBalancer],
-    /// The results of its probes.
+    /// The results of this balancer's probes of the ready path at other addresses.
     pub probes: &'a Probes,
 }
 
@@ -72,9 +74,9 @@ pub struct CallId(pub(super) u64);
 /// A call of a provider that the driver must make.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Call {
-    /// The id for its result.
+    /// The id with which the driver reports the result to [`Core::finish`](super::Core::finish).
     pub id: CallId,
-    /// The address or the name that it concerns.
+    /// The floating address or DNS name that the call concerns.
     pub target: Target,
     /// The method and its arguments.
     pub request: Request,
@@ -83,32 +85,34 @@ pub struct Call {
 /// A method of a provider's client, with its arguments.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Request {
-    /// Reads a set. The reply is [`Reply::Values`].
+    /// Reads a DNS record set. The reply is [`Reply::Values`].
     List(RecordSet),
-    /// Adds a value to a set.
+    /// Adds a value to a DNS record set.
     Add(RecordSet, String),
-    /// Removes a value from a set, if the set has exactly the given values.
+    /// Removes a value from a DNS record set. If expected values are given, the call fails unless the set has exactly
+    /// those.
     Remove(RecordSet, String, Option<Values>),
-    /// Makes a harmless write with this balancer's mark.
+    /// Checks that the token may change the records of a name, by a harmless write. The string is this balancer's TXT
+    /// mark.
     CheckDns(Hostname, String),
-    /// Finds this machine at the provider. The reply is [`Reply::Machine`].
+    /// Looks up the provider's id of this machine. The reply is [`Reply::Machine`].
     OwnMachine,
     /// Reads the holder of the floating address. The reply is [`Reply::Holder`].
     Holder,
     /// Moves the floating address to this machine.
     Take(MachineId),
-    /// Makes a harmless write to the floating address.
+    /// Checks that the token may change the floating address, by a write that moves nothing.
     CheckFloating(MachineId),
 }
 
 impl Request {
-    /// Whether it only reads.
+    /// Returns whether the request only reads.
     #[must_use]
     pub fn is_read(&self) -> bool {
         matches!(self, Self::List(_) | Self::OwnMachine | Self::Holder)
     }
 
-    /// Whether it is a harmless write that checks the token.
+    /// Returns whether the request is a write check: a harmless write that tests the token's permissions.
     #[must_use]
     pub fn is_check(&self) -> bool {
         matches!(self, Self::CheckDns(..) | Self::CheckFloating(_))
@@ -118,7 +122,7 @@ impl Request {
 /// The result of a successful [`Request`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Reply {
-    /// The values of a set.
+    /// The values of a DNS record set.
     Values(Values),
     /// The id of this machine.
     Machine(MachineId),
@@ -128,7 +132,7 @@ pub enum Reply {
     Done,
 }
 
-/// Something that leads clients to balancers.
+/// A floating address or a DNS name that the failover keeps at the ready balancers.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Target {
     /// The floating address.
@@ -146,64 +150,70 @@ impl fmt::Display for Target {
     }
 }
 
-/// Something that a person should know, for as long as it is returned.
+/// A condition that needs the operator's attention. It lasts while [`Core::warnings`](super::Core::warnings) returns
+/// it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Warning {
     /// A call has failed, and no round of reads and writes has succeeded since.
     Failed {
         /// The target of the call.
         target: Target,
-        /// The last failure. A conflict counts only from the fourth failure in a row.
+        /// The latest error. A conflict with another writer is reported only from the fourth failure in a row.
         error: ProviderError,
     },
-    /// A read or a change has had no result for 5 s.
+    /// The provider has not responded to a read or a write for 5 s.
     Slow {
         /// The target of the call.
         target: Target,
     },
-    /// A record without a mark has not answered for 10 s. scrimp does not change it.
+    /// The address of a DNS record has not responded to probes for 10 s. scrimp does not remove the record, because it
+    /// lacks this cluster's TXT mark.
     ForeignRecord {
         /// The name of the record.
         name: Hostname,
         /// The value of the record.
         address: IpAddr,
     },
-    /// A marked A record leads to no ready balancer. It stays, because no ready balancer has an IPv4 address.
+    /// An A record that scrimp manages leads to no ready balancer. It stays, because no ready balancer has an IPv4
+    /// address to replace it.
     LastRecord {
         /// The name of the record.
         name: Hostname,
         /// The value of the record.
         address: IpAddr,
     },
-    /// For 10 s, an address has answered as a ready balancer, but no present balancer has that name and address. It keeps
-    /// its assignment, because only the gossip may be cut. No balancer withdraws in its favour.
+    /// For 10 s, an address has responded to probes as a ready balancer, but the gossip knows no live balancer with
+    /// that name and address. The address keeps its assignment, because only the gossip may be cut off. It could also
+    /// be an impostor, so no balancer withdraws in its favour.
     Unverified {
-        /// The target that leads to it.
+        /// The floating address or DNS name that leads to the unverified machine.
         target: Target,
-        /// The address that answers.
+        /// The address that responds to the probes.
         address: IpAddr,
-        /// The name in its answer.
+        /// The balancer name in the probe response.
         name: NodeName,
     },
-    /// The floating address stays with a machine that is not a balancer of this cluster, because its port 80 answers.
+    /// The floating address stays with a machine that is not a balancer of this cluster, because that machine serves
+    /// HTTP on port 80.
     Stranger {
         /// The floating address.
         address: IpAddr,
-        /// The machine.
+        /// The machine that holds the floating address.
         holder: Holder,
     },
-    /// This balancer leaves a silent one alone, because a change at the provider proves that it lives.
+    /// This balancer does not replace a silent balancer for now, because a change at the provider proves that the
+    /// silent one is alive. The network between the two is probably partitioned.
     Partition {
         /// The target at which the other balancer keeps its assignment.
         target: Target,
         /// The other balancer.
         other: NodeName,
-        /// The whole length of the pause.
+        /// The total time for which the other balancer is not replaced, counted from its last sign of life.
         pause: Duration,
     },
 }
 
-/// A change that a read has confirmed.
+/// A change at the provider that a later read has confirmed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Event {
     /// This balancer has added its record.
@@ -229,7 +239,8 @@ pub enum Event {
         /// Why the last holder could not keep it.
         reason: Reason,
     },
-    /// This balancer has lost its assignment without planning to. It counts once until the balancer is ready again.
+    /// This balancer has lost its assignment without planning to. Further losses are not reported until the balancer
+    /// has become ready again.
     Lost {
         /// The target at which the loss was seen first.
         target: Target,
@@ -241,13 +252,14 @@ pub enum Event {
 pub enum Reason {
     /// The balancer is leaving or has left.
     Leaving(NodeName),
-    /// The balancer says that it is not ready.
+    /// The balancer reports that it is not ready.
     NotReady(NodeName),
-    /// The balancer is silent in the gossip, and its probes get no `ready`.
+    /// The balancer is silent in the gossip, and does not respond to probes with `ready`.
     Silent(NodeName),
     /// The balancer reaches only some of the applications that this one reaches.
     FewerApps(NodeName),
-    /// No known balancer had the assignment, and the address has not answered as one.
+    /// The assignment belonged to no known balancer, and its address has not responded to probes as a balancer of this
+    /// cluster.
     Unknown,
     /// No machine had the floating address.
     Unassigned,
@@ -269,10 +281,10 @@ impl fmt::Display for Reason {
 /// The result of the last read of a target.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Observation {
-    /// The target.
+    /// The floating address or DNS name that was read.
     pub target: Target,
     /// Whether this balancer has the floating address or a record.
     pub is_own: bool,
-    /// The holder, or at most 64 records.
+    /// The machines to which the target leads: the holder of the floating address, or at most 64 DNS records.
     pub entries: Vec<Destination>,
 }

@@ -1,4 +1,4 @@
-//! What must hold at each step of a simulation, and once it is calm.
+//! The invariants of a simulation: those that hold at each step, and those that hold once all faults have stopped.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -10,11 +10,14 @@ use super::world::{Kind, Machine, World};
 use crate::Assignment;
 use crate::core::{Request, Warning};
 
-/// Milliseconds after which all know that a balancer is ready: a probe and the gossip take less than 1.5 s each.
+/// Milliseconds after which all balancers know that one of them is ready: a probe and the gossip take less than 1.5 s
+/// each.
 const SPREAD_TIME: u64 = 3000;
-/// Milliseconds within which an emptied set has a record again.
+
+/// Milliseconds within which an emptied record set must have a record again.
 const REFILL_TIME: u64 = 10_000;
 
+/// Returns the address in a TXT mark of the simulated cluster, or `None` for any other value.
 fn marked(text: &str) -> Option<IpAddr> {
     text.strip_prefix("shop ")?.parse().ok()
 }
@@ -99,13 +102,16 @@ impl World {
         self.provider.holder.as_ref().is_some_and(|holder| holder.machine.0 == "stranger")
     }
 
-    /// Only a ready balancer replaces another, and never a ready one that it can hear or probe.
+    /// Asserts that the balancer on machine `index` may replace `victim`. Only a ready balancer replaces another, and
+    /// never a ready one that it can hear or probe.
     fn check_replacement(&self, index: usize, victim: Option<usize>) {
         assert!(is_ready(&self.machines[index]), "{index} replaces another and is not ready");
+
         let Some(victim) = victim else { return };
         let Some(ready_since) = self.machines[victim].run.as_ref().and_then(|run| run.ready_since) else { return };
+
         let link = self.links[index][victim];
-        // A balancer that cannot find its machine at the provider is known only by its probes.
+        // Until a balancer has looked up its machine id at the provider, only probes can identify it as the holder.
         let is_known = self.kind.is_dns() || self.run(victim).state.failover.machine.is_some();
         let is_heard =
             (link.http || (link.gossip && is_known)) && self.now >= link.since.max(ready_since) + SPREAD_TIME;
@@ -116,6 +122,7 @@ impl World {
     pub(super) fn check_change(&mut self, index: usize, request: &Request) {
         let (Request::Add(set, _) | Request::Remove(set, ..)) = request else { return };
         self.emptied.remove(set);
+
         if self.provider.sets[set].is_empty() && matches!(set, RecordSet::A(_)) {
             assert_eq!(self.kind, Kind::PlainDns, "{index} has emptied the {set}");
             self.emptied.insert(set.clone(), (self.now, index));
@@ -123,7 +130,7 @@ impl World {
         }
     }
 
-    /// The balancer that has emptied a set refills it, unless it is disturbed.
+    /// Asserts that a balancer that has emptied a record set refills it in time, unless a fault has hit that balancer.
     pub(super) fn check_refill(&self) {
         for (set, (since, index)) in &self.emptied {
             let is_disturbed = self.troubled_at[*index] + 1000 >= *since;
@@ -149,15 +156,17 @@ impl World {
         self.records(name).into_iter().filter(|one| !was_marked(one)).collect()
     }
 
-    /// Returns whether a mark lacks its record.
+    /// Returns whether any TXT mark lacks its address record.
     pub(super) fn has_stray_mark(&self) -> bool {
         self.names.iter().any(|name| !self.marks(name).is_subset(&self.records(name)))
     }
 
-    /// Returns what is not yet as it must be in a calm world, in which some balancer can serve.
+    /// Describes a way in which the world has not converged yet, or returns `None` if it has. It assumes that all
+    /// faults have stopped, and that some balancer can serve.
     pub(super) fn flaw(&self) -> Option<String> {
         let ready = self.machines.iter().filter(|machine| is_ready(machine));
         let ready: BTreeSet<IpAddr> = ready.flat_map(|machine| machine.addresses.clone()).collect();
+
         for (index, machine) in self.machines.iter().enumerate() {
             let Some(run) = &machine.run else { continue };
             let has_record = |name| machine.addresses.iter().any(|own| self.records(name).contains(own));
@@ -166,6 +175,7 @@ impl World {
             let is_trouble = |one: &Warning| {
                 matches!(one, Warning::Failed { .. } | Warning::Partition { .. } | Warning::Unverified { .. })
             };
+
             if is_ready(machine) != (machine.has_backend && !run.state.is_leaving) || run.is_stopping {
                 return Some(format!("{index} has the readiness {:?}", run.state.readiness));
             } else if has_assignment == matches!(run.core.assignment(), Assignment::Released { .. }) {
@@ -174,10 +184,12 @@ impl World {
                 return Some(format!("{index} has the warnings {:?}", run.core.warnings()));
             }
         }
+
         if !self.kind.is_dns() {
             let is_right = self.has_stranger() || self.holder().is_some_and(|holder| is_ready(&self.machines[holder]));
             return (!is_right).then(|| format!("the holder is {:?}", self.provider.holder));
         }
+
         self.names.iter().find_map(|name| {
             let records = self.records(name);
             let marks = self.marks(name);

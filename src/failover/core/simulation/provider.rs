@@ -11,7 +11,7 @@ use scrimp_provider::{ErrorKind, ProviderError};
 
 use crate::core::{Reply, Request};
 
-/// Milliseconds after which a client gives up.
+/// Milliseconds after which a provider call times out.
 pub(super) const TIMEOUT: u64 = 10_000;
 
 /// How the provider behaves.
@@ -21,9 +21,9 @@ pub(super) enum Health {
     Good,
     /// Each call takes up to 4 s.
     Slow,
-    /// A move takes 8 s, and others are refused meanwhile.
+    /// A move of the floating address takes 8 s, and other moves are rejected meanwhile.
     SlowMoves,
-    /// Calls fail, lose their answers, or happen after their timeout.
+    /// Calls fail, lose their responses, or take effect after their timeout.
     Flaky,
     /// Half of all calls hit the rate limit.
     Limited,
@@ -31,19 +31,19 @@ pub(super) enum Health {
     ReadOnly,
     /// Each call fails at once.
     Down,
-    /// No call is answered.
+    /// No call gets a response.
     Silent,
     /// Writes are confirmed and have no effect.
     Deaf,
-    /// No write is answered.
+    /// No write gets a response.
     LosesWrites,
-    /// No check of the token is answered.
+    /// No write check gets a response.
     LosesChecks,
 }
 
-/// What becomes of one call. Times are in milliseconds from its start.
+/// The outcome of one simulated call. Times are in milliseconds from its start.
 pub(super) struct Fate {
-    /// When the call has its effect, if it has one.
+    /// When the call takes effect at the provider. `None` if it never does.
     pub(super) applied: Option<u64>,
     /// When the caller gets the result.
     pub(super) responded: u64,
@@ -63,6 +63,7 @@ impl Health {
             faked_result: Some(Err(ProviderError::new(kind, ""))),
         };
         let is_write = !matches!(request, Request::List(_) | Request::Holder | Request::OwnMachine);
+
         match (self, rng.u8(..10)) {
             (Self::Down, _) | (Self::Flaky, 0) => error(None, back, ErrorKind::Unavailable),
             (Self::Silent, _) => error(None, TIMEOUT, ErrorKind::Unavailable),
@@ -98,7 +99,7 @@ pub(super) struct Provider {
     pub(super) holder: Option<Holder>,
     /// The time of each move, and of each change of an A or AAAA set.
     pub(super) changes: Vec<u64>,
-    /// The end of the last slow move.
+    /// The time at which the last slow move finishes.
     pub(super) busy_until: u64,
 }
 
@@ -115,6 +116,7 @@ impl Provider {
                 faked_result: Some(Err(ProviderError::new(ErrorKind::Conflict, ""))),
             };
         }
+
         self.busy_until = now + 8000;
         Fate { applied: Some(8000), responded: 8100, faked_result: None }
     }

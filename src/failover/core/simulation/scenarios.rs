@@ -1,4 +1,4 @@
-//! Single faults with a healthy provider, and the figures that the rules promise for them.
+//! Scenarios with a single fault each. They check the time limits and numbers of changes that the rules promise.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -28,8 +28,8 @@ fn each_new(kinds: &[Kind], counts: &[usize], scenario: impl Fn(&mut World)) {
     }
 }
 
-/// Like [`each_new`], but all balancers have just taken their assignments. The scenario gets one that has an
-/// assignment.
+/// Like [`each_new`], but all balancers have just taken their assignments. The scenario gets the index of a balancer
+/// that has an assignment.
 fn each(kinds: &[Kind], counts: &[usize], scenario: impl Fn(&mut World, usize)) {
     each_new(kinds, counts, |world| {
         world.start_all();
@@ -39,23 +39,25 @@ fn each(kinds: &[Kind], counts: &[usize], scenario: impl Fn(&mut World, usize)) 
 }
 
 impl World {
-    /// Starts all balancers at once, waits until all is right, and forgets the changes and calls.
+    /// Starts all balancers at once, waits until the world has converged, and clears the recorded changes and calls.
     fn start_all(&mut self) {
         (0..self.machines.len()).for_each(|index| self.start(index));
         self.time_until(|world| world.now > 3000 && world.flaw().is_none());
         self.pass(1000);
         assert!(self.kind.is_dns() || self.provider.changes.len() <= 1, "the address has moved twice at the start");
+
         self.provider.changes.clear();
         self.calls.clear();
     }
 
-    /// Returns the milliseconds until a condition holds.
+    /// Advances the time until a condition holds, and returns the milliseconds that this took.
     fn time_until(&mut self, condition: impl Fn(&Self) -> bool) -> u64 {
         let began = self.now;
         while !condition(self) {
             assert!(self.now < began + 200_000, "the condition never holds");
             self.pass(100);
         }
+
         self.now - began
     }
 
@@ -64,7 +66,8 @@ impl World {
         self.holder() == Some(index) || self.names.iter().any(|name| self.records(name).contains(&address))
     }
 
-    /// Returns the further wait before a silent balancer is removed, if the first survivor has the higher address.
+    /// Returns the additional milliseconds until the silent balancer `index` is removed. Without conditional writes,
+    /// the survivor waits longer if it has the higher address.
     fn crossing_wait(&self, index: usize) -> u64 {
         if self.kind == Kind::PlainDns && index == 0 { 5000 } else { 0 }
     }
@@ -83,6 +86,7 @@ fn dead_balancer_is_replaced_within_2500_ms() {
     each(&Kind::ALL, &[2, 3], |world, index| {
         world.kill(index);
         assert!(world.time_until(|world| !world.leads_to(index)) <= 2500 + world.crossing_wait(index));
+
         world.pass(10_000);
         assert_eq!((world.flaw(), world.provider.changes.len()), (None, 1));
     });
@@ -94,6 +98,7 @@ fn failover_does_not_wait_for_a_write_check() {
         world.health = Health::LosesChecks;
         world.reload(1 - index);
         world.pass(1000);
+
         world.kill(index);
         assert!(world.time_until(|world| !world.leads_to(index)) <= 4000 + world.crossing_wait(index));
     });
@@ -121,6 +126,7 @@ fn balancer_without_backends_loses_its_assignment_and_waits_longer() {
     each(&Kind::ALL, &[2], |world, index| {
         world.set_backend(index, false);
         assert!((2000..=3500).contains(&world.time_until(|world| !world.leads_to(index))));
+
         world.pass(6000);
         world.set_backend(index, true);
         assert_eq!(world.time_until(|world| world.run(index).ready_since.is_some()), 10_000);
@@ -135,10 +141,12 @@ fn returning_balancer_is_not_removed_because_of_an_old_probe() {
         world.pass(10_000);
         world.set_backend(index, true);
         world.pass(9990);
-        // The last probe has got `not-ready`, and the next one takes a second.
+
+        // Keep the last probe result at `not-ready` for a second, by making the next probe time out.
         world.set_link(1 - index, index, true, false);
         world.time_until(|world| world.leads_to(index));
         world.reload(1 - index);
+
         world.pass(8000);
         assert_eq!((world.provider.changes.len(), world.losses(index)), (2, 1));
     });
@@ -149,11 +157,14 @@ fn record_that_went_with_its_mark_is_not_named_as_foreign() {
     each(&DNS, &[2], |world, index| {
         world.set_link(1 - index, index, true, false);
         world.pass(12_000);
+
         world.machines[1 - index].reaches_provider = false;
         world.drain(index, true);
         world.pass(3000);
+
         world.machines[1 - index].reaches_provider = true;
         world.reload(1 - index);
+
         for _ in 0..2000 {
             world.pass(1);
             assert!(!world.warnings(1 - index).iter().any(|one| matches!(one, Warning::ForeignRecord { .. })));
@@ -165,12 +176,15 @@ fn record_that_went_with_its_mark_is_not_named_as_foreign() {
 fn leaving_balancer_is_withdrawn_within_3_seconds() {
     each(&Kind::ALL, &[2, 3], |world, index| {
         assert_eq!(world.run(index).core.assignment(), Assignment::Held);
+
         world.drain(index, true);
         assert!(world.time_until(|world| !world.leads_to(index)) <= 1500);
         let removed = world.instant() - Duration::from_millis(100);
+
         assert!(world.time_until(|world| world.run(index).core.assignment() != Assignment::Held) <= 1500);
         let Assignment::Released { cached_until } = world.run(index).core.assignment() else { panic!("not released") };
         assert_eq!(cached_until.is_some_and(|end| end >= removed + TTL + Duration::from_secs(5)), world.kind.is_dns());
+
         world.pass(5000);
         assert_eq!((world.losses(index), world.provider.changes.len()), (0, 1));
     });
@@ -193,13 +207,17 @@ fn set_that_two_have_emptied_is_refilled() {
             let _seed = Seed(seed);
             let mut world = World::new(seed, kind, 2);
             world.start_all();
-            // Each withdraws in favour of the other, and does not hear that the other does the same.
+
+            // Drain both balancers in a partition, so that each withdraws in favour of the other without hearing that
+            // the other does too.
             world.set_links(0, false, false);
             (0..2).for_each(|index| world.drain(index, true));
             world.pass(2000);
+
             assert!(world.leads_to(0) || world.leads_to(1));
             emptied += world.emptied_count;
         }
+
         assert_eq!(emptied > 0, kind == Kind::PlainDns);
     }
 }
@@ -211,10 +229,13 @@ fn refused_record_is_not_waited_for() {
         world.health = Health::ReadOnly;
         world.start(0);
         world.pass(10_000);
+
         world.set_backend(0, false);
         world.pass(2000);
+
         world.heal();
         world.pass(8000);
+
         assert_eq!(
             (world.run(0).core.assignment(), world.leads_to(0)),
             (Assignment::Released { cached_until: None }, false)
@@ -227,6 +248,7 @@ fn cut_gossip_changes_nothing() {
     each(&Kind::ALL, &[2, 3], |world, index| {
         world.set_links(index, false, true);
         world.pass(40_000);
+
         assert_eq!(world.provider.changes.len(), 0);
         assert!(matches!(world.warnings((index + 1) % world.machines.len())[..], [Warning::Unverified { .. }]));
     });
@@ -239,6 +261,7 @@ fn partition_of_25_seconds_makes_one_move_or_four_changes() {
         world.set_links(index, false, false);
         world.pass(25_000);
         assert!(!world.kind.is_dns() || (0..world.machines.len()).all(|index| world.leads_to(index)));
+
         world.heal();
         world.pass(20_000);
 
@@ -254,6 +277,7 @@ fn pause_doubles_in_a_lasting_partition() {
     each(&[Kind::Hetzner], &[2], |world, index| {
         world.set_links(index, false, false);
         world.pass(3_000_000);
+
         let gaps: Vec<_> = world.provider.changes.windows(2).map(|pair| (pair[1] - pair[0]) / 60_000).collect();
         assert_eq!(gaps[..9], [1, 1, 2, 2, 4, 4, 8, 8, 10]);
     });
@@ -266,10 +290,12 @@ fn death_in_a_pause_is_repaired_at_its_end_or_after_the_partition() {
             world.set_links(index, false, false);
             world.pass(20_000);
             assert!(matches!(world.warnings(index)[..], [Warning::Partition { .. }]));
+
             if heals {
                 world.heal();
                 world.pass(2000);
             }
+
             world.kill(1 - index);
             let time = world.time_until(|world| world.leads_to(index));
             assert!(if heals { time <= 2500 } else { (40_000..50_000).contains(&time) }, "{time} ms");
@@ -289,6 +315,7 @@ fn failure_and_return_of_all_backends_changes_nothing() {
             }
             world.pass(15_000);
         }
+
         assert_eq!((world.flaw(), world.provider.changes.len()), (None, 0));
     });
 }
@@ -298,8 +325,10 @@ fn address_does_not_move_back() {
     each(&FLOATING, &[2, 3], |world, index| {
         world.kill(index);
         world.pass(5000);
+
         world.start(index);
         world.pass(90_000);
+
         assert_eq!((world.flaw(), world.provider.changes.len()), (None, 1));
     });
 }
@@ -313,6 +342,7 @@ fn upgrade_and_reload_change_nothing() {
             world.reload(index);
             world.pass(1000);
         }
+
         assert_eq!((world.flaw(), world.provider.changes.len()), (None, 0));
     });
 }
@@ -323,6 +353,7 @@ fn restart_is_no_loss() {
         world.kill(index);
         world.start(index);
         world.pass(8000);
+
         assert_eq!((world.flaw(), world.losses(index)), (None, 0));
         assert!(world.machines.len() > 1 || world.provider.changes.is_empty());
     });
@@ -332,6 +363,7 @@ fn restart_is_no_loss() {
 fn new_balancer_replaces_all_old_ones_after_10_seconds() {
     each(&[Kind::ConditionalDns, Kind::Hetzner, Kind::Aws, Kind::Exec], &[3], |world, _| {
         (0..3).for_each(|index| world.kill(index));
+
         world.machines[2] = world.new_machine(false);
         world.start(2);
         assert!((10_000..=13_000).contains(&world.time_until(|world| world.flaw().is_none())));
@@ -345,23 +377,30 @@ fn last_ipv6_record_goes_while_ipv4_is_served() {
         let name = world.names[0].clone();
         let remaining = [world.machines[0].addresses[0]].into();
         world.start_all();
+
         world.drain(1, true);
         assert!(world.time_until(|world| world.records(&name) == remaining) <= 2000);
         assert!(world.time_until(|world| world.run(1).stage == Stage::Gone) >= 9900);
+
         world.pass(60_000);
         assert_eq!((world.flaw(), world.warnings(0), world.warnings(1)), (None, Vec::new(), Vec::new()));
+
         world.drain(1, false);
         world.pass(20_000);
         assert_eq!(world.records(&name).len(), 3);
+
         world.set_links(0, false, true);
         world.kill(0);
         world.start(0);
         world.pass(8000);
+
         world.provider.changes.clear();
         world.pass(30_000);
         assert!(world.provider.changes.is_empty());
+
         world.heal();
         world.pass(10_000);
+
         world.kill(1);
         assert!(world.time_until(|world| world.records(&name) == remaining) <= 3500);
     });
@@ -377,6 +416,7 @@ fn last_ipv4_record_stays_and_is_named() {
 
         world.start_all();
         assert_eq!(world.run(0).core.assignment(), Assignment::Last);
+
         world.kill(0);
         world.pass(20_000);
         assert_eq!((world.leads_to(0), world.warnings(1)), (true, vec![Warning::LastRecord { name, address }]));
@@ -392,6 +432,7 @@ fn second_death_around_a_slow_move_causes_no_pause() {
             world.health = Health::SlowMoves;
             world.kill(0);
             world.time_until(|world| world.provider.busy_until > 0);
+
             world.pass(delay);
             world.kill(1);
             assert!(world.time_until(|world| world.leads_to(2)) <= 17_000);
@@ -406,9 +447,11 @@ fn holder_gives_way_only_for_all_its_applications_and_more() {
         world.set_apps(1 - index, &[2, 3]);
         world.pass(100_000);
         assert!(world.provider.changes.is_empty());
+
         world.set_apps(1 - index, &[1, 2]);
         assert!((5000..=8000).contains(&world.time_until(|world| world.leads_to(1 - index))));
-        // The move does not count as a sign of a partition.
+
+        // The move must not count as a sign of a partition, so the new holder is replaced quickly when it dies.
         world.kill(1 - index);
         assert!(world.time_until(|world| world.leads_to(index)) <= 6000);
     });
@@ -425,6 +468,7 @@ fn backend_that_changes_sides_causes_one_move_and_removes_no_record() {
             world.set_apps(1 - favoured, &[1, 2]);
             world.pass(30_000);
         }
+
         assert_eq!(world.losses(0) + world.losses(1), 0);
         assert_eq!(world.provider.changes.len(), usize::from(!world.kind.is_dns()));
     });
@@ -443,8 +487,10 @@ fn own_record_is_adopted_and_foreign_ones_stay() {
         for mark in ["shop 198.51.100.3", "shop-2 198.51.100.2", "shop", "v=spf1"] {
             world.put(RecordSet::Marks(name.clone()), mark.to_owned());
         }
+
         world.start(0);
         world.pass(50_000);
+
         assert_eq!((world.marks(&name), world.provider.changes.len()), ([own].into(), 0));
         assert_eq!(world.provider.values(&RecordSet::Marks(name.clone())).len(), 4);
         assert_eq!(world.warnings(0), [Warning::ForeignRecord { name, address: dead }]);
@@ -457,6 +503,7 @@ fn former_address_of_a_running_balancer_is_removed() {
         world.machines[index].addresses = world.new_machine(false).addresses;
         world.reload(index);
         world.pass(15_000);
+
         assert_eq!((world.flaw(), world.provider.changes.len()), (None, 2));
     });
 }
@@ -467,6 +514,7 @@ fn stranger_that_answers_keeps_the_address() {
         world.give_to("stranger", STRANGER);
         world.start_all();
         world.pass(60_000);
+
         assert!(matches!(world.warnings(0)[..], [Warning::Stranger { .. }]) && world.provider.changes.is_empty());
     });
 }
@@ -478,12 +526,14 @@ fn balancer_at_rest_reads_120_times_an_hour_and_writes_once_a_day() {
         world.start_all();
         world.pass(70_000);
         world.calls.clear();
+
         world.pass(3_600_000);
         let mut counts = BTreeMap::new();
         for (.., request) in world.calls.drain(..) {
             *counts.entry(format!("{request:?}")).or_insert(0) += 1;
         }
         assert!(counts.values().all(|count| (110..=120).contains(count)), "{counts:?}");
+
         world.pass(24 * 3_600_000);
         world.calls.retain(|(.., request)| !matches!(request, Request::List(_) | Request::Holder));
         assert!(matches!(world.calls[..], [(.., Request::CheckDns(..) | Request::CheckFloating(_))]));
@@ -496,13 +546,15 @@ fn read_only_token_is_named_before_it_is_needed() {
         world.health = Health::ReadOnly;
         world.reload(index);
         world.pass(1000);
-        // Successful reads do not end the warning.
+
+        // The warning must persist, even though reads succeed.
         for _ in 0..100 {
             assert!(
                 matches!(&world.warnings(index)[..], [Warning::Failed { error, .. }] if error.kind == ErrorKind::Refused)
             );
             world.pass(100);
         }
+
         world.heal();
         assert!(world.time_until(|world| world.warnings(index).is_empty()) <= 6000);
     });
@@ -514,6 +566,7 @@ fn silent_provider_and_ignored_writes_are_named() {
         each_new(&Kind::ALL, &[1], |world| {
             world.health = health;
             world.start(0);
+
             assert!(world.time_until(|world| !world.warnings(0).is_empty()) <= limit);
             assert_eq!(world.run(0).core.misses_provider(), health == Health::Silent);
             assert!(world.calls.len() < 40);
@@ -538,16 +591,19 @@ fn retries_slow_down_unless_a_repair_waits() {
             let times: Vec<_> = world.calls.drain(..).filter(|call| call.1 != index).map(|call| call.0).collect();
             times.windows(2).map(|pair| (pair[1] - pair[0]) / 1000).collect::<Vec<_>>()
         };
+
         world.pass(70_000);
         world.calls.clear();
         world.health = Health::Down;
         world.pass(170_000);
         assert_eq!(gaps(world)[..5], [1, 2, 4, 60, 60]);
+
         world.kill(index);
         world.pass(100_000);
         world.calls.clear();
         world.pass(30_000);
         assert_eq!(gaps(world)[..4], [5; 4]);
+
         world.heal();
         assert!(world.time_until(|world| !world.leads_to(index)) <= 6000);
     });
@@ -555,14 +611,16 @@ fn retries_slow_down_unless_a_repair_waits() {
 
 #[test]
 fn stranger_at_a_freed_address_is_named_and_is_no_successor() {
-    // It answers with a new name, with that of the dead balancer, or with that of a living one.
+    // The impostor responds with a new name, with that of the dead balancer, or with that of a live one.
     for name in ["lb-999", "lb-003", "lb-002"] {
         each(&DNS, &[3], |world, _| {
             let address = world.machines[2].addresses[0];
             world.impostors.insert(address, name.parse().unwrap());
+
             world.kill(2);
             (0..2).for_each(|index| world.set_backend(index, false));
             world.pass(15_000);
+
             assert_eq!((world.provider.changes.len(), world.run(0).core.assignment()), (0, Assignment::Last));
             let target = Target::Name(world.names[0].clone());
             assert_eq!(world.warnings(0), [Warning::Unverified { target, address, name: name.parse().unwrap() }]);
@@ -580,8 +638,10 @@ fn last_survivor_does_not_wait_for_its_lost_assignments() {
             world.pass(10_000);
             world.set_backend(index, true);
         }
+
         world.pass(20_000);
         assert_eq!((world.losses(index), world.leads_to(index)), (4, false));
+
         world.kill(1 - index);
         assert!(world.time_until(|world| world.leads_to(index)) <= 3000);
     });
@@ -593,16 +653,21 @@ fn flapping_backend_leaves_the_quota_for_repairs() {
         let mut world = World::new(0, Kind::ConditionalDns, 2);
         world.names = (0..names).map(|number| format!("shop-{number}.example.com").parse().unwrap()).collect();
         world.start_all();
+
         for has_backend in [false, true].repeat(360) {
             (0..2).for_each(|index| world.set_backend(index, has_backend));
             world.pass(5000);
         }
+
         let times: Vec<_> = world.calls.iter().map(|call| call.0).collect();
         assert!(times.len() <= 2000, "{} calls in an hour for {names} names", times.len());
         assert!(times.windows(251).all(|calls| calls[250] > calls[0] + 60_000), "over 250 calls in a minute");
-        // The survivor has no calls to spare for seeing the record of the newcomer before it dies.
+
+        // Repairs must stay fast with an exhausted budget, even if the survivor had no reads left to see the restarted
+        // balancer's record before that balancer dies again.
         world.kill(1);
         assert!(world.time_until(|world| !world.leads_to(1)) <= 2500);
+
         world.start(1);
         world.time_until(|world| world.names.iter().all(|name| world.records(name).len() == 2));
         world.kill(1);
@@ -616,10 +681,12 @@ fn change_of_a_balancer_does_not_shorten_the_backoff() {
         world.health = Health::Down;
         world.pass(20_000);
         world.calls.clear();
+
         for is_drained in [true, false].repeat(10) {
             world.drain(1 - index, is_drained);
             world.pass(1000);
         }
+
         assert!(world.calls.iter().filter(|call| call.1 == index).count() <= 5);
     });
 }
@@ -632,9 +699,11 @@ fn mark_outlasts_a_late_write_of_a_dead_balancer() {
 
         world.kill(1);
         world.time_until(|world| !world.leads_to(1));
+
         world.pass(28_000);
         world.put(RecordSet::A(name), address.to_string());
-        // The write counts as a sign of life, so a pause comes first.
+
+        // The late write counts as a sign of life, which delays the removal of the record.
         world.pass(150_000);
         assert!(!world.leads_to(1) && !world.has_stray_mark());
     });

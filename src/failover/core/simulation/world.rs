@@ -22,8 +22,10 @@ use crate::probes::results::Results;
 use crate::probes::{Answer, Probe, Probes, answers};
 
 pub(super) const FLOATING: IpAddr = IpAddr::V4(Ipv4Addr::new(203, 0, 113, 250));
+
 /// A web server that is not a balancer.
 pub(super) const STRANGER: IpAddr = IpAddr::V4(Ipv4Addr::new(198, 51, 100, 1));
+
 pub(super) const TTL: Duration = Duration::from_secs(5);
 
 /// The provider of a world.
@@ -31,11 +33,11 @@ pub(super) const TTL: Duration = Duration::from_secs(5);
 pub(super) enum Kind {
     ConditionalDns,
     PlainDns,
-    /// The provider tells the holder's own address.
+    /// A provider of a floating address that reports the holder's own address.
     Hetzner,
-    /// The floating address replaces the holder's own.
+    /// A provider whose floating address replaces the holder's own address.
     Aws,
-    /// The provider tells only the holder's name.
+    /// A provider of a floating address that reports only the holder's name.
     Exec,
 }
 
@@ -54,10 +56,10 @@ pub(super) struct Machine {
     pub(super) id: MachineId,
     pub(super) addresses: Vec<IpAddr>,
     pub(super) has_backend: bool,
-    /// The applications that it reaches.
+    /// The applications that the machine's balancer reaches.
     pub(super) apps: BTreeSet<u32>,
     pub(super) reaches_provider: bool,
-    /// Whether a termination notice says that it stops.
+    /// Whether the cloud has sent a termination notice for the machine.
     pub(super) has_notice: bool,
     pub(super) run: Option<Run>,
 }
@@ -66,31 +68,31 @@ pub(super) struct Machine {
 #[derive(Debug)]
 pub(super) struct Run {
     id: NodeId,
-    /// Identifies the process.
+    /// Identifies the process. Unlike `id`, it changes at an upgrade.
     process: u64,
     pub(super) core: Core,
     check: ReadinessCheck,
     pub(super) state: Arc<BalancerState>,
-    /// The time since which it is ready.
+    /// The time since which the balancer is ready.
     pub(super) ready_since: Option<u64>,
     leave: Leave,
     pub(super) stage: Stage,
-    /// Whether it has got TERM.
+    /// Whether the balancer has received SIGTERM.
     pub(super) is_stopping: bool,
     results: Results,
     others: Vec<OtherBalancer>,
     probes: Probes,
     suspects: BTreeSet<IpAddr>,
     wakes_at: Option<u64>,
-    /// The values that it has read last.
+    /// The values of each record set, as the balancer last read them.
     pub(super) seen: BTreeMap<RecordSet, Values>,
     pub(super) seen_holder: Option<MachineId>,
-    /// The end of its `Retry-After`.
+    /// The time until which a `Retry-After` forbids the balancer to call the provider.
     pub(super) limited_until: u64,
     pub(super) events: Vec<Event>,
 }
 
-/// The way from one machine to another.
+/// The network link from one machine to another, and the traffic that it lets through.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Link {
     pub(super) gossip: bool,
@@ -132,18 +134,19 @@ pub(super) struct World {
     pub(super) links: Vec<Vec<Link>>,
     pub(super) provider: Provider,
     pub(super) health: Health,
-    /// Strangers that answer as a ready balancer with this name.
+    /// The addresses of outside machines that respond to probes as a ready balancer, each with the name that it claims.
     pub(super) impostors: BTreeMap<IpAddr, NodeName>,
     /// All addresses that have ever belonged to a balancer.
     pub(super) balancer_addresses: BTreeSet<IpAddr>,
     /// The sets that are empty although they had records, each with the time and the machine that has emptied it.
     pub(super) emptied: BTreeMap<RecordSet, (u64, usize)>,
     pub(super) emptied_count: usize,
-    /// For each machine, the last time at which its process has changed or a call was not served well.
+    /// For each machine, the last time at which it was started, killed or reloaded, or a provider fault affected its
+    /// calls.
     pub(super) troubled_at: Vec<u64>,
     /// Each call with its time and machine.
     pub(super) calls: Vec<(u64, usize, Request)>,
-    /// The steps by time and number, each with its machine and process.
+    /// The pending steps by time and sequence number, each with its machine and process.
     queue: BTreeMap<(u64, u64), (usize, u64, Step)>,
     counter: u64,
     pub(super) is_traced: bool,
@@ -172,10 +175,12 @@ impl World {
             counter: 0,
             is_traced: scrimp_model::testing::given_seed().is_some(),
         };
+
         for _ in 0..count {
             let machine = world.new_machine(false);
             world.machines.push(machine);
         }
+
         world
     }
 
@@ -187,9 +192,11 @@ impl World {
             addresses.push(IpAddr::from([0x2001, 0xdb8, 0, 0, 0, 0, 0, number.into()]));
         }
         self.balancer_addresses.extend(&addresses);
+
         let name = format!("lb-{number:03}");
         let id = MachineId(if self.kind == Kind::Exec { name.clone() } else { number.to_string() });
         let name = name.parse().unwrap();
+
         Machine {
             name,
             id,
@@ -224,6 +231,7 @@ impl World {
         let has_conditional_writes = self.kind == Kind::ConditionalDns;
         let dns = DnsSetup { names: self.names.clone(), ttl: TTL, has_conditional_writes, is_program: false };
         let floating = FloatingSetup { address: FLOATING, replaces_own_address: self.kind == Kind::Aws };
+
         Setup {
             cluster: "shop".parse().unwrap(),
             node: self.machines[index].name.clone(),
@@ -232,17 +240,19 @@ impl World {
         }
     }
 
-    /// Starts a balancer. If one runs, this is an upgrade, which a balancer that stops ignores.
+    /// Starts a balancer. If one is already running, this is an upgrade, which a stopping balancer ignores.
     pub(super) fn start(&mut self, index: usize) {
         if self.machines[index].run.as_ref().is_some_and(|run| run.is_stopping) {
             return;
         }
+
         self.counter += 1;
         let last = self.machines[index].run.take();
         let now = self.instant();
         let state = last.as_ref().map(|last| last.state.clone()).unwrap_or_default();
         let leaving = last.as_ref().filter(|last| last.state.is_leaving);
         let leave = leaving.map(|last| Leave::resume(last.leave.drain(), self.ttl(), now)).unwrap_or_default();
+
         self.machines[index].run = Some(Run {
             id: last.as_ref().map_or(NodeId(self.counter), |last| last.id),
             process: self.counter,
@@ -263,6 +273,7 @@ impl World {
             limited_until: 0,
             events: Vec::new(),
         });
+
         self.troubled_at[index] = self.now;
         self.update(index);
         self.spread(index);
@@ -285,7 +296,7 @@ impl World {
         self.change(index, |run| run.core.configure(setup, now));
     }
 
-    /// Sends TERM.
+    /// Sends SIGTERM to the balancer on machine `index`.
     pub(super) fn stop(&mut self, index: usize) {
         let now = self.instant();
         self.change(index, |run| {
@@ -344,7 +355,7 @@ impl World {
         }
     }
 
-    /// Lets the others learn of a change of this machine.
+    /// Lets all other balancers learn of a change of machine `index`.
     fn spread(&mut self, index: usize) {
         for other in 0..self.machines.len() {
             self.notify(other, index);
@@ -385,8 +396,10 @@ impl World {
                 Step::Probe { is_timeout } => self.probe(index, is_timeout),
                 Step::Reply(call, result) => self.receive(index, &call, result),
             }
+
             self.check_refill();
         }
+
         self.now = end;
     }
 
@@ -402,6 +415,7 @@ impl World {
         Some(OtherBalancer {
             id: run.id,
             name: machine.name.clone(),
+            // The port identifies the simulated machine.
             address: ([10, 0, 0, 1], about as u16).into(),
             membership: MemberState::Alive,
             reach: Reach::Answers,
@@ -466,9 +480,12 @@ impl World {
         if let Some(name) = self.impostors.get(&address) {
             return Answer::Ready(name.clone());
         }
+
+        // At AWS, the holder of the floating address no longer responds at its own IPv4 address.
         let owner = self.machines.iter().position(|machine| machine.addresses.contains(&address));
         let owner = owner.filter(|owner| self.kind != Kind::Aws || address.is_ipv6() || self.holder() != Some(*owner));
         let target = if address == FLOATING { self.holder() } else { owner };
+
         match target.filter(|target| self.links[index][*target].http).map(|target| &self.machines[target]) {
             Some(Machine { name, run: Some(run), .. }) if run.ready_since.is_some() => Answer::Ready(name.clone()),
             Some(Machine { name, run: Some(_), .. }) => Answer::NotReady(name.clone()),
@@ -499,6 +516,7 @@ impl World {
                 probes.insert(address, probe);
             }
         }
+
         if probes != run.probes {
             self.change(index, |run| run.probes = probes);
         }
@@ -518,18 +536,21 @@ impl World {
         else {
             return;
         };
+
         for event in run.core.take_events() {
             if matches!(event, Event::Lost { .. }) {
                 run.check.lose_assignment(now);
             }
             run.events.push(event);
         }
+
         let mut state = BalancerState::clone(&run.state);
         let assignment = run.core.assignment();
         run.stage = run.leave.update(&leave::Facts::new(assignment, ttl, *has_notice, name, &run.others), now);
         if run.is_stopping && run.stage.waits_until().is_none() {
             return self.exit(index);
         }
+
         state.is_leaving = run.stage.is_leaving();
         state.failover.probes = run.results.update(&run.probes, &run.others, addresses, &floating, now);
         state.failover.misses_provider = run.core.misses_provider();
@@ -540,6 +561,7 @@ impl World {
             misses_provider: state.failover.misses_provider,
             ..FailoverFacts::default()
         };
+
         let facts = readiness::Facts {
             is_leaving: state.is_leaving,
             reaches_backend: *has_backend,
@@ -549,12 +571,14 @@ impl World {
             others: &run.others,
             failover: Some(&failover),
         };
+
         state.readiness =
             run.check.update(&facts, now).map_or_else(|_| Readiness::not_ready(""), |()| Readiness::Ready);
         state.failover.public_addresses.clone_from(addresses);
         if let Some(machine) = run.core.machine() {
             state.failover.machine = Some(machine.0.clone().into());
         }
+
         run.ready_since = state.readiness.is_ready().then(|| run.ready_since.unwrap_or(self.now));
         let has_changed = state != *run.state;
         if has_changed {
@@ -564,6 +588,7 @@ impl World {
         let calls = run.core.update(&Facts { own: &run.state, others: &run.others, probes: &run.probes }, now);
         let suspects = run.core.suspects();
         let has_new_suspects = std::mem::replace(&mut run.suspects, suspects) != run.suspects;
+
         let millis = |due: Instant| u64::try_from((due - self.start).as_millis()).unwrap();
         let dues = [run.core.due(), run.check.due(now), run.results.due(now), run.stage.waits_until()];
         let is_stale =
@@ -575,10 +600,12 @@ impl World {
             run.wakes_at = due;
             self.schedule(index, at - self.now, Step::Wake);
         }
+
         if has_new_suspects {
             let delay = self.rng.u64(1..=500);
             self.schedule(index, delay, Step::Probe { is_timeout: false });
         }
+
         if has_changed {
             let BalancerState { readiness, is_leaving, .. } = &*self.run(index).state;
             self.trace(format_args!("{index} is {readiness:?}, leaving: {is_leaving}"));
@@ -594,6 +621,7 @@ impl World {
         let id = self.run(index).id;
         self.trace(format_args!("{index} exits"));
         self.kill(index);
+
         for other in 0..self.machines.len() {
             if self.links[other][index].gossip {
                 let leave = |one: &mut OtherBalancer| one.membership = MemberState::Left;
@@ -606,6 +634,7 @@ impl World {
         self.trace(format_args!("{index} asks {:?}", call.request));
         self.check_request(index, &call.request);
         self.calls.push((self.now, index, call.request.clone()));
+
         let machine = &self.machines[index];
         let health = if machine.reaches_provider { self.health } else { Health::Silent };
         let caller =
@@ -615,10 +644,12 @@ impl World {
         if matches!(call.request, Request::Take(_)) && health == Health::SlowMoves {
             fate = self.provider.begin_slow_move(self.now);
         }
+
         if health != Health::Good {
             self.troubled_at[index] =
                 self.troubled_at[index].max(self.now + fate.responded.max(fate.applied.unwrap_or(0)));
         }
+
         if let Some(applied) = fate.applied {
             let reply_delay = fate.faked_result.is_none().then(|| fate.responded - applied);
             self.schedule(index, applied, Step::Apply { call: call.clone(), caller, reply_delay });
@@ -655,8 +686,9 @@ impl World {
         if let Err(ProviderError { kind: ErrorKind::RateLimited(Some(wait)), .. }) = &result {
             self.troubled_at[index] = self.troubled_at[index].max(millis + wait.as_secs() * 1000);
         }
+
         self.change(index, |run| {
-            // The core ignores the results of calls from before a reload.
+            // Record only the results that the core uses. It ignores those of calls from before a reload.
             if run.core.targets.values().any(|schedule| schedule.expects(call.id)) {
                 match (&call.request, &result) {
                     (Request::List(set), Ok(Reply::Values(values))) => {
@@ -669,6 +701,7 @@ impl World {
                     _ => {}
                 }
             }
+
             run.core.finish(call.id, result, now);
         });
     }
