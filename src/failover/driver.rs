@@ -97,7 +97,8 @@ impl Driver {
 
     /// Runs the core until a reload turns the failover off.
     async fn follow(&self, reloads: &mut watch::Receiver<Settings>) {
-        let (mut own, mut others) = (self.balancers.own(), self.balancers.others());
+        let mut own = self.balancers.own();
+        let mut others = self.balancers.others();
         let mut probes = self.handle.probes.subscribe();
         let mut settings = reloads.get_and_update();
         let mut calls = Calls::default();
@@ -116,28 +117,31 @@ impl Driver {
             self.publish(&core, &settings, &reads);
             problems::set_long_ttls(&calls.ttls, &settings);
             tokio::select! {
-                Ok(()) = reloads.changed() => {
-                    let (new, now) = (reloads.get_and_update(), Instant::now());
-                    calls.configure(&new, &self.node);
-                    core.configure(self.setup(&new, &calls), now);
-                    reads.retain(&new);
-                    settings = new;
-                }
-                (call, result) = calls.next() => {
-                    let counters = &self.handle.counters;
-                    if result.is_ok() {
-                        counters.calls_succeeded.inc();
-                        reads.note(&call);
-                    } else {
-                        counters.calls_failed.inc();
-                    }
-                    core.finish(call.id, result, Instant::now());
-                }
-                Ok(()) = own.changed() => {}
-                Ok(()) = others.changed() => {}
-                Ok(()) = probes.changed() => {}
-                () = sleep_until(core.due()) => {}
-            }
+                            Ok(()) = reloads.changed() => {
+            let new = reloads.get_and_update();
+            let now = Instant::now();
+
+            calls.configure(&new, &self.node);
+            core.configure(self.setup(&new, &calls), now);
+            reads.retain(&new);
+            settings = new;
+                            }
+                            (call, result) = calls.next() => {
+                                let counters = &self.handle.counters;
+                                if result.is_ok() {
+                                    counters.calls_succeeded.inc();
+                                    reads.note(&call);
+                                } else {
+                                    counters.calls_failed.inc();
+                                }
+
+                                core.finish(call.id, result, Instant::now());
+                            }
+                            Ok(()) = own.changed() => {}
+                            Ok(()) = others.changed() => {}
+                            Ok(()) = probes.changed() => {}
+                            () = sleep_until(core.due()) => {}
+                        }
         }
     }
 
@@ -192,6 +196,10 @@ impl Driver {
         self.handle.holders.send_if_new(Holders::new());
         self.handle.suspects.send_if_new(BTreeSet::new());
         self.handle.reports.send_if_new(Arc::default());
-        self.balancers.publish(|state| (state.failover.machine, state.failover.misses_provider) = (None, false));
+
+        self.balancers.publish(|state| {
+            state.failover.machine = None;
+            state.failover.misses_provider = false;
+        });
     }
 }

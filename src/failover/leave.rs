@@ -122,7 +122,9 @@ impl Leave {
     /// unknown, so the TTL counts from `now`.
     #[must_use]
     pub fn resume(drain: Option<Drain>, ttl: Option<Duration>, now: Instant) -> Self {
-        let cached_until = ttl.filter(|_| drain != Some(Drain::Finished)).map(|ttl| now + ttl + CACHE_MARGIN);
+        let is_finished = drain == Some(Drain::Finished);
+        let cached_until = if is_finished { None } else { ttl.map(|ttl| now + ttl + CACHE_MARGIN) };
+
         Self {
             drain,
             since: drain.map(|_| now),
@@ -141,7 +143,7 @@ impl Leave {
     /// Notes `scrimp drain`.
     pub fn begin_drain(&mut self, now: Instant) {
         self.drain.get_or_insert(Drain::Waiting);
-        self.since = self.since.map(|_| now);
+        self.restart_timeout(now);
     }
 
     /// Notes `scrimp undrain`. It ends neither a notice nor a stop.
@@ -152,17 +154,25 @@ impl Leave {
     /// Notes a stop signal.
     pub fn stop(&mut self, now: Instant) {
         self.is_stopping = true;
-        self.since = self.since.map(|_| now);
+        self.restart_timeout(now);
     }
 
-    /// Returns the stage. Call it after each change of the facts, and at [`Stage::waits_until`]. A drain that returns
-    /// [`Stage::Last`] or [`Stage::Unmanaged`] has ended.
+    fn restart_timeout(&mut self, now: Instant) {
+        if self.since.is_some() {
+            self.since = Some(now);
+        }
+    }
+
+    /// Advances the leave, and returns its stage. Call it after each change of the facts, and at
+    /// [`Stage::waits_until`]. If it returns [`Stage::Last`] or [`Stage::Unmanaged`], any drain has been cancelled.
     pub fn update(&mut self, facts: &Facts, now: Instant) -> Stage {
         let stage = self.decide(facts, now);
         if !stage.is_leaving() {
-            (self.drain, self.since, self.last_since) = (None, None, None);
-        } else if stage == Stage::Gone {
-            self.drain = self.drain.map(|_| Drain::Finished);
+            self.drain = None;
+            self.since = None;
+            self.last_since = None;
+        } else if stage == Stage::Gone && self.drain.is_some() {
+            self.drain = Some(Drain::Finished);
         }
         stage
     }
@@ -201,8 +211,12 @@ impl Leave {
     /// Returns until when a leaving balancer waits for another one to be ready, or `None` if it does not.
     fn wait_for_return(&mut self, facts: &Facts, now: Instant) -> Option<Instant> {
         self.since?;
-        let end = *self.last_since.get_or_insert(now) + RETURN_TIMEOUT;
-        facts.has_lower_name.then_some(end).max(self.grace_ends).filter(|end| now < *end)
+
+        // A balancer with a lower name cancels its own leave, and should be ready again soon.
+        let timeout_at = *self.last_since.get_or_insert(now) + RETURN_TIMEOUT;
+        let lower_returns_by = facts.has_lower_name.then_some(timeout_at);
+
+        lower_returns_by.max(self.grace_ends).filter(|end| now < *end)
     }
 }
 

@@ -81,18 +81,24 @@ impl Probe {
 /// Returns the ports at which the newest probes have reached a balancer other than `own`, with its name, and since when.
 #[must_use]
 pub fn answers(probes: &Probes, own: &NodeName) -> BTreeMap<SocketAddr, (NodeName, Instant)> {
-    let all = probes.iter().flat_map(|(address, probe)| sockets(*address, true).map(move |socket| (socket, probe)));
-    let answered = all.filter_map(|(socket, probe)| Some((socket, probe.at_port(socket.port())?)));
-    answered
-        .filter(|(_, (node, _))| *node != own)
-        .map(|(socket, (node, since))| (socket, (node.clone(), since)))
-        .collect()
+    let mut reached = BTreeMap::new();
+    for (address, probe) in probes {
+        for socket in sockets(*address, true) {
+            if let Some((node, since)) = probe.at_port(socket.port())
+                && node != own
+            {
+                reached.insert(socket, (node.clone(), since));
+            }
+        }
+    }
+
+    reached
 }
 
 /// The result of one probe.
 enum Outcome {
-    /// The answer of port 80, and whether it came after a PROXY protocol header.
-    Http(Answer, bool),
+    /// The response of port 80, and whether the next probe should begin with a PROXY protocol header.
+    Http { answer: Answer, needs_header: bool },
     /// Whether port 443 has accepted a connection.
     Https(bool),
 }
@@ -149,26 +155,39 @@ struct Target {
     needs_header: bool,
 }
 
+/// The conclusions from the recent probes. They are published only when they change.
+#[derive(PartialEq, Eq)]
+struct Summary {
+    reachability: BTreeMap<SocketAddr, Reachability>,
+    /// A port that does not respond at a floating address that another balancer holds.
+    unreached_floating: Option<SocketAddr>,
+}
+
 impl Prober {
     /// Probes, and publishes answers and results. Never returns.
     pub async fn run(mut self) {
-        let (mut targets, mut running) = (BTreeMap::<SocketAddr, Target>::new(), FuturesUnordered::new());
-        let (mut probes, mut results, mut published) = (Probes::new(), Results::default(), None);
+        let mut targets = BTreeMap::<SocketAddr, Target>::new();
+        let mut running = FuturesUnordered::new();
+        let mut probes = Probes::new();
+        let mut results = Results::default();
+        let mut published = None;
+
         loop {
-            let (settings, own, now) = (self.settings.get_and_update(), self.own.get(), Instant::now());
+            let settings = self.settings.get_and_update();
+            let own = self.own.get();
+            let now = Instant::now();
             let others = if settings.is_on() { self.balancers.others().get() } else { Arc::default() };
             let suspects = if settings.is_on() { self.suspects.get() } else { BTreeSet::new() };
             let holders = self.holders.get();
             results.note_holders(holders.clone());
-            let is_of_other = |socket: &SocketAddr| holders.get(&socket.ip()) == Some(&HeldBy::Other);
+
+            // Choose the ports to probe. Keep a port whose probe is still running, so that no second one starts.
             let floating = probed_floating(&settings, &holders);
             let mut wanted = results::targets(&others, &suspects, &floating);
             wanted.retain(|socket| has_family(socket.ip(), &own));
             targets.retain(|socket, target| wanted.contains(socket) || target.due.is_none());
-            probes.retain(|address, probe| {
-                probe.https_since.take_if(|_| !wanted.contains(&(*address, HTTPS_PORT.get()).into()));
-                wanted.contains(&(*address, PORT.get()).into())
-            });
+            forget_unwanted(&mut probes, &wanted);
+
             for socket in wanted {
                 let target = targets.entry(socket).or_insert(Target { due: Some(now), needs_header: false });
                 if target.due.take_if(|due| *due <= now).is_some() {
@@ -179,35 +198,62 @@ impl Prober {
             if *self.probes.get() != probes {
                 self.probes.send_replace(Arc::new(probes.clone()));
             }
-            let next = (
-                results.update(&probes, &others, &own, &floating, now),
-                results.unreached_floating(now).filter(is_of_other),
-            );
-            if published.as_ref() != Some(&next) {
-                self.balancers.publish(|state| state.failover.probes.clone_from(&next.0));
-                UNREACHED.set(problems(&next.0, &others));
-                FLOATING_UNREACHED.set(next.1.map(floating_problem));
-                published = Some(next);
+
+            let is_held_by_other = |socket: &SocketAddr| holders.get(&socket.ip()) == Some(&HeldBy::Other);
+            let summary = Summary {
+                reachability: results.update(&probes, &others, &own, &floating, now),
+                unreached_floating: results.unreached_floating(now).filter(is_held_by_other),
+            };
+            if published.as_ref() != Some(&summary) {
+                self.publish(&summary, &others);
+                published = Some(summary);
             }
-            // New balancers and suspects are noticed within one interval.
-            let due = targets.values().filter_map(|target| target.due).chain([now + INTERVAL]).min();
+
+            // While the failover is on, wake up at least once per interval to notice new addresses to probe.
+            let next_probe = targets.values().filter_map(|target| target.due).chain([now + INTERVAL]).min();
+            let wake_at = if settings.is_on() { next_probe } else { None };
+
             tokio::select! {
                 Some((socket, began, outcome)) = running.next() => {
-                    let needs_header = matches!(outcome, Outcome::Http(_, true));
+                    let needs_header = matches!(outcome, Outcome::Http { needs_header: true, .. });
                     targets.insert(socket, Target { due: Some(began + INTERVAL), needs_header });
                     record(&mut probes, socket.ip(), outcome, Instant::now());
                 }
                 Ok(()) = self.settings.changed() => {}
-                () = sleep_until(due.filter(|_| settings.is_on())) => {}
+                () = sleep_until(wake_at) => {}
             }
         }
     }
+
+    /// Shares the reachability of each port with the other balancers, and reports unreachable ports as problems.
+    fn publish(&self, summary: &Summary, others: &[OtherBalancer]) {
+        self.balancers.publish(|state| state.failover.probes.clone_from(&summary.reachability));
+        UNREACHED.set(problems(&summary.reachability, others));
+        FLOATING_UNREACHED.set(summary.unreached_floating.map(floating_problem));
+    }
 }
 
+/// Drops the results for ports that are no longer probed.
+fn forget_unwanted(probes: &mut Probes, wanted: &BTreeSet<SocketAddr>) {
+    probes.retain(|address, probe| {
+        if !wanted.contains(&(*address, HTTPS_PORT.get()).into()) {
+            probe.https_since = None;
+        }
+
+        wanted.contains(&(*address, PORT.get()).into())
+    });
+}
+
+/// Stores the outcome of a probe. An outcome for port 443 is ignored until the address has one for port 80.
 fn record(probes: &mut Probes, address: IpAddr, outcome: Outcome, now: Instant) {
     match (outcome, probes.get_mut(&address)) {
-        (Outcome::Http(answer, _), None) => drop(probes.insert(address, Probe::new(answer, now))),
-        (Outcome::Http(answer, _), Some(last)) if last.answer != answer => (last.answer, last.since) = (answer, now),
+        (Outcome::Http { answer, .. }, None) => {
+            probes.insert(address, Probe::new(answer, now));
+        }
+        (Outcome::Http { answer, .. }, Some(last)) if last.answer != answer => {
+            last.answer = answer;
+            last.since = now;
+        }
         (Outcome::Https(is_open), Some(last)) => last.https_since = is_open.then(|| last.https_since.unwrap_or(now)),
         _ => {}
     }
@@ -216,12 +262,13 @@ fn record(probes: &mut Probes, address: IpAddr, outcome: Outcome, now: Instant) 
 /// Returns the floating addresses that this balancer probes: those of another holder. A probe of an address on an interface
 /// would stay on this machine.
 fn probed_floating(settings: &Settings, holders: &Holders) -> Vec<FloatingSetup> {
-    let leaves = |address| !is_local(address) && source_for(SocketAddr::new(address, PORT.get())).is_ok();
-    let all = settings.floating.iter().map(FloatingSetup::from);
-    all.filter(|one| {
-        one.replaces_own_address || holders.get(&one.address) == Some(&HeldBy::Other) && leaves(one.address)
-    })
-    .collect()
+    let is_remote = |address| !is_local(address) && source_for(SocketAddr::new(address, PORT.get())).is_ok();
+    let is_probed = |floating: &FloatingSetup| {
+        let is_held_by_other = holders.get(&floating.address) == Some(&HeldBy::Other);
+        floating.replaces_own_address || (is_held_by_other && is_remote(floating.address))
+    };
+
+    settings.floating.iter().map(FloatingSetup::from).filter(is_probed).collect()
 }
 
 /// Whether this machine can use the family of an address, IPv4 or IPv6. If it cannot, a failed probe says nothing.
@@ -236,19 +283,23 @@ fn problems(results: &BTreeMap<SocketAddr, Reachability>, others: &[OtherBalance
     for other @ OtherBalancer { name, .. } in others.iter().filter(|other| other.is_present()) {
         let addresses = other.state.iter().flat_map(|state| &state.failover.public_addresses);
         for socket in addresses.filter_map(|address| sockets(*address, true).find(is_unreached)) {
-            let (address, port) = (socket.ip(), socket.port());
-            let what = if port == PORT.get() { PATH } else { "on port 443" };
-            let text = format!("balancer {name} does not answer {what} at its public address {address}");
-            let remedy = format!("open TCP port {port} of {address}, or correct lb.public-addresses of {name}");
-            problems.push(Problem::new(address, text).with_remedy(remedy).alerts_as(name));
+            let address = socket.ip();
+            let port = socket.port();
+
+            let what = if port == PORT.get() { format!("to {PATH}") } else { "on port 443".to_owned() };
+            let message = format!("balancer {name} does not respond {what} at its public address {address}");
+            let fix = format!("open TCP port {port} of {address}, or correct lb.public-addresses of {name}");
+            problems.push(Problem::new(address, message).with_remedy(fix).alerts_as(name));
         }
     }
     problems
 }
 
 fn floating_problem(socket: SocketAddr) -> Problem {
-    let (address, port) = (socket.ip(), socket.port());
-    Problem::new(address, format!("no balancer answers on port {port} of the floating IP {address}"))
+    let address = socket.ip();
+    let port = socket.port();
+
+    Problem::new(address, format!("no balancer responds on port {port} of the floating IP {address}"))
         .with_remedy("check where the provider routes it, and lb.bind and the firewall of that machine")
 }
 
@@ -261,21 +312,28 @@ async fn probe(address: SocketAddr, cluster: &ClusterName, needs_header: bool) -
         return Outcome::Https(matches!(timeout(TIMEOUT, test_connect(address)).await, Ok(Ok(()))));
     }
     let attempts = async {
-        if needs_header && let Some(answer) = ask(address, cluster, true).await.filter(|one| one.node().is_some()) {
-            return Outcome::Http(answer, true);
+        if needs_header
+            && let Some(answer) = request_ready_path(address, cluster, true).await
+            && answer.node().is_some()
+        {
+            return Outcome::Http { answer, needs_header: true };
         }
-        if let Some(answer) = ask(address, cluster, false).await {
-            return Outcome::Http(answer, false);
+
+        if let Some(answer) = request_ready_path(address, cluster, false).await {
+            return Outcome::Http { answer, needs_header: false };
         }
-        let answer = ask(address, cluster, true).await.unwrap_or(Answer::Missing);
-        let is_ours = answer.node().is_some();
-        Outcome::Http(answer, is_ours)
+
+        let answer = request_ready_path(address, cluster, true).await.unwrap_or(Answer::Missing);
+        let is_balancer = answer.node().is_some();
+        Outcome::Http { answer, needs_header: is_balancer }
     };
-    timeout(TIMEOUT, attempts).await.unwrap_or(Outcome::Http(Answer::Missing, needs_header))
+
+    timeout(TIMEOUT, attempts).await.unwrap_or(Outcome::Http { answer: Answer::Missing, needs_header })
 }
 
-/// Sends one request on a new connection. Returns `None` if the connection is accepted, and ends without a response.
-async fn ask(address: SocketAddr, cluster: &ClusterName, with_header: bool) -> Option<Answer> {
+/// Requests the ready path on a new connection, after a PROXY protocol header if `with_header` is set. Returns `None`
+/// if the server accepts the connection, but closes it without a response.
+async fn request_ready_path(address: SocketAddr, cluster: &ClusterName, with_header: bool) -> Option<Answer> {
     let Ok(mut stream) = TcpStream::connect(address).await else { return Some(Answer::Missing) };
     if with_header {
         // Otherwise the request would wait for the acknowledgement of the header.
@@ -315,7 +373,8 @@ mod tests {
             stream.write_all(response.as_bytes()).await.unwrap();
             std::future::pending::<()>().await;
         });
-        ask(address, &"shop".parse().unwrap(), false).await
+
+        request_ready_path(address, &"shop".parse().unwrap(), false).await
     }
 
     #[tokio::test]

@@ -28,8 +28,17 @@ impl Standby {
     fn update(&mut self, others: &[OtherBalancer], timeout: Option<Duration>, now: Instant) -> Option<Instant> {
         let ready = others.iter().find(|other| other.is_ready());
         self.missing_since = ready.is_none().then(|| self.missing_since.unwrap_or(now));
-        self.name = ready.map(|other| &other.name).or(self.name.as_ref()).filter(|_| timeout.is_some()).cloned();
-        Some(self.missing_since.filter(|_| self.name.is_some())? + timeout?)
+
+        let Some(timeout) = timeout else {
+            self.name = None;
+            return None;
+        };
+        if let Some(ready) = ready {
+            self.name = Some(ready.name.clone());
+        }
+
+        let has_had_standby = self.name.is_some();
+        if has_had_standby { Some(self.missing_since? + timeout) } else { None }
     }
 }
 
@@ -41,24 +50,32 @@ fn parse_line(line: &str) -> Option<NodeName> {
     line.strip_prefix("standby ")?.split(' ').next()?.parse().ok()
 }
 
-/// Keeps the problem up to date, and the name of the last standby in `file`. Never returns.
+fn no_standby_problem(name: &NodeName) -> Problem {
+    Problem::new("lb.standby-timeout", format!("the site has no standby, because balancer {name} is gone or not ready"))
+        .with_remedy("start a second balancer, or set lb.standby-timeout = \"off\" and run `scrimp reload`")
+}
+
+/// Keeps the problem of a missing standby up to date. Stores the name of the last standby in `file`, so that it
+/// survives a restart. Never returns.
 pub async fn run(balancers: Balancers, mut settings: watch::Receiver<Settings>, file: StateFile) {
     let mut others = balancers.others();
     let text = file.load_lines(|line| parse_line(line).is_some());
     let mut standby = Standby { name: text.lines().find_map(parse_line), missing_since: None };
     loop {
-        let (newest, saved, now) = (settings.get_and_update(), standby.name.clone(), Instant::now());
-        let due = standby.update(&others.get_and_update(), newest.standby_timeout.filter(|_| newest.is_on()), now);
-        if standby.name != saved {
+        let current = settings.get_and_update();
+        let timeout = if current.is_on() { current.standby_timeout } else { None };
+        let now = Instant::now();
+
+        let saved_name = standby.name.clone();
+        let due = standby.update(&others.get_and_update(), timeout, now);
+        if standby.name != saved_name {
             file.write(&standby.name.as_ref().map(write_line).unwrap_or_default());
         }
-        NO_STANDBY.set(standby.name.as_ref().filter(|_| due.is_some_and(|due| due <= now)).map(|name| {
-            Problem::new(
-                "lb.standby-timeout",
-                format!("the site has no standby, because balancer {name} is gone or not ready"),
-            )
-            .with_remedy("start a second balancer, or set lb.standby-timeout = \"off\" and run `scrimp reload`")
-        }));
+
+        let is_overdue = due.is_some_and(|due| due <= now);
+        let problem = if is_overdue { standby.name.as_ref().map(no_standby_problem) } else { None };
+        NO_STANDBY.set(problem);
+
         tokio::select! {
             Ok(()) = others.changed() => {}
             Ok(()) = settings.changed() => {}

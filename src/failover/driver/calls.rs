@@ -48,8 +48,11 @@ impl Calls {
         }
     }
 
-    fn abort(&mut self, is_meant: fn(&Request) -> bool) {
-        self.open.extract_if(|_, (call, _)| is_meant(&call.request)).for_each(|(_, (_, task))| task.abort());
+    /// Aborts the calls in progress whose request matches `should_abort`.
+    fn abort(&mut self, should_abort: fn(&Request) -> bool) {
+        for (_, (_, task)) in self.open.extract_if(|_, (call, _)| should_abort(&call.request)) {
+            task.abort();
+        }
     }
 
     pub(super) fn has_conditional_writes(&self) -> bool {
@@ -60,15 +63,16 @@ impl Calls {
     pub(super) fn start(&mut self, call: Call, public: &[IpAddr]) {
         // Two checks would remove each other's value. So one that still runs gives the result.
         let mut checks = self.open.values_mut().filter(|(open, _)| open.request.is_check());
-        let same = checks.find(|(open, _)| open.target == call.target && open.request == call.request);
-        if let Some((open, _)) = same {
+        let identical = checks.find(|(open, _)| open.target == call.target && open.request == call.request);
+        if let Some((open, _)) = identical {
             open.id = call.id;
             return;
         }
         let dns = self.dns.as_ref().map(|(_, client)| Arc::clone(client));
         let floating = self.floating.iter().find(|(settings, _)| call.target == Target::Floating(settings.address));
         let floating = floating.map(|(_, client)| Arc::clone(client));
-        let task = self.tasks.spawn(make(call.request.clone(), dns, floating, public.to_vec()));
+
+        let task = self.tasks.spawn(execute(call.request.clone(), dns, floating, public.to_vec()));
         self.open.insert(task.id(), (call, task));
     }
 
@@ -76,21 +80,28 @@ impl Calls {
     pub(super) async fn next(&mut self) -> (Call, Result<Reply, ProviderError>) {
         while let Some(ended) = self.tasks.join_next_with_id().await {
             let (task, result) = ended.unwrap_or_else(|error| (error.id(), Err(unavailable("the call has crashed"))));
-            if let Some((call, _)) = self.open.remove(&task) {
-                if let (Request::List(set @ (RecordSet::A(_) | RecordSet::Aaaa(_))), Ok((_, ttl))) =
-                    (&call.request, &result)
-                {
-                    self.ttls.remove(set);
-                    self.ttls.extend(ttl.map(|ttl| (set.clone(), ttl)));
+
+            // An aborted call is no longer in `open`, and has no result to report.
+            let Some((call, _)) = self.open.remove(&task) else { continue };
+
+            if let Request::List(set @ (RecordSet::A(_) | RecordSet::Aaaa(_))) = &call.request
+                && let Ok((_, ttl)) = &result
+            {
+                self.ttls.remove(set);
+                if let Some(ttl) = ttl {
+                    self.ttls.insert(set.clone(), *ttl);
                 }
-                return (call, result.map(|(reply, _)| reply));
             }
+
+            return (call, result.map(|(reply, _)| reply));
         }
         pending().await
     }
 }
 
-async fn make(
+/// Sends a request to the provider that it concerns. `addresses` are this balancer's public addresses, by which the
+/// provider of the floating address finds this machine.
+async fn execute(
     request: Request,
     dns: Option<Arc<Dns>>,
     floating: Option<Arc<FloatingIp>>,

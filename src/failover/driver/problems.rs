@@ -27,65 +27,71 @@ const KINDS: [Kind; 5] = [PROVIDER, DEAD_RECORD, STRANGER, PARTITION, UNVERIFIED
 
 /// Replaces the problems of the failover.
 pub(super) fn set(warnings: &[Warning], settings: &Settings) {
-    let [mut provider, mut dead, mut strangers, mut partitions, mut unverified] = KINDS.map(|_| Vec::new());
-    for warning in warnings {
-        match warning {
-            Warning::Failed { target, error } => provider.push(failure(harm(target), name(target, settings), error)),
-            Warning::Slow { target } => {
-                let name = name(target, settings);
-                let problem = Problem::new(&name, format!("{}: the provider {name} does not answer", harm(target)));
-                provider.push(problem.with_remedy("check the provider's state and this machine's network"));
-            }
-            Warning::ForeignRecord { name, address } => {
-                let text = format!("{name} has a record for {address}, where no web server answers");
-                let remedy = "remove it by hand, because scrimp changes only its own records";
-                dead.push(Problem::new(format!("{address} of {name}"), text).with_remedy(remedy));
-            }
-            Warning::LastRecord { name, address } => {
-                let text = format!("the last A record of {name} leads to {address}, where no balancer is ready");
-                let remedy = "add an IPv4 address to lb.public-addresses of a balancer, or remove the record by hand";
-                dead.push(Problem::new(format!("{address} of {name}"), text).with_remedy(remedy));
-            }
-            Warning::Unverified { target, address, name } => {
-                let text = format!(
-                    "{target} leads to {address}, which answers as the ready balancer {name} but is not a member"
-                );
-                let remedy =
-                    "repair the gossip between the balancers, or remove the record or move the floating IP by hand";
-                unverified.push(Problem::new(format!("{address} of {target}"), text).with_remedy(remedy));
-            }
-            Warning::Stranger { address, holder } => {
-                let at = holder.address.map(|own| format!(" at {own}")).unwrap_or_default();
-                let text = format!(
-                    "the floating IP {address} stays with machine {}{at}, which is no balancer of this cluster but \
-                     serves HTTP",
-                    holder.machine.0
-                );
-                let remedy =
-                    "stop its web server or assign the address to a balancer, or correct lb.floating-ip.address";
-                strangers.push(Problem::new(address, text).with_remedy(remedy));
-            }
-            Warning::Partition { target, other, pause } => {
-                let text = format!(
-                    "balancer {other} is silent here but still changes {target}, so it is not replaced for {} s",
-                    pause.as_secs()
-                );
-                let problem = Problem::new(format!("{other} and {target}"), text);
-                partitions.push(problem.with_remedy("repair the network between the two balancers"));
-            }
-        }
-    }
-    for (kind, problems) in KINDS.into_iter().zip([provider, dead, strangers, partitions, unverified]) {
-        kind.set(problems);
+    let problems: Vec<_> = warnings.iter().map(|warning| describe(warning, settings)).collect();
+
+    for kind in KINDS {
+        let of_kind = problems.iter().filter(|(problem_kind, _)| *problem_kind == kind);
+        kind.set(of_kind.map(|(_, problem)| problem.clone()));
     }
 }
 
-/// Names the record sets that clients keep for longer than a leaving balancer waits. `ttls` are in seconds.
+/// Returns the problem that reports a warning, and its kind.
+fn describe(warning: &Warning, settings: &Settings) -> (Kind, Problem) {
+    match warning {
+        Warning::Failed { target, error } => {
+            (PROVIDER, failure(impact(target), provider_name(target, settings), error))
+        }
+        Warning::Slow { target } => {
+            let name = provider_name(target, settings);
+            let problem = Problem::new(&name, format!("{}: the provider {name} does not answer", impact(target)));
+            (PROVIDER, problem.with_remedy("check the provider's state and this machine's network"))
+        }
+        Warning::ForeignRecord { name, address } => {
+            let message = format!("{name} has a record for {address}, where no web server responds");
+            let fix = "remove it by hand, because scrimp changes only its own records";
+            (DEAD_RECORD, Problem::new(format!("{address} of {name}"), message).with_remedy(fix))
+        }
+        Warning::LastRecord { name, address } => {
+            let message = format!("the last A record of {name} leads to {address}, where no balancer is ready");
+            let fix = "add an IPv4 address to lb.public-addresses of a balancer, or remove the record by hand";
+            (DEAD_RECORD, Problem::new(format!("{address} of {name}"), message).with_remedy(fix))
+        }
+        Warning::Unverified { target, address, name } => {
+            let message =
+                format!("{target} leads to {address}, which responds as the ready balancer {name} but is not a member");
+            let fix = "repair the gossip between the balancers, or remove the record or move the floating IP by hand";
+            (UNVERIFIED, Problem::new(format!("{address} of {target}"), message).with_remedy(fix))
+        }
+        Warning::Stranger { address, holder } => {
+            let at = holder.address.map(|own| format!(" at {own}")).unwrap_or_default();
+            let message = format!(
+                "the floating IP {address} stays with machine {}{at}, which is not a balancer of this cluster but \
+                 serves HTTP",
+                holder.machine.0
+            );
+            let fix = "stop its web server or assign the address to a balancer, or correct lb.floating-ip.address";
+            (STRANGER, Problem::new(address, message).with_remedy(fix))
+        }
+        Warning::Partition { target, other, pause } => {
+            let message = format!(
+                "balancer {other} is silent here but still changes {target}, so it is not replaced for {} s",
+                pause.as_secs()
+            );
+            let problem = Problem::new(format!("{other} and {target}"), message);
+            (PARTITION, problem.with_remedy("repair the network between the two balancers"))
+        }
+    }
+}
+
+/// Reports the record sets whose TTL exceeds `lb.dns.ttl`. Clients cache those for longer than a leaving balancer
+/// waits. `ttls` are in seconds.
 pub(super) fn set_long_ttls(ttls: &BTreeMap<RecordSet, u32>, settings: &Settings) {
     let wanted = settings.dns.as_ref().map_or(u64::MAX, |dns| dns.provider.ttl.as_secs());
-    LONG_TTL.set(ttls.iter().filter(|(_, ttl)| u64::from(**ttl) > wanted).map(|(set, ttl)| {
-        let text = format!("the {set} have a TTL of {ttl} s, which delays a failover by that long");
-        Problem::new(set, text).with_remedy(format!("set their TTL at the provider to {wanted} s, as in lb.dns.ttl"))
+    let too_long = ttls.iter().filter(|(_, ttl)| u64::from(**ttl) > wanted);
+
+    LONG_TTL.set(too_long.map(|(set, ttl)| {
+        let message = format!("the {set} have a TTL of {ttl} s, which delays a failover by that long");
+        Problem::new(set, message).with_remedy(format!("set their TTL at the provider to {wanted} s, as in lb.dns.ttl"))
     }));
 }
 
@@ -95,25 +101,27 @@ pub(super) fn clear() {
     LONG_TTL.clear();
 }
 
-/// Describes a failed call of `provider`, after a clause about its `harm`.
-pub(super) fn failure(harm: &str, provider: String, error: &ProviderError) -> Problem {
-    let problem = Problem::new(provider, format!("{harm}: {error}")).logged_again_with(&error.remedy);
+/// Returns the problem for a failed call to `provider`. Its message begins with `impact`, which says what the failure
+/// prevents.
+pub(super) fn failure(impact: &str, provider: String, error: &ProviderError) -> Problem {
+    let problem = Problem::new(provider, format!("{impact}: {error}")).logged_again_with(&error.remedy);
     match &error.remedy {
         Some(remedy) => problem.with_remedy(remedy),
         None => problem,
     }
 }
 
-/// Says what a provider's failure prevents. It has no DNS name, so that one failure for all names is one problem.
-fn harm(target: &Target) -> &'static str {
+/// Says what a provider's failure prevents. The message omits the DNS name, so that a failure that affects all names
+/// is reported as one problem.
+fn impact(target: &Target) -> &'static str {
     match target {
         Target::Floating(_) => "[lb.floating-ip] cannot move the address",
         Target::Name(_) => "[lb.dns] cannot update the records",
     }
 }
 
-/// Returns the provider of a target, as the settings name it.
-pub(super) fn name(target: &Target, settings: &Settings) -> String {
+/// Returns the name of a target's provider, as it appears in the settings.
+pub(super) fn provider_name(target: &Target, settings: &Settings) -> String {
     let name = match target {
         Target::Floating(_) => settings.floating.first().map(FloatingSettings::describe),
         Target::Name(_) => settings.dns.as_ref().map(|dns| dns.provider.describe()),

@@ -43,20 +43,20 @@ pub(super) fn targets(
     warnings: &[Warning],
     reads: &Reads,
 ) -> Vec<FailoverReport> {
-    let report = |of: Target| {
-        let observation = observations.iter().find(|observation| observation.target == of);
-        let fails = |warning: &Warning| match warning {
-            Warning::Failed { target, .. } | Warning::Slow { target } => *target == of,
+    let report = |target: Target| {
+        let observation = observations.iter().find(|observation| observation.target == target);
+        let is_provider_warning = |warning: &Warning| match warning {
+            Warning::Failed { target: affected, .. } | Warning::Slow { target: affected } => *affected == target,
             _ => false,
         };
         FailoverReport {
-            target: of.to_string(),
-            is_floating: matches!(of, Target::Floating(_)),
-            provider: problems::name(&of, settings),
-            ok: !warnings.iter().any(fails),
-            read_at: observation.and_then(|_| reads.0.get(&of)).copied(),
+            target: target.to_string(),
+            is_floating: matches!(target, Target::Floating(_)),
+            provider: problems::provider_name(&target, settings),
+            ok: !warnings.iter().any(is_provider_warning),
+            read_at: observation.and_then(|_| reads.0.get(&target)).copied(),
             leads_here: observation.is_some_and(|observation| observation.is_own),
-            destinations: observation.iter().flat_map(|observation| &observation.entries).cloned().collect(),
+            destinations: observation.map(|observation| observation.entries.clone()).unwrap_or_default(),
         }
     };
     configured(settings).map(report).collect()

@@ -62,28 +62,30 @@ async fn follow(settings: &DnsSettings, mut pools: watch::Receiver<Arc<Pools>>, 
         let problem =
             |error| problems::failure("[lb.dns] cannot get wildcard certificates", settings.describe(), error);
         TOKEN_FAILS.set(outcome.as_ref().err().map(problem));
-        let pause = RETRY.delay(retries);
+
+        let backoff = RETRY.delay(retries);
         retries = if outcome == Ok(true) { 0 } else { retries.saturating_add(1) };
         match outcome.map_err(|error| error.kind) {
             Ok(true) => sleep(INTERVAL).await,
             Ok(false) => {
-                sleep(pause).await;
+                sleep(backoff).await;
                 let changed = async { pools.wait_for(|pools| wildcards(pools) != domains).await.is_ok() };
                 let _ = timeout(INTERVAL, changed).await;
             }
-            Err(ErrorKind::RateLimited(Some(wait))) => sleep(wait.clamp(pause, INTERVAL)).await,
-            Err(_) => sleep(pause).await,
+            Err(ErrorKind::RateLimited(Some(wait))) => sleep(wait.clamp(backoff, INTERVAL)).await,
+            Err(_) => sleep(backoff).await,
         }
     }
 }
 
 /// Returns the first domains below which applications have wildcards.
 fn wildcards(pools: &Pools) -> Vec<Hostname> {
-    let all = pools.routes.iter().filter_map(|route| match &route.domain {
+    let domains = pools.routes.iter().filter_map(|route| match &route.domain {
         Some(DomainPattern::Wildcard(domain)) => Some(domain),
         _ => None,
     });
-    all.collect::<BTreeSet<_>>().into_iter().take(DOMAINS_MAX).cloned().collect()
+
+    domains.collect::<BTreeSet<_>>().into_iter().take(DOMAINS_MAX).cloned().collect()
 }
 
 /// Tries a write in the first zone that the token has for these domains. Returns whether there is such a zone.
@@ -93,7 +95,10 @@ async fn check(dns: &Dns, domains: &[Hostname], node: &NodeName) -> Result<bool,
             return dns.check_write(domain, node.as_str()).await.map(|()| true);
         }
     }
-    if let ([], Ok(placeholder)) = (domains, Hostname::from_ascii(PLACEHOLDER)) {
+
+    if domains.is_empty()
+        && let Ok(placeholder) = Hostname::from_ascii(PLACEHOLDER)
+    {
         dns.zone(&placeholder).await?;
     }
     Ok(false)

@@ -29,7 +29,7 @@ fn sockets_of(other: &OtherBalancer) -> impl Iterator<Item = SocketAddr> {
 }
 
 fn floating_sockets(floating: &[FloatingSetup], others: &[OtherBalancer]) -> impl Iterator<Item = SocketAddr> {
-    floating.iter().flat_map(|one| sockets(one.address, others.iter().any(serves_https)))
+    floating.iter().flat_map(|floating| sockets(floating.address, others.iter().any(serves_https)))
 }
 
 /// Returns the ports to probe.
@@ -42,8 +42,9 @@ pub(super) fn targets(
     let (present, silent): (Vec<_>, Vec<_>) = running.partition(|other| other.is_present());
     let of_balancers = present.into_iter().chain(silent).flat_map(sockets_of);
     let of_suspects = suspects.iter().flat_map(|address| sockets(*address, false));
-    let all = floating_sockets(floating, others).chain(of_balancers).chain(of_suspects);
-    all.filter(|socket| forbidden(socket.ip()).is_none()).take(TARGETS_MAX).collect()
+
+    let by_priority = floating_sockets(floating, others).chain(of_balancers).chain(of_suspects);
+    by_priority.filter(|socket| forbidden(socket.ip()).is_none()).take(TARGETS_MAX).collect()
 }
 
 /// The recent probes of the present balancers and of the floating addresses.
@@ -108,33 +109,48 @@ impl Results {
         floating: &[FloatingSetup],
         now: Instant,
     ) -> BTreeMap<SocketAddr, Reachability> {
-        let replacing = floating.iter().find(|one| one.replaces_own_address).map(|one| one.address);
-        let answering = |address: IpAddr, port| Some(probes.get(&address)?.at_port(port)?.0);
+        let replacing = floating.iter().find(|floating| floating.replaces_own_address).map(|floating| floating.address);
+        let responder = |address: IpAddr, port| Some(probes.get(&address)?.at_port(port)?.0);
+
+        // A balancer also counts as reached if it responds at a floating address that has replaced its own.
         let present = others.iter().filter(|other| other.is_present());
         let of_balancers = present.flat_map(|other| {
             sockets_of(other).map(move |socket| {
                 let mut probed =
                     replacing.into_iter().filter(|at| at.is_ipv4() == socket.is_ipv4()).chain([socket.ip()]);
-                ((socket, Some(other.id)), probed.any(|at| answering(at, socket.port()) == Some(&other.name)))
+                let is_reached = probed.any(|at| responder(at, socket.port()) == Some(&other.name));
+                ((socket, Some(other.id)), is_reached)
             })
         });
         let of_floating =
-            floating_sockets(floating, others).map(|at| ((at, None), answering(at.ip(), at.port()).is_some()));
+            floating_sockets(floating, others).map(|at| ((at, None), responder(at.ip(), at.port()).is_some()));
+
         let can_judge =
             |address: IpAddr| probes.contains_key(&address) && own.iter().any(|own| own.is_ipv4() == address.is_ipv4());
-        let next =
+        let advance =
             |(key, is_reached)| (key, self.histories.get(&key).copied().unwrap_or_default().next(is_reached, now));
-        let all = of_balancers.chain(of_floating);
-        self.histories = all.filter(|((socket, _), _)| can_judge(socket.ip())).map(next).collect();
+        let samples = of_balancers.chain(of_floating);
+        self.histories = samples.filter(|((socket, _), _)| can_judge(socket.ip())).map(advance).collect();
+
+        self.reachability(replacing, now)
+    }
+
+    /// Returns the reachability to publish for each port. `replacing` is the floating address that replaces its
+    /// holder's own address, if there is one.
+    fn reachability(&self, replacing: Option<IpAddr>, now: Instant) -> BTreeMap<SocketAddr, Reachability> {
         let mut results = BTreeMap::new();
         for ((socket, run), history) in &self.histories {
             // Not every network leads from a standby to the floating address. Until it has, a failure moves the address
             // only back to its former holder, and only once.
             let may_return = self.handovers.get(&socket.ip()) == Some(&1);
-            let counts = run.is_some() || history.was_reached || may_return || replacing == Some(socket.ip());
-            // If two balancers claim an address, the one that does not get it must not spoil the other's result.
-            if let Some(result) = history.result(now).filter(|_| counts)
-                && results.get(socket) != Some(&Reachability::Reached)
+            let is_meaningful = run.is_some() || history.was_reached || may_return || replacing == Some(socket.ip());
+
+            // If two balancers claim an address, only one responds there. The other must not overwrite that success.
+            let is_already_reached = results.get(socket) == Some(&Reachability::Reached);
+
+            if is_meaningful
+                && !is_already_reached
+                && let Some(result) = history.result(now)
             {
                 results.insert(*socket, result);
             }
@@ -144,7 +160,8 @@ impl Results {
 
     /// Returns the first port of a floating address whose probes have failed for 10 s.
     pub(super) fn unreached_floating(&self, now: Instant) -> Option<SocketAddr> {
-        let mut unreached = self.histories.iter().filter(|(_, one)| one.result(now) == Some(Reachability::Unreached));
+        let mut unreached =
+            self.histories.iter().filter(|(_, history)| history.result(now) == Some(Reachability::Unreached));
         unreached.find_map(|((socket, run), _)| run.is_none().then_some(*socket))
     }
 }
@@ -187,15 +204,16 @@ mod tests {
         answers.iter().map(|(address, name)| (ip(address), probe(name))).collect()
     }
 
-    /// Returns the results of a balancer that has only IPv4.
-    fn detector(
+    /// Updates `results` at `second`, as a balancer that has only IPv4, and returns what it would publish.
+    fn update_at(
         results: &mut Results,
         other: &OtherBalancer,
         answers: &[(&str, &str)],
         floating: Option<&str>,
         second: u64,
     ) -> Vec<Reachability> {
-        let (others, now) = (std::slice::from_ref(other), *START + Duration::from_secs(second));
+        let others = std::slice::from_ref(other);
+        let now = *START + Duration::from_secs(second);
         let floating = floating.map(|address| FloatingSetup { address: ip(address), replaces_own_address: true });
         results.update(&probes(answers), others, &[ip("192.0.2.1")], floating.as_slice(), now).into_values().collect()
     }
@@ -203,8 +221,10 @@ mod tests {
     #[test]
     fn address_is_unreached_after_10_seconds_without_its_balancer() {
         for stranger in ["", "c"] {
-            let (mut results, b) = (Results::default(), other(1, &["192.0.2.2"]));
-            let mut after = |b, name, second| detector(&mut results, b, &[("192.0.2.2", name)], None, second);
+            let mut results = Results::default();
+            let b = other(1, &["192.0.2.2"]);
+            let mut after = |b, name, second| update_at(&mut results, b, &[("192.0.2.2", name)], None, second);
+
             assert_eq!(after(&b, stranger, 0), []);
             assert_eq!(after(&b, "b", 1), [Reached]);
             assert_eq!([2, 11, 12].map(|second| after(&b, stranger, second)), [[Reached], [Reached], [Unreached]]);
@@ -216,15 +236,19 @@ mod tests {
 
     #[test]
     fn balancer_without_ipv6_judges_no_ipv6_address() {
-        let (mut results, b) = (Results::default(), other(1, &["2001:db8::2"]));
-        assert_eq!([0, 20].map(|second| detector(&mut results, &b, &[("2001:db8::2", "")], None, second)), [[], []]);
+        let mut results = Results::default();
+        let b = other(1, &["2001:db8::2"]);
+
+        assert_eq!([0, 20].map(|second| update_at(&mut results, &b, &[("2001:db8::2", "")], None, second)), [[], []]);
     }
 
     #[test]
     fn holder_is_reached_at_the_address_that_replaces_its_own() {
-        let (mut results, b) = (Results::default(), other(1, &["192.0.2.2"]));
+        let mut results = Results::default();
+        let b = other(1, &["192.0.2.2"]);
         let answers = [("192.0.2.2", ""), ("192.0.2.100", "b")];
-        assert_eq!(detector(&mut results, &b, &answers, Some("192.0.2.100"), 0), [Reached, Reached]);
+
+        assert_eq!(update_at(&mut results, &b, &answers, Some("192.0.2.100"), 0), [Reached, Reached]);
     }
 
     #[test]
@@ -245,13 +269,16 @@ mod tests {
 
     #[test]
     fn floating_address_that_is_dead_after_a_move_returns_once() {
-        let (mut results, address, own) = (Results::default(), ip("192.0.2.100"), [ip("192.0.2.1")]);
-        let (floating, dead) =
-            ([FloatingSetup { address, replaces_own_address: false }], probes(&[("192.0.2.100", "")]));
+        let mut results = Results::default();
+        let address = ip("192.0.2.100");
+        let own = [ip("192.0.2.1")];
+        let floating = [FloatingSetup { address, replaces_own_address: false }];
+        let dead = probes(&[("192.0.2.100", "")]);
+
         for expected in [Some(Unreached), None] {
-            [HeldBy::This, HeldBy::Other]
-                .into_iter()
-                .for_each(|holder| results.note_holders([(address, holder)].into()));
+            for holder in [HeldBy::This, HeldBy::Other] {
+                results.note_holders([(address, holder)].into());
+            }
             results.update(&dead, &[], &own, &floating, *START);
             assert_eq!(
                 results.update(&dead, &[], &own, &floating, *START + UNREACHED_AFTER).into_values().next(),

@@ -37,14 +37,18 @@ pub fn update(holders: &Holders, own: &[IpAddr], roster: &Roster) -> Vec<(IpAddr
     let pairs: Vec<_> = held.filter_map(|(address, _)| pair(*address)).take(2).collect();
     let witnesses = roster.members.iter().filter(|member| member.state.is_active() && member.deploys.misses_floating);
     let names = list_names(witnesses.filter_map(|member| member.name.as_ref()));
-    MISSED.set(pairs.first().filter(|_| !names.is_empty()).map(|(first, _)| {
-        let addresses = Vec::from_iter(pairs.iter().map(|(address, _)| address.to_string())).join(" or ");
-        Problem::new(
-            first,
-            format!("the floating IP {addresses} does not answer {names}, although this balancer holds it"),
-        )
-        .with_remedy("assign it again at the provider, and check the firewall for that address")
-    }));
+    let problem = match pairs.first() {
+        Some((first, _)) if !names.is_empty() => {
+            let addresses = Vec::from_iter(pairs.iter().map(|(address, _)| address.to_string())).join(" or ");
+            let message =
+                format!("the floating IP {addresses} does not respond to {names}, although this balancer holds it");
+            let fix = "assign it again at the provider, and check the firewall for that address";
+            Some(Problem::new(first, message).with_remedy(fix))
+        }
+        _ => None,
+    };
+    MISSED.set(problem);
+
     pairs
 }
 
@@ -66,7 +70,8 @@ impl Witness {
     /// Waits for the next round of probes, and returns whether this node misses a floating address.
     pub async fn next(&mut self) -> bool {
         sleep(INTERVAL).await;
-        let pairs: Vec<_> = self.join.get().feedback.values().flat_map(|one| one.floating.clone()).collect();
+
+        let pairs: Vec<_> = self.join.get().feedback.values().flat_map(|feedback| feedback.floating.clone()).collect();
         let mut has_failed = false;
         for (floating, own) in pairs {
             has_failed |= !is_local(floating) && !self.is_ready(floating).await && self.is_ready(own).await;
@@ -76,10 +81,11 @@ impl Witness {
     }
 
     async fn is_ready(&self, address: IpAddr) -> bool {
-        forbidden(address).is_none()
-            && matches!(
-                probe((address, PORT.get()).into(), &self.cluster, false).await,
-                Outcome::Http(Answer::Ready(_), _)
-            )
+        if forbidden(address).is_some() {
+            return false;
+        }
+
+        let outcome = probe((address, PORT.get()).into(), &self.cluster, false).await;
+        matches!(outcome, Outcome::Http { answer: Answer::Ready(_), .. })
     }
 }

@@ -98,7 +98,7 @@ fn backend_finds_out_that_the_provider_has_not_moved_the_address() {
     lab.start_with("lb1", "lb", &config, &[]);
     lab.start_backend("web", &["web"], &[]);
     let problems = || lab.node("lb1").problems();
-    let is_named = || problems().contains(&format!("the floating IP {floating} does not answer web"));
+    let is_named = || problems().contains(&format!("the floating IP {floating} does not respond to web"));
     poll_slowly(DEADLINE, "the problem", problems, || is_named().then_some(()));
     lab.filter("lb1", &[]);
     eventually("the problem ends", || !is_named());

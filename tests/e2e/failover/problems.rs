@@ -238,8 +238,8 @@ fn foreign_record_and_stranger_are_named_and_stay() {
     site.start_balancer_with("lb1", &dns(&[name], &site.knot.settings(Key::Writer)));
     let lb = site.lab.node("lb1").wait_ready();
     wait_output(lb, "status", &format!("{name} has {own} (lb1), {stranger} (not managed), {dead} (not managed)"));
-    lb.wait_problem(&[&FLOATING.to_string(), &stranger.to_string(), "no balancer of this cluster"]);
-    wait_output(lb, "status", &format!("{name} has a record for {dead}, where no web server answers"));
+    lb.wait_problem(&[&FLOATING.to_string(), &stranger.to_string(), "not a balancer of this cluster"]);
+    wait_output(lb, "status", &format!("{name} has a record for {dead}, where no web server responds"));
     assert_eq!((site.knot.records(name, "A").len(), site.cloud.moves().len()), (3, 0));
     let set_ttl = |ttl: u32| {
         let records = [own, stranger].map(|address| format!("add {name}. {ttl} A {address}"));

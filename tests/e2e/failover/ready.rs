@@ -242,7 +242,7 @@ fn balancer_with_closed_port_80_is_not_ready() {
     close_port_80(&lab, "b");
     wait_readiness(b, "the other balancers cannot reach it. What to do: open TCP port 80 of 203.0.113.2");
     b.wait_problem(&["open TCP port 80 of 203.0.113.2"]);
-    a.wait_problem(&["balancer b does not answer", "open TCP port 80 of 203.0.113.2"]);
+    a.wait_problem(&["balancer b does not respond", "open TCP port 80 of 203.0.113.2"]);
     assert_eq!(readiness(a), "ready");
     lab.filter("b", &[]);
     wait_readiness(b, "ready");
@@ -257,7 +257,7 @@ fn balancers_that_do_not_reach_each_other_stay_ready() {
     }
     ["a", "b"].iter().for_each(|host| wait_readiness(lab.node(host), "ready"));
     ["a", "b"].iter().for_each(|host| close_port_80(&lab, host));
-    let reports = |host| lab.node(host).problems().contains("does not answer /.well-known/scrimp-ready");
+    let reports = |host| lab.node(host).problems().contains("does not respond to /.well-known/scrimp-ready");
     eventually_within(2 * PATIENCE, "both report the other", String::new, || {
         (reports("a") && reports("b")).then_some(())
     });

@@ -29,7 +29,7 @@ fn balancer_without_port_443_is_not_published() {
         site.lab.node("lb3"),
         "it cannot listen at port 443. What to do: find the program that has it with `ss -ltnp`, and stop it",
     );
-    site.lab.node("lb1").wait_problem(&["balancer lb2 does not answer on port 443", &remedy]);
+    site.lab.node("lb1").wait_problem(&["balancer lb2 does not respond on port 443", &remedy]);
     assert_eq!(site.history().len(), 1, "{:?}", site.history());
     site.lab.filter("lb2", &[]);
     drop(other_program);
@@ -97,7 +97,7 @@ fn both_addresses_leave_a_holder_that_does_not_answer_at_one() {
     let lab = start_pair("");
     lab.filter("a", &[format!("ip daddr {} drop", ADDRESSES[0])]);
     wait_holder(&lab, "b");
-    assert!(lab.node("b").log().contains("no balancer answers on port 80 of the floating IP 203.0.113.100"));
+    assert!(lab.node("b").log().contains("no balancer responds on port 80 of the floating IP 203.0.113.100"));
 }
 
 #[test]
