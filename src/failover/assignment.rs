@@ -8,21 +8,24 @@ use std::time::{Duration, Instant};
 /// Time beyond the TTL for which a removed record may still bring clients.
 pub(crate) const CACHE_MARGIN: Duration = Duration::from_secs(5);
 
-/// Whether new clients are led to this balancer. With several names or addresses, the greatest counts.
+/// Whether new clients are led to this balancer. The variants are ordered: with several DNS names or floating
+/// addresses, the greatest of their assignments applies to the balancer.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Assignment {
     /// The failover is off, so scrimp does not know where clients go.
     #[default]
     Unmanaged,
-    /// The balancer has neither the address nor a record. Resolvers may still have a removed record in their caches
-    /// until this time: the TTL and 5 s more.
+    /// The balancer has neither the floating address nor a DNS record.
     Released {
-        /// `None` if no such record is known.
+        /// The time until which resolvers may still cache a removed record: its removal plus the TTL plus 5 s. `None`
+        /// if no such record is known.
         cached_until: Option<Instant>,
     },
-    /// The balancer has the address or a record, or may have one. Another balancer is ready.
+    /// The balancer has the floating address or a DNS record, or cannot rule that out. Another balancer is ready to
+    /// take over.
     Held,
-    /// The balancer has the address or a record, or may have one. No other balancer is ready to take over.
+    /// The balancer has the floating address or a DNS record, or cannot rule that out. No other balancer is ready to
+    /// take over.
     Last,
 }
 
@@ -35,5 +38,6 @@ pub enum HeldBy {
     Other,
 }
 
-/// The holder of each floating address, by the last read. An address that no known balancer holds is missing.
+/// The holder of each floating address, as last read from the provider. An address that no known balancer holds has no
+/// entry.
 pub type Holders = BTreeMap<IpAddr, HeldBy>;

@@ -1,4 +1,5 @@
-//! Runs the [core](crate::core): gives it the facts, makes its calls, and publishes its results. It decides nothing.
+//! Runs the [core](crate::core): feeds it the facts, makes its provider calls, and publishes its results. The driver
+//! decides nothing.
 
 mod calls;
 mod problems;
@@ -32,7 +33,8 @@ pub struct Handle {
     pub settings: watch::Sender<Settings>,
     /// The results of the probes of the ready path.
     pub probes: watch::Sender<Arc<Probes>>,
-    /// Further addresses to probe: those of records and holders that belong to no known balancer.
+    /// The addresses to which DNS records and floating addresses lead. They are probed even if they belong to no known
+    /// balancer.
     pub suspects: watch::Sender<BTreeSet<IpAddr>>,
     /// Whether new clients are led to this balancer.
     pub assignment: watch::Sender<Assignment>,
@@ -49,7 +51,7 @@ pub struct Handle {
 }
 
 impl Handle {
-    /// Creates the channels. Until the provider has answered, the balancer may have an assignment.
+    /// Creates the channels. Until the provider has been read, the balancer assumes that it has an assignment.
     #[must_use]
     pub fn new(settings: &Settings) -> Self {
         Self {
@@ -69,7 +71,7 @@ impl Handle {
 /// The failover of one balancer.
 #[derive(Debug)]
 pub struct Driver {
-    /// The name of the cluster, for the marks of records.
+    /// The name of the cluster, for the TXT records that mark its address records.
     pub cluster: ClusterName,
     /// The name of this balancer.
     pub node: NodeName,
@@ -84,13 +86,15 @@ impl Driver {
     /// waits for a reload. Never returns. Dropping the future aborts all calls.
     pub async fn run(self) {
         let mut settings = self.handle.settings.subscribe();
+
         loop {
             if settings.get_and_update().is_on() {
                 Box::pin(self.follow(&mut settings)).await;
                 problems::clear();
             }
+
             self.withdraw();
-            // The handle is a sender, so the channel stays open.
+            // Ignore the result: `self.handle` owns the sender, so the channel cannot close.
             let _ = settings.changed().await;
         }
     }
@@ -101,21 +105,27 @@ impl Driver {
         let mut others = self.balancers.others();
         let mut probes = self.handle.probes.subscribe();
         let mut settings = reloads.get_and_update();
+
         let mut calls = Calls::default();
         calls.configure(&settings, &self.node);
         let mut core = Core::new(self.setup(&settings, &calls), Instant::now());
         let mut reads = Reads::default();
+
         while settings.is_on() {
             let own_state = own.get_and_update();
             let facts = Facts { own: &own_state, others: &others.get_and_update(), probes: &probes.get_and_update() };
+
             for call in core.update(&facts, Instant::now()) {
                 calls.start(call, settings.public_addresses.as_ref().unwrap_or(&own_state.failover.public_addresses));
             }
+
             for event in core.take_events() {
                 self.announce(&event);
             }
+
             self.publish(&core, &settings, &reads);
             problems::set_long_ttls(&calls.ttls, &settings);
+
             tokio::select! {
                             Ok(()) = reloads.changed() => {
             let new = reloads.get_and_update();
@@ -159,7 +169,7 @@ impl Driver {
         }
     }
 
-    /// Logs and counts a change.
+    /// Logs an event, and counts it for the metrics.
     fn announce(&self, event: &Event) {
         let Handle { losses, records_added, counters, .. } = &self.handle;
         match event {
@@ -171,26 +181,31 @@ impl Driver {
             Event::Took { .. } => counters.moves.inc(),
             Event::Lost { .. } => losses.send_modify(|count| *count += 1),
         }
+
         changes::log(vec![report::line(event, &self.node)], problem::board().events());
     }
 
     fn publish(&self, core: &Core, settings: &Settings, reads: &Reads) {
         let warnings = core.warnings();
         problems::set(&warnings, settings);
+
         self.handle.assignment.send_if_new(core.assignment());
         self.handle.holders.send_if_new(core.holders());
         self.handle.suspects.send_if_new(core.suspects());
         self.handle.reports.send_if_new(Arc::new(report::targets(settings, &core.observations(), &warnings, reads)));
+
         self.balancers.publish(|state| {
             state.failover.misses_provider = core.misses_provider();
-            // After an upgrade, the others must recognize the holder before this process has asked for its machine.
+
+            // After an upgrade, keep the machine id of the old process until this one has looked it up. The other
+            // balancers need it to recognize the holder of the floating address.
             if core.machine().is_some() || settings.floating.is_empty() {
                 state.failover.machine = core.machine().map(|machine| machine.0.clone().into());
             }
         });
     }
 
-    /// Takes back all that was published. The address and the records stay as they are.
+    /// Resets everything that the failover has published. The floating address and the DNS records stay as they are.
     fn withdraw(&self) {
         self.handle.assignment.send_if_new(Assignment::Unmanaged);
         self.handle.holders.send_if_new(Holders::new());

@@ -1,4 +1,5 @@
-//! A planned leave: decides when a balancer gives up its assignment, and how long it serves on.
+//! A planned leave: decides when a balancer gives up its assignment, and how long it keeps serving.
+//!
 //! This module does no I/O.
 //!
 //! ```text
@@ -7,8 +8,9 @@
 //!     └──────────┴── no other balancer is ready ──────┴──► Last
 //! ```
 //!
-//! Two balancers that begin to leave at the same moment each count on the other, and then find nobody ready. The one with
-//! the lower name takes its leave back at once. The other one waits until that one is ready again.
+//! Two balancers that begin to leave at the same moment each count on the other, and then find no balancer ready. The
+//! one with the lower name cancels its leave at once. The one with the higher name waits until the first is ready
+//! again.
 
 use std::time::{Duration, Instant};
 
@@ -20,10 +22,13 @@ use crate::assignment::{Assignment, CACHE_MARGIN};
 /// Timeout for the release of the assignment. With DNS records the TTL is added, because some providers confirm a
 /// change only after a minute.
 const MOVE_TIMEOUT: Duration = Duration::from_secs(20);
-/// Minimum length of a leave. The others must hear of it, and the failover may just be taking an assignment.
+
+/// Minimum duration of a leave. The other balancers need time to hear of it, and the failover may be in the middle of
+/// taking an assignment.
 const SETTLE_TIME: Duration = Duration::from_millis(500);
-/// Time for another balancer to become ready after it has taken its leave back, or to be heard after an upgrade.
-/// Readiness takes 3 s.
+
+/// How long a leaving balancer waits for another one to become ready after cancelling its own leave, or to be heard
+/// again after an upgrade. Becoming ready takes 3 s.
 const RETURN_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// The facts on which a leave depends.
@@ -31,13 +36,13 @@ const RETURN_TIMEOUT: Duration = Duration::from_secs(8);
 pub struct Facts {
     /// Whether new clients are led to this balancer.
     pub assignment: Assignment,
-    /// The TTL of its records. `None` if it manages none.
+    /// The TTL of this balancer's DNS records. `None` if it manages none.
     pub ttl: Option<Duration>,
-    /// Whether a termination notice says that the machine stops.
+    /// Whether the cloud has sent a termination notice for this machine.
     pub has_notice: bool,
     /// Whether another balancer is ready and is not leaving.
     pub has_substitute: bool,
-    /// Whether a balancer with a lower name is present.
+    /// Whether a live balancer has a name that sorts before this balancer's.
     pub has_lower_name: bool,
 }
 
@@ -60,30 +65,32 @@ impl Facts {
 /// The progress of a leave.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Stage {
-    /// Nothing tells the balancer to leave.
+    /// The balancer has no reason to leave.
     Staying,
-    /// It should leave, but the failover is off.
+    /// The balancer should leave, but the failover is off, so there is no assignment to release.
     Unmanaged,
     /// The balancer should leave, but keeps its assignment, because no other balancer is ready.
     Last,
     /// The balancer waits until its assignment is released, at most until this time.
     Moving(Instant),
-    /// Its records are gone. Resolvers may have them until this time.
+    /// The balancer's DNS records are removed. Resolvers may cache them until this time.
     Cached(Instant),
-    /// Its place was not released in time. It is still leaving.
+    /// The assignment was not released in time. The balancer is still leaving.
     Stuck,
-    /// No new clients come.
+    /// No new clients are led to the balancer any more.
     Gone,
 }
 
 impl Stage {
-    /// Whether the balancer tells the others that it leaves, and closes connections between requests.
+    /// Returns whether the balancer announces its leave to the other balancers, and closes connections between
+    /// requests.
     #[must_use]
     pub fn is_leaving(self) -> bool {
         !matches!(self, Self::Staying | Self::Unmanaged | Self::Last)
     }
 
-    /// Returns the latest end of this stage, if it is one in which a stop signal and `scrimp drain` wait.
+    /// Returns the deadline of this stage, if a stop signal and `scrimp drain` must wait for the stage to finish.
+    /// Otherwise `None`.
     #[must_use]
     pub fn waits_until(self) -> Option<Instant> {
         match self {
@@ -93,12 +100,13 @@ impl Stage {
     }
 }
 
-/// The progress of `scrimp drain` on a balancer. An upgrade passes it on.
+/// The progress of `scrimp drain` on a balancer. An upgrade passes it to the new process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub enum Drain {
-    /// Clients may still come. The drain fails if no other balancer is ready.
+    /// Clients may still arrive. The drain fails if no other balancer is ready.
     Waiting,
-    /// The user may have been told that no clients come, so only `scrimp undrain` ends the drain.
+    /// The drain is complete. The user may already rely on that, so only `scrimp undrain` cancels it, even if no other
+    /// balancer is ready.
     Finished,
 }
 
@@ -107,19 +115,20 @@ pub enum Drain {
 pub struct Leave {
     drain: Option<Drain>,
     is_stopping: bool,
-    /// When the balancer was last told to leave. `None` while it is not leaving.
+    /// When the balancer was last requested to leave. `None` while it is not leaving.
     since: Option<Instant>,
-    /// Since when no other balancer has been ready.
+    /// The time since which no other balancer has been ready.
     last_since: Option<Instant>,
-    /// Until when the facts may be incomplete after an upgrade.
+    /// Until when the facts may be incomplete after an upgrade, because the new process has not heard the other
+    /// balancers yet.
     grace_ends: Option<Instant>,
-    /// Until when resolvers may have a record of this balancer.
+    /// Until when resolvers may cache a removed DNS record of this balancer.
     cached_until: Option<Instant>,
 }
 
 impl Leave {
-    /// Continues the leave of the process that this one has replaced. The time at which its records were removed is
-    /// unknown, so the TTL counts from `now`.
+    /// Continues the leave of the old process after an upgrade. The time at which that process removed its DNS records
+    /// is unknown, so the TTL counts from `now`.
     #[must_use]
     pub fn resume(drain: Option<Drain>, ttl: Option<Duration>, now: Instant) -> Self {
         let is_finished = drain == Some(Drain::Finished);
@@ -140,18 +149,18 @@ impl Leave {
         self.drain
     }
 
-    /// Notes `scrimp drain`.
+    /// Handles `scrimp drain`. If the balancer is already leaving, the timeout restarts.
     pub fn begin_drain(&mut self, now: Instant) {
         self.drain.get_or_insert(Drain::Waiting);
         self.restart_timeout(now);
     }
 
-    /// Notes `scrimp undrain`. It ends neither a notice nor a stop.
+    /// Handles `scrimp undrain`. A leave for a termination notice or a stop signal continues.
     pub fn end_drain(&mut self) {
         self.drain = None;
     }
 
-    /// Notes a stop signal.
+    /// Handles a stop signal. If the balancer is already leaving, the timeout restarts.
     pub fn stop(&mut self, now: Instant) {
         self.is_stopping = true;
         self.restart_timeout(now);
@@ -167,6 +176,7 @@ impl Leave {
     /// [`Stage::waits_until`]. If it returns [`Stage::Last`] or [`Stage::Unmanaged`], any drain has been cancelled.
     pub fn update(&mut self, facts: &Facts, now: Instant) -> Stage {
         let stage = self.decide(facts, now);
+
         if !stage.is_leaving() {
             self.drain = None;
             self.since = None;
@@ -174,6 +184,7 @@ impl Leave {
         } else if stage == Stage::Gone && self.drain.is_some() {
             self.drain = Some(Drain::Finished);
         }
+
         stage
     }
 
@@ -181,26 +192,31 @@ impl Leave {
         if self.drain.is_none() && !self.is_stopping && !facts.has_notice {
             return Stage::Staying;
         }
+
         let is_last = match facts.assignment {
             Assignment::Unmanaged => return Stage::Unmanaged,
             Assignment::Last => true,
             Assignment::Held => false,
             Assignment::Released { cached_until } => {
                 self.cached_until = self.cached_until.max(cached_until);
-                // A balancer that stops would only exit sooner, while its last clients still come.
+                // A stopping balancer keeps waiting for the DNS caches, even without a substitute. Cancelling its leave
+                // would only make it exit sooner, while clients still arrive.
                 !facts.has_substitute && !self.is_stopping
             }
         };
+
         let is_finished = self.drain == Some(Drain::Finished);
         if is_last && (self.is_stopping || !is_finished) {
             return self.wait_for_return(facts, now).map_or(Stage::Last, Stage::Moving);
         }
+
         self.last_since = None;
         let since = *self.since.get_or_insert(now);
         if !matches!(facts.assignment, Assignment::Released { .. }) {
             let end = since + MOVE_TIMEOUT + facts.ttl.unwrap_or_default();
             return if now < end { Stage::Moving(end) } else { Stage::Stuck };
         }
+
         match self.cached_until {
             Some(end) if now < end => Stage::Cached(end),
             _ if now < since + SETTLE_TIME && !is_finished => Stage::Moving(since + SETTLE_TIME),
@@ -208,8 +224,10 @@ impl Leave {
         }
     }
 
-    /// Returns until when a leaving balancer waits for another one to be ready, or `None` if it does not.
+    /// Returns until when this balancer keeps leaving although no other balancer is ready, in the hope that one soon
+    /// will be. `None` if it must cancel its leave now.
     fn wait_for_return(&mut self, facts: &Facts, now: Instant) -> Option<Instant> {
+        // A leave that has not begun yet is refused at once.
         self.since?;
 
         // A balancer with a lower name cancels its own leave, and should be ready again soon.
@@ -251,6 +269,7 @@ mod tests {
     fn leaving(begin: fn(&mut Leave, Instant)) -> Leave {
         let mut leave = Leave::default();
         assert_eq!(leave.update(&HELD, at(0)), Staying);
+
         begin(&mut leave, at(0));
         assert_eq!(leave.update(&HELD, at(0)), Moving(at(20)));
         leave
@@ -259,6 +278,7 @@ mod tests {
     #[test]
     fn leave_waits_for_the_move_and_then_for_the_caches() {
         assert_eq!(leaving(Leave::stop).update(&RELEASED, at(1)), Gone);
+
         let mut leave = leaving(Leave::stop);
         assert_eq!([1, 65, 66].map(|now| leave.update(&cached(66), at(now))), [Cached(at(66)), Cached(at(66)), Gone]);
     }
@@ -267,6 +287,7 @@ mod tests {
     fn wait_for_a_failing_provider_ends_and_begins_again_on_request() {
         let mut leave = leaving(Leave::begin_drain);
         assert_eq!([19, 20].map(|now| leave.update(&HELD, at(now))), [Moving(at(20)), Stuck]);
+
         leave.begin_drain(at(30));
         let dns = Facts { ttl: TTL, ..HELD };
         assert_eq!([30, 110].map(|now| leave.update(&dns, at(now))), [Moving(at(110)), Stuck]);
@@ -278,6 +299,7 @@ mod tests {
             let mut leave = Leave::default();
             leave.begin_drain(at(0));
             assert_eq!([facts, HELD].map(|facts| leave.update(&facts, at(0))), [Last, Staying]);
+
             let noticed = [facts, HELD].map(|facts| leave.update(&Facts { has_notice: true, ..facts }, at(1)));
             assert_eq!(noticed, [Last, Moving(at(21))]);
         }
@@ -287,9 +309,11 @@ mod tests {
     fn of_two_that_leave_at_once_the_lower_name_stays() {
         let [mut lower, mut higher, mut forsaken] = [(); 3].map(|()| leaving(Leave::begin_drain));
         assert_eq!(lower.update(&LAST, at(1)), Last);
+
         let waiting = Facts { has_lower_name: true, ..LAST };
         assert_eq!(higher.update(&waiting, at(1)), Moving(at(9)));
         assert_eq!(higher.update(&RELEASED, at(5)), Gone);
+
         assert_eq!([1, 9].map(|now| forsaken.update(&waiting, at(now))), [Moving(at(9)), Last]);
     }
 
@@ -298,8 +322,10 @@ mod tests {
         let alone = Facts { has_substitute: false, ..cached(66) };
         assert_eq!(leaving(Leave::begin_drain).update(&alone, at(2)), Last);
         assert_eq!(leaving(Leave::stop).update(&alone, at(2)), Cached(at(66)));
+
         let mut leave = leaving(Leave::begin_drain);
         assert_eq!([cached(66), alone].map(|facts| leave.update(&facts, at(70))), [Gone, Gone]);
+
         leave.end_drain();
         assert_eq!(leave.update(&alone, at(71)), Staying);
     }
@@ -309,6 +335,7 @@ mod tests {
         let mut leave = leaving(Leave::stop);
         leave.end_drain();
         assert_eq!(leave.update(&HELD, at(1)), Moving(at(20)));
+
         let mut leave = leaving(Leave::begin_drain);
         leave.end_drain();
         assert_eq!(leave.update(&Facts { has_notice: true, ..HELD }, at(1)), Moving(at(20)));
@@ -318,6 +345,7 @@ mod tests {
     fn drain_survives_an_upgrade_before_the_others_are_known() {
         let mut leave = Leave::resume(Some(Drain::Waiting), TTL, at(0));
         assert_eq!([LAST, RELEASED].map(|facts| leave.update(&facts, at(0))), [Moving(at(8)), Cached(at(65))]);
+
         let mut leave = Leave::resume(Some(Drain::Finished), TTL, at(0));
         assert_eq!([LAST, RELEASED].map(|facts| leave.update(&facts, at(0))), [Moving(at(20)), Gone]);
     }

@@ -1,12 +1,13 @@
 //! Probes the ready path at the public addresses of the other balancers, twice a second. Also tests port 443 of those that
 //! serve HTTPS, and probes each floating address that is on no interface of this machine.
 //!
-//! [`Probes`] has the addresses of all balancers that have not left, also of silent ones, and the suspects. It never has a
-//! forbidden address. It lacks IPv6 addresses on a machine without IPv6, and IPv4 addresses on one without IPv4.
+//! [`Probes`] has the addresses of all balancers that have not left, even silent ones, and the *suspects*: the
+//! addresses to which DNS records and floating addresses lead. It never has a forbidden address. It lacks IPv6
+//! addresses on a machine without IPv6, and IPv4 addresses on one without IPv4.
 //!
-//! **If the floating address replaces its holder's own address** (AWS), it is always probed too, by the holder as well. The
-//! holder's `public_addresses` are then empty, or have an address that no longer answers. So look for the answer of a
-//! balancer at its own addresses and at the floating one, and compare [`Answer::node`] with its name. The former holder
+//! **If the floating address replaces its holder's own address** (AWS), it is always probed too, even by the holder.
+//! The holder's `public_addresses` are then empty, or have an address that no longer responds. So look for a balancer's
+//! response at its own addresses and at the floating one, and compare [`Answer::node`] with its name. The former holder
 //! publishes its new address some seconds after it has got it.
 
 pub(crate) mod results;
@@ -41,27 +42,30 @@ use tokio::time::timeout;
 use crate::core::FloatingSetup;
 use crate::{HeldBy, Holders, Settings};
 
-/// Time from the start of one probe of an address to the start of the next. They never overlap.
+/// Time from the start of one probe of an address to the start of the next. Probes of the same port never overlap.
 const INTERVAL: Duration = Duration::from_millis(500);
+
 /// Timeout for a probe.
 const TIMEOUT: Duration = Duration::from_secs(1);
-/// The PROXY protocol header for a connection of the sender itself.
+
+/// The PROXY protocol header for a connection that the sender opens for itself, rather than for a client.
 const PROXY_HEADER: &[u8] = b"PROXY UNKNOWN\r\n";
 
-/// The probes of another balancer's address have failed for 10 s, although that balancer is present.
+/// The probes of another balancer's address have failed for 10 s, although the gossip still hears that balancer.
 const UNREACHED: Kind = Kind::new("unreached-balancer", Alerting::Shared("public address of balancer"));
+
 /// The probes of a floating address have failed for 10 s, although another balancer holds it.
 const FLOATING_UNREACHED: Kind = Kind::new("unreached-floating-ip", Alerting::Shared("floating IP"));
 
-/// The newest result for each probed address. An address is missing until its first probe has ended.
+/// The newest result for each probed address. An address has no entry until its first probe has finished.
 pub type Probes = BTreeMap<IpAddr, Probe>;
 
 /// The result of the newest probe of one address.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Probe {
-    /// The answer.
+    /// The response of port 80 to the request for the ready path.
     pub answer: Answer,
-    /// The time since which all probes have had this answer.
+    /// The time since which all probes have had the same response.
     pub since: Instant,
     /// The time since which port 443 accepts connections. `None` if it does not, or is not tested.
     pub https_since: Option<Instant>,
@@ -72,13 +76,14 @@ impl Probe {
         Self { answer, since, https_since: None }
     }
 
-    /// Returns the balancer that answers at this port, 80 or 443, and since when.
+    /// Returns the balancer that responds at this port, 80 or 443, and since when it does. `None` if no balancer does.
     fn at_port(&self, port: u16) -> Option<(&NodeName, Instant)> {
         Some((self.answer.node()?, if port == PORT.get() { self.since } else { self.https_since? }))
     }
 }
 
-/// Returns the ports at which the newest probes have reached a balancer other than `own`, with its name, and since when.
+/// Returns the sockets at which the newest probes have reached a balancer other than `own`. Each comes with that
+/// balancer's name, and the time since which it responds.
 #[must_use]
 pub fn answers(probes: &Probes, own: &NodeName) -> BTreeMap<SocketAddr, (NodeName, Instant)> {
     let mut reached = BTreeMap::new();
@@ -103,21 +108,21 @@ enum Outcome {
     Https(bool),
 }
 
-/// The answer of port 80 to a request for the ready path.
+/// The response of port 80 to a request for the ready path.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Answer {
-    /// This balancer of our cluster is ready.
+    /// A balancer of this cluster has responded with this name, and is ready.
     Ready(NodeName),
-    /// This balancer of our cluster is not ready.
+    /// A balancer of this cluster has responded with this name, and is not ready.
     NotReady(NodeName),
-    /// Another HTTP server, or a balancer of another cluster, has answered.
+    /// Another HTTP server, or a balancer of another cluster, has responded.
     Stranger,
     /// No response came within 1 s, or the connection was refused.
     Missing,
 }
 
 impl Answer {
-    /// Returns the balancer of our cluster that has answered, ready or not.
+    /// Returns the name of the balancer that has responded, ready or not. `None` if no balancer of this cluster has.
     #[must_use]
     pub fn node(&self) -> Option<&NodeName> {
         match self {
@@ -132,17 +137,18 @@ impl Answer {
 pub struct Prober {
     /// The name of our cluster.
     pub cluster: ClusterName,
-    /// Has the addresses of the others, and gets the results.
+    /// Provides the addresses of the other balancers, and shares the probe results with them.
     pub balancers: Balancers,
     /// The settings. Nothing is probed while the failover is off.
     pub settings: watch::Receiver<Settings>,
     /// Further addresses to probe.
     pub suspects: watch::Receiver<BTreeSet<IpAddr>>,
-    /// The addresses at which clients reach this balancer, also the floating one while that replaces its own.
+    /// The addresses at which clients reach this balancer. They include the floating address while it replaces the
+    /// balancer's own.
     pub own: watch::Receiver<Vec<IpAddr>>,
     /// The holders of the floating addresses.
     pub holders: watch::Receiver<Holders>,
-    /// Gets the newest answers.
+    /// Receives the newest result for each probed address.
     pub probes: watch::Sender<Arc<Probes>>,
 }
 
@@ -151,7 +157,7 @@ pub struct Prober {
 struct Target {
     /// The start of the next probe. `None` while one runs.
     due: Option<Instant>,
-    /// Whether the last probe was answered after a PROXY protocol header.
+    /// Whether the port needed a PROXY protocol header at the last probe.
     needs_header: bool,
 }
 
@@ -164,7 +170,7 @@ struct Summary {
 }
 
 impl Prober {
-    /// Probes, and publishes answers and results. Never returns.
+    /// Probes the other balancers and the floating addresses, and publishes the results. Never returns.
     pub async fn run(mut self) {
         let mut targets = BTreeMap::<SocketAddr, Target>::new();
         let mut running = FuturesUnordered::new();
@@ -195,6 +201,7 @@ impl Prober {
                     running.push(async move { (socket, now, outcome.await) });
                 }
             }
+
             if *self.probes.get() != probes {
                 self.probes.send_replace(Arc::new(probes.clone()));
             }
@@ -259,8 +266,9 @@ fn record(probes: &mut Probes, address: IpAddr, outcome: Outcome, now: Instant) 
     }
 }
 
-/// Returns the floating addresses that this balancer probes: those of another holder. A probe of an address on an interface
-/// would stay on this machine.
+/// Returns the floating addresses that this balancer probes: those that another balancer holds, and those that replace
+/// their holder's own address. One that is merely configured on a local interface is skipped, because the probe would
+/// stay on this machine.
 fn probed_floating(settings: &Settings, holders: &Holders) -> Vec<FloatingSetup> {
     let is_remote = |address| !is_local(address) && source_for(SocketAddr::new(address, PORT.get())).is_ok();
     let is_probed = |floating: &FloatingSetup| {
@@ -271,15 +279,18 @@ fn probed_floating(settings: &Settings, holders: &Holders) -> Vec<FloatingSetup>
     settings.floating.iter().map(FloatingSetup::from).filter(is_probed).collect()
 }
 
-/// Whether this machine can use the family of an address, IPv4 or IPv6. If it cannot, a failed probe says nothing.
+/// Returns whether this machine can use the family of an address, IPv4 or IPv6. If it cannot, a failed probe says
+/// nothing about the peer.
 fn has_family(address: IpAddr, own: &[IpAddr]) -> bool {
     own.iter().any(|own| own.is_ipv4() == address.is_ipv4())
         || source_for(SocketAddr::new(address, PORT.get())).is_ok_and(|source| !is_link_local(source))
 }
 
+/// Returns a problem for each unreachable public address of a live balancer.
 fn problems(results: &BTreeMap<SocketAddr, Reachability>, others: &[OtherBalancer]) -> Vec<Problem> {
     let is_unreached = |socket: &SocketAddr| results.get(socket) == Some(&Reachability::Unreached);
     let mut problems = Vec::new();
+
     for other @ OtherBalancer { name, .. } in others.iter().filter(|other| other.is_present()) {
         let addresses = other.state.iter().flat_map(|state| &state.failover.public_addresses);
         for socket in addresses.filter_map(|address| sockets(*address, true).find(is_unreached)) {
@@ -292,6 +303,7 @@ fn problems(results: &BTreeMap<SocketAddr, Reachability>, others: &[OtherBalance
             problems.push(Problem::new(address, message).with_remedy(fix).alerts_as(name));
         }
     }
+
     problems
 }
 
@@ -305,12 +317,14 @@ fn floating_problem(socket: SocketAddr) -> Problem {
 
 /// Probes port 80 or 443.
 ///
-/// Whether a port in `lb.proxy-protocol` wants the PROXY protocol header depends on the program and on the source of the
-/// probe. All programs close the connection if they miss it, so only then it is sent.
+/// Whether a port in `lb.proxy-protocol` expects a PROXY protocol header depends on the server and on the source
+/// address of the probe. All servers close the connection if the header is missing, so the probe retries with a header
+/// in that case. With `needs_header`, it tries the header first.
 async fn probe(address: SocketAddr, cluster: &ClusterName, needs_header: bool) -> Outcome {
     if address.port() == HTTPS_PORT.get() {
         return Outcome::Https(matches!(timeout(TIMEOUT, test_connect(address)).await, Ok(Ok(()))));
     }
+
     let attempts = async {
         if needs_header
             && let Some(answer) = request_ready_path(address, cluster, true).await
@@ -336,19 +350,22 @@ async fn probe(address: SocketAddr, cluster: &ClusterName, needs_header: bool) -
 async fn request_ready_path(address: SocketAddr, cluster: &ClusterName, with_header: bool) -> Option<Answer> {
     let Ok(mut stream) = TcpStream::connect(address).await else { return Some(Answer::Missing) };
     if with_header {
-        // Otherwise the request would wait for the acknowledgement of the header.
+        // Disable Nagle's algorithm, which would delay the request until the PROXY protocol header is acknowledged.
         stream.set_nodelay(true).ok()?;
         stream.write_all(PROXY_HEADER).await.ok()?;
     }
+
     let request = Request::get(PATH).header(HOST, address.to_string()).header(USER_AGENT, "scrimp");
     let request = request.header(CONNECTION, "close").body(Default::default()).ok()?;
     let response = http_client::send(stream, request).await.ok()?;
+
     let status = response.status().as_u16();
     let body = match response.into_body().read(BODY_BYTES_MAX).await {
         Ok(body) => body,
         Err(ExchangeError::TooLong(_)) => return Some(Answer::Stranger),
         Err(_) => return Some(Answer::Missing),
     };
+
     Some(match Identity::from_response(status, &body).filter(|(identity, _)| identity.cluster == *cluster) {
         Some((identity, true)) => Answer::Ready(identity.node),
         Some((identity, false)) => Answer::NotReady(identity.node),
@@ -363,10 +380,11 @@ mod tests {
 
     use super::*;
 
-    /// Returns the answer of a server that sends this response, and then keeps the connection open.
+    /// Probes a server that sends `response`, and then keeps the connection open.
     async fn answer_to(response: String) -> Option<Answer> {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
+
         tokio::spawn(async move {
             let (mut stream, _) = listener.accept().await.unwrap();
             assert_ne!(stream.read(&mut [0; 1024]).await.unwrap(), 0);
@@ -382,9 +400,11 @@ mod tests {
         let response =
             |status, body: &str| format!("HTTP/1.1 {status} x\r\ncontent-length: {}\r\n\r\n{body}", body.len());
         let name: NodeName = "b".parse().unwrap();
+
         assert_eq!(answer_to(response(200, "ready shop b")).await, Some(Answer::Ready(name.clone())));
         assert_eq!(answer_to(response(503, "not-ready shop b")).await, Some(Answer::NotReady(name)));
         assert_eq!(answer_to(response(200, "ready blog b")).await, Some(Answer::Stranger));
+
         let endless = format!("HTTP/1.1 200 OK\r\n\r\nready shop b{}", " ".repeat(BODY_BYTES_MAX));
         assert_eq!(answer_to(endless).await, Some(Answer::Stranger));
     }

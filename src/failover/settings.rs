@@ -11,22 +11,23 @@ use scrimp_provider::floating::{FloatingProvider, FloatingSettings};
 /// The settings `lb.public-addresses`, `lb.standby-timeout`, `[lb.floating-ip]` and `[lb.dns]`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Settings {
-    /// The addresses at which clients reach this balancer. `None` if it finds them by itself.
+    /// The addresses at which clients reach this balancer. `None` if the balancer detects them automatically.
     pub public_addresses: Option<Vec<IpAddr>>,
     /// The floating addresses: at most one for IPv4, then one for IPv6. They have the same provider.
     pub floating: Vec<FloatingSettings>,
     /// The DNS provider, and the names whose records follow the ready balancers.
     pub dns: Option<Records>,
-    /// Time without a second balancer after which that is a problem. `None` if one balancer is intended.
+    /// Time after which a missing second balancer is reported as a problem. `None` if a single balancer is intended.
     pub standby_timeout: Option<Duration>,
 }
 
 /// The settings of `[lb.dns]`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Records {
-    /// The provider.
+    /// The DNS provider and how to access it.
     pub provider: DnsSettings,
-    /// The names. Empty if the provider only serves for `dns-01`.
+    /// The DNS names whose records follow the ready balancers. Empty if the provider is only used for ACME `dns-01`
+    /// challenges.
     pub names: Vec<Hostname>,
 }
 
@@ -37,13 +38,14 @@ impl Settings {
         self.floating.iter().map(|floating| floating.address).collect()
     }
 
-    /// Returns the floating address that replaces the own public address of its holder, as at AWS.
+    /// Returns the floating address that replaces its holder's own public address, as an Elastic IP at AWS does. `None`
+    /// if no configured address works that way.
     #[must_use]
     pub fn replacing_address(&self) -> Option<IpAddr> {
         self.floating.iter().find(|floating| floating.replaces_own_address()).map(|floating| floating.address)
     }
 
-    /// Whether an address or a record follows the ready balancers.
+    /// Returns whether failover is enabled, which needs a floating address or at least one DNS name.
     #[must_use]
     pub fn is_on(&self) -> bool {
         !self.floating.is_empty() || self.dns.as_ref().is_some_and(|dns| !dns.names.is_empty())
@@ -56,7 +58,7 @@ impl Settings {
         floating.into_iter().chain(dns).map(|token| token.0.as_path())
     }
 
-    /// Returns the programs of `exec:`.
+    /// Returns the paths of the programs that act as providers, configured with `exec:`.
     pub fn programs(&self) -> impl Iterator<Item = &Path> {
         let floating = match self.floating.first().map(|floating| &floating.provider) {
             Some(FloatingProvider::Exec(program)) => Some(program),
@@ -66,6 +68,7 @@ impl Settings {
             Some(DnsProvider::Program(program)) => Some(program),
             _ => None,
         };
+
         floating.into_iter().chain(dns).map(|program| program.0.as_path())
     }
 }

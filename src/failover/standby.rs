@@ -1,5 +1,5 @@
-//! Reports a site that has had a second balancer, and has none now. A balancer that stops is not a problem by itself, so nothing
-//! else would tell the user that it has not returned.
+//! Reports a problem if the cluster once had a second balancer, and has none now. A balancer that stops is not a
+//! problem by itself, so nothing else would notify the user that it has not returned.
 
 use std::time::{Duration, Instant};
 
@@ -19,12 +19,13 @@ const NO_STANDBY: Kind = Kind::new("no-standby", Alerting::Local("failover"));
 #[derive(Debug)]
 struct Standby {
     name: Option<NodeName>,
-    /// The time since which there is none.
+    /// The time since which no other balancer has been ready.
     missing_since: Option<Instant>,
 }
 
 impl Standby {
-    /// Returns when the lack of a standby is a problem. Without a `timeout`, it forgets the last one.
+    /// Returns the time from which the missing standby is a problem. `None` if a standby is ready, or none is known.
+    /// Without a `timeout`, it forgets the last standby.
     fn update(&mut self, others: &[OtherBalancer], timeout: Option<Duration>, now: Instant) -> Option<Instant> {
         let ready = others.iter().find(|other| other.is_ready());
         self.missing_since = ready.is_none().then(|| self.missing_since.unwrap_or(now));
@@ -61,6 +62,7 @@ pub async fn run(balancers: Balancers, mut settings: watch::Receiver<Settings>, 
     let mut others = balancers.others();
     let text = file.load_lines(|line| parse_line(line).is_some());
     let mut standby = Standby { name: text.lines().find_map(parse_line), missing_since: None };
+
     loop {
         let current = settings.get_and_update();
         let timeout = if current.is_on() { current.standby_timeout } else { None };
@@ -91,6 +93,7 @@ mod tests {
     #[test]
     fn format_of_the_standby() {
         use scrimp_model::testing::{Growth, check_text};
+
         check_text("state-standby", Growth::Lines, &write_line(&"lb-2".parse().unwrap()), |text| {
             text.lines().find_map(parse_line)
         });

@@ -1,4 +1,4 @@
-//! Makes the calls that the core asks for. Each runs in a task of its own, so a slow one delays no other.
+//! Makes the provider calls that the core requests. Each runs in a task of its own, so a slow one delays no other.
 
 use std::collections::{BTreeMap, HashMap};
 use std::future::pending;
@@ -15,10 +15,10 @@ use tokio::task::{AbortHandle, Id, JoinSet};
 use crate::Settings;
 use crate::core::{Call, Reply, Request, Target};
 
-/// A reply, and the TTL in seconds if it is a record set whose TTL is known.
+/// The result of a provider call: the reply, and for a read of a record set its TTL in seconds, if known.
 type Outcome = Result<(Reply, Option<u32>), ProviderError>;
 
-/// The clients of the providers, and the calls in progress. The core limits their number.
+/// The clients of the providers, and the calls in progress. The core limits the number of calls.
 #[derive(Default)]
 pub(super) struct Calls {
     dns: Option<(DnsSettings, Arc<Dns>)>,
@@ -30,17 +30,22 @@ pub(super) struct Calls {
 }
 
 impl Calls {
-    /// Replaces each client whose settings have changed. The others keep what they have looked up. Reads in progress are
-    /// aborted, because the core reads again. Writes go on, so that no program is killed in the middle of a change.
-    /// A check ends with its client, because it says nothing about the new one.
+    /// Applies new settings. Replaces each client whose settings have changed. The other clients keep their cached
+    /// lookups.
+    ///
+    /// Reads in progress are aborted, because the core reads again. Writes continue, so that no `exec:` program is
+    /// killed in the middle of a change. A write check is aborted if its client is replaced, because its result says
+    /// nothing about the new client.
     pub(super) fn configure(&mut self, settings: &Settings, node: &NodeName) {
         self.abort(Request::is_read);
         self.ttls.retain(|set, _| settings.dns.iter().flat_map(|dns| &dns.names).any(|name| name == set.host()));
+
         let dns = settings.dns.as_ref().map(|dns| &dns.provider);
         if self.dns.as_ref().map(|(old, _)| old) != dns {
             self.abort(|request| matches!(request, Request::CheckDns(..)));
             self.dns = dns.map(|new| (new.clone(), Arc::new(Dns::new(new.clone()))));
         }
+
         if self.floating.iter().map(|(old, _)| old).ne(&settings.floating) {
             self.abort(|request| matches!(request, Request::CheckFloating(_)));
             let client = |new: &FloatingSettings| (new.clone(), Arc::new(FloatingIp::new(new.clone(), node.clone())));
@@ -61,13 +66,15 @@ impl Calls {
 
     /// Starts a call. `public` are the public addresses of this balancer.
     pub(super) fn start(&mut self, call: Call, public: &[IpAddr]) {
-        // Two checks would remove each other's value. So one that still runs gives the result.
+        // If an identical write check is still running, use its result instead of starting another. Two concurrent
+        // checks would remove each other's test value.
         let mut checks = self.open.values_mut().filter(|(open, _)| open.request.is_check());
         let identical = checks.find(|(open, _)| open.target == call.target && open.request == call.request);
         if let Some((open, _)) = identical {
             open.id = call.id;
             return;
         }
+
         let dns = self.dns.as_ref().map(|(_, client)| Arc::clone(client));
         let floating = self.floating.iter().find(|(settings, _)| call.target == Target::Floating(settings.address));
         let floating = floating.map(|(_, client)| Arc::clone(client));
@@ -76,7 +83,8 @@ impl Calls {
         self.open.insert(task.id(), (call, task));
     }
 
-    /// Waits until a call has ended. This is cancellation safe.
+    /// Waits for the next call to finish, and returns it with its result. Stays pending if none is in progress. This is
+    /// cancellation safe.
     pub(super) async fn next(&mut self) -> (Call, Result<Reply, ProviderError>) {
         while let Some(ended) = self.tasks.join_next_with_id().await {
             let (task, result) = ended.unwrap_or_else(|error| (error.id(), Err(unavailable("the call has crashed"))));
@@ -95,6 +103,7 @@ impl Calls {
 
             return (call, result.map(|(reply, _)| reply));
         }
+
         pending().await
     }
 }
@@ -109,6 +118,7 @@ async fn execute(
 ) -> Outcome {
     let dns = dns.ok_or_else(|| unavailable("[lb.dns] is missing"));
     let floating = floating.ok_or_else(|| unavailable("[lb.floating-ip] is missing"));
+
     let done = |()| Reply::Done;
     let reply = match request {
         Request::List(set) => return dns?.read(&set).await.map(|read| (Reply::Values(read.values), read.ttl)),
@@ -123,6 +133,7 @@ async fn execute(
         Request::Take(machine) => floating?.take(&machine).await.map(done),
         Request::CheckFloating(machine) => floating?.check_write(&machine).await.map(done),
     };
+
     Ok((reply?, None))
 }
 

@@ -1,4 +1,4 @@
-//! Puts the findings of the core on the board of problems.
+//! Reports the warnings of the core on the board of problems.
 
 use std::collections::BTreeMap;
 
@@ -10,22 +10,29 @@ use scrimp_report::problem::{Alerting, Kind, Problem};
 use crate::Settings;
 use crate::core::{Target, Warning};
 
-/// A provider does not answer, or refuses the token. The subject is the provider.
+/// A provider does not respond, or rejects the token. The subject of the problem is the provider.
 const PROVIDER: Kind = Kind::new("failover-provider", Alerting::Shared("provider"));
+
 /// A record leads clients to an address that does not serve them, and scrimp may not remove it.
 const DEAD_RECORD: Kind = Kind::new("dead-record", Alerting::Shared("DNS record"));
+
 /// A machine outside of the cluster has the floating address.
 const STRANGER: Kind = Kind::new("floating-ip-stranger", Alerting::Shared("floating IP"));
-/// No alert: the other balancer is silent, which has its own.
+
+/// A silent balancer still makes changes at the provider. This sends no alert, because the silent balancer already
+/// causes one.
 const PARTITION: Kind = Kind::new("failover-partition", Alerting::Never);
+
 /// Records have a longer TTL than `lb.dns.ttl`: they were made by hand, or before that setting was lowered.
 const LONG_TTL: Kind = Kind::new("long-ttl", Alerting::Never);
-/// Clients are led to a machine that calls itself a ready balancer, and may be a stranger at a freed address.
+
+/// Clients are led to a machine that claims to be a ready balancer but is not a member. It may be an impostor at a
+/// freed IP address.
 const UNVERIFIED: Kind = Kind::new("unclaimed-address", Alerting::Shared("public address"));
 
 const KINDS: [Kind; 5] = [PROVIDER, DEAD_RECORD, STRANGER, PARTITION, UNVERIFIED];
 
-/// Replaces the problems of the failover.
+/// Replaces the problems of the failover with those for `warnings`.
 pub(super) fn set(warnings: &[Warning], settings: &Settings) {
     let problems: Vec<_> = warnings.iter().map(|warning| describe(warning, settings)).collect();
 
@@ -95,7 +102,7 @@ pub(super) fn set_long_ttls(ttls: &BTreeMap<RecordSet, u32>, settings: &Settings
     }));
 }
 
-/// Ends the problems of the failover.
+/// Clears all problems of the failover.
 pub(super) fn clear() {
     KINDS.into_iter().for_each(Kind::clear);
     LONG_TTL.clear();

@@ -18,7 +18,7 @@ use crate::core::{Call, Event, Observation, Request, Target, Warning};
 pub(super) struct Reads(BTreeMap<Target, Time>);
 
 impl Reads {
-    /// Notes a call that has succeeded.
+    /// Records the time of a successful call, if it was the read with which a round completes its view of the target.
     pub(super) fn note(&mut self, call: &Call) {
         if matches!(call.request, Request::List(RecordSet::A(_)) | Request::Holder) {
             self.0.insert(call.target.clone(), SystemTime::now().into());
@@ -36,7 +36,7 @@ fn configured(settings: &Settings) -> impl Iterator<Item = Target> {
     floating.chain(settings.dns.iter().flat_map(|dns| &dns.names).cloned().map(Target::Name))
 }
 
-/// Describes the floating address and each name.
+/// Returns the status report for each configured floating address and DNS name.
 pub(super) fn targets(
     settings: &Settings,
     observations: &[Observation],
@@ -49,6 +49,7 @@ pub(super) fn targets(
             Warning::Failed { target: affected, .. } | Warning::Slow { target: affected } => *affected == target,
             _ => false,
         };
+
         FailoverReport {
             target: target.to_string(),
             is_floating: matches!(target, Target::Floating(_)),
@@ -59,10 +60,11 @@ pub(super) fn targets(
             destinations: observation.map(|observation| observation.entries.clone()).unwrap_or_default(),
         }
     };
+
     configured(settings).map(report).collect()
 }
 
-/// Returns the line for the log and the events. `node` is this balancer.
+/// Describes an event for the log and the list of events. `node` is this balancer.
 pub(super) fn line(event: &Event, node: &NodeName) -> Line {
     let line = match event {
         Event::Added { name, address } => Line::good(format!("added {address} to {name}, because {node} is ready")),
@@ -79,5 +81,6 @@ pub(super) fn line(event: &Event, node: &NodeName) -> Line {
             Line::bad(format!("the record of {node} was removed from {name}, although {node} was not leaving"))
         }
     };
+
     line.about(node)
 }

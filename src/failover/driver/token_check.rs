@@ -1,5 +1,5 @@
-//! Checks the token of a `[lb.dns]` without names, which serves only for `dns-01`. With names, the core's own calls
-//! show a bad token.
+//! Checks the token of a `[lb.dns]` without names, which is only used for ACME `dns-01` challenges. With names, the
+//! failover's own calls reveal a bad token.
 
 use std::collections::BTreeSet;
 use std::future::pending;
@@ -19,27 +19,35 @@ use tokio::time::{sleep, timeout};
 use super::problems;
 use crate::Settings;
 
-/// The provider does not answer, or refuses the token.
+/// The DNS provider does not respond, or rejects the token.
 const TOKEN_FAILS: Kind = Kind::new("dns-01-provider", Alerting::Shared("provider"));
+
 /// Interval of the checks while they succeed.
 const INTERVAL: Duration = Duration::from_hours(24);
-/// Minimum delays after checks that have failed, or have found no zone to write to.
+
+/// The backoff after checks that have failed, or have found no DNS zone to write to.
 const RETRY: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_mins(1));
-/// Maximum number of domains whose zone one check looks up. Backends choose the domains.
+
+/// Maximum number of domains whose zone one check looks up. A limit is needed because backends choose the domains.
 const DOMAINS_MAX: usize = 4;
-/// The domain that is looked up while no application has a wildcard. An API checks the token before it finds no zone.
+
+/// The domain whose zone is looked up while no application has a wildcard domain. The lookup finds nothing, but still
+/// tests the token, because the API authenticates the request first.
 const PLACEHOLDER: &str = "example.com";
 
-/// Checks the token at the start, after each reload, and once a day. Ends with the sender of the settings.
+/// Checks the token at the start, after each reload, and once a day. Returns when the sender of `settings` is dropped.
 pub async fn run(mut settings: watch::Receiver<Settings>, pools: watch::Receiver<Arc<Pools>>, node: NodeName) {
     let mut last = None;
+
     loop {
         let provider = settings.get_and_update().dns.filter(|dns| dns.names.is_empty()).map(|dns| dns.provider);
-        // A program has no token.
+
+        // Skip an `exec:` provider, which has no token to check.
         let provider = provider.filter(|settings| !matches!(settings.provider, DnsProvider::Program(_)));
         if provider != last {
             TOKEN_FAILS.clear();
         }
+
         let follow = async {
             let Some(provider) = &provider else { return pending().await };
             Box::pin(follow(provider, pools.clone(), &node)).await;
@@ -48,25 +56,30 @@ pub async fn run(mut settings: watch::Receiver<Settings>, pools: watch::Receiver
             () = follow => {}
             changed = settings.changed() => if changed.is_err() { return },
         }
+
         last = provider;
     }
 }
 
-/// Checks one provider. Never returns.
+/// Checks the token of one provider periodically, and reports failures as a problem. Never returns.
 async fn follow(settings: &DnsSettings, mut pools: watch::Receiver<Arc<Pools>>, node: &NodeName) {
     let dns = Dns::new(settings.clone());
     let mut retries = 0_u32;
+
     loop {
         let domains = wildcards(&pools.get_and_update());
         let outcome = check(&dns, &domains, node).await;
+
         let problem =
             |error| problems::failure("[lb.dns] cannot get wildcard certificates", settings.describe(), error);
         TOKEN_FAILS.set(outcome.as_ref().err().map(problem));
 
         let backoff = RETRY.delay(retries);
         retries = if outcome == Ok(true) { 0 } else { retries.saturating_add(1) };
+
         match outcome.map_err(|error| error.kind) {
             Ok(true) => sleep(INTERVAL).await,
+            // There was no zone to write to. Try again when the wildcard domains change, or after a day.
             Ok(false) => {
                 sleep(backoff).await;
                 let changed = async { pools.wait_for(|pools| wildcards(pools) != domains).await.is_ok() };
@@ -78,7 +91,7 @@ async fn follow(settings: &DnsSettings, mut pools: watch::Receiver<Arc<Pools>>, 
     }
 }
 
-/// Returns the first domains below which applications have wildcards.
+/// Returns the base domains of the applications' wildcard routes: the first [`DOMAINS_MAX`] in sorted order.
 fn wildcards(pools: &Pools) -> Vec<Hostname> {
     let domains = pools.routes.iter().filter_map(|route| match &route.domain {
         Some(DomainPattern::Wildcard(domain)) => Some(domain),
@@ -88,7 +101,8 @@ fn wildcards(pools: &Pools) -> Vec<Hostname> {
     domains.collect::<BTreeSet<_>>().into_iter().take(DOMAINS_MAX).cloned().collect()
 }
 
-/// Tries a write in the first zone that the token has for these domains. Returns whether there is such a zone.
+/// Tries a harmless write for the first of `domains` whose DNS zone the token can access. Returns whether there is such
+/// a zone.
 async fn check(dns: &Dns, domains: &[Hostname], node: &NodeName) -> Result<bool, ProviderError> {
     for domain in domains {
         if dns.zone(domain).await?.is_some() {
@@ -101,5 +115,6 @@ async fn check(dns: &Dns, domains: &[Hostname], node: &NodeName) -> Result<bool,
     {
         dns.zone(&placeholder).await?;
     }
+
     Ok(false)
 }

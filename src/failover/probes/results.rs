@@ -1,4 +1,6 @@
-//! Chooses the addresses to probe, and turns the answers into the results that balancers share. This module does no I/O.
+//! Chooses the addresses to probe, and turns the responses into the results that balancers share.
+//!
+//! This module does no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -16,7 +18,8 @@ use crate::{HeldBy, Holders};
 
 /// Maximum number of probed ports. Ten balancers with IPv4, IPv6 and HTTPS have 40.
 const TARGETS_MAX: usize = 128;
-/// Time for which probes must fail before an address is unreached.
+
+/// Time for which probes must fail before an address is reported as unreachable.
 const UNREACHED_AFTER: Duration = Duration::from_secs(10);
 
 fn serves_https(other: &OtherBalancer) -> bool {
@@ -32,7 +35,8 @@ fn floating_sockets(floating: &[FloatingSetup], others: &[OtherBalancer]) -> imp
     floating.iter().flat_map(|floating| sockets(floating.address, others.iter().any(serves_https)))
 }
 
-/// Returns the ports to probe.
+/// Returns the ports to probe. If there are too many, floating addresses take priority, then live balancers, then
+/// silent ones, then `suspects`.
 pub(super) fn targets(
     others: &[OtherBalancer],
     suspects: &BTreeSet<IpAddr>,
@@ -47,10 +51,11 @@ pub(super) fn targets(
     by_priority.filter(|socket| forbidden(socket.ip()).is_none()).take(TARGETS_MAX).collect()
 }
 
-/// The recent probes of the present balancers and of the floating addresses.
+/// The recent probe results of the live balancers and of the floating addresses.
 #[derive(Debug, Default)]
 pub(crate) struct Results {
-    /// By port and run of a balancer, so that a restart inherits nothing. A floating address has no run.
+    /// The history of each probed port. The key includes the id of the balancer's run, so that a restarted balancer
+    /// begins with no history. For a floating address, the id is `None`.
     histories: BTreeMap<(SocketAddr, Option<NodeId>), History>,
     holders: Holders,
     /// How often this balancer has lost each floating address since it last reached another holder there.
@@ -78,20 +83,22 @@ impl History {
 }
 
 impl Results {
-    /// Returns when a result changes although the probes do not.
+    /// Returns when the next failing port becomes unreachable, even if no probe result changes.
     #[cfg(test)]
     pub(crate) fn due(&self, now: Instant) -> Option<Instant> {
         let ends = self.histories.values().filter_map(|history| Some(history.failing_since? + UNREACHED_AFTER));
         ends.filter(|end| now < *end).min()
     }
 
-    /// Takes the present holders. Call it before each update.
+    /// Records the current holders of the floating addresses. Call it before each [`Results::update`].
     pub(super) fn note_holders(&mut self, holders: Holders) {
         for (address, last) in std::mem::replace(&mut self.holders, holders) {
             if last == HeldBy::This && self.holders.get(&address) != Some(&last) {
                 *self.handovers.entry(address).or_default() += 1;
             }
         }
+
+        // Reset the count of handovers once all probed ports of the address have been reached.
         let histories = &self.histories;
         self.handovers.retain(|address, _| {
             let mut ports = histories.iter().filter(|((socket, _), _)| socket.ip() == *address).peekable();
@@ -99,8 +106,10 @@ impl Results {
         });
     }
 
-    /// Returns the results to publish. It has only addresses of a family, IPv4 or IPv6, of which this balancer has one in
-    /// `own`. An address counts as reached only if the balancer that claims it answers.
+    /// Applies the newest probes, and returns the reachability to publish for each port.
+    ///
+    /// It leaves out the addresses of a family, IPv4 or IPv6, that this balancer lacks in `own`. An address counts as
+    /// reached only if the balancer that claims it responds.
     pub(crate) fn update(
         &mut self,
         probes: &Probes,
@@ -139,9 +148,11 @@ impl Results {
     /// holder's own address, if there is one.
     fn reachability(&self, replacing: Option<IpAddr>, now: Instant) -> BTreeMap<SocketAddr, Reachability> {
         let mut results = BTreeMap::new();
+
         for ((socket, run), history) in &self.histories {
-            // Not every network leads from a standby to the floating address. Until it has, a failure moves the address
-            // only back to its former holder, and only once.
+            // Some networks have no route from a standby to the floating address. So until this balancer has reached
+            // the address, it publishes a failure only after it has lost the address for the first time. The address
+            // can then move back to its former holder, but only once.
             let may_return = self.handovers.get(&socket.ip()) == Some(&1);
             let is_meaningful = run.is_some() || history.was_reached || may_return || replacing == Some(socket.ip());
 
@@ -155,6 +166,7 @@ impl Results {
                 results.insert(*socket, result);
             }
         }
+
         results
     }
 
@@ -183,7 +195,7 @@ mod tests {
         text.parse().unwrap()
     }
 
-    /// Returns a run of the balancer `b`.
+    /// Returns a live balancer named `b`. Different values of `id` stand for different starts of it.
     fn other(id: u64, addresses: &[&str]) -> OtherBalancer {
         let mut state = BalancerState::default();
         state.failover.public_addresses = addresses.iter().map(|address| ip(address)).collect();
@@ -198,7 +210,8 @@ mod tests {
         }
     }
 
-    /// Returns probes with the name of the balancer that has answered at each address. An empty name is no answer.
+    /// Builds probe results from pairs of an address and the name of the balancer that has responded there. An empty
+    /// name means no response.
     fn probes(answers: &[(&str, &str)]) -> Probes {
         let probe = |name: &str| Probe::new(name.parse().map_or(Answer::Missing, Answer::NotReady), *START);
         answers.iter().map(|(address, name)| (ip(address), probe(name))).collect()
@@ -215,6 +228,7 @@ mod tests {
         let others = std::slice::from_ref(other);
         let now = *START + Duration::from_secs(second);
         let floating = floating.map(|address| FloatingSetup { address: ip(address), replaces_own_address: true });
+
         results.update(&probes(answers), others, &[ip("192.0.2.1")], floating.as_slice(), now).into_values().collect()
     }
 
@@ -229,6 +243,7 @@ mod tests {
             assert_eq!(after(&b, "b", 1), [Reached]);
             assert_eq!([2, 11, 12].map(|second| after(&b, stranger, second)), [[Reached], [Reached], [Unreached]]);
             assert_eq!(after(&b, "b", 13), [Reached]);
+
             let restarted = other(2, &["192.0.2.2"]);
             assert_eq!(after(&restarted, stranger, 14), []);
         }
@@ -260,6 +275,7 @@ mod tests {
             let published = results.update(&probes(&[("192.0.2.100", name)]), &[], &[ip("192.0.2.1")], &floating, now);
             (published.into_values().next(), results.unreached_floating(now).is_some())
         };
+
         assert_eq!(
             [after("", 0), after("", 10), after("b", 11)],
             [(None, false), (None, true), (Some(Reached), false)]
@@ -293,6 +309,7 @@ mod tests {
         let others = [silent, OtherBalancer { membership: MemberState::Left, ..other(2, &["192.0.2.3"]) }];
         let suspects = BTreeSet::from([ip("::ffff:169.254.169.254"), ip("192.0.2.9")]);
         assert_eq!(targets(&others, &suspects, &[]), ["192.0.2.2", "192.0.2.9"].map(|one| (ip(one), 80).into()).into());
+
         let many = targets(&others, &(0..=255).map(|last| IpAddr::from([10, 0, 0, last])).collect(), &[]);
         assert!(many.len() == TARGETS_MAX && many.contains(&(ip("192.0.2.2"), 80).into()));
     }

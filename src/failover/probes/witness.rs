@@ -1,7 +1,9 @@
-//! Lets backends probe a floating address. A balancer that has it on an interface would only probe itself.
+//! Lets backends probe a floating address on behalf of its holder. A balancer that has the address on an interface
+//! would only probe itself.
 //!
-//! A provider may report a move, and not make it. A failure counts only if the holder answers at its own address: the
-//! backend may have no way to the internet. It causes a problem, but moves nothing, because a backend may lie.
+//! A provider may report a move without making it. A failed probe counts only if the holder responds at its own
+//! address, because the backend may have no route to the internet. A failure is reported as a problem, but does not
+//! move the address, because a backend may lie.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -21,20 +23,24 @@ use tokio::time::sleep;
 use super::{Answer, Outcome, probe};
 use crate::{HeldBy, Holders};
 
-/// Maximum number of backends that a balancer asks.
+/// Maximum number of backends that a balancer requests to probe its floating addresses.
 pub const WITNESSES_MAX: usize = 8;
+/// Time between two rounds of probes.
 const INTERVAL: Duration = Duration::from_secs(4);
-/// Number of failed rounds in a row that a backend reports. A move takes some seconds.
+
+/// Number of consecutive failed rounds after which a backend reports a failure. Fewer are expected during a move, which
+/// takes some seconds.
 const FAILURES_MIN: u32 = 3;
 
 const MISSED: Kind = Kind::new("missed-floating-ip", Alerting::Shared("floating IP"));
 
-/// Returns the floating addresses that backends should probe for this balancer, each with one of its `own` addresses. Sets the
-/// problem if backends in `roster` miss one.
+/// Returns the floating addresses that backends should probe for this balancer, each paired with one of the balancer's
+/// `own` addresses. Also reports a problem if backends in `roster` cannot reach a floating address.
 pub fn update(holders: &Holders, own: &[IpAddr], roster: &Roster) -> Vec<(IpAddr, IpAddr)> {
     let held = holders.iter().filter(|(address, holder)| **holder == HeldBy::This && is_local(**address));
     let pair = |address: IpAddr| Some((address, *own.iter().find(|own| own.is_ipv4() == address.is_ipv4())?));
     let pairs: Vec<_> = held.filter_map(|(address, _)| pair(*address)).take(2).collect();
+
     let witnesses = roster.members.iter().filter(|member| member.state.is_active() && member.deploys.misses_floating);
     let names = list_names(witnesses.filter_map(|member| member.name.as_ref()));
     let problem = match pairs.first() {
@@ -52,7 +58,7 @@ pub fn update(holders: &Holders, own: &[IpAddr], roster: &Roster) -> Vec<(IpAddr
     pairs
 }
 
-/// The probes of a backend.
+/// Probes floating addresses from a backend, on behalf of the balancers that hold them.
 #[derive(Debug)]
 pub struct Witness {
     cluster: ClusterName,
@@ -61,13 +67,14 @@ pub struct Witness {
 }
 
 impl Witness {
-    /// Follows the requests in the balancers' feedback.
+    /// Creates a witness that probes the addresses which the balancers list in their feedback in `join`.
     #[must_use]
     pub fn new(cluster: ClusterName, join: watch::Receiver<Arc<JoinReport>>) -> Self {
         Self { cluster, join, failures: 0 }
     }
 
-    /// Waits for the next round of probes, and returns whether this node misses a floating address.
+    /// Runs the next round of probes after a delay. Returns whether this node has repeatedly failed to reach a floating
+    /// address.
     pub async fn next(&mut self) -> bool {
         sleep(INTERVAL).await;
 
@@ -76,6 +83,7 @@ impl Witness {
         for (floating, own) in pairs {
             has_failed |= !is_local(floating) && !self.is_ready(floating).await && self.is_ready(own).await;
         }
+
         self.failures = if has_failed { self.failures.saturating_add(1) } else { 0 };
         self.failures >= FAILURES_MIN
     }
