@@ -77,6 +77,13 @@ struct Start {
     twin_of: Option<u32>,
 }
 
+impl Start {
+    /// Returns the settings of a node with a correct clock and an address of its own.
+    fn new(host: u32, role: Role, seeds: Seeds, offer: Offer) -> Self {
+        Self { host, role, seeds, offer, clock_back: Duration::ZERO, twin_of: None }
+    }
+}
+
 /// Where a node gets its seeds.
 enum Seeds {
     /// From its configuration, which names these hosts.
@@ -206,20 +213,51 @@ impl Simulation {
 
     fn start(&mut self, start: Start) {
         self.runs += 1;
-        let (host, run) = (start.host, self.runs);
-        let wall = self.wall + (self.now - self.start) - start.clock_back;
-        let epoch = wall.duration_since(SystemTime::UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64);
-        let machine = start.twin_of.unwrap_or(host);
-        let addr = self.sites.advertised(machine);
-        let has_pass = start.role == Role::Backend && self.mode == Mode::Scrimp;
+        let run = self.runs;
+        let host = start.host;
+        let is_balancer = start.role == Role::Balancer;
+
+        let node = self.new_host(&start, run);
+        self.install(host, node);
+        if let Some(other) = start.twin_of {
+            self.twins.insert(other, host);
+        }
+
+        match start.seeds {
+            Seeds::Fixed(hosts) => {
+                let seeds = hosts.iter().map(|host| address_of(*host)).collect();
+                self.input(host, Input::Seeds(seeds));
+            }
+            Seeds::Store => {
+                // A balancer writes to the store before it reads. If two start together, at least one of them then
+                // sees the other.
+                let event = if is_balancer { Event::Write { host, run } } else { Event::Read { host, run } };
+                self.queue.push(self.now, event);
+            }
+        }
+
+        if !is_balancer {
+            self.input(host, Input::Offer(start.offer));
+        }
+        self.act(host);
+    }
+
+    /// Creates the keys, the identity and the core for a new run.
+    fn new_host(&mut self, start: &Start, run: u32) -> Host {
+        let machine = start.twin_of.unwrap_or(start.host);
         let name = format!("n{machine}");
+        let has_pass = start.role == Role::Backend && self.mode == Mode::Scrimp;
         let is_invited = has_pass && self.invites;
         let credentials =
             if is_invited { samples::invited(&name, 1) } else { samples::holder(&name, &samples::keys(&[1])) };
         let keyring = Arc::new(Keyring::new("test".parse().expect("a valid name"), credentials));
+
+        let wall = self.wall + (self.now - self.start) - start.clock_back;
+        let epoch = wall.duration_since(SystemTime::UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64);
+        let addr = self.sites.advertised(machine);
         let secret = secret_of(run);
         let identity = Identity { pass: has_pass.then_some(keyring.pass), ..Identity::new(addr, epoch, secret.node()) };
-        self.ids.insert(identity.node, (host, run));
+
         let random_seed = self.rng.random();
         let settings = Settings {
             cluster: "test".parse().expect("a valid name"),
@@ -235,14 +273,8 @@ impl Simulation {
             }
             Mode::PlainFoca => NodeCore::PlainFoca(Box::new(Plain::new(identity, self.cluster_size, random_seed))),
         };
-        let index = host as usize;
-        if self.hosts.len() <= index {
-            self.hosts.resize_with(index + 1, || None);
-            self.latest_runs.resize(index + 1, 0);
-        }
-        self.latest_runs[index] = run;
-        let is_balancer = start.role == Role::Balancer;
-        self.hosts[index] = Some(Box::new(Host {
+
+        Host {
             run,
             core,
             role: start.role,
@@ -266,13 +298,24 @@ impl Simulation {
             join: None,
             times_heard: 0,
             store_reads: matches!(start.seeds, Seeds::Store).then_some(0),
-            pools: (is_balancer && self.keeps_pools).then(Pools::default),
+            pools: (start.role == Role::Balancer && self.keeps_pools).then(Pools::default),
             routes_lost: 0,
-        }));
-        if let Some(other) = start.twin_of {
-            self.twins.insert(other, host);
         }
-        // A new run is a new node that no other host has seen yet.
+    }
+
+    /// Makes `node` the latest run of `host`.
+    fn install(&mut self, host: u32, node: Host) {
+        let index = host as usize;
+        if self.hosts.len() <= index {
+            self.hosts.resize_with(index + 1, || None);
+            self.latest_runs.resize(index + 1, 0);
+        }
+
+        self.ids.insert(node.identity.node, (host, node.run));
+        self.latest_runs[index] = node.run;
+        self.hosts[index] = Some(Box::new(node));
+
+        // Reset every view of this host: a new run is a new node that no other host has seen yet.
         for other in self.hosts.iter_mut().flatten() {
             if let Some(seen) = other.view.get_mut(index) {
                 other.active -= usize::from(seen.is_active());
@@ -280,21 +323,6 @@ impl Simulation {
             }
         }
         self.view_version += 1;
-        match start.seeds {
-            Seeds::Fixed(hosts) => {
-                let seeds = hosts.iter().map(|host| address_of(*host)).collect();
-                self.input(host, Input::Seeds(seeds));
-            }
-            Seeds::Store => {
-                // A balancer writes first. If two start together, at least one of them then sees the other.
-                let event = if is_balancer { Event::Write { host, run } } else { Event::Read { host, run } };
-                self.queue.push(self.now, event);
-            }
-        }
-        if !is_balancer {
-            self.input(host, Input::Offer(start.offer));
-        }
-        self.act(host);
     }
 
     /// Ends a node at once, like a power failure.
@@ -337,11 +365,12 @@ impl Simulation {
 
     /// Adds all members to each plain foca, which would need minutes to find them in a large cluster.
     fn introduce_all(&mut self) {
-        let all: Vec<Identity> = self.alive().map(|(_, node)| node.identity).collect();
+        let members: Vec<Identity> = self.alive().map(|(_, node)| node.identity).collect();
+
         for host in 0..self.hosts.len() as u32 {
             let now = self.now;
             if let Some(NodeCore::PlainFoca(plain)) = self.host_mut(host).map(|node| &mut node.core) {
-                plain.add_members(now, &all);
+                plain.add_members(now, &members);
                 self.act(host);
             }
         }
@@ -366,8 +395,12 @@ impl Simulation {
     }
 
     fn reset_counters(&mut self) {
-        self.hosts.iter_mut().flatten().for_each(|host| host.counters = Counters::default());
-        (self.false_downs, self.false_removals) = (0, 0);
+        for host in self.hosts.iter_mut().flatten() {
+            host.counters = Counters::default();
+        }
+
+        self.false_downs = 0;
+        self.false_removals = 0;
         self.false_verdicts_by.clear();
         self.false_downs_of.clear();
     }
@@ -406,7 +439,8 @@ impl Simulation {
     /// Runs until a condition on the hosts' views holds. Returns the time that this took, or `None` if it takes longer
     /// than `limit`.
     fn wait(&mut self, limit: Duration, condition: impl Fn(&Self) -> bool) -> Option<Duration> {
-        let (began, until) = (self.now, self.now + limit);
+        let began = self.now;
+        let until = began + limit;
         let mut checked_version = None;
         loop {
             if checked_version != Some(self.view_version) {
@@ -434,13 +468,17 @@ impl Simulation {
 
     /// Returns whether a host may run now. If not, plans its next turn.
     fn may_run(&mut self, host: u32) -> bool {
-        let (start, now) = (self.start, self.now);
+        let start = self.start;
+        let now = self.now;
         let Some(node) = self.host_mut(host) else { return false };
         let turn = node.pace.next_turn(start, now);
         if turn == Some(now) {
             return true;
         }
-        if let (Some(turn), false) = (turn, node.has_turn_planned) {
+
+        if let Some(turn) = turn
+            && !node.has_turn_planned
+        {
             node.has_turn_planned = true;
             let run = node.run;
             self.queue.push(turn, Event::Turn { host, run });
@@ -463,7 +501,8 @@ impl Simulation {
 
     /// Lets a host read a datagram.
     fn open(&mut self, from: SocketAddr, host: u32, mut bytes: Vec<u8>) {
-        let (now, measures_work) = (self.now, self.measures_work);
+        let now = self.now;
+        let measures_work = self.measures_work;
         let Some(node) = self.host_mut(host) else { return };
         let timer = CpuTimer::start(measures_work);
         node.counters.datagrams_in += 1;
@@ -493,7 +532,8 @@ impl Simulation {
 
     /// Wakes a node if its deadline has passed.
     fn wake_if_due(&mut self, host: u32) {
-        let (now, measures_work) = (self.now, self.measures_work);
+        let now = self.now;
+        let measures_work = self.measures_work;
         let Some(node) = self.host_mut(host) else { return };
         if node.core.next_deadline().is_some_and(|deadline| deadline <= now) {
             node.counters.unread = node.counters.unread.max(node.inbox.len());
@@ -510,7 +550,10 @@ impl Simulation {
     fn take_turn(&mut self, host: u32) {
         let delayed = self.host_mut(host).map(|node| std::mem::take(&mut node.delayed)).unwrap_or_default();
         let run = self.host(host).map_or(0, |node| node.run);
-        delayed.into_iter().for_each(|completion| self.complete(host, run, completion));
+        for completion in delayed {
+            self.complete(host, run, completion);
+        }
+
         loop {
             let mut read = 0;
             while read < DATAGRAMS_PER_ITERATION
@@ -595,7 +638,7 @@ impl Simulation {
             Action::Core(Effect::Join(join)) => {
                 let has_become_alone = join.alone && node.join.as_ref().is_some_and(|last| !last.alone);
                 node.join = Some(join);
-                if let (Some(reads), true) = (node.store_reads.as_mut(), has_become_alone) {
+                if has_become_alone && let Some(reads) = node.store_reads.as_mut() {
                     *reads = 0;
                     self.queue.push(self.now, Event::Read { host, run });
                 }
@@ -633,8 +676,9 @@ impl Simulation {
         let machine = self.twins.iter().find(|(_, twin)| **twin == sender).map_or(sender, |(other, _)| *other);
         let to = host_of(addr);
         let Some(from) = self.sites.pass(self.now, machine, to, addr) else { return };
-        let [first, again] = self.network.carry(&mut self.rng, self.now, sender, to);
-        if let Some(delay) = again {
+
+        let [first, duplicate] = self.network.carry(&mut self.rng, self.now, sender, to);
+        if let Some(delay) = duplicate {
             self.queue.push(self.now + delay, Event::Datagram { from, to, bytes: bytes.clone() });
         }
         if let Some(delay) = first {
@@ -645,11 +689,13 @@ impl Simulation {
     /// Sends applications to a balancer over TCP.
     fn send_apps(&mut self, from: u32, to: SocketAddr, apps: Arc<[u8]>) {
         let host = host_of(to);
-        let is_open = self.network.is_open(from, host) && self.network.is_open(host, from);
-        if let Some(run) = self.host(host).filter(|_| is_open).map(|balancer| balancer.run) {
-            let after = self.network.stream(&mut self.rng, apps.len());
-            self.queue.push(self.now + after, Event::Completion { host, run, completion: Completion::Apps(apps) });
+        if !self.is_connected(from, host) {
+            return;
         }
+        let Some(run) = self.host(host).map(|balancer| balancer.run) else { return };
+
+        let delay = self.network.stream(&mut self.rng, apps.len());
+        self.queue.push(self.now + delay, Event::Completion { host, run, completion: Completion::Apps(apps) });
     }
 
     /// Plans the event for a node's next deadline, unless an earlier one is already planned.
@@ -668,7 +714,10 @@ impl Simulation {
 
     fn read_store(&mut self, host: u32, run: u32) {
         let Some(node) = self.host(host).filter(|node| node.run == run && !node.has_left) else { return };
-        let (addr, role, is_alone) = (node.addr, node.role, node.is_alone());
+        let addr = node.addr;
+        let role = node.role;
+        let is_alone = node.is_alone();
+
         let (latency, found) = match self.store.health {
             Health::Works => (MS * self.rng.random_range(30..100), Some(self.store.read(addr))),
             Health::Slow(latency) => (latency, Some(self.store.read(addr))),
@@ -678,7 +727,7 @@ impl Simulation {
             self.queue.push(self.now + latency, Event::Completion { host, run, completion: Completion::Found(found) });
         }
         let pace = scrimp_seed::Pace::default();
-        let pause = match (is_alone, role) {
+        let delay = match (is_alone, role) {
             (true, _) => {
                 let node = self.host_mut(host);
                 let reads = node.and_then(|node| node.store_reads.as_mut());
@@ -689,12 +738,14 @@ impl Simulation {
             (false, Role::Balancer) => pace.balancer.mul_f64(self.rng.random_range(0.8..1.2)),
             (false, Role::Backend) => pace.backend.mul_f64(self.rng.random_range(0.8..1.2)),
         };
-        self.queue.push(self.now + latency + pause, Event::Read { host, run });
+        self.queue.push(self.now + latency + delay, Event::Read { host, run });
     }
 
     fn write_store(&mut self, host: u32, run: u32) {
         let Some(node) = self.host(host).filter(|node| node.run == run && !node.has_left) else { return };
-        let (addr, is_first) = (node.addr, node.store_reads == Some(0));
+        let addr = node.addr;
+        let is_first = node.store_reads == Some(0);
+
         let latency = match self.store.health {
             Health::Slow(latency) => latency,
             Health::Works | Health::Fails => MS * self.rng.random_range(30..100),
@@ -703,11 +754,12 @@ impl Simulation {
             self.store.write(host, addr, self.now);
         }
         let pace = scrimp_seed::Pace::default();
-        let pause = match self.store.health {
+        let delay = match self.store.health {
             Health::Fails => pace.refresh.mul_f64(self.rng.random_range(0.1..0.5)),
             _ => pace.refresh.mul_f64(self.rng.random_range(0.8..1.2)),
         };
-        self.queue.push(self.now + latency + pause, Event::Write { host, run });
+        self.queue.push(self.now + latency + delay, Event::Write { host, run });
+
         if is_first {
             self.queue.push(self.now + latency, Event::Read { host, run });
         }
@@ -724,7 +776,11 @@ impl Simulation {
         let mut ghosts = 0;
         for member in &roster.members {
             let Some(&(host, run)) = self.ids.get(&member.id) else { continue };
-            let Some(seen) = next.get_mut(host as usize).filter(|_| host != observer) else { continue };
+            if host == observer {
+                continue;
+            }
+            let Some(seen) = next.get_mut(host as usize) else { continue };
+
             let is_latest = self.latest_runs.get(host as usize) == Some(&run);
             if is_latest {
                 *seen = PeerView::of(member);
@@ -755,9 +811,9 @@ impl Simulation {
         let Some(node) = self.host_mut(observer) else { return };
         node.view.resize(host_count, PeerView::default());
         let before = node.view[host as usize];
-        let now = PeerView::by_plain_foca(state);
-        node.view[host as usize] = now;
-        node.active = node.active + usize::from(now.is_active()) - usize::from(before.is_active());
+        let after = PeerView::by_plain_foca(state);
+        node.view[host as usize] = after;
+        node.active = node.active + usize::from(after.is_active()) - usize::from(before.is_active());
         self.note_view_change(observer, host, before);
     }
 

@@ -119,17 +119,22 @@ pub fn invite(bytes: &[u8]) {
     if let Some(invitation) = str::from_utf8(bytes).ok().and_then(|text| text.parse::<Invitation>().ok()) {
         assert_eq!(invitation.to_string().as_bytes(), bytes);
     }
-    if let Some(answer) = wire::decode_response(bytes) {
-        assert_eq!(wire::decode_response(&wire::encode_response(answer.clone())), Some(answer));
+
+    if let Some(response) = wire::decode_response(bytes) {
+        assert_eq!(wire::decode_response(&wire::encode_response(response.clone())), Some(response));
     }
     let _ = super::invitation::decode::<wire::Claim>(bytes);
     let roster = Roster { cluster: "fuzz".parse().expect("a valid name"), me: NodeId(1), members: Vec::new() };
-    let (now, wall, removals) = (Instant::now(), SystemTime::UNIX_EPOCH, Removals::default());
+    let now = Instant::now();
+    let wall = SystemTime::UNIX_EPOCH;
+    let removals = Removals::default();
     let facts =
         Facts { now, wall, roster: &roster, removals: Some(&removals), addresses: &[], seeds: &[], settings: &[] };
-    // Each run has its own secrets, because the fuzzer remembers the values that are compared. With a secret that stays, it
-    // sends the valid request of an earlier run.
-    let (mut secret, mut key) = ([0; 16], [0; 32]);
+
+    // Use fresh secrets in each run, because the fuzzer remembers the values that are compared. With a fixed secret, it
+    // would learn to send the valid request of an earlier run.
+    let mut secret = [0; 16];
+    let mut key = [0; 32];
     aws_lc_rs::rand::fill(&mut secret)
         .and_then(|()| aws_lc_rs::rand::fill(&mut key))
         .expect("the system has random bytes");
@@ -137,24 +142,27 @@ pub fn invite(bytes: &[u8]) {
     issuer.set_keys(&[ClusterKey(key)], now);
     let terms = scrimp_model::invitation::Terms::Backend(Duration::from_secs(3600), None);
     let invitation = issuer.create(terms, secret, &facts).expect("no other invitation is open");
-    let mut answer =
+
+    let mut respond =
         |request: &[u8]| Some(issuer.respond(&wire::Request::decode(request)?, address(1).ip(), &facts)?.response);
-    assert_eq!(answer(bytes), None, "a request without a secret was answered");
+    assert_eq!(respond(bytes), None, "a request without a secret got a response");
+
     let (pending, request) =
         wire::Request::create(&invitation, &Applicant::Backend("web".parse().expect("a valid name")));
-    let changed = change(&request, bytes);
+    let changed = mutate(&request, bytes);
     if changed != request {
-        assert_eq!(answer(&changed), None, "a changed request was accepted");
+        assert_eq!(respond(&changed), None, "a changed request was accepted");
     }
-    let response = answer(&request).expect("the first valid request is answered");
-    let changed = change(&response, bytes);
+
+    let response = respond(&request).expect("the first valid request gets a response");
+    let changed = mutate(&response, bytes);
     assert_eq!(pending.open(&changed).is_some(), changed == response, "a changed response was accepted");
-    assert_eq!(answer(&request), None, "a repeated request was answered");
+    assert_eq!(respond(&request), None, "a repeated request got a response");
 }
 
-/// Returns the message with changes: the first byte says how many of its bytes remain, the others how they and further
-/// ones differ.
-fn change(message: &[u8], bytes: &[u8]) -> Vec<u8> {
+/// Returns a modified copy of `message`. The first of `bytes` is the length to truncate it to. The remaining bytes are
+/// XORed onto the copy, and extend it if it is shorter.
+fn mutate(message: &[u8], bytes: &[u8]) -> Vec<u8> {
     let Some((kept, rest)) = bytes.split_first() else { return message.to_vec() };
     let mut changed = message[..message.len().min(usize::from(*kept))].to_vec();
     for (at, byte) in rest.iter().enumerate() {
@@ -233,12 +241,14 @@ impl Envelopes {
         }
         let is_whole = damage.iter().all(|bits| *bits == 0) && cut >= envelope.len();
         envelope.truncate(cut);
-        let is_right = is_whole && self.keys.contains(&key);
+
+        let should_open = is_whole && self.keys.contains(&key);
         match self.opener.open(&mut envelope.clone()) {
-            Ok(opened) => assert!(is_right && *opened.message == *script.0, "an invalid envelope was opened"),
-            Err(refusal) => assert!(!is_right, "{refusal:?}"),
+            Ok(opened) => assert!(should_open && *opened.message == *script.0, "an invalid envelope was opened"),
+            Err(refusal) => assert!(!should_open, "{refusal:?}"),
         }
-        if is_right {
+
+        if should_open {
             if self.opened.len() == OPENED_MAX {
                 self.opened.pop_front();
             }
@@ -349,7 +359,8 @@ impl Live {
 
     fn step(&mut self, script: &mut Script<'_>) {
         self.now += Duration::from_millis(u64::from(script.byte() % 64));
-        let bound = 64 + 8 * self.others;
+        let effects_max = 64 + 8 * self.others;
+
         let input = match script.byte() % 16 {
             0 => {
                 let bytes = script.bytes();
@@ -375,14 +386,16 @@ impl Live {
             }
             9 => return self.wake(Duration::from_millis(u64::from(script.short()))),
             10 => {
-                (0..script.byte() % 8).for_each(|_| self.wake(Duration::ZERO));
+                for _ in 0..script.byte() % 8 {
+                    self.wake(Duration::ZERO);
+                }
                 return;
             }
             11 => Input::Seeds((0..script.byte() % 24).map(|_| address(script.byte())).collect()),
             12 => Input::Offer(Offer::new(apps(script).into_iter().map(|app| (app, state(script.byte()))).collect())),
             13 => {
                 let _ = self.core.handle(self.now, Input::Apps(&encode_apps(&apps(script).into())));
-                return self.act(bound);
+                return self.act(effects_max);
             }
             14 if script.byte() % 4 == 3 => {
                 Input::ProbedOverTcp(address(script.byte()).ip(), "asker".parse().expect("a valid name"), None)
@@ -400,7 +413,7 @@ impl Live {
             },
         };
         let _ = self.core.handle(self.now, input);
-        self.act(bound);
+        self.act(effects_max);
     }
 
     fn receive(&mut self, bytes: &[u8]) {
@@ -483,27 +496,12 @@ impl Live {
         let body = match script.byte() % 16 {
             0..=7 => {
                 let packet = self.packet(from, script);
-                let short = super::codec::shorten(&packet).filter(|_| number.is_multiple_of(2));
+                let shortened = super::codec::shorten(&packet);
+                let short = if number.is_multiple_of(2) { shortened } else { None };
                 return message::encode(&stamp, short.as_deref().map_or(Message::Swim(&packet), Message::ShortSwim));
             }
             8 | 9 => {
-                let apps = apps(script);
-                let states = apps.iter().map(|_| state(script.byte())).collect();
-                let digest = digest_of(&encode_apps(&apps.clone().into()));
-                let apps = if script.byte() == 1 { Apps::Digest(digest) } else { Apps::Inline(apps.into()) };
-                let record = Record {
-                    node: if script.byte() == 1 { self.node(script.byte()) } else { from.node },
-                    version: number as u32,
-                    name: node_name(script.byte()),
-                    role: if script.byte().is_multiple_of(2) { Role::Backend } else { Role::Balancer },
-                    presence: if script.byte() == 1 { Presence::Leaving } else { Presence::Staying },
-                    other_address: number.is_multiple_of(3).then(|| address(253)),
-                    holder: Holder::of(&self.keyring),
-                    scrimp_version: None,
-                    deploys: Default::default(),
-                    states,
-                    apps,
-                };
+                let record = self.record(from, number, script);
                 let bytes = if number % 8 == 5 { record.encode_outline() } else { record.encode() };
                 return message::encode(&stamp, Message::Record(&bytes));
             }
@@ -543,8 +541,32 @@ impl Live {
         message::encode(&stamp, body)
     }
 
+    /// Generates a record, usually that of the node `from`. `number` selects its version and its second address.
+    fn record(&self, from: Identity, number: u64, script: &mut Script<'_>) -> Record {
+        let apps = apps(script);
+        let states = apps.iter().map(|_| state(script.byte())).collect();
+        let digest = digest_of(&encode_apps(&apps.clone().into()));
+        let apps = if script.byte() == 1 { Apps::Digest(digest) } else { Apps::Inline(apps.into()) };
+
+        Record {
+            node: if script.byte() == 1 { self.node(script.byte()) } else { from.node },
+            version: number as u32,
+            name: node_name(script.byte()),
+            role: if script.byte().is_multiple_of(2) { Role::Backend } else { Role::Balancer },
+            presence: if script.byte() == 1 { Presence::Leaving } else { Presence::Staying },
+            other_address: number.is_multiple_of(3).then(|| address(253)),
+            holder: Holder::of(&self.keyring),
+            scrimp_version: None,
+            deploys: Default::default(),
+            states,
+            apps,
+        }
+    }
+
+    /// Generates a well-formed SWIM packet with up to 31 member updates.
     fn packet(&self, from: Identity, script: &mut Script<'_>) -> Vec<u8> {
-        let (probe_number, kind) = (script.byte(), script.byte() % 16);
+        let probe_number = script.byte();
+        let kind = script.byte() % 16;
         let about = if kind >= 8 { self.identity(script) } else { from };
         let message = match kind {
             0 => foca::Message::Announce,

@@ -62,15 +62,17 @@ impl Plain {
     pub(super) fn handle(&mut self, now: Instant, input: Input<'_>) {
         match input {
             Input::Message { .. } if self.leaves_at.is_some() => {}
-            // Errors are ignored: they concern single packets and leave foca's state valid.
-            Input::Message { bytes, .. } => drop(self.foca.handle_data(bytes, &mut self.runtime)),
+            Input::Message { bytes, .. } => {
+                // Ignore errors: they concern single packets, and leave foca's state valid.
+                let _ = self.foca.handle_data(bytes, &mut self.runtime);
+            }
             Input::Seeds(found) => {
                 self.seeds = found;
                 self.announces_at = self.announces_at.or(Some(now));
                 self.announce(now);
             }
             Input::Leave => {
-                drop(self.foca.leave_cluster(&mut self.runtime));
+                let _ = self.foca.leave_cluster(&mut self.runtime);
                 self.leaves_at = Some(now + LEAVE_DELAY);
             }
             Input::Wake => self.wake(now),
@@ -83,7 +85,7 @@ impl Plain {
     pub(super) fn add_members(&mut self, now: Instant, others: &[Identity]) {
         let me = *self.foca.identity();
         let others = others.iter().filter(|other| **other != me).map(|other| foca::Member::alive(*other));
-        drop(self.foca.apply_many(others, false, &mut self.runtime));
+        let _ = self.foca.apply_many(others, false, &mut self.runtime);
         self.drain(now);
     }
 
@@ -103,7 +105,7 @@ impl Plain {
     fn wake(&mut self, now: Instant) {
         while self.timers.peek().is_some_and(|Reverse(due)| due.at <= now) {
             let Some(Reverse(due)) = self.timers.pop() else { return };
-            drop(self.foca.handle_timer(due.timer, &mut self.runtime));
+            let _ = self.foca.handle_timer(due.timer, &mut self.runtime);
             self.drain(now);
         }
         self.announce(now);
@@ -114,12 +116,15 @@ impl Plain {
     }
 
     fn announce(&mut self, now: Instant) {
-        if self.announces_at.is_some_and(|at| at <= now) {
-            self.announces_at = Some(now + ANNOUNCE_DELAY);
-            if self.foca.num_members() == 0 && self.leaves_at.is_none() {
-                for addr in self.seeds.clone() {
-                    drop(self.foca.announce(Identity::unknown_at(addr), &mut self.runtime));
-                }
+        let is_due = self.announces_at.is_some_and(|at| at <= now);
+        if !is_due {
+            return;
+        }
+        self.announces_at = Some(now + ANNOUNCE_DELAY);
+
+        if self.foca.num_members() == 0 && self.leaves_at.is_none() {
+            for addr in self.seeds.clone() {
+                let _ = self.foca.announce(Identity::unknown_at(addr), &mut self.runtime);
             }
         }
     }

@@ -8,8 +8,9 @@ use scrimp_model::pass::PassDigest;
 use crate::keyring::{Keyring, Seal, Sender};
 use crate::seal::{Cipher, OpenError, Opened};
 
-/// The length of the name of a key: its kind, and a pass, a key id or the beginning of a mesh key.
-const NAME_BYTES: usize = 1 + 16;
+/// The length of the label that identifies the key of an unencrypted message: 1 byte for the kind of key, and 16 for a
+/// pass digest or the beginning of a mesh key.
+const LABEL_BYTES: usize = 1 + 16;
 
 /// Encrypts and decrypts messages like the driver, or pretends to.
 pub(super) struct Envelope {
@@ -25,12 +26,16 @@ impl Envelope {
     }
 
     pub(super) fn rekey(&mut self, keyring: Arc<Keyring>) {
-        self.cipher.iter_mut().for_each(|cipher| cipher.rekey(Arc::clone(&keyring)));
+        if let Some(cipher) = &mut self.cipher {
+            cipher.rekey(Arc::clone(&keyring));
+        }
         self.keyring = keyring;
     }
 
     pub(super) fn begin_sessions(&mut self) {
-        self.cipher.iter_mut().for_each(Cipher::begin_sessions);
+        if let Some(cipher) = &mut self.cipher {
+            cipher.begin_sessions();
+        }
     }
 
     /// Seals a message. Returns `None` if the host does not have the key.
@@ -53,7 +58,8 @@ impl Envelope {
         if let Some(cipher) = &mut self.cipher {
             return cipher.open(datagram);
         }
-        let (message, [kind, name @ ..]) = datagram.split_last_chunk::<NAME_BYTES>().ok_or(OpenError::Malformed)?;
+
+        let (message, [kind, name @ ..]) = datagram.split_last_chunk::<LABEL_BYTES>().ok_or(OpenError::Malformed)?;
         let sender = match (kind, self.keyring.is_invited()) {
             (0, false) => Sender::Holder(self.issuer),
             (0, true) => return Err(OpenError::NoClusterKey),

@@ -130,7 +130,9 @@ fn thief_cannot_speak_for_a_backend_or_a_balancer() {
     let pass = sim.host(THIEF).unwrap().envelope.keyring.credentials.pass.encode();
     let proof = [&secret_of(sim.host(THIEF).unwrap().run).0[..], &pass].concat();
     for (victim, to) in [(VICTIM, 0), (VICTIM, 1), (1, 0), (0, 4), (1, 4)] {
-        let (id, before) = (identity(&sim, victim), member(&sim, to, victim).cloned());
+        let id = identity(&sim, victim);
+        let before = member(&sim, to, victim).cloned();
+
         forge(&mut sim, id, to, Message::Pass(&proof));
         sim.run(100 * MS);
         forge(&mut sim, id, to, Message::Record(&record(id.node, Role::Backend, Presence::Leaving)));
@@ -144,7 +146,8 @@ fn unverified_update_cannot_kill_move_or_replace_a_member() {
     let mut sim = cluster(4);
     sim.host_mut(THIEF).unwrap().is_impaired = true;
     for round in 0..120 {
-        let (thief, victim) = (identity(&sim, THIEF), identity(&sim, [VICTIM, 1][round % 2]));
+        let thief = identity(&sim, THIEF);
+        let victim = identity(&sim, [VICTIM, 1][round % 2]);
         let newer = Identity { epoch: victim.epoch + 1000, ..victim };
         let lies = [
             (victim, State::Down),
@@ -183,7 +186,9 @@ fn unverified_update_cannot_move_a_member_that_is_silent_for_a_moment() {
         start(&mut sim, 6);
         converge(&mut sim, 2 * SECOND);
         sim.run(5 * SECOND);
-        let (thief, real) = (identity(&sim, THIEF), identity(&sim, victim));
+
+        let thief = identity(&sim, THIEF);
+        let real = identity(&sim, victim);
         let pass = if other_pass { Some(PassDigest([9; 16])) } else { real.pass };
         let lie = Identity { addr: address_of(99), epoch: real.epoch + 1000, pass, ..real };
         sim.pause(victim);
@@ -197,7 +202,7 @@ fn unverified_update_cannot_move_a_member_that_is_silent_for_a_moment() {
             }
             sim.run(100 * MS);
             let seen = member(&sim, 0, victim).unwrap();
-            let is_in_use = victim == 1 || !sim.seen(0, victim).is_removed && seen.offer.is_some();
+            let is_in_use = victim == 1 || (!sim.seen(0, victim).is_removed && seen.offer.is_some());
             assert!(seen.address == real.addr && (is_in_use || round < 35), "{lie:?}, round {round}: {seen:?}");
         }
     }
@@ -360,7 +365,8 @@ fn thief_at_the_address_of_a_balancer_hides_it_only_until_its_key_is_deleted() {
         sim.run(2 * SECOND);
         let epoch = identity(&sim, 1).epoch + ahead;
         for step in 0..seed * 10 + 1 {
-            let (to, lie) = (identity(&sim, 0), Identity::new(address_of(1), epoch + step * 100, NodeId(666)));
+            let to = identity(&sim, 0);
+            let lie = Identity::new(address_of(1), epoch + step * 100, NodeId(666));
             let stamp = Stamp { node: lie.node, to: Tag::of(to.node), addr: lie.addr, version: 0 };
             sim.send(6, to.addr, old_key, message::encode(&stamp, Message::Swim(&packet(lie, to, &[]))));
             sim.run(100 * MS);
@@ -379,8 +385,7 @@ fn old_backend_returns_when_a_copy_of_it_stops() {
         let mut sim = cluster(8);
         // Host 6 has the epoch of a backend that has run for a day. Host 7 is its copy.
         for (host, clock_back) in [(6, 24 * 60 * MINUTE), (7, Duration::ZERO)] {
-            let (seeds, offer) = (Seeds::Fixed(vec![0]), offer(1, 1, 1));
-            sim.start(Start { host, role: Role::Backend, seeds, offer, clock_back, twin_of: None });
+            sim.start(Start { clock_back, ..Start::new(host, Role::Backend, Seeds::Fixed(vec![0]), offer(1, 1, 1)) });
             sim.input(host, Input::Credentials(samples::invited("original", 1)));
             sim.run(2 * SECOND);
         }
@@ -397,8 +402,7 @@ fn old_backend_returns_when_a_copy_of_it_stops() {
 #[test]
 fn two_machines_with_one_pass_are_reported() {
     let mut sim = cluster(8);
-    let (seeds, offer) = (Seeds::Fixed(vec![0]), offer(1, 1, 1));
-    sim.start(Start { host: 6, role: Role::Backend, seeds, offer, clock_back: Duration::ZERO, twin_of: None });
+    sim.start(Start::new(6, Role::Backend, Seeds::Fixed(vec![0]), offer(1, 1, 1)));
     sim.input(6, Input::Credentials(samples::invited("n3", 1)));
     sim.run(20 * SECOND);
     assert!(problems(&sim, 0).contains("two machines use the key of n3"), "{}", problems(&sim, 0));
@@ -411,8 +415,11 @@ fn two_machines_with_one_pass_are_reported() {
 #[test]
 fn rumour_of_a_dead_node_blames_no_firewall() {
     let mut sim = cluster(1);
-    let (sender, dead) = (identity(&sim, THIEF), Identity::new(address_of(9), 0, NodeId(999)));
-    // Each incarnation ends the suspicion, so the node seems alive for long enough to be silent.
+    let sender = identity(&sim, THIEF);
+    let dead = Identity::new(address_of(9), 0, NodeId(999));
+
+    // Each higher incarnation refutes the suspicion. So the dead node stays listed as alive for long enough that its
+    // silence could be blamed on a firewall.
     for incarnation in 0..100 {
         let mut rumour = packet(sender, identity(&sim, VICTIM), &[]);
         rumour.truncate(rumour.len() - size_of::<u16>());

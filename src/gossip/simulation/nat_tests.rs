@@ -51,7 +51,8 @@ fn member(sim: &Simulation, observer: u32, host: u32) -> &Member {
 /// Checks that for `time` no host suspects another, and that all know each other's names and have no problem.
 #[track_caller]
 fn assert_calm(sim: &mut Simulation, time: Duration) {
-    let (version, seed) = (sim.view_version, sim.seed);
+    let version = sim.view_version;
+    let seed = sim.seed;
     sim.run(time);
     assert_eq!(sim.view_version, version, "seed {seed}: a host saw another one change");
     for (host, node) in sim.alive() {
@@ -69,7 +70,8 @@ fn homes_with_one_address_are_never_suspected() {
         assert_eq!(sim.host(2).unwrap().addr, sim.host(3).unwrap().addr);
         assert_calm(&mut sim, testing::quick_or_usual(2, 10) * MINUTE);
         for balancer in 0..2 {
-            let (home, open) = (member(&sim, balancer, 2), member(&sim, balancer, 5));
+            let home = member(&sim, balancer, 2);
+            let open = member(&sim, balancer, 5);
             assert_eq!((home.address, home.is_behind_nat), (router_of(2, 40_000), true));
             assert_eq!((open.address, open.is_behind_nat), (address_of(5), false));
         }
@@ -183,7 +185,9 @@ fn backends_that_cannot_reach_each_other_need_forwarding() {
         let version = sim.view_version;
         sim.run(20 * SECOND);
         let members = sim.alive().flat_map(|(_, node)| &node.roster.as_ref().unwrap().members);
-        let (nameless, changes) = (members.filter(|member| member.name.is_none()).count(), sim.view_version - version);
+        let nameless = members.filter(|member| member.name.is_none()).count();
+        let changes = sim.view_version - version;
+
         println!("{sites:?} without forwarding: {nameless} entries without a name, {changes} changes in 20 s");
         assert!(nameless > 0 && changes > 0, "{sites:?}");
     }

@@ -94,17 +94,21 @@ impl Network {
         if !self.is_open(from, to) || self.is_lost(rng, now, from, to) {
             return [None, None];
         }
-        let late = if self.spikes > 0.0 && rng.random_bool(self.spikes) { SPIKE } else { Duration::ZERO };
-        let first = self.one_way(rng) + late;
-        let again = self.doubled > 0.0 && rng.random_bool(self.doubled);
-        [Some(first), again.then(|| self.one_way(rng))]
+
+        let spike = if self.spikes > 0.0 && rng.random_bool(self.spikes) { SPIKE } else { Duration::ZERO };
+        let first = self.one_way(rng) + spike;
+        let is_duplicated = self.doubled > 0.0 && rng.random_bool(self.doubled);
+
+        [Some(first), is_duplicated.then(|| self.one_way(rng))]
     }
 
     /// Returns the time for a question over TCP with an answer of `bytes`: one round trip to connect, one for the
     /// question, and one for each window of the answer. The first window has 10 segments of 1,460 bytes (RFC 6928), and
     /// each further one is twice as large. A loss costs 200 ms, the minimum retransmission timeout on Linux.
     pub(super) fn stream(&self, rng: &mut StdRng, bytes: usize) -> Duration {
-        let (mut window, mut sent, mut rounds) = (10 * 1460, 0, 2);
+        let mut window = 10 * 1460;
+        let mut sent = 0;
+        let mut rounds = 2;
         while sent < bytes {
             sent += window;
             window *= 2;
@@ -121,7 +125,8 @@ impl Network {
     }
 
     fn one_way(&self, rng: &mut StdRng) -> Duration {
-        let (shortest, longest) = (self.delay.0.as_micros() as u64, self.delay.1.as_micros() as u64);
+        let shortest = self.delay.0.as_micros() as u64;
+        let longest = self.delay.1.as_micros() as u64;
         Duration::from_micros(rng.random_range(shortest..=longest))
     }
 

@@ -294,8 +294,7 @@ impl Simulation {
     /// Starts a host. The first hosts are balancers.
     pub(super) fn begin(&mut self, host: u32, balancers: u32, seeds: Seeds) {
         let role = if host < balancers { Role::Balancer } else { Role::Backend };
-        let start = Start { host, role, seeds, offer: offer(1, 1, 1), clock_back: Duration::ZERO, twin_of: None };
-        self.start(start);
+        self.start(Start::new(host, role, seeds, offer(1, 1, 1)));
     }
 
     /// Starts a host whose seeds are the balancers.
@@ -318,6 +317,13 @@ impl Simulation {
         if self.seed.is_multiple_of(2) { self.any_backend(balancers) } else { balancers - 1 }
     }
 
+    /// Marks a host as impaired by the scenario, or as healthy again.
+    fn set_impaired(&mut self, host: u32, is_impaired: bool) {
+        if let Some(node) = self.host_mut(host) {
+            node.is_impaired = is_impaired;
+        }
+    }
+
     pub(super) fn identity_changes(&self) -> u64 {
         self.identity_changes_of(|_| true)
     }
@@ -338,12 +344,13 @@ impl Simulation {
         began: std::time::Instant,
         wanted: impl Fn(&super::PeerView) -> bool,
     ) -> Vec<f64> {
-        let of = |balancer: u32| {
+        let time_of = |balancer: u32| {
             let changes: Vec<_> = self.view_changes.iter().filter(|change| change.observer == balancer).collect();
             let first_final = changes.iter().rposition(|change| !wanted(&change.seen)).map_or(0, |index| index + 1);
             changes.get(first_final).map_or(f64::INFINITY, |change| (change.at - began).as_secs_f64())
         };
-        (0..balancers).map(of).collect()
+
+        (0..balancers).map(time_of).collect()
     }
 }
 
@@ -386,7 +393,7 @@ fn count(name: &'static str, goal: Goal, number: u64) -> Measure {
 }
 
 fn took(name: &'static str, goal: f64, time: Option<Duration>) -> Measure {
-    measure(name, "s", Goal::max(goal), vec![time.map_or(f64::INFINITY, |time| time.as_secs_f64())])
+    measure(name, "s", Goal::max(goal), vec![seconds(time)])
 }
 
 fn removals(sim: &Simulation) -> Vec<Measure> {
@@ -404,7 +411,8 @@ pub(super) fn stop_using_dead(setup: &Setup, size: u32) -> Vec<Measure> {
     let mut times = Vec::new();
     for _ in 0..setup.pick(10, 3) {
         let victim = sim.any_backend(BALANCERS);
-        (sim.watched, sim.view_changes) = (Some(victim), Vec::new());
+        sim.watched = Some(victim);
+        sim.view_changes.clear();
         sim.crash(victim);
         let began = sim.now;
         let is_out = |seen: &super::PeerView| seen.is_removed || seen.state.is_none();
@@ -415,8 +423,8 @@ pub(super) fn stop_using_dead(setup: &Setup, size: u32) -> Vec<Measure> {
         sim.run(SECOND);
         sim.join(victim, BALANCERS);
         sim.converge(MINUTE);
-        let pause = SECOND * sim.rng.random_range(1..5);
-        sim.run(pause);
+        let delay = SECOND * sim.rng.random_range(1..5);
+        sim.run(delay);
     }
     let goal = Goal { p50: Some(1.6), p99: Some(2.0), ..Goal::SHOWN };
     let mut measures = vec![measure("power off until out of rotation", "s", goal, times)];
@@ -495,8 +503,8 @@ pub(super) fn restart_storm(setup: &Setup, size: u32, time: Duration) -> Vec<Mea
     steps.sort();
     let began = sim.now;
     for (due, host, is_start) in steps {
-        let pause = began + due - sim.now;
-        sim.run(pause);
+        let delay = began + due - sim.now;
+        sim.run(delay);
         if is_start { sim.join(host, BALANCERS) } else { sim.crash(host) }
     }
     let converged = sim.converge(NEVER);
@@ -564,15 +572,19 @@ pub(super) fn paused(setup: &Setup, size: u32) -> Vec<Measure> {
 pub(super) fn stuttering(setup: &Setup, size: u32) -> Vec<Measure> {
     let mut sim = converged_cluster(setup, size, BALANCERS, ordinary(0.05));
     let victim = BALANCERS - 1;
-    let (mut verdicts, mut removed, mut down) = (0, 0, 0);
+    let mut verdicts = 0;
+    let mut removed = 0;
+    let mut down = 0;
+
     for _ in 0..setup.pick(100, 20) {
         sim.pause(victim);
         let pause = MS * sim.rng.random_range(1000..10_000);
         sim.run(pause);
         sim.reset_counters();
         sim.resume(victim);
-        let pause = MS * sim.rng.random_range(2000..5000);
-        sim.run(pause);
+        let running = MS * sim.rng.random_range(2000..5000);
+        sim.run(running);
+
         verdicts += sim.false_verdicts_by.get(&victim).copied().unwrap_or_default();
         removed += sim.false_removals;
         down += sim.false_downs - sim.false_downs_of.get(&victim).copied().unwrap_or_default();
@@ -602,19 +614,18 @@ pub(super) fn one_link(setup: &Setup, size: u32) -> Vec<Measure> {
 
 /// Measures what an impaired host does to the others in 5 minutes, and after its connection is restored.
 fn measure_impaired(mut sim: Simulation, victim: u32) -> Vec<Measure> {
-    let set_impaired = |sim: &mut Simulation, is_impaired| {
-        sim.host_mut(victim).into_iter().for_each(|host| host.is_impaired = is_impaired);
-    };
-    set_impaired(&mut sim, true);
+    sim.set_impaired(victim, true);
     sim.run(5 * MINUTE);
-    let (removed, down) = (sim.false_removals, sim.false_downs);
-    let (others_renewed, victim_renewed) =
-        (sim.identity_changes_of(|host| host != victim), sim.identity_changes_of(|host| host == victim));
+
+    let removed = sim.false_removals;
+    let down = sim.false_downs;
+    let others_renewed = sim.identity_changes_of(|host| host != victim);
+    let victim_renewed = sim.identity_changes_of(|host| host == victim);
     let is_marked_down = |host: u32| sim.seen(victim, host).state == Some(MemberState::Down);
     let marked_down = sim.alive().filter(|(host, _)| is_marked_down(*host)).count();
     sim.network.deaf.clear();
     sim.network.only.clear();
-    set_impaired(&mut sim, false);
+    sim.set_impaired(victim, false);
     sim.reset_counters();
     let converged = sim.converge(NEVER);
     sim.run(MINUTE);
@@ -687,7 +698,10 @@ pub(super) fn cold_start(setup: &Setup, size: u32, goal: f64) -> Vec<Measure> {
 /// Measures how fast changed offers, joins and goodbyes reach all members.
 pub(super) fn change(setup: &Setup, size: u32, goal: f64) -> Vec<Measure> {
     let mut sim = converged_cluster(setup, size, BALANCERS, ordinary(0.01));
-    let (mut offers, mut joins, mut leaves) = (Vec::new(), Vec::new(), Vec::new());
+    let mut offers = Vec::new();
+    let mut joins = Vec::new();
+    let mut leaves = Vec::new();
+
     let intervals = |time: Option<Duration>| seconds(time) / INTERVAL.as_secs_f64();
     let newcomer = size;
     let others = move |sim: &Simulation, host: u32| -> Vec<u32> {
@@ -701,13 +715,15 @@ pub(super) fn change(setup: &Setup, size: u32, goal: f64) -> Vec<Measure> {
             let all_have_it = |sim: &Simulation| others.iter().all(|other| sim.seen(*other, host).offer == tag);
             offers.push(intervals(sim.wait(30 * SECOND, all_have_it)));
         }
-        let pause = MS * sim.rng.random_range(500..1500);
-        sim.run(pause);
+
+        let delay = MS * sim.rng.random_range(500..1500);
+        sim.run(delay);
+
         sim.join(newcomer, BALANCERS);
         let others = others(&sim, newcomer);
-        let sees_it = |sim: &&Simulation, other: &u32| sim.seen(*other, newcomer).is_active();
-        sim.wait(10 * SECOND, |sim| others.iter().any(|other| sees_it(&sim, other)));
-        joins.push(intervals(sim.wait(30 * SECOND, |sim| others.iter().all(|other| sees_it(&sim, other)))));
+        let sees_newcomer = |sim: &Simulation, other: &u32| sim.seen(*other, newcomer).is_active();
+        sim.wait(10 * SECOND, |sim| others.iter().any(|other| sees_newcomer(sim, other)));
+        joins.push(intervals(sim.wait(30 * SECOND, |sim| others.iter().all(|other| sees_newcomer(sim, other)))));
         sim.run(2 * SECOND);
         sim.leave(newcomer);
         let is_gone = |sim: &Simulation| others.iter().all(|other| !sim.seen(*other, newcomer).is_active());
@@ -740,8 +756,8 @@ pub(super) fn drain(setup: &Setup, size: u32) -> Vec<Measure> {
         times.push(seconds(sim.wait(MINUTE, all_know)) * 1000.0);
         sim.run(SECOND);
         sim.input(host, Input::Offer(offer(1, 1, 1)));
-        let pause = MS * sim.rng.random_range(1000..2000);
-        sim.run(pause);
+        let delay = MS * sim.rng.random_range(1000..2000);
+        sim.run(delay);
     }
     let goal = Goal { p99: Some(250.0), ..Goal::SHOWN };
     vec![measure("until all five balancers know it", "ms", goal, times)]
@@ -802,7 +818,7 @@ pub(super) fn metadata(setup: &Setup, backends: u32) -> Vec<Measure> {
     for host in 0..backends + BALANCERS {
         let role = if host < BALANCERS { Role::Balancer } else { Role::Backend };
         let seeds = Seeds::Fixed((0..BALANCERS).collect());
-        let start = Start { host, role, seeds, offer: large_offer(host), clock_back: Duration::ZERO, twin_of: None };
+        let start = Start::new(host, role, seeds, large_offer(host));
         sim.run(20 * MS);
         sim.start(start);
     }
@@ -822,7 +838,10 @@ pub(super) fn work(setup: &Setup, size: u32) -> Vec<Measure> {
     sim.measures_work = true;
     let time = setup.pick(30.0, 10.0);
     sim.run(Duration::from_secs_f64(time));
-    let (mut packets, mut spent, mut shares) = (0, Duration::ZERO, Vec::new());
+
+    let mut packets = 0;
+    let mut spent = Duration::ZERO;
+    let mut shares = Vec::new();
     for (_, host) in sim.alive() {
         packets += host.counters.datagrams_in + host.counters.datagrams_out;
         spent += host.counters.work;
@@ -847,13 +866,13 @@ pub(super) fn restart(setup: &Setup) -> Vec<Measure> {
             let down_for = MS * sim.rng.random_range(100..20_000);
             sim.run(down_for);
             let start = |sim: &mut Simulation| {
-                let (seeds, offer) = (Seeds::Fixed((0..BALANCERS).collect()), offer(1, 1, 1));
-                sim.start(Start { host, role: Role::Backend, seeds, offer, clock_back, twin_of: None });
+                let seeds = Seeds::Fixed((0..BALANCERS).collect());
+                sim.start(Start { clock_back, ..Start::new(host, Role::Backend, seeds, offer(1, 1, 1)) });
             };
             start(&mut sim);
             if round == 2 {
-                let pause = MS * sim.rng.random_range(1..500);
-                sim.run(pause);
+                let uptime = MS * sim.rng.random_range(1..500);
+                sim.run(uptime);
                 sim.crash(host);
                 start(&mut sim);
             }
@@ -884,9 +903,7 @@ pub(super) fn cluster_restart(setup: &Setup) -> Vec<Measure> {
     sim.run(10 * SECOND);
     (3..20).for_each(|host| sim.begin(host, BALANCERS, Seeds::Store));
     for host in 30..30 + BALANCERS {
-        let offer = Offer::default();
-        let (role, seeds) = (Role::Balancer, Seeds::Store);
-        sim.start(Start { host, role, seeds, offer, clock_back: Duration::ZERO, twin_of: None });
+        sim.start(Start::new(host, Role::Balancer, Seeds::Store, Offer::default()));
     }
     vec![took("converged after all nodes restarted", 30.0, sim.converge(NEVER))]
 }
@@ -977,24 +994,18 @@ pub(super) fn store_failing(setup: &Setup) -> Vec<Measure> {
 /// Two nodes use the same address.
 pub(super) fn duplicate_address(setup: &Setup) -> Vec<Measure> {
     let mut sim = converged_cluster(setup, 10, BALANCERS, ordinary(0.01));
-    let (victim, twin) = (5, 10);
-    let set_impaired = |sim: &mut Simulation, host, is_impaired| {
-        sim.host_mut(host).into_iter().for_each(|host| host.is_impaired = is_impaired);
-    };
-    set_impaired(&mut sim, victim, true);
+    let victim = 5;
+    let twin = 10;
+
+    sim.set_impaired(victim, true);
     let seeds = Seeds::Fixed((0..BALANCERS).collect());
-    let start = Start {
-        host: twin,
-        role: Role::Backend,
-        seeds,
-        offer: offer(1, 1, 1),
-        clock_back: Duration::ZERO,
-        twin_of: Some(victim),
-    };
-    sim.start(start);
-    set_impaired(&mut sim, twin, true);
+    sim.start(Start { twin_of: Some(victim), ..Start::new(twin, Role::Backend, seeds, offer(1, 1, 1)) });
+    sim.set_impaired(twin, true);
     sim.run(setup.pick(5 * MINUTE, MINUTE));
-    let (removed, down, renewed) = (sim.false_removals, sim.false_downs, sim.identity_changes());
+
+    let removed = sim.false_removals;
+    let down = sim.false_downs;
+    let renewed = sim.identity_changes();
     let busiest = sim.alive().map(|(_, host)| host.counters.bytes_out - host.counters.echo_bytes_out).max();
     let busiest = busiest.unwrap_or_default() as f64 / 1000.0 / setup.pick(300.0, 60.0);
     let has_warned = |host: &super::Host| host.counters.times_contested > 0;
@@ -1003,7 +1014,8 @@ pub(super) fn duplicate_address(setup: &Setup) -> Vec<Measure> {
     let other_warnings = sim.alive().filter(|(at, host)| !twins.contains(at) && has_warned(host)).count();
     sim.crash(twin);
     sim.twins.clear();
-    set_impaired(&mut sim, victim, false);
+    sim.set_impaired(victim, false);
+
     vec![
         count("others removed", Goal::ZERO, removed),
         count("others marked as down", Goal::ZERO, down),
@@ -1033,7 +1045,10 @@ pub(super) fn ghosts(setup: &Setup, size: u32) -> Vec<Measure> {
         sim.run(20 * SECOND);
         seen += sim.alive().map(|(_, host)| host.ghosts as u64).sum::<u64>();
         let is_seen = |host: u32| sim.alive().filter(|(other, _)| sim.seen(*other, host).is_active()).count() as u64;
-        seen += if sim.mode == Mode::PlainFoca { dead.iter().map(|host| is_seen(*host)).sum() } else { 0 };
+        if sim.mode == Mode::PlainFoca {
+            seen += dead.iter().map(|host| is_seen(*host)).sum::<u64>();
+        }
+
         sim.leave(size + round);
         sim.run(10 * SECOND);
         sim.crash(size + round);
@@ -1045,7 +1060,8 @@ pub(super) fn ghosts(setup: &Setup, size: u32) -> Vec<Measure> {
 /// order. One node is late. It learns the new key only after the others prefer it, just before they remove the old one.
 pub(super) fn key_rotation(setup: &Setup, size: u32) -> Vec<Measure> {
     let mut sim = setup.simulation(size);
-    (sim.seals, sim.invites) = (true, false);
+    sim.seals = true;
+    sim.invites = false;
     form_cluster(&mut sim, size, BALANCERS);
     sim.network = ordinary(0.01);
     sim.network.doubled = 0.0;
@@ -1062,8 +1078,8 @@ pub(super) fn key_rotation(setup: &Setup, size: u32) -> Vec<Measure> {
             order.shuffle(&mut sim.rng);
         }
         for host in order {
-            let pause = MS * sim.rng.random_range(0..2000);
-            sim.run(pause);
+            let delay = MS * sim.rng.random_range(0..2000);
+            sim.run(delay);
             sim.change_keys(host, keys);
         }
         // Let the last datagrams arrive.

@@ -83,7 +83,9 @@ impl Sites {
             self.flows.insert((source, to), now);
         }
         let is_reply = || self.flows.get(&(to, source)).is_some_and(|last| now - *last < FLOW_TIMEOUT);
-        let is_there = self.outside(receiver, to.is_ipv6()) == Some(to);
-        (is_there && (!self.accepts_only_replies(receiver) || is_reply())).then_some(source)
+        let is_current_address = self.outside(receiver, to.is_ipv6()) == Some(to);
+        let arrives = is_current_address && (!self.accepts_only_replies(receiver) || is_reply());
+
+        arrives.then_some(source)
     }
 }

@@ -20,8 +20,7 @@ impl Simulation {
     /// Starts a node. Host 1 is the balancer in all tests.
     fn add(&mut self, host: u32, seeds: &[u32]) {
         let role = if host == 1 { Role::Balancer } else { Role::Backend };
-        let (seeds, offer) = (Seeds::Fixed(seeds.to_vec()), offer(1, 1, 100));
-        self.start(Start { host, role, seeds, offer, clock_back: Duration::ZERO, twin_of: None });
+        self.start(Start::new(host, role, Seeds::Fixed(seeds.to_vec()), offer(1, 1, 100)));
     }
 
     /// Moves a running node to another host.
@@ -39,7 +38,8 @@ impl Simulation {
 
     /// Runs until a condition holds and returns how long that took. Fails after `limit`.
     fn until(&mut self, limit: Duration, what: &str, condition: impl Fn(&Self) -> bool) -> Duration {
-        let (began, until) = (self.now, self.now + limit);
+        let began = self.now;
+        let until = began + limit;
         while !condition(self) {
             assert!(self.step(until), "seed {}: condition not met within {limit:?}: {what}", self.seed);
         }
@@ -113,8 +113,7 @@ fn member_that_died_just_before_a_join_is_no_firewall_problem() {
         sim.network.delay = (MS / 10, MS / 10);
         sim.run(SECOND);
         sim.crash(6);
-        let (seeds, offer) = (Seeds::Fixed(vec![1]), offer(1, 1, 100));
-        sim.start(Start { host: 7, role: Role::Balancer, seeds, offer, clock_back: Duration::ZERO, twin_of: None });
+        sim.start(Start::new(7, Role::Balancer, Seeds::Fixed(vec![1]), offer(1, 1, 100)));
         sim.run(30 * SECOND);
         let problems = &sim.node(7).join.as_ref().unwrap().problems;
         assert!(problems.is_empty(), "seed {seed}: {problems:?}");
@@ -239,8 +238,7 @@ fn start_second_balancer(sim: &mut Simulation) -> NodeId {
 }
 
 fn run_second_balancer(sim: &mut Simulation, time: Duration) -> NodeId {
-    let (seeds, offer) = (Seeds::Fixed(vec![1]), Offer::default());
-    sim.start(Start { host: 4, role: Role::Balancer, seeds, offer, clock_back: Duration::ZERO, twin_of: None });
+    sim.start(Start::new(4, Role::Balancer, Seeds::Fixed(vec![1]), Offer::default()));
     sim.run(time);
     secret_of(sim.runs).node()
 }
@@ -383,7 +381,10 @@ fn authentic_random_bytes_change_nothing() {
 /// Runs a case of the benchmark and returns the measures that miss their goals.
 fn broken(setup: &Setup, case: impl Fn(&Setup) -> Vec<Measure>) -> Vec<String> {
     let mut measures = case(setup);
-    measures.iter_mut().for_each(|measure| measure.values.sort_by(f64::total_cmp));
+    for measure in &mut measures {
+        measure.values.sort_by(f64::total_cmp);
+    }
+
     let broken = measures.iter().filter(|measure| !measure.is_met());
     broken.map(|measure| format!("{}: {:?} {}", measure.name, measure.values, measure.unit)).collect()
 }
@@ -491,7 +492,7 @@ fn dead_backend_leaves_rotation_within_2_seconds() {
 }
 
 #[test]
-#[ignore = "slow: 8 s of processor time"]
+#[ignore = "slow: 8 s of CPU time"]
 fn loss_bursts_and_churn_remove_no_healthy_backend() {
     is_met(1, |setup| scenario::false_removals(setup, 20, 0.05, 10 * MINUTE));
     is_met(2, |setup| scenario::bursts(setup, 10));
@@ -594,7 +595,7 @@ fn network_outage_empties_no_pool() {
 /// Each extension of foca's protocol is needed: without it a case misses a goal. The other tests show that the same
 /// cases meet their goals with all extensions.
 #[test]
-#[ignore = "slow: 14 s of processor time"]
+#[ignore = "slow: 14 s of CPU time"]
 fn disabling_any_extension_breaks_a_goal() {
     let broken = |extension, case: &dyn Fn(&Setup) -> Vec<Measure>| {
         let setup = |seed| Setup { without: Some(extension), ..Setup::new(seed, Mode::Scrimp, true) };
@@ -638,7 +639,8 @@ fn key_rotation_loses_no_datagram() {
 fn early_key_removal_cuts_off_only_the_late_node() {
     for (seed, early) in [(0, 1..=7), (1, 1..=7), (2, 1..=1)] {
         let mut sim = Simulation::ours(seed);
-        (sim.seals, sim.invites) = (true, false);
+        sim.seals = true;
+        sim.invites = false;
         (1..=8).for_each(|host| sim.add(host, &[1]));
         let all: Vec<u32> = (1..=8).collect();
         sim.until(30 * SECOND, "all nodes see each other", |sim| sim.all_see(&all));
