@@ -71,9 +71,9 @@ struct Start {
     role: Role,
     seeds: Seeds,
     offer: Offer,
-    /// How far the host's clock was set back.
+    /// How far the host's wall clock is set back.
     clock_back: Duration,
-    /// Another host with the same address.
+    /// An existing host whose address this one uses too, to simulate an address conflict.
     twin_of: Option<u32>,
 }
 
@@ -86,13 +86,13 @@ impl Start {
 
 /// Where a node gets its seeds.
 enum Seeds {
-    /// From its configuration, which names these hosts.
+    /// From its configuration, which lists these hosts.
     Fixed(Vec<u32>),
     /// From the seed store.
     Store,
 }
 
-/// A change in how one host sees the watched one.
+/// A change in how `observer` sees the host in [`Simulation::watched`].
 #[derive(Debug, Clone, Copy)]
 struct ViewChange {
     at: Instant,
@@ -102,10 +102,10 @@ struct ViewChange {
 
 struct Simulation {
     mode: Mode,
-    /// The extension of our core that is disabled.
+    /// The extension of the gossip protocol that is disabled, to measure its effect.
     without: Option<Extension>,
     seed: u64,
-    /// The cluster size for the preset of plain foca.
+    /// The cluster size from which plain foca derives its configuration.
     cluster_size: u32,
     start: Instant,
     now: Instant,
@@ -116,13 +116,13 @@ struct Simulation {
     sites: Sites,
     store: Store,
     hosts: Vec<Option<Box<Host>>>,
-    /// Hosts that share the address of another host, by that host.
+    /// Maps a host to the second host that uses the same address.
     twins: HashMap<u32, u32>,
     /// The number of nodes started so far.
     runs: u32,
-    /// The last run of each host, even if it has ended.
+    /// The number of the latest run of each host, even if that run has stopped.
     latest_runs: Vec<u32>,
-    /// Grows whenever a host sees another one differently.
+    /// Incremented whenever a host's view of another one changes. Conditions on the views only need checking then.
     view_version: u64,
     /// The host whose `view_changes` are recorded.
     watched: Option<u32>,
@@ -131,9 +131,9 @@ struct Simulation {
     false_downs: u64,
     /// How often a healthy balancer took a healthy backend out of rotation.
     false_removals: u64,
-    /// How often a host, healthy or not, marked a healthy one as down or took it out of rotation, by that host.
+    /// For each observer, healthy or not: how often it marked a healthy host as down or took it out of rotation.
     false_verdicts_by: HashMap<u32, u64>,
-    /// `false_downs` by the host that was marked.
+    /// For each healthy host: how often a healthy observer marked it as down.
     false_downs_of: HashMap<u32, u64>,
     largest_datagram: usize,
     events: u64,
@@ -147,7 +147,7 @@ struct Simulation {
     measures_work: bool,
     /// Whether balancers build pools from their rosters.
     keeps_pools: bool,
-    /// Buffers that are kept to avoid allocations.
+    /// Reused buffers, which avoid an allocation for each event.
     actions: Vec<Action>,
     scratch: Vec<PeerView>,
 }
@@ -165,7 +165,7 @@ fn host_of(addr: SocketAddr) -> u32 {
     }
 }
 
-/// Returns the secret of a run, from which its node id follows.
+/// Returns the secret of a run, from which its node id is derived.
 fn secret_of(run: u32) -> RunSecret {
     RunSecret(u128::from(run).to_be_bytes())
 }
@@ -211,6 +211,7 @@ impl Simulation {
 
     // === hosts ===
 
+    /// Starts a new run of a node. It replaces any node that the host has.
     fn start(&mut self, start: Start) {
         self.runs += 1;
         let run = self.runs;
@@ -325,13 +326,13 @@ impl Simulation {
         self.view_version += 1;
     }
 
-    /// Ends a node at once, like a power failure.
+    /// Kills a node at once, like a power failure.
     fn crash(&mut self, host: u32) {
         self.hosts[host as usize] = None;
         self.view_version += 1;
     }
 
-    /// Lets a node leave the cluster. It ends when its goodbye is sent.
+    /// Lets a node leave the cluster gracefully. Its host sets `has_left` once the goodbye is sent.
     fn leave(&mut self, host: u32) {
         if let Some(node) = self.host_mut(host) {
             node.is_leaving = true;
@@ -376,7 +377,7 @@ impl Simulation {
         }
     }
 
-    /// Gives a host these cluster keys. Messages must be encrypted.
+    /// Gives a host these cluster keys. This needs a simulation with real encryption.
     fn change_keys(&mut self, host: u32, keys: &[u8]) {
         self.input(host, Input::Credentials(samples::holder(&format!("n{host}"), &samples::keys(keys))));
     }
@@ -407,14 +408,16 @@ impl Simulation {
 
     // === time ===
 
-    /// Advances the clock to the next event. Returns `false` if there is none before `until`.
+    /// Advances the clock to the next event, and handles it. Returns `false` if there is none before `until`.
     fn step(&mut self, until: Instant) -> bool {
         let Some((due, event)) = self.queue.pop(until) else {
             self.now = until;
             return false;
         };
+
         self.now = due;
         self.events += 1;
+
         match event {
             Event::Datagram { from, to, bytes } => self.deliver(from, to, bytes),
             Event::Wake { host } => self.wake(host, due),
@@ -428,6 +431,7 @@ impl Simulation {
             Event::Read { host, run } => self.read_store(host, run),
             Event::Write { host, run } => self.write_store(host, run),
         }
+
         true
     }
 
@@ -442,6 +446,7 @@ impl Simulation {
         let began = self.now;
         let until = began + limit;
         let mut checked_version = None;
+
         loop {
             if checked_version != Some(self.view_version) {
                 checked_version = Some(self.view_version);
@@ -449,6 +454,7 @@ impl Simulation {
                     return Some(self.now - began);
                 }
             }
+
             if !self.step(until) {
                 return None;
             }
@@ -466,7 +472,7 @@ impl Simulation {
         }
     }
 
-    /// Returns whether a host may run now. If not, plans its next turn.
+    /// Returns whether a host may run now. If it is throttled and must wait, schedules its next turn.
     fn may_run(&mut self, host: u32) -> bool {
         let start = self.start;
         let now = self.now;
@@ -483,15 +489,17 @@ impl Simulation {
             let run = node.run;
             self.queue.push(turn, Event::Turn { host, run });
         }
+
         false
     }
 
-    /// Delivers a datagram. Of two hosts with the same address a random one receives it.
+    /// Delivers a datagram. If two hosts share the address, a random one of them receives it.
     fn deliver(&mut self, from: SocketAddr, to: u32, bytes: Vec<u8>) {
         let to = match self.twins.get(&to) {
             Some(twin) if self.rng.random_bool(0.5) => *twin,
             _ => to,
         };
+
         if self.may_run(to) {
             self.open(from, to, bytes);
         } else if let Some(node) = self.host_mut(to) {
@@ -499,11 +507,12 @@ impl Simulation {
         }
     }
 
-    /// Lets a host read a datagram.
+    /// Lets a host decrypt and handle a datagram.
     fn open(&mut self, from: SocketAddr, host: u32, mut bytes: Vec<u8>) {
         let now = self.now;
         let measures_work = self.measures_work;
         let Some(node) = self.host_mut(host) else { return };
+
         let timer = CpuTimer::start(measures_work);
         node.counters.datagrams_in += 1;
         let outcome = match node.envelope.open(&mut bytes) {
@@ -517,6 +526,7 @@ impl Simulation {
                 }
             }
         };
+
         node.counters.count_outcome(outcome);
         node.counters.work += timer.elapsed();
         self.act(host);
@@ -535,18 +545,20 @@ impl Simulation {
         let now = self.now;
         let measures_work = self.measures_work;
         let Some(node) = self.host_mut(host) else { return };
+
         if node.core.next_deadline().is_some_and(|deadline| deadline <= now) {
             node.counters.unread = node.counters.unread.max(node.inbox.len());
             let timer = CpuTimer::start(measures_work);
-            // `Wake` never returns an error.
+            // Ignore the result: `Input::Wake` never returns an error.
             let _ = node.core.handle(now, Input::Wake);
             node.counters.work += timer.elapsed();
         }
+
         self.act(host);
     }
 
-    /// Lets a host run after a delay. Like the driver it alternates between reading up to 64 datagrams and handling
-    /// timers.
+    /// Lets a paused or throttled host catch up. Like the real driver, it alternates between reading up to 64 datagrams
+    /// and handling timers.
     fn take_turn(&mut self, host: u32) {
         let delayed = self.host_mut(host).map(|node| std::mem::take(&mut node.delayed)).unwrap_or_default();
         let run = self.host(host).map_or(0, |node| node.run);
@@ -562,6 +574,7 @@ impl Simulation {
                 self.open(from, host, bytes);
                 read += 1;
             }
+
             self.wake_if_due(host);
             if read < DATAGRAMS_PER_ITERATION {
                 return;
@@ -569,17 +582,20 @@ impl Simulation {
         }
     }
 
-    /// Delivers the result of something that one run of a host has started.
+    /// Delivers the result of an operation to one run of a host. It is dropped if that run has stopped, and deferred if
+    /// the host cannot run now.
     fn complete(&mut self, host: u32, run: u32, completion: Completion) {
         if self.host(host).is_none_or(|node| node.run != run) {
             return;
         }
+
         if !self.may_run(host) {
             if let Some(node) = self.host_mut(host) {
                 node.delayed.push(completion);
             }
             return;
         }
+
         match completion {
             Completion::Apps(apps) => self.input(host, Input::Apps(&apps)),
             Completion::Contacted { addr, outcome } => {
@@ -591,7 +607,7 @@ impl Simulation {
 
     // === output of a host ===
 
-    /// Carries out everything that a node wants done.
+    /// Performs all pending actions of a host's node, and schedules its next wake-up.
     fn act(&mut self, host: u32) {
         let mut actions = std::mem::take(&mut self.actions);
         let measures_work = self.measures_work;
@@ -599,18 +615,21 @@ impl Simulation {
             self.actions = actions;
             return;
         };
+
         let run = node.run;
         let timer = CpuTimer::start(measures_work);
         while let Some(action) = node.core.next_action() {
             actions.push(action);
         }
         node.counters.work += timer.elapsed();
+
         let identity = node.core.identity();
         if identity != node.identity {
-            // A change of the address is not counted: the node chose it itself.
+            // Do not count a change of the address, because the node chose that itself.
             node.counters.identity_changes += u64::from(identity.addr == node.identity.addr);
             node.identity = identity;
         }
+
         for action in actions.drain(..) {
             self.perform(host, run, action);
         }
@@ -644,7 +663,7 @@ impl Simulation {
                 }
             }
             Action::Core(Effect::RecordDelivered) => node.times_heard += 1,
-            // `act` counts identity changes, because plain foca does not report them.
+            // Nothing to do: `act` counts identity changes by comparison, because plain foca does not report them.
             Action::Core(Effect::Renewed) => {}
             Action::Core(Effect::NewSession) => node.envelope.begin_sessions(),
             Action::Core(Effect::AddressConflict(_)) => node.counters.times_contested += 1,
@@ -663,11 +682,13 @@ impl Simulation {
         self.largest_datagram = self.largest_datagram.max(message.len() + seal::OVERHEAD_BYTES);
         let measures_work = self.measures_work;
         let Some(node) = self.host_mut(from) else { return };
+
         let is_echo = is_echo(&message) && matches!(node.core, NodeCore::Scrimp(_));
         let timer = CpuTimer::start(measures_work);
         let length = message.len() + seal::overhead_bytes(seal);
         let Some(bytes) = node.envelope.seal(seal, message) else { return };
         node.counters.work += timer.elapsed();
+
         node.counters.count_out(length as u64, is_echo);
         self.carry(from, to, bytes);
     }
@@ -698,11 +719,12 @@ impl Simulation {
         self.queue.push(self.now + delay, Event::Completion { host, run, completion: Completion::Apps(apps) });
     }
 
-    /// Plans the event for a node's next deadline, unless an earlier one is already planned.
+    /// Schedules a wake-up at a node's next deadline, unless an earlier one is already scheduled.
     fn plan_wake(&mut self, host: u32) {
         let now = self.now;
         let Some(node) = self.hosts[host as usize].as_deref_mut() else { return };
         let Some(deadline) = node.core.next_deadline() else { return };
+
         let due = deadline.max(now);
         if node.wake_at.is_none_or(|planned| due < planned) {
             node.wake_at = Some(due);
@@ -726,6 +748,7 @@ impl Simulation {
         if let Some(found) = found.filter(|found| !found.is_empty()) {
             self.queue.push(self.now + latency, Event::Completion { host, run, completion: Completion::Found(found) });
         }
+
         let pace = scrimp_seed::Pace::default();
         let delay = match (is_alone, role) {
             (true, _) => {
@@ -750,9 +773,11 @@ impl Simulation {
             Health::Slow(latency) => latency,
             Health::Works | Health::Fails => MS * self.rng.random_range(30..100),
         };
+
         if self.store.health != Health::Fails {
             self.store.write(host, addr, self.now);
         }
+
         let pace = scrimp_seed::Pace::default();
         let delay = match self.store.health {
             Health::Fails => pace.refresh.mul_f64(self.rng.random_range(0.1..0.5)),
@@ -773,6 +798,7 @@ impl Simulation {
         let mut next = std::mem::take(&mut self.scratch);
         next.clear();
         next.resize(self.hosts.len(), PeerView::default());
+
         let mut ghosts = 0;
         for member in &roster.members {
             let Some(&(host, run)) = self.ids.get(&member.id) else { continue };
@@ -785,14 +811,17 @@ impl Simulation {
             if is_latest {
                 *seen = PeerView::of(member);
             }
+
             let is_running = is_latest && self.host(host).is_some();
             ghosts += usize::from(member.state.is_active() && !is_running);
         }
+
         if let Some(node) = self.host_mut(observer) {
             node.ghosts = ghosts;
             node.active = next.iter().filter(|seen| seen.is_active()).count();
             std::mem::swap(&mut node.view, &mut next);
-            // `next` now holds the previous view.
+
+            // After the swap, `next` holds the previous view. Compare it with the new one.
             for index in 0..self.hosts.len() {
                 let before = next.get(index).copied().unwrap_or_default();
                 self.note_view_change(observer, index as u32, before);
@@ -807,9 +836,11 @@ impl Simulation {
         if host == observer || self.latest_runs.get(host as usize) != Some(&run) {
             return;
         }
+
         let host_count = self.hosts.len();
         let Some(node) = self.host_mut(observer) else { return };
         node.view.resize(host_count, PeerView::default());
+
         let before = node.view[host as usize];
         let after = PeerView::by_plain_foca(state);
         node.view[host as usize] = after;
@@ -817,16 +848,19 @@ impl Simulation {
         self.note_view_change(observer, host, before);
     }
 
-    /// Records how a host's view of another has changed, and counts false verdicts.
+    /// Records how a host's view of another has changed. Counts a *false verdict* if a healthy, reachable host was
+    /// marked as down or taken out of rotation.
     fn note_view_change(&mut self, observer: u32, subject: u32, before: PeerView) {
         let seen = self.seen(observer, subject);
         if seen == before {
             return;
         }
+
         self.view_version += 1;
         if self.watched == Some(subject) {
             self.view_changes.push(ViewChange { at: self.now, observer, seen });
         }
+
         let is_down = |seen: PeerView| seen.state == Some(MemberState::Down);
         let is_gone = |seen: PeerView| seen.is_removed || seen.state.is_none();
         let marked_down = is_down(seen) && !is_down(before);
@@ -834,9 +868,12 @@ impl Simulation {
         if !marked_down && !removed {
             return;
         }
+
+        // The verdict is correct if the subject is unhealthy or cannot be reached.
         if !self.is_healthy(subject) || !self.is_connected(observer, subject) {
             return;
         }
+
         *self.false_verdicts_by.entry(observer).or_default() += 1;
         if self.is_healthy(observer) {
             self.false_downs += u64::from(marked_down);
@@ -870,7 +907,8 @@ impl Simulation {
     fn has_converged(&self) -> bool {
         let healthy: Vec<u32> = (0..self.hosts.len() as u32).filter(|host| self.is_healthy(*host)).collect();
         let has_right_count = |node: &Host| node.ghosts == 0 && node.active + 1 == healthy.len();
-        // Comparing the counts is cheap and mostly shows already that the cluster has not converged.
+
+        // Compare the counts first. That is cheap, and usually enough to show that the cluster has not converged.
         healthy.iter().filter_map(|host| self.host(*host)).all(has_right_count)
             && healthy.iter().all(|host| {
                 healthy.iter().filter(|other| *other != host).all(|other| self.seen(*host, *other).is_active())
@@ -881,6 +919,7 @@ impl Simulation {
     fn has_all_offers(&self) -> bool {
         let is_backend = |host: u32| self.host(host).is_some_and(|node| node.role == Role::Backend);
         let backends: Vec<u32> = (0..self.hosts.len() as u32).filter(|host| is_backend(*host)).collect();
+
         self.mode == Mode::PlainFoca
             || self
                 .alive()

@@ -31,11 +31,11 @@ use scrimp_model::key::ClusterKey;
 
 // ---- decoders
 
-/// Decodes bytes as everything that other nodes send: a message with its content, a record, applications and a frame of
-/// a stream. Values that can be decoded must survive another encoding.
+/// Feeds `bytes` to the decoder of everything that other nodes send: a message with its content, a record, applications
+/// and a frame of a stream. A value that can be decoded must survive a round trip through its encoder.
 ///
 /// # Panics
-/// If a value changes.
+/// If a round trip changes a value.
 pub fn decode(bytes: &[u8]) {
     if let Some((stamp, message)) = message::decode(bytes) {
         let again = message::encode(&stamp, message);
@@ -46,16 +46,20 @@ pub fn decode(bytes: &[u8]) {
             _ => {}
         }
     }
+
     if let Some((hop, inner)) = message::split_hop(bytes) {
         assert_eq!(message::wrap(hop, inner), bytes, "a hop has two encodings");
     }
+
     decode_packet(bytes);
     decode_record(bytes);
+
     if let Ok(apps) = decode_apps(bytes, &digest_of(bytes)) {
         let again = encode_apps(&apps);
         assert_eq!(decode_apps(&again, &digest_of(&again)).as_ref(), Ok(&apps), "encoding changed applications");
     }
     assert!(decode_apps(bytes, &[0; 16]).is_err(), "applications with another digest were accepted");
+
     decode_frame(bytes);
     if let Some(pass) = Pass::decode(bytes) {
         assert_eq!(pass.encode(), bytes, "a pass has two encodings");
@@ -67,6 +71,7 @@ fn decode_packet(mut packet: &[u8]) {
     let Ok(header) = Codec.decode_header(&mut packet) else { return };
     Codec.encode_header(&header, &mut again).expect("the buffer is large enough");
     assert_eq!(Codec.decode_header(&again[..]).ok(), Some(header));
+
     while let Ok(member) = Codec.decode_member(&mut packet) {
         again.clear();
         again.reserve(256);
@@ -86,7 +91,7 @@ fn decode_record(bytes: &[u8]) {
 
 fn decode_frame(mut bytes: &[u8]) {
     let frame = {
-        // Reading from memory never waits.
+        // Poll once: reading from memory never waits, so no runtime is needed.
         let read = pin!(read_frame(&mut bytes, RESPONSE_BYTES_MAX));
         match read.poll(&mut Context::from_waker(Waker::noop())) {
             Poll::Ready(Ok(frame)) => frame,
@@ -94,6 +99,7 @@ fn decode_frame(mut bytes: &[u8]) {
             Poll::Pending => panic!("reading from memory waits"),
         }
     };
+
     assert!(frame.len() <= RESPONSE_BYTES_MAX);
     if let Some(request) = Request::decode(&frame) {
         assert!(frame.starts_with(&request.encode()), "a request has two encodings");
@@ -110,11 +116,12 @@ fn holder(keys: &[u8]) -> Arc<Keyring> {
 
 // ---- invitations
 
-/// Uses bytes as all that machines without a key send: the text of an invitation, a request to a balancer, its response,
-/// and the content of a response.
+/// Feeds `bytes` to everything that handles input from machines without a key: the parser of an invitation, a request
+/// to a balancer, its response, and the content of a response.
 ///
 /// # Panics
-/// If a text or a content has two meanings, or if a request or response is accepted that was changed on its way.
+/// If an invitation or a response does not survive a round trip, or if a forged, modified or replayed message is
+/// accepted.
 pub fn invite(bytes: &[u8]) {
     if let Some(invitation) = str::from_utf8(bytes).ok().and_then(|text| text.parse::<Invitation>().ok()) {
         assert_eq!(invitation.to_string().as_bytes(), bytes);
@@ -124,6 +131,7 @@ pub fn invite(bytes: &[u8]) {
         assert_eq!(wire::decode_response(&wire::encode_response(response.clone())), Some(response));
     }
     let _ = super::invitation::decode::<wire::Claim>(bytes);
+
     let roster = Roster { cluster: "fuzz".parse().expect("a valid name"), me: NodeId(1), members: Vec::new() };
     let now = Instant::now();
     let wall = SystemTime::UNIX_EPOCH;
@@ -138,6 +146,7 @@ pub fn invite(bytes: &[u8]) {
     aws_lc_rs::rand::fill(&mut secret)
         .and_then(|()| aws_lc_rs::rand::fill(&mut key))
         .expect("the system has random bytes");
+
     let mut issuer = Issuer::new(now);
     issuer.set_keys(&[ClusterKey(key)], now);
     let terms = scrimp_model::invitation::Terms::Backend(Duration::from_secs(3600), None);
@@ -165,18 +174,21 @@ pub fn invite(bytes: &[u8]) {
 fn mutate(message: &[u8], bytes: &[u8]) -> Vec<u8> {
     let Some((kept, rest)) = bytes.split_first() else { return message.to_vec() };
     let mut changed = message[..message.len().min(usize::from(*kept))].to_vec();
+
     for (at, byte) in rest.iter().enumerate() {
         match changed.get_mut(at) {
             Some(known) => *known ^= byte,
             None => changed.push(*byte),
         }
     }
+
     changed
 }
 
 // ---- envelopes
 
-/// Three nodes that seal envelopes, one of them invited and one with foreign keys, and a node that opens them and changes its keys.
+/// The state for fuzzing the encryption. Three nodes seal envelopes: one with the cluster's keys, one invited backend,
+/// and one with foreign keys. A fourth node opens the envelopes and changes its keys.
 pub struct Envelopes {
     ours: Cipher,
     invited: Cipher,
@@ -186,8 +198,9 @@ pub struct Envelopes {
     opened: VecDeque<Vec<u8>>,
 }
 
-/// The keys that the receiver may have. The keys of our sender are 1 and 2.
+/// The sets of cluster keys that the receiver may have. The legitimate sender has the keys 1 and 2.
 const RINGS: [&[u8]; 5] = [&[1], &[2], &[1, 2], &[2, 1], &[1, 2, 4]];
+
 /// The number of opened envelopes that are kept to test replays.
 const OPENED_MAX: usize = 16;
 
@@ -206,19 +219,21 @@ impl Default for Envelopes {
 }
 
 impl Envelopes {
-    /// Tries to open the bytes themselves. Then uses their first part as instructions and the rest as a message: seals
-    /// the message, damages the envelope, changes the keys and opens the result.
+    /// First tries to open `bytes` as an envelope. Then uses their first part as instructions and the rest as a
+    /// message: seals the message, damages the envelope, changes the keys and opens the result.
     ///
     /// # Panics
     /// If an envelope opens that is forged, damaged, foreign or replayed, or if a valid one does not open.
     pub fn open(&mut self, bytes: &[u8]) {
         assert!(self.opener.open(&mut bytes.to_vec()).is_err(), "an envelope was forged");
+
         let mut script = Script(bytes);
         let flags = script.byte();
         if flags & 1 == 1 {
             self.keys = RINGS[usize::from(script.byte()) % RINGS.len()];
             self.opener.rekey(holder(self.keys));
         }
+
         let is_ours = flags & 2 == 0;
         let key = if !is_ours { 3 } else { 1 + (flags >> 2 & 1) };
         let changes: Vec<(usize, u8)> = (0..flags >> 5).map(|_| (usize::from(script.short()), script.byte())).collect();
@@ -231,8 +246,9 @@ impl Envelopes {
         };
         let mut envelope = sealer.seal(seal, script.0).expect("the node has the key");
         assert!(envelope.len() <= script.0.len() + OVERHEAD_BYTES);
-        // Never compare the damaged envelope with the original: the fuzzer observes comparisons and would learn to
-        // forge.
+
+        // Track the damage separately, and never compare the damaged envelope with the original: the fuzzer observes
+        // comparisons, and would learn to forge envelopes.
         let mut damage = vec![0; envelope.len()];
         for (at, bits) in changes {
             let at = at % envelope.len();
@@ -254,6 +270,7 @@ impl Envelopes {
             }
             self.opened.push_back(envelope);
         }
+
         for again in &self.opened {
             assert!(self.opener.open(&mut again.clone()).is_err(), "a replayed envelope was opened");
         }
@@ -296,7 +313,8 @@ impl Script<'_> {
     }
 }
 
-/// The ids and passes of the nodes that send most messages. The secret of each repeats its number.
+/// The ids and passes of the 8 nodes that send most of the generated messages. The run secret of node `n` is 16 bytes
+/// of value `n`.
 static FEW: LazyLock<Vec<(NodeId, Arc<Pass>)>> = LazyLock::new(|| {
     let pass = |number| Arc::clone(&samples::invited(node_name(number).as_str(), 1).pass);
     (0..8).map(|number| (RunSecret([number; 16]).node(), pass(number))).collect()
@@ -315,8 +333,8 @@ pub struct Live {
     keyring: Arc<Keyring>,
 }
 
-/// Runs a node with the instructions in `bytes`: it receives valid and invalid messages, time passes, and its own
-/// process sends it events.
+/// Runs a node with the instructions in `bytes`: it receives valid and invalid messages, time passes, and it gets local
+/// inputs such as a new offer.
 ///
 /// # Panics
 /// If the node panics or breaks a rule: it must not send too many or too long datagrams, accept too many members or
@@ -324,13 +342,15 @@ pub struct Live {
 pub fn live(bytes: &[u8]) {
     let mut script = Script(bytes);
     let mut live = Live::new(script.byte());
+
     for _ in 0..STEPS_MAX {
         if script.0.is_empty() {
             break;
         }
         live.step(&mut script);
     }
-    // After any input the node must come to rest: its timers must not be due again at once.
+
+    // Check that the node becomes idle after any input: `wake` asserts that no timer is due again at once.
     for _ in 0..64 {
         live.wake(Duration::ZERO);
     }
@@ -343,6 +363,7 @@ impl Live {
         let pass = (!kind.is_multiple_of(2)).then_some(keyring.pass);
         let me = Identity { pass, ..Identity::new(address(0), 1000, NodeId(7)) };
         let role = if kind.is_multiple_of(2) { Role::Balancer } else { Role::Backend };
+
         let settings = Settings {
             cluster: "fuzz".parse().expect("a valid name"),
             identity: me,
@@ -352,11 +373,13 @@ impl Live {
         };
         let wall = SystemTime::UNIX_EPOCH + Duration::from_secs(1_800_000_000);
         let core = Core::new(settings, Arc::clone(&keyring), now, wall, u64::from(kind));
+
         let mut live = Self { core, now, me, others: 0, has_left: false, keyring };
         live.act(64);
         live
     }
 
+    /// Reads one instruction from the script, and applies it to the node.
     fn step(&mut self, script: &mut Script<'_>) {
         self.now += Duration::from_millis(u64::from(script.byte() % 64));
         let effects_max = 64 + 8 * self.others;
@@ -412,6 +435,7 @@ impl Live {
                 _ => Input::LocalAddresses((0..script.byte() % 4).map(|_| address(script.byte() % 8).ip()).collect()),
             },
         };
+
         let _ = self.core.handle(self.now, input);
         self.act(effects_max);
     }
@@ -422,11 +446,13 @@ impl Live {
         self.act(64 + 8 * self.others);
     }
 
-    /// Returns a key that the node can open. Every second one of the few nodes is an invited backend.
+    /// Returns the sender that decryption would have reported for this message. Every second node of [`FEW`] counts as
+    /// an invited backend.
     fn sender(&self, bytes: &[u8]) -> Sender {
         let inner = message::split_hop(bytes).map_or(bytes, |(_, inner)| inner);
         let node = message::decode(inner).map(|(stamp, _)| stamp.node);
         let invited = FEW.iter().skip(1).step_by(2).find(|(id, _)| Some(*id) == node);
+
         let is_balancer = self.me.pass.is_none();
         match (invited, self.keyring.ids().next()) {
             (Some((_, pass)), Some(key)) if is_balancer => Sender::Invited(pass.digest(), key),
@@ -447,7 +473,7 @@ impl Live {
         }
     }
 
-    /// Checks the effects of one step, of which there may be at most `limit`.
+    /// Drains and checks the node's effects after one step. There may be at most `limit` of them.
     fn act(&mut self, limit: usize) {
         let mut count = 0;
         while let Some(effect) = self.core.next_effect() {
@@ -482,7 +508,7 @@ impl Live {
         self.others = roster.members.len();
     }
 
-    /// Creates a valid message from one of a few nodes, mostly for this run.
+    /// Generates a well-formed message, usually from one of the [`FEW`] nodes and addressed to the node under test.
     fn message(&self, script: &mut Script<'_>) -> Vec<u8> {
         let from = self.identity(script);
         let to = match script.byte() {
@@ -492,6 +518,7 @@ impl Live {
             _ => Tag::of(self.me.node),
         };
         let stamp = Stamp { node: from.node, to, addr: from.addr, version: script.number() as u32 };
+
         let number = script.number();
         let body = match script.byte() % 16 {
             0..=7 => {
@@ -538,6 +565,7 @@ impl Live {
             _ if number % 4 == 3 => Message::Time(number),
             _ => Message::NewerEpoch(number),
         };
+
         message::encode(&stamp, body)
     }
 
@@ -582,14 +610,17 @@ impl Live {
             11 => foca::Message::ForwardedAck { origin: about, probe_number },
             _ => foca::Message::Gossip,
         };
+
         let dst = match script.byte() {
             0 => self.identity(script),
             1 => Identity::unknown_at(self.me.addr),
             _ => self.me,
         };
+
         let header = Header { src: from, src_incarnation: script.number() as u16, dst, message };
         let mut packet = BytesMut::with_capacity(2048);
         Codec.encode_header(&header, &mut packet).expect("the buffer is large enough");
+
         let count = script.byte() % 32;
         packet.extend(u16::from(count).to_be_bytes());
         for _ in 0..count {
@@ -600,7 +631,8 @@ impl Live {
         packet.to_vec()
     }
 
-    /// Returns one of a few nodes at a few addresses, so that their messages concern each other. Rarely one of 65,536.
+    /// Generates an identity. It is usually one of a few nodes at a few addresses, so that generated messages refer to
+    /// the same members. Rarely it is one of 65,536 other nodes.
     fn identity(&self, script: &mut Script<'_>) -> Identity {
         let node = script.byte();
         if node == 255 {
@@ -608,6 +640,7 @@ impl Live {
             let address = SocketAddr::from(([10, 1, (many >> 8) as u8, many as u8], 7377));
             return Identity::new(address, script.number(), NodeId(1000 + u64::from(many)));
         }
+
         let address = if script.byte() == 1 { address(script.byte()) } else { address(node % 8 + 1) };
         let pass = (node % 2 == 1).then(|| FEW[usize::from(node % 8)].1.digest());
         Identity { pass, ..Identity::new(address, script.number(), self.node(node)) }
@@ -622,14 +655,14 @@ impl Live {
     }
 }
 
-/// Returns a problem with each application of a member.
+/// Returns feedback that rejects every application of a member.
 fn refusals(member: &scrimp_model::member::Member) -> OfferFeedback {
     let apps = member.offer.iter().flat_map(|offer| &offer.apps);
     let refused = |app: &App| OfferProblem::Refused(app.name.clone(), app.paths_text().into());
     OfferFeedback { problems: apps.map(|(app, _)| refused(app)).collect(), ..OfferFeedback::default() }
 }
 
-/// Returns an address. The node's own has the number 0.
+/// Maps a byte to a gossip address. 0 is the address of the node under test, and 252 to 255 are unusual addresses.
 fn address(number: u8) -> SocketAddr {
     match number {
         255 => ([0, 0, 0, 0], 0).into(),
@@ -653,10 +686,11 @@ fn state(number: u8) -> AppState {
 fn apps(script: &mut Script<'_>) -> Vec<App> {
     let count = match script.byte() {
         255 => 256,
-        // From about as many as fit into a datagram up to a few more.
+        // Generate lists around the size that just fits into a datagram, and larger ones.
         some @ 200.. => usize::from(some - 190),
         few => usize::from(few % 5),
     };
+
     let domains = usize::from(script.byte() % 4);
     let mut apps: Vec<App> = (0..count)
         .map(|nth| {
@@ -675,6 +709,7 @@ fn apps(script: &mut Script<'_>) -> Vec<App> {
             app
         })
         .collect();
+
     apps.sort();
     apps
 }
@@ -683,7 +718,7 @@ fn apps(script: &mut Script<'_>) -> Vec<App> {
 mod tests {
     use super::*;
 
-    /// After a change of a format, the fuzzer would start from inputs that every decoder refuses.
+    /// Guards the fuzzer's corpus: after a change of a format, it could consist of inputs that every decoder rejects.
     #[test]
     fn first_inputs_of_the_fuzzer_are_valid() {
         let check = |target: &str, prefix: &str, is_valid: fn(&[u8]) -> bool| {
@@ -697,6 +732,7 @@ mod tests {
                 if target == "gossip" { decode(&bytes[1..]) } else { invite(&bytes) }
             }
         };
+
         check("invitation", "line-", |bytes| str::from_utf8(bytes).unwrap().parse::<Invitation>().is_ok());
         check("invitation", "request-", |bytes| wire::Request::decode(bytes).is_some());
         check("invitation", "claim-", |bytes| crate::invitation::decode::<wire::Claim>(bytes).is_some());

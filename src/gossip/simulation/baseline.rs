@@ -21,7 +21,8 @@ use crate::identity::Identity;
 use crate::keyring::Seal;
 
 const ANNOUNCE_DELAY: Duration = Duration::from_secs(1);
-/// The node continues for this long after its goodbye, so that others receive it.
+
+/// Time for which a node keeps running after its goodbye, so that the other members receive it.
 const LEAVE_DELAY: Duration = Duration::from_millis(300);
 
 /// A node with plain foca.
@@ -78,10 +79,11 @@ impl Plain {
             Input::Wake => self.wake(now),
             _ => {}
         }
+
         self.drain(now);
     }
 
-    /// Adds members that foca does not announce to others.
+    /// Adds members directly to foca's list, without gossiping about them.
     pub(super) fn add_members(&mut self, now: Instant, others: &[Identity]) {
         let me = *self.foca.identity();
         let others = others.iter().filter(|other| **other != me).map(|other| foca::Member::alive(*other));
@@ -108,6 +110,7 @@ impl Plain {
             let _ = self.foca.handle_timer(due.timer, &mut self.runtime);
             self.drain(now);
         }
+
         self.announce(now);
         if self.leaves_at.is_some_and(|at| at <= now) {
             self.leaves_at = None;
@@ -129,15 +132,18 @@ impl Plain {
         }
     }
 
+    /// Turns the packets, timers and notifications that foca has produced into actions and scheduled timers.
     fn drain(&mut self, now: Instant) {
         while let Some((to, packet)) = self.runtime.to_send() {
             let seal = Seal::Cluster(KeyId::default());
             self.actions.push_back(Action::Core(Effect::Send { to: to.addr, seal, message: packet.to_vec() }));
         }
+
         while let Some((after, timer)) = self.runtime.to_schedule() {
             self.timer_count += 1;
             self.timers.push(Reverse(Due { at: now + after, timer, sequence: self.timer_count }));
         }
+
         while let Some(notification) = self.runtime.to_notify() {
             let mut report = |id: Identity, state| self.actions.push_back(Action::StateChanged(id.node, state));
             match notification {
@@ -155,7 +161,7 @@ impl Plain {
     }
 }
 
-// Timers with the same deadline are handled in the order that foca requires.
+// Order timers with the same deadline by foca's own ordering, because foca requires them to be handled that way.
 impl Ord for Due {
     fn cmp(&self, other: &Self) -> std::cmp::Ordering {
         self.at

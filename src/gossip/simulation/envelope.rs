@@ -1,4 +1,5 @@
-//! Seals the messages of a simulated host. Most simulations only name the key, because encryption takes time and memory.
+//! Seals the messages of a simulated host. Encryption takes time and memory, so most simulations only append a label
+//! that identifies the key.
 
 use std::sync::Arc;
 
@@ -16,7 +17,8 @@ const LABEL_BYTES: usize = 1 + 16;
 pub(super) struct Envelope {
     pub(super) keyring: Arc<Keyring>,
     cipher: Option<Cipher>,
-    /// The key under which backends are invited, if messages are not encrypted.
+    /// The id of the cluster key that all senders are assumed to use or to be invited under, if messages are not
+    /// encrypted.
     issuer: KeyId,
 }
 
@@ -43,12 +45,14 @@ impl Envelope {
         if let Some(cipher) = &mut self.cipher {
             return cipher.seal(seal, &message);
         }
+
         let (kind, name) = match seal {
             Seal::Cluster(_) => (0, [0; 16]),
             Seal::ToBalancer => (1, self.keyring.pass.0),
             Seal::ToBackend(pass, _) => (2, pass.0),
             Seal::Mesh => (3, *self.keyring.mesh.first()?.0.first_chunk()?),
         };
+
         message.push(kind);
         message.extend(name);
         Some(message)
@@ -68,6 +72,7 @@ impl Envelope {
             (3, _) if self.keyring.mesh.iter().any(|key| key.0.starts_with(name)) => Sender::Mesh,
             _ => return Err(OpenError::NotForThisNode),
         };
+
         Ok(Opened { sender, message })
     }
 }

@@ -18,6 +18,7 @@ fn cluster(seed: u64, balancers: u32, sites: &[Site]) -> Simulation {
         start(&mut sim, host, balancers);
         sim.run(50 * MS);
     }
+
     converge(&mut sim, 10 * SECOND);
     sim.run(5 * SECOND);
     sim.reset_counters();
@@ -26,11 +27,13 @@ fn cluster(seed: u64, balancers: u32, sites: &[Site]) -> Simulation {
 
 fn start(sim: &mut Simulation, host: u32, balancers: u32) {
     sim.begin(host, balancers, Seeds::Fixed(Vec::new()));
+
     let seed = match (sim.sites.of[&0], sim.sites.of[&host]) {
         (Site::Forwarded, _) => router_of(0, 7377),
         (_, Site::Ipv6) => ipv6_of(0),
         _ => address_of(0),
     };
+
     if sim.sites.of[&host] == Site::DualStack {
         sim.input(host, Input::LocalAddresses(vec![address_of(host).ip(), ipv6_of(host).ip()]));
     }
@@ -54,6 +57,7 @@ fn assert_calm(sim: &mut Simulation, time: Duration) {
     let version = sim.view_version;
     let seed = sim.seed;
     sim.run(time);
+
     assert_eq!(sim.view_version, version, "seed {seed}: a host saw another one change");
     for (host, node) in sim.alive() {
         let members = &node.roster.as_ref().unwrap().members;
@@ -69,6 +73,7 @@ fn homes_with_one_address_are_never_suspected() {
         let mut sim = cluster(seed, 2, &[Site::Open, Site::Open, HOME, HOME, HOME, Site::Open]);
         assert_eq!(sim.host(2).unwrap().addr, sim.host(3).unwrap().addr);
         assert_calm(&mut sim, testing::quick_or_usual(2, 10) * MINUTE);
+
         for balancer in 0..2 {
             let home = member(&sim, balancer, 2);
             let open = member(&sim, balancer, 5);
@@ -78,7 +83,8 @@ fn homes_with_one_address_are_never_suspected() {
     }
 }
 
-/// With 60 members, firewalls forget the flow between two backends before the next probe.
+/// The cluster has 60 members, so that firewalls forget the flow between two backends before one probes the other
+/// again.
 #[test]
 #[ignore = "slow: 60 members"]
 fn backends_without_open_ports_are_never_suspected() {
@@ -92,6 +98,7 @@ fn ipv4_and_ipv6_machines_meet_through_balancers_with_both() {
     for seed in testing::seeds(5) {
         let mut sim = cluster(seed, 2, &[Site::DualStack, Site::DualStack, Site::Ipv6, Site::Open, HOME, Site::Ipv6]);
         sim.run(10 * SECOND);
+
         assert_calm(&mut sim, MINUTE);
         let balancer = member(&sim, 2, 1);
         assert_eq!((balancer.address, balancer.is_behind_nat), (ipv6_of(1), false));
@@ -110,9 +117,11 @@ fn new_nat_address_keeps_identity_and_rotation() {
     for seed in testing::seeds(10) {
         let mut sim = cluster(seed, 2, &[Site::Open, Site::Open, HOME, HOME]);
         sim.run(70 * MS * seed as u32);
+
         sim.sites.of.insert(2, Site::Home(50_000));
         sim.run(2 * SECOND);
         assert_eq!([0, 1].map(|balancer| member(&sim, balancer, 2).address), [router_of(2, 50_000); 2], "seed {seed}");
+
         sim.run(10 * SECOND);
         assert_eq!((sim.false_removals, sim.identity_changes()), (0, 0), "seed {seed}");
     }
@@ -124,6 +133,7 @@ fn home_without_applications_keeps_its_nat_open() {
     let mut sites = [Site::Open; 60];
     sites[1] = HOME;
     let mut sim = cluster(0, 1, &sites);
+
     sim.input(1, Input::Offer(Offer::default()));
     sim.run(5 * SECOND);
     assert_calm(&mut sim, 2 * MINUTE);
@@ -133,8 +143,10 @@ fn home_without_applications_keeps_its_nat_open() {
 fn homes_find_their_restarted_balancer() {
     for (seed, down_for) in [(0, MS), (1, SECOND), (2, 5 * SECOND), (3, MINUTE)] {
         let mut sim = cluster(seed, 1, &[Site::Open, HOME, HOME, HOME, Site::Firewalled]);
+
         sim.crash(0);
         sim.run(down_for);
+
         start(&mut sim, 0, 1);
         assert!(sim.wait(6 * SECOND, Simulation::has_all_offers).is_some(), "seed {seed}");
         converge(&mut sim, 20 * SECOND);
@@ -147,10 +159,13 @@ fn backends_follow_a_balancer_to_its_new_address() {
         let mut sim = cluster(seed, 2, &[Site::Open, Site::Open, Site::Open, Site::Firewalled, HOME]);
         let moved = seed as u32 % 2;
         let address = router_of(moved, 7377);
-        // This site takes datagrams only at that address, and sends from there.
+
+        // Move the balancer: with a forwarded port, it receives datagrams only at the router's address, and sends from
+        // there.
         sim.sites.of.insert(moved, Site::Forwarded);
         sim.input(moved, Input::Advertise(address));
         sim.run(20 * SECOND);
+
         assert_eq!([2, 3, 4].map(|backend| member(&sim, backend, moved).address), [address; 3], "seed {seed}");
         assert!(sim.has_converged() && sim.has_all_offers(), "seed {seed}");
     }
@@ -160,6 +175,7 @@ fn backends_follow_a_balancer_to_its_new_address() {
 fn homes_outlive_one_of_two_balancers() {
     for seed in testing::seeds(10) {
         let mut sim = cluster(seed, 2, &[Site::Open, Site::Open, HOME, HOME, HOME, HOME, Site::Open]);
+
         sim.crash(seed as u32 % 2);
         sim.run(30 * SECOND);
         assert_eq!((sim.false_removals, sim.false_downs, sim.identity_changes()), (0, 0, 0), "seed {seed}");
@@ -167,14 +183,15 @@ fn homes_outlive_one_of_two_balancers() {
     }
 }
 
-/// Indirect probes do not replace forwarding: their three helpers may not reach the target either, and they carry no
-/// records.
+/// SWIM's indirect probes cannot replace forwarding through a balancer: their three helpers may not reach the target
+/// either, and they carry no records.
 #[test]
 fn backends_that_cannot_reach_each_other_need_forwarding() {
     let homes = [Site::Open, HOME, HOME, HOME, HOME, HOME, HOME];
     let families = [Site::DualStack, Site::Ipv6, Site::Ipv6, Site::Ipv6, Site::Ipv6, Site::Ipv6, Site::Open];
     for sites in [homes, families] {
         assert_calm(&mut cluster(0, 1, &sites), 20 * SECOND);
+
         let mut sim = Simulation::new(0, Mode::Scrimp, 10);
         sim.without = Some(Extension::Forwarding);
         for (host, site) in (0..).zip(sites) {
@@ -182,6 +199,7 @@ fn backends_that_cannot_reach_each_other_need_forwarding() {
             start(&mut sim, host, 1);
         }
         sim.run(15 * SECOND);
+
         let version = sim.view_version;
         sim.run(20 * SECOND);
         let members = sim.alive().flat_map(|(_, node)| &node.roster.as_ref().unwrap().members);
@@ -197,6 +215,7 @@ fn backends_that_cannot_reach_each_other_need_forwarding() {
 fn private_network_needs_no_forwarding() {
     let mut sim = cluster(0, 1, &[Site::Open; 6]);
     sim.run(MINUTE);
+
     let received = |host| sim.host(host).unwrap().counters.datagrams_in;
     let echoes: u64 = (1..6).map(|host| sim.host(host).unwrap().counters.echoes_out).sum();
     assert!(received(0) - echoes < received(1), "{} datagrams, {echoes} echoes", received(0));
@@ -237,11 +256,13 @@ fn no_member_changes_its_state_with_nat() {
     assert_met("nat-calm-10", 2);
 }
 
-/// The backend misses all updates about itself, and the balancer that suspects it is cut off before it can mark it as down.
+/// A suspected backend misses all updates about itself, so it cannot refute them. The balancer that suspects it is cut
+/// off before it can mark it as down. The suspicion must still be cleared.
 #[test]
 fn suspicion_that_its_member_has_missed_ends() {
     for seed in testing::seeds(20) {
         let mut sim = cluster(seed, 2, &[Site::Open, Site::Open, Site::Open, Site::Firewalled, HOME]);
+
         for (parts, millis) in
             [([0, 0, 0, 1, 0], 800), ([2, 0, 0, 1, 0], 2200), ([2, 0, 0, 0, 0], 4000), ([0; 5], 15_000)]
         {
@@ -249,6 +270,7 @@ fn suspicion_that_its_member_has_missed_ends() {
             sim.network.cut_parts = [(0, 1), (1, 0), (0, 2), (2, 0), (1, 2), (2, 1)].into();
             sim.run(millis * MS);
         }
+
         for (observer, host) in (0..5).flat_map(|observer| (0..5).map(move |host| (observer, host))) {
             assert_eq!(member(&sim, observer, host).state, MemberState::Alive, "seed {seed}: {host} at {observer}");
         }

@@ -27,7 +27,7 @@ pub(super) struct Bursts {
 pub(super) struct Network {
     /// The share of datagrams that are lost, from 0 to 1.
     pub(super) loss: f64,
-    /// The shortest and the longest delay. Delays are distributed evenly between them.
+    /// The shortest and the longest one-way delay. Delays are uniformly distributed between them.
     pub(super) delay: (Duration, Duration),
     /// The share of datagrams that arrive twice.
     pub(super) doubled: f64,
@@ -36,18 +36,18 @@ pub(super) struct Network {
     pub(super) bursts: Option<Bursts>,
     /// Blocked links, from sender to receiver.
     pub(super) cut: HashSet<(u32, u32)>,
-    /// The part of the network that each host is in.
+    /// For each host, the number of the network partition that it is in. Hosts without an entry are in part 0.
     pub(super) parts: Vec<u8>,
-    /// Blocked connections between parts, from sender to receiver.
+    /// Blocked connections between network partitions, from sender to receiver.
     pub(super) cut_parts: HashSet<(u8, u8)>,
     /// Hosts that receive nothing.
     pub(super) deaf: HashSet<u32>,
-    /// Hosts that can only communicate with one other host, which is the value.
+    /// Maps a host to the only other host with which it can communicate.
     pub(super) only: HashMap<u32, u32>,
     pub(super) links: HashMap<(u32, u32), Link>,
 }
 
-/// The state of a link with bursts.
+/// The current period of a link with burst loss: whether it is a bad one, and when it is over.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Link {
     is_bad: bool,
@@ -82,6 +82,7 @@ impl Network {
     pub(super) fn is_open(&self, from: u32, to: u32) -> bool {
         let part = |host: u32| self.parts.get(host as usize).copied().unwrap_or_default();
         let only = |host: u32, other: u32| self.only.get(&host).is_none_or(|only| *only == other);
+
         !self.deaf.contains(&to)
             && only(from, to)
             && only(to, from)
@@ -89,7 +90,7 @@ impl Network {
             && (self.cut_parts.is_empty() || !self.cut_parts.contains(&(part(from), part(to))))
     }
 
-    /// Returns the delays after which a datagram arrives. It may be lost, or arrive once or twice.
+    /// Returns the delays after which a datagram and its duplicate arrive. `None` stands for one that does not arrive.
     pub(super) fn carry(&mut self, rng: &mut StdRng, now: Instant, from: u32, to: u32) -> [Option<Duration>; 2] {
         if !self.is_open(from, to) || self.is_lost(rng, now, from, to) {
             return [None, None];
@@ -102,9 +103,9 @@ impl Network {
         [Some(first), is_duplicated.then(|| self.one_way(rng))]
     }
 
-    /// Returns the time for a question over TCP with an answer of `bytes`: one round trip to connect, one for the
-    /// question, and one for each window of the answer. The first window has 10 segments of 1,460 bytes (RFC 6928), and
-    /// each further one is twice as large. A loss costs 200 ms, the minimum retransmission timeout on Linux.
+    /// Returns the time for a request over TCP with a response of `bytes`: one round trip to connect, one for the
+    /// request, and one for each window of the response. The first window has 10 segments of 1,460 bytes (RFC 6928),
+    /// and each further one is twice as large. A loss costs 200 ms, the minimum retransmission timeout on Linux.
     pub(super) fn stream(&self, rng: &mut StdRng, bytes: usize) -> Duration {
         let mut window = 10 * 1460;
         let mut sent = 0;
@@ -114,6 +115,7 @@ impl Network {
             window *= 2;
             rounds += 1;
         }
+
         let mut took = Duration::ZERO;
         for _ in 0..rounds {
             took += self.one_way(rng) + self.one_way(rng);
@@ -121,6 +123,7 @@ impl Network {
                 took += Duration::from_millis(200);
             }
         }
+
         took
     }
 
@@ -137,14 +140,16 @@ impl Network {
             while link.until <= now {
                 link.is_bad = !link.is_bad;
                 let mean = if link.is_bad { bursts.bad } else { bursts.good };
-                // The lengths of the periods are distributed exponentially.
+                // Draw the length of the next period from an exponential distribution.
                 let time = mean.mul_f64(-rng.random_range(f64::EPSILON..1.0).ln());
                 link.until += if link.is_bad { time.min(bursts.longest) } else { time };
             }
+
             if link.is_bad {
                 loss = bursts.loss;
             }
         }
+
         loss > 0.0 && rng.random_bool(loss)
     }
 }

@@ -18,10 +18,11 @@ use super::envelope::Envelope;
 use crate::core::{Core, Dropped, Effect, Input};
 use crate::identity::Identity;
 
-/// The size of a UDP socket's receive buffer. The gossip asks for more, but Linux grants at most `rmem_max` (212,992
+/// The size of a UDP socket's receive buffer. The gossip requests more, but Linux grants at most `rmem_max` (212,992
 /// bytes by default) and doubles it.
 const INBOX_BYTES_MAX: usize = 2 * 212_992;
-/// Linux counts this much for a small datagram in addition to its bytes (`SKB_TRUESIZE`).
+
+/// The bookkeeping overhead that Linux charges to the receive buffer for each small datagram (`SKB_TRUESIZE`).
 const INBOX_OVERHEAD_BYTES: usize = 768;
 
 /// A throttled host runs only in the first [`THROTTLED_RUN`] of each [`THROTTLED_PERIOD`].
@@ -34,7 +35,7 @@ pub(super) enum NodeCore {
     PlainFoca(Box<Plain>),
 }
 
-/// Something that a node wants done.
+/// An output of a node that the simulation must carry out or record.
 #[derive(Debug)]
 pub(super) enum Action {
     Core(Effect),
@@ -75,7 +76,8 @@ impl NodeCore {
     }
 }
 
-/// Measures the CPU time of this thread, if the simulation asks for it. Time that other threads take does not count.
+/// Measures the CPU time of this thread, if the simulation has enabled that. Time that other threads take does not
+/// count.
 pub(super) struct CpuTimer(Option<Duration>);
 
 impl CpuTimer {
@@ -104,7 +106,7 @@ pub(super) enum Pace {
 }
 
 impl Pace {
-    /// Returns when the host may run next, `None` if it must be resumed first.
+    /// Returns when the host may run next, or `None` if it must be resumed first.
     pub(super) fn next_turn(self, start: Instant, now: Instant) -> Option<Instant> {
         match self {
             Self::Runs => Some(now),
@@ -159,13 +161,14 @@ pub(super) struct Counters {
     pub(super) identity_changes: u64,
     /// How often the node warned that another node uses its address.
     pub(super) times_contested: u64,
-    /// The largest number of datagrams that waited in the socket while timers were handled.
+    /// The largest number of datagrams that were still waiting in the socket when timers were handled.
     pub(super) unread: usize,
-    /// Messages that were malformed or introduced too many members. Our own nodes never send any.
+    /// Received messages that were malformed or introduced too many members. Correct nodes never send any, so tests
+    /// expect 0.
     pub(super) invalid: u64,
-    /// Messages for another run.
+    /// Received messages that were addressed to another run of the node.
     pub(super) misaddressed: u64,
-    /// Datagrams that could not be opened.
+    /// Received datagrams that could not be decrypted.
     pub(super) refused: u64,
     /// CPU time of the core, encryption included, if the simulation measures it.
     pub(super) work: Duration,
@@ -182,7 +185,7 @@ impl Counters {
         }
     }
 
-    /// Counts an error of the core.
+    /// Counts the reason for which the core has dropped a message, if it has.
     pub(super) fn count_outcome(&mut self, outcome: Result<(), Dropped>) {
         match outcome {
             Ok(()) => {}
@@ -195,11 +198,11 @@ impl Counters {
 /// How one host sees another.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct PeerView {
-    /// `None` if it does not know the other.
+    /// The peer's membership state. `None` if the observer does not know the peer.
     pub(super) state: Option<MemberState>,
-    /// Whether a balancer would take the other out of rotation.
+    /// Whether a balancer with this view would take the peer out of rotation.
     pub(super) is_removed: bool,
-    /// Identifies the offer by the weight of its first application; 0 without an offer.
+    /// Identifies the peer's offer by the weight of its first application; 0 without an offer.
     pub(super) offer: u16,
     pub(super) is_draining: bool,
 }
@@ -244,32 +247,34 @@ pub(super) struct Host {
     pub(super) addr: SocketAddr,
     pub(super) pace: Pace,
     pub(super) inbox: Inbox,
-    /// Other results that arrived while the host could not run.
+    /// Results of asynchronous operations that arrived while the host was paused or throttled.
     pub(super) delayed: Vec<super::queue::Completion>,
-    /// The time of the planned wake event.
+    /// The time of the scheduled wake event.
     pub(super) wake_at: Option<Instant>,
     pub(super) has_turn_planned: bool,
     pub(super) envelope: Envelope,
     pub(super) identity: Identity,
     pub(super) counters: Counters,
-    /// How it sees each host. The entry of the host itself is unused.
+    /// How this host sees each host, by index. Its own entry is unused.
     pub(super) view: Vec<PeerView>,
-    /// The number of other hosts that it sees as active.
+    /// The number of other hosts that this host sees as active.
     pub(super) active: usize,
-    /// The number of nodes that its last roster showed as active although they had ended.
+    /// The number of nodes that this host's last roster showed as active although they had stopped.
     pub(super) ghosts: usize,
-    /// Whether the case pauses, throttles or cuts off this host. Verdicts by it and about it do not count as false.
+    /// Whether the scenario pauses, throttles or cuts off this host. Marking it as down then does not count as an
+    /// error, and its own verdicts are left out of the totals.
     pub(super) is_impaired: bool,
     pub(super) is_leaving: bool,
     pub(super) has_left: bool,
     pub(super) roster: Option<Arc<Roster>>,
     pub(super) indexes: Arc<BTreeMap<Topic, Indexes>>,
     pub(super) join: Option<Arc<JoinReport>>,
+    /// How often the node has reported that its record was delivered.
     pub(super) times_heard: u32,
     /// The number of reads of the seed store while alone. `None` if the node does not use the store.
     pub(super) store_reads: Option<u32>,
     pub(super) pools: Option<Pools>,
-    /// How often a route disappeared, so that its clients got 404 in place of 503.
+    /// How often a route disappeared from the pools, so that its clients got 404 instead of 503.
     pub(super) routes_lost: u64,
 }
 

@@ -1,4 +1,4 @@
-//! Future events in the order of their time. Events for the same time happen in the order in which they were planned.
+//! Future events in the order of their time. Events for the same time happen in the order in which they were scheduled.
 
 use std::cmp::Ordering;
 use std::collections::BinaryHeap;
@@ -13,11 +13,11 @@ use scrimp_model::Failure;
 pub(super) enum Event {
     /// A datagram arrives at a host.
     Datagram { from: SocketAddr, to: u32, bytes: Vec<u8> },
-    /// The deadline of a host's node has come. The host ignores the event if it has planned another one since.
+    /// The deadline of a host's node has come. The host ignores the event if it has scheduled another wake-up since.
     Wake { host: u32 },
     /// A paused or throttled host may run again.
     Turn { host: u32, run: u32 },
-    /// An operation ends that this run of the host has started.
+    /// An asynchronous operation for this run of the host finishes.
     Completion { host: u32, run: u32, completion: Completion },
     /// A host reads the seed store.
     Read { host: u32, run: u32 },
@@ -25,14 +25,14 @@ pub(super) enum Event {
     Write { host: u32, run: u32 },
 }
 
-/// The end of an operation.
+/// The result of an asynchronous operation.
 #[derive(Debug)]
 pub(super) enum Completion {
     /// The applications of another host arrive over TCP.
     Apps(Arc<[u8]>),
-    /// A seed was contacted over TCP.
+    /// A seed that is silent over UDP was contacted over TCP, to find out why.
     Contacted { addr: SocketAddr, outcome: Failure },
-    /// A read of the seed store ends.
+    /// A read of the seed store has returned these addresses.
     Found(Vec<SocketAddr>),
 }
 
@@ -65,7 +65,7 @@ impl Queue {
     }
 }
 
-// The heap returns the greatest entry first, so the earliest entry must be the greatest.
+// `BinaryHeap` returns the greatest entry first, so reverse the order to get the earliest event first.
 impl Ord for Entry {
     fn cmp(&self, other: &Self) -> Ordering {
         (other.due, other.sequence).cmp(&(self.due, self.sequence))

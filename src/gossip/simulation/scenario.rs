@@ -21,8 +21,10 @@ use crate::core::{DATAGRAM_BYTES_MAX, Extension, Input};
 use crate::record::encode_apps;
 
 const HOUR: Duration = Duration::from_secs(3600);
-/// The period of the gossip, in which the spreading of changes is measured.
+
+/// The gossip interval. It is the unit in which the spreading of changes is measured.
 const INTERVAL: Duration = Duration::from_millis(200);
+
 /// If something takes longer than this, the benchmark reports that it never happens.
 const NEVER: Duration = Duration::from_secs(600);
 
@@ -35,9 +37,9 @@ pub struct Setup {
     pub mode: Mode,
     /// Whether to run a shorter version.
     pub quick: bool,
-    /// The extension of our core that is disabled.
+    /// The extension of the gossip protocol that is disabled, to measure its effect.
     pub(super) without: Option<Extension>,
-    /// With a number of balancers, every second backend is behind NAT.
+    /// If set, every second backend is behind NAT. The value is the number of balancers.
     pub(super) homes: Option<u32>,
 }
 
@@ -93,7 +95,7 @@ impl Goal {
 /// A measured quantity, with one or more values from each run.
 #[derive(Debug, Clone)]
 pub struct Measure {
-    /// Its name for the user.
+    /// The name in the benchmark's output.
     pub name: &'static str,
     /// The unit of its values.
     pub unit: &'static str,
@@ -103,7 +105,7 @@ pub struct Measure {
     pub values: Vec<f64>,
 }
 
-/// Returns the smallest of the sorted values that at least this share of them does not exceed, and NaN without values.
+/// Returns the nearest-rank percentile of sorted values, with `share` from 0 to 1. Returns NaN if there are no values.
 #[must_use]
 pub fn percentile(sorted: &[f64], share: f64) -> f64 {
     let index = (sorted.len() as f64 * share).ceil() as usize;
@@ -116,7 +118,8 @@ impl Measure {
     pub fn is_met(&self) -> bool {
         let goal = &self.goal;
         let limits = [(goal.p50, 0.5), (goal.p99, 0.99), (goal.p999, 0.999), (goal.max, 1.0)];
-        // Without values the percentile is NaN, which is not within any limit.
+
+        // A measure without values fails every limit, because its percentile is NaN.
         limits.into_iter().all(|(limit, share)| limit.is_none_or(|limit| percentile(&self.values, share) <= limit))
     }
 }
@@ -126,13 +129,13 @@ type Run = Box<dyn Fn(&Setup) -> Vec<Measure> + Send + Sync>;
 
 /// A case of the benchmark.
 pub struct Case {
-    /// Its name on the command line.
+    /// The name that selects the case on the command line.
     pub name: String,
     /// The default number of seeds.
     pub seeds: u64,
     /// Whether plain foca can run it for comparison.
     pub has_baseline: bool,
-    /// Whether it measures CPU time, so that no other run may disturb it.
+    /// Whether the case measures CPU time, and so must not run in parallel with others.
     pub runs_alone: bool,
     run: Run,
 }
@@ -155,6 +158,8 @@ impl Case {
 #[must_use]
 pub fn cases() -> Vec<Case> {
     let mut cases = Vec::new();
+
+    // Failure detection and false positives.
     for size in [10, 50, 200] {
         cases.push(case(format!("stop-using-dead-{size}"), move |setup| stop_using_dead(setup, size)));
     }
@@ -162,6 +167,8 @@ pub fn cases() -> Vec<Case> {
         let run = move |setup: &Setup| false_removals(setup, size, 0.3, setup.pick(HOUR, 5 * MINUTE));
         cases.push(case(format!("false-removals-30-{size}"), run));
     }
+
+    // Backends behind NAT.
     for size in [10, 150] {
         let run = move |setup: &Setup| stop_using_dead(&setup.with_homes(BALANCERS), size);
         cases.push(case(format!("nat-stop-using-dead-{size}"), run).without_baseline());
@@ -172,6 +179,8 @@ pub fn cases() -> Vec<Case> {
         cases.push(case(format!("nat-false-removals-30-{size}-lb{balancers}"), run).without_baseline());
     }
     cases.push(case("nat-calm-10", |setup| calm(&setup.with_homes(1), 10)).without_baseline());
+
+    // Impaired nodes and networks.
     cases.push(case("bursts-50", |setup| bursts(setup, 50)));
     cases.push(case("restart-storm-50", |setup| restart_storm(setup, 50, setup.pick(5 * MINUTE, 2 * MINUTE))));
     cases.push(case("throttled-50", |setup| throttled(setup, 50, setup.pick(HOUR, 5 * MINUTE))));
@@ -180,6 +189,8 @@ pub fn cases() -> Vec<Case> {
     cases.push(case("deaf-50", |setup| deaf(setup, 50)));
     cases.push(case("one-link-50", |setup| one_link(setup, 50)));
     cases.push(case("partition-50", |setup| partition(setup, 50)));
+
+    // The speed and the cost of spreading changes.
     cases.push(case("cold-start-50", |setup| cold_start(setup, 50, 3.0)));
     for (size, goal) in [(10, 6.0), (100, 8.0)] {
         cases.push(case(format!("change-{size}"), move |setup| change(setup, size, goal)));
@@ -189,6 +200,8 @@ pub fn cases() -> Vec<Case> {
         cases.push(case(format!("traffic-{size}"), move |setup| traffic(setup, size)));
     }
     cases.push(case("metadata-100", |setup| metadata(setup, 100)).without_baseline());
+
+    // Recovery from restarts, outages and changes of the configuration.
     cases.push(case("restart-10", restart));
     cases.push(case("cluster-restart-20", cluster_restart));
     cases.push(case("late-balancers-10", late_balancers));
@@ -199,6 +212,8 @@ pub fn cases() -> Vec<Case> {
     cases.push(case("duplicate-address-10", duplicate_address));
     cases.push(case("ghosts-50", |setup| ghosts(setup, 50)));
     cases.push(case("key-rotation-20", |setup| key_rotation(setup, 20)).without_baseline());
+
+    // Long-running cases.
     for size in [100, 1000] {
         let case = case(format!("work-{size}"), move |setup| work(setup, size));
         cases.push(Case { seeds: 4, runs_alone: true, ..case });
@@ -209,6 +224,7 @@ pub fn cases() -> Vec<Case> {
     let run = |setup: &Setup| false_removals(setup, 50, 0.05, setup.pick(24 * HOUR, 10 * MINUTE));
     cases.push(case("false-removals-5-50", run));
     cases.push(case("churn-500", |setup| churn(setup, 500, setup.pick(HOUR, 5 * MINUTE))));
+
     cases
 }
 
@@ -222,7 +238,8 @@ impl Case {
     }
 }
 
-/// Shows what an extension of foca is good for: a case is run with and without it.
+/// An ablation study: a case is run with and without one of our extensions of foca, to show what the extension is good
+/// for.
 #[derive(Debug)]
 pub struct Ablation {
     /// The name of the extension.
@@ -261,6 +278,7 @@ pub fn ablations() -> Vec<Ablation> {
         (JoinRetries, "late-balancers-10", "converged after the balancers started"),
         (NewerEpochNotice, "restart-10", "converged after restart with clock 1 h back"),
     ];
+
     let case_named = |name: &str| cases().into_iter().find(|case| case.name == name).expect("the case exists");
     let ablation =
         |(extension, name, what)| Ablation { name: format!("{extension:?}"), case: case_named(name), what, extension };
@@ -281,6 +299,7 @@ pub(crate) fn offer(apps: usize, domains: usize, tag: u16) -> Offer {
             Port::new(80).expect("a valid port"),
         )
     };
+
     let mut offer = Offer::new((0..apps).map(|i| (app(i), AppState::Ready)).collect());
     for (app, _) in &mut offer.apps {
         app.normalize();
@@ -337,7 +356,8 @@ impl Simulation {
         self.wait(limit, |sim| sim.has_converged() && sim.has_all_offers())
     }
 
-    /// Returns for each balancer the seconds from `began` until its view of the watched host met a condition for good.
+    /// Returns for each balancer the seconds from `began` until its view of the watched host met a condition, and kept
+    /// meeting it. Infinity if that did not happen.
     fn times_seen_by_balancers(
         &self,
         balancers: u32,
@@ -358,6 +378,7 @@ impl Simulation {
 fn converged_cluster(setup: &Setup, size: u32, balancers: u32, network: Network) -> Simulation {
     let mut sim = setup.simulation(size);
     form_cluster(&mut sim, size, balancers);
+
     sim.network = network;
     sim.reset_counters();
     sim
@@ -367,15 +388,18 @@ fn converged_cluster(setup: &Setup, size: u32, balancers: u32, network: Network)
 fn form_cluster(sim: &mut Simulation, size: u32, balancers: u32) {
     for host in 0..size {
         sim.join(host, balancers);
-        // Start large clusters in about 100 groups, because each step costs every host another roster.
+        // Start large clusters in about 100 groups. Running the simulation after every single join would be slow,
+        // because each host would build a new roster each time.
         if host.is_multiple_of(1 + size / 100) {
             sim.run(10 * MS);
         }
     }
+
     if sim.mode == Mode::PlainFoca {
         sim.introduce_all();
     }
-    // Plain foca may not converge in time. The case then measures it as it is.
+
+    // Ignore a timeout: plain foca may not converge in time, and the case then measures it as it is.
     let _ = sim.converge(NEVER);
     sim.run(20 * SECOND);
 }
@@ -409,23 +433,27 @@ fn removals(sim: &Simulation) -> Vec<Measure> {
 pub(super) fn stop_using_dead(setup: &Setup, size: u32) -> Vec<Measure> {
     let mut sim = converged_cluster(setup, size, BALANCERS, ordinary(0.05));
     let mut times = Vec::new();
+
     for _ in 0..setup.pick(10, 3) {
         let victim = sim.any_backend(BALANCERS);
         sim.watched = Some(victim);
         sim.view_changes.clear();
         sim.crash(victim);
+
         let began = sim.now;
         let is_out = |seen: &super::PeerView| seen.is_removed || seen.state.is_none();
         let all_out = |sim: &Simulation| (0..BALANCERS).all(|balancer| is_out(&sim.seen(balancer, victim)));
         sim.wait(MINUTE, all_out);
         times.extend(sim.times_seen_by_balancers(BALANCERS, began, is_out));
         sim.watched = None;
+
         sim.run(SECOND);
         sim.join(victim, BALANCERS);
         sim.converge(MINUTE);
         let delay = SECOND * sim.rng.random_range(1..5);
         sim.run(delay);
     }
+
     let goal = Goal { p50: Some(1.6), p99: Some(2.0), ..Goal::SHOWN };
     let mut measures = vec![measure("power off until out of rotation", "s", goal, times)];
     measures.push(count("healthy backends removed", Goal::ZERO, sim.false_removals));
@@ -435,20 +463,23 @@ pub(super) fn stop_using_dead(setup: &Setup, size: u32) -> Vec<Measure> {
 pub(super) fn false_removals(setup: &Setup, size: u32, loss: f64, time: Duration) -> Vec<Measure> {
     let mut sim =
         converged_cluster(setup, size, setup.homes.unwrap_or_else(|| BALANCERS.min(size / 2)), ordinary(loss));
+
     sim.run(time);
     sim.network.loss = Network::ordinary().loss;
     let converged = sim.converge(NEVER);
+
     let mut measures = removals(&sim);
     measures.push(took("converged after the loss ended", 20.0, converged));
     measures
 }
 
-/// Nothing fails and nothing is lost, so nobody should be suspected.
+/// Runs a cluster without failures or packet loss, in which no member should be suspected.
 pub(super) fn calm(setup: &Setup, size: u32) -> Vec<Measure> {
     let mut sim = converged_cluster(setup, size, setup.homes.unwrap_or(BALANCERS), Network::default());
     sim.run(10 * SECOND);
     let before = sim.view_version;
     sim.run(setup.pick(10 * MINUTE, MINUTE));
+
     let members = sim.alive().filter_map(|(_, node)| node.roster.as_ref()).flat_map(|roster| &roster.members);
     vec![
         count("changes in member lists", Goal::ZERO, sim.view_version - before),
@@ -457,16 +488,18 @@ pub(super) fn calm(setup: &Setup, size: u32) -> Vec<Measure> {
 }
 
 pub(super) fn bursts(setup: &Setup, size: u32) -> Vec<Measure> {
-    // Bursts in both directions can follow each other and then last 1 s together. A longer outage could not be told
-    // from a dead machine, which balancers have to notice within 2 s.
+    // Limit a burst to 500 ms, because bursts in both directions can follow each other and then last 1 s together. A
+    // longer outage would be indistinguishable from a dead machine, which balancers have to notice within 2 s.
     let bursts = Bursts { good: 10 * SECOND, bad: 500 * MS, longest: 500 * MS, loss: 0.9 };
     let mut sim = converged_cluster(setup, size, BALANCERS, Network { bursts: Some(bursts), ..ordinary(0.01) });
+
     sim.run(setup.pick(HOUR, 5 * MINUTE));
     removals(&sim)
 }
 
 pub(super) fn churn(setup: &Setup, size: u32, time: Duration) -> Vec<Measure> {
     let mut sim = converged_cluster(setup, size, BALANCERS, ordinary(0.05));
+
     let minutes = time.as_secs() / 60;
     for minute in 0..minutes {
         match minute % 3 {
@@ -491,9 +524,11 @@ pub(super) fn churn(setup: &Setup, size: u32, time: Duration) -> Vec<Measure> {
 /// meantime, and many are gone at the same time.
 pub(super) fn restart_storm(setup: &Setup, size: u32, time: Duration) -> Vec<Measure> {
     let mut sim = converged_cluster(setup, size, BALANCERS, ordinary(0.01));
+
     let mut order: Vec<u32> = (0..size).collect();
     order.shuffle(&mut sim.rng);
     let (restarting, staying) = order.split_at(size as usize / 2);
+
     let mut steps = Vec::new();
     for host in restarting {
         let down_at = time.mul_f64(sim.rng.random_range(0.0..1.0));
@@ -501,16 +536,19 @@ pub(super) fn restart_storm(setup: &Setup, size: u32, time: Duration) -> Vec<Mea
         steps.extend([(down_at, *host, false), (down_at + down_for, *host, true)]);
     }
     steps.sort();
+
     let began = sim.now;
     for (due, host, is_start) in steps {
         let delay = began + due - sim.now;
         sim.run(delay);
         if is_start { sim.join(host, BALANCERS) } else { sim.crash(host) }
     }
+
     let converged = sim.converge(NEVER);
     sim.run(MINUTE);
+
     vec![
-        // Restarted nodes count as healthy.
+        // These counts include the restarted nodes, which are healthy as soon as they run again.
         count("healthy backends removed", Goal::ZERO, sim.false_removals),
         count("healthy members marked as down", Goal::SHOWN, sim.false_downs),
         count("identity changes of other members", Goal::ZERO, sim.identity_changes_of(|host| staying.contains(&host))),
@@ -525,6 +563,7 @@ pub(super) fn restart_storm(setup: &Setup, size: u32, time: Duration) -> Vec<Mea
 
 pub(super) fn throttled(setup: &Setup, size: u32, time: Duration) -> Vec<Measure> {
     let mut sim = converged_cluster(setup, size, BALANCERS, ordinary(0.01));
+
     // With odd seeds one of the throttled hosts is a balancer.
     let victim = sim.any_victim(BALANCERS);
     sim.throttle(victim);
@@ -532,7 +571,9 @@ pub(super) fn throttled(setup: &Setup, size: u32, time: Duration) -> Vec<Measure
         let host = sim.any_backend(BALANCERS);
         sim.throttle(host);
     }
+
     sim.run(time);
+
     vec![
         count("healthy backends removed by healthy balancers", Goal::ZERO, sim.false_removals),
         count("healthy members marked as down by healthy ones", Goal::ZERO, sim.false_downs),
@@ -547,14 +588,17 @@ pub(super) fn throttled(setup: &Setup, size: u32, time: Duration) -> Vec<Measure
 
 pub(super) fn paused(setup: &Setup, size: u32) -> Vec<Measure> {
     let mut sim = converged_cluster(setup, size, BALANCERS, ordinary(0.01));
+
     let victim = sim.any_victim(BALANCERS);
     sim.pause(victim);
     sim.run(MINUTE);
     let unaware = (0..size).filter(|other| *other != victim && sim.seen(*other, victim).is_active()).count();
+
     sim.reset_counters();
     sim.resume(victim);
     let converged = sim.converge(NEVER);
     sim.run(MINUTE);
+
     vec![
         count("members that still saw the paused node as active", Goal::ZERO, unaware as u64),
         took("converged after the pause", 3.0, converged),
@@ -580,6 +624,7 @@ pub(super) fn stuttering(setup: &Setup, size: u32) -> Vec<Measure> {
         sim.pause(victim);
         let pause = MS * sim.rng.random_range(1000..10_000);
         sim.run(pause);
+
         sim.reset_counters();
         sim.resume(victim);
         let running = MS * sim.rng.random_range(2000..5000);
@@ -589,6 +634,7 @@ pub(super) fn stuttering(setup: &Setup, size: u32) -> Vec<Measure> {
         removed += sim.false_removals;
         down += sim.false_downs - sim.false_downs_of.get(&victim).copied().unwrap_or_default();
     }
+
     vec![
         count("false verdicts by the stuttering node", Goal::ZERO, verdicts),
         count("healthy backends removed", Goal::ZERO, removed),
@@ -623,13 +669,15 @@ fn measure_impaired(mut sim: Simulation, victim: u32) -> Vec<Measure> {
     let victim_renewed = sim.identity_changes_of(|host| host == victim);
     let is_marked_down = |host: u32| sim.seen(victim, host).state == Some(MemberState::Down);
     let marked_down = sim.alive().filter(|(host, _)| is_marked_down(*host)).count();
+
     sim.network.deaf.clear();
     sim.network.only.clear();
     sim.set_impaired(victim, false);
     sim.reset_counters();
     let converged = sim.converge(NEVER);
     sim.run(MINUTE);
-    // The victim itself is left out: messages from before the repair may still mark it as down.
+
+    // Do not count verdicts about the victim: messages from before the repair may still mark it as down.
     let down_later = sim.false_downs - sim.false_downs_of.get(&victim).copied().unwrap_or_default();
     vec![
         count("others removed by healthy balancers", Goal::ZERO, removed),
@@ -652,8 +700,9 @@ pub(super) fn partition(setup: &Setup, size: u32) -> Vec<Measure> {
     let mut sim = setup.simulation(size);
     sim.keeps_pools = true;
     form_cluster(&mut sim, size, 4);
-    // Each backend also has an application of its own. In the other half of the network its pool has no reachable
-    // backend.
+
+    // Give each backend an application of its own. During the partition, that pool has no reachable backend in the
+    // other half, which must not make its route disappear.
     for host in 4..size {
         let mut own = offer(1, 1, 1);
         let (mut app, state) = own.apps[0].clone();
@@ -663,14 +712,17 @@ pub(super) fn partition(setup: &Setup, size: u32) -> Vec<Measure> {
         sim.input(host, Input::Offer(own));
     }
     sim.run(5 * SECOND);
+
     sim.network = ordinary(0.01);
     sim.network.parts = (0..size).map(|host| (host % 2) as u8).collect();
     sim.network.cut_parts = [(0, 1), (1, 0)].into();
     sim.reset_counters();
     sim.run(2 * MINUTE);
+
     sim.network.cut_parts.clear();
     let converged = sim.converge(NEVER);
     sim.run(MINUTE);
+
     let mut measures = vec![
         took("converged after the partition ended", 20.0, converged),
         count("members marked as down within a half", Goal::SHOWN, sim.false_downs),
@@ -691,6 +743,7 @@ pub(super) fn cold_start(setup: &Setup, size: u32, goal: f64) -> Vec<Measure> {
     for host in 0..size {
         sim.begin(host, BALANCERS, Seeds::Store);
     }
+
     let converged = sim.converge(NEVER);
     vec![took("converged", goal, converged), count("identity changes", Goal::SHOWN, sim.identity_changes())]
 }
@@ -707,6 +760,7 @@ pub(super) fn change(setup: &Setup, size: u32, goal: f64) -> Vec<Measure> {
     let others = move |sim: &Simulation, host: u32| -> Vec<u32> {
         sim.alive().map(|(other, _)| other).filter(|other| *other != host).collect()
     };
+
     for tag in 2..setup.pick(50, 5) + 2 {
         if sim.mode == Mode::Scrimp {
             let host = sim.any_backend(BALANCERS);
@@ -725,12 +779,14 @@ pub(super) fn change(setup: &Setup, size: u32, goal: f64) -> Vec<Measure> {
         sim.wait(10 * SECOND, |sim| others.iter().any(|other| sees_newcomer(sim, other)));
         joins.push(intervals(sim.wait(30 * SECOND, |sim| others.iter().all(|other| sees_newcomer(sim, other)))));
         sim.run(2 * SECOND);
+
         sim.leave(newcomer);
         let is_gone = |sim: &Simulation| others.iter().all(|other| !sim.seen(*other, newcomer).is_active());
         leaves.push(intervals(sim.wait(30 * SECOND, is_gone)));
         sim.run(2 * SECOND);
         sim.crash(newcomer);
     }
+
     let goal = Goal { p999: Some(goal), ..Goal::SHOWN };
     let mut measures = vec![
         measure("join, from the first member that sees it", "×0.2 s", goal, joins),
@@ -747,35 +803,43 @@ pub(super) fn drain(setup: &Setup, size: u32) -> Vec<Measure> {
     let balancers = 5;
     let mut sim = converged_cluster(setup, size, balancers, ordinary(0.05));
     let mut times = Vec::new();
+
     for _ in 0..setup.pick(50, 20) {
         let host = sim.any_backend(balancers);
         let mut draining = offer(1, 1, 1);
         draining.apps[0].1 = AppState::Draining;
         sim.input(host, Input::Offer(draining));
+
         let all_know = |sim: &Simulation| (0..balancers).all(|balancer| sim.seen(balancer, host).is_draining);
         times.push(seconds(sim.wait(MINUTE, all_know)) * 1000.0);
+
         sim.run(SECOND);
         sim.input(host, Input::Offer(offer(1, 1, 1)));
         let delay = MS * sim.rng.random_range(1000..2000);
         sim.run(delay);
     }
+
     let goal = Goal { p99: Some(250.0), ..Goal::SHOWN };
     vec![measure("until all five balancers know it", "ms", goal, times)]
 }
 
 pub(super) fn traffic(setup: &Setup, size: u32) -> Vec<Measure> {
     let mut sim = converged_cluster(setup, size, BALANCERS.min(size / 2), ordinary(0.01));
-    // Let the traffic from forming the cluster end.
+
+    // Wait until the traffic from forming the cluster has stopped.
     sim.run(MINUTE);
     sim.reset_counters();
-    // Announcements go to random members. This is long enough to even that out.
+
+    // Measure for 2 minutes. Announcements go to random members, and this is long enough to even that out.
     let time = 120.0;
     sim.run(Duration::from_secs_f64(time));
+
     let rates = |counter: fn(&super::Counters) -> u64| -> Vec<f64> {
         sim.alive().map(|(_, host)| counter(&host.counters) as f64 / time).collect()
     };
     let kilobytes = |rates: Vec<f64>| rates.into_iter().map(|rate| rate / 1000.0).collect();
     let steady = rates(|counters| counters.bytes_out - counters.echo_bytes_out);
+
     vec![
         measure("sent by a node, without echoes", "kB/s", Goal::max(0.8), kilobytes(steady)),
         measure(
@@ -799,7 +863,9 @@ pub(super) fn large_offer(host: u32) -> Offer {
         }
         offer
     };
-    // The longest domain names that fit. Host 999 determines them, because higher numbers take more bytes.
+
+    // Find the longest domain names with which the offer still fits. Use host 999, because the names contain the host
+    // number, and a three-digit one is the worst case.
     static LENGTH: OnceLock<usize> = OnceLock::new();
     let length = *LENGTH.get_or_init(|| {
         let bytes = |offer: &Offer| {
@@ -808,13 +874,15 @@ pub(super) fn large_offer(host: u32) -> Offer {
         let fits = |offer: &Offer| bytes(offer) <= OFFER_BYTES_MAX && offer.check().is_ok();
         (1..60).rev().find(|length| fits(&make(999, *length))).unwrap_or(1)
     });
+
     make(host, length)
 }
 
-/// All nodes have offers of maximum size, which balancers fetch over TCP.
+/// All backends have offers of maximum size, which reach the balancers over TCP.
 pub(super) fn metadata(setup: &Setup, backends: u32) -> Vec<Measure> {
     let mut sim = setup.simulation(backends + BALANCERS);
     sim.network = Network::ordinary();
+
     for host in 0..backends + BALANCERS {
         let role = if host < BALANCERS { Role::Balancer } else { Role::Backend };
         let seeds = Seeds::Fixed((0..BALANCERS).collect());
@@ -822,6 +890,7 @@ pub(super) fn metadata(setup: &Setup, backends: u32) -> Vec<Measure> {
         sim.run(20 * MS);
         sim.start(start);
     }
+
     let converged = sim.converge(MINUTE);
     let largest =
         measure("largest datagram", "B", Goal::max(DATAGRAM_BYTES_MAX as f64), vec![sim.largest_datagram as f64]);
@@ -833,6 +902,7 @@ pub(super) fn work(setup: &Setup, size: u32) -> Vec<Measure> {
     let mut sim = setup.simulation(size);
     sim.seals = true;
     form_cluster(&mut sim, size, BALANCERS);
+
     sim.network = ordinary(0.01);
     sim.reset_counters();
     sim.measures_work = true;
@@ -847,6 +917,7 @@ pub(super) fn work(setup: &Setup, size: u32) -> Vec<Measure> {
         spent += host.counters.work;
         shares.push(host.counters.work.as_secs_f64() / time * 100.0);
     }
+
     let per_packet = spent.as_secs_f64() * 1e6 / packets.max(1) as f64;
     let share = if size <= 100 { Goal::max(0.1) } else { Goal::SHOWN };
     vec![
@@ -859,12 +930,14 @@ pub(super) fn work(setup: &Setup, size: u32) -> Vec<Measure> {
 /// row.
 pub(super) fn restart(setup: &Setup) -> Vec<Measure> {
     let mut sim = converged_cluster(setup, 10, BALANCERS, ordinary(0.01));
+
     let mut after = |clock_back: Duration| -> Vec<f64> {
         let round = |round| {
             let host = sim.any_backend(BALANCERS);
             sim.crash(host);
             let down_for = MS * sim.rng.random_range(100..20_000);
             sim.run(down_for);
+
             let start = |sim: &mut Simulation| {
                 let seeds = Seeds::Fixed((0..BALANCERS).collect());
                 sim.start(Start { clock_back, ..Start::new(host, Role::Backend, seeds, offer(1, 1, 1)) });
@@ -876,12 +949,14 @@ pub(super) fn restart(setup: &Setup) -> Vec<Measure> {
                 sim.crash(host);
                 start(&mut sim);
             }
+
             let converged = seconds(sim.converge(MINUTE));
             sim.run(10 * SECOND);
             converged
         };
         (0..3).map(round).collect()
     };
+
     vec![
         measure("converged after restart", "s", Goal::max(5.0), after(Duration::ZERO)),
         measure("converged after restart with clock 1 h back", "s", Goal::max(5.0), after(HOUR)),
@@ -896,15 +971,18 @@ pub(super) fn cluster_restart(setup: &Setup) -> Vec<Measure> {
     (0..20).for_each(|host| sim.begin(host, BALANCERS, Seeds::Store));
     let _ = sim.converge(NEVER);
     sim.run(MINUTE);
+
     (0..20).for_each(|host| sim.crash(host));
     for old in 500..520 {
         sim.store.leave_stale(old, address_of(old));
     }
     sim.run(10 * SECOND);
+
     (3..20).for_each(|host| sim.begin(host, BALANCERS, Seeds::Store));
     for host in 30..30 + BALANCERS {
         sim.start(Start::new(host, Role::Balancer, Seeds::Store, Offer::default()));
     }
+
     vec![took("converged after all nodes restarted", 30.0, sim.converge(NEVER))]
 }
 
@@ -912,8 +990,10 @@ pub(super) fn cluster_restart(setup: &Setup) -> Vec<Measure> {
 pub(super) fn late_balancers(setup: &Setup) -> Vec<Measure> {
     let mut sim = setup.simulation(10);
     sim.network = Network::ordinary();
+
     (BALANCERS..10).for_each(|host| sim.join(host, BALANCERS));
     sim.run(MINUTE);
+
     (0..BALANCERS).for_each(|host| sim.join(host, BALANCERS));
     vec![took("converged after the balancers started", 6.0, sim.converge(MINUTE))]
 }
@@ -921,27 +1001,33 @@ pub(super) fn late_balancers(setup: &Setup) -> Vec<Measure> {
 /// A backend is cut off while all other nodes restart at their own addresses.
 pub(super) fn left_behind(setup: &Setup) -> Vec<Measure> {
     let mut sim = converged_cluster(setup, 10, BALANCERS, ordinary(0.01));
+
     let victim = sim.any_backend(BALANCERS);
     sim.network.parts = (0..10).map(|host| u8::from(host == victim)).collect();
     sim.network.cut_parts = [(0, 1), (1, 0)].into();
+
     for host in (0..10).filter(|host| *host != victim) {
         sim.crash(host);
         sim.run(SECOND);
         sim.join(host, BALANCERS);
         sim.run(5 * SECOND);
     }
+
     sim.network.cut_parts.clear();
     vec![took("converged after the connection was restored", 20.0, sim.converge(NEVER))]
 }
 
-/// Two balancers and one backend of five nodes die at once. The other two hear too few members to mark any as down.
+/// Three of five nodes die at once: two balancers and one backend. The two survivors then hear too few members to mark
+/// any as down in the usual way.
 pub(super) fn most_die(setup: &Setup) -> Vec<Measure> {
     let mut sim = converged_cluster(setup, 5, BALANCERS, ordinary(0.01));
+
     [1, 2, 4].into_iter().for_each(|host| sim.crash(host));
     let is_out = |sim: &Simulation| sim.seen(0, 4).is_removed || sim.seen(0, 4).state.is_none();
     let out = sim.wait(NEVER, is_out);
     let converged = sim.converge(MINUTE).zip(out).map(|(later, out)| later + out);
     sim.run(MINUTE);
+
     vec![
         took("the dead backend is out of rotation", 2.0, out),
         took("dead members are marked as down", 30.0, converged),
@@ -954,12 +1040,15 @@ pub(super) fn blackout(setup: &Setup, size: u32) -> Vec<Measure> {
     let mut sim = setup.simulation(size);
     sim.keeps_pools = true;
     form_cluster(&mut sim, size, BALANCERS);
+
     sim.network = Network { loss: 1.0, ..Network::ordinary() };
     sim.run(MINUTE);
+
     sim.reset_counters();
     sim.network.loss = 0.01;
     let converged = sim.converge(NEVER);
     sim.run(MINUTE);
+
     let mut measures = vec![
         took("converged after the outage", 20.0, converged),
         count("healthy backends removed after the outage", Goal::ZERO, sim.false_removals),
@@ -978,13 +1067,16 @@ pub(super) fn store_failing(setup: &Setup) -> Vec<Measure> {
     (0..9).for_each(|host| sim.begin(host, BALANCERS, Seeds::Store));
     let _ = sim.converge(NEVER);
     sim.reset_counters();
+
     sim.store.health = Health::Fails;
     sim.run(setup.pick(10 * MINUTE, 2 * MINUTE));
     let removed = sim.false_removals + sim.false_downs;
+
     sim.begin(9, BALANCERS, Seeds::Store);
     sim.run(MINUTE);
     sim.store.health = Health::Slow(10 * SECOND);
     let converged = sim.converge(NEVER);
+
     vec![
         count("members lost while the store fails", Goal::ZERO, removed),
         took("converged with a new node once the store responds", 30.0, converged),
@@ -1008,10 +1100,12 @@ pub(super) fn duplicate_address(setup: &Setup) -> Vec<Measure> {
     let renewed = sim.identity_changes();
     let busiest = sim.alive().map(|(_, host)| host.counters.bytes_out - host.counters.echo_bytes_out).max();
     let busiest = busiest.unwrap_or_default() as f64 / 1000.0 / setup.pick(300.0, 60.0);
+
     let has_warned = |host: &super::Host| host.counters.times_contested > 0;
     let twins = [victim, twin];
     let silent_twins = twins.iter().filter(|host| !sim.host(**host).is_some_and(has_warned)).count();
     let other_warnings = sim.alive().filter(|(at, host)| !twins.contains(at) && has_warned(host)).count();
+
     sim.crash(twin);
     sim.twins.clear();
     sim.set_impaired(victim, false);
@@ -1030,6 +1124,7 @@ pub(super) fn duplicate_address(setup: &Setup) -> Vec<Measure> {
 /// Newcomers join a cluster with dead members, which must not appear alive again.
 pub(super) fn ghosts(setup: &Setup, size: u32) -> Vec<Measure> {
     let mut sim = converged_cluster(setup, size, BALANCERS, ordinary(0.05));
+
     let mut dead = Vec::new();
     for _ in 0..size / 5 {
         let host = sim.any_backend(BALANCERS);
@@ -1038,11 +1133,14 @@ pub(super) fn ghosts(setup: &Setup, size: u32) -> Vec<Measure> {
         sim.run(SECOND);
     }
     sim.run(MINUTE);
+
     let mut seen = 0;
     for round in 0..setup.pick(120, 20) {
-        // A newcomer accepts everything that other members tell it.
+        // Add a newcomer, because it accepts everything that other members gossip, and so could bring a dead member
+        // back.
         sim.join(size + round, BALANCERS);
         sim.run(20 * SECOND);
+
         seen += sim.alive().map(|(_, host)| host.ghosts as u64).sum::<u64>();
         let is_seen = |host: u32| sim.alive().filter(|(other, _)| sim.seen(*other, host).is_active()).count() as u64;
         if sim.mode == Mode::PlainFoca {
@@ -1053,6 +1151,7 @@ pub(super) fn ghosts(setup: &Setup, size: u32) -> Vec<Measure> {
         sim.run(10 * SECOND);
         sim.crash(size + round);
     }
+
     vec![count("dead members seen as alive", Goal::ZERO, seen)]
 }
 
@@ -1063,28 +1162,34 @@ pub(super) fn key_rotation(setup: &Setup, size: u32) -> Vec<Measure> {
     sim.seals = true;
     sim.invites = false;
     form_cluster(&mut sim, size, BALANCERS);
+
     sim.network = ordinary(0.01);
     sim.network.doubled = 0.0;
     sim.reset_counters();
+
     let late = sim.any_victim(BALANCERS);
     for keys in [&[1, 2][..], &[2, 1], &[2]] {
         let mut order: Vec<u32> = (0..size).filter(|host| *host != late).collect();
         order.shuffle(&mut sim.rng);
         if keys.len() == 1 {
-            // All others have preferred the new key for a minute while this node still had only the old one.
+            // Before the old key is removed, give the late node the new one. All other nodes have preferred the new key
+            // for a minute by now.
             sim.change_keys(late, &[2, 1]);
             sim.run(MINUTE);
             order.push(late);
             order.shuffle(&mut sim.rng);
         }
+
         for host in order {
             let delay = MS * sim.rng.random_range(0..2000);
             sim.run(delay);
             sim.change_keys(host, keys);
         }
+
         // Let the last datagrams arrive.
         sim.run(MINUTE);
     }
+
     let refused = sim.alive().map(|(_, host)| host.counters.refused).sum();
     let mut measures = vec![count("datagrams refused", Goal::ZERO, refused)];
     measures.extend(removals(&sim));

@@ -13,17 +13,18 @@ const FLOW_TIMEOUT: Duration = Duration::from_secs(20);
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[cfg_attr(not(test), expect(dead_code, reason = "the benchmark has only homes"))]
 pub(super) enum Site {
-    /// It is in the common private network.
+    /// The host is in the common private network.
     Open,
-    /// It is behind its own NAT router, which sends from this port. All homes use the same two private addresses.
+    /// The host is behind its own NAT router, which sends from this port. All such hosts use one of the same two
+    /// private addresses.
     Home(u16),
-    /// It is in the common network, but its firewall accepts only replies.
+    /// The host is in the common network, but its firewall accepts only replies.
     Firewalled,
-    /// It has only an IPv6 address.
+    /// The host has only an IPv6 address.
     Ipv6,
-    /// It is in the common network and also has an IPv6 address.
+    /// The host is in the common network and also has an IPv6 address.
     DualStack,
-    /// It is behind a router that forwards the gossip port, and advertises its private address.
+    /// The host is behind a router that forwards the gossip port, and advertises its private address.
     Forwarded,
 }
 
@@ -31,7 +32,7 @@ pub(super) enum Site {
 #[derive(Debug, Default)]
 pub(super) struct Sites {
     pub(super) of: HashMap<u32, Site>,
-    /// When a host last sent from an address to an address.
+    /// The time of the last outgoing datagram for each pair of source and destination address.
     flows: HashMap<(SocketAddr, SocketAddr), Instant>,
 }
 
@@ -75,13 +76,14 @@ impl Sites {
         matches!(self.site(host), Site::Home(_) | Site::Firewalled)
     }
 
-    /// Lets a host send to the address `to`, which leads to the host `receiver`. Returns the source that the receiver
-    /// sees, or `None` if the datagram does not get there.
+    /// Passes a datagram through the NAT routers and firewalls. `to` is its destination, an address of the host
+    /// `receiver`. Returns the source address that the receiver sees, or `None` if the datagram does not get there.
     pub(super) fn pass(&mut self, now: Instant, sender: u32, receiver: u32, to: SocketAddr) -> Option<SocketAddr> {
         let source = self.outside(sender, to.is_ipv6())?;
         if self.accepts_only_replies(sender) {
             self.flows.insert((source, to), now);
         }
+
         let is_reply = || self.flows.get(&(to, source)).is_some_and(|last| now - *last < FLOW_TIMEOUT);
         let is_current_address = self.outside(receiver, to.is_ipv6()) == Some(to);
         let arrives = is_current_address && (!self.accepts_only_replies(receiver) || is_reply());

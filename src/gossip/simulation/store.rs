@@ -7,10 +7,10 @@ use std::time::{Duration, Instant};
 /// How the store responds.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) enum Health {
-    /// Answers after 30 to 100 ms.
+    /// Responds after 30 to 100 ms.
     #[default]
     Works,
-    /// Answers after this time.
+    /// Responds after this delay.
     Slow(Duration),
     /// Returns errors.
     Fails,
@@ -25,7 +25,7 @@ pub(super) struct Store {
 }
 
 impl Store {
-    /// Adds an old object whose owner is gone.
+    /// Adds an outdated entry for a host that no longer exists.
     pub(super) fn leave_stale(&mut self, owner: u32, addr: SocketAddr) {
         self.objects.insert(owner, (addr, None));
     }

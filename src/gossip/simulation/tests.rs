@@ -28,6 +28,7 @@ impl Simulation {
         let host_count = self.hosts.len().max(to as usize + 1);
         self.hosts.resize_with(host_count, || None);
         self.latest_runs.resize(host_count, 0);
+
         self.hosts.swap(from as usize, to as usize);
         self.host_mut(to).unwrap().wake_at = None;
     }
@@ -43,9 +44,11 @@ impl Simulation {
         while !condition(self) {
             assert!(self.step(until), "seed {}: condition not met within {limit:?}: {what}", self.seed);
         }
+
         assert!(self.largest_datagram <= DATAGRAM_BYTES_MAX, "seed {}: {} bytes", self.seed, self.largest_datagram);
         let invalid: u64 = self.alive().map(|(_, node)| node.counters.invalid).sum();
         assert_eq!(invalid, 0, "seed {}: nodes refused valid messages", self.seed);
+
         self.now - began
     }
 
@@ -64,6 +67,7 @@ impl Simulation {
         self.alive().filter(|(_, node)| !node.has_left).all(|(_, node)| {
             let Some(roster) = &node.roster else { return false };
             let active: Vec<_> = roster.members.iter().filter(|member| member.state.is_active()).collect();
+
             active.len() == hosts.len()
                 && hosts.iter().all(|host| {
                     active.iter().any(|member| {
@@ -87,6 +91,7 @@ fn cluster(seed: u64, hosts: u32) -> Simulation {
     for host in 1..=hosts {
         sim.add(host, &[1]);
     }
+
     let all: Vec<u32> = (1..=hosts).collect();
     sim.until(30 * SECOND, "all nodes see each other", |sim| sim.all_see(&all));
     sim
@@ -99,22 +104,27 @@ fn five_nodes_form_cluster_within_a_second() {
         for host in 1..=5 {
             sim.add(host, &[1]);
         }
+
         let took = sim.until(SECOND, "all nodes see each other", |sim| sim.all_see(&[1, 2, 3, 4, 5]));
         assert!(took > Duration::ZERO);
     }
 }
 
-/// The newcomer learns of the dead member from the others, and never gets its record.
+/// The newcomer learns of the dead member from the other members, and never gets its record. It must not blame a
+/// firewall for that.
 #[test]
 fn member_that_died_just_before_a_join_is_no_firewall_problem() {
     for seed in testing::seeds(100) {
         let mut sim = cluster(seed, 6);
-        // Without jitter no distance changes, so a suspicion can pass between two rosters.
+        // Use a constant delay, so that no change of a measured distance triggers a new roster. A suspicion can then
+        // come and go between two rosters.
         sim.network.delay = (MS / 10, MS / 10);
         sim.run(SECOND);
+
         sim.crash(6);
         sim.start(Start::new(7, Role::Balancer, Seeds::Fixed(vec![1]), offer(1, 1, 100)));
         sim.run(30 * SECOND);
+
         let problems = &sim.node(7).join.as_ref().unwrap().problems;
         assert!(problems.is_empty(), "seed {seed}: {problems:?}");
     }
@@ -125,9 +135,11 @@ fn lone_node_keeps_trying_its_seed() {
     let mut sim = Simulation::ours(1);
     sim.add(2, &[1]);
     sim.run(120 * SECOND);
+
     let join = sim.node(2).join.clone().unwrap();
     assert!(join.alone);
     assert_eq!(join.contacts[0].outcome, "asked".into(), "the silent seed was not contacted over TCP");
+
     sim.add(1, &[]);
     sim.until(6 * SECOND, "the node has joined", |sim| sim.all_see(&[1, 2]));
     assert!(!sim.node(2).join.as_ref().unwrap().alone);
@@ -136,6 +148,7 @@ fn lone_node_keeps_trying_its_seed() {
 #[test]
 fn largest_offer_reaches_balancer() {
     let mut sim = cluster(2, 3);
+
     sim.input(2, Input::Offer(offer(256, 4, 100)));
     let took = sim.until(SECOND, "the balancer has 256 applications", |sim| sim.apps_seen(1, 2) == 256);
     assert!(took < 300 * MS, "{took:?}");
@@ -148,8 +161,10 @@ fn changed_state_needs_no_second_pull() {
     let mut large = offer(256, 4, 100);
     sim.input(2, Input::Offer(large.clone()));
     sim.until(SECOND, "the balancer has 256 applications", |sim| sim.apps_seen(1, 2) == 256);
+
     large.apps[7].1 = AppState::Draining;
     sim.input(2, Input::Offer(large));
+
     let is_draining = |sim: &Simulation| {
         let roster = sim.node(1).roster.as_ref().unwrap();
         let member = roster.members.iter().find(|member| member.address == address_of(2)).unwrap();
@@ -161,13 +176,16 @@ fn changed_state_needs_no_second_pull() {
 #[test]
 fn offer_is_delivered_when_all_members_acknowledge_or_time_out() {
     let mut sim = cluster(8, 4);
+
     let before = sim.node(2).times_heard;
     sim.input(2, Input::Offer(offer(2, 1, 100)));
     assert_eq!(sim.node(2).times_heard, before, "reported as delivered before it was sent");
     sim.until(100 * MS, "the offer is delivered", |sim| sim.node(2).times_heard > before);
-    // The balancer publishes the offer 20 ms after it arrives.
+
+    // Wait for the balancer's roster, which it publishes 20 ms after the offer arrives.
     sim.run(20 * MS);
     assert_eq!(sim.apps_seen(1, 2), 2);
+
     sim.crash(3);
     sim.input(2, Input::Offer(offer(3, 1, 100)));
     let took = sim.until(2 * SECOND, "the offer is delivered", |sim| sim.node(2).times_heard > before + 1);
@@ -178,11 +196,14 @@ fn offer_is_delivered_when_all_members_acknowledge_or_time_out() {
 fn missed_change_is_noticed_later() {
     for seed in testing::seeds(10) {
         let mut sim = cluster(seed, 3);
-        // 2 s in one direction are enough to lose all attempts to send the record, but not to mark the node as down.
+
+        // Cut one direction for 2 s. That is enough to lose all attempts to send the record, but not to mark the node
+        // as down.
         sim.network.cut.insert((2, 1));
         sim.input(2, Input::Offer(offer(3, 1, 100)));
         sim.run(2 * SECOND);
         assert_eq!(sim.apps_seen(1, 2), 1);
+
         sim.network.cut.clear();
         sim.until(5 * SECOND, "the balancer has the change", |sim| sim.apps_seen(1, 2) == 3);
     }
@@ -192,6 +213,7 @@ fn missed_change_is_noticed_later() {
 fn only_the_dead_node_is_marked_down() {
     for seed in testing::seeds(20) {
         let mut sim = cluster(seed, 6);
+
         sim.crash(4);
         let took = sim.until(8 * SECOND, "the dead node is down", |sim| sim.all_see(&[1, 2, 3, 5, 6]));
         assert!(took > SECOND, "{took:?}");
@@ -203,10 +225,12 @@ fn only_the_dead_node_is_marked_down() {
 fn leaving_node_is_seen_as_left_at_once_and_for_good() {
     for seed in testing::seeds(20) {
         let mut sim = cluster(seed, 5);
+
         sim.input(3, Input::Leave);
         let took = sim.until(300 * MS, "the node has left", |sim| sim.state(1, 3) == Some(MemberState::Left));
         assert!(took < 100 * MS, "{took:?}");
         sim.until(2 * SECOND, "its goodbye is sent", |sim| sim.node(3).has_left);
+
         sim.crash(3);
         sim.run(30 * SECOND);
         assert!(sim.all_see(&[1, 2, 4, 5]));
@@ -218,12 +242,14 @@ fn leaving_node_is_seen_as_left_at_once_and_for_good() {
 fn restarted_node_replaces_its_old_run() {
     for seed in testing::seeds(20) {
         let mut sim = cluster(seed, 4);
+
         sim.crash(2);
         sim.run(300 * MS);
         sim.add(2, &[1]);
         sim.until(3 * SECOND, "all nodes see each other, and the balancer sees the new run", |sim| {
             sim.all_see(&[1, 2, 3, 4]) && sim.seen(1, 2).is_active()
         });
+
         let run = sim.runs;
         let members = &sim.node(1).roster.as_ref().unwrap().members;
         let at_address: Vec<_> =
@@ -232,7 +258,8 @@ fn restarted_node_replaces_its_old_run() {
     }
 }
 
-/// Starts a balancer on host 4, and waits for 2 s. It offers nothing, like a process whose health checks have not answered.
+/// Starts a balancer on host 4, and runs the simulation for 2 s. The balancer offers nothing, like a process whose
+/// first health checks are still pending.
 fn start_second_balancer(sim: &mut Simulation) -> NodeId {
     run_second_balancer(sim, 2 * SECOND)
 }
@@ -249,10 +276,12 @@ fn second_balancer(sim: &Simulation) -> &Member {
     members.iter().find(|member| member.address == address_of(4)).unwrap()
 }
 
-/// Returns a cluster whose second balancer had an application and routes, and has just ended. Also returns that run.
+/// Returns a cluster whose second balancer had an application and routes, and has just crashed. Also returns the id of
+/// the crashed run.
 fn cluster_after_the_end_of_a_balancer(seed: u64) -> (Simulation, NodeId) {
     let mut sim = cluster(seed, 3);
     let old = start_second_balancer(&mut sim);
+
     sim.input(4, Input::Offer(offer(1, 1, 100)));
     sim.input(4, Input::Index(Topic::Routes, [1; 16]));
     sim.run(SECOND);
@@ -297,12 +326,15 @@ fn balancer_that_dies_while_it_joins_again_is_shown_as_down() {
             && !member.state.is_active()
             && member.reach == Reach::Silent
     };
+
     for seed in testing::seeds(20) {
         let (mut sim, _) = cluster_after_the_end_of_a_balancer(seed);
-        // The join and the record take a few round trips.
+
+        // Crash at a random point of the join, which takes a few round trips until the record has arrived.
         let lifetime = MS * sim.rng.random_range(0..100);
         run_second_balancer(&mut sim, lifetime);
         sim.crash(4);
+
         sim.until(40 * SECOND, "the balancer is down", |sim| {
             sim.node(1).roster.as_ref().unwrap().members.iter().any(is_shown)
         });
@@ -314,6 +346,7 @@ fn slow_upgrade_ends_the_silence_and_keeps_the_entry() {
     for seed in testing::seeds(20) {
         let (mut sim, old) = cluster_after_the_end_of_a_balancer(seed);
         sim.until(3 * SECOND, "the balancer is silent", |sim| second_balancer(sim).reach == Reach::Silent);
+
         start_second_balancer(&mut sim);
         let entry = second_balancer(&sim);
         assert_eq!((entry.id, entry.reach), (old, Reach::Answers), "seed {seed}");
@@ -324,12 +357,15 @@ fn slow_upgrade_ends_the_silence_and_keeps_the_entry() {
 fn packet_loss_marks_no_member_down() {
     for seed in testing::seeds(2) {
         let mut sim = cluster(seed, 10);
+
         sim.reset_counters();
         sim.network.loss = 0.3;
         sim.run(quick_or_usual(1, 5) * MINUTE);
-        // Stricter than the benchmark, which only shows how many members were marked as down.
+
+        // This is stricter than the benchmark, which sets no limit on the members that are marked as down.
         let counted = (sim.false_removals, sim.identity_changes(), sim.false_downs);
         assert_eq!(counted, (0, 0, 0), "seed {seed}: backends removed, identities changed, members marked as down");
+
         sim.network.loss = 0.0;
         let all: Vec<u32> = (1..=10).collect();
         sim.until(20 * SECOND, "all nodes see each other", |sim| sim.all_see(&all));
@@ -346,7 +382,9 @@ fn separate_clusters_merge_through_a_common_seed() {
     sim.add(3, &[]);
     sim.add(4, &[3]);
     sim.run(3 * SECOND);
+
     assert!(!sim.all_see(&[1, 2, 3, 4]));
+
     sim.input(1, Input::Seeds(vec![address_of(1), address_of(3)]));
     sim.until(12 * SECOND, "all nodes see each other", |sim| sim.all_see(&[1, 2, 3, 4]));
 }
@@ -356,25 +394,30 @@ fn lone_node_joins_after_address_change() {
     let mut sim = Simulation::ours(6);
     sim.add(1, &[]);
     sim.add(2, &[]);
+
     sim.move_node(2, 9);
     sim.input(9, Input::LocalAddresses(vec![address_of(2).ip()]));
     sim.input(9, Input::LocalAddresses(vec![address_of(9).ip()]));
     sim.input(9, Input::Seeds(vec![address_of(1)]));
+
     sim.until(SECOND, "the node has joined", |sim| sim.all_see(&[1, 9]));
 }
 
 #[test]
 fn authentic_random_bytes_change_nothing() {
     let mut sim = cluster(7, 3);
-    // Echoes change the distances meanwhile.
+
+    // Compare the members without their distances, which echo requests keep changing.
     let plain = |member: &Member| Member { distance: None, ..member.clone() };
     let before: Vec<_> = sim.node(1).roster.as_ref().unwrap().members.iter().map(plain).collect();
+
     for length in 0..200_usize {
         let bytes: Vec<u8> = (0..length).map(|_| sim.rng.random()).collect();
         let sender = crate::keyring::Sender::Holder(samples::keys(&[1])[0].id());
         sim.input(1, Input::Message { from: address_of(2), sender, bytes: &bytes });
     }
     sim.run(5 * SECOND);
+
     assert_eq!(Vec::from_iter(sim.node(1).roster.as_ref().unwrap().members.iter().map(plain)), before);
 }
 
@@ -409,12 +452,15 @@ fn same_seed_gives_same_run() {
         sim.network = Network { loss: 0.5, ..Network::ordinary() };
         (500..506).for_each(|old| sim.store.leave_stale(old, address_of(old)));
         (0..8).for_each(|host| sim.begin(host, 3, Seeds::Store));
+
         sim.run(quick_or_usual(10, 60) * SECOND);
         sim.crash(5);
         sim.run(20 * SECOND);
+
         let bytes: Vec<u64> = sim.alive().map(|(_, node)| node.counters.bytes_out).collect();
         (sim.events, bytes)
     };
+
     assert_eq!(run(), run());
 }
 
@@ -424,10 +470,12 @@ fn most_losses_happen_in_bursts() {
     let mut network = Network { bursts: Some(bursts), ..Network::default() };
     let mut rng = StdRng::seed_from_u64(1);
     let start = Instant::now();
+
     let is_lost = |at: u32| network.carry(&mut rng, start + 100 * MS * at, 1, 2)[0].is_none();
     let lost: Vec<bool> = (0..100_000).map(is_lost).collect();
     let share = lost.iter().filter(|lost| **lost).count() as f64 / 100_000.0;
     assert!((0.07..0.095).contains(&share), "90 % are lost in about a tenth of the time: {share}");
+
     let after_loss = lost.windows(2).filter(|pair| pair[0]).map(|pair| pair[1]);
     let (again, all) = after_loss.fold((0, 0), |(again, all), lost| (again + i32::from(lost), all + 1));
     assert!(f64::from(again) / f64::from(all) > 0.7, "only {again} of {all} losses are followed by another");
@@ -438,6 +486,7 @@ fn stream_duration_follows_slow_start() {
     let delay = (10 * MS, 10 * MS);
     let network = Network { delay, ..Network::default() };
     let mut rng = StdRng::seed_from_u64(1);
+
     assert_eq!(network.stream(&mut rng, 64 * 1024), 5 * 20 * MS);
     assert_eq!(network.stream(&mut rng, 1000), 3 * 20 * MS);
 }
@@ -445,11 +494,13 @@ fn stream_duration_follows_slow_start() {
 #[test]
 fn resumed_host_reads_socket_before_timers() {
     let mut sim = cluster(1, 3);
+
     sim.pause(2);
     let before = sim.node(2).counters;
     sim.run(SECOND);
     assert_eq!(sim.node(2).counters.datagrams_in, before.datagrams_in);
     assert_eq!(sim.node(2).counters.datagrams_out, before.datagrams_out);
+
     sim.resume(2);
     assert!(sim.node(2).counters.datagrams_in > before.datagrams_in, "the waiting datagrams were not read");
     assert!(sim.node(2).core.next_deadline().unwrap() > sim.now, "the timers were not handled");
@@ -461,9 +512,11 @@ fn throttled_host_sends_only_in_its_turns() {
     let mut sim = cluster(2, 3);
     sim.throttle(2);
     let Pace::Throttled(phase) = sim.node(2).pace else { panic!("the host is not throttled") };
+
     let until = sim.now + 10 * SECOND;
     let mut sent = sim.node(2).counters.datagrams_out;
     let mut turns = 0;
+
     while sim.step(until) {
         if sim.node(2).counters.datagrams_out > sent {
             sent = sim.node(2).counters.datagrams_out;
@@ -472,6 +525,7 @@ fn throttled_host_sends_only_in_its_turns() {
             turns += 1;
         }
     }
+
     assert!(turns > 10);
 }
 
@@ -480,6 +534,7 @@ fn plain_foca_renames_members_under_loss() {
     let setup = Setup::new(0, Mode::PlainFoca, true);
     let lossy = scenario::false_removals(&setup, 10, 0.3, 5 * MINUTE);
     assert!(lossy[1].values[0] > 10.0, "members kept their identities: {lossy:?}");
+
     let dead = scenario::stop_using_dead(&setup, 10);
     assert!(dead[0].values.iter().all(|took| (3.0..15.0).contains(took)), "{dead:?}");
     assert_eq!(dead[1].values[0], 0.0);
@@ -487,7 +542,7 @@ fn plain_foca_renames_members_under_loss() {
 
 #[test]
 fn dead_backend_leaves_rotation_within_2_seconds() {
-    // The short version has only three deaths, which is too few for a median.
+    // Run the full version: the short one has only three deaths, which is too few for a median.
     is_met(2, |setup| scenario::stop_using_dead(&Setup { quick: false, ..*setup }, 10));
 }
 
@@ -602,6 +657,7 @@ fn disabling_any_extension_breaks_a_goal() {
         let broken = (0..2).map(|seed| broken(&setup(seed), case)).find(|broken| !broken.is_empty());
         println!("without {extension:?}: {:?}", broken.unwrap_or_else(|| panic!("{extension:?} has no effect")));
     };
+
     broken(Extension::EchoRequests, &|setup| scenario::stop_using_dead(setup, 10));
     broken(Extension::Forwarding, &|setup| scenario::calm(&setup.with_homes(1), 10));
     broken(Extension::TurnUndeadFilter, &|setup| scenario::false_removals(setup, 10, 0.3, MINUTE));
@@ -645,18 +701,22 @@ fn early_key_removal_cuts_off_only_the_late_node() {
         let all: Vec<u32> = (1..=8).collect();
         sim.until(30 * SECOND, "all nodes see each other", |sim| sim.all_see(&all));
         sim.run(10 * SECOND);
+
         for keys in [&[1, 2][..], &[2, 1]] {
             (1..=7).for_each(|host| sim.change_keys(host, keys));
             sim.run(2 * SECOND);
         }
+
         sim.reset_counters();
         sim.host_mut(8).unwrap().is_impaired = true;
         early.for_each(|host| sim.change_keys(host, &[2]));
         sim.run(MINUTE);
+
         let renewed: u64 =
             sim.alive().filter(|(host, _)| *host != 8).map(|(_, node)| node.counters.identity_changes).sum();
         assert_eq!((sim.false_removals, sim.false_downs, renewed), (0, 0, 0), "seed {seed}");
         assert_eq!(sim.state(1, 8), None, "seed {seed}: the balancer has no common key with the late node");
+
         sim.change_keys(8, &[2]);
         sim.host_mut(8).unwrap().is_impaired = false;
         sim.until(20 * SECOND, "all nodes see each other again", |sim| sim.all_see(&all) && !sim.seen(1, 8).is_removed);
