@@ -70,7 +70,10 @@ impl Agent {
     /// Starts and ends dialers, so that each balancer in the roster has one. A balancer that is reported as down keeps
     /// its spares and may ask for more, because the report may be false.
     fn update(&self, dialers: &mut HashMap<SocketAddr, watch::Sender<Orders>>, credentials: &Arc<Credentials>) {
-        let (roster, has_apps) = (self.roster.get(), !self.apps.get().is_empty());
+        let roster = self.roster.get();
+        let has_apps = !self.apps.get().is_empty();
+
+        // Several runs of a balancer can share an address. The address is active if any of them is.
         let mut wanted: HashMap<SocketAddr, bool> = HashMap::new();
         for balancer in balancers(&roster) {
             *wanted.entry(self.address_of(balancer, &roster)).or_default() |= balancer.state.is_active();
@@ -83,10 +86,14 @@ impl Agent {
                 tokio::spawn(dialer.run(receiver));
                 orders
             });
+
+            let keeps_spares = has_apps && is_active;
+            let is_down = !is_active;
             orders.send_if_modified(|orders| {
-                let last = (orders.keeps_spares, orders.is_down);
-                (orders.keeps_spares, orders.is_down) = (has_apps && is_active, !is_active);
-                last != (orders.keeps_spares, orders.is_down)
+                let is_modified = orders.keeps_spares != keeps_spares || orders.is_down != is_down;
+                orders.keeps_spares = keeps_spares;
+                orders.is_down = is_down;
+                is_modified
             });
         }
     }
@@ -96,15 +103,21 @@ impl Agent {
         let roster = self.roster.get();
         let sender = balancers(&roster).find(|balancer| balancer.id == request.node);
         if let Some(orders) = sender.and_then(|sender| dialers.get(&self.address_of(sender, &roster))) {
-            orders.send_modify(|orders| (orders.requests, orders.waiting) = (orders.requests + 1, request.waiting));
+            orders.send_modify(|orders| {
+                orders.requests += 1;
+                orders.waiting = request.waiting;
+            });
         }
     }
 
     /// Returns where to dial a balancer. A machine often cannot reach its own public address.
     fn address_of(&self, balancer: &Member, roster: &Roster) -> SocketAddr {
+        if balancer.id != roster.me {
+            return balancer.address;
+        }
+
         match self.bind.ip() {
-            _ if balancer.id != roster.me => balancer.address,
-            // A socket at `[::]` takes IPv4 too, and some machines have no `::1`.
+            // Use 127.0.0.1 for both families: a socket at `[::]` accepts IPv4 too, and some machines have no `::1`.
             IpAddr::V4(Ipv4Addr::UNSPECIFIED) | IpAddr::V6(Ipv6Addr::UNSPECIFIED) => {
                 (Ipv4Addr::LOCALHOST, self.bind.port()).into()
             }

@@ -23,6 +23,7 @@ use std::time::{Duration, Instant};
 use scrimp_model::app::{APPS_MAX, IpProtocol, Transport};
 use scrimp_model::member::NodeId;
 use scrimp_model::name::NodeName;
+use scrimp_model::pass::PassDigest;
 use scrimp_model::pool::{Endpoint, Pools};
 use scrimp_model::tunnel::TunnelTarget;
 use scrimp_report::problem::{Alerting, Kind, Problem};
@@ -61,6 +62,9 @@ pub(crate) const BACKLOG: i32 = 4096;
 const UDP_BUFFER_BYTES: usize = 1 << 20;
 /// A connection takes 3 file descriptors. With one connection for every 4, the other parts of the node keep a quarter.
 const DESCRIPTORS_PER_CONNECTION: u64 = 4;
+
+/// The lowest port that a process can bind without privileges.
+const FIRST_UNPRIVILEGED_PORT: u16 = 1024;
 
 const CANNOT_LISTEN: Kind = Kind::new("tunnel-alias", Alerting::Local("tunnel")).logged_after(QUIET);
 
@@ -132,12 +136,23 @@ fn node_of(endpoint: &Endpoint) -> (NodeId, NodeName) {
     (endpoint.node, endpoint.node_name.clone())
 }
 
-/// Leads each `former` alias to the `present` target for the same application of the same node.
-fn follow_new_keys(former: &HashMap<Key, Listening>, present: &HashMap<Key, Listening>) {
+/// The result of [`AliasListeners::open_aliases`].
+#[derive(Default)]
+struct Opened {
+    listening: HashMap<Key, Listening>,
+    /// The aliases that could not be bound.
+    failures: Vec<(Key, Problem)>,
+    /// The aliases that stay closed because their node has no tunnel, and that any user could therefore bind.
+    closed: Vec<Key>,
+}
+
+/// Points each `former` alias to the `current` target for the same application of the same node. This keeps an old
+/// alias working after its node has got a new key, and with it a new alias.
+fn follow_new_keys(former: &HashMap<Key, Listening>, current: &HashMap<Key, Listening>) {
     for old in former.values() {
         let last = old.target.get();
-        let mut targets = present.values().filter(|new| new.node == old.node).map(|new| new.target.get());
-        if let Some(target) = targets.find(|new| (&new.app, new.port) == (&last.app, last.port)) {
+        let mut targets = current.values().filter(|new| new.node == old.node).map(|new| new.target.get());
+        if let Some(target) = targets.find(|new| new.app == last.app && new.port == last.port) {
             old.target.send_if_new(target);
         }
     }
@@ -147,8 +162,15 @@ impl AliasListeners {
     /// Creates the listeners. They open when [`AliasListeners::run`] runs. `relays` gets one task for each connection.
     #[must_use]
     pub fn new(tunnels: Arc<Tunnels>, relays: TaskTracker, udp_idle: Duration) -> Self {
-        let (sockets, udp_idle) = (watch::Sender::default(), watch::Sender::new(udp_idle));
-        Self { tunnels, sockets, relays, udp_idle, gate: Arc::default(), slots: Arc::default(), linger: LINGER }
+        Self {
+            tunnels,
+            sockets: watch::Sender::default(),
+            relays,
+            udp_idle: watch::Sender::new(udp_idle),
+            gate: Arc::default(),
+            slots: Arc::default(),
+            linger: LINGER,
+        }
     }
 
     /// Sets the time after which an idle UDP flow ends. A tunnel connection keeps its value until its last flow has ended.
@@ -165,40 +187,28 @@ impl AliasListeners {
     /// the listeners, but not their connections.
     pub async fn run(self, mut pools: watch::Receiver<Arc<Pools>>, taken: watch::Sender<Arc<HashSet<SocketAddr>>>) {
         let _sockets = ClearOnDrop(&self);
-        let (mut connected, mut open) = (self.tunnels.connected(), HashMap::<Key, Listening>::new());
-        let (mut own, mut foreign) = (HashMap::new(), HashSet::<Key>::new());
+        let mut connected = self.tunnels.connected();
+        let mut open = HashMap::<Key, Listening>::new();
+        // The sockets of this process. They may stay bound for a moment after they have left `open`.
+        let mut own = HashMap::new();
+        // The aliases that another process has bound.
+        let mut foreign = HashSet::<Key>::new();
+
         loop {
-            let (pools_now, nodes) = (pools.get_and_update(), connected.get_and_update());
-            let (mut last, mut failures, mut closed) = (std::mem::take(&mut open), Vec::new(), Vec::new());
-            for ((_, alias), endpoint) in pools_now.public_endpoints() {
-                let Some(target) = &endpoint.tunnel else { continue };
-                let key = (*alias, endpoint.protocol.transport().ip_protocol());
-                if !nodes.contains(&target.node) {
-                    // It can be in nginx's file as a last resort.
-                    closed.extend(Some(key).filter(|_| alias.port() >= 1024));
-                    continue;
-                }
-                match last.remove(&key).map_or_else(|| self.listen(key, endpoint, target), Ok) {
-                    Ok(listening) => {
-                        listening.target.send_replace(Arc::clone(target));
-                        listening.is_open.send_replace(is_open_to_this_machine(endpoint, &pools_now));
-                        own.insert(key, listening.socket.downgrade());
-                        open.insert(key, Listening { closes_at: None, node: node_of(endpoint), ..listening });
-                    }
-                    Err(error) => failures.push((key, cannot_listen(*alias, target, &error))),
-                }
-            }
-            drop(pools_now);
+            let current_pools = pools.get_and_update();
+            let nodes = connected.get_and_update();
+            let mut former = std::mem::take(&mut open);
+            let Opened { listening, failures, closed } = self.open_aliases(&current_pools, &nodes, &mut former);
+            drop(current_pools);
+            open = listening;
+            own.extend(open.iter().map(|(key, listening)| (*key, listening.socket.downgrade())));
+
+            // Keep the aliases that have left the pools open for a while, unless their node has lost its tunnel.
             let now = Instant::now();
-            follow_new_keys(&last, &open);
-            last.retain(|_, former| nodes.contains(&former.target.get().node));
-            open.extend(self.lingering(last, now));
-            let sockets = open.iter().map(|((alias, _), one)| Published {
-                alias: *alias,
-                socket: one.socket.clone(),
-                is_in_pools: one.closes_at.is_none(),
-            });
-            self.sockets.send_replace(sockets.collect());
+            follow_new_keys(&former, &open);
+            former.retain(|_, listening| nodes.contains(&listening.target.get().node));
+            open.extend(self.lingering(former, now));
+            self.publish(&open);
 
             own.retain(|_, socket| socket.strong_count() > 0);
             foreign.extend(failures.iter().map(|(key, _)| key).chain(&closed));
@@ -206,8 +216,12 @@ impl AliasListeners {
             taken.send_if_new(Arc::new(foreign.iter().map(|(alias, _)| *alias).collect()));
             let check_at = (!closed.is_empty() || !foreign.is_empty()).then(|| now + TAKEN_CHECK_INTERVAL);
             let retry_at = (!failures.is_empty()).then(|| now + RETRY_DELAY);
-            let due = open.values().filter_map(|one| one.closes_at).chain(retry_at).chain(check_at).min();
-            CANNOT_LISTEN.set(failures.into_iter().filter(|(key, _)| !foreign.contains(key)).map(|(_, text)| text));
+            let due = open.values().filter_map(|listening| listening.closes_at).chain(retry_at).chain(check_at).min();
+
+            // An alias that another process has bound is not a problem, because the pools replace it.
+            let unresolved = failures.into_iter().filter(|(key, _)| !foreign.contains(key));
+            CANNOT_LISTEN.set(unresolved.map(|(_, problem)| problem));
+
             tokio::select! {
                 Ok(()) = pools.changed() => {}
                 Ok(()) = connected.changed() => {}
@@ -216,13 +230,59 @@ impl AliasListeners {
         }
     }
 
-    /// Returns the former aliases that stay open. A node keeps at most as many as one offer can have, the newest ones.
+    /// Listens at the alias of each endpoint in `pools` whose node has a tunnel. A listener that already exists is
+    /// moved out of `former`, which is left with the listeners that are no longer needed.
+    fn open_aliases(
+        &self,
+        pools: &Pools,
+        connected: &HashSet<PassDigest>,
+        former: &mut HashMap<Key, Listening>,
+    ) -> Opened {
+        let mut opened = Opened::default();
+        for ((_, alias), endpoint) in pools.public_endpoints() {
+            let Some(target) = &endpoint.tunnel else { continue };
+            let key = (*alias, endpoint.protocol.transport().ip_protocol());
+
+            if !connected.contains(&target.node) {
+                // nginx's configuration may still list a closed alias as a last resort, so the caller must check that
+                // no other user binds it.
+                if alias.port() >= FIRST_UNPRIVILEGED_PORT {
+                    opened.closed.push(key);
+                }
+                continue;
+            }
+
+            match former.remove(&key).map_or_else(|| self.listen(key, endpoint, target), Ok) {
+                Ok(listening) => {
+                    listening.target.send_replace(Arc::clone(target));
+                    listening.is_open.send_replace(is_open_to_this_machine(endpoint, pools));
+                    opened.listening.insert(key, Listening { closes_at: None, node: node_of(endpoint), ..listening });
+                }
+                Err(error) => opened.failures.push((key, cannot_listen(*alias, target, &error))),
+            }
+        }
+        opened
+    }
+
+    fn publish(&self, open: &HashMap<Key, Listening>) {
+        let sockets = open.iter().map(|((alias, _), listening)| Published {
+            alias: *alias,
+            socket: listening.socket.clone(),
+            is_in_pools: listening.closes_at.is_none(),
+        });
+        self.sockets.send_replace(sockets.collect());
+    }
+
+    /// Returns those of the `former` aliases, whose endpoints have left the pools, that stay open for now. Each node
+    /// keeps at most its newest [`APPS_MAX`], the number of applications that one offer can have.
     fn lingering(&self, former: HashMap<Key, Listening>, now: Instant) -> Vec<(Key, Listening)> {
-        let (mut former, mut counts) = (Vec::from_iter(former), HashMap::<_, usize>::new());
-        former.retain_mut(|(_, one)| now < *one.closes_at.get_or_insert(now + self.linger));
-        former.sort_by_key(|(_, one)| std::cmp::Reverse(one.closes_at));
-        former.retain(|(_, one)| {
-            let count = counts.entry(one.target.get().node).or_default();
+        let mut former = Vec::from_iter(former);
+        former.retain_mut(|(_, listening)| now < *listening.closes_at.get_or_insert(now + self.linger));
+
+        let mut counts = HashMap::<_, usize>::new();
+        former.sort_by_key(|(_, listening)| std::cmp::Reverse(listening.closes_at));
+        former.retain(|(_, listening)| {
+            let count = counts.entry(listening.target.get().node).or_default();
             *count += 1;
             *count <= APPS_MAX
         });
@@ -230,9 +290,12 @@ impl AliasListeners {
     }
 
     fn listen(&self, (alias, protocol): Key, endpoint: &Endpoint, target: &Arc<TunnelTarget>) -> io::Result<Listening> {
-        let ((target, newest), is_open) = (watch::channel(Arc::clone(target)), watch::Sender::new(false));
+        let (target, newest) = watch::channel(Arc::clone(target));
+        let is_open = watch::Sender::new(false);
+
         let (socket, task) = if protocol == IpProtocol::Udp {
-            let (socket, tunnels) = (Arc::new(bind_udp(alias)?), Arc::clone(&self.tunnels));
+            let socket = Arc::new(bind_udp(alias)?);
+            let tunnels = Arc::clone(&self.tunnels);
             let gate = Arc::clone(&self.gate);
             self.relays.spawn(udp::forward(Arc::clone(&socket), gate, tunnels, newest, self.udp_idle.subscribe()));
             (AliasSocket::Udp(socket), None)
@@ -264,8 +327,12 @@ impl AliasListeners {
             if is_reset() || !self.gate.admits(IpProtocol::Tcp, from, alias, is_open.get()) || is_reset() {
                 continue;
             }
-            let (tunnels, newest, target) = (Arc::clone(&self.tunnels), target.clone(), target.get());
-            // Further clients wait in the listen queue meanwhile.
+
+            let tunnels = Arc::clone(&self.tunnels);
+            let newest = target.clone();
+            let target = target.get();
+
+            // While this waits for a free slot, further clients stay in the listen queue.
             let slot = slots.take(target.node).await;
             self.relays.spawn(async move {
                 if let Err(error) = serve(&tunnels, newest, client, &slot).await {
@@ -287,8 +354,8 @@ impl AliasListeners {
         self.sockets
             .get()
             .iter()
-            .filter(|one| one.is_in_pools)
-            .map(|one| PassedSocket::copy(&one.socket, false))
+            .filter(|published| published.is_in_pools)
+            .map(|published| PassedSocket::copy(&published.socket, false))
             .collect()
     }
 
@@ -300,9 +367,11 @@ impl AliasListeners {
     /// Waits until the requests that are open now have their answers, and no application has sent data for 1 s. nginx
     /// keeps idle connections open, so a node that stops cannot wait for their end.
     pub async fn wait_until_quiet(&self) {
-        let (began, mut kernel) = (Instant::now(), KernelSockets::default());
+        let began = Instant::now();
+        let mut kernel = KernelSockets::default();
+
         while !self.relays.is_empty() {
-            let aliases: Vec<SocketAddr> = self.sockets.get().iter().map(|one| one.alias).collect();
+            let aliases: Vec<SocketAddr> = self.sockets.get().iter().map(|published| published.alias).collect();
             kernel.update(aliases.iter().copied());
             let is_busy = aliases.iter().map(|alias| kernel.to(*alias)).any(|traffic| {
                 traffic.oldest_wait.is_some_and(|sent| sent <= began + QUIET)
@@ -333,9 +402,9 @@ fn slots_for_descriptors() -> Arc<Slots> {
 
 /// Whether a TCP application admits each process of this machine at its listen port, and believes no address that it sends.
 fn is_open_to_this_machine(Endpoint { protocol, settings, .. }: &Endpoint, pools: &Pools) -> bool {
-    let admits =
+    let admits_localhost =
         settings.root.clients.as_ref().is_none_or(|clients| pools.is_listed(clients, Ipv4Addr::LOCALHOST.into()));
-    protocol.transport() == Transport::Tcp && settings.proxy_protocol.is_none() && admits
+    protocol.transport() == Transport::Tcp && settings.proxy_protocol.is_none() && admits_localhost
 }
 
 /// Whether an alias is in use, and not by a socket that the process before this one has passed on.

@@ -84,6 +84,12 @@ pub struct Broker {
     reports: watch::Sender<Arc<Vec<UseReport>>>,
 }
 
+/// A node with an open watch, and the applications that it uses.
+struct Watcher {
+    pass: Arc<Pass>,
+    apps: Vec<AppName>,
+}
+
 impl Broker {
     /// Creates the broker. It takes connections when [`Broker::run`] runs. They drain when `stopping` is cancelled.
     #[must_use]
@@ -108,8 +114,11 @@ impl Broker {
     pub async fn run(mut self) {
         let (sender, mut accepted) = mpsc::channel(WATCHES_MAX);
         let _ = self.tunnels.broker.set(sender);
-        let (mut connections, watch_slots) = (None, Arc::new(Slots::new(WATCHES_MAX)));
-        let (mut watches, mut watched) = (JoinSet::new(), HashMap::new());
+
+        let mut connections = None;
+        let watch_slots = Arc::new(Slots::new(WATCHES_MAX));
+        let mut watches = JoinSet::new();
+        let mut watchers = HashMap::new();
         let mut report_at = None;
         loop {
             tokio::select! {
@@ -124,15 +133,20 @@ impl Broker {
                         self.open.spawn(self.clone().serve(Box::new(user), names, slots));
                         continue;
                     }
-                    let Some(slot) = take(&watch_slots, &user.pass, WATCHES_PER_PASS) else { continue };
-                    let entry = (Arc::clone(&user.pass), names.clone());
-                    watched.insert(watches.spawn(self.clone().watch(Box::new(user), names, slot)).id(), entry);
+
+                    let Some(slot) = take_slot(&watch_slots, &user.pass, WATCHES_PER_PASS) else { continue };
+                    let watcher = Watcher { pass: Arc::clone(&user.pass), apps: names.clone() };
+                    let task = watches.spawn(self.clone().watch(Box::new(user), names, slot));
+                    watchers.insert(task.id(), watcher);
                 }
-                Some(ended) = watches.join_next_with_id() => drop(watched.remove(&ended.map_or_else(|error| error.id(), |(id, ())| id))),
+                Some(ended) = watches.join_next_with_id() => {
+                    let task = ended.map_or_else(|error| error.id(), |(id, ())| id);
+                    watchers.remove(&task);
+                }
                 Ok(()) = self.pools.changed() => {}
                 () = sleep_until(report_at) => {
                     report_at = None;
-                    self.report(watched.values());
+                    self.report(watchers.values());
                     continue;
                 }
             }
@@ -140,18 +154,20 @@ impl Broker {
         }
     }
 
-    fn report<'a>(&self, watched: impl Iterator<Item = &'a (Arc<Pass>, Vec<AppName>)>) {
-        let all = watched.flat_map(|(pass, names)| names.iter().map(move |app| (pass, app)));
+    /// Publishes which nodes use which applications, and sets the problems of those that are unavailable or forbidden.
+    fn report<'a>(&self, watchers: impl Iterator<Item = &'a Watcher>) {
+        let uses = watchers.flat_map(|Watcher { pass, apps }| apps.iter().map(move |app| (pass, app)));
         let report = |(pass, app): (&Arc<Pass>, &AppName)| UseReport {
             app: app.clone(),
             node: pass.node.name.clone(),
             state: self.state(pass, app),
         };
-        let reports = Vec::from_iter(all.map(report).collect::<BTreeSet<_>>());
+        let reports = Vec::from_iter(uses.map(report).collect::<BTreeSet<_>>());
+
         for (kind, is_forbidden) in [(UNAVAILABLE, false), (NOT_ALLOWED, true)] {
-            let meant = reports.iter().filter(|one| (one.state == Availability::NotAllowed) == is_forbidden);
+            let of_kind = reports.iter().filter(|report| (report.state == Availability::NotAllowed) == is_forbidden);
             let by_subject =
-                meant.filter_map(UseReport::problem).map(|problem| (problem.subject().to_owned(), problem));
+                of_kind.filter_map(UseReport::problem).map(|problem| (problem.subject().to_owned(), problem));
             kind.set(by_subject.collect::<BTreeMap<_, _>>().into_values());
         }
         self.reports.send_if_new(Arc::new(reports));
@@ -173,7 +189,9 @@ impl Broker {
 
     /// Sends the states of the applications whenever they change. The node replaces its watch before this ends it.
     async fn watch(mut self, user: Box<Accepted>, names: Vec<AppName>, slot: Slot) {
-        let (Accepted { mut stream, pass, key, .. }, tunnels) = (*user, Arc::clone(&self.tunnels));
+        let Accepted { mut stream, pass, key, .. } = *user;
+        let tunnels = Arc::clone(&self.tunnels);
+
         let follow = async {
             let mut last = Vec::new();
             loop {
@@ -200,12 +218,15 @@ impl Broker {
 
     /// Serves one connection. Any failure resets both of its ends.
     async fn serve(self, mut user: Box<Accepted>, names: Vec<AppName>, slots: Arc<Slots>) {
-        let ([app], Accepted { stream, pass, key, .. }) = (&names[..], &mut *user) else { return };
-        let (mut backend, dead) = (None, wait_until_dead(&stream.get_ref().0.tcp));
+        let [app] = &names[..] else { return };
+        let Accepted { stream, pass, key, .. } = &mut *user;
+        let mut backend = None;
+        let dead = wait_until_dead(&stream.get_ref().0.tcp);
+
         let work = async {
             let admitted = match self.state(pass, app) {
                 state if state > Availability::Failing => Err(state),
-                _ => take(&slots, pass, CONNECTIONS_PER_PASS).ok_or(Availability::Full),
+                _ => take_slot(&slots, pass, CONNECTIONS_PER_PASS).ok_or(Availability::Full),
             };
             let opened = match &admitted {
                 // The connect needs much memory, and the connection may be idle for days.
@@ -235,14 +256,19 @@ impl Broker {
         if let Err(error) = outcome {
             debug!("a connection of {} to {app} has failed: {error}", pass.node.name);
             reset_on_close(&stream.get_ref().0.tcp);
-            backend.iter().for_each(|backend| reset_on_close(&backend.get_ref().0.tcp));
+            if let Some(backend) = &backend {
+                reset_on_close(&backend.get_ref().0.tcp);
+            }
         }
     }
 
     /// Chooses a backend by the policy of the pool, and connects to it. Tries others if that fails.
     async fn open(&self, pass: &Pass, app: &AppName) -> Result<(Lease, Box<Connection>), Availability> {
-        // The policy `hash` keeps a node on one backend, whatever its address is.
-        let (client, mut tried) = (Ipv6Addr::from(pass.digest().0).into(), Vec::new());
+        // Use the digest of the pass as the client address, so that the policy `hash` keeps a node on one backend even
+        // if the node's real address changes.
+        let client = Ipv6Addr::from(pass.digest().0).into();
+        let mut tried = Vec::new();
+
         while tried.len() < ATTEMPTS_MAX {
             let pool = self.pools.get().internal.get(app).cloned().ok_or(Availability::NotOffered)?;
             let Some(lease) = pool.pick(client, &tried) else {
@@ -264,40 +290,65 @@ impl Broker {
     async fn carry(&self, user: &mut TlsStream<Socket>, app: &mut Connection, backend: &Backend) -> io::Result<()> {
         user.get_mut().1.set_buffer_limit(None);
         let mut dead = pin!(wait_until_dead(&app.get_ref().0.tcp));
-        let (mut relay, load) = (Relay::new(user, app), &backend.load);
-        let (mut draining, mut moved_at, mut is_half_closed) = (Draining::default(), Instant::now(), false);
+        let mut relay = Relay::new(user, app);
+        let load = &backend.load;
+
+        let mut draining = Draining::default();
+        let mut active_at = Instant::now();
+        // Whether a drain has sent a half close to the application, and waits for its last response.
+        let mut is_half_closed = false;
+
         loop {
-            let (changed, is_stopping, now) = (load.changed.notified(), self.stopping.is_cancelled(), Instant::now());
+            let changed = load.changed.notified();
+            let is_stopping = self.stopping.is_cancelled();
+            let now = Instant::now();
+
             if load.is_removed() && load.health() == BackendHealth::Down {
                 return Err(io::Error::other("the backend is down"));
             }
-            let is_closed = relay.is_download_closed();
-            if is_closed && now >= moved_at + HALF_CLOSED_IDLE {
+            let has_app_closed = relay.is_download_closed();
+            if has_app_closed && now >= active_at + HALF_CLOSED_IDLE {
                 return Ok(());
             }
-            let is_busy = relay.is_stalled() || is_half_closed && relay.is_answer_due;
-            let usage = Usage::Unknown { idle_since: (!is_busy).then_some(moved_at) };
-            if draining.decide(backend, is_stopping, usage, now).0.is_some() {
+
+            let is_busy = relay.is_stalled() || (is_half_closed && relay.is_response_due);
+            let usage = Usage::Unknown { idle_since: (!is_busy).then_some(active_at) };
+            let must_close = draining.decide(backend, is_stopping, usage, now).0.is_some();
+            if must_close {
                 relay.end_upload();
-                if is_half_closed || !relay.is_answer_due {
+                if is_half_closed || !relay.is_response_due {
                     relay.end_download();
                     return timeout(CLOSE_TIMEOUT, poll_fn(|cx| relay.poll(cx))).await?;
                 }
-                // A slow query looks like an idle connection. The application answers it before it reads the half close.
-                (is_half_closed, draining) = (true, Draining::default());
+
+                // A slow query looks like an idle connection. Keep the download open and restart the drain: the
+                // application responds to the query before it reads the half close.
+                is_half_closed = true;
+                draining = Draining::default();
             }
-            let due = (is_half_closed || draining.is_active()).then_some(now + DRAIN_INTERVAL);
-            let due = due.or_else(|| is_closed.then_some(moved_at + HALF_CLOSED_IDLE));
+
+            let due = if is_half_closed || draining.is_active() {
+                Some(now + DRAIN_INTERVAL)
+            } else if has_app_closed {
+                Some(active_at + HALF_CLOSED_IDLE)
+            } else {
+                None
+            };
+
+            // Yields `None` when the application half-closes, so that the loop starts the idle timeout.
             let copy = poll_fn(|cx| {
-                let (reads, writes, polled) = (relay.reads, relay.writes, relay.poll(cx));
-                if (reads, writes) != (relay.reads, relay.writes) {
-                    moved_at = Instant::now();
+                let reads = relay.reads;
+                let writes = relay.writes;
+                let polled = relay.poll(cx);
+
+                if reads != relay.reads || writes != relay.writes {
+                    active_at = Instant::now();
                 }
                 if reads != relay.reads {
-                    load.record_success(moved_at);
+                    load.record_success(active_at);
                 }
                 match polled {
-                    Poll::Pending if relay.is_download_closed() != is_closed => Poll::Ready(None),
+                    Poll::Pending if relay.is_download_closed() != has_app_closed => Poll::Ready(None),
                     polled => polled.map(Some),
                 }
             });
@@ -313,8 +364,9 @@ impl Broker {
     }
 }
 
-/// Takes a slot, unless the pass has `limit` already, or all are taken and it has its share.
-fn take(slots: &Arc<Slots>, pass: &Pass, limit: usize) -> Option<Slot> {
+/// Takes a slot for the node with `pass`. Returns `None` if the node already has `limit` slots, or if all slots are
+/// taken and the node has its fair share.
+fn take_slot(slots: &Arc<Slots>, pass: &Pass, limit: usize) -> Option<Slot> {
     let node = pass.digest();
     if slots.count_of(node) < limit { slots.try_take(node) } else { None }
 }
@@ -325,7 +377,9 @@ fn connection_slots() -> Arc<Slots> {
 }
 
 async fn refuse(user: &mut TlsStream<Socket>, report: UseReport) -> io::Result<()> {
-    if let Some(problem) = report.problem().filter(|_| report.state == Availability::Full) {
+    if report.state == Availability::Full
+        && let Some(problem) = report.problem()
+    {
         FULL.note(&report.app, || problem);
     }
     wire::send_states(user, &[report.state]).await?;

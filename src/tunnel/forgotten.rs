@@ -15,21 +15,24 @@ use crate::shared_time::SharedTime;
 const SILENCE_MIN: Duration = Duration::from_secs(5);
 /// Data of other connections shows that the line works, if it comes this much later than the silence began.
 const PROOF_AFTER: Duration = Duration::from_millis(500);
-/// Time for the acknowledgement of the last retransmission.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
-/// Minimum number of retransmissions. On a slow line, they are seconds apart.
+
+/// How long the last retransmission must have gone unacknowledged before a connection can count as forgotten.
+const ACK_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Minimum number of retransmissions before a connection can count as forgotten. Time alone is not enough, because on a
+/// slow link they are seconds apart.
 const RETRANSMISSIONS_MIN: u8 = 2;
 
 /// Watches one connection.
 #[derive(Debug, Default)]
-pub(crate) struct Watch {
-    /// The time since which written data has had no answer.
+pub(crate) struct SilenceTracker {
+    /// The time since which written data has had no response.
     since: SharedTime,
     /// The first known time after that at which the line worked.
     proof: SharedTime,
 }
 
-impl Watch {
+impl SilenceTracker {
     pub(crate) fn record_write(&self, now: Instant) {
         if self.since.get().is_none() {
             self.since.set(now);
@@ -44,12 +47,13 @@ impl Watch {
     /// line had worked before it. `heard` is when any connection of the node last delivered data. Call this each second.
     pub(crate) fn is_forgotten(
         &self,
-        heard: Option<Instant>,
+        last_data: Option<Instant>,
         now: Instant,
         ask_kernel: impl FnOnce() -> Option<Unacknowledged>,
     ) -> bool {
         let Some(since) = self.since.get() else { return false };
-        let Some(proof) = [self.proof.get(), heard].into_iter().flatten().find(|at| *at > since + PROOF_AFTER) else {
+        let Some(proof) = [self.proof.get(), last_data].into_iter().flatten().find(|at| *at > since + PROOF_AFTER)
+        else {
             return false;
         };
         self.proof.set(proof);
@@ -63,11 +67,12 @@ impl Watch {
         let silence = data.since_ack.min(data.since_sent + data.timeout);
         let since = now.checked_sub(silence).map_or(since, |began| began.max(since));
         self.since.set(since);
-        now >= since + SILENCE_MIN
-            && proof > since + PROOF_AFTER
-            && data.retransmissions >= RETRANSMISSIONS_MIN
-            && data.since_sent >= ANSWER_TIMEOUT
-            && proof + data.since_sent < now
+
+        let is_silent = now >= since + SILENCE_MIN;
+        let has_link_worked = proof > since + PROOF_AFTER;
+        let has_retried_in_vain = data.retransmissions >= RETRANSMISSIONS_MIN && data.since_sent >= ACK_TIMEOUT;
+        let has_retried_after_proof = proof + data.since_sent < now;
+        is_silent && has_link_worked && has_retried_in_vain && has_retried_after_proof
     }
 }
 
@@ -75,12 +80,15 @@ impl Watch {
 mod tests {
     use super::*;
 
-    /// Writes at second 0. Returns the second at which the connection counts as forgotten. The last acknowledgement comes
-    /// at the second `acknowledged`, the first lost write at `lost`, and `heard` says when other connections deliver data.
-    fn forgotten_at(acknowledged: u64, lost: u64, heard: fn(u64) -> bool) -> Option<u64> {
-        let (watch, start) = (Watch::default(), Instant::now());
+    /// Simulates a connection that writes at second 0, and returns the second at which it counts as forgotten. The last
+    /// acknowledgement arrives at the second `acknowledged`, and the first lost write is sent at `lost`. `last_data`
+    /// says in which seconds other connections deliver data.
+    fn forgotten_at(acknowledged: u64, lost: u64, last_data: fn(u64) -> bool) -> Option<u64> {
+        let tracker = SilenceTracker::default();
+        let start = Instant::now();
         let at = |second| start + Duration::from_secs(second);
-        watch.record_write(start);
+        tracker.record_write(start);
+
         (1..30_u64).find(|&now| {
             let sent = [0, 1, 3, 7, 15].into_iter().rfind(|sent| lost + *sent <= now).unwrap_or(0);
             let data = Unacknowledged {
@@ -89,7 +97,7 @@ mod tests {
                 since_sent: Duration::from_secs(now.saturating_sub(lost + sent)),
                 since_ack: Duration::from_secs(now.saturating_sub(acknowledged)),
             };
-            watch.is_forgotten((0..=now).rfind(|second| heard(*second)).map(at), at(now), || Some(data))
+            tracker.is_forgotten((0..=now).rfind(|second| last_data(*second)).map(at), at(now), || Some(data))
         })
     }
 
@@ -97,8 +105,8 @@ mod tests {
     fn silent_connection_is_forgotten_only_while_the_line_works() {
         assert!(matches!(forgotten_at(0, 0, |second| second == 1), Some(5 | 6)));
         assert!(matches!(forgotten_at(0, 0, |_| true), Some(5 | 6)));
-        assert_eq!(forgotten_at(0, 0, |second| second == 0), None, "the whole line is down");
-        assert_eq!(forgotten_at(0, 3, |second| second == 1), None, "the line went down between two writes");
+        assert_eq!(forgotten_at(0, 0, |second| second == 0), None, "the whole link is down");
+        assert_eq!(forgotten_at(0, 3, |second| second == 1), None, "the link went down between two writes");
         assert_eq!(forgotten_at(0, 0, |second| second >= 10), Some(17), "a retransmission after an outage counts");
         assert_eq!(forgotten_at(30, 0, |_| true), None, "an upload makes progress");
     }

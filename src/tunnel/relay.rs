@@ -24,7 +24,7 @@ use tokio::time::timeout;
 use tracing::debug;
 
 use crate::Connection;
-use crate::wire::{self, Open, Status, answer};
+use crate::wire::{self, Open, Status, send_status};
 
 /// The backend's end of a tunnel connection.
 pub(crate) type Stream = tokio_rustls::client::TlsStream<TcpStream>;
@@ -40,7 +40,7 @@ pub(crate) async fn serve(mut tls: Box<Stream>, apps: Arc<LocalApps>) {
     let found = apps.get(&(app.clone(), port)).cloned();
     drop(apps);
     let outcome = match found.as_ref().map(|target| (target, target.protocol, &target.location.address)) {
-        None | Some((_, Protocol::Udp, LocalAddress::Unix(_))) => answer_and_close(&mut tls, Status::Unknown).await,
+        None | Some((_, Protocol::Udp, LocalAddress::Unix(_))) => reply_and_close(&mut tls, Status::Unknown).await,
         Some((_, Protocol::Udp, LocalAddress::Ip(address))) => Box::pin(crate::udp::serve(&mut *tls, *address)).await,
         Some((.., LocalAddress::Ip(address))) if is_probe => probe(&mut tls, *address).await,
         Some((target, ..)) => relay(&mut tls, target).await,
@@ -50,16 +50,16 @@ pub(crate) async fn serve(mut tls: Box<Stream>, apps: Arc<LocalApps>) {
     }
 }
 
-async fn answer_and_close(tls: &mut Stream, status: Status) -> io::Result<()> {
-    answer(tls, status).await?;
+async fn reply_and_close(tls: &mut Stream, status: Status) -> io::Result<()> {
+    send_status(tls, status).await?;
     tls.shutdown().await
 }
 
 /// Answers whether an application accepts connections.
 async fn probe(tls: &mut Stream, address: SocketAddr) -> io::Result<()> {
     match unless_abandoned(tls, test_connect(address)).await {
-        Ok(()) => answer_and_close(tls, Status::Connected).await,
-        Err(error) => answer_and_close(tls, Status::Refused).await.and(Err(error)),
+        Ok(()) => reply_and_close(tls, Status::Connected).await,
+        Err(error) => reply_and_close(tls, Status::Refused).await.and(Err(error)),
     }
 }
 
@@ -100,9 +100,10 @@ async fn relay(tls: &mut Stream, target: &LocalTarget) -> io::Result<()> {
     let protocol = if target.is_internal { Protocol::Tcp } else { target.protocol };
     let mut app = match unless_abandoned(tls, connect(protocol, &target.location)).await {
         Ok(app) => app,
-        Err(error) => return answer_and_close(tls, Status::Refused).await.and(Err(error)),
+        Err(error) => return reply_and_close(tls, Status::Refused).await.and(Err(error)),
     };
-    answer(tls, Status::Connected).await?;
+
+    send_status(tls, Status::Connected).await?;
     copy(tls, protocol, target.is_internal, &mut app).await.map_err(|cut| cut.error)
 }
 
@@ -129,15 +130,17 @@ pub(crate) async fn copy<A: AsyncRead + AsyncWrite + AsFd + Unpin>(
     };
     let is_unanswered = relay.download != Flow::Open && relay.has_sent_last;
     let is_one_way = relay.writes == 0;
-    match outcome {
-        // Health checks end without `close_notify`. HTTP itself shows whether a request is complete.
-        Err(error) if error.kind() == io::ErrorKind::UnexpectedEof && protocol.transport() == Transport::Http => Ok(()),
-        outcome => outcome.map_err(|error| {
-            reset_on_close(app);
-            reset_on_close(tls.get_ref().0);
-            Cut { error, is_unanswered, is_one_way }
-        }),
+    let Err(error) = outcome else { return Ok(()) };
+
+    // A missing `close_notify` is not a failure for HTTP: health checks close without it, and HTTP's own framing shows
+    // whether a request is complete.
+    if error.kind() == io::ErrorKind::UnexpectedEof && protocol.transport() == Transport::Http {
+        return Ok(());
     }
+
+    reset_on_close(app);
+    reset_on_close(tls.get_ref().0);
+    Err(Cut { error, is_unanswered, is_one_way })
 }
 
 /// Copies between a tunnel connection and the client of an alias, until both directions have ended or the client is gone.
@@ -154,7 +157,9 @@ pub(crate) async fn copy_for_client(
         Connection::Server(tls) => tls.get_mut().1.set_buffer_limit(None),
         Connection::Client(tls) => tls.get_mut().1.set_buffer_limit(None),
     }
-    let (mut relay, mut last_reads) = (Relay::new(tls, client), None);
+
+    let mut relay = Relay::new(tls, client);
+    let mut last_reads = None;
     loop {
         match timeout(interval, poll_fn(|cx| relay.poll(cx))).await {
             Ok(outcome) => return outcome,
@@ -196,35 +201,37 @@ pub(crate) struct Relay<'a, T, A> {
     pub(crate) reads: u64,
     /// The number of writes to the application.
     pub(crate) writes: u64,
-    /// Whether the application has got bytes, and has sent none since.
-    pub(crate) is_answer_due: bool,
-    /// Whether the application has sent bytes, and has got none since.
+    /// Whether the application has received bytes, and has sent none since.
+    pub(crate) is_response_due: bool,
+    /// Whether the application has sent bytes, and has received none since.
     has_sent_last: bool,
-    /// Whether bytes of the upload, and of the download, wait for a slow receiver.
-    is_stalled: [bool; 2],
+    /// Whether bytes wait because the application reads slowly.
+    is_upload_stalled: bool,
+    /// Whether bytes wait because the tunnel connection is slow.
+    is_download_stalled: bool,
 }
 
 impl<'a, T: AsyncBufRead + AsyncWrite + Unpin, A: AsyncRead + AsyncWrite + Unpin> Relay<'a, T, A> {
     /// The buffer of `tls` must have no limit: each write must take all bytes.
     pub(crate) fn new(tls: &'a mut T, app: &'a mut A) -> Self {
-        let (upload, download, is_stalled) = (Flow::Open, Flow::Open, [false; 2]);
         Self {
             tls,
             app,
-            upload,
-            download,
+            upload: Flow::Open,
+            download: Flow::Open,
             write_error: None,
             reads: 0,
             writes: 0,
-            is_answer_due: false,
+            is_response_due: false,
             has_sent_last: false,
-            is_stalled,
+            is_upload_stalled: false,
+            is_download_stalled: false,
         }
     }
 
     /// Whether bytes wait for a slow receiver.
     pub(crate) fn is_stalled(&self) -> bool {
-        self.is_stalled.contains(&true)
+        self.is_upload_stalled || self.is_download_stalled
     }
 
     /// Whether the application has ended its data.
@@ -251,21 +258,31 @@ impl<'a, T: AsyncBufRead + AsyncWrite + Unpin, A: AsyncRead + AsyncWrite + Unpin
 
     fn poll_upload(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         while self.upload == Flow::Open {
-            // An application behind TLS has a buffer. If this fails, the next write fails too.
-            self.is_stalled[0] = true;
+            // Flush first, because `app` has a buffer if it is a TLS stream. Ignore an error: the next write reports
+            // it.
+            self.is_upload_stalled = true;
             let _ = ready!(Pin::new(&mut self.app).poll_flush(cx));
-            self.is_stalled[0] = false;
+            self.is_upload_stalled = false;
+
             let bytes = ready!(Pin::new(&mut *self.tls).poll_fill_buf(cx))?;
             if bytes.is_empty() {
                 self.upload = Flow::Closing;
                 break;
             }
-            self.is_stalled[0] = true;
+
+            // The flag stays set if `ready!` returns early.
+            self.is_upload_stalled = true;
             match ready!(Pin::new(&mut self.app).poll_write(cx, bytes)) {
                 Ok(count) => Pin::new(&mut *self.tls).consume(count),
-                Err(error) => (self.upload, self.write_error) = (Flow::Closed, Some(error)),
+                Err(error) => {
+                    self.upload = Flow::Closed;
+                    self.write_error = Some(error);
+                }
             }
-            (self.writes, self.is_answer_due, self.is_stalled[0]) = (self.writes + 1, true, false);
+            self.is_upload_stalled = false;
+
+            self.writes += 1;
+            self.is_response_due = true;
             self.has_sent_last = false;
         }
         if self.upload == Flow::Closing {
@@ -277,14 +294,17 @@ impl<'a, T: AsyncBufRead + AsyncWrite + Unpin, A: AsyncRead + AsyncWrite + Unpin
     }
 
     fn poll_download(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let mut room = [MaybeUninit::uninit(); READ_BYTES];
+        let mut storage = [MaybeUninit::uninit(); READ_BYTES];
         while self.download == Flow::Open {
-            self.is_stalled[1] = true;
+            // Send the previous data before reading more, because the TLS buffer has no limit.
+            self.is_download_stalled = true;
             ready!(Pin::new(&mut *self.tls).poll_flush(cx))?;
-            self.is_stalled[1] = false;
-            let mut buffer = ReadBuf::uninit(&mut room);
+            self.is_download_stalled = false;
+
+            let mut buffer = ReadBuf::uninit(&mut storage);
             ready!(Pin::new(&mut self.app).poll_read(cx, &mut buffer))?;
-            (self.reads, self.is_answer_due) = (self.reads + 1, false);
+            self.reads += 1;
+            self.is_response_due = false;
             self.has_sent_last |= !buffer.filled().is_empty();
             match buffer.filled() {
                 [] => self.download = Flow::Closing,

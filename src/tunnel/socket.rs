@@ -16,7 +16,7 @@ use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 
-use crate::forgotten::Watch;
+use crate::forgotten::SilenceTracker;
 use crate::shared_time::SharedTime;
 
 /// Some routers forget a connection after 20 s of silence. A lost probe is repeated before that, after 19 s. A peer that
@@ -103,20 +103,20 @@ impl InUse {
     }
 
     /// Returns when any connection of the same node last delivered data.
-    pub(crate) fn heard(&self) -> Option<Instant> {
-        self.0.as_ref()?.heard.get()
+    pub(crate) fn last_data(&self) -> Option<Instant> {
+        self.0.as_ref()?.last_data.get()
     }
 
     fn record_read(&self) {
         if let Some(handle) = &self.0 {
-            handle.heard.set(Instant::now());
-            handle.watch.record_read();
+            handle.last_data.set(Instant::now());
+            handle.silence.record_read();
         }
     }
 
     fn record_write(&self) {
         if let Some(handle) = &self.0 {
-            handle.watch.record_write(Instant::now());
+            handle.silence.record_write(Instant::now());
         }
     }
 }
@@ -136,14 +136,20 @@ pub(crate) struct Handle {
     is_stale: AtomicBool,
     is_repeatable: AtomicBool,
     /// When the node's tunnel last delivered data. All its connections share this.
-    heard: Arc<SharedTime>,
-    watch: Watch,
+    last_data: Arc<SharedTime>,
+    silence: SilenceTracker,
 }
 
 impl Handle {
-    pub(crate) fn new(socket: std::net::TcpStream, source: Source, heard: Arc<SharedTime>) -> Self {
-        let (is_stale, is_repeatable) = (AtomicBool::new(false), AtomicBool::new(false));
-        Self { socket, source, is_stale, is_repeatable, heard, watch: Watch::default() }
+    pub(crate) fn new(socket: std::net::TcpStream, source: Source, last_data: Arc<SharedTime>) -> Self {
+        Self {
+            socket,
+            source,
+            is_stale: AtomicBool::new(false),
+            is_repeatable: AtomicBool::new(false),
+            last_data,
+            silence: SilenceTracker::default(),
+        }
     }
 
     /// See [`InUse::set_repeatable`].
@@ -153,7 +159,7 @@ impl Handle {
 
     /// See [`Watch::is_forgotten`]. Without an answer of the kernel, a connection is not forgotten.
     pub(crate) fn is_forgotten(&self) -> bool {
-        self.watch.is_forgotten(self.heard.get(), Instant::now(), || {
+        self.silence.is_forgotten(self.last_data.get(), Instant::now(), || {
             sock_diag::unacknowledged(self.socket.local_addr().ok()?, self.socket.peer_addr().ok()?).ok()?
         })
     }

@@ -98,10 +98,16 @@ struct Pair {
 
 impl Pair {
     async fn start(protocol: Protocol) -> Self {
-        let ((listener, address), (app, app_address)) = (listen().await, listen().await);
-        let (tunnels, credentials, mut tasks) = (Arc::<Tunnels>::default(), invited("web-1"), JoinSet::new());
+        let (listener, address) = listen().await;
+        let (app, app_address) = listen().await;
+        let tunnels = Arc::<Tunnels>::default();
+        let credentials = invited("web-1");
+        let mut tasks = JoinSet::new();
+
         let mut roster = Roster::of_one(app_address, protocol, PORT, Reach::Answers);
-        (roster.members[0].address, roster.members[1].pass) = (address, Some(Arc::clone(&credentials.pass)));
+        roster.members[0].address = address;
+        roster.members[1].pass = Some(Arc::clone(&credentials.pass));
+
         let node = credentials.pass.digest();
         let target = TunnelTarget { node, app: "web".parse().unwrap(), port: PORT, node_address: app_address };
         let apps = LocalApps::from([(
@@ -112,7 +118,10 @@ impl Pair {
                 is_internal: false,
             },
         )]);
-        let (apps, credentials) = (watch::Sender::new(Arc::new(apps)), watch::Sender::new(Arc::new(credentials)));
+
+        // Start the backend.
+        let apps = watch::Sender::new(Arc::new(apps));
+        let credentials = watch::Sender::new(Arc::new(credentials));
         let (requests, receiver) = broadcast::channel(16);
         let (own_roster, own_roster_rx) = watch::channel(Arc::new(Roster { me: NodeId(1), ..roster.clone() }));
         let agent = Agent {
@@ -127,7 +136,10 @@ impl Pair {
             agent.run().await;
             drop(own_roster);
         });
-        let (roster, most_waiting) = (watch::Sender::new(Arc::new(roster)), Arc::new(AtomicUsize::new(0)));
+
+        // Start the balancer.
+        let roster = watch::Sender::new(Arc::new(roster));
+        let most_waiting = Arc::new(AtomicUsize::new(0));
         let most = Arc::clone(&most_waiting);
         tasks.spawn(Arc::clone(&tunnels).run(roster.subscribe(), move |all| {
             for request in all {
@@ -170,7 +182,8 @@ impl Pair {
 
 async fn accept_spares(listener: TcpListener, tunnels: Arc<Tunnels>, dials: Arc<AtomicUsize>) {
     loop {
-        let ((tcp, _), tunnels) = (listener.accept().await.unwrap(), Arc::clone(&tunnels));
+        let (tcp, _) = listener.accept().await.unwrap();
+        let tunnels = Arc::clone(&tunnels);
         dials.fetch_add(1, Ordering::Relaxed);
         tokio::spawn(async move {
             if let Ok(accepted) = tls::accept(tcp, &holder(&[NEW_KEY, KEY]), &Removals::default()).await {
@@ -184,7 +197,9 @@ async fn accept_spares(listener: TcpListener, tunnels: Arc<Tunnels>, dials: Arc<
 async fn handshake_proves_the_pass_and_sets_keepalive() {
     let node = invited("web-1");
     let (stream, accepted) = handshake(&node, &holder(&[KEY]), &removed("web-2")).await;
-    let (mut stream, mut accepted) = (stream.unwrap(), accepted.unwrap());
+    let mut stream = stream.unwrap();
+    let mut accepted = accepted.unwrap();
+
     assert_eq!((&accepted.pass, accepted.purpose), (&node.pass, Purpose::Request));
     exchange(&mut stream, &mut accepted.stream).await;
     for tcp in [stream.get_ref().0, &accepted.stream.get_ref().0.tcp] {
@@ -206,7 +221,8 @@ async fn one_shared_cluster_key_is_enough() {
 
 #[tokio::test]
 async fn wrong_key_or_pass_is_refused() {
-    let (node, balancer) = (invited("web-1"), holder(&[KEY]));
+    let node = invited("web-1");
+    let balancer = holder(&[KEY]);
     let impostor = Credentials { pass: invited("web-2").pass, ..node.clone() };
     for (node, balancer, removals, expected) in [
         (&node, &holder(&[NEW_KEY]), Removals::default(), Refusal::UnknownKey),
@@ -222,7 +238,8 @@ async fn wrong_key_or_pass_is_refused() {
 #[tokio::test]
 async fn large_transfers_and_half_closes_pass() {
     async fn send_and_receive(stream: impl AsyncRead + AsyncWrite, bytes: &[u8]) {
-        let ((mut reader, mut writer), mut received) = (tokio::io::split(stream), Vec::new());
+        let (mut reader, mut writer) = tokio::io::split(stream);
+        let mut received = Vec::new();
         let send = async { writer.write_all(bytes).await.and(writer.shutdown().await) };
         tokio::try_join!(send, reader.read_to_end(&mut received)).unwrap();
         assert!(received == bytes);
@@ -283,8 +300,9 @@ async fn backend_connects_only_to_its_own_applications() {
     ] {
         assert_eq!(pair.open_error(&target).await, ErrorKind::ConnectionRefused);
     }
-    let stranger = TunnelTarget { node: invited("web-2").pass.digest(), ..pair.target.clone() };
-    assert_eq!(pair.open_error(&stranger).await, ErrorKind::HostUnreachable);
+
+    let unknown_node = TunnelTarget { node: invited("web-2").pass.digest(), ..pair.target.clone() };
+    assert_eq!(pair.open_error(&unknown_node).await, ErrorKind::HostUnreachable);
 }
 
 #[tokio::test]
@@ -305,7 +323,8 @@ async fn application_does_not_notice_a_probe() {
 
 #[tokio::test]
 async fn unix_socket_is_refused_until_it_listens() {
-    let (pair, directory) = (Pair::start(Protocol::Http).await, tempfile::tempdir().unwrap());
+    let pair = Pair::start(Protocol::Http).await;
+    let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("web.sock");
     let entry = (
         (pair.target.app.clone(), PORT),
@@ -324,9 +343,11 @@ async fn unix_socket_is_refused_until_it_listens() {
 
 #[tokio::test]
 async fn burst_asks_for_more_spares() {
-    let (pair, mut clients) = (Pair::start(Protocol::Http).await, JoinSet::new());
+    let pair = Pair::start(Protocol::Http).await;
+    let mut clients = JoinSet::new();
     for _ in 0..50 {
-        let (tunnels, target) = (Arc::clone(&pair.tunnels), pair.target.clone());
+        let tunnels = Arc::clone(&pair.tunnels);
+        let target = pair.target.clone();
         clients.spawn(async move { tunnels.open(&target).await.unwrap() });
     }
     assert_eq!(patiently(clients.join_all()).await.len(), 50);
@@ -335,13 +356,17 @@ async fn burst_asks_for_more_spares() {
 
 #[tokio::test]
 async fn lost_request_is_repeated_while_single_spares_arrive() {
-    let (tunnels, node, mut tasks) = (Arc::<Tunnels>::default(), invited("web-1"), JoinSet::new());
+    let tunnels = Arc::<Tunnels>::default();
+    let node = invited("web-1");
+    let mut tasks = JoinSet::new();
     let add_spare = async || {
         let (stream, accepted) = handshake(&node, &holder(&[KEY]), &Removals::default()).await;
         tunnels.add_spare(accepted.unwrap());
         stream.unwrap()
     };
-    let (mut spares, node_address) = (vec![add_spare().await], ([127, 0, 0, 1], 80).into());
+
+    let mut spares = vec![add_spare().await];
+    let node_address = ([127, 0, 0, 1], 80).into();
     let mut roster = Roster::of_one(node_address, Protocol::Http, PORT, Reach::Answers);
     roster.members[1].pass = Some(Arc::clone(&node.pass));
     for _ in 0..100 {
@@ -349,7 +374,9 @@ async fn lost_request_is_repeated_while_single_spares_arrive() {
         let tunnels = Arc::clone(&tunnels);
         tasks.spawn(async move { drop(tunnels.open(&target).await) });
     }
-    let (roster, (requests, sent)) = (watch::Sender::new(Arc::new(roster)), std::sync::mpsc::channel());
+
+    let roster = watch::Sender::new(Arc::new(roster));
+    let (requests, sent) = std::sync::mpsc::channel();
     tasks.spawn(Arc::clone(&tunnels).run(roster.subscribe(), move |all| requests.send(all[0].waiting).unwrap()));
     for _ in 0..20 {
         tokio::time::sleep(Duration::from_millis(50)).await;
@@ -361,8 +388,11 @@ async fn lost_request_is_repeated_while_single_spares_arrive() {
 #[tokio::test]
 async fn connection_belongs_to_the_runtime_that_opens_it() {
     let pair = Pair::start(Protocol::Tcp).await;
-    let (tunnels, target) = (Arc::clone(&pair.tunnels), pair.target.clone());
-    let ((opened, is_opened), (ended, end)) = (tokio::sync::oneshot::channel(), std::sync::mpsc::channel());
+    let tunnels = Arc::clone(&pair.tunnels);
+    let target = pair.target.clone();
+    let (opened, is_opened) = tokio::sync::oneshot::channel();
+    let (ended, end) = std::sync::mpsc::channel();
+
     std::thread::spawn(move || {
         tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(async {
             let mut client = tunnels.open(&target).await.unwrap();
@@ -411,10 +441,14 @@ async fn forgotten_connection_is_cut_only_if_its_request_is_repeatable() {
     let pair = Pair::start(Protocol::Http).await;
     let (mut forgotten, _app, far_end) = open_with_far_end(&pair).await;
     let (mut session, _session_app, session_end) = open_with_far_end(&pair).await;
-    let ((mut stalled, mut stalled_app), (mut busy, mut busy_app)) = (pair.open().await, pair.open().await);
+    let (mut stalled, mut stalled_app) = pair.open().await;
+    let (mut busy, mut busy_app) = pair.open().await;
+
     forgotten.get_ref().0.in_use.set_repeatable(true);
     stalled.get_ref().0.in_use.set_repeatable(true);
-    let (moment, piece) = (Duration::from_millis(200), vec![0; 1 << 20]);
+
+    let moment = Duration::from_millis(200);
+    let piece = vec![0; 1 << 20];
     while let Ok(written) = tokio::time::timeout(moment, stalled.write_all(&piece)).await {
         written.unwrap();
     }
@@ -453,7 +487,8 @@ async fn slow_backend_is_not_taken_for_dead() {
 
 #[tokio::test]
 async fn connect_outlasts_its_timeout_while_the_tunnel_delivers() {
-    let (pair, limit) = (Pair::start(Protocol::Http).await, Duration::from_millis(10));
+    let pair = Pair::start(Protocol::Http).await;
+    let limit = Duration::from_millis(10);
     let (mut before, mut app) = pair.open().await;
     // The agent usually has replaced its spare by then, so that the slow one is the newest.
     tokio::time::sleep(Duration::from_millis(200)).await;
@@ -487,7 +522,9 @@ async fn removal_and_deleted_key_cut_connections() {
 #[tokio::test]
 async fn new_key_replaces_spares_without_a_gap() {
     let pair = Pair::start(Protocol::Http).await;
-    let ((mut before, mut app), connected) = (pair.open().await, pair.tunnels.connected());
+    let (mut before, mut app) = pair.open().await;
+    let connected = pair.tunnels.connected();
+
     let key = BackendKey::of(pair.target.node, &NEW_KEY);
     pair.credentials.send_replace(Arc::new(Credentials { key, ..invited("web-1") }));
     patiently(async {
@@ -514,7 +551,8 @@ async fn new_address_cuts_only_after_a_spare_from_there() {
     .await;
     exchange(&mut client, &mut app).await;
 
-    let ((listener, address), socket) = (listen().await, tokio::net::TcpSocket::new_v4().unwrap());
+    let (listener, address) = listen().await;
+    let socket = tokio::net::TcpSocket::new_v4().unwrap();
     socket.bind(new).unwrap();
     tokio::spawn(accept_spares(listener, Arc::clone(&pair.tunnels), Arc::default()));
     let _spare = tls::connect(socket.connect(address).await.unwrap(), &invited("web-1"), Purpose::Spare).await.unwrap();
@@ -523,7 +561,8 @@ async fn new_address_cuts_only_after_a_spare_from_there() {
 
 #[tokio::test]
 async fn exit_of_the_backend_ends_its_tunnel() {
-    let (tunnels, node) = (Arc::<Tunnels>::default(), invited("web-1"));
+    let tunnels = Arc::<Tunnels>::default();
+    let node = invited("web-1");
     let (stream, accepted) = handshake(&node, &holder(&[KEY]), &Removals::default()).await;
     tunnels.add_spare(accepted.unwrap());
     let mut connected = tunnels.connected();
@@ -544,7 +583,8 @@ async fn surplus_spares_of_one_node_are_closed() {
 
 #[tokio::test]
 async fn passes_outside_the_roster_keep_few_spares_and_displace_no_member() {
-    let (pair, mut spares) = (Pair::start(Protocol::Http).await, Vec::new());
+    let pair = Pair::start(Protocol::Http).await;
+    let mut spares = Vec::new();
     for name in (0..20).map(|number| format!("guest-{number}")).chain(vec!["last".to_owned(); 5]) {
         spares.push(pair.add_spare_of(&name).await);
     }

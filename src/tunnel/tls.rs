@@ -118,12 +118,14 @@ pub(crate) async fn connect_for(
         .with_custom_certificate_verifier(side.clone())
         .with_client_cert_resolver(side);
     config.resumption = Resumption::disabled();
-    let mut stream = TlsConnector::from(Arc::new(config)).connect(name, tcp).await.map_err(explain)?;
+
+    let mut stream = TlsConnector::from(Arc::new(config)).connect(name, tcp).await.map_err(alert_to_refusal)?;
     wire::send(&mut stream, &Hello { purpose, pass: Pass::clone(&credentials.pass) }).await?;
     if let Some(names) = names {
         wire::send(&mut stream, names).await?;
     }
-    match wire::receive_answer(&mut stream).await? {
+
+    match wire::receive_status(&mut stream).await? {
         Status::Connected => Ok(stream),
         Status::Refused => Err(Refusal::Removed.into()),
         Status::Unknown => Err(wire::malformed()),
@@ -131,7 +133,7 @@ pub(crate) async fn connect_for(
 }
 
 /// Turns the alert of a balancer that does not know the key into a [`Refusal`].
-fn explain(error: io::Error) -> io::Error {
+fn alert_to_refusal(error: io::Error) -> io::Error {
     match error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>()) {
         Some(rustls::Error::AlertReceived(AlertDescription::AccessDenied)) => Refusal::UnknownKey.into(),
         _ => error,
@@ -159,10 +161,11 @@ pub async fn accept(tcp: TcpStream, credentials: &Credentials, removals: &Remova
         return Err(wire::malformed());
     }
     if removals.revokes(&pass) {
-        let _ = wire::answer(&mut stream, Status::Refused).await;
+        let _ = wire::send_status(&mut stream, Status::Refused).await;
         return Err(Refusal::Removed.into());
     }
-    wire::answer(&mut stream, Status::Connected).await?;
+
+    wire::send_status(&mut stream, Status::Connected).await?;
     Ok(Accepted { stream, pass: Arc::new(pass), purpose, key, round_trip })
 }
 

@@ -61,8 +61,8 @@ struct State {
     links: HashMap<PassDigest, Link>,
     /// The passes in the roster, except for those that have left.
     members: HashSet<PassDigest>,
-    /// The arguments of the last call of [`Tunnels::restrict`].
-    rules: Option<(Arc<Credentials>, Arc<Removals>)>,
+    /// `None` until the first call of [`Tunnels::restrict`]. All passes are accepted until then.
+    rules: Option<AccessRules>,
     is_closed: bool,
     last_spare_id: u64,
 }
@@ -70,13 +70,23 @@ struct State {
 impl State {
     /// Whether a pass and its key are still valid. They may have been revoked during the handshake.
     fn accepts(&self, pass: &Pass, node: PassDigest, key: &BackendKey) -> bool {
-        self.rules.as_ref().is_none_or(|rules| is_valid(rules, pass, node, key))
+        self.rules.as_ref().is_none_or(|rules| rules.accepts(pass, node, key))
     }
 }
 
-fn is_valid(rules: &(Arc<Credentials>, Arc<Removals>), pass: &Pass, node: PassDigest, key: &BackendKey) -> bool {
-    let (credentials, removals) = rules;
-    !removals.revokes(pass) && credentials.cluster_keys.iter().any(|cluster| BackendKey::of(node, cluster) == *key)
+/// The cluster keys and removals that decide which nodes may have a tunnel.
+#[derive(Debug)]
+struct AccessRules {
+    credentials: Arc<Credentials>,
+    removals: Arc<Removals>,
+}
+
+impl AccessRules {
+    /// Whether `pass` is not revoked, and `key` is derived from a current cluster key. `node` is the digest of `pass`.
+    fn accepts(&self, pass: &Pass, node: PassDigest, key: &BackendKey) -> bool {
+        !self.removals.revokes(pass)
+            && self.credentials.cluster_keys.iter().any(|cluster_key| BackendKey::of(node, cluster_key) == *key)
+    }
 }
 
 impl Tunnels {
@@ -133,10 +143,12 @@ impl Tunnels {
         links.retain(|node, link| members.contains(node) || !link.is_unused());
     }
 
-    /// Notes who is a member. Returns the members that should have a tunnel.
-    fn follow(&self, roster: &Roster) -> HashMap<PassDigest, Member> {
-        let present = roster.members.iter().filter(|member| member.state != MemberState::Left);
-        let members = present.filter_map(|member| Some(member.pass.as_ref()?.digest())).collect();
+    /// Records which nodes are members, and treats all other nodes as guests. Returns the members that should have a
+    /// tunnel.
+    fn update_members(&self, roster: &Roster) -> HashMap<PassDigest, Member> {
+        let current = roster.members.iter().filter(|member| member.state != MemberState::Left);
+        let members = current.filter_map(|member| Some(member.pass.as_ref()?.digest())).collect();
+
         let mut state = self.state.lock();
         state.members = members;
         self.limit_guests(&mut state);
@@ -159,10 +171,14 @@ impl Tunnels {
         let began = Instant::now();
         let mut opening = pin!(self.open(target));
         loop {
-            limit = match timeout(limit, opening.as_mut()).await {
+            let elapsed = match timeout(limit, opening.as_mut()).await {
                 Ok(opened) => return opened,
-                Err(late) => self.delivers_for(target.node).filter(|_| began.elapsed() < WAIT_MAX).ok_or(late)?,
+                Err(elapsed) => elapsed,
             };
+            match self.delivers_for(target.node) {
+                Some(extension) if began.elapsed() < WAIT_MAX => limit = extension,
+                _ => return Err(elapsed.into()),
+            }
         }
     }
 
@@ -194,17 +210,18 @@ impl Tunnels {
             let mut spare = self.take(target.node).await?;
             let began = Instant::now();
             self.register(target.node, &mut spare)?;
-            let text = match spare.ask(&open).await {
+
+            let reason = match spare.request_open(&open).await {
                 Ok(Status::Connected) => return Ok(Connection::Server(*spare.stream)),
                 Ok(Status::Refused) => "the application has refused the connection",
                 Ok(Status::Unknown) => "the backend does not offer the application",
                 Err(loss) => {
-                    debug!("an idle tunnel connection of {} did not answer: {loss:?}", spare.pass.node.name);
+                    debug!("an idle tunnel connection of {} did not respond: {loss:?}", spare.pass.node.name);
                     self.with_link(target.node, |link| link.record_loss(loss, began));
                     continue;
                 }
             };
-            return Err(io::Error::new(io::ErrorKind::ConnectionRefused, text));
+            return Err(io::Error::new(io::ErrorKind::ConnectionRefused, reason));
         }
         Err(self.no_tunnel())
     }
@@ -221,10 +238,14 @@ impl Tunnels {
         let socket = spare.stream.get_mut().0.move_here()?;
         let mut state = self.state.lock();
         let is_valid = state.accepts(&spare.pass, node, &spare.source.key);
-        let link = state.links.get_mut(&node).filter(|_| is_valid);
-        let handle = link.map(|link| link.register(socket, spare.source.clone()));
+        let handle = match state.links.get_mut(&node) {
+            Some(link) if is_valid => Some(link.register(socket, spare.source.clone())),
+            _ => None,
+        };
         drop(state);
-        spare.stream.get_mut().0.in_use = InUse(Some(handle.ok_or_else(|| self.no_tunnel())?));
+
+        let handle = handle.ok_or_else(|| self.no_tunnel())?;
+        spare.stream.get_mut().0.in_use = InUse(Some(handle));
         Ok(())
     }
 
@@ -245,12 +266,15 @@ impl Tunnels {
 
     /// Cuts the connections of removed nodes and of deleted cluster keys, and takes no more of them.
     pub fn restrict(&self, credentials: Arc<Credentials>, removals: Arc<Removals>) {
-        let (mut state, rules) = (self.state.lock(), (credentials, removals));
+        let mut state = self.state.lock();
+        let rules = AccessRules { credentials, removals };
+
         for (node, link) in &mut state.links {
             self.change(*node, link, |link| {
-                link.cut(|pass, source| !is_valid(&rules, pass, *node, &source.key));
-                // No further spare will come, so no client must wait for one.
-                if link.pass().is_some_and(|pass| rules.1.revokes(pass)) {
+                link.cut(|pass, source| !rules.accepts(pass, *node, &source.key));
+
+                // A removed node cannot dial new spares, so fail the clients that wait for one.
+                if link.pass().is_some_and(|pass| rules.removals.revokes(pass)) {
                     link.close();
                 }
             });
@@ -276,7 +300,7 @@ impl Tunnels {
     /// Asks members for spares when they have none left, follows their addresses, and cuts forgotten connections. `send`
     /// may lose requests. Ends when the roster's channel is closed.
     pub async fn run(self: Arc<Self>, mut roster: watch::Receiver<Arc<Roster>>, send: impl Fn(Vec<SpareRequest>)) {
-        let mut members = self.follow(&roster.get_and_update());
+        let mut members = self.update_members(&roster.get_and_update());
         let mut search = tokio::time::interval(SEARCH_INTERVAL);
         search.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
@@ -286,7 +310,7 @@ impl Tunnels {
             }
             tokio::select! {
                 changed = roster.changed() => match changed {
-                    Ok(()) => members = self.follow(&roster.get_and_update()),
+                    Ok(()) => members = self.update_members(&roster.get_and_update()),
                     Err(_) => return,
                 },
                 () = self.shortage.notified() => {}
@@ -298,31 +322,40 @@ impl Tunnels {
 
     /// Cuts the connections in use that a router has forgotten, if their requests can be retried.
     fn cut_forgotten(&self) {
-        let all: Vec<(PassDigest, Vec<_>)> =
+        let handles_by_node: Vec<(PassDigest, Vec<_>)> =
             self.state.lock().links.iter().map(|(node, link)| (*node, link.handles().collect())).collect();
-        for (node, mut handles) in all {
+
+        for (node, mut handles) in handles_by_node {
             handles.retain(|handle| handle.is_repeatable() && handle.is_forgotten());
-            if !handles.is_empty() {
-                debug!("{} tunnel connections of {node} get no acknowledgement", handles.len());
-                // The router has probably forgotten the idle connections too, so no retry must take one.
-                self.with_link(node, |link| link.record_loss(Loss::Broken, Instant::now()));
-                // A connection may have got its answer and another request meanwhile.
-                handles.iter().filter(|handle| handle.is_repeatable()).for_each(|handle| handle.cut());
+            if handles.is_empty() {
+                continue;
             }
+            debug!("{} tunnel connections of {node} get no acknowledgement", handles.len());
+
+            // The router has probably forgotten the node's spares too. Drop them first, so that no retry uses one.
+            self.with_link(node, |link| link.record_loss(Loss::Broken, Instant::now()));
+
+            // Check again: a connection may meanwhile have begun another request, which is not safe to retry.
+            handles.iter().filter(|handle| handle.is_repeatable()).for_each(|handle| handle.cut());
         }
     }
 
     /// Returns the requests that are due at `now`, and when to call this again.
     fn review(&self, members: &HashMap<PassDigest, Member>, now: Instant) -> (Vec<SpareRequest>, Option<Instant>) {
-        let (mut state, mut requests, mut deadlines) = (self.state.lock(), Vec::new(), Vec::new());
+        let mut state = self.state.lock();
         if state.is_closed {
-            return (requests, None);
+            return (Vec::new(), None);
         }
+
+        let mut requests = Vec::new();
+        let mut deadlines = Vec::new();
         for (node, member) in members {
             let link = state.links.entry(*node).or_default();
             link.follow_address(member.address.ip(), now);
             link.follow_run(member.id, now);
-            requests.extend(link.request(now).map(|waiting| SpareRequest { node: member.id, waiting }));
+            if let Some(waiting) = link.request(now) {
+                requests.push(SpareRequest { node: member.id, waiting });
+            }
             deadlines.extend(link.next_request());
         }
         state.links.retain(|node, link| {
@@ -355,13 +388,19 @@ impl Tunnels {
     }
 
     fn publish(&self, node: PassDigest, was_connected: bool, is_connected: bool) {
-        if was_connected != is_connected {
-            debug!("the tunnel of {node} is {}", if is_connected { "up" } else { "down" });
-            self.connected.send_modify(|all| {
-                let all = Arc::make_mut(all);
-                let _ = if is_connected { all.insert(node) } else { all.remove(&node) };
-            });
+        if was_connected == is_connected {
+            return;
         }
+
+        debug!("the tunnel of {node} is {}", if is_connected { "up" } else { "down" });
+        self.connected.send_modify(|connected| {
+            let connected = Arc::make_mut(connected);
+            if is_connected {
+                connected.insert(node);
+            } else {
+                connected.remove(&node);
+            }
+        });
     }
 }
 
@@ -379,10 +418,12 @@ async fn watch_spare(tunnels: Weak<Tunnels>, node: PassDigest, id: u64) {
 
 /// Returns the members that should have a tunnel. Of two runs with one pass, it returns the newer one.
 fn members_with_apps(roster: &Roster) -> HashMap<PassDigest, Member> {
-    let is_there =
-        |run: &Member| run.state.is_active() || run.state == MemberState::Down && run.reach == Reach::Answers;
+    let is_reachable =
+        |run: &Member| run.state.is_active() || (run.state == MemberState::Down && run.reach == Reach::Answers);
     let has_apps = |run: &Member| run.offer.as_ref().is_some_and(|offer| !offer.apps.is_empty());
-    let mut runs: Vec<&Member> = roster.members.iter().filter(|run| is_there(run) && has_apps(run)).collect();
+    let mut runs: Vec<&Member> = roster.members.iter().filter(|run| is_reachable(run) && has_apps(run)).collect();
+
+    // Sort the preferred run last, because the map keeps the last entry for each pass.
     runs.sort_by_key(|run| (run.reach != Reach::Silent, run.state == MemberState::Alive, run.since));
     runs.into_iter().filter_map(|run| Some((run.pass.as_ref()?.digest(), run.clone()))).collect()
 }

@@ -37,7 +37,7 @@ use self::frame::{Flow, REFUSED};
 use self::link::Link;
 use crate::aliases::gate::Gate;
 use crate::relay::source_for;
-use crate::wire::{Status, answer};
+use crate::wire::{Status, send_status};
 use crate::{Tunnels, raise_descriptor_limit};
 
 /// Buffer size, larger than any datagram.
@@ -55,10 +55,13 @@ const OPEN_TIMEOUT: Duration = Duration::from_secs(3);
 const ACK_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long an alias refuses datagrams after the application has refused one, or the tunnel has failed.
 const REFUSAL_TIME: Duration = Duration::from_millis(250);
-/// How long answers are still delivered after an alias has lost its target. New datagrams wait in the socket meanwhile.
-const LAST_ANSWERS_TIME: Duration = Duration::from_secs(1);
 
-/// Time after which the user of a flow is checked again. Another user may have taken the port of a closed socket.
+/// How long responses are still delivered after an alias has lost its target. New datagrams wait in the socket
+/// meanwhile.
+const LAST_RESPONSES_TIME: Duration = Duration::from_secs(1);
+
+/// Time after which the balancer checks again which local user owns the socket of a flow. The socket may have been
+/// closed, and another user may have taken its port.
 const ADMISSION_TIME: Duration = Duration::from_secs(1);
 
 /// Carries the datagrams that arrive at an alias to `target`, and its answers back. A flow ends after the time `idle`
@@ -72,7 +75,10 @@ pub(crate) async fn forward(
 ) {
     while target.has_changed().is_ok() && !tunnels.is_closed() {
         let current = target.get();
-        let outdated = async { drop(target.wait_for(|newest| *newest != current).await) };
+        let outdated = async {
+            let _ = target.wait_for(|newest| *newest != current).await;
+        };
+
         if let Err(error) = connect_and_forward(&alias, &gate, &tunnels, &current, &idle, outdated).await
             && !tunnels.is_closed()
         {
@@ -111,12 +117,17 @@ async fn connect_and_forward(
     let _ = SockRef::from(&stream.get_ref().0.tcp).set_tcp_user_timeout(Some(ACK_TIMEOUT));
     let seconds = u32::try_from(idle.get().as_secs().saturating_add(1)).unwrap_or(u32::MAX);
     stream.write_u32(seconds).await?;
-    let (link, refused) = (Link::new(describe(target), FLOWS_MAX), Notify::new());
+
+    let link = Link::new(describe(target), FLOWS_MAX);
+    let refused = Notify::new();
     let deliver = |flow, datagram: &[u8]| {
         if flow == REFUSED {
             refused.notify_waiters();
-        // A backend must not reach other sockets of this machine.
-        } else if link.flows.lock().touch(flow, Instant::now()).is_some() {
+            return;
+        }
+
+        // Deliver only to known flows, so that a backend cannot reach other sockets of this machine.
+        if link.flows.lock().touch(flow, Instant::now()).is_some() {
             let _ = SockRef::from(alias).send_to(datagram, &flow.into());
         }
     };
@@ -134,7 +145,9 @@ async fn connect_and_forward(
             () = pass_on_refusals => {}
             () = outdated => {}
         }
-        sleep(if tunnels.is_closed() { UDP_UPGRADE_GRACE } else { LAST_ANSWERS_TIME }).await;
+
+        // The target has changed or is gone. Keep the connection open for the responses that are still on their way.
+        sleep(if tunnels.is_closed() { UDP_UPGRADE_GRACE } else { LAST_RESPONSES_TIME }).await;
         Ok(())
     };
     tokio::select! {
@@ -147,11 +160,16 @@ async fn connect_and_forward(
 
 /// Sends the datagrams of admitted clients. The value of a flow is the time of its last admission.
 async fn read_alias(alias: &UdpSocket, gate: &Gate, link: &Link<Instant>) -> io::Result<()> {
-    let (mut buffer, own) = (vec![0; DATAGRAM_BYTES], alias.local_addr()?);
+    let mut buffer = vec![0; DATAGRAM_BYTES];
+    let own = alias.local_addr()?;
+
     loop {
         let (length, SocketAddr::V4(flow)) = alias.recv_from(&mut buffer).await? else { continue };
-        let (mut flows, now) = (link.flows.lock(), Instant::now());
-        if flows.touch(flow, now).is_none_or(|admitted| now - *admitted >= ADMISSION_TIME) {
+
+        let mut flows = link.flows.lock();
+        let now = Instant::now();
+        let needs_admission = flows.touch(flow, now).is_none_or(|admitted| now - *admitted >= ADMISSION_TIME);
+        if needs_admission {
             flows.remove(flow);
             if !gate.admits(IpProtocol::Udp, flow.into(), own, false) {
                 continue;
@@ -184,17 +202,20 @@ impl Drop for Refusing<'_> {
 #[derive(Debug)]
 struct LocalFlow {
     socket: Arc<UdpSocket>,
-    _answers: AbortOnDropHandle<()>,
+    _reader: AbortOnDropHandle<()>,
 }
 
 /// Carries the datagrams of a tunnel connection to the application at `address`, and its answers back. Returns when the connection has ended.
 pub(crate) async fn serve(mut stream: impl AsyncRead + AsyncWrite + Unpin, address: SocketAddr) -> io::Result<()> {
-    answer(&mut stream, Status::Connected).await?;
+    send_status(&mut stream, Status::Connected).await?;
     let idle = Duration::from_secs(stream.read_u32().await?.into());
     let descriptors = getrlimit(Resource::Nofile).maximum.unwrap_or(u64::MAX) / DESCRIPTORS_PART;
-    let link = Arc::new(Link::<LocalFlow>::new(address.to_string(), descriptors.min(FLOWS_MAX as u64) as usize));
+    let flows_max = descriptors.min(FLOWS_MAX as u64) as usize;
+    let link = Arc::new(Link::<LocalFlow>::new(address.to_string(), flows_max));
+
     let deliver = |flow, datagram: &[u8]| {
-        let (mut flows, now) = (link.flows.lock(), Instant::now());
+        let mut flows = link.flows.lock();
+        let now = Instant::now();
         if flows.touch(flow, now).is_none() {
             match LocalFlow::open(flow, address, &link) {
                 Ok(local) => flows.add(flow, local, now),
@@ -228,13 +249,15 @@ impl LocalFlow {
         socket.connect(address)?;
         socket.set_nonblocking(true)?;
         let socket = Arc::new(UdpSocket::from_std(socket)?);
-        let answers = tokio::spawn(read_answers(flow, Arc::clone(&socket), Arc::downgrade(link)));
-        Ok(Self { socket, _answers: AbortOnDropHandle::new(answers) })
+
+        let reader = tokio::spawn(read_responses(flow, Arc::clone(&socket), Arc::downgrade(link)));
+        Ok(Self { socket, _reader: AbortOnDropHandle::new(reader) })
     }
 }
 
-async fn read_answers(flow: Flow, socket: Arc<UdpSocket>, link: Weak<Link<LocalFlow>>) {
-    // The buffer is on the stack, so that an idle flow has none.
+/// Queues the application's responses on one flow for the tunnel, and reports refused datagrams to the balancer.
+async fn read_responses(flow: Flow, socket: Arc<UdpSocket>, link: Weak<Link<LocalFlow>>) {
+    // Keep the buffer on the stack and out of the future, so that an idle flow needs no memory for it.
     let read_one = || {
         let mut buffer = [0; DATAGRAM_BYTES];
         let length = io::Read::read(&mut &*SockRef::from(&*socket), &mut buffer)?;
@@ -247,7 +270,9 @@ async fn read_answers(flow: Flow, socket: Arc<UdpSocket>, link: Weak<Link<LocalF
     loop {
         match socket.async_io(Interest::READABLE | Interest::ERROR, read_one).await {
             Err(error) if error.kind() == ErrorKind::ConnectionRefused => {
-                link.upgrade().iter().for_each(|link| link.send(REFUSED, &[]));
+                if let Some(link) = link.upgrade() {
+                    link.send(REFUSED, &[]);
+                }
             }
             // Other errors concern an earlier datagram too.
             Ok(()) | Err(_) => {}

@@ -55,8 +55,9 @@ const HEDGE_DELAY: Duration = Duration::from_secs(1);
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 /// Like [`RETRY_DELAY`], after a refusal at a limit. Each attempt costs the balancer a handshake.
 const FULL_DELAY: Duration = Duration::from_secs(2);
-/// Interval in which a waiting connection looks for a balancer, or checks whether its program has closed it.
-const LOOK_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Interval at which a waiting connection looks for a balancer, or checks whether its program has closed it.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 const CANNOT_LISTEN: Kind = Kind::new("use-port", Alerting::Never);
 /// The balancers send the alert. Nodes may start in any order, so the log waits.
@@ -71,27 +72,36 @@ struct Balancer {
     round_trip: Option<Duration>,
     /// Whether the gossip says that it is dead.
     is_down: bool,
-    /// Tells the watch to find out whether the balancer still answers.
-    doubt: Arc<Notify>,
-    /// When the balancer has last ended a watch, as it does when its process dies.
+    /// Makes the watch task reconnect at once, to find out whether the balancer still responds.
+    recheck: Arc<Notify>,
+    /// When the balancer last closed a watch connection, as happens when its process dies.
     watch_broke_at: Option<Instant>,
 }
 
 type Balancers = BTreeMap<SocketAddr, Balancer>;
 
-/// Returns the best of the balancers for which `may_try` holds, or `None` if each of them would refuse.
-fn choose(all: &Balancers, app: &AppName, may_try: impl Fn(SocketAddr) -> bool) -> Option<SocketAddr> {
-    let rank = |(address, balancer): (&SocketAddr, &Balancer)| {
+/// How suitable a balancer is for a connection. The smallest rank is the best, and earlier fields take precedence.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Rank {
+    is_doubted: bool,
+    state: Availability,
+    is_down: bool,
+    round_trip: Option<Duration>,
+    address: SocketAddr,
+}
+
+/// Returns the best balancer for `app` among those for which `may_try` holds, or `None` if each of them would refuse.
+fn choose(balancers: &Balancers, app: &AppName, may_try: impl Fn(SocketAddr) -> bool) -> Option<SocketAddr> {
+    let rank = |(&address, balancer): (&SocketAddr, &Balancer)| {
         let state = balancer.states.get(app).copied().unwrap_or(Availability::Failing);
-        (state <= Availability::Failing && may_try(*address)).then_some((
-            balancer.round_trip.is_none(),
-            state,
-            balancer.is_down,
-            balancer.round_trip,
-            *address,
-        ))
+        if state > Availability::Failing || !may_try(address) {
+            return None;
+        }
+
+        let Balancer { is_down, round_trip, .. } = *balancer;
+        Some(Rank { is_doubted: round_trip.is_none(), state, is_down, round_trip, address })
     };
-    all.iter().filter_map(rank).min().map(|(.., address)| address)
+    balancers.iter().filter_map(rank).min().map(|best| best.address)
 }
 
 /// Connects the programs of this machine to internal applications.
@@ -121,8 +131,9 @@ impl User {
 
     /// Waits for at most 5 s until the programs' connections have ended. A program may write just before it exits.
     pub async fn finish(&self) {
-        // Such a connection may still be in the listen queue.
-        sleep(LOOK_INTERVAL).await;
+        // Give the accept loop time to pick up connections that are still in the listen queue.
+        sleep(POLL_INTERVAL).await;
+
         self.open.close();
         if timeout(WAIT_MAX, self.open.wait()).await.is_err() {
             warn!("the stop resets {} connections to internal applications", self.open.len());
@@ -133,52 +144,67 @@ impl User {
     pub async fn run(self, listeners: watch::Sender<UseListeners>, roster: watch::Receiver<Arc<Roster>>) {
         // The connections outlive this function, and so do the reports about them.
         tokio::spawn(self.drops.report());
-        let (mut newest, mut credentials) = (listeners.subscribe(), self.credentials.clone());
+
+        let mut newest = listeners.subscribe();
+        let mut credentials = self.credentials.clone();
         loop {
-            let (present, _) = (newest.get_and_update(), credentials.get_and_update());
-            CANNOT_LISTEN.set(present.problems());
+            let current = newest.get_and_update();
+            credentials.mark_unchanged();
+            CANNOT_LISTEN.set(current.problems());
+
             let mut tasks = JoinSet::new();
-            for (one, sockets) in &present.0 {
+            for (entry, sockets) in &current.0 {
                 let queue = Arc::new(Queue::new());
                 for socket in sockets.iter().flatten() {
-                    tasks.spawn(self.clone().accept(one.app.clone(), Arc::clone(socket), Arc::clone(&queue)));
+                    tasks.spawn(self.clone().accept(entry.app.clone(), Arc::clone(socket), Arc::clone(&queue)));
                 }
             }
-            let names: BTreeSet<AppName> = present.uses().into_iter().map(|one| one.app).collect();
+
+            // Any change restarts the accept tasks and the watches.
+            let names: BTreeSet<AppName> = current.uses().into_iter().map(|entry| entry.app).collect();
             tokio::select! {
                 biased;
                 Ok(()) = newest.changed() => {}
                 Ok(()) = credentials.changed() => {}
-                () = self.follow(Names(names.into_iter().collect()), roster.clone()) => {}
-                next = present.wait_for_repair() => drop(listeners.send_replace(next)),
+                () = self.watch_balancers(Names(names.into_iter().collect()), roster.clone()) => {}
+                repaired = current.wait_for_repair() => {
+                    listeners.send_replace(repaired);
+                }
             }
         }
     }
 
-    /// Keeps a watch at each balancer, and sets the problems. Never returns.
-    async fn follow(&self, names: Names, mut roster: watch::Receiver<Arc<Roster>>) {
-        let (mut watches, mut changes) = (HashMap::new(), self.balancers.subscribe());
+    /// Keeps a watch connection to each balancer, and reports unavailable applications as problems. Never returns.
+    async fn watch_balancers(&self, names: Names, mut roster: watch::Receiver<Arc<Roster>>) {
+        let mut watches = HashMap::new();
+        let mut changes = self.balancers.subscribe();
         UNAVAILABLE.clear();
         while !names.0.is_empty() {
             let members = roster.get_and_update();
             let addresses: BTreeSet<SocketAddr> = balancers(&members).map(|balancer| balancer.address).collect();
             watches.retain(|address, _| addresses.contains(address));
-            self.balancers.send_modify(|all| {
-                all.retain(|address, _| addresses.contains(address));
+
+            self.balancers.send_modify(|known| {
+                known.retain(|address, _| addresses.contains(address));
                 for address in addresses {
                     // After an upgrade, a new run has the address of the old one.
                     let is_down = !members.members.iter().any(|run| run.address == address && run.state.is_active());
-                    let balancer = all.entry(address).or_default();
-                    if std::mem::replace(&mut balancer.is_down, is_down) != is_down {
-                        balancer.doubt.notify_one();
+                    let balancer = known.entry(address).or_default();
+                    if balancer.is_down != is_down {
+                        balancer.is_down = is_down;
+                        balancer.recheck.notify_one();
                     }
-                    let watch =
-                        || tokio::spawn(self.clone().watch(address, names.clone(), Arc::clone(&balancer.doubt)));
-                    watches.entry(address).or_insert_with(|| AbortOnDropHandle::new(watch()));
+
+                    watches.entry(address).or_insert_with(|| {
+                        let watch = self.clone().watch(address, names.clone(), Arc::clone(&balancer.recheck));
+                        AbortOnDropHandle::new(tokio::spawn(watch))
+                    });
                 }
             });
-            let all = changes.get_and_update();
-            UNAVAILABLE.set(names.0.iter().filter_map(|app| self.problem(app, &all)));
+
+            let known = changes.get_and_update();
+            UNAVAILABLE.set(names.0.iter().filter_map(|app| self.problem(app, &known)));
+
             tokio::select! {
                 Ok(()) = roster.changed() => {}
                 _ = changes.changed() => {}
@@ -187,10 +213,10 @@ impl User {
         std::future::pending::<()>().await;
     }
 
-    /// Returns why no balancer has an application for this node.
-    fn problem(&self, app: &AppName, all: &Balancers) -> Option<Problem> {
-        let Some(state) = all.values().filter_map(|balancer| balancer.states.get(app)).min() else {
-            let problem = Problem::new(app, format!("no balancer answers, so connections to {app} are refused"));
+    /// Returns the problem that explains why `app` is unavailable at all balancers, or `None` if it is available.
+    fn problem(&self, app: &AppName, balancers: &Balancers) -> Option<Problem> {
+        let Some(state) = balancers.values().filter_map(|balancer| balancer.states.get(app)).min() else {
+            let problem = Problem::new(app, format!("no balancer responds, so connections to {app} are refused"));
             return Some(problem.with_remedy("start a balancer, and allow its TCP port for gossip, usually 7377"));
         };
         self.report(app, *state).problem()
@@ -201,14 +227,19 @@ impl User {
     }
 
     fn change(&self, address: SocketAddr, change: impl FnOnce(&mut Balancer)) {
-        self.balancers.send_if_modified(|all| all.get_mut(&address).map(change).is_some());
+        self.balancers.send_if_modified(|known| {
+            let Some(balancer) = known.get_mut(&address) else { return false };
+            change(balancer);
+            true
+        });
     }
 
-    /// Follows the states of the applications at one balancer.
-    async fn watch(self, address: SocketAddr, names: Names, doubt: Arc<Notify>) {
-        // The last watch stays open until the next one is, so that the balancer always lists this node.
-        let (mut failures, mut _last) = (0, None);
-        let note = |states: Vec<Availability>| {
+    /// Keeps a watch connection to one balancer, and records the availability of the applications that it reports.
+    async fn watch(self, address: SocketAddr, names: Names, recheck: Arc<Notify>) {
+        let mut failures = 0;
+        // Keep the previous watch open until the next one is, so that the balancer lists this node without a gap.
+        let mut _last = None;
+        let record_states = |states: Vec<Availability>| {
             self.change(address, |balancer| balancer.states = names.0.iter().cloned().zip(states).collect());
         };
         loop {
@@ -217,27 +248,30 @@ impl User {
                     let stream = _last.insert(stream);
                     failures = 0;
                     self.change(address, |balancer| balancer.round_trip = Some(round_trip));
-                    note(states);
+                    record_states(states);
+
                     let follow = async {
                         while let Ok(states) = wire::receive_states(stream, names.0.len()).await {
-                            note(states);
+                            record_states(states);
                         }
                         self.change(address, |balancer| balancer.watch_broke_at = Some(Instant::now()));
                     };
                     tokio::select! {
                         _ = timeout(WATCH_LIFE, follow) => {}
-                        () = doubt.notified() => {}
+                        () = recheck.notified() => {}
                     }
                 }
                 Err(error) => {
                     debug!("balancer {address} does not say whether internal applications are available: {error}");
                     self.change(address, |balancer| {
-                        (balancer.states, balancer.round_trip) = (HashMap::new(), None);
+                        balancer.states = HashMap::new();
+                        balancer.round_trip = None;
                         if balancer.is_down {
                             crate::losses::declare(address);
                         }
                     });
-                    let _ = timeout(WATCH_BACKOFF.delay(failures), doubt.notified()).await;
+
+                    let _ = timeout(WATCH_BACKOFF.delay(failures), recheck.notified()).await;
                     failures = failures.saturating_add(1);
                 }
             }
@@ -249,29 +283,34 @@ impl User {
     async fn dial(self, address: SocketAddr, purpose: Purpose, names: Names, deadline: Instant) -> io::Result<Dialed> {
         let began = Instant::now();
         let tcp = timeout_at(deadline, TcpStream::connect(address)).await??;
-        let (round_trip, credentials) = (began.elapsed(), self.credentials.get());
-        let ask = async {
+        let round_trip = began.elapsed();
+
+        let credentials = self.credentials.get();
+        let handshake = async {
             let mut stream = Box::new(tls::connect_for(tcp, &credentials, purpose, Some(&names)).await?);
             let states = wire::receive_states(&mut stream, names.0.len()).await?;
             Ok(Dialed { stream, states, round_trip })
         };
-        timeout(HANDSHAKE_TIMEOUT, ask).await?
+        timeout(HANDSHAKE_TIMEOUT, handshake).await?
     }
 
     async fn accept(self, app: AppName, listener: Arc<Listener>, queue: Arc<Queue>) {
         // Has one permit for each connection that waits for a balancer. Further ones stay in the listen queue.
         let waiting = Arc::new(Semaphore::new(DIALS_MAX));
-        while let Ok(place) = Arc::clone(&waiting).acquire_owned().await {
+        while let Ok(permit) = Arc::clone(&waiting).acquire_owned().await {
             if self.relays.len() >= MANY_CONNECTIONS {
                 raise_descriptor_limit();
             }
-            let (user, app, queue) = (self.clone(), app.clone(), Arc::clone(&queue));
+
+            let user = self.clone();
+            let app = app.clone();
+            let queue = Arc::clone(&queue);
             let started = match &*listener {
                 Listener::Tcp(socket) => {
-                    socket.accept().await.map(|(program, _)| self.relays.spawn(user.serve(app, program, queue, place)))
+                    socket.accept().await.map(|(program, _)| self.relays.spawn(user.serve(app, program, queue, permit)))
                 }
                 Listener::Unix(socket, _) => {
-                    socket.accept().await.map(|(program, _)| self.relays.spawn(user.serve(app, program, queue, place)))
+                    socket.accept().await.map(|(program, _)| self.relays.spawn(user.serve(app, program, queue, permit)))
                 }
             };
             if started.is_err() {
@@ -286,7 +325,7 @@ impl User {
         app: AppName,
         mut program: impl AsyncRead + AsyncWrite + AsFd + Unpin,
         queue: Arc<Queue>,
-        place: OwnedSemaphorePermit,
+        permit: OwnedSemaphorePermit,
     ) {
         // The reset also comes if this process exits, so that a cut answer does not look complete.
         reset_on_close(&program);
@@ -294,10 +333,14 @@ impl User {
         let _counted = self.open.token();
         let opening = Box::pin(queue.run(|| state_of(&program), |deadline| self.open(&app, deadline)));
         let Some(mut stream) = opening.await else { return self.drops.record(&app, state_of(&program)) };
-        drop(place);
+        drop(permit);
+
         let balancer = stream.get_ref().0.peer_addr().ok();
         match relay::copy(&mut stream, Protocol::Tcp, true, &mut program).await {
-            Ok(()) => drop(SockRef::from(&program).set_linger(None)),
+            Ok(()) => {
+                // The relay has completed, so close normally instead of with a reset.
+                let _ = SockRef::from(&program).set_linger(None);
+            }
             Err(relay::Cut { error, is_unanswered, is_one_way }) => {
                 debug!("a connection to {app} has failed: {error}");
                 // A reset may be the normal end of either side. The loss of a balancer is not.
@@ -329,28 +372,25 @@ impl User {
     /// have failed.
     async fn open(&self, app: &AppName, deadline: Instant) -> Option<Box<Stream>> {
         let mut next_at = Instant::now();
-        let (mut attempts, mut trying, mut failed) = (JoinSet::new(), Vec::new(), HashMap::new());
+        let mut attempts = JoinSet::new();
+        let mut trying = Vec::new();
+        // When each balancer that has failed may be tried again.
+        let mut retry_at = HashMap::new();
         let mut is_full = false;
         while Instant::now() < deadline || !attempts.is_empty() {
             let now = Instant::now();
-            let may_try =
-                |address| !trying.contains(&address) && failed.get(&address).is_none_or(|until| *until <= now);
-            if let Some(address) =
-                choose(&self.balancers.get(), app, may_try).filter(|_| next_at <= now && now < deadline)
-            {
-                let dial = self.clone().dial(
-                    address,
-                    Purpose::Use,
-                    Names(vec![app.clone()]),
-                    deadline.min(now + CONNECT_TIMEOUT),
-                );
+            let is_attempt_due = next_at <= now && now < deadline;
+            let may_try = |address| !trying.contains(&address) && retry_at.get(&address).is_none_or(|at| *at <= now);
+            if is_attempt_due && let Some(address) = choose(&self.balancers.get(), app, may_try) {
+                let connect_deadline = deadline.min(now + CONNECT_TIMEOUT);
+                let dial = self.clone().dial(address, Purpose::Use, Names(vec![app.clone()]), connect_deadline);
                 attempts.spawn(async move { (address, dial.await) });
                 trying.push(address);
                 next_at = now + HEDGE_DELAY;
             }
             let (address, dialed) = tokio::select! {
                 Some(ended) = attempts.join_next() => ended.ok()?,
-                () = sleep(LOOK_INTERVAL) => continue,
+                () = sleep(POLL_INTERVAL) => continue,
             };
             match dialed {
                 Ok(Dialed { stream, states, .. }) if states == [Availability::Ready] => {
@@ -362,9 +402,10 @@ impl User {
             }
             next_at = Instant::now();
             trying.retain(|other| *other != address);
-            failed.insert(address, next_at + if is_full { FULL_DELAY } else { RETRY_DELAY });
+            retry_at.insert(address, next_at + if is_full { FULL_DELAY } else { RETRY_DELAY });
         }
-        if let Some(problem) = self.report(app, Availability::Full).problem().filter(|_| is_full) {
+
+        if is_full && let Some(problem) = self.report(app, Availability::Full).problem() {
             FULL.note(app, || problem);
         }
         None
@@ -374,7 +415,7 @@ impl User {
     fn doubt(&self, address: SocketAddr) {
         self.change(address, |balancer| {
             if balancer.round_trip.take().is_some() {
-                balancer.doubt.notify_one();
+                balancer.recheck.notify_one();
             }
         });
     }
@@ -384,8 +425,11 @@ impl User {
 fn state_of(socket: &impl AsFd) -> Program {
     let is_closed =
         poll(&mut [PollFd::new(socket, PollFlags::RDHUP)], Some(&Timespec::default())).is_ok_and(|ready| ready > 0);
+    if !is_closed {
+        return Program::Waits;
+    }
+
     match rustix::io::ioctl_fionread(socket) {
-        _ if !is_closed => Program::Waits,
         Ok(1..) => Program::LeftData,
         _ => Program::LeftNothing,
     }
@@ -409,12 +453,14 @@ mod tests {
         let known = [(Ready, Some(9)), (Ready, Some(80)), (Stopping, Some(1)), (Failing, Some(1)), (Ready, None)];
         let refusing = [(NotOffered, Some(1)), (NotAllowed, Some(1))];
         let balancer = |((state, millis), port): ((Availability, Option<u64>), u16)| {
-            let (states, round_trip) = ([(app.clone(), state)].into(), millis.map(Duration::from_millis));
+            let states = [(app.clone(), state)].into();
+            let round_trip = millis.map(Duration::from_millis);
             (SocketAddr::from(([127, 0, 0, 1], 100 - port)), Balancer { states, round_trip, ..Balancer::default() })
         };
-        let (all, mut order): (Balancers, Vec<u16>) =
-            (known.into_iter().chain(refusing).zip(0..).map(balancer).collect(), Vec::new());
-        while let Some(next) = choose(&all, &app, |address| !order.contains(&(100 - address.port()))) {
+        let balancers: Balancers = known.into_iter().chain(refusing).zip(0..).map(balancer).collect();
+
+        let mut order: Vec<u16> = Vec::new();
+        while let Some(next) = choose(&balancers, &app, |address| !order.contains(&(100 - address.port()))) {
             order.push(100 - next.port());
         }
         assert_eq!(order, [0, 1, 2, 3, 4]);

@@ -62,7 +62,7 @@ impl Message for Open {
     fn decode(bytes: &[u8]) -> Option<Self> {
         let [is_probe @ (0 | 1), high, low, app @ ..] = bytes else { return None };
         let port = Port::new(u16::from_be_bytes([*high, *low]))?;
-        Some(Self { app: text(app)?.parse().ok()?, port, is_probe: *is_probe == 1 })
+        Some(Self { app: leading_str(app)?.parse().ok()?, port, is_probe: *is_probe == 1 })
     }
 }
 
@@ -77,13 +77,13 @@ impl Message for Names {
     }
 
     fn decode(bytes: &[u8]) -> Option<Self> {
-        let names: Option<Vec<AppName>> = text(bytes)?.split(',').map(|name| name.parse().ok()).collect();
-        names.filter(|names| names.len() <= USES_MAX).map(Self)
+        let names = leading_str(bytes)?.split(',').map(|name| name.parse().ok()).collect::<Option<Vec<AppName>>>()?;
+        (names.len() <= USES_MAX).then_some(Self(names))
     }
 }
 
-/// Returns the text before the first zero byte.
-fn text(bytes: &[u8]) -> Option<&str> {
+/// Returns the string before the first zero byte, or `None` if it is not UTF-8.
+fn leading_str(bytes: &[u8]) -> Option<&str> {
     str::from_utf8(bytes.split(|byte| *byte == 0).next()?).ok()
 }
 
@@ -134,17 +134,18 @@ pub(crate) async fn receive<M: Message>(stream: &mut (impl AsyncRead + Unpin)) -
     M::decode(&body).ok_or_else(malformed)
 }
 
-/// Sends the answer to a message.
-pub(crate) async fn answer(stream: &mut (impl AsyncWrite + Unpin), status: Status) -> io::Result<()> {
+/// Sends the one-byte reply to a message.
+pub(crate) async fn send_status(stream: &mut (impl AsyncWrite + Unpin), status: Status) -> io::Result<()> {
     stream.write_u8(status as u8).await?;
     stream.flush().await
 }
 
-/// Receives the answer to a message. One of a later version counts as [`Status::Unknown`].
-pub(crate) async fn receive_answer(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Status> {
+/// Receives the one-byte reply to a message. An unknown value, which a later version may send, counts as
+/// [`Status::Unknown`].
+pub(crate) async fn receive_status(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Status> {
     let byte = stream.read_u8().await?;
-    let all = [Status::Connected, Status::Refused, Status::Unknown];
-    Ok(all.into_iter().find(|status| *status as u8 == byte).unwrap_or(Status::Unknown))
+    let known = [Status::Connected, Status::Refused, Status::Unknown];
+    Ok(known.into_iter().find(|status| *status as u8 == byte).unwrap_or(Status::Unknown))
 }
 
 pub(crate) fn malformed() -> io::Error {
@@ -170,7 +171,7 @@ pub fn check(bytes: &[u8]) {
     check_as::<Open>(bytes);
     check_as::<Names>(bytes);
     let _ = std::pin::pin!(receive_states(&mut &*bytes, 2)).poll(&mut Context::from_waker(Waker::noop()));
-    let _ = std::pin::pin!(receive_answer(&mut &*bytes)).poll(&mut Context::from_waker(Waker::noop()));
+    let _ = std::pin::pin!(receive_status(&mut &*bytes)).poll(&mut Context::from_waker(Waker::noop()));
     crate::tls::check_server_name(bytes);
 }
 

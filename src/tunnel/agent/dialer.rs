@@ -94,7 +94,8 @@ pub(super) struct Dialer {
     target: usize,
     /// The number of failures since the last spare that worked.
     failures: u32,
-    paused_until: Option<Instant>,
+    /// No spare is dialed before this time, unless the balancer requests one.
+    backoff_until: Option<Instant>,
 }
 
 impl Dialer {
@@ -104,8 +105,18 @@ impl Dialer {
         apps: watch::Receiver<Arc<LocalApps>>,
         relays: TaskTracker,
     ) -> Self {
-        let (orders, spares, dials) = (Orders::default(), VecDeque::new(), JoinSet::new());
-        Self { balancer, credentials, apps, relays, orders, spares, dials, target: 1, failures: 0, paused_until: None }
+        Self {
+            balancer,
+            credentials,
+            apps,
+            relays,
+            orders: Orders::default(),
+            spares: VecDeque::new(),
+            dials: JoinSet::new(),
+            target: 1,
+            failures: 0,
+            backoff_until: None,
+        }
     }
 
     /// Runs until the channel is closed, and then closes the spares.
@@ -116,10 +127,12 @@ impl Dialer {
                 // No relay may begin after the agent has ended: the process would not wait for it.
                 biased;
                 changed = orders.changed() => match changed {
-                    Ok(()) => self.follow(orders.get_and_update()),
+                    Ok(()) => self.apply_orders(orders.get_and_update()),
                     Err(_) => return self.finish().await,
                 },
-                Some(dialed) = self.dials.join_next() => self.add(dialed.unwrap_or_else(|panic| Err(panic.into()))),
+                Some(dialed) = self.dials.join_next() => {
+                    self.finish_dial(dialed.unwrap_or_else(|panic| Err(panic.into())));
+                }
                 (spare, is_used) = poll_fn(|cx| poll_spares(&mut self.spares, cx)) => self.release(spare, is_used),
                 () = sleep_until(due) => {}
             }
@@ -139,27 +152,39 @@ impl Dialer {
 
     /// Dials missing spares, and closes surplus ones. Returns when to call this again.
     fn adjust(&mut self, now: Instant) -> Option<Instant> {
-        self.paused_until.take_if(|until| *until <= now);
-        if self.orders.keeps_spares && self.paused_until.is_none() {
+        self.backoff_until.take_if(|until| *until <= now);
+        if self.orders.keeps_spares && self.backoff_until.is_none() {
             let trusted = self.spares.iter().filter(|spare| !spare.is_doubted).count();
             self.dial_up_to(self.target.saturating_sub(trusted));
         }
         while self.surplus_deadline().is_some_and(|due| due <= now) || self.spares.len() > DIALS_MAX + SPARES {
-            self.spares.pop_front().into_iter().for_each(Spare::close);
+            if let Some(oldest) = self.spares.pop_front() {
+                oldest.close();
+            }
         }
-        self.surplus_deadline().into_iter().chain(self.paused_until).min()
+
+        self.surplus_deadline().into_iter().chain(self.backoff_until).min()
     }
 
     /// Returns when the oldest spare must be closed, or `None` if it is needed.
     fn surplus_deadline(&self) -> Option<Instant> {
-        self.spares.front().filter(|_| self.spares.len() > self.target).map(|oldest| oldest.dialed + SURPLUS_AGE_MAX)
+        if self.spares.len() <= self.target {
+            return None;
+        }
+        self.spares.front().map(|oldest| oldest.dialed + SURPLUS_AGE_MAX)
     }
 
-    fn follow(&mut self, orders: Orders) {
-        if orders.is_down && !self.orders.is_down && !self.relays.is_empty() {
+    fn apply_orders(&mut self, orders: Orders) {
+        let has_gone_down = orders.is_down && !self.orders.is_down;
+        let has_new_request = orders.requests != self.orders.requests;
+        self.orders = orders;
+
+        // Verify the gossip's report that the balancer is down. If this dial fails, the balancer is declared lost.
+        if has_gone_down && !self.relays.is_empty() {
             self.dial_up_to(1);
         }
-        if std::mem::replace(&mut self.orders, orders).requests != orders.requests {
+
+        if has_new_request {
             debug!("balancer {} has no idle tunnel connection, and {} clients wait", self.balancer, orders.waiting);
             self.spares.iter_mut().for_each(|spare| spare.is_doubted = true);
             self.dial_up_to(usize::from(orders.waiting).clamp(1, DIALS_MAX));
@@ -176,7 +201,7 @@ impl Dialer {
         }
     }
 
-    fn add(&mut self, dialed: io::Result<Box<Stream>>) {
+    fn finish_dial(&mut self, dialed: io::Result<Box<Stream>>) {
         match dialed {
             // This ends no pause, because the balancer may still close the spare at once.
             Ok(stream) => {
@@ -189,7 +214,7 @@ impl Dialer {
                 if self.orders.is_down {
                     crate::losses::declare(self.balancer);
                 }
-                self.pause();
+                self.back_off();
             }
         }
     }
@@ -197,19 +222,21 @@ impl Dialer {
     /// Handles a spare that the balancer has used or that has ended.
     fn release(&mut self, spare: Spare, is_used: bool) {
         if !is_used && spare.dialed.elapsed() < LIFE_MIN {
-            return self.pause();
+            return self.back_off();
         }
         self.failures = 0;
-        self.paused_until = None;
+        self.backoff_until = None;
+
         if is_used {
             self.target = SPARES;
             self.relays.spawn(relay::serve(spare.stream, self.apps.get()));
         }
     }
 
-    fn pause(&mut self) {
-        if self.paused_until.is_none() {
-            self.paused_until = Some(Instant::now() + BACKOFF.delay(self.failures));
+    /// Counts a failure and starts the backoff, unless one is already running.
+    fn back_off(&mut self) {
+        if self.backoff_until.is_none() {
+            self.backoff_until = Some(Instant::now() + BACKOFF.delay(self.failures));
             self.failures = self.failures.saturating_add(1);
         }
     }

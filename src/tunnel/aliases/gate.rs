@@ -42,7 +42,9 @@ impl Gate {
         let Some(user) = user_of_client(protocol, client, alias) else {
             return is_open && proxy.is_some_and(|proxy| proxy.serves_tcp);
         };
-        if user == 0 || user == geteuid().as_raw() || proxy.is_some_and(|proxy| proxy.user == Some(user)) {
+
+        let is_trusted = user == 0 || user == geteuid().as_raw() || proxy.is_some_and(|proxy| proxy.user == Some(user));
+        if is_trusted {
             return true;
         }
         let remedy = match proxy {

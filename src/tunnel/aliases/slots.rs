@@ -88,7 +88,9 @@ mod tests {
     fn shares_become_even_and_then_stay() {
         let slots = Arc::new(Slots::new(7));
         let fill = |node| -> Vec<Slot> { std::iter::from_fn(|| slots.try_take(PassDigest([node; 16]))).collect() };
-        let (first, second) = (fill(1), fill(2));
+
+        let first = fill(1);
+        let second = fill(2);
         assert_eq!([first.len(), second.len(), fill(1).len()], [7, 3, 0]);
         assert!(first.iter().enumerate().all(|(at, slot)| slot.evicted.is_cancelled() == (at >= 4)));
         drop((first, second));

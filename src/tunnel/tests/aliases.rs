@@ -24,7 +24,8 @@ struct FakeNginx {
 
 impl FakeNginx {
     async fn start(pair: &Pair, linger: Duration) -> Self {
-        let (address, listen) = (([127, 0, 0, 1], PORT.get()).into(), Port::new(80).unwrap());
+        let address = ([127, 0, 0, 1], PORT.get()).into();
+        let listen = Port::new(80).unwrap();
         let mut roster = Roster::of_one(address, Protocol::Http, listen, Reach::Answers);
         let template = roster.members.remove(1);
         let nodes = [(1, "web-1"), (2, "web-2")].map(|(id, name)| Member {
@@ -80,7 +81,8 @@ async fn wait_until(condition: impl AsyncFn() -> bool) {
 #[tokio::test]
 async fn node_that_holds_all_places_gives_way_to_another() {
     let pair = Pair::start(Protocol::Http).await;
-    let (nginx, mut held) = (FakeNginx::start(&pair, PATIENCE).await, Vec::new());
+    let nginx = FakeNginx::start(&pair, PATIENCE).await;
+    let mut held = Vec::new();
     for _ in 0..4 {
         held.push(nginx.connect(&pair, 0).await);
     }
@@ -99,8 +101,10 @@ async fn node_that_holds_all_places_gives_way_to_another() {
 
 #[tokio::test]
 async fn alias_outlasts_its_endpoint_for_a_while() {
-    let (pair, linger) = (Pair::start(Protocol::Http).await, Duration::from_millis(500));
-    let (nginx, began) = (FakeNginx::start(&pair, linger).await, Instant::now());
+    let pair = Pair::start(Protocol::Http).await;
+    let linger = Duration::from_millis(500);
+    let nginx = FakeNginx::start(&pair, linger).await;
+    let began = Instant::now();
     patiently(nginx.listeners.wait_until_none_lingers()).await;
     nginx.pools.send_replace(Arc::default());
     nginx.wait_for_endpoints(0).await;
@@ -130,7 +134,8 @@ async fn former_alias_serves_until_its_node_is_removed() {
 
 /// Returns a client, its application, and the relay between them.
 async fn relayed(pair: &Pair) -> (TcpStream, TcpStream, tokio::task::JoinHandle<std::io::Result<()>>) {
-    let ((listener, address), (mut tls, app)) = (listen().await, pair.open().await);
+    let (listener, address) = listen().await;
+    let (mut tls, app) = pair.open().await;
     let client = TcpStream::connect(address).await.unwrap();
     let mut accepted = listener.accept().await.unwrap().0;
     (client, app, tokio::spawn(async move { relay::copy_for_client(&mut tls, &mut accepted, MOMENT).await }))
@@ -153,7 +158,9 @@ async fn relay_outlasts_a_half_close_but_not_its_client() {
 #[tokio::test]
 async fn relay_to_a_backend_that_does_not_read_ends_with_its_client() {
     let pair = Pair::start(Protocol::Tcp).await;
-    let ((mut client, _app, relay), bytes) = (relayed(&pair).await, vec![0; 1 << 20]);
+    let (mut client, _app, relay) = relayed(&pair).await;
+    let bytes = vec![0; 1 << 20];
+
     while let Ok(written) = timeout(10 * MOMENT, client.write_all(&bytes)).await {
         written.unwrap();
     }

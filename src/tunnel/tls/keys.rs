@@ -58,11 +58,11 @@ impl Name {
     /// Returns the first named key that follows from one of these cluster keys.
     pub(super) fn find_key(&self, cluster_keys: &[ClusterKey]) -> Option<BackendKey> {
         let keys = cluster_keys.iter().map(|cluster_key| BackendKey::of(self.pass, cluster_key));
-        let named = keys.filter_map(|key| {
+        let listed = keys.filter_map(|key| {
             let tag = Tag::of(&key);
-            Some((self.tags.iter().position(|named| *named == tag)?, key))
+            Some((self.tags.iter().position(|listed| *listed == tag)?, key))
         });
-        named.min_by_key(|(position, _)| *position).map(|(_, key)| key)
+        listed.min_by_key(|(position, _)| *position).map(|(_, key)| key)
     }
 }
 
@@ -119,8 +119,8 @@ impl NodeSide {
     pub(super) fn new(credentials: &Credentials) -> io::Result<Self> {
         let pass = credentials.pass.digest();
         let further = credentials.cluster_keys.iter().skip(1).map(|cluster_key| BackendKey::of(pass, cluster_key));
-        let all = std::iter::once(credentials.key.clone()).chain(further);
-        let keys = all.map(|key| Keys::of(&key)).collect::<io::Result<Vec<_>>>()?;
+        let backend_keys = std::iter::once(credentials.key.clone()).chain(further);
+        let keys = backend_keys.map(|key| Keys::of(&key)).collect::<io::Result<Vec<_>>>()?;
         Ok(Self { name: Name { pass, tags: keys.iter().map(|keys| keys.tag).collect() }, keys })
     }
 }
@@ -182,7 +182,7 @@ impl ServerCertVerifier for NodeSide {
         _: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
         let is_known = self.keys.iter().any(|keys| is_key_of(&keys.balancer, presented));
-        is_known.then(ServerCertVerified::assertion).ok_or_else(|| CertificateError::UnknownIssuer.into())
+        if is_known { Ok(ServerCertVerified::assertion()) } else { Err(CertificateError::UnknownIssuer.into()) }
     }
 
     verify_raw_ed25519_keys!();
@@ -214,7 +214,7 @@ impl ClientCertVerifier for BalancerSide {
         _: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
         let is_known = is_key_of(&self.keys.node, presented);
-        is_known.then(ClientCertVerified::assertion).ok_or_else(|| CertificateError::UnknownIssuer.into())
+        if is_known { Ok(ClientCertVerified::assertion()) } else { Err(CertificateError::UnknownIssuer.into()) }
     }
 
     verify_raw_ed25519_keys!();
@@ -230,10 +230,12 @@ mod tests {
 
     #[tokio::test]
     async fn handshake_matches_the_vectors() {
-        let (side, mut hello) = (NodeSide::new(&backend()).unwrap(), Vec::new());
+        let side = NodeSide::new(&backend()).unwrap();
         assert_eq!(vector("server name"), side.name.to_string());
         assert_eq!(vector_bytes("node public key"), side.keys[0].node.cert[0].as_ref());
         assert_eq!(vector_bytes("balancer public key"), side.keys[0].balancer.cert[0].as_ref());
+
+        let mut hello = Vec::new();
         wire::send(&mut hello, &Hello { purpose: Purpose::Spare, pass: (*backend().pass).clone() }).await.unwrap();
         assert_eq!(vector_bytes("hello"), hello);
     }
@@ -241,9 +243,13 @@ mod tests {
     #[test]
     fn each_side_accepts_only_the_key_of_the_other() {
         let credentials = crate::tests::invited("web-1");
-        let (node, balancer) = (NodeSide::new(&credentials).unwrap(), BalancerSide::new(&credentials.key).unwrap());
-        let (own, foreign) = (&balancer.keys, Keys::of(&BackendKey([9; 32])).unwrap());
-        let (name, now) = (ServerName::try_from("a").unwrap(), UnixTime::now());
+        let node = NodeSide::new(&credentials).unwrap();
+        let balancer = BalancerSide::new(&credentials.key).unwrap();
+        let own = &balancer.keys;
+        let foreign = Keys::of(&BackendKey([9; 32])).unwrap();
+        let name = ServerName::try_from("a").unwrap();
+        let now = UnixTime::now();
+
         let accepted = [&own.node, &own.balancer, &foreign.node, &foreign.balancer].map(|pair| {
             let key = &pair.cert[0];
             (

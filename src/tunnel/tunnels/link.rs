@@ -41,11 +41,12 @@ pub(super) struct Link {
     waiters: VecDeque<oneshot::Sender<Spare>>,
     in_use: Vec<Weak<Handle>>,
     /// When a connection in use last delivered data, or a waiting client got a spare.
-    heard: Arc<SharedTime>,
+    last_data: Arc<SharedTime>,
     supply: Supply,
-    /// When the node was last asked for spares, and for how many clients. `None` makes a request due at once.
-    asked: Option<(Instant, usize)>,
-    /// The highest number of waiting clients in a request. The node may have that many more spares.
+    /// The last request for spares. `None` makes a request due at once.
+    last_request: Option<LastRequest>,
+    /// The highest number of waiting clients that a request for spares has reported. The node may have that many spares
+    /// in addition to [`UNASKED_SPARES_MAX`].
     allowance: usize,
     /// The round trips of the two newest spares.
     round_trips: [Duration; 2],
@@ -59,7 +60,14 @@ pub(super) struct Link {
     replaced_at: Option<Instant>,
 }
 
-/// A spare with the task that notices its end.
+/// When a node was last asked for spares, and for how many waiting clients.
+#[derive(Debug, Clone, Copy)]
+struct LastRequest {
+    at: Instant,
+    waiting: usize,
+}
+
+/// A spare, with the task that removes it when its connection closes.
 #[derive(Debug)]
 struct Watched {
     id: u64,
@@ -117,7 +125,7 @@ impl Link {
         while let Some(waiter) = self.waiters.pop_front() {
             match waiter.send(spare) {
                 Ok(()) => {
-                    self.heard.set(now);
+                    self.last_data.set(now);
                     return self.note_shortage(now);
                 }
                 Err(unused) => spare = unused,
@@ -140,12 +148,17 @@ impl Link {
 
     /// Retires the connections that a new spare shows to be outdated.
     fn follow_source(&mut self, new: &Source) {
-        if self.key.replace(new.key.clone()).is_some_and(|old| old != new.key) {
-            // They will be cut when the old key is deleted.
+        let has_new_key = self.key.replace(new.key.clone()).is_some_and(|old| old != new.key);
+        if has_new_key {
+            // Stop reusing the connections with the old key, because they will be reset when that key is deleted.
             self.handles().for_each(|handle| handle.mark_stale());
         }
-        // Both gossip and TCP come from the new address, so connections to the former one would only hang.
-        if let Some(former) = self.former_address.take_if(|_| self.address == Some(new.ip)) {
+
+        // If both the gossip and the new spare show the node's new address, the node has really moved. Reset the
+        // connections to its former address, which would only hang.
+        if self.address == Some(new.ip)
+            && let Some(former) = self.former_address.take()
+        {
             self.handles().filter(|handle| handle.source.ip == former).for_each(|handle| handle.cut());
         }
     }
@@ -162,22 +175,32 @@ impl Link {
 
     /// Notes the time if the last spare is gone. The node replaces a used spare without a request.
     fn note_shortage(&mut self, now: Instant) {
-        if self.spares.is_empty() && self.supply == Supply::Stocked {
-            self.supply = Supply::EmptySince(now);
-            // Single spares must not postpone the next request while clients wait.
-            let waiting = self.waiters.len();
-            self.asked = if waiting == 0 { Some((now, 0)) } else { self.asked.map(|(last, _)| (last, waiting)) };
+        if self.has_spare() || self.supply != Supply::Stocked {
+            return;
+        }
+        self.supply = Supply::EmptySince(now);
+
+        let waiting = self.waiters.len();
+        if waiting == 0 {
+            self.last_request = Some(LastRequest { at: now, waiting });
+        } else if let Some(last) = &mut self.last_request {
+            // Keep the time of the last request. Otherwise a trickle of single spares would keep postponing the next
+            // request while clients wait.
+            last.waiting = waiting;
         }
     }
 
     /// Returns for how much longer the tunnel counts as delivering data, or `None` if it is silent.
     pub(super) fn delivers_for(&self, now: Instant) -> Option<Duration> {
-        (self.heard.get()? + SILENCE_MAX).checked_duration_since(now).filter(|left| !left.is_zero())
+        let silent_at = self.last_data.get()? + SILENCE_MAX;
+        silent_at.checked_duration_since(now).filter(|remaining| !remaining.is_zero())
     }
 
     /// Enters a connection into the table of those in use.
     pub(super) fn register(&mut self, socket: std::net::TcpStream, source: Source) -> Arc<Handle> {
-        let handle = Arc::new(Handle::new(socket, source, Arc::clone(&self.heard)));
+        let handle = Arc::new(Handle::new(socket, source, Arc::clone(&self.last_data)));
+
+        // Remove closed connections only when the table is full.
         if self.in_use.len() == self.in_use.capacity() {
             self.in_use.retain(|handle| handle.strong_count() > 0);
             // At least as many connections as remain are added before the next pass.
@@ -215,8 +238,9 @@ impl Link {
         self.spares.retain(|watched| watched.spare.arrived > time);
         self.handles().for_each(|handle| handle.mark_stale());
         self.note_shortage(Instant::now());
-        // The node may not know that its spares are dead.
-        self.asked = None;
+
+        // Request new spares at once, because the node may not know that its old ones are dead.
+        self.last_request = None;
     }
 
     /// Closes the spares, and fails the waiting clients.
@@ -238,7 +262,9 @@ impl Link {
     pub(super) fn follow_address(&mut self, address: IpAddr, now: Instant) {
         let address = address.to_canonical();
         let former = self.address.replace(address);
-        if former.is_some_and(|former| former != address && former.is_ipv4() == address.is_ipv4()) {
+
+        let has_moved = former.is_some_and(|former| former != address && former.is_ipv4() == address.is_ipv4());
+        if has_moved {
             self.former_address = former;
             self.distrust(now);
         }
@@ -250,9 +276,12 @@ impl Link {
         if self.run.replace(run).is_some_and(|former| former != run) {
             self.replaced_at = Some(now);
         }
-        if self.replaced_at.is_some() {
+
+        if let Some(replaced_at) = self.replaced_at {
             self.handles().for_each(|handle| handle.mark_stale());
-            self.replaced_at.take_if(|at| now >= *at + TAKEOVER_MAX);
+            if now >= replaced_at + TAKEOVER_MAX {
+                self.replaced_at = None;
+            }
         }
     }
 
@@ -260,30 +289,39 @@ impl Link {
     pub(super) fn request(&mut self, now: Instant) -> Option<u16> {
         self.waiters.retain(|waiter| !waiter.is_closed());
         let waiting = self.waiters.len().min(DIALS_MAX);
-        let has_grown = self.asked.is_none_or(|(_, told)| waiting > told);
-        if self.has_spare() || !has_grown && self.next_request().is_some_and(|due| now < due) {
+
+        let has_more_waiters = self.last_request.is_none_or(|last| waiting > last.waiting);
+        let is_too_early = !has_more_waiters && self.next_request().is_some_and(|due| now < due);
+        if self.has_spare() || is_too_early {
             return None;
         }
-        self.asked = Some((now, waiting));
+
+        self.last_request = Some(LastRequest { at: now, waiting });
         self.allowance = self.allowance.max(waiting);
         u16::try_from(waiting).ok()
     }
 
     /// Returns when the last request must be repeated, or `None` if none is open.
     pub(super) fn next_request(&self) -> Option<Instant> {
+        if self.has_spare() {
+            return None;
+        }
+
         let interval = if self.waiters.is_empty() { IDLE_INTERVAL } else { URGENT_INTERVAL };
-        self.asked.filter(|_| !self.has_spare()).map(|(last, _)| last + interval)
+        self.last_request.map(|last| last.at + interval)
     }
 
     /// Gives up the tunnel if it has had no spare for too long. Returns when to call this again.
     pub(super) fn expire(&mut self, now: Instant) -> Option<Instant> {
         let Supply::EmptySince(since) = self.supply else { return None };
-        let heard = self.heard.get().map_or(since, |heard| heard.max(since));
-        let deadline = Some((heard + SILENCE_MAX).min(since + WAIT_MAX)).filter(|deadline| now < *deadline);
-        if deadline.is_none() {
-            self.close();
+        let silent_since = self.last_data.get().map_or(since, |last_data| last_data.max(since));
+        let deadline = (silent_since + SILENCE_MAX).min(since + WAIT_MAX);
+        if now < deadline {
+            return Some(deadline);
         }
-        deadline
+
+        self.close();
+        None
     }
 }
 
@@ -305,13 +343,16 @@ mod tests {
     fn tunnel_without_spares_lasts_while_it_delivers() {
         let start = Instant::now();
         let at = |seconds| start + Duration::from_secs(seconds);
-        for (heard, now, is_connected) in [(0, 4, true), (0, 6, false), (8, 12, true), (8, 14, false), (31, 31, false)]
+
+        for (last_data, now, is_connected) in
+            [(0, 4, true), (0, 6, false), (8, 12, true), (8, 14, false), (31, 31, false)]
         {
             let mut link = Link { supply: Supply::EmptySince(start), ..Link::default() };
-            link.heard.set(at(heard));
-            assert_eq!(link.delivers_for(at(now)).is_some(), now < heard + 5);
+            link.last_data.set(at(last_data));
+            assert_eq!(link.delivers_for(at(now)).is_some(), now < last_data + 5);
+
             link.expire(at(now));
-            assert_eq!(link.is_connected(), is_connected, "heard at {heard} s, now {now} s");
+            assert_eq!(link.is_connected(), is_connected, "data at {last_data} s, now {now} s");
         }
     }
 }

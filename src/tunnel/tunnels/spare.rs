@@ -72,9 +72,9 @@ impl Spare {
         })
     }
 
-    /// Asks the backend to connect to an application, and returns its answer. Only the acknowledgement of the kernel has
-    /// a timeout, so a slow backend or a full listen queue does not look like a dead connection.
-    pub(super) async fn ask(&mut self, open: &Open) -> Result<Status, Loss> {
+    /// Asks the backend to connect to an application, and returns its reply. Only the TCP acknowledgement has a
+    /// timeout, so that a slow backend or a full listen queue does not look like a dead connection.
+    pub(super) async fn request_open(&mut self, open: &Open) -> Result<Status, Loss> {
         let ack_timeout = (3 * self.round_trip).clamp(ACK_TIMEOUT_MIN, ACK_TIMEOUT_MAX);
         self.set_ack_timeout(Some(ack_timeout));
         // After a failed write, the read tells how the connection has ended.
@@ -85,15 +85,18 @@ impl Spare {
                 input?;
                 break;
             }
-            // The timeout counts from the last data of the other connections.
-            let heard = self.stream.get_ref().0.in_use.heard().unwrap_or(began);
-            let limit = heard.saturating_duration_since(began) + ack_timeout;
+
+            // Count the ACK timeout from the last data on the backend's other connections, because the ACK may be
+            // queued behind that data.
+            let last_data = self.stream.get_ref().0.in_use.last_data().unwrap_or(began);
+            let limit = last_data.saturating_duration_since(began) + ack_timeout;
             self.set_ack_timeout(Some(limit.min(ACK_TIMEOUT_BEHIND_DATA)));
         }
         poll_fn(|cx| self.poll_input(cx)).await?;
         self.set_ack_timeout(None);
         let _ = SockRef::from(&self.stream.get_ref().0.tcp).set_tcp_keepalive(&KEEPALIVE);
-        wire::receive_answer(&mut self.stream).await.map_err(|_| Loss::Broken)
+
+        wire::receive_status(&mut self.stream).await.map_err(|_| Loss::Broken)
     }
 
     fn set_ack_timeout(&self, limit: Option<Duration>) {

@@ -10,47 +10,48 @@ use super::frame::Flow;
 /// A table of flows with a limit. A new flow evicts the one that has been idle longest.
 #[derive(Debug)]
 pub(super) struct Flows<T> {
-    /// The flows with the times of their last use. A bounded cache would allocate all of its memory at once.
-    all: LruCache<Flow, (Instant, T), RandomState>,
+    /// The flows with the times of their last use. The cache is unbounded and `add` enforces the limit, because a
+    /// bounded `LruCache` allocates all of its memory at once.
+    table: LruCache<Flow, (Instant, T), RandomState>,
     limit: usize,
 }
 
 impl<T> Flows<T> {
     pub(super) fn new(limit: usize) -> Self {
-        Self { all: LruCache::unbounded_with_hasher(RandomState::new()), limit }
+        Self { table: LruCache::unbounded_with_hasher(RandomState::new()), limit }
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.all.is_empty()
+        self.table.is_empty()
     }
 
     /// Notes that a flow has carried a datagram, and returns it. Returns `None` if it is unknown.
     pub(super) fn touch(&mut self, flow: Flow, now: Instant) -> Option<&T> {
-        let (last_use, value) = self.all.get_mut(&flow)?;
+        let (last_use, value) = self.table.get_mut(&flow)?;
         *last_use = now;
         Some(value)
     }
 
     /// Adds a flow that is not in the table.
     pub(super) fn add(&mut self, flow: Flow, value: T, now: Instant) {
-        if self.all.len() >= self.limit {
+        if self.table.len() >= self.limit {
             self.evict();
         }
-        self.all.put(flow, (now, value));
+        self.table.put(flow, (now, value));
     }
 
     pub(super) fn remove(&mut self, flow: Flow) {
-        self.all.pop(&flow);
+        self.table.pop(&flow);
     }
 
     /// Removes the flow that has been idle longest.
     pub(super) fn evict(&mut self) {
-        self.all.pop_lru();
+        self.table.pop_lru();
     }
 
     /// Removes the flows that have been idle for `idle`.
     pub(super) fn expire(&mut self, now: Instant, idle: Duration) {
-        while self.all.peek_lru().is_some_and(|(_, (last_use, _))| now.duration_since(*last_use) >= idle) {
+        while self.table.peek_lru().is_some_and(|(_, (last_use, _))| now.duration_since(*last_use) >= idle) {
             self.evict();
         }
     }
@@ -62,9 +63,11 @@ mod tests {
 
     #[test]
     fn flow_that_was_idle_longest_ends_first() {
-        let (start, mut flows) = (Instant::now(), Flows::new(2));
-        let (flow, at) =
-            (|port| Flow::new([127, 0, 0, 1].into(), port), |seconds| start + Duration::from_secs(seconds));
+        let start = Instant::now();
+        let mut flows = Flows::new(2);
+        let flow = |port| Flow::new([127, 0, 0, 1].into(), port);
+        let at = |seconds| start + Duration::from_secs(seconds);
+
         flows.add(flow(1), (), at(0));
         flows.add(flow(2), (), at(1));
         flows.touch(flow(1), at(2));

@@ -40,11 +40,12 @@ pub(crate) fn decode<'a>(bytes: &mut &'a [u8]) -> Option<(Flow, &'a [u8])> {
 /// If the frames have another encoding than the bytes that they were read from.
 #[cfg(any(test, feature = "testing"))]
 pub fn check_frames(bytes: &[u8]) {
-    let (mut rest, mut again) = (bytes, Vec::new());
+    let mut rest = bytes;
+    let mut encoded = Vec::new();
     while let Some((flow, datagram)) = decode(&mut rest) {
-        encode(flow, datagram, &mut again);
+        encode(flow, datagram, &mut encoded);
     }
-    assert_eq!([&again, rest].concat(), bytes);
+    assert_eq!([&encoded, rest].concat(), bytes);
 }
 
 #[cfg(test)]

@@ -65,9 +65,11 @@ impl<T> Link<T> {
         let queue = self.queue.lock();
         let mut rest = &queue[..];
         let queued = std::iter::from_fn(|| frame::decode(&mut rest)).count();
-        // After these errors, an unknown number is lost inside the connection.
-        let has_unread = matches!(error, ErrorKind::TimedOut | ErrorKind::ConnectionReset | ErrorKind::BrokenPipe);
-        drops::record(queued.max(has_unread.into()), &self.app, error);
+
+        // After a timeout or a reset, an unknown number of datagrams is lost in transit, so count at least one.
+        let has_lost_in_transit =
+            matches!(error, ErrorKind::TimedOut | ErrorKind::ConnectionReset | ErrorKind::BrokenPipe);
+        drops::record(queued.max(has_lost_in_transit.into()), &self.app, error);
     }
 
     async fn write(&self, mut writer: impl AsyncWrite + Unpin) -> io::Result<()> {

@@ -13,9 +13,10 @@ use tracing::warn;
 
 use super::queue::Program;
 
-/// Pause after a report, so that many drops cause one.
-const PAUSE: Duration = Duration::from_secs(1);
-/// How long the status shows lost data after the last drop.
+/// Minimum interval between two reports, so that a burst of dropped connections causes only one.
+const REPORT_INTERVAL: Duration = Duration::from_secs(1);
+
+/// How long the status keeps showing lost data after the last dropped connection.
 const SHOWN: Duration = Duration::from_secs(600);
 
 /// Programs have written data that did not arrive, and have seen no error.
@@ -24,8 +25,8 @@ const LOST: Kind = Kind::new("use-data-lost", Alerting::Never);
 /// The dropped connections to one application.
 #[derive(Debug, Clone, Copy, Default)]
 struct Counts {
-    all: u64,
-    /// The connections that their program had closed with unread data.
+    total: u64,
+    /// The connections that their program had closed while some of its data was not yet delivered.
     with_data: u64,
 }
 
@@ -37,7 +38,7 @@ impl Drops {
     pub(super) fn record(&self, app: &AppName, program: Program) {
         self.0.send_modify(|apps| {
             let counts = apps.entry(app.clone()).or_default();
-            counts.all += 1;
+            counts.total += 1;
             counts.with_data += u64::from(program == Program::LeftData);
         });
     }
@@ -53,21 +54,24 @@ impl Drops {
                     counts.send_replace(BTreeMap::new());
                 }
                 let apps = changes.get_and_update();
-                LOST
-                    .set(apps.iter().filter(|(_, counts)| counts.with_data > 0).map(|(app, Counts { with_data, .. })| {
-                    let text = format!(
-                        "the data of {with_data} connections to {app} was dropped after their programs had closed them"
-                    );
-                    let remedy = "check the balancers and that application, and let the programs wait for an answer";
-                    Problem::new(app, text).with_remedy(remedy).logged_again_with_text()
-                }));
+                let with_lost_data = apps.iter().filter(|(_, counts)| counts.with_data > 0);
+                LOST.set(with_lost_data.map(|(app, counts)| data_lost(app, counts.with_data)));
+
                 if !apps.is_empty() && warnings.pass("reset", Instant::now()).is_some() {
-                    for (app, Counts { all, .. }) in apps {
-                        warn!("connections to {app} were reset because no balancer carried them: {all} so far");
+                    for (app, Counts { total, .. }) in apps {
+                        warn!("connections to {app} were reset because no balancer carried them: {total} so far");
                     }
                 }
-                sleep(PAUSE).await;
+
+                sleep(REPORT_INTERVAL).await;
             }
         }
     }
+}
+
+fn data_lost(app: &AppName, connections: u64) -> Problem {
+    let text =
+        format!("the data of {connections} connections to {app} was dropped after their programs had closed them");
+    let remedy = "check the balancers and that application, and let the programs wait for a response";
+    Problem::new(app, text).with_remedy(remedy).logged_again_with_text()
 }

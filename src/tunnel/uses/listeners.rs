@@ -25,8 +25,15 @@ const REPAIR_INTERVAL: Duration = Duration::from_secs(1);
 #[derive(Debug)]
 pub(super) enum Listener {
     Tcp(TcpListener),
-    /// With the device and the inode of its file.
-    Unix(UnixListener, Option<(u64, u64)>),
+    /// A Unix socket, with the identity that its file had when the socket was opened.
+    Unix(UnixListener, Option<FileId>),
+}
+
+/// Identifies a file, even if another one replaces it at the same path.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct FileId {
+    device: u64,
+    inode: u64,
 }
 
 type Sockets = Result<Vec<Arc<Listener>>, Failure>;
@@ -37,67 +44,80 @@ pub struct UseListeners(pub(super) Vec<(Use, Sockets)>);
 
 /// Whether the sockets are open, and programs find them. The file of a Unix socket may have been deleted.
 fn works((Use { address, .. }, sockets): &(Use, Sockets)) -> bool {
-    let is_there = |listener: &Arc<Listener>| match (&**listener, address) {
+    let is_reachable = |listener: &Arc<Listener>| match (&**listener, address) {
         (Listener::Unix(_, file), LocalAddress::Unix(path)) => file.is_some() && *file == file_at(path),
         _ => true,
     };
-    sockets.as_ref().is_ok_and(|sockets| sockets.iter().all(is_there))
+    sockets.as_ref().is_ok_and(|sockets| sockets.iter().all(is_reachable))
 }
 
-fn file_at(path: &Path) -> Option<(u64, u64)> {
-    path.symlink_metadata().ok().map(|file| (file.dev(), file.ino()))
+fn file_at(path: &Path) -> Option<FileId> {
+    path.symlink_metadata().ok().map(|file| FileId { device: file.dev(), inode: file.ino() })
 }
 
 impl UseListeners {
     /// Returns the listeners for `uses`. It keeps the sockets that work, and opens the others.
     #[must_use]
     pub fn next(&self, uses: &[Use]) -> Self {
-        let sockets = |one: &Use| match self.0.iter().find(|old| old.0.address == one.address && works(old)) {
+        let sockets = |entry: &Use| match self.0.iter().find(|old| old.0.address == entry.address && works(old)) {
             Some((_, kept)) => kept.clone(),
-            None => open(&one.address).map_err(|error| explain(one, &error)),
+            None => open(&entry.address).map_err(|error| explain(entry, &error)),
         };
-        Self(uses.iter().map(|one| (one.clone(), sockets(one))).collect())
+        Self(uses.iter().map(|entry| (entry.clone(), sockets(entry))).collect())
     }
 
     /// Waits until a socket that does not work can be opened, or fails in another way. Returns the new listeners.
     pub(super) async fn wait_for_repair(&self) -> Self {
-        while self.0.iter().any(|(one, sockets)| sockets.is_err() || matches!(one.address, LocalAddress::Unix(_))) {
+        let can_change =
+            self.0.iter().any(|(entry, sockets)| sockets.is_err() || matches!(entry.address, LocalAddress::Unix(_)));
+        if !can_change {
+            return std::future::pending().await;
+        }
+
+        loop {
             sleep(REPAIR_INTERVAL).await;
-            let had_all = self.0.iter().all(|one| one.1.is_err() || works(one));
+
+            let has_lost_file = self.0.iter().any(|entry| entry.1.is_ok() && !works(entry));
             let next = self.next(&self.uses());
-            if !had_all || next.closed().ne(self.closed()) {
+            if has_lost_file || next.failures().ne(self.failures()) {
                 return next;
             }
         }
-        std::future::pending().await
     }
 
     /// Returns the `[[use]]` of each listener.
     #[must_use]
     pub fn uses(&self) -> Vec<Use> {
-        self.0.iter().map(|(one, _)| one.clone()).collect()
+        self.0.iter().map(|(entry, _)| entry.clone()).collect()
     }
 
-    fn closed(&self) -> impl Iterator<Item = (&Use, &Failure)> {
-        self.0.iter().filter_map(|(one, sockets)| Some((one, sockets.as_ref().err()?)))
+    fn failures(&self) -> impl Iterator<Item = (&Use, &Failure)> {
+        self.0.iter().filter_map(|(entry, sockets)| Some((entry, sockets.as_ref().err()?)))
     }
 
     /// Returns the first `[[use]]` that has no socket, except those in `known`, with the reason and the remedy.
     #[must_use]
     pub fn error(&self, known: &[Use]) -> Option<Failure> {
-        self.closed().find(|(one, _)| !known.contains(one)).map(|(_, closed)| closed.clone())
+        self.failures().find(|(entry, _)| !known.contains(entry)).map(|(_, failure)| failure.clone())
     }
 
     /// Returns the TCP sockets. Only these can be opened by another user.
     #[must_use]
     pub fn ports(&self) -> Vec<BorrowedFd<'_>> {
-        let all = self.0.iter().flat_map(|(_, sockets)| sockets.iter().flatten());
-        all.filter_map(|listener| if let Listener::Tcp(socket) = &**listener { Some(socket.as_fd()) } else { None })
+        self.listeners()
+            .filter_map(|listener| match listener {
+                Listener::Tcp(socket) => Some(socket.as_fd()),
+                Listener::Unix(..) => None,
+            })
             .collect()
     }
 
+    fn listeners(&self) -> impl Iterator<Item = &Listener> {
+        self.0.iter().flat_map(|(_, sockets)| sockets.iter().flatten()).map(Arc::as_ref)
+    }
+
     pub(super) fn problems(&self) -> impl Iterator<Item = Problem> {
-        self.closed().map(|(one, closed)| Problem::new(&one.address, closed.clone()))
+        self.failures().map(|(entry, failure)| Problem::new(&entry.address, failure.clone()))
     }
 
     /// Returns copies of the sockets, for the process that replaces this one.
@@ -105,12 +125,11 @@ impl UseListeners {
     /// # Errors
     /// If all file descriptors are in use.
     pub fn sockets(&self) -> io::Result<Vec<PassedSocket>> {
-        let all = self.0.iter().flat_map(|(_, sockets)| sockets.iter().flatten());
-        let copy = |listener: &Arc<Listener>| match &**listener {
+        let copy = |listener: &Listener| match listener {
             Listener::Tcp(socket) => PassedSocket::copy(socket, false),
             Listener::Unix(socket, _) => PassedSocket::copy(socket, false),
         };
-        all.map(copy).collect()
+        self.listeners().map(copy).collect()
     }
 }
 

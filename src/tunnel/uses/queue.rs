@@ -8,7 +8,7 @@ use std::time::Duration;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep, sleep_until};
 
-use super::LOOK_INTERVAL;
+use super::POLL_INTERVAL;
 use crate::shared_time::SharedTime;
 
 /// Maximum number of connections of one `[[use]]` that are opened at once. At 256 kbit/s, their handshakes take about 1 s.
@@ -65,8 +65,14 @@ impl Queue {
         };
         let abandoned = async {
             sleep(CLOSED_MAX).await;
-            while state() != Program::LeftNothing && (arrived.elapsed() < QUEUED_MAX || state() == Program::LeftData) {
-                sleep(LOOK_INTERVAL).await;
+
+            let keeps_waiting = || match state() {
+                Program::Waits => arrived.elapsed() < QUEUED_MAX,
+                Program::LeftNothing => false,
+                Program::LeftData => true,
+            };
+            while keeps_waiting() {
+                sleep(POLL_INTERVAL).await;
             }
         };
         let _turn = tokio::select! {
@@ -92,7 +98,8 @@ mod tests {
 
     /// Queues one connection for each entry, which opens after that many seconds. Returns after how many seconds each began.
     async fn begins(seconds: &[u64], state: Program) -> Vec<Option<u64>> {
-        let (queue, start) = (Arc::new(Queue::new()), Instant::now());
+        let queue = Arc::new(Queue::new());
+        let start = Instant::now();
         let spawn = |&seconds: &u64| {
             let queue = Arc::clone(&queue);
             let open = move |deadline: Instant| async move {
@@ -103,11 +110,12 @@ mod tests {
             };
             tokio::spawn(async move { queue.run(|| state, open).await })
         };
-        let mut all = Vec::new();
+
+        let mut began = Vec::new();
         for task in Vec::from_iter(seconds.iter().map(spawn)) {
-            all.push(task.await.unwrap());
+            began.push(task.await.unwrap());
         }
-        all
+        began
     }
 
     #[tokio::test(start_paused = true)]
