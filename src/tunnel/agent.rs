@@ -16,29 +16,31 @@ use tokio_util::task::TaskTracker;
 use self::dialer::{Dialer, Orders};
 use crate::SpareRequest;
 
-/// Dials the balancers, and connects them to the applications of this node. A balancer with applications dials itself too.
+/// Dials the balancers, and connects them to the applications of this node. A balancer with applications dials itself
+/// too.
 #[derive(Debug)]
 pub struct Agent {
-    /// Names the balancers.
+    /// The members of the cluster, among which the agent finds the balancers.
     pub roster: watch::Receiver<Arc<Roster>>,
     /// The pass and the keys of this node. A change replaces all spares.
     pub credentials: watch::Receiver<Arc<Credentials>>,
-    /// The only addresses to which the agent connects for a balancer.
+    /// The applications of this node. The agent connects a balancer to no other address.
     pub apps: watch::Receiver<Arc<LocalApps>>,
-    /// The requests of balancers.
+    /// The balancers' requests for more spares.
     pub requests: broadcast::Receiver<SpareRequest>,
     /// The address at which this node listens.
     pub bind: SocketAddr,
-    /// Gets one task for each connection in use. These outlive the agent.
+    /// Tracks one task for each connection in use. These tasks keep running after the agent has stopped.
     pub relays: TaskTracker,
 }
 
 impl Agent {
-    /// Runs until a channel is closed. Dropping the future closes the spares.
+    /// Runs until one of the agent's input channels is closed. Dropping the future closes the spares.
     pub async fn run(mut self) {
         let mut dialers = HashMap::new();
         let mut credentials = self.credentials.get_and_update();
         self.update(&mut dialers, &credentials);
+
         loop {
             let changed = tokio::select! {
                 biased;
@@ -50,7 +52,7 @@ impl Agent {
                         self.forward(&dialers, request);
                         continue;
                     }
-                    // The balancer repeats its request.
+                    // Missed requests do no harm, because a balancer repeats its request.
                     Err(broadcast::error::RecvError::Lagged(_)) => continue,
                     Err(broadcast::error::RecvError::Closed) => return,
                 },
@@ -58,6 +60,8 @@ impl Agent {
             if changed.is_err() {
                 return;
             }
+
+            // New credentials replace all dialers, and with them all spares.
             let newest = self.credentials.get_and_update();
             if newest != credentials {
                 credentials = newest;
@@ -67,8 +71,8 @@ impl Agent {
         }
     }
 
-    /// Starts and ends dialers, so that each balancer in the roster has one. A balancer that is reported as down keeps
-    /// its spares and may ask for more, because the report may be false.
+    /// Starts and stops dialers, so that each balancer in the roster has one. A balancer that is reported as down keeps
+    /// its spares and may request more, because the report may be false.
     fn update(&self, dialers: &mut HashMap<SocketAddr, watch::Sender<Orders>>, credentials: &Arc<Credentials>) {
         let roster = self.roster.get();
         let has_apps = !self.apps.get().is_empty();
@@ -78,6 +82,7 @@ impl Agent {
         for balancer in balancers(&roster) {
             *wanted.entry(self.address_of(balancer, &roster)).or_default() |= balancer.state.is_active();
         }
+
         dialers.retain(|address, _| wanted.contains_key(address));
         for (address, is_active) in wanted {
             let orders = dialers.entry(address).or_insert_with(|| {
@@ -98,7 +103,8 @@ impl Agent {
         }
     }
 
-    /// Passes a request to the dialer of its sender. Ignores it if the sender is not a balancer.
+    /// Passes a request for spares to the dialer for the balancer that sent it. Ignores the request if its sender is
+    /// not a balancer.
     fn forward(&self, dialers: &HashMap<SocketAddr, watch::Sender<Orders>>, request: SpareRequest) {
         let roster = self.roster.get();
         let sender = balancers(&roster).find(|balancer| balancer.id == request.node);
@@ -110,7 +116,8 @@ impl Agent {
         }
     }
 
-    /// Returns where to dial a balancer. A machine often cannot reach its own public address.
+    /// Returns the address at which to dial a balancer. If the balancer is this node, it returns a local address,
+    /// because a machine often cannot reach its own public address.
     fn address_of(&self, balancer: &Member, roster: &Roster) -> SocketAddr {
         if balancer.id != roster.me {
             return balancer.address;

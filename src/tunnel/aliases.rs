@@ -1,14 +1,14 @@
 //! The listeners at the aliases of tunnelled applications. Each relays its connections through the tunnel.
 //!
-//! nginx and HAProxy connect to them, and so does an old process after an upgrade. An alias listens only while its node has
-//! a tunnel. Otherwise the connect is refused, so that nginx can send even a POST to another backend. An alias stays
-//! open for 10 s after its endpoint has left the pools, because nginx uses it until it has reloaded. If its node has got a
-//! new key, it leads through the new tunnel meanwhile.
+//! nginx and HAProxy connect to the aliases, and so does an old process after an upgrade. An alias listens only while
+//! its node has a tunnel. Otherwise the connect is refused, so that nginx can retry even a POST at another backend. An
+//! alias stays open for 10 s after its endpoint has left the pools, because nginx uses it until it has reloaded. If the
+//! endpoint has left because its node has a new key, the old alias uses the new tunnel meanwhile.
 //!
 //! The alias of a UDP application is a UDP socket, which the proxy uses too: see [`udp`].
 //!
-//! Other users of the machine gain nothing from an alias. `gate` refuses their connections. If one of them listens at an
-//! alias, the pools are told, and choose another.
+//! Other users of the machine cannot exploit an alias. `gate` refuses their connections. If another user's process
+//! listens at an alias, the pools are notified and choose a different alias.
 
 pub(crate) mod gate;
 pub(crate) mod slots;
@@ -44,23 +44,34 @@ use crate::relay::{self, reset_on_close};
 use crate::socket::KEEPALIVE;
 use crate::{Tunnels, udp};
 
-/// Timeout for the backend to connect to the application. The client is connected already, so its own does not apply.
+/// Timeout for the backend to connect to the application. The client's own connect timeout does not help, because it is
+/// already connected to the alias.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long an alias stays open after its endpoint has left the pools. It allows for a check and a reload of nginx.
+
+/// How long an alias stays open after its endpoint has left the pools. That gives nginx time to check and reload its
+/// configuration.
 const LINGER: Duration = Duration::from_secs(10);
+
 /// Interval of the checks whether the client of a relay is gone.
 const CLIENT_CHECK_INTERVAL: Duration = Duration::from_secs(30);
-/// Time until a failed bind or accept is repeated.
+
+/// Delay before a failed bind or accept is retried.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
-/// Interval of the checks whether another process has an alias at which this one does not listen.
+
+/// Interval of the checks whether another process has bound an alias at which this process does not listen.
 const TAKEN_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
 /// Time without data from an application after which its responses count as complete.
 const QUIET: Duration = Duration::from_secs(1);
+
 /// Length of the listen queue. The kernel's `somaxconn` may lower it.
 pub(crate) const BACKLOG: i32 = 4096;
+
 /// Size of the receive buffer of a UDP alias.
 const UDP_BUFFER_BYTES: usize = 1 << 20;
-/// A connection takes 3 file descriptors. With one connection for every 4, the other parts of the node keep a quarter.
+
+/// One connection is allowed for every 4 file descriptors of the process. A connection takes 3, so a quarter remains
+/// for the rest of the node.
 const DESCRIPTORS_PER_CONNECTION: u64 = 4;
 
 /// The lowest port that a process can bind without privileges.
@@ -68,7 +79,7 @@ const FIRST_UNPRIVILEGED_PORT: u16 = 1024;
 
 const CANNOT_LISTEN: Kind = Kind::new("tunnel-alias", Alerting::Local("tunnel")).logged_after(QUIET);
 
-/// The listeners of a balancer.
+/// A balancer's listeners at the aliases: the loopback addresses that lead through the tunnel to applications.
 #[derive(Debug, Clone)]
 pub struct AliasListeners {
     tunnels: Arc<Tunnels>,
@@ -76,13 +87,14 @@ pub struct AliasListeners {
     relays: TaskTracker,
     udp_idle: watch::Sender<Duration>,
     gate: Arc<Gate>,
-    /// Set for the first TCP alias, because that raises the limit of file descriptors.
+    /// Limits the number of connections. It is created only for the first TCP alias, because that raises the limit of
+    /// file descriptors.
     pub(crate) slots: Arc<OnceLock<Arc<Slots>>>,
-    /// [`LINGER`], except in tests.
+    /// How long an alias stays open after its endpoint has left the pools: [`LINGER`], except in tests.
     pub(crate) linger: Duration,
 }
 
-/// An open alias, as those outside of [`AliasListeners::run`] see it.
+/// An open alias, as [`AliasListeners::run`] publishes it to the other methods.
 #[derive(Debug, Clone)]
 struct Published {
     alias: SocketAddr,
@@ -122,13 +134,14 @@ type Key = (SocketAddr, IpProtocol);
 struct Listening {
     socket: AliasSocket,
     target: watch::Sender<Arc<TunnelTarget>>,
-    /// The run and the name of the target's node. A new key changes neither.
+    /// The id and the name of the target's node. They identify the node even after its key has changed.
     node: (NodeId, NodeName),
-    /// See [`is_open_to_this_machine`].
+    /// Whether any process of this machine can reach the application at its listen port anyway. See
+    /// [`is_open_to_this_machine`].
     is_open: watch::Sender<bool>,
-    /// `None` while its endpoint is in the pools.
+    /// When the alias closes. `None` while its endpoint is in the pools.
     closes_at: Option<Instant>,
-    /// `None` for UDP. That task ends by itself when `target` is dropped.
+    /// The task that accepts TCP connections. `None` for UDP, whose task exits by itself when `target` is dropped.
     _task: Option<AbortOnDropHandle<()>>,
 }
 
@@ -173,18 +186,20 @@ impl AliasListeners {
         }
     }
 
-    /// Sets the time after which an idle UDP flow ends. A tunnel connection keeps its value until its last flow has ended.
+    /// Sets the time after which an idle UDP flow expires. An open tunnel connection keeps the old value until its last
+    /// flow has expired.
     pub fn set_udp_idle(&self, udp_idle: Duration) {
         self.udp_idle.send_replace(udp_idle);
     }
 
-    /// Lets nginx or HAProxy connect, in generate mode. Root and the user of this process always may.
+    /// Allows nginx or HAProxy to connect to the aliases, in generate mode. Root and the user of this process may
+    /// always connect.
     pub fn set_external_proxy(&self, proxy: Option<ExternalProxy>) {
         self.gate.set(proxy);
     }
 
-    /// Listens at the aliases in `pools`, and publishes in `taken` those that another process has. Dropping the future closes
-    /// the listeners, but not their connections.
+    /// Listens at the aliases in `pools`, and publishes in `taken` the aliases that another process has bound. Dropping
+    /// the future closes the listeners, but not their connections.
     pub async fn run(self, mut pools: watch::Receiver<Arc<Pools>>, taken: watch::Sender<Arc<HashSet<SocketAddr>>>) {
         let _sockets = ClearOnDrop(&self);
         let mut connected = self.tunnels.connected();
@@ -210,10 +225,12 @@ impl AliasListeners {
             open.extend(self.lingering(former, now));
             self.publish(&open);
 
+            // Report the aliases that another process has bound, so that the pools choose different ones.
             own.retain(|_, socket| socket.strong_count() > 0);
             foreign.extend(failures.iter().map(|(key, _)| key).chain(&closed));
             foreign.retain(|key| !own.contains_key(key) && is_taken(*key));
             taken.send_if_new(Arc::new(foreign.iter().map(|(alias, _)| *alias).collect()));
+
             let check_at = (!closed.is_empty() || !foreign.is_empty()).then(|| now + TAKEN_CHECK_INTERVAL);
             let retry_at = (!failures.is_empty()).then(|| now + RETRY_DELAY);
             let due = open.values().filter_map(|listening| listening.closes_at).chain(retry_at).chain(check_at).min();
@@ -304,6 +321,7 @@ impl AliasListeners {
             let task = tokio::spawn(self.clone().accept(Arc::clone(&socket), alias, newest, is_open.subscribe()));
             (AliasSocket::Tcp(socket), Some(AbortOnDropHandle::new(task)))
         };
+
         Ok(Listening { socket, target, node: node_of(endpoint), is_open, closes_at: None, _task: task })
     }
 
@@ -315,14 +333,19 @@ impl AliasListeners {
         is_open: watch::Receiver<bool>,
     ) {
         let slots = self.slots.get_or_init(slots_for_descriptors);
+
         loop {
             let Ok((client, from)) = socket.accept().await else {
                 sleep(RETRY_DELAY).await;
                 continue;
             };
-            // The reset also comes if this process exits, so that a cut response does not look complete.
+
+            // Make a reset the default way to close. It then also happens if this process exits, so that a truncated
+            // response does not look complete.
             reset_on_close(&client);
-            // After a reset, another socket may have the client's port.
+
+            // The gate identifies the client's user by its port. Check for a reset before and after that, because
+            // another user's socket may have taken the port of a reset connection.
             let is_reset = || client.peer_addr().is_err();
             if is_reset() || !self.gate.admits(IpProtocol::Tcp, from, alias, is_open.get()) || is_reset() {
                 continue;
@@ -350,7 +373,7 @@ impl AliasListeners {
     /// # Errors
     /// If all file descriptors are in use.
     pub fn sockets(&self) -> io::Result<Vec<PassedSocket>> {
-        // The new process would wait for the endpoints of the others.
+        // Skip the aliases that have left the pools: the new process would wait in vain for their endpoints.
         self.sockets
             .get()
             .iter()
@@ -359,13 +382,14 @@ impl AliasListeners {
             .collect()
     }
 
-    /// Waits until no alias is open whose endpoint has left the pools. [`Self::sockets`] does not pass those on.
+    /// Waits until all aliases whose endpoints have left the pools are closed. An upgrade needs that, because
+    /// [`Self::sockets`] does not pass such aliases to the new process.
     pub async fn wait_until_none_lingers(&self) {
         let _ = self.sockets.subscribe().wait_for(|sockets| sockets.iter().all(|one| one.is_in_pools)).await;
     }
 
-    /// Waits until the requests that are open now have their answers, and no application has sent data for 1 s. nginx
-    /// keeps idle connections open, so a node that stops cannot wait for their end.
+    /// Waits until the requests that are open now have got their responses, and no application has sent data for 1 s. A
+    /// stopping node cannot wait for the connections to close instead, because nginx keeps idle ones open.
     pub async fn wait_until_quiet(&self) {
         let began = Instant::now();
         let mut kernel = KernelSockets::default();
@@ -373,6 +397,7 @@ impl AliasListeners {
         while !self.relays.is_empty() {
             let aliases: Vec<SocketAddr> = self.sockets.get().iter().map(|published| published.alias).collect();
             kernel.update(aliases.iter().copied());
+
             let is_busy = aliases.iter().map(|alias| kernel.to(*alias)).any(|traffic| {
                 traffic.oldest_wait.is_some_and(|sent| sent <= began + QUIET)
                     || traffic.heard.is_some_and(|heard| heard.elapsed() < QUIET)
@@ -380,6 +405,7 @@ impl AliasListeners {
             if !is_busy {
                 return;
             }
+
             sleep(RETRY_DELAY).await;
         }
     }
@@ -394,20 +420,22 @@ impl Drop for ClearOnDrop<'_> {
     }
 }
 
-/// Returns as many slots as the file descriptors allow.
+/// Raises the limit of file descriptors, and returns as many connection slots as it allows.
 fn slots_for_descriptors() -> Arc<Slots> {
     let connections = scrimp_sys::descriptors::raise_limit() / DESCRIPTORS_PER_CONNECTION;
     Arc::new(Slots::new(usize::try_from(connections).unwrap_or(usize::MAX)))
 }
 
-/// Whether a TCP application admits each process of this machine at its listen port, and believes no address that it sends.
+/// Whether every process of this machine can reach a TCP application at its listen port anyway, and the application
+/// trusts no client address sent with the PROXY protocol. Direct access to its alias then gives an attacker nothing
+/// new.
 fn is_open_to_this_machine(Endpoint { protocol, settings, .. }: &Endpoint, pools: &Pools) -> bool {
     let admits_localhost =
         settings.root.clients.as_ref().is_none_or(|clients| pools.is_listed(clients, Ipv4Addr::LOCALHOST.into()));
     protocol.transport() == Transport::Tcp && settings.proxy_protocol.is_none() && admits_localhost
 }
 
-/// Whether an alias is in use, and not by a socket that the process before this one has passed on.
+/// Whether another socket is bound to an alias. A socket that this process has inherited in an upgrade does not count.
 fn is_taken((alias, protocol): Key) -> bool {
     let kind = if protocol == IpProtocol::Udp { Type::DGRAM } else { Type::STREAM };
     let bind = || {
@@ -415,10 +443,11 @@ fn is_taken((alias, protocol): Key) -> bool {
         socket.set_reuse_address(protocol == IpProtocol::Tcp)?;
         socket.bind(&alias.into())
     };
+
     !inherited::has(kind, &alias.into()) && bind().is_err_and(|error| error.kind() == io::ErrorKind::AddrInUse)
 }
 
-/// Takes the socket of the process before this one, or opens a new one.
+/// Listens at a TCP alias. Uses the socket inherited from the previous process, if there is one.
 fn bind(alias: SocketAddr) -> io::Result<TcpListener> {
     let socket = match inherited::take(Type::STREAM, &alias.into()) {
         Some(passed) => passed.socket,
@@ -429,21 +458,25 @@ fn bind(alias: SocketAddr) -> io::Result<TcpListener> {
             socket.set_tcp_nodelay(true)?;
             socket.set_out_of_band_inline(true)?;
             socket.set_tcp_keepalive(&KEEPALIVE)?;
+
             socket.bind(&alias.into())?;
             socket.listen(BACKLOG)?;
             socket
         }
     };
+
     socket.set_nonblocking(true)?;
     TcpListener::from_std(socket.into())
 }
 
-/// Like [`bind`], for a UDP application.
+/// Binds a UDP alias. Uses the socket inherited from the previous process, if there is one.
 fn bind_udp(alias: SocketAddr) -> io::Result<UdpSocket> {
     let passed = inherited::take(Type::DGRAM, &alias.into());
     let socket = passed.map_or_else(|| std::net::UdpSocket::bind(alias), |passed| Ok(passed.socket.into()))?;
-    // All flows share this buffer. The kernel's `rmem_max` may lower it.
+
+    // Enlarge the receive buffer, because all flows share it. The kernel's `rmem_max` may cap the size.
     let _ = SockRef::from(&socket).set_recv_buffer_size(UDP_BUFFER_BYTES);
+
     socket.set_nonblocking(true)?;
     UdpSocket::from_std(socket)
 }
@@ -460,6 +493,7 @@ async fn serve(
     mut client: TcpStream,
     slot: &Slot,
 ) -> io::Result<()> {
+    // If the node gets a new key during the connect, switch to its new tunnel.
     let first = target.get();
     let renewed =
         async { target.wait_for(|newest| newest.node != first.node).await.ok().map(|newest| Arc::clone(&newest)) };
@@ -469,12 +503,14 @@ async fn serve(
             Some(newest) = renewed => tunnels.open_within(&newest, OPEN_TIMEOUT).await,
         }
     };
+
     match slot.hold(opening).await {
         Ok(mut tls) => {
             let copied = slot.hold(relay::copy_for_client(&mut tls, &mut client, CLIENT_CHECK_INTERVAL)).await;
             copied.inspect_err(|_| reset_on_close(&tls.get_ref().0.tcp))?;
         }
-        // A newer process has taken over since the accept, and listens at the same address.
+        // A newer process has taken over the tunnels since the accept. It listens at the same alias, so relay the
+        // client there.
         Err(error) if error.kind() == io::ErrorKind::NotConnected => {
             let mut successor = TcpStream::connect(client.local_addr()?).await?;
             successor.set_nodelay(true)?;
@@ -483,5 +519,7 @@ async fn serve(
         }
         Err(error) => return Err(error),
     }
+
+    // The relay has completed, so close normally instead of with a reset.
     SockRef::from(&client).set_linger(None)
 }

@@ -1,8 +1,10 @@
-//! The balancer's side of internal applications: joins the connection of a node that uses one with a spare of a backend.
+//! The balancer's side of internal applications: joins the connection of a node that uses one with a spare of a
+//! backend.
 //!
-//! The node's pass admits a connection and limits it. Its address and its state in the roster do not matter, so a node that
-//! drains still reaches its database. A node also keeps one connection, its watch, on which it hears whether its
-//! applications are available. The open watches say who uses an application.
+//! Access and limits depend only on the node's pass, not on its address or its state in the roster. A node that drains
+//! therefore still reaches its database. A node also keeps one further connection, its watch, on which the balancer
+//! reports whether its applications are available. From the open watches, the balancer knows which nodes use an
+//! application.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::future::poll_fn;
@@ -40,39 +42,56 @@ use crate::uses::WATCH_LIFE;
 use crate::wire::{self, Names};
 use crate::{Connection, Socket, Tunnels};
 
-/// Maximum number of connections of one pass.
+/// Maximum number of connections to internal applications for one pass, that is, for one node.
 const CONNECTIONS_PER_PASS: usize = 512;
-/// Maximum number of connections of all passes. Each takes 3 file descriptors, and about 40 KB while it is idle.
+
+/// Maximum number of connections of all nodes together. Each takes 3 file descriptors, and about 40 KB while it is
+/// idle.
 const CONNECTIONS_MAX: u64 = 2048;
-/// One connection is allowed for this many file descriptors of the process.
+
+/// The number of connections is also limited to the process's file descriptor limit divided by this number.
 const DESCRIPTORS_PER_CONNECTION: u64 = 8;
-/// Maximum number of watches of one pass. It needs two for each process, and has several processes during upgrades.
+
+/// Maximum number of watch connections of one node. Each process needs two while it replaces its watch, and a node has
+/// several processes during upgrades.
 const WATCHES_PER_PASS: usize = 8;
-/// Maximum number of watches of all passes. Also the number of new connections that can wait for the broker.
+
+/// Maximum number of watch connections of all nodes together. Also the capacity of the broker's queue of new
+/// connections.
 const WATCHES_MAX: usize = 1024;
-/// Timeout for a backend to connect to its application, unless its tunnel is busy.
+
+/// Timeout for a backend to connect to its application. It is extended while the backend's tunnel delivers data.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(2);
+
 /// Maximum number of backends that one connection tries.
 const ATTEMPTS_MAX: usize = 3;
-/// Interval of the decisions during a drain.
+
+/// Interval at which a draining connection checks whether it can be closed.
 const DRAIN_INTERVAL: Duration = Duration::from_millis(100);
-/// Timeout for the last bytes of a connection that the balancer ends.
+
+/// Timeout for transferring the last bytes of a connection that the balancer closes.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
-/// Idle time after which a connection ends that the application has closed, and the program has not.
+
+/// Idle time after which a connection is closed if the application has half-closed it, but the client program has not.
 const HALF_CLOSED_IDLE: Duration = Duration::from_secs(30);
-/// Delay of the reports, so that many changes cause one.
+
+/// Delay before the reports are updated, so that a burst of changes causes only one update.
 const REPORT_DELAY: Duration = Duration::from_millis(50);
-/// Delay for the log and for alerts. Nodes may start in any order.
+
+/// How long an application must be unavailable before that is logged or alerted, because nodes may start in any order.
 const START_DELAY: Duration = Duration::from_secs(10);
 
-/// Nodes use an application that has no backend.
+/// The problem that nodes use an internal application that has no available backend.
 const UNAVAILABLE: Kind = Kind::new("internal-app", Alerting::Site(Harm::Down)).logged_after(START_DELAY);
-/// A node wants an application without the right to it. That is not an outage of the application.
+
+/// The problem that a node wants an application that its pass does not permit. It is a separate kind, because the
+/// application itself has no outage.
 const NOT_ALLOWED: Kind = Kind::new("use-not-allowed", Alerting::Shared("right of"));
-/// A connection was refused at a limit.
+
+/// The problem that a connection to an internal application was refused because of a connection limit.
 pub(crate) const FULL: Kind = Kind::new("use-limit", Alerting::Never);
 
-/// Passes on the connections to internal applications.
+/// Relays the connections of nodes to the backends of internal applications.
 #[derive(Debug, Clone)]
 pub struct Broker {
     tunnels: Arc<Tunnels>,
@@ -91,7 +110,8 @@ struct Watcher {
 }
 
 impl Broker {
-    /// Creates the broker. It takes connections when [`Broker::run`] runs. They drain when `stopping` is cancelled.
+    /// Creates the broker. It accepts connections while [`Broker::run`] runs, and drains them when `stopping` is
+    /// cancelled.
     #[must_use]
     pub fn new(tunnels: Arc<Tunnels>, pools: watch::Receiver<Arc<Pools>>, stopping: CancellationToken) -> Self {
         let open = TaskTracker::new();
@@ -99,7 +119,7 @@ impl Broker {
         Self { tunnels, pools, stopping, open, reports: watch::Sender::default() }
     }
 
-    /// Returns which nodes use which applications, sorted.
+    /// Subscribes to the sorted list of which nodes use which applications.
     #[must_use]
     pub fn reports(&self) -> watch::Receiver<Arc<Vec<UseReport>>> {
         self.reports.subscribe()
@@ -110,7 +130,8 @@ impl Broker {
         self.open.wait().await;
     }
 
-    /// Serves the nodes. Dropping the future ends their watches, but not their connections.
+    /// Serves the nodes' connections and watches. Dropping the future closes the watches, but not the connections to
+    /// applications.
     pub async fn run(mut self) {
         let (sender, mut accepted) = mpsc::channel(WATCHES_MAX);
         let _ = self.tunnels.broker.set(sender);
@@ -120,15 +141,19 @@ impl Broker {
         let mut watches = JoinSet::new();
         let mut watchers = HashMap::new();
         let mut report_at = None;
+
         loop {
             tokio::select! {
                 Some((mut user, Names(names))) = accepted.recv() => {
-                    // The thread that has done the handshake ends before this one.
+                    // Move the socket to this runtime, because the thread that did the handshake stops before the
+                    // broker's thread does.
                     if user.stream.get_mut().0.move_here().is_err() {
                         continue;
                     }
+
                     if user.purpose == Purpose::Use {
-                        // This raises the limit of file descriptors, so it waits for the first connection.
+                        // Create the slots only for the first connection, because that raises the limit of file
+                        // descriptors.
                         let slots = Arc::clone(connections.get_or_insert_with(connection_slots));
                         self.open.spawn(self.clone().serve(Box::new(user), names, slots));
                         continue;
@@ -150,6 +175,7 @@ impl Broker {
                     continue;
                 }
             }
+
             report_at = report_at.or_else(|| Some(Instant::now() + REPORT_DELAY));
         }
     }
@@ -170,10 +196,12 @@ impl Broker {
                 of_kind.filter_map(UseReport::problem).map(|problem| (problem.subject().to_owned(), problem));
             kind.set(by_subject.collect::<BTreeMap<_, _>>().into_values());
         }
+
         self.reports.send_if_new(Arc::new(reports));
     }
 
-    /// Returns whether a node can use an application. Without the right to it, the node learns nothing else.
+    /// Returns whether a node can use an application. A node without permission always gets `NotAllowed`, so that it
+    /// learns nothing about the application.
     fn state(&self, pass: &Pass, app: &AppName) -> Availability {
         let pools = self.pools.get();
         match pools.internal.get(app) {
@@ -187,7 +215,8 @@ impl Broker {
         }
     }
 
-    /// Sends the states of the applications whenever they change. The node replaces its watch before this ends it.
+    /// Serves a node's watch: sends the states of its applications whenever they change. Closes the watch after 1.5
+    /// times [`WATCH_LIFE`], by when the node has replaced it.
     async fn watch(mut self, user: Box<Accepted>, names: Vec<AppName>, slot: Slot) {
         let Accepted { mut stream, pass, key, .. } = *user;
         let tunnels = Arc::clone(&self.tunnels);
@@ -201,14 +230,16 @@ impl Broker {
                     wire::send_states(&mut stream, &states).await?;
                     last = states;
                 }
+
                 tokio::select! {
                     Ok(()) = self.pools.changed() => {}
                     () = self.stopping.cancelled(), if !is_stopping => {}
-                    // The node sends nothing, so any input ends the watch.
+                    // The node never sends data on a watch, so any input means that the watch is over.
                     _ = stream.fill_buf() => return Ok(()),
                 }
             }
         };
+
         tokio::select! {
             biased;
             () = tunnels.wait_until_revoked(&pass, &key) => {}
@@ -216,7 +247,8 @@ impl Broker {
         }
     }
 
-    /// Serves one connection. Any failure resets both of its ends.
+    /// Serves one connection of a node to an internal application. Any failure resets the connections to both the node
+    /// and the backend.
     async fn serve(self, mut user: Box<Accepted>, names: Vec<AppName>, slots: Arc<Slots>) {
         let [app] = &names[..] else { return };
         let Accepted { stream, pass, key, .. } = &mut *user;
@@ -229,7 +261,7 @@ impl Broker {
                 _ => take_slot(&slots, pass, CONNECTIONS_PER_PASS).ok_or(Availability::Full),
             };
             let opened = match &admitted {
-                // The connect needs much memory, and the connection may be idle for days.
+                // Box the large connect future, so that a connection that idles for days does not keep its memory.
                 Ok(slot) => Box::pin(self.open(pass, app)).await.map(|opened| (slot, opened)),
                 Err(state) => Err(*state),
             };
@@ -239,20 +271,25 @@ impl Broker {
                     return refuse(stream, UseReport { app: app.clone(), node: pass.node.name.clone(), state }).await;
                 }
             };
+
             wire::send_states(stream, &[Availability::Ready]).await?;
             let connection = backend.insert(connection);
             slot.hold(self.carry(stream, connection, lease.backend())).await?;
             drop((lease, backend.take()));
-            // A close with unread input is a reset, which would drop the end of the last answer.
+
+            // Discard the node's remaining input. Closing with unread input sends a reset, which could drop the end of
+            // the last response.
             let _ = timeout(CLOSE_TIMEOUT, tokio::io::copy_buf(stream, &mut tokio::io::sink())).await;
             Ok(())
         };
+
         let outcome = tokio::select! {
             biased;
             () = self.tunnels.wait_until_revoked(pass, key) => Err(io::Error::other("its key is no longer valid")),
             outcome = work => outcome,
             error = dead => Err(error),
         };
+
         if let Err(error) = outcome {
             debug!("a connection of {} to {app} has failed: {error}", pass.node.name);
             reset_on_close(&stream.get_ref().0.tcp);
@@ -262,7 +299,8 @@ impl Broker {
         }
     }
 
-    /// Chooses a backend by the policy of the pool, and connects to it. Tries others if that fails.
+    /// Chooses a backend by the policy of the pool, and connects to it. Tries up to [`ATTEMPTS_MAX`] backends. The
+    /// error is the state to report to the node.
     async fn open(&self, pass: &Pass, app: &AppName) -> Result<(Lease, Box<Connection>), Availability> {
         // Use the digest of the pass as the client address, so that the policy `hash` keeps a node on one backend even
         // if the node's real address changes.
@@ -274,19 +312,22 @@ impl Broker {
             let Some(lease) = pool.pick(client, &tried) else {
                 return Err(if pool.are_backends_full() { Availability::Full } else { Availability::Failing });
             };
+
             let target = lease.backend().tunnel.as_ref().ok_or(Availability::Failing)?;
             match self.tunnels.open_within(target, OPEN_TIMEOUT).await {
                 Ok(connection) => return Ok((lease, Box::new(connection))),
                 Err(error) => debug!("cannot connect to {}: {error}", lease.backend()),
             }
+
             lease.record_failure(Instant::now());
             tried.push(lease.backend().address);
         }
+
         Err(Availability::Failing)
     }
 
-    /// Copies until both directions have ended, or a drain ends them. Fails when the backend's node is declared dead, so
-    /// that no connection pool hangs.
+    /// Copies between a node and an application until both directions are closed, or a drain closes them. Fails when
+    /// the backend's node is declared dead, so that the client's connection pool does not hang.
     async fn carry(&self, user: &mut TlsStream<Socket>, app: &mut Connection, backend: &Backend) -> io::Result<()> {
         user.get_mut().1.set_buffer_limit(None);
         let mut dead = pin!(wait_until_dead(&app.get_ref().0.tcp));
@@ -347,11 +388,13 @@ impl Broker {
                 if reads != relay.reads {
                     load.record_success(active_at);
                 }
+
                 match polled {
                     Poll::Pending if relay.is_download_closed() != has_app_closed => Poll::Ready(None),
                     polled => polled.map(Some),
                 }
             });
+
             tokio::select! {
                 biased;
                 outcome = copy => if let Some(outcome) = outcome { return outcome },
@@ -376,12 +419,14 @@ fn connection_slots() -> Arc<Slots> {
     Arc::new(Slots::new(usize::try_from(connections).unwrap_or(usize::MAX)))
 }
 
+/// Sends a node the reason why it cannot connect to an application, and closes its connection.
 async fn refuse(user: &mut TlsStream<Socket>, report: UseReport) -> io::Result<()> {
     if report.state == Availability::Full
         && let Some(problem) = report.problem()
     {
         FULL.note(&report.app, || problem);
     }
+
     wire::send_states(user, &[report.state]).await?;
     user.shutdown().await
 }

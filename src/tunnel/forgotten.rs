@@ -1,9 +1,11 @@
-//! Finds connections in use that a router has forgotten. Their packets are dropped, while newer connections work.
+//! Finds connections in use that a router has forgotten: it drops their packets, while newer connections work.
 //!
-//! TCP keepalive does not run while data waits for its acknowledgement. `TCP_USER_TIMEOUT` would also end a connection
-//! whose application does not read, and all connections during a short outage of the line.
+//! The kernel's own mechanisms do not fit. TCP keepalive does not run while data waits for its acknowledgement.
+//! `TCP_USER_TIMEOUT` would also close a connection whose application does not read, and all connections during a short
+//! outage of the link.
 //!
-//! Heavy loss looks the same, for a spare too. So only connections whose request can be repeated are cut.
+//! Heavy packet loss looks like a forgotten connection, even to a test with a spare. Therefore only connections whose
+//! request is safe to retry are reset.
 
 use std::time::{Duration, Instant};
 
@@ -13,7 +15,9 @@ use crate::shared_time::SharedTime;
 
 /// Time without an acknowledgement after which a connection can count as forgotten.
 const SILENCE_MIN: Duration = Duration::from_secs(5);
-/// Data of other connections shows that the line works, if it comes this much later than the silence began.
+
+/// Data on the node's other connections proves that the link works only if it arrives at least this long after a
+/// connection fell silent.
 const PROOF_AFTER: Duration = Duration::from_millis(500);
 
 /// How long the last retransmission must have gone unacknowledged before a connection can count as forgotten.
@@ -23,12 +27,13 @@ const ACK_TIMEOUT: Duration = Duration::from_secs(2);
 /// slow link they are seconds apart.
 const RETRANSMISSIONS_MIN: u8 = 2;
 
-/// Watches one connection.
+/// Tracks how long the writes on one connection have gone without a response, to detect that a router has forgotten it.
 #[derive(Debug, Default)]
 pub(crate) struct SilenceTracker {
     /// The time since which written data has had no response.
     since: SharedTime,
-    /// The first known time after that at which the line worked.
+    /// The first known time during the silence at which another connection received data, which proves that the link
+    /// worked.
     proof: SharedTime,
 }
 
@@ -43,8 +48,9 @@ impl SilenceTracker {
         self.since.clear();
     }
 
-    /// Returns whether the connection is forgotten: it was silent for 5 s, and a retransmission got no answer although the
-    /// line had worked before it. `heard` is when any connection of the node last delivered data. Call this each second.
+    /// Returns whether a router has forgotten the connection: it was silent for 5 s, and a retransmission got no
+    /// acknowledgement even though the link had worked before it was sent. `last_data` is when any connection of the
+    /// node last delivered data. Call this every second.
     pub(crate) fn is_forgotten(
         &self,
         last_data: Option<Instant>,
@@ -57,13 +63,18 @@ impl SilenceTracker {
             return false;
         };
         self.proof.set(proof);
+
         if now < since + SILENCE_MIN {
             return false;
         }
-        // A long poll is looked at only once. This comes first, so that a write meanwhile is not missed.
+
+        // Stop tracking unless the kernel reports unacknowledged data, so that a long poll is queried only once. Clear
+        // the time before the query, so that a concurrent write is not missed.
         self.since.clear();
         let Some(data) = ask_kernel() else { return false };
-        // The line may have worked between the last acknowledgement and the first lost write. That proves nothing.
+
+        // Count the silence only from the first lost write. If the link worked between the last acknowledgement and
+        // that write, it may still have failed as a whole afterwards.
         let silence = data.since_ack.min(data.since_sent + data.timeout);
         let since = now.checked_sub(silence).map_or(since, |began| began.max(since));
         self.since.set(since);

@@ -1,4 +1,5 @@
-//! The tunnel: TLS connections that a backend dials to each balancer, and over which the balancer reaches its applications.
+//! The tunnel: TLS connections that a backend dials to each balancer, and over which the balancer reaches its
+//! applications.
 //!
 //! ```text
 //!  backend (Agent)                                balancer (Tunnels)
@@ -9,14 +10,15 @@
 //!     │◄═════════ the bytes of the client ═══════════►│
 //! ```
 //!
-//! Each connection to an application has its own TLS connection, so no request waits for another. `close_notify` is a
-//! half close. A balancer that runs out of spares asks for more by gossip.
+//! Each connection to an application has its own TLS connection, so no request waits for another. The TLS alert
+//! `close_notify` stands for a TCP half close. A balancer that runs out of spares requests more over the gossip.
 //!
-//! - [`tls`] authenticates both sides. `wire` has the messages.
+//! - [`tls`] authenticates both sides. `wire` defines the messages.
 //! - [`Tunnels`] keeps the spares of a balancer.
-//! - [`AliasListeners`] let nginx and HAProxy use them.
-//! - [`Agent`] dials the spares of a backend. `relay` connects one to an application.
-//! - [`UseListeners`] take the connections of programs to internal applications, and a [`Broker`] passes them on.
+//! - [`AliasListeners`] let nginx and HAProxy connect through the tunnel.
+//! - [`Agent`] dials the spares of a backend. `relay` connects a spare to an application.
+//! - [`UseListeners`] accept the connections of programs to internal applications, and a [`Broker`] on a balancer
+//!   relays them.
 //! - [`udp`] carries the datagrams of an application through one connection.
 
 mod agent;
@@ -53,17 +55,17 @@ pub use self::wire::check as check_messages;
 /// Maximum number of connections that a backend dials to one balancer at the same time.
 pub const DIALS_MAX: usize = 256;
 
-/// Says that a balancer has no spare connection of a backend.
+/// A balancer's request that a backend dial more tunnel connections, because the balancer has no idle one (spare) left.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SpareRequest {
-    /// The other side: the backend for the sender, and the balancer for the receiver.
+    /// The peer: the backend to ask when the request is sent, and the requesting balancer when it is received.
     pub node: NodeId,
     /// The number of clients that wait for a connection.
     pub waiting: u16,
 }
 
-/// Raises a backend's limit of file descriptors as far as possible. Call this only when many are needed, because programs
-/// that the node starts later inherit the limit, and some cannot cope with a high one.
+/// Raises a backend's limit of file descriptors as far as possible. Call this only when many are needed, because
+/// programs that the node starts later inherit the limit, and some programs cannot cope with a high limit.
 fn raise_descriptor_limit() {
     static RAISED: Once = Once::new();
     RAISED.call_once(|| _ = scrimp_sys::descriptors::raise_limit());

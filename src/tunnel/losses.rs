@@ -1,7 +1,7 @@
-//! Tells the internal connections of this process that their balancer is dead.
+//! Notifies this process's connections to internal applications when their balancer is dead.
 //!
-//! A balancer is lost if the gossip says that it is down, and a dial fails too. The gossip alone may be wrong. After an
-//! upgrade, the new process tells the old one.
+//! A balancer counts as lost if the gossip reports it as down and a dial to it fails too, because the gossip alone may
+//! be wrong. After an upgrade, the new process passes these losses on to the old one.
 
 use std::net::SocketAddr;
 use std::sync::LazyLock;
@@ -11,15 +11,16 @@ use tokio::sync::broadcast;
 
 use crate::socket::wait_until_dead;
 
-/// A connection that misses a loss still ends when its peer has been silent for 55 s.
+/// Broadcasts the addresses of lost balancers. A connection that lags and misses one still closes when its peer has
+/// been silent for 55 s.
 static LOSSES: LazyLock<broadcast::Sender<SocketAddr>> = LazyLock::new(|| broadcast::Sender::new(64));
 
-/// Ends the internal connections to the balancer at this address.
+/// Declares the balancer at this address as lost, which closes the connections to internal applications through it.
 pub fn declare(balancer: SocketAddr) {
     let _ = LOSSES.send(balancer);
 }
 
-/// Returns the balancers that are declared as lost from now on.
+/// Subscribes to the addresses of the balancers that are declared as lost from now on.
 #[must_use]
 pub fn subscribe() -> broadcast::Receiver<SocketAddr> {
     LOSSES.subscribe()
@@ -30,6 +31,7 @@ pub(crate) fn wait_for(tcp: &TcpStream) -> impl Future<Output = ()> + use<> {
     let balancer = tcp.peer_addr().ok();
     let silence = wait_until_dead(tcp);
     let mut losses = subscribe();
+
     async move {
         let lost = async { while !losses.recv().await.is_ok_and(|lost| Some(lost) == balancer) {} };
         tokio::select! {

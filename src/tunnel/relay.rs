@@ -1,7 +1,7 @@
 //! Connects a spare to an application of this node, and copies the bytes in both directions.
 //!
-//! The application sees the end of a connection as it would on the direct path: `close_notify` becomes a half close, and
-//! any other end becomes a reset. An idle connection has no buffer besides that of TLS.
+//! The application sees a connection close as it would without the tunnel: `close_notify` becomes a half close, and any
+//! other close becomes a reset. An idle connection holds no buffer except that of TLS.
 
 use std::future::poll_fn;
 use std::io;
@@ -29,22 +29,27 @@ use crate::wire::{self, Open, Status, send_status};
 /// The backend's end of a tunnel connection.
 pub(crate) type Stream = tokio_rustls::client::TlsStream<TcpStream>;
 
-/// The size of one read from an application: 4 TLS records. No more than that waits for a slow balancer.
+/// The size of one read from an application: 4 TLS records. It also limits how much data is buffered for a slow
+/// balancer.
 const READ_BYTES: usize = 64 * 1024;
+
 /// Interval of the attempts to connect to a Unix socket whose listen queue is full.
 const FULL_QUEUE_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Serves a spare on which the balancer has begun to send.
+/// Serves a spare that the balancer has begun to use: reads which application it wants, connects to it, and relays the
+/// data.
 pub(crate) async fn serve(mut tls: Box<Stream>, apps: Arc<LocalApps>) {
     let Ok(Open { app, port, is_probe }) = wire::receive(&mut tls).await else { return };
     let found = apps.get(&(app.clone(), port)).cloned();
     drop(apps);
+
     let outcome = match found.as_ref().map(|target| (target, target.protocol, &target.location.address)) {
         None | Some((_, Protocol::Udp, LocalAddress::Unix(_))) => reply_and_close(&mut tls, Status::Unknown).await,
         Some((_, Protocol::Udp, LocalAddress::Ip(address))) => Box::pin(crate::udp::serve(&mut *tls, *address)).await,
         Some((.., LocalAddress::Ip(address))) if is_probe => probe(&mut tls, *address).await,
         Some((target, ..)) => relay(&mut tls, target).await,
     };
+
     if let Err(error) = outcome {
         debug!("a tunnel connection to {app} has failed: {error}");
     }
@@ -55,7 +60,7 @@ async fn reply_and_close(tls: &mut Stream, status: Status) -> io::Result<()> {
     tls.shutdown().await
 }
 
-/// Answers whether an application accepts connections.
+/// Tests whether the application at `address` accepts connections, and sends the result to the balancer.
 async fn probe(tls: &mut Stream, address: SocketAddr) -> io::Result<()> {
     match unless_abandoned(tls, test_connect(address)).await {
         Ok(()) => reply_and_close(tls, Status::Connected).await,
@@ -63,7 +68,8 @@ async fn probe(tls: &mut Stream, address: SocketAddr) -> io::Result<()> {
     }
 }
 
-/// Runs `connect` until the balancer gives up. The balancer sends nothing before the answer, so any input means that.
+/// Runs `connect`, but fails with a timeout if the balancer gives up first. The balancer sends nothing while it waits
+/// for the reply, so any input on `tls` means that it has given up.
 async fn unless_abandoned<T>(tls: &mut Stream, connect: impl Future<Output = io::Result<T>>) -> io::Result<T> {
     tokio::select! {
         connected = connect => connected,
@@ -73,8 +79,8 @@ async fn unless_abandoned<T>(tls: &mut Stream, connect: impl Future<Output = io:
 
 /// Returns the source address for a connection to an application, or `None` if the kernel may choose it.
 ///
-/// Servers such as Redis obey any client from 127.0.0.1, so clients of the balancer come from 127.0.0.2. HTTP comes from
-/// 127.0.0.1, as behind a local nginx: applications accept `X-Forwarded-For` from there.
+/// Servers such as Redis trust any client from 127.0.0.1, so the balancer's clients must come from 127.0.0.2. HTTP does
+/// come from 127.0.0.1, as behind a local nginx, because applications accept `X-Forwarded-For` from there.
 pub(crate) fn source_for(protocol: Protocol, address: SocketAddr) -> Option<SocketAddr> {
     let is_needed = protocol.transport() != Transport::Http && address.is_ipv4() && address.ip().is_loopback();
     is_needed.then_some((Ipv4Addr::new(127, 0, 0, 2), 0).into())
@@ -86,6 +92,7 @@ async fn connect(protocol: Protocol, location: &Location) -> io::Result<Box<dyn 
         LocalAddress::Ip(address) => source_for(protocol, address),
         LocalAddress::Unix(_) => None,
     };
+
     loop {
         match peer::connect(location, source).await {
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => tokio::time::sleep(FULL_QUEUE_INTERVAL).await,
@@ -94,9 +101,10 @@ async fn connect(protocol: Protocol, location: &Location) -> io::Result<Box<dyn 
     }
 }
 
-/// Connects, answers the balancer, and copies until both directions have ended.
+/// Connects to the application, reports the result to the balancer, and copies data until both directions are closed.
 async fn relay(tls: &mut Stream, target: &LocalTarget) -> io::Result<()> {
-    // The clients of an internal application must not look like a local proxy, which HTTP servers trust.
+    // Treat an internal application as plain TCP. Its clients then do not come from 127.0.0.1, which an HTTP server
+    // would trust as a local proxy.
     let protocol = if target.is_internal { Protocol::Tcp } else { target.protocol };
     let mut app = match unless_abandoned(tls, connect(protocol, &target.location)).await {
         Ok(app) => app,
@@ -107,9 +115,11 @@ async fn relay(tls: &mut Stream, target: &LocalTarget) -> io::Result<()> {
     copy(tls, protocol, target.is_internal, &mut app).await.map_err(|cut| cut.error)
 }
 
-/// Copies between a balancer and a program of this machine, until both directions have ended. A failure resets both.
+/// Copies between a balancer and a program of this machine, until both directions are closed. A failure resets both
+/// connections.
 ///
-/// An internal connection also fails when its balancer is dead, so that no pool hangs and no row stays locked.
+/// With `is_internal`, the copy also fails when the balancer is dead. Otherwise the program's connection pool could
+/// hang, or a database could keep rows locked.
 pub(crate) async fn copy<A: AsyncRead + AsyncWrite + AsFd + Unpin>(
     tls: &mut Stream,
     protocol: Protocol,
@@ -117,6 +127,7 @@ pub(crate) async fn copy<A: AsyncRead + AsyncWrite + AsFd + Unpin>(
     app: &mut A,
 ) -> Result<(), Cut> {
     tls.get_mut().1.set_buffer_limit(None);
+
     let dead = is_internal.then(|| Box::pin(crate::losses::wait_for(tls.get_ref().0)));
     let mut relay = Relay::new(&mut *tls, &mut *app);
     let copy = poll_fn(|cx| relay.poll(cx));
@@ -128,6 +139,7 @@ pub(crate) async fn copy<A: AsyncRead + AsyncWrite + AsFd + Unpin>(
         },
         None => copy.await,
     };
+
     let is_unanswered = relay.download != Flow::Open && relay.has_sent_last;
     let is_one_way = relay.writes == 0;
     let Err(error) = outcome else { return Ok(()) };
@@ -143,11 +155,12 @@ pub(crate) async fn copy<A: AsyncRead + AsyncWrite + AsFd + Unpin>(
     Err(Cut { error, is_unanswered, is_one_way })
 }
 
-/// Copies between a tunnel connection and the client of an alias, until both directions have ended or the client is gone.
-/// Otherwise a backend could hold the connection for ever, by neither sending nor reading.
+/// Copies between a tunnel connection and the client of an alias, until both directions are closed or the client is
+/// gone. Without the check for the client, a backend could hold the connection forever by neither sending nor reading.
 ///
-/// A client that has only ended its data may wait for any time. It is gone when the kernel has closed its connection, which
-/// is checked every `interval`. That needs TCP keepalive: a close looks like a half close until a packet is sent.
+/// A client that has only half-closed may wait for any time. It counts as gone when the kernel has closed its
+/// connection, which is checked every `interval`. `client` needs TCP keepalive for that: a full close looks like a half
+/// close until a packet is sent.
 pub(crate) async fn copy_for_client(
     tls: &mut Connection,
     client: &mut TcpStream,
@@ -163,10 +176,11 @@ pub(crate) async fn copy_for_client(
     loop {
         match timeout(interval, poll_fn(|cx| relay.poll(cx))).await {
             Ok(outcome) => return outcome,
+            // The client is still connected.
             Err(_) if relay.app.peer_addr().is_ok() => {}
-            // The kernel delivers the rest.
+            // The client is gone, and all its data was written to the tunnel. The kernel sends what is left.
             Err(_) if relay.download == Flow::Closed => return Ok(()),
-            // The backend does not take the client's last data.
+            // The client is gone, and the backend has accepted none of its remaining data for a whole interval.
             Err(elapsed) if last_reads == Some(relay.reads) => return Err(elapsed.into()),
             Err(_) => last_reads = Some(relay.reads),
         }
@@ -182,12 +196,13 @@ pub(crate) fn reset_on_close(socket: &impl AsFd) {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Flow {
     Open,
-    /// The sender has ended its data, and the receiver must still be told.
+    /// The sender has half-closed, and the half close must still be passed on to the receiver.
     Closing,
     Closed,
 }
 
-/// A tunnel connection and its connection to the application. At an alias, the client takes the place of the application.
+/// Copies data between a tunnel connection and a connection to an application. At an alias, `app` is the alias's
+/// client.
 pub(crate) struct Relay<'a, T, A> {
     tls: &'a mut T,
     app: &'a mut A,
@@ -195,7 +210,8 @@ pub(crate) struct Relay<'a, T, A> {
     upload: Flow,
     /// From the application to the balancer.
     download: Flow,
-    /// The error of the last write to the application. Data that it has sent before is still delivered.
+    /// The error of the last write to the application. It is reported only at the end, so that the data that the
+    /// application has already sent is still delivered.
     write_error: Option<io::Error>,
     /// The number of reads from the application.
     pub(crate) reads: u64,
@@ -212,7 +228,8 @@ pub(crate) struct Relay<'a, T, A> {
 }
 
 impl<'a, T: AsyncBufRead + AsyncWrite + Unpin, A: AsyncRead + AsyncWrite + Unpin> Relay<'a, T, A> {
-    /// The buffer of `tls` must have no limit: each write must take all bytes.
+    /// Creates a relay. The caller must remove the limit of the send buffer of `tls`, because the relay has no buffer
+    /// of its own for the rest of a partial write.
     pub(crate) fn new(tls: &'a mut T, app: &'a mut A) -> Self {
         Self {
             tls,
@@ -234,22 +251,22 @@ impl<'a, T: AsyncBufRead + AsyncWrite + Unpin, A: AsyncRead + AsyncWrite + Unpin
         self.is_upload_stalled || self.is_download_stalled
     }
 
-    /// Whether the application has ended its data.
+    /// Whether the direction from the application to the tunnel is closed.
     pub(crate) fn is_download_closed(&self) -> bool {
         self.download == Flow::Closed
     }
 
-    /// Reads no more for the application, and sends it a half close.
+    /// Stops reading from the tunnel, and sends a half close to the application.
     pub(crate) fn end_upload(&mut self) {
         self.upload = self.upload.max(Flow::Closing);
     }
 
-    /// Like [`Relay::end_upload`], for the other direction.
+    /// Stops reading from the application, and sends a half close through the tunnel.
     pub(crate) fn end_download(&mut self) {
         self.download = self.download.max(Flow::Closing);
     }
 
-    /// Copies until both directions have ended.
+    /// Copies until both directions are closed.
     pub(crate) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let upload = self.poll_upload(cx)?;
         ready!(self.poll_download(cx))?;
@@ -285,11 +302,13 @@ impl<'a, T: AsyncBufRead + AsyncWrite + Unpin, A: AsyncRead + AsyncWrite + Unpin
             self.is_response_due = true;
             self.has_sent_last = false;
         }
+
         if self.upload == Flow::Closing {
-            // If this fails, reading fails too.
+            // Ignore a failed shutdown: the read from the application fails too, and reports the error.
             let _ = ready!(Pin::new(&mut self.app).poll_shutdown(cx));
             self.upload = Flow::Closed;
         }
+
         Poll::Ready(Ok(()))
     }
 
@@ -306,23 +325,28 @@ impl<'a, T: AsyncBufRead + AsyncWrite + Unpin, A: AsyncRead + AsyncWrite + Unpin
             self.reads += 1;
             self.is_response_due = false;
             self.has_sent_last |= !buffer.filled().is_empty();
+
             match buffer.filled() {
                 [] => self.download = Flow::Closing,
                 bytes => match Pin::new(&mut *self.tls).poll_write(cx, bytes)? {
                     Poll::Ready(count) if count == bytes.len() => {}
-                    // This needs a buffer limit.
+                    // A partial write can only happen if the TLS buffer has a limit, which callers must remove.
                     _ => return Poll::Ready(Err(io::ErrorKind::BrokenPipe.into())),
                 },
             }
         }
-        // The kernel reports a reset only once. If the write took it, the end of the data is not a half close.
+
+        // The kernel reports a reset only once. If a write has already received it, the read sees a normal end of data,
+        // which must not be passed on as a half close.
         if let Some(reset) = self.write_error.take_if(|error| error.kind() == io::ErrorKind::ConnectionReset) {
             return Poll::Ready(Err(reset));
         }
+
         if self.download == Flow::Closing {
             ready!(Pin::new(&mut *self.tls).poll_shutdown(cx))?;
             self.download = Flow::Closed;
         }
+
         Poll::Ready(Ok(()))
     }
 }
@@ -330,8 +354,9 @@ impl<'a, T: AsyncBufRead + AsyncWrite + Unpin, A: AsyncRead + AsyncWrite + Unpin
 /// The failure of a [`copy`].
 pub(crate) struct Cut {
     pub(crate) error: io::Error,
-    /// Whether the local program had sent all its data, and got no answer to the last. Then nothing shows that it has arrived.
+    /// Whether the local program had finished sending, and got no response to its last data. In that case, nothing
+    /// shows that the data has arrived.
     pub(crate) is_unanswered: bool,
-    /// Whether the local program got no data at all.
+    /// Whether the local program received no data at all.
     pub(crate) is_one_way: bool,
 }

@@ -19,21 +19,26 @@ use tokio::net::TcpStream;
 use crate::forgotten::SilenceTracker;
 use crate::shared_time::SharedTime;
 
-/// Some routers forget a connection after 20 s of silence. A lost probe is repeated before that, after 19 s. A peer that
-/// answers no probe is given up after 55 s.
+/// TCP keepalive for tunnel connections. Some routers forget a connection after 20 s of silence, so the first probe is
+/// sent after 15 s, and a lost one is repeated after 19 s. A peer that acknowledges no probe is given up after 55 s.
 pub(crate) const KEEPALIVE: TcpKeepalive =
     TcpKeepalive::new().with_time(Duration::from_secs(15)).with_interval(Duration::from_secs(4)).with_retries(10);
 
-/// Time without an acknowledgement after which a peer is dead. [`KEEPALIVE`] has the same.
+/// Time without an acknowledgement after which a peer counts as dead. It equals the time after which [`KEEPALIVE`]
+/// gives up.
 const SILENCE_MAX: Duration = Duration::from_secs(55);
-/// Interval of the checks for that.
+
+/// Interval of the checks whether a peer has been silent for [`SILENCE_MAX`].
 const SILENCE_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Returns a future that fails when the peer has acknowledged no data for 55 s. Keepalive does not run meanwhile, and the kernel
-/// would try for 15 minutes. Unlike with `TCP_USER_TIMEOUT`, a peer may stop reading for any time.
+/// Returns a future that yields a timeout error when the peer has acknowledged no data for 55 s.
+///
+/// Keepalive does not run while data is unacknowledged, and the kernel would retransmit for 15 minutes.
+/// `TCP_USER_TIMEOUT` would not do, because it also disconnects a live peer that merely stops reading.
 pub(crate) fn wait_until_dead(tcp: &TcpStream) -> impl Future<Output = io::Error> + use<> {
     let ends = tcp.local_addr().ok().zip(tcp.peer_addr().ok());
     let unacknowledged = move || ends.and_then(|(own, peer)| sock_diag::unacknowledged(own, peer).ok()?);
+
     async move {
         loop {
             tokio::time::sleep(SILENCE_CHECK_INTERVAL).await;
@@ -46,7 +51,7 @@ pub(crate) fn wait_until_dead(tcp: &TcpStream) -> impl Future<Output = io::Error
 
 /// Sets `TCP_NODELAY` and TCP keepalive.
 pub(crate) fn set_options(tcp: &TcpStream) {
-    // A connection works without these options too.
+    // Ignore errors: the connection also works without these options.
     let _ = tcp.set_nodelay(true);
     let _ = SockRef::from(tcp).set_tcp_keepalive(&KEEPALIVE);
 }
@@ -57,16 +62,18 @@ pub const READ_AHEAD_BYTES: usize = 32 * 1024;
 /// A connection of a balancer to an application, through the tunnel.
 pub type Connection = tokio_rustls::TlsStream<Socket>;
 
-/// The balancer's socket of a tunnel connection. Leave its TCP keepalive as it is.
+/// The balancer's socket of a tunnel connection. Callers must not change its TCP keepalive, which keeps routers from
+/// forgetting the connection.
 #[derive(Debug)]
 pub struct Socket {
     /// The connection to the backend.
     pub tcp: TcpStream,
-    /// Its entry in the balancer's table.
+    /// The connection's entry in the balancer's table of connections in use.
     pub in_use: InUse,
-    /// Bytes that were read ahead. It has no memory while it is empty.
+    /// Bytes that were read ahead. The buffer is freed whenever it is empty.
     ahead: VecDeque<u8>,
-    /// Whether the last read has filled its buffer, so that more bytes are likely to wait.
+    /// Whether the last read filled the caller's buffer. More bytes are then likely to be waiting, so the next call
+    /// reads ahead.
     is_busy: bool,
 }
 
@@ -75,26 +82,27 @@ impl Socket {
         Self { tcp, in_use: InUse(None), ahead: VecDeque::new(), is_busy: false }
     }
 
-    /// Registers a duplicate of the socket with the present runtime, and returns the socket that was used until now.
+    /// Moves the socket to the current runtime by registering a duplicate of it there. Returns the original socket.
     pub(crate) fn move_here(&mut self) -> io::Result<std::net::TcpStream> {
         let duplicate = TcpStream::from_std(self.tcp.as_fd().try_clone_to_owned()?.into())?;
         std::mem::replace(&mut self.tcp, duplicate).into_std()
     }
 }
 
-/// Lets the balancer cut a connection from another thread, through a second file descriptor. A spare has none.
+/// Lets the balancer reset a tunnel connection from another thread, through a second file descriptor. It is empty while
+/// the connection is an idle spare.
 #[derive(Debug)]
 pub struct InUse(pub(crate) Option<Arc<Handle>>);
 
 impl InUse {
-    /// Whether the connection must not be reused for another request. The backend has a new address, key or process since, or
-    /// another connection to it was dead.
+    /// Whether the connection must not be reused for another request. That is the case if the backend has changed its
+    /// address, key or process, or if another connection to it turned out to be dead.
     #[must_use]
     pub fn is_stale(&self) -> bool {
         self.0.as_ref().is_some_and(|handle| handle.is_stale.load(Ordering::Relaxed))
     }
 
-    /// Says whether the request that follows can be sent again without harm. Only then is the connection cut if a router
+    /// Sets whether the next request is safe to retry. Only then does the balancer reset the connection when a router
     /// seems to have forgotten it.
     pub fn set_repeatable(&self, is_repeatable: bool) {
         if let Some(handle) = &self.0 {
@@ -121,7 +129,7 @@ impl InUse {
     }
 }
 
-/// Where a connection came from, and the key that it has proved.
+/// The IP address that a connection came from, and the key with which it has authenticated.
 #[derive(Debug, Clone)]
 pub(crate) struct Source {
     pub(crate) ip: IpAddr,
@@ -152,12 +160,13 @@ impl Handle {
         }
     }
 
-    /// See [`InUse::set_repeatable`].
+    /// Whether the current request is safe to retry. See [`InUse::set_repeatable`].
     pub(crate) fn is_repeatable(&self) -> bool {
         self.is_repeatable.load(Ordering::Relaxed)
     }
 
-    /// See [`Watch::is_forgotten`]. Without an answer of the kernel, a connection is not forgotten.
+    /// Whether a router drops the packets of this connection: see [`SilenceTracker::is_forgotten`]. Returns false if
+    /// the kernel provides no TCP statistics.
     pub(crate) fn is_forgotten(&self) -> bool {
         self.silence.is_forgotten(self.last_data.get(), Instant::now(), || {
             sock_diag::unacknowledged(self.socket.local_addr().ok()?, self.socket.peer_addr().ok()?).ok()?
@@ -168,7 +177,8 @@ impl Handle {
         self.is_stale.store(true, Ordering::Relaxed);
     }
 
-    /// Resets the connection. Both its user and the backend get `ECONNRESET`: see `AF_UNSPEC` in connect(2).
+    /// Resets the connection. Both the local task that uses it and the backend get `ECONNRESET`: see `AF_UNSPEC` in
+    /// connect(2).
     pub(crate) fn cut(&self) {
         self.mark_stale();
         if rustix::net::connect_unspec(&self.socket).is_err() {
@@ -181,6 +191,8 @@ impl AsyncRead for Socket {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let Self { tcp, in_use, ahead, is_busy } = &mut *self;
         let room = buffer.remaining();
+
+        // During a download, read a large block ahead to save system calls. Otherwise read directly into `buffer`.
         if ahead.is_empty() && *is_busy {
             let mut bytes = Vec::with_capacity(READ_AHEAD_BYTES);
             ready!(pin!(tcp.read_buf(&mut bytes)).poll(cx))?;
@@ -188,12 +200,15 @@ impl AsyncRead for Socket {
         } else if ahead.is_empty() {
             ready!(Pin::new(tcp).poll_read(cx, buffer))?;
         }
+
+        // Hand out the bytes that were read ahead, and free their memory once none are left.
         let count = ahead.len().min(buffer.remaining());
         buffer.put_slice(&ahead.make_contiguous()[..count]);
         ahead.drain(..count);
         if ahead.is_empty() {
             *ahead = VecDeque::new();
         }
+
         if buffer.remaining() < room {
             in_use.record_read();
         }

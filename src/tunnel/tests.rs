@@ -149,6 +149,7 @@ impl Pair {
         }));
         let dials = Arc::<AtomicUsize>::default();
         tasks.spawn(accept_spares(listener, Arc::clone(&tunnels), Arc::clone(&dials)));
+
         let pair = Self { tunnels, target, app, apps, credentials, roster, most_waiting, dials, _tasks: tasks };
         pair.wait_until_connected(true).await;
         pair
@@ -168,7 +169,7 @@ impl Pair {
         patiently(self.tunnels.open(target)).await.unwrap_err().kind()
     }
 
-    /// Makes a spare by hand, and returns the backend's end of it.
+    /// Adds a spare without the agent, and returns the backend's end of it.
     async fn add_spare(&self) -> relay::Stream {
         self.add_spare_of("web-1").await
     }
@@ -185,6 +186,7 @@ async fn accept_spares(listener: TcpListener, tunnels: Arc<Tunnels>, dials: Arc<
         let (tcp, _) = listener.accept().await.unwrap();
         let tunnels = Arc::clone(&tunnels);
         dials.fetch_add(1, Ordering::Relaxed);
+
         tokio::spawn(async move {
             if let Ok(accepted) = tls::accept(tcp, &holder(&[NEW_KEY, KEY]), &Removals::default()).await {
                 tunnels.add_spare(accepted);
@@ -202,6 +204,7 @@ async fn handshake_proves_the_pass_and_sets_keepalive() {
 
     assert_eq!((&accepted.pass, accepted.purpose), (&node.pass, Purpose::Request));
     exchange(&mut stream, &mut accepted.stream).await;
+
     for tcp in [stream.get_ref().0, &accepted.stream.get_ref().0.tcp] {
         let socket = SockRef::from(tcp);
         assert!(socket.keepalive().unwrap() && tcp.nodelay().unwrap());
@@ -224,6 +227,7 @@ async fn wrong_key_or_pass_is_refused() {
     let node = invited("web-1");
     let balancer = holder(&[KEY]);
     let impostor = Credentials { pass: invited("web-2").pass, ..node.clone() };
+
     for (node, balancer, removals, expected) in [
         (&node, &holder(&[NEW_KEY]), Removals::default(), Refusal::UnknownKey),
         (&impostor, &balancer, Removals::default(), Refusal::UnknownKey),
@@ -244,6 +248,7 @@ async fn large_transfers_and_half_closes_pass() {
         tokio::try_join!(send, reader.read_to_end(&mut received)).unwrap();
         assert!(received == bytes);
     }
+
     let pair = Pair::start(Protocol::Tcp).await;
     let bytes: Vec<u8> = (0..=250).cycle().take(8 << 20).collect();
     let (client, app) = pair.open().await;
@@ -294,6 +299,7 @@ async fn only_http_comes_from_localhost_and_closes_quietly() {
 async fn backend_connects_only_to_its_own_applications() {
     let pair = Pair::start(Protocol::Http).await;
     let real_port = Port::new(pair.app.local_addr().unwrap().port()).unwrap();
+
     for target in [
         TunnelTarget { port: real_port, ..pair.target.clone() },
         TunnelTarget { app: "other".parse().unwrap(), ..pair.target.clone() },
@@ -311,12 +317,15 @@ async fn application_does_not_notice_a_probe() {
     for _ in 0..10 {
         patiently(pair.tunnels.probe(&pair.target)).await.unwrap();
     }
-    // A busy machine may close a connection later than the kernel's delayed acknowledgement.
+
+    // Tolerate a few accepted probes: on a busy machine, the kernel's delayed ACK may complete the handshake before the
+    // probe is closed.
     let mut noticed = 0;
     while tokio::time::timeout(Duration::from_millis(100), pair.app.accept()).await.is_ok() {
         noticed += 1;
     }
     assert!(noticed < 5, "{noticed} of 10");
+
     SockRef::from(&pair.app).shutdown(std::net::Shutdown::Both).unwrap();
     assert_eq!(patiently(pair.tunnels.probe(&pair.target)).await.unwrap_err().kind(), ErrorKind::ConnectionRefused);
 }
@@ -335,7 +344,9 @@ async fn unix_socket_is_refused_until_it_listens() {
         },
     );
     pair.apps.send_replace(Arc::new([entry].into()));
+
     assert_eq!(pair.open_error(&pair.target).await, ErrorKind::ConnectionRefused);
+
     let listener = UnixListener::bind(path).unwrap();
     let mut client = patiently(pair.tunnels.open(&pair.target)).await.unwrap();
     exchange(&mut client, &mut listener.accept().await.unwrap().0).await;
@@ -350,6 +361,7 @@ async fn burst_asks_for_more_spares() {
         let target = pair.target.clone();
         clients.spawn(async move { tunnels.open(&target).await.unwrap() });
     }
+
     assert_eq!(patiently(clients.join_all()).await.len(), 50);
     assert!(pair.most_waiting.load(Ordering::Relaxed) >= 40);
 }
@@ -369,6 +381,7 @@ async fn lost_request_is_repeated_while_single_spares_arrive() {
     let node_address = ([127, 0, 0, 1], 80).into();
     let mut roster = Roster::of_one(node_address, Protocol::Http, PORT, Reach::Answers);
     roster.members[1].pass = Some(Arc::clone(&node.pass));
+
     for _ in 0..100 {
         let target = TunnelTarget { node: node.pass.digest(), app: "web".parse().unwrap(), port: PORT, node_address };
         let tunnels = Arc::clone(&tunnels);
@@ -378,6 +391,7 @@ async fn lost_request_is_repeated_while_single_spares_arrive() {
     let roster = watch::Sender::new(Arc::new(roster));
     let (requests, sent) = std::sync::mpsc::channel();
     tasks.spawn(Arc::clone(&tunnels).run(roster.subscribe(), move |all| requests.send(all[0].waiting).unwrap()));
+
     for _ in 0..20 {
         tokio::time::sleep(Duration::from_millis(50)).await;
         spares.push(add_spare().await);
@@ -400,9 +414,11 @@ async fn connection_belongs_to_the_runtime_that_opens_it() {
             ended.send(error_of(&mut client).await).unwrap();
         });
     });
+
     patiently(is_opened).await.unwrap();
     pair.tunnels.restrict(Arc::new(holder(&[KEY])), Arc::new(removed("web-1")));
-    // This blocks the runtime that has accepted the connection.
+    // Block the runtime that accepted the connection. The reset can then only arrive through the other thread's
+    // runtime.
     assert_eq!(end.recv_timeout(PATIENCE), Ok(ErrorKind::ConnectionReset));
 }
 
@@ -412,23 +428,26 @@ async fn dead_spares_are_replaced_within_the_same_connect() {
     let pair = Pair::start(Protocol::Http).await;
     let (mut before, mut app_before) = pair.open().await;
     let dead = pair.add_spare().await;
+
     // This filter drops all packets (`BPF_RET`, 0 bytes), as a router does that has forgotten the connection.
     SockRef::from(dead.get_ref().0).attach_filter(&[SockFilter::new(6, 0, 0, 0)]).unwrap();
     let (mut client, mut app) = pair.open().await;
     exchange(&mut client, &mut app).await;
+
     assert!(!client.get_ref().0.in_use.is_stale());
     assert!(before.get_ref().0.in_use.is_stale());
     exchange(&mut before, &mut app_before).await;
 }
 
-/// Opens a connection, and returns its socket at the backend too.
+/// Opens a connection. Returns the balancer's end, the application's end, and the backend's socket of the tunnel
+/// connection.
 async fn open_with_far_end(pair: &Pair) -> (Connection, TcpStream, socket2::Socket) {
     loop {
         let spare = pair.add_spare().await;
         let far_end = SockRef::from(spare.get_ref().0).try_clone().unwrap();
         tokio::spawn(relay::serve(Box::new(spare), scrimp_sys::watch::Watched::get(&pair.apps)));
         let (client, app) = pair.open().await;
-        // A spare of the agent may have been newer.
+        // Retry if the balancer has used a newer spare from the agent instead of the one added here.
         if client.get_ref().0.tcp.peer_addr().ok() == far_end.local_addr().unwrap().as_socket() {
             return (client, app, far_end);
         }
@@ -452,10 +471,12 @@ async fn forgotten_connection_is_cut_only_if_its_request_is_repeatable() {
     while let Ok(written) = tokio::time::timeout(moment, stalled.write_all(&piece)).await {
         written.unwrap();
     }
+
     for (client, end) in [(&mut session, &session_end), (&mut forgotten, &far_end)] {
         end.attach_filter(&[SockFilter::new(6, 0, 0, 0)]).unwrap();
         client.write_u8(1).await.unwrap();
     }
+
     let traffic = async {
         loop {
             exchange(&mut busy, &mut busy_app).await;
@@ -466,6 +487,7 @@ async fn forgotten_connection_is_cut_only_if_its_request_is_repeatable() {
         error = error_of(&mut forgotten) => assert_eq!(error, ErrorKind::ConnectionReset),
         () = traffic => {}
     }
+
     assert!(tokio::time::timeout(moment, session.read_u8()).await.is_err(), "the session must stay open");
     stalled_app.write_u8(3).await.unwrap();
     assert_eq!(patiently(stalled.read_u8()).await.unwrap(), 3);
@@ -475,12 +497,14 @@ async fn forgotten_connection_is_cut_only_if_its_request_is_repeatable() {
 async fn slow_backend_is_not_taken_for_dead() {
     let pair = Pair::start(Protocol::Http).await;
     let (before, _app) = pair.open().await;
+
     let slow = Box::new(pair.add_spare().await);
     let apps = scrimp_sys::watch::Watched::get(&pair.apps);
     tokio::spawn(async move {
         tokio::time::sleep(Duration::from_millis(2500)).await;
         relay::serve(slow, apps).await;
     });
+
     pair.open().await;
     assert!(!before.get_ref().0.in_use.is_stale());
 }
@@ -490,15 +514,19 @@ async fn connect_outlasts_its_timeout_while_the_tunnel_delivers() {
     let pair = Pair::start(Protocol::Http).await;
     let limit = Duration::from_millis(10);
     let (mut before, mut app) = pair.open().await;
-    // The agent usually has replaced its spare by then, so that the slow one is the newest.
+
+    // Give the agent time to replace the used spare. The slow spare added next is then the newest, which the balancer
+    // uses first.
     tokio::time::sleep(Duration::from_millis(200)).await;
     let slow = Box::new(pair.add_spare().await);
     exchange(&mut before, &mut app).await;
+
     let apps = scrimp_sys::watch::Watched::get(&pair.apps);
     tokio::spawn(async move {
         tokio::time::sleep(20 * limit).await;
         relay::serve(slow, apps).await;
     });
+
     patiently(pair.tunnels.open_within(&pair.target, limit)).await.unwrap();
 }
 
@@ -507,13 +535,17 @@ async fn removal_and_deleted_key_cut_connections() {
     for (keys, removals) in [([KEY], removed("web-1")), ([NEW_KEY], Removals::default())] {
         let pair = Pair::start(Protocol::Http).await;
         let (mut client, mut app) = pair.open().await;
+
         pair.tunnels.restrict(Arc::new(holder(&[NEW_KEY, KEY])), Arc::new(removed("web-2")));
         exchange(&mut client, &mut app).await;
+
         pair.tunnels.restrict(Arc::new(holder(&keys)), Arc::new(removals));
         assert_eq!([error_of(&mut client).await, error_of(&mut app).await], [ErrorKind::ConnectionReset; 2]);
         assert_eq!(pair.open_error(&pair.target).await, ErrorKind::HostUnreachable);
         pair.wait_until_connected(false).await;
-        // For up to 5 s, the balancer has asked five times a second, and has closed each spare after its handshake.
+
+        // The balancer has requested spares five times a second for up to 5 s, and has closed each one after its
+        // handshake. The backend must not have dialed much more often than that.
         let dials = pair.dials.load(Ordering::Relaxed);
         assert!(dials < 100, "the backend has dialed {dials} times, without a backoff");
     }
@@ -533,6 +565,7 @@ async fn new_key_replaces_spares_without_a_gap() {
         }
     })
     .await;
+
     exchange(&mut before, &mut app).await;
     assert!(!connected.has_changed().unwrap());
 }
@@ -541,6 +574,7 @@ async fn new_key_replaces_spares_without_a_gap() {
 async fn new_address_cuts_only_after_a_spare_from_there() {
     let pair = Pair::start(Protocol::Http).await;
     let (mut client, mut app) = pair.open().await;
+
     let new = SocketAddr::from(([127, 0, 0, 9], 0));
     pair.roster.send_modify(|roster| Arc::make_mut(roster).members[1].address = new);
     patiently(async {
@@ -549,6 +583,7 @@ async fn new_address_cuts_only_after_a_spare_from_there() {
         }
     })
     .await;
+
     exchange(&mut client, &mut app).await;
 
     let (listener, address) = listen().await;
@@ -567,6 +602,7 @@ async fn exit_of_the_backend_ends_its_tunnel() {
     tunnels.add_spare(accepted.unwrap());
     let mut connected = tunnels.connected();
     assert!(connected.wait_for(|all| all.contains(&node.pass.digest())).await.is_ok());
+
     drop(stream);
     patiently(connected.wait_for(|all| all.is_empty())).await.unwrap();
 }
@@ -578,6 +614,7 @@ async fn surplus_spares_of_one_node_are_closed() {
     for _ in 0..17 {
         spares.push(pair.add_spare().await);
     }
+
     assert_eq!(error_of(&mut spares[0]).await, ErrorKind::UnexpectedEof);
 }
 
@@ -588,11 +625,13 @@ async fn passes_outside_the_roster_keep_few_spares_and_displace_no_member() {
     for name in (0..20).map(|number| format!("guest-{number}")).chain(vec!["last".to_owned(); 5]) {
         spares.push(pair.add_spare_of(&name).await);
     }
+
     let connected = scrimp_sys::watch::Watched::get(&pair.tunnels.connected());
     assert_eq!((connected.len(), connected.contains(&pair.target.node)), (17, true));
     for closed in [0, 4, 20] {
         assert_eq!(error_of(&mut spares[closed]).await, ErrorKind::UnexpectedEof);
     }
+
     pair.open().await;
 }
 
@@ -600,6 +639,7 @@ async fn passes_outside_the_roster_keep_few_spares_and_displace_no_member() {
 async fn closing_the_spares_keeps_connections_in_use() {
     let pair = Pair::start(Protocol::Http).await;
     let (mut client, mut app) = pair.open().await;
+
     pair.tunnels.close_spares();
     assert_eq!(error_of(&mut pair.add_spare().await).await, ErrorKind::UnexpectedEof);
     assert_eq!(pair.open_error(&pair.target).await, ErrorKind::NotConnected);

@@ -1,8 +1,9 @@
 //! TLS 1.3 between a node and a balancer. Both sides prove that they know the node's backend key.
 //!
-//! The backend key yields two Ed25519 keys, one for each side. They are sent as raw public keys (RFC 7250). The SNI has
-//! the digest of the node's pass, from which the balancer derives the backend key. The pass itself follows encrypted.
-//! Sessions are never resumed, so each connection is checked against the present keys and removals.
+//! Two Ed25519 keys are derived from the backend key, one for each side. They are sent as raw public keys (RFC 7250).
+//! The SNI contains the digest of the node's pass, from which the balancer derives the backend key. The pass itself
+//! follows after the handshake, encrypted. Sessions are never resumed, so each connection is checked against the
+//! current keys and removals.
 
 mod keys;
 
@@ -31,7 +32,7 @@ pub const FIRST_BYTE: u8 = 22;
 /// The record with the fatal alert `access_denied` (RFC 8446, 6).
 const ACCESS_DENIED: [u8; 7] = [21, 3, 3, 0, 2, 2, 49];
 
-/// Only X25519 is offered, so that the client computes one key share.
+/// The cryptography for tunnel connections. It offers only X25519, so that the client computes only one key share.
 static PROVIDER: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| {
     Arc::new(CryptoProvider { kx_groups: vec![aws_lc_rs::kx_group::X25519], ..aws_lc_rs::default_provider() })
 });
@@ -45,29 +46,30 @@ pub enum Purpose {
     Request = 1,
     /// A program of the node connects to an internal application.
     Use = 2,
-    /// The node follows whether it can use internal applications.
+    /// The node subscribes to the availability of the internal applications that it uses.
     Watch = 3,
 }
 
-/// A connection of a node that has proved its pass.
+/// A TLS connection from a node that has authenticated with its pass.
 #[derive(Debug)]
 pub struct Accepted {
     /// The connection.
     pub stream: server::TlsStream<Socket>,
-    /// The node's pass. It was not removed.
+    /// The node's pass. It was not revoked at the time of the handshake.
     pub pass: Arc<Pass>,
     /// Why the node has dialed.
     pub purpose: Purpose,
-    /// The key that the node has proved.
+    /// The key with which the node has authenticated.
     pub(crate) key: BackendKey,
-    /// The time that the node took to answer in the handshake.
+    /// The time that the node took to respond during the handshake.
     pub(crate) round_trip: Duration,
 }
 
 /// Why a balancer refuses a node. Both sides get it inside an error of the kind `PermissionDenied`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
-    /// The node's key does not follow from a cluster key of the balancer. Anyone on the path can forge this answer.
+    /// The node's key is not derived from any cluster key of the balancer. This refusal is not authenticated, so an
+    /// attacker on the network path can forge it.
     #[error("the balancer does not accept the node's key")]
     UnknownKey,
     /// The node was removed from the cluster.
@@ -101,7 +103,8 @@ pub async fn connect(
     connect_for(tcp, credentials, purpose, None).await
 }
 
-/// Like [`connect`]. The names of internal applications follow the pass at once, which saves a round trip.
+/// Like [`connect`], but sends `names`, the internal applications that the node wants, right after the pass. That saves
+/// a round trip.
 pub(crate) async fn connect_for(
     tcp: TcpStream,
     credentials: &Credentials,
@@ -109,6 +112,7 @@ pub(crate) async fn connect_for(
     names: Option<&Names>,
 ) -> io::Result<client::TlsStream<TcpStream>> {
     socket::set_options(&tcp);
+
     let side = Arc::new(NodeSide::new(credentials)?);
     let name = side.name.to_string().try_into().map_err(io::Error::other)?;
     let mut config = ClientConfig::builder_with_provider(Arc::clone(&PROVIDER))
@@ -140,22 +144,25 @@ fn alert_to_refusal(error: io::Error) -> io::Error {
     }
 }
 
-/// Does the handshake as a balancer, and checks the pass. Has no timeout. A client that knows no valid SNI costs no
-/// public key operation.
+/// Does the handshake as a balancer, and checks the pass. Has no timeout. A client without a valid SNI is rejected
+/// before any costly public key operation.
 ///
 /// # Errors
 /// A [`Refusal`], or `InvalidData` for a malformed or forged handshake, or an error of the connection.
 pub async fn accept(tcp: TcpStream, credentials: &Credentials, removals: &Removals) -> io::Result<Accepted> {
     socket::set_options(&tcp);
     let mut start = LazyConfigAcceptor::new(Acceptor::default(), Socket::new(tcp)).await?;
+
     let name = start.client_hello().server_name().and_then(Name::parse);
     let Some((digest, key)) = name.and_then(|name| Some((name.pass, name.find_key(&credentials.cluster_keys)?))) else {
         let _ = start.io.write_all(&ACCESS_DENIED).await;
         return Err(Refusal::UnknownKey.into());
     };
+
     let began = Instant::now();
     let mut stream = start.into_stream(server_config(&key)?).await?;
     let round_trip = began.elapsed();
+
     let Hello { purpose, pass } = wire::receive(&mut stream).await?;
     if pass.digest() != digest {
         return Err(wire::malformed());
@@ -172,6 +179,7 @@ pub async fn accept(tcp: TcpStream, credentials: &Credentials, removals: &Remova
 fn server_config(key: &BackendKey) -> io::Result<Arc<ServerConfig>> {
     let side = Arc::new(BalancerSide::new(key)?);
     let own_key = Arc::new(AlwaysResolvesServerRawPublicKeys::new(Arc::clone(&side.keys.balancer)));
+
     let mut config = ServerConfig::builder_with_provider(Arc::clone(&PROVIDER))
         .with_protocol_versions(&[&version::TLS13])
         .map_err(io::Error::other)?

@@ -1,4 +1,5 @@
-//! The balancer's side of the tunnel: keeps the spare connections of all backends, and opens connections to applications.
+//! The balancer's side of the tunnel: keeps the spare connections of all backends, and opens connections to
+//! applications.
 
 mod link;
 mod spare;
@@ -30,16 +31,24 @@ use crate::socket::{Connection, InUse};
 use crate::tls::Accepted;
 use crate::wire::{self, Names, Open, Status};
 
-/// Maximum number of guests with a tunnel. A guest has a valid pass, but is not in the roster. A new member is a guest for
-/// a moment. If it loses its spares meanwhile, it is asked for new ones.
+/// Maximum number of guests with a tunnel. A guest is a node that has a valid pass, but is not in the roster. A new
+/// member is a guest until the gossip reports it. If this limit closes its spares meanwhile, the balancer requests new
+/// ones.
 const GUESTS_MAX: usize = 16;
-/// Maximum number of spares of a guest. A backend dials no more without a request.
+
+/// Maximum number of spares of a guest (a node that is not in the roster). A backend dials at most 4 unless the
+/// balancer requests more.
 const GUEST_SPARES_MAX: usize = 4;
-/// Maximum number of spares that one connect tries. A backend may close all of its usual 4 at the same moment.
+
+/// Maximum number of spares that one connect tries. It exceeds the 4 spares that a backend usually has, because the
+/// backend may close all of them at the same moment.
 const ATTEMPTS_MAX: usize = 8;
-/// Interval of the search for connections that a router has forgotten.
+
+/// Interval of the search for connections in use whose packets a router drops, because it has lost their state.
 const SEARCH_INTERVAL: Duration = Duration::from_secs(1);
-/// The longest round trip that [`Tunnels::round_trip`] believes. A backend can delay its handshake.
+
+/// Upper limit for the result of [`Tunnels::round_trip`], because a backend can inflate the measurement by delaying its
+/// handshake.
 const ROUND_TRIP_MAX: Duration = Duration::from_secs(2);
 
 /// The tunnels of a balancer. All threads share them.
@@ -49,17 +58,17 @@ pub struct Tunnels {
     connected: watch::Sender<Arc<HashSet<PassDigest>>>,
     /// Wakes [`Tunnels::run`] when a node has no spare left.
     shortage: Notify,
-    /// Wakes all its waiters after [`Tunnels::restrict`].
+    /// Wakes the tasks in [`Tunnels::wait_until_revoked`] when the keys or the removals change.
     restricted: Notify,
-    /// Leads to the [`Broker`](crate::Broker), once that runs.
+    /// The channel to the [`Broker`](crate::Broker). It is unset until the broker runs.
     pub(crate) broker: OnceLock<mpsc::Sender<(Accepted, Names)>>,
 }
 
 #[derive(Debug, Default)]
 struct State {
-    /// Has the members, the guests, and the nodes that still have connections in use.
+    /// The tunnels of members, of guests, and of other nodes that still have connections in use.
     links: HashMap<PassDigest, Link>,
-    /// The passes in the roster, except for those that have left.
+    /// The passes of the members in the roster, except for members that have left.
     members: HashSet<PassDigest>,
     /// `None` until the first call of [`Tunnels::restrict`]. All passes are accepted until then.
     rules: Option<AccessRules>,
@@ -68,7 +77,8 @@ struct State {
 }
 
 impl State {
-    /// Whether a pass and its key are still valid. They may have been revoked during the handshake.
+    /// Whether a pass and its key are still valid. The handshake checks them too, but they may have been revoked since
+    /// it began.
     fn accepts(&self, pass: &Pass, node: PassDigest, key: &BackendKey) -> bool {
         self.rules.as_ref().is_none_or(|rules| rules.accepts(pass, node, key))
     }
@@ -90,18 +100,22 @@ impl AccessRules {
 }
 
 impl Tunnels {
-    /// Keeps a connection until [`Tunnels::open`] needs it. A task on the present runtime notices if it ends before.
+    /// Keeps an accepted connection as a spare until [`Tunnels::open`] needs it. Spawns a task on the current runtime
+    /// that removes the spare if it is closed before then.
     pub fn add_spare(self: &Arc<Self>, accepted: Accepted) {
         let node = accepted.pass.digest();
         let Ok(spare) = Spare::new(accepted) else { return };
+
         let mut state = self.state.lock();
         if state.is_closed || !state.accepts(&spare.pass, node, &spare.source.key) {
             return;
         }
+
         state.last_spare_id += 1;
         let id = state.last_spare_id;
         let watcher = || AbortOnDropHandle::new(tokio::spawn(watch_spare(Arc::downgrade(self), node, id)));
         self.change(node, state.links.entry(node).or_default(), |link| link.add(spare, id, watcher));
+
         if !state.members.contains(&node) {
             self.limit_guests(&mut state);
         }
@@ -110,14 +124,15 @@ impl Tunnels {
     /// Reads which internal applications a node wants, and passes its connection to the broker. Has no timeout.
     ///
     /// # Errors
-    /// If the message is malformed, or the broker does not run or is behind.
+    /// If the message is malformed, or the broker is not running, or its queue is full.
     pub async fn add_user(&self, mut accepted: Accepted) -> io::Result<()> {
         let names = wire::receive(&mut accepted.stream).await?;
         let sent = self.broker.get().and_then(|broker| broker.try_send((accepted, names)).ok());
         sent.ok_or_else(|| io::Error::other("this balancer takes no connection to an internal application now"))
     }
 
-    /// Waits until the node was removed, or the cluster key behind `key` was deleted.
+    /// Waits until the node with `pass` is removed from the cluster, or the cluster key from which `key` is derived is
+    /// deleted.
     pub(crate) async fn wait_until_revoked(&self, pass: &Pass, key: &BackendKey) {
         loop {
             let restricted = self.restricted.notified();
@@ -128,11 +143,13 @@ impl Tunnels {
         }
     }
 
-    /// Closes the surplus spares of guests, and the tunnels of all guests but the newest. Connections in use stay open.
+    /// Enforces the limits for guests, the nodes that are not in the roster: closes their surplus spares, and the
+    /// tunnels of all but the newest [`GUESTS_MAX`] guests. Connections in use stay open.
     fn limit_guests(&self, State { links, members, .. }: &mut State) {
         let mut guests: Vec<_> =
             links.iter_mut().filter(|(node, link)| link.is_connected() && !members.contains(*node)).collect();
         guests.sort_by_key(|(_, link)| Reverse(link.newest_spare()));
+
         for (rank, (node, link)) in guests.into_iter().enumerate() {
             if rank < GUESTS_MAX {
                 link.keep_spares(GUEST_SPARES_MAX);
@@ -140,6 +157,7 @@ impl Tunnels {
                 self.change(*node, link, Link::close);
             }
         }
+
         links.retain(|node, link| members.contains(node) || !link.is_unused());
     }
 
@@ -153,23 +171,26 @@ impl Tunnels {
         state.members = members;
         self.limit_guests(&mut state);
         drop(state);
+
         members_with_apps(roster)
     }
 
     /// Connects to an application. The connection belongs to the caller's runtime. Has no timeout.
     ///
     /// # Errors
-    /// The application has got no data. The kind is `ConnectionRefused` if the backend cannot connect to it or does not
-    /// offer it, `HostUnreachable` if the backend has no tunnel, and `NotConnected` after [`Tunnels::close_spares`].
+    /// After an error, the application has received no data. The kind is `ConnectionRefused` if the backend cannot
+    /// connect to the application or does not offer it, `HostUnreachable` if the backend has no tunnel, and
+    /// `NotConnected` after [`Tunnels::close_spares`].
     pub async fn open(&self, target: &TunnelTarget) -> io::Result<Connection> {
         self.connect(target, false).await
     }
 
-    /// Like [`Tunnels::open`], with a timeout. After `limit`, it goes on waiting while the node's tunnel delivers data, for
-    /// about 30 s in all.
+    /// Like [`Tunnels::open`], but fails after the timeout `limit`. While other connections of the node receive data,
+    /// the connect may merely be queued behind that data, so the timeout is extended, to about 30 s in total.
     pub(crate) async fn open_within(&self, target: &TunnelTarget, mut limit: Duration) -> io::Result<Connection> {
         let began = Instant::now();
         let mut opening = pin!(self.open(target));
+
         loop {
             let elapsed = match timeout(limit, opening.as_mut()).await {
                 Ok(opened) => return opened,
@@ -182,8 +203,8 @@ impl Tunnels {
         }
     }
 
-    /// Returns for how much longer a node's tunnel counts as delivering data, or `None` if it has been silent for 5 s. A
-    /// connect that takes long meanwhile may only wait behind that data.
+    /// Returns for how much longer a node's tunnel counts as delivering data, or `None` if it has been silent for 5 s.
+    /// Callers extend their connect timeout by this time, because a slow connect may merely be queued behind that data.
     #[must_use]
     pub fn delivers_for(&self, node: PassDigest) -> Option<Duration> {
         self.state.lock().links.get(&node)?.delivers_for(Instant::now())
@@ -195,8 +216,8 @@ impl Tunnels {
         self.state.lock().links.get(&node).map_or(Duration::ZERO, |link| link.round_trip().min(ROUND_TRIP_MAX))
     }
 
-    /// Tests whether [`Tunnels::open`] would succeed. An application at a TCP port does not notice. This matters, because
-    /// MySQL locks out a client that closes many connections.
+    /// Tests whether [`Tunnels::open`] would succeed. An application at a TCP port never sees the test connection. This
+    /// matters because MySQL blocks a client that aborts many connections.
     ///
     /// # Errors
     /// As for [`Tunnels::open`].
@@ -206,6 +227,7 @@ impl Tunnels {
 
     async fn connect(&self, target: &TunnelTarget, is_probe: bool) -> io::Result<Connection> {
         let open = Open { app: target.app.clone(), port: target.port, is_probe };
+
         for _ in 0..ATTEMPTS_MAX {
             let mut spare = self.take(target.node).await?;
             let began = Instant::now();
@@ -223,6 +245,7 @@ impl Tunnels {
             };
             return Err(io::Error::new(io::ErrorKind::ConnectionRefused, reason));
         }
+
         Err(self.no_tunnel())
     }
 
@@ -233,9 +256,11 @@ impl Tunnels {
         receiver.await.map_err(|_| self.no_tunnel())
     }
 
-    /// Moves a spare to the present runtime, and enters it into the table of the connections in use.
+    /// Moves a spare to the current runtime, and adds it to the node's table of connections in use. Fails if the node's
+    /// tunnel is gone, or its pass or key was revoked.
     fn register(&self, node: PassDigest, spare: &mut Spare) -> io::Result<()> {
         let socket = spare.stream.get_mut().0.move_here()?;
+
         let mut state = self.state.lock();
         let is_valid = state.accepts(&spare.pass, node, &spare.source.key);
         let handle = match state.links.get_mut(&node) {
@@ -257,14 +282,15 @@ impl Tunnels {
         }
     }
 
-    /// Returns the nodes that have a tunnel. A node is in the set from its first spare. It leaves the set when its
-    /// process has ended, when it is removed, or when it has had no spare for 5 s (30 s while it delivers data).
+    /// Subscribes to the set of nodes that have a tunnel. A node enters the set with its first spare. It leaves the set
+    /// when its process exits, when it is removed, or when it has had no spare for 5 s (30 s while it delivers data).
     #[must_use]
     pub fn connected(&self) -> watch::Receiver<Arc<HashSet<PassDigest>>> {
         self.connected.subscribe()
     }
 
-    /// Cuts the connections of removed nodes and of deleted cluster keys, and takes no more of them.
+    /// Resets the connections of removed nodes and of nodes whose cluster key was deleted, and rejects their new
+    /// connections.
     pub fn restrict(&self, credentials: Arc<Credentials>, removals: Arc<Removals>) {
         let mut state = self.state.lock();
         let rules = AccessRules { credentials, removals };
@@ -279,12 +305,13 @@ impl Tunnels {
                 }
             });
         }
+
         state.rules = Some(rules);
         self.restricted.notify_waiters();
     }
 
-    /// Closes all spares and takes no more, because a newer process has taken over. Connections in use stay open, and
-    /// [`Tunnels::connected`] keeps its last value.
+    /// Closes all spares and rejects new ones, because a newer process has taken over. Connections in use stay open,
+    /// and [`Tunnels::connected`] keeps its last value.
     pub fn close_spares(&self) {
         let mut state = self.state.lock();
         state.is_closed = true;
@@ -297,17 +324,20 @@ impl Tunnels {
         self.state.lock().is_closed
     }
 
-    /// Asks members for spares when they have none left, follows their addresses, and cuts forgotten connections. `send`
-    /// may lose requests. Ends when the roster's channel is closed.
+    /// Maintains the tunnels: requests spares from members that have none left, tracks the members' addresses, and
+    /// resets connections that a router has forgotten. `send` transmits the requests, and may lose some. Returns when
+    /// the roster's channel is closed.
     pub async fn run(self: Arc<Self>, mut roster: watch::Receiver<Arc<Roster>>, send: impl Fn(Vec<SpareRequest>)) {
         let mut members = self.update_members(&roster.get_and_update());
         let mut search = tokio::time::interval(SEARCH_INTERVAL);
         search.set_missed_tick_behavior(MissedTickBehavior::Delay);
+
         loop {
             let (requests, due) = self.review(&members, Instant::now());
             if !requests.is_empty() {
                 send(requests);
             }
+
             tokio::select! {
                 changed = roster.changed() => match changed {
                     Ok(()) => members = self.update_members(&roster.get_and_update()),
@@ -320,7 +350,8 @@ impl Tunnels {
         }
     }
 
-    /// Cuts the connections in use that a router has forgotten, if their requests can be retried.
+    /// Resets the connections in use whose packets a router drops because it has forgotten them, if their requests can
+    /// be retried.
     fn cut_forgotten(&self) {
         let handles_by_node: Vec<(PassDigest, Vec<_>)> =
             self.state.lock().links.iter().map(|(node, link)| (*node, link.handles().collect())).collect();
@@ -340,7 +371,8 @@ impl Tunnels {
         }
     }
 
-    /// Returns the requests that are due at `now`, and when to call this again.
+    /// Updates each tunnel from the roster, and closes those that have been without a spare for too long. Returns the
+    /// requests for spares that are due at `now`, and when to call this again.
     fn review(&self, members: &HashMap<PassDigest, Member>, now: Instant) -> (Vec<SpareRequest>, Option<Instant>) {
         let mut state = self.state.lock();
         if state.is_closed {
@@ -358,15 +390,19 @@ impl Tunnels {
             }
             deadlines.extend(link.next_request());
         }
+
         state.links.retain(|node, link| {
             let was_connected = link.is_connected();
             deadlines.extend(link.expire(now));
             self.publish(*node, was_connected, link.is_connected());
             members.contains_key(node) || !link.is_unused()
         });
+
         (requests, deadlines.into_iter().min())
     }
 
+    /// Applies `change` to the link of `node`, if there is one. After [`Tunnels::close_spares`], the result is not
+    /// published.
     fn with_link(&self, node: PassDigest, change: impl FnOnce(&mut Link)) {
         let mut state = self.state.lock();
         let is_closed = state.is_closed;
@@ -377,10 +413,12 @@ impl Tunnels {
         }
     }
 
-    /// Changes a link, and announces the consequences.
+    /// Applies `change` to a link. Publishes whether the node still has a tunnel, and wakes [`Tunnels::run`] if the
+    /// node has no spare left.
     fn change(&self, node: PassDigest, link: &mut Link, change: impl FnOnce(&mut Link)) {
         let was_connected = link.is_connected();
         change(link);
+
         self.publish(node, was_connected, link.is_connected());
         if !link.has_spare() {
             self.shortage.notify_one();
@@ -404,7 +442,8 @@ impl Tunnels {
     }
 }
 
-/// Waits until a spare ends, and removes it. The task is aborted when the spare is taken.
+/// Waits until a spare is closed or breaks, and removes it from its link. The task is aborted when a client takes the
+/// spare.
 async fn watch_spare(tunnels: Weak<Tunnels>, node: PassDigest, id: u64) {
     poll_fn(|cx| {
         let mut ended = Poll::Ready(());
@@ -416,7 +455,8 @@ async fn watch_spare(tunnels: Weak<Tunnels>, node: PassDigest, id: u64) {
     .await;
 }
 
-/// Returns the members that should have a tunnel. Of two runs with one pass, it returns the newer one.
+/// Returns the members that should have a tunnel: those that are reachable and offer applications. If two runs (starts
+/// of a node) share a pass, it prefers the one that is responsive and alive, and then the newer one.
 fn members_with_apps(roster: &Roster) -> HashMap<PassDigest, Member> {
     let is_reachable =
         |run: &Member| run.state.is_active() || (run.state == MemberState::Down && run.reach == Reach::Answers);

@@ -1,11 +1,11 @@
 //! UDP applications through the tunnel.
 //!
-//! The balancer has a UDP socket at the application's alias. The proxy and nginx send there as to any backend, each flow
-//! from its own socket. One tunnel connection carries all flows in frames. On the backend, each flow has its own socket
-//! again, so the application can tell its clients apart.
+//! The balancer has a UDP socket at the application's alias. The proxy and nginx send there as to any backend, each
+//! flow from its own socket. One tunnel connection carries all flows in frames. On the backend, each flow has its own
+//! socket again, so the application can tell its clients apart.
 //!
-//! The connection begins with 4 bytes from the balancer: the seconds after which an idle flow ends, big-endian. The
-//! balancer opens it for the first datagram, and closes it when the last flow has ended.
+//! The connection begins with 4 bytes from the balancer: the idle timeout of a flow in seconds, big-endian. The
+//! balancer opens the connection for the first datagram, and closes it when the last flow has expired.
 
 mod drops;
 mod flows;
@@ -42,17 +42,23 @@ use crate::{Tunnels, raise_descriptor_limit};
 
 /// Buffer size, larger than any datagram.
 const DATAGRAM_BYTES: usize = 64 * 1024;
+
 /// Maximum number of flows in one connection. Each takes one of the backend's 28,232 ephemeral ports.
 const FLOWS_MAX: usize = 8192;
-/// The flows of one connection may take one in 8 file descriptors of the backend's hard limit.
+
+/// The flows of one connection may use at most an eighth of the backend's hard limit of file descriptors.
 const DESCRIPTORS_PART: u64 = 8;
-/// Number of open file descriptors from which the usual soft limit of 1,024 is raised.
+
+/// Number of open file descriptors at which the usual soft limit of 1,024 is raised.
 const MANY_DESCRIPTORS: RawFd = 128;
+
 /// Timeout for the tunnel connection to open. The datagrams wait in the socket meanwhile.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(3);
-/// Time without an acknowledgement after which the connection is replaced. All flows share it, and keepalive does not
-/// notice a dead path while data waits.
+
+/// Time without an acknowledgement after which the tunnel connection is replaced. A dead connection stalls all UDP
+/// flows, and keepalive does not notice a dead path while data is unacknowledged.
 const ACK_TIMEOUT: Duration = Duration::from_secs(5);
+
 /// How long an alias refuses datagrams after the application has refused one, or the tunnel has failed.
 const REFUSAL_TIME: Duration = Duration::from_millis(250);
 
@@ -64,8 +70,8 @@ const LAST_RESPONSES_TIME: Duration = Duration::from_secs(1);
 /// closed, and another user may have taken its port.
 const ADMISSION_TIME: Duration = Duration::from_secs(1);
 
-/// Carries the datagrams that arrive at an alias to `target`, and its answers back. A flow ends after the time `idle`
-/// without a datagram. Returns when `target` has lost its sender, after the last answers.
+/// Forwards the datagrams that arrive at an alias to `target`, and the responses back. A flow expires after the time
+/// `idle` without a datagram. When the sender of `target` is dropped, it delivers the last responses and returns.
 pub(crate) async fn forward(
     alias: Arc<UdpSocket>,
     gate: Arc<Gate>,
@@ -83,8 +89,10 @@ pub(crate) async fn forward(
             && !tunnels.is_closed()
         {
             debug!("a tunnel connection to {} has failed: {error}", describe(&current));
+
+            // Refuse datagrams for a moment, so that the proxy sends the next ones to another backend. Discard the
+            // queued datagrams, which are stale by now.
             let _refusing = Refusing::begin(&alias);
-            // These datagrams are stale. The refusals send the next ones to another backend.
             let stale = std::iter::from_fn(|| alias.try_recv_from(&mut []).ok()).count();
             drops::record(stale, &describe(&current), error);
             sleep(REFUSAL_TIME).await;
@@ -96,7 +104,8 @@ fn describe(target: &TunnelTarget) -> String {
     format!("{} at {}", target.app, target.node_address)
 }
 
-/// Waits for a datagram, opens a connection, and uses it until the last flow has ended or `outdated` completes.
+/// Waits for a datagram, opens a tunnel connection, and forwards through it until the last flow has expired or
+/// `outdated` completes.
 async fn connect_and_forward(
     alias: &UdpSocket,
     gate: &Gate,
@@ -114,6 +123,7 @@ async fn connect_and_forward(
         stream = open => Box::new(stream?),
         () = &mut outdated => return Ok(()),
     };
+
     let _ = SockRef::from(&stream.get_ref().0.tcp).set_tcp_user_timeout(Some(ACK_TIMEOUT));
     let seconds = u32::try_from(idle.get().as_secs().saturating_add(1)).unwrap_or(u32::MAX);
     stream.write_u32(seconds).await?;
@@ -131,6 +141,7 @@ async fn connect_and_forward(
             let _ = SockRef::from(alias).send_to(datagram, &flow.into());
         }
     };
+
     let pass_on_refusals = async {
         loop {
             refused.notified().await;
@@ -138,6 +149,7 @@ async fn connect_and_forward(
             sleep(REFUSAL_TIME).await;
         }
     };
+
     let use_alias = async {
         tokio::select! {
             failed = read_alias(alias, gate, &link) => return failed,
@@ -150,15 +162,18 @@ async fn connect_and_forward(
         sleep(if tunnels.is_closed() { UDP_UPGRADE_GRACE } else { LAST_RESPONSES_TIME }).await;
         Ok(())
     };
+
     tokio::select! {
         ended = link.run(&mut stream, deliver) => return ended.and_then(|()| Err(ErrorKind::UnexpectedEof.into())),
         ended = use_alias => ended?,
     }
+
     let _ = timeout(REFUSAL_TIME, stream.shutdown()).await;
     Ok(())
 }
 
-/// Sends the datagrams of admitted clients. The value of a flow is the time of its last admission.
+/// Reads datagrams at an alias, and queues those of clients that `gate` admits for the tunnel. For each flow, `link`
+/// stores when the gate last admitted it.
 async fn read_alias(alias: &UdpSocket, gate: &Gate, link: &Link<Instant>) -> io::Result<()> {
     let mut buffer = vec![0; DATAGRAM_BYTES];
     let own = alias.local_addr()?;
@@ -176,17 +191,18 @@ async fn read_alias(alias: &UdpSocket, gate: &Gate, link: &Link<Instant>) -> io:
             }
             flows.add(flow, now, now);
         }
+
         link.send(flow, &buffer[..length]);
     }
 }
 
-/// While this exists, the kernel answers datagrams to an alias with "port unreachable", as the application's machine
-/// would on a direct path. The proxy and nginx then choose another backend.
+/// While this guard exists, the kernel rejects datagrams to an alias with "port unreachable", as the application's
+/// machine would without the tunnel. The proxy and nginx then choose another backend.
 struct Refusing<'a>(&'a UdpSocket);
 
 impl<'a> Refusing<'a> {
     fn begin(alias: &'a UdpSocket) -> Self {
-        // A socket that is connected to itself receives from no other address, and keeps its port.
+        // Connect the socket to itself. It then receives from no other address, but keeps its port.
         let _ = alias.local_addr().and_then(|own| SockRef::from(alias).connect(&own.into()));
         Self(alias)
     }
@@ -205,10 +221,12 @@ struct LocalFlow {
     _reader: AbortOnDropHandle<()>,
 }
 
-/// Carries the datagrams of a tunnel connection to the application at `address`, and its answers back. Returns when the connection has ended.
+/// Forwards the datagrams of a tunnel connection to the application at `address`, and the responses back. Returns when
+/// the connection has closed.
 pub(crate) async fn serve(mut stream: impl AsyncRead + AsyncWrite + Unpin, address: SocketAddr) -> io::Result<()> {
     send_status(&mut stream, Status::Connected).await?;
     let idle = Duration::from_secs(stream.read_u32().await?.into());
+
     let descriptors = getrlimit(Resource::Nofile).maximum.unwrap_or(u64::MAX) / DESCRIPTORS_PART;
     let flows_max = descriptors.min(FLOWS_MAX as u64) as usize;
     let link = Arc::new(Link::<LocalFlow>::new(address.to_string(), flows_max));
@@ -219,19 +237,23 @@ pub(crate) async fn serve(mut stream: impl AsyncRead + AsyncWrite + Unpin, addre
         if flows.touch(flow, now).is_none() {
             match LocalFlow::open(flow, address, &link) {
                 Ok(local) => flows.add(flow, local, now),
-                // No file descriptor or port is free. The next datagram gets those of the evicted flow.
+                // No file descriptor or port is free. Drop this datagram, and evict a flow to make room for the next
+                // one.
                 Err(error) => {
                     drops::record(1, &address.to_string(), error);
                     flows.evict();
                 }
             }
         }
-        // tokio's `try_send` would drop the first datagram, because it knows a new socket as writable only later.
+
+        // Send directly on the socket. tokio's `try_send` would drop the first datagram, because tokio learns only
+        // later that a new socket is writable.
         let sent = flows.touch(flow, now).map(|local| SockRef::from(&*local.socket).send(datagram));
         if sent.is_some_and(|sent| sent.is_err_and(|error| error.kind() == ErrorKind::ConnectionRefused)) {
             link.send(REFUSED, &[]);
         }
     };
+
     tokio::select! {
         ended = link.run(stream, deliver) => ended,
         never = async { loop { link.sweep(idle).await; } } => never,
@@ -242,10 +264,12 @@ impl LocalFlow {
     fn open(flow: Flow, address: SocketAddr, link: &Arc<Link<Self>>) -> io::Result<Self> {
         let any = if address.is_ipv4() { (Ipv4Addr::UNSPECIFIED, 0).into() } else { (Ipv6Addr::UNSPECIFIED, 0).into() };
         let socket = std::net::UdpSocket::bind(source_for(Protocol::Udp, address).unwrap_or(any))?;
-        // The kernel gives out the lowest free number.
+
+        // The kernel assigns the lowest free file descriptor, so its number shows how many are open.
         if socket.as_raw_fd() >= MANY_DESCRIPTORS {
             raise_descriptor_limit();
         }
+
         socket.connect(address)?;
         socket.set_nonblocking(true)?;
         let socket = Arc::new(UdpSocket::from_std(socket)?);
@@ -267,6 +291,7 @@ async fn read_responses(flow: Flow, socket: Arc<UdpSocket>, link: Weak<Link<Loca
         }
         Ok(())
     };
+
     loop {
         match socket.async_io(Interest::READABLE | Interest::ERROR, read_one).await {
             Err(error) if error.kind() == ErrorKind::ConnectionRefused => {
@@ -274,7 +299,7 @@ async fn read_responses(flow: Flow, socket: Arc<UdpSocket>, link: Weak<Link<Loca
                     link.send(REFUSED, &[]);
                 }
             }
-            // Other errors concern an earlier datagram too.
+            // Keep reading after other errors: they concern a datagram that was sent earlier, not the socket.
             Ok(()) | Err(_) => {}
         }
     }

@@ -1,8 +1,8 @@
 //! The side of a backend that uses internal applications: passes each connection of its programs to a balancer.
 //!
-//! The node has a watch at each balancer, which says whether the applications are available there. A connection goes to the
-//! nearest balancer that has its application. It also tries the next one after 1 s without an answer. That is safe, because
-//! no byte of the program is sent before the answer.
+//! The node keeps a watch at each balancer: a connection on which the balancer reports whether the applications are
+//! available there. A program's connection goes to the nearest balancer that has its application. After 1 s without a
+//! reply, it also tries the next balancer. That is safe, because no byte of the program is sent before the reply.
 
 mod drops;
 mod listeners;
@@ -45,32 +45,40 @@ use crate::tls::{self, Purpose};
 use crate::wire::{self, Names};
 use crate::{DIALS_MAX, raise_descriptor_limit};
 
-/// Time after which a watch is replaced, so that the round trip is measured again.
+/// Time after which a watch connection is replaced, so that the round trip to its balancer is measured again.
 pub(crate) const WATCH_LIFE: Duration = Duration::from_secs(60);
-/// The delays between two watches at one balancer, by the number of failures.
+
+/// The backoff before a watch connection to a balancer is dialed again.
 const WATCH_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(5));
-/// Time without an answer after which the next balancer is tried too.
+
+/// Time without a reply from a balancer after which the next balancer is tried in parallel.
 const HEDGE_DELAY: Duration = Duration::from_secs(1);
-/// Time until a connection tries the same balancer again. Also the pause after a failed accept.
+
+/// Delay before a connection tries a balancer again that has failed it. Also the delay after a failed accept.
 const RETRY_DELAY: Duration = Duration::from_millis(250);
-/// Like [`RETRY_DELAY`], after a refusal at a limit. Each attempt costs the balancer a handshake.
+
+/// Delay before a balancer is tried again after a refusal at a connection limit. It is long, because each attempt costs
+/// the balancer a TLS handshake.
 const FULL_DELAY: Duration = Duration::from_secs(2);
 
 /// Interval at which a waiting connection looks for a balancer, or checks whether its program has closed it.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 const CANNOT_LISTEN: Kind = Kind::new("use-port", Alerting::Never);
-/// The balancers send the alert. Nodes may start in any order, so the log waits.
+
+/// The problem that an internal application is unavailable. It causes no alert here, because the balancers send one. It
+/// is logged only after a delay, because nodes may start in any order.
 const UNAVAILABLE: Kind = Kind::new("use", Alerting::Never).logged_after(WAIT_MAX);
 
 /// The state of one balancer, as this node sees it.
 #[derive(Debug, Clone, Default)]
 struct Balancer {
-    /// The states that its watch has reported. Empty without a watch.
+    /// The availability of each application, as the balancer has reported it. Empty while there is no watch connection.
     states: HashMap<AppName, Availability>,
-    /// The time of the last TCP handshake of its watch. `None` if it has been slow since.
+    /// The duration of the TCP handshake of the last watch connection. `None` if the balancer has been slow or has
+    /// failed since.
     round_trip: Option<Duration>,
-    /// Whether the gossip says that it is dead.
+    /// Whether the gossip reports the balancer as dead.
     is_down: bool,
     /// Makes the watch task reconnect at once, to find out whether the balancer still responds.
     recheck: Arc<Notify>,
@@ -108,7 +116,7 @@ fn choose(balancers: &Balancers, app: &AppName, may_try: impl Fn(SocketAddr) -> 
 #[derive(Debug, Clone)]
 pub struct User {
     credentials: watch::Receiver<Arc<Credentials>>,
-    /// Gets one task for each connection. These outlive [`User::run`].
+    /// Tracks one task for each connection. These tasks keep running after [`User::run`] is dropped.
     relays: TaskTracker,
     balancers: watch::Sender<Balancers>,
     /// Counts the connections of programs.
@@ -117,7 +125,7 @@ pub struct User {
 }
 
 impl User {
-    /// Creates the user. It takes connections when [`User::run`] runs.
+    /// Creates the client side of internal applications. It accepts connections while [`User::run`] runs.
     #[must_use]
     pub fn new(credentials: watch::Receiver<Arc<Credentials>>, relays: TaskTracker) -> Self {
         Self {
@@ -129,7 +137,8 @@ impl User {
         }
     }
 
-    /// Waits for at most 5 s until the programs' connections have ended. A program may write just before it exits.
+    /// Waits for at most 5 s until the programs' connections have closed, so that data that a program wrote just before
+    /// it exited is still delivered.
     pub async fn finish(&self) {
         // Give the accept loop time to pick up connections that are still in the listen queue.
         sleep(POLL_INTERVAL).await;
@@ -140,9 +149,11 @@ impl User {
         }
     }
 
-    /// Accepts connections at the newest `listeners`, and opens those that have no socket yet. Never returns.
+    /// Accepts connections at the newest `listeners`, and keeps trying to open the sockets that have failed. Never
+    /// returns.
     pub async fn run(self, listeners: watch::Sender<UseListeners>, roster: watch::Receiver<Arc<Roster>>) {
-        // The connections outlive this function, and so do the reports about them.
+        // Report dropped connections from a separate task, because the connections keep running after this future is
+        // dropped.
         tokio::spawn(self.drops.report());
 
         let mut newest = listeners.subscribe();
@@ -179,6 +190,7 @@ impl User {
         let mut watches = HashMap::new();
         let mut changes = self.balancers.subscribe();
         UNAVAILABLE.clear();
+
         while !names.0.is_empty() {
             let members = roster.get_and_update();
             let addresses: BTreeSet<SocketAddr> = balancers(&members).map(|balancer| balancer.address).collect();
@@ -187,7 +199,7 @@ impl User {
             self.balancers.send_modify(|known| {
                 known.retain(|address, _| addresses.contains(address));
                 for address in addresses {
-                    // After an upgrade, a new run has the address of the old one.
+                    // Look at all members with this address: after an upgrade, the old and the new process share it.
                     let is_down = !members.members.iter().any(|run| run.address == address && run.state.is_active());
                     let balancer = known.entry(address).or_default();
                     if balancer.is_down != is_down {
@@ -210,6 +222,7 @@ impl User {
                 _ = changes.changed() => {}
             }
         }
+
         std::future::pending::<()>().await;
     }
 
@@ -242,6 +255,7 @@ impl User {
         let record_states = |states: Vec<Availability>| {
             self.change(address, |balancer| balancer.states = names.0.iter().cloned().zip(states).collect());
         };
+
         loop {
             match self.clone().dial(address, Purpose::Watch, names.clone(), Instant::now() + CONNECT_TIMEOUT).await {
                 Ok(Dialed { stream, states, round_trip }) => {
@@ -275,11 +289,12 @@ impl User {
                     failures = failures.saturating_add(1);
                 }
             }
+
             sleep(WATCH_BACKOFF.initial).await;
         }
     }
 
-    /// Sends `names` to a balancer, and waits for its answer. The TCP handshake must end before `deadline`.
+    /// Connects to a balancer, sends `names`, and waits for the reply. `deadline` limits only the TCP handshake.
     async fn dial(self, address: SocketAddr, purpose: Purpose, names: Names, deadline: Instant) -> io::Result<Dialed> {
         let began = Instant::now();
         let tcp = timeout_at(deadline, TcpStream::connect(address)).await??;
@@ -295,7 +310,8 @@ impl User {
     }
 
     async fn accept(self, app: AppName, listener: Arc<Listener>, queue: Arc<Queue>) {
-        // Has one permit for each connection that waits for a balancer. Further ones stay in the listen queue.
+        // Each accepted connection holds a permit until it has reached a balancer. While no permit is free, new
+        // connections stay in the listen queue.
         let waiting = Arc::new(Semaphore::new(DIALS_MAX));
         while let Ok(permit) = Arc::clone(&waiting).acquire_owned().await {
             if self.relays.len() >= MANY_CONNECTIONS {
@@ -327,10 +343,12 @@ impl User {
         queue: Arc<Queue>,
         permit: OwnedSemaphorePermit,
     ) {
-        // The reset also comes if this process exits, so that a cut answer does not look complete.
+        // Make a reset the default way to close. It then also happens if this process exits, so that a truncated
+        // response does not look complete.
         reset_on_close(&program);
         let _ = SockRef::from(&program).set_tcp_nodelay(true);
         let _counted = self.open.token();
+
         let opening = Box::pin(queue.run(|| state_of(&program), |deadline| self.open(&app, deadline)));
         let Some(mut stream) = opening.await else { return self.drops.record(&app, state_of(&program)) };
         drop(permit);
@@ -343,14 +361,19 @@ impl User {
             }
             Err(relay::Cut { error, is_unanswered, is_one_way }) => {
                 debug!("a connection to {app} has failed: {error}");
-                // A reset may be the normal end of either side. The loss of a balancer is not.
+
+                // Either side may close with a reset in normal operation. Only other errors, such as the loss of a
+                // balancer, count as a dropped connection.
                 let is_cut = !matches!(error.kind(), io::ErrorKind::ConnectionReset | io::ErrorKind::BrokenPipe);
                 let mut state = state_of(&program);
                 drop((program, stream));
-                // A dialogue may end with QUIT and a reset by the server.
+
+                // A missing response alone does not mean that data was lost: a session may end with the client's QUIT
+                // and a reset by the server. Require a second sign of a failure.
                 if is_unanswered && (is_cut || is_one_way || Box::pin(self.has_just_died(balancer)).await) {
                     state = Program::LeftData;
                 }
+
                 if is_cut || state == Program::LeftData {
                     self.drops.record(&app, state);
                 }
@@ -358,18 +381,22 @@ impl User {
         }
     }
 
-    /// Whether the watch at a balancer has broken at about this time. Waits a moment for that.
+    /// Whether the watch connection to a balancer broke within 500 ms of now, which suggests that its process has died.
+    /// Waits for 500 ms to find out.
     async fn has_just_died(&self, balancer: Option<SocketAddr>) -> bool {
-        /// The kernel closes the sockets of a dead process together. This allows for one lost packet.
+        /// The largest expected gap between the closes of two connections of a dead process. Its kernel closes them
+        /// together, but one packet may be lost.
         const SPREAD: Duration = Duration::from_millis(500);
+
         let now = Instant::now();
         sleep(SPREAD).await;
+
         let broke_at = balancer.and_then(|address| self.balancers.get().get(&address)?.watch_broke_at);
         broke_at.is_some_and(|at| now <= at + SPREAD)
     }
 
-    /// Connects to an application through any balancer. Begins no attempt after `deadline`, and returns `None` if all
-    /// have failed.
+    /// Connects to an internal application through any balancer. Starts no attempt after `deadline`, and returns `None`
+    /// if all attempts have failed.
     async fn open(&self, app: &AppName, deadline: Instant) -> Option<Box<Stream>> {
         let mut next_at = Instant::now();
         let mut attempts = JoinSet::new();
@@ -377,6 +404,7 @@ impl User {
         // When each balancer that has failed may be tried again.
         let mut retry_at = HashMap::new();
         let mut is_full = false;
+
         while Instant::now() < deadline || !attempts.is_empty() {
             let now = Instant::now();
             let is_attempt_due = next_at <= now && now < deadline;
@@ -388,18 +416,22 @@ impl User {
                 trying.push(address);
                 next_at = now + HEDGE_DELAY;
             }
+
             let (address, dialed) = tokio::select! {
                 Some(ended) = attempts.join_next() => ended.ok()?,
                 () = sleep(POLL_INTERVAL) => continue,
             };
             match dialed {
                 Ok(Dialed { stream, states, .. }) if states == [Availability::Ready] => {
+                    // Demote the balancers that were tried earlier and have still not replied.
                     trying.iter().take_while(|slower| **slower != address).for_each(|slower| self.doubt(*slower));
                     return Some(stream);
                 }
                 Ok(Dialed { states, .. }) => is_full |= states == [Availability::Full],
                 Err(_) => self.doubt(address),
             }
+
+            // The attempt has failed, so try the next balancer at once.
             next_at = Instant::now();
             trying.retain(|other| *other != address);
             retry_at.insert(address, next_at + if is_full { FULL_DELAY } else { RETRY_DELAY });
@@ -411,7 +443,7 @@ impl User {
         None
     }
 
-    /// Makes a balancer the last choice until it answers a new watch.
+    /// Makes a balancer the last choice until it has responded to a new watch connection.
     fn doubt(&self, address: SocketAddr) {
         self.change(address, |balancer| {
             if balancer.round_trip.take().is_some() {
@@ -421,7 +453,7 @@ impl User {
     }
 }
 
-/// Returns whether the program has closed or reset a connection, and whether data of it is unread.
+/// Returns whether the local program has closed or reset its connection, and if so, whether it has left unread data.
 fn state_of(socket: &impl AsFd) -> Program {
     let is_closed =
         poll(&mut [PollFd::new(socket, PollFlags::RDHUP)], Some(&Timespec::default())).is_ok_and(|ready| ready > 0);
@@ -435,7 +467,7 @@ fn state_of(socket: &impl AsFd) -> Program {
     }
 }
 
-/// A connection that a balancer has answered.
+/// A connection to a balancer, with the balancer's reply.
 struct Dialed {
     stream: Box<Stream>,
     states: Vec<Availability>,
@@ -449,6 +481,7 @@ mod tests {
     #[test]
     fn nearest_ready_balancer_comes_first_and_refusing_ones_never() {
         use Availability::{Failing, NotAllowed, NotOffered, Ready, Stopping};
+
         let app: AppName = "db".parse().unwrap();
         let known = [(Ready, Some(9)), (Ready, Some(80)), (Stopping, Some(1)), (Failing, Some(1)), (Ready, None)];
         let refusing = [(NotOffered, Some(1)), (NotAllowed, Some(1))];

@@ -1,7 +1,8 @@
-//! The messages at the start of a tunnel connection, inside TLS. A message is a length of 2 bytes and a body. An answer
-//! is one byte. Nothing is read beyond the end of a message.
+//! The messages at the start of a tunnel connection, inside TLS. A message is a length of 2 bytes and a body. The reply
+//! is a single status byte. Nothing is read beyond the end of a message.
 //!
-//! A later version may add bytes to a body. After a text, they begin with a zero byte.
+//! A later version may append bytes to a body. If the body ends with a string, a zero byte separates the new bytes from
+//! that string.
 
 use std::io;
 
@@ -13,7 +14,8 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 
 use crate::tls::Purpose;
 
-/// Maximum length of a body. The longest one has [`Names`], and leaves half of it free.
+/// Maximum length of a message body: twice the size of the longest current message, [`Names`], so that later versions
+/// can add to it.
 const BODY_BYTES_MAX: usize = 2 * USES_MAX * (APP_NAME_BYTES_MAX + 1);
 
 /// The body of a message.
@@ -24,7 +26,8 @@ pub(crate) trait Message: Sized {
     fn decode(bytes: &[u8]) -> Option<Self>;
 }
 
-/// The first message of the node that has dialed.
+/// The first message on a connection, sent by the node that has dialed. It identifies the node and says why it
+/// connects.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Hello {
     pub(crate) purpose: Purpose,
@@ -45,12 +48,13 @@ impl Message for Hello {
     }
 }
 
-/// Asks a backend to connect a spare to an application. The port is that of the offer, and only selects the entry.
+/// Asks a backend to connect a spare to an application. `port` is the port in the backend's offer. It only serves to
+/// look up the application: the backend connects to the address in its own configuration.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Open {
     pub(crate) app: AppName,
     pub(crate) port: Port,
-    /// Whether the backend only tests the connect, and closes the spare after its answer.
+    /// Whether the backend only tests the connect, and closes the spare after its reply.
     pub(crate) is_probe: bool,
 }
 
@@ -66,8 +70,8 @@ impl Message for Open {
     }
 }
 
-/// Follows the [`Hello`] of a node that wants internal applications: their names, with commas between them. The balancer
-/// answers with one byte for each, an [`Availability`].
+/// The comma-separated names of the internal applications that a node wants to use. The node sends this message after
+/// its [`Hello`]. The balancer replies with one byte for each name, an [`Availability`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Names(pub(crate) Vec<AppName>);
 
@@ -87,29 +91,31 @@ fn leading_str(bytes: &[u8]) -> Option<&str> {
     str::from_utf8(bytes.split(|byte| *byte == 0).next()?).ok()
 }
 
-/// Sends the answer to [`Names`].
+/// Sends the reply to a [`Names`] message: one byte for each application.
 pub(crate) async fn send_states(stream: &mut (impl AsyncWrite + Unpin), states: &[Availability]) -> io::Result<()> {
     stream.write_all(&states.iter().map(|state| *state as u8).collect::<Vec<_>>()).await?;
     stream.flush().await
 }
 
-/// Receives the answer to `count` names. A state of a later version counts as [`Availability::Failing`].
+/// Receives the reply to a [`Names`] message with `count` names. An unknown state, which a later version may send,
+/// counts as [`Availability::Failing`].
 pub(crate) async fn receive_states(
     stream: &mut (impl AsyncRead + Unpin),
     count: usize,
 ) -> io::Result<Vec<Availability>> {
     let mut bytes = vec![0; count];
     stream.read_exact(&mut bytes).await?;
+
     let state = |byte: u8| Availability::ALL.into_iter().find(|state| *state as u8 == byte);
     Ok(bytes.into_iter().map(|byte| state(byte).unwrap_or(Availability::Failing)).collect())
 }
 
-/// The answer to a message.
+/// The one-byte reply to a [`Hello`] or an [`Open`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Status {
     /// The pass is accepted, or the application is connected.
     Connected = 0,
-    /// The pass was removed, or the connection to the application has failed.
+    /// The node was removed from the cluster, or the connect to the application has failed.
     Refused = 1,
     /// The node does not offer the application.
     Unknown = 2,
@@ -129,6 +135,7 @@ pub(crate) async fn receive<M: Message>(stream: &mut (impl AsyncRead + Unpin)) -
     if length > BODY_BYTES_MAX {
         return Err(malformed());
     }
+
     let mut body = vec![0; length];
     stream.read_exact(&mut body).await?;
     M::decode(&body).ok_or_else(malformed)
@@ -155,7 +162,7 @@ pub(crate) fn malformed() -> io::Error {
 /// For the fuzzer: reads any bytes as each kind of message.
 ///
 /// # Panics
-/// If a message has a second encoding, or if bytes beyond its end are read.
+/// If a decoded message encodes to different bytes, or if bytes beyond its end are read.
 #[cfg(feature = "testing")]
 pub fn check(bytes: &[u8]) {
     use std::task::{Context, Poll, Waker};
@@ -167,9 +174,11 @@ pub fn check(bytes: &[u8]) {
             assert!(bytes[2..bytes.len() - rest.len()].starts_with(&message.encode()));
         }
     }
+
     check_as::<Hello>(bytes);
     check_as::<Open>(bytes);
     check_as::<Names>(bytes);
+
     let _ = std::pin::pin!(receive_states(&mut &*bytes, 2)).poll(&mut Context::from_waker(Waker::noop()));
     let _ = std::pin::pin!(receive_status(&mut &*bytes)).poll(&mut Context::from_waker(Waker::noop()));
     crate::tls::check_server_name(bytes);
@@ -182,16 +191,20 @@ mod tests {
     #[test]
     fn format_of_the_tunnel() {
         use scrimp_model::testing::{Growth, check_format, check_text};
+
         let hello = Hello { purpose: Purpose::Watch, pass: Pass::clone(&scrimp_model::testing::backend().pass) };
         check_format("tunnel-hello", Growth::Bytes, hello.encode(), Hello::decode);
+
         let open = Open { app: "shop".parse().unwrap(), port: Port::new(8080).unwrap(), is_probe: true };
         check_format("tunnel-open", Growth::After(0), open.encode(), Open::decode);
+
         check_format(
             "tunnel-names",
             Growth::After(0),
             Names(vec!["db".parse().unwrap(), open.app]).encode(),
             Names::decode,
         );
+
         let states = Availability::ALL.iter().map(|state| format!("{} {state:?}\n", *state as u8));
         let answers: String = states
             .chain([Status::Connected, Status::Refused, Status::Unknown].map(|one| format!("{} {one:?}\n", one as u8)))

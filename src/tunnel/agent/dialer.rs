@@ -1,4 +1,4 @@
-//! The spares of this node at one balancer.
+//! Dials and keeps the spares (idle tunnel connections) of this node at one balancer.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::future::poll_fn;
@@ -27,26 +27,35 @@ use crate::relay::{self, Stream};
 use crate::tls::{self, Purpose};
 use crate::{DIALS_MAX, raise_descriptor_limit};
 
-/// Number of spares at a balancer that uses the tunnel. Until then, one spare shows that the tunnel works.
+/// Number of spares to keep once a balancer has used the tunnel. Before that, a single spare is enough to show that the
+/// tunnel works.
 const SPARES: usize = 4;
-/// Age at which further spares are closed.
+
+/// Age at which a spare is closed if there are more spares than needed.
 const SURPLUS_AGE_MAX: Duration = Duration::from_secs(60);
-/// A spare that ends sooner counts as a failure, so that a balancer that closes each one is not dialed in a loop.
+
+/// An unused spare that is closed within this time counts as a failed dial. The backoff then keeps this node from
+/// dialing in a tight loop if the balancer closes every spare.
 const LIFE_MIN: Duration = Duration::from_millis(500);
-/// The delays after failures. They do not apply when the balancer asks for a spare.
+
+/// The backoff after failed dials. It does not apply when the balancer requests a spare.
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(10));
-/// Timeout of the TCP connect. It allows for one lost SYN. A new connect is faster than the kernel's later retries.
+
+/// Timeout of the TCP connect. It allows for one lost SYN. After that, a new connect is faster than waiting for the
+/// kernel's next retransmission.
 pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_millis(2500);
-/// Timeout of the TLS handshake. A small machine needs seconds for a burst of them.
+
+/// Timeout of the TLS handshake. It is long, because a small machine needs seconds for a burst of handshakes.
 pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Number of connections from which the usual limit of 1,024 file descriptors is raised.
+
+/// Number of connections at which the usual limit of 1,024 file descriptors is raised.
 pub(crate) const MANY_CONNECTIONS: usize = 128;
 
 /// The balancers that have accepted the last dial of this process.
 static ACCEPTING: Mutex<BTreeSet<SocketAddr>> = Mutex::new(BTreeSet::new());
 
-/// Whether a balancer has accepted the last dial of this process. In an upgrade, balancers cannot tell that: both processes
-/// have the same pass.
+/// Whether any balancer has accepted the last dial of this process. During an upgrade, only the process itself knows
+/// this: the old and the new process have the same pass, so balancers cannot tell them apart.
 #[must_use]
 pub fn has_tunnel() -> bool {
     !ACCEPTING.lock().is_empty()
@@ -59,22 +68,23 @@ pub(super) struct Orders {
     pub(super) keeps_spares: bool,
     /// Whether the gossip says that the balancer is dead.
     pub(super) is_down: bool,
-    /// How many requests the balancer has sent.
+    /// How many requests for spares the balancer has sent. A change signals a new request.
     pub(super) requests: u64,
-    /// The number of waiting clients in the last one.
+    /// The number of waiting clients in the balancer's latest request for spares.
     pub(super) waiting: u16,
 }
 
-/// A connection that waits for the balancer.
+/// An idle tunnel connection, which waits until the balancer uses it.
 struct Spare {
     stream: Box<Stream>,
     dialed: Instant,
-    /// Whether the balancer has said since that it has no spare. Then this one is dead, or about to be used.
+    /// Whether the balancer has reported having no spare since this connection was dialed. If so, the connection is
+    /// either dead or about to be used, and no longer counts as a spare.
     is_doubted: bool,
 }
 
 impl Spare {
-    /// Closes the connection with `close_notify`, which tells the balancer that this node goes on.
+    /// Closes the connection with `close_notify`, so that the balancer does not conclude that this process has exited.
     fn close(mut self) {
         let _ = Pin::new(&mut *self.stream).poll_shutdown(&mut Context::from_waker(Waker::noop()));
     }
@@ -87,7 +97,7 @@ pub(super) struct Dialer {
     apps: watch::Receiver<Arc<LocalApps>>,
     relays: TaskTracker,
     orders: Orders,
-    /// The oldest first.
+    /// The idle connections, oldest first.
     spares: VecDeque<Spare>,
     dials: JoinSet<io::Result<Box<Stream>>>,
     /// The number of spares to keep.
@@ -119,12 +129,13 @@ impl Dialer {
         }
     }
 
-    /// Runs until the channel is closed, and then closes the spares.
+    /// Runs until the channel `orders` is closed, and then closes the spares.
     pub(super) async fn run(mut self, mut orders: watch::Receiver<Orders>) {
         loop {
             let due = self.adjust(Instant::now());
             tokio::select! {
-                // No relay may begin after the agent has ended: the process would not wait for it.
+                // Check the orders first, so that no relay starts after the agent has stopped. The exiting process
+                // would not wait for such a relay.
                 biased;
                 changed = orders.changed() => match changed {
                     Ok(()) => self.apply_orders(orders.get_and_update()),
@@ -139,10 +150,12 @@ impl Dialer {
         }
     }
 
-    /// Closes the spares. Dials in progress end first, because an aborted one would look like the exit of this process.
+    /// Closes the spares. Dials in progress are completed and then closed cleanly, because the balancer would take an
+    /// aborted dial for the exit of this process.
     async fn finish(mut self) {
         ACCEPTING.lock().remove(&self.balancer);
         self.spares.drain(..).for_each(Spare::close);
+
         while let Some(dialed) = self.dials.join_next().await {
             if let Ok(Ok(mut stream)) = dialed {
                 let _ = stream.shutdown().await;
@@ -157,6 +170,7 @@ impl Dialer {
             let trusted = self.spares.iter().filter(|spare| !spare.is_doubted).count();
             self.dial_up_to(self.target.saturating_sub(trusted));
         }
+
         while self.surplus_deadline().is_some_and(|due| due <= now) || self.spares.len() > DIALS_MAX + SPARES {
             if let Some(oldest) = self.spares.pop_front() {
                 oldest.close();
@@ -196,6 +210,7 @@ impl Dialer {
         if self.relays.len() + count >= MANY_CONNECTIONS {
             raise_descriptor_limit();
         }
+
         while self.dials.len() < count {
             self.dials.spawn(dial(self.balancer, Arc::clone(&self.credentials)));
         }
@@ -203,7 +218,7 @@ impl Dialer {
 
     fn finish_dial(&mut self, dialed: io::Result<Box<Stream>>) {
         match dialed {
-            // This ends no pause, because the balancer may still close the spare at once.
+            // A successful dial does not reset the backoff yet, because the balancer may still close the spare at once.
             Ok(stream) => {
                 ACCEPTING.lock().insert(self.balancer);
                 self.spares.push_back(Spare { stream, dialed: Instant::now(), is_doubted: false });
@@ -219,11 +234,13 @@ impl Dialer {
         }
     }
 
-    /// Handles a spare that the balancer has used or that has ended.
+    /// Handles a spare that is no longer idle: starts a relay if the balancer has used it, and backs off if the
+    /// balancer has closed it right after the dial.
     fn release(&mut self, spare: Spare, is_used: bool) {
         if !is_used && spare.dialed.elapsed() < LIFE_MIN {
             return self.back_off();
         }
+
         self.failures = 0;
         self.backoff_until = None;
 
@@ -242,15 +259,16 @@ impl Dialer {
     }
 }
 
-/// Takes out a spare that has got data (`true`) or has ended (`false`).
+/// Removes and returns a spare that has received data (`true`) or was closed (`false`).
 fn poll_spares(spares: &mut VecDeque<Spare>, cx: &mut Context<'_>) -> Poll<(Spare, bool)> {
-    // The balancer uses the newest one first.
+    // Poll the newest spare first, because that is the one that the balancer uses next.
     let ready = spares.iter_mut().enumerate().rev().find_map(|(index, spare)| {
         match Pin::new(&mut *spare.stream).poll_fill_buf(cx) {
             Poll::Ready(input) => Some((index, input.is_ok_and(|bytes| !bytes.is_empty()))),
             Poll::Pending => None,
         }
     });
+
     ready.and_then(|(index, is_used)| Some((spares.remove(index)?, is_used))).map_or(Poll::Pending, Poll::Ready)
 }
 

@@ -1,8 +1,8 @@
 //! Decides which processes of this machine may use the aliases.
 //!
-//! An alias leads to an application without `clients`, `users` or any other rule, and the application believes its
-//! `X-Forwarded-For`. So only the programs that apply the rules may connect: scrimp, and nginx or HAProxy. The kernel names the
-//! user of each client.
+//! A connection to an alias bypasses `clients`, `users` and all other access rules, and the application trusts its
+//! `X-Forwarded-For`. So only the programs that apply those rules may connect: scrimp, and nginx or HAProxy. The kernel
+//! reports the user of each client.
 
 use std::net::SocketAddr;
 
@@ -18,13 +18,13 @@ const REFUSED: Kind = Kind::new("alias-client", Alerting::Never);
 /// The nginx or HAProxy that connects to the aliases in generate mode.
 #[derive(Debug, Clone, Copy)]
 pub struct ExternalProxy {
-    /// The user of its workers, if that is known.
+    /// The user ID of its worker processes, if known.
     pub user: Option<u32>,
-    /// Whether it has ports for TCP applications.
+    /// Whether nginx or HAProxy has listen ports for TCP applications.
     pub serves_tcp: bool,
 }
 
-/// The check of the clients of all aliases. It has `None` in proxy mode.
+/// Checks the clients of all aliases. It holds the external proxy in generate mode, and `None` in proxy mode.
 #[derive(Debug, Default)]
 pub(crate) struct Gate(Mutex<Option<ExternalProxy>>);
 
@@ -35,8 +35,9 @@ impl Gate {
 
     /// Returns whether the socket at `client` may use `alias`, and reports a refusal.
     ///
-    /// A socket that is closed already has no user. nginx leaves such a socket if its own client only sends and closes. In
-    /// generate mode it passes if `is_open`: each process of this machine could reach the application through nginx too.
+    /// The kernel reports no user for a socket that is already closed. nginx leaves such a socket if its own client
+    /// only sends and closes. In generate mode such a socket is admitted if `is_open`, which means that any process of
+    /// this machine could reach the application through nginx anyway.
     pub(crate) fn admits(&self, protocol: IpProtocol, client: SocketAddr, alias: SocketAddr, is_open: bool) -> bool {
         let proxy = *self.0.lock();
         let Some(user) = user_of_client(protocol, client, alias) else {
@@ -47,6 +48,7 @@ impl Gate {
         if is_trusted {
             return true;
         }
+
         let remedy = match proxy {
             Some(_) => "set lb.generate.user if that is the user of nginx or HAProxy, or look for an intruder",
             None => "find that program, and let it use the application's listen port",

@@ -1,6 +1,6 @@
 //! Shares a number of connections fairly between nodes.
 //!
-//! One node may have all slots while no other needs them. When all are taken, a client takes the slot of the newest
+//! One node may have all slots while no other node needs them. When all are taken, a new client evicts the newest
 //! connection of the node that has the most. It waits instead if that would not make the shares more even.
 
 use std::io;
@@ -12,7 +12,7 @@ use scrimp_model::pass::PassDigest;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
-/// The slots for connections.
+/// A limited number of connection slots, shared fairly between nodes.
 #[derive(Debug)]
 pub(crate) struct Slots {
     limit: usize,
@@ -20,7 +20,7 @@ pub(crate) struct Slots {
     freed: Notify,
 }
 
-/// The token of a slot is cancelled when its connection is evicted.
+/// The slots in use, by node. The token of a slot is cancelled when its connection is evicted.
 type Taken = FairTable<PassDigest, CancellationToken>;
 
 impl Slots {
@@ -44,13 +44,15 @@ impl Slots {
         self.taken.lock().count_of(node)
     }
 
-    /// Returns a slot, or `None` if all are taken and `node` has its share.
+    /// Takes a slot for `node`. If all are taken, it evicts a connection of the node that has the most, or returns
+    /// `None` if `node` already has its fair share.
     pub(crate) fn try_take(self: &Arc<Self>, node: PassDigest) -> Option<Slot> {
         let mut taken = self.taken.lock();
         if taken.count() >= self.limit {
             let largest = taken.largest().filter(|largest| largest.count > taken.count_of(node) + 1)?;
             taken.remove(largest.newest)?.cancel();
         }
+
         let evicted = CancellationToken::new();
         let key = taken.insert_with(node, |_| evicted.clone());
         Some(Slot { slots: Arc::clone(self), key, evicted })
@@ -65,7 +67,7 @@ pub(crate) struct Slot {
 }
 
 impl Slot {
-    /// Runs `work`. Fails as soon as another node has got this slot.
+    /// Runs `work`. Aborts it with an error if the slot is evicted in favor of another node.
     pub(crate) async fn hold<T>(&self, work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
         let outcome = self.evicted.run_until_cancelled(work).await;
         outcome.unwrap_or_else(|| Err(io::Error::other("all slots are taken, and this node has the most")))
@@ -92,7 +94,9 @@ mod tests {
         let first = fill(1);
         let second = fill(2);
         assert_eq!([first.len(), second.len(), fill(1).len()], [7, 3, 0]);
+
         assert!(first.iter().enumerate().all(|(at, slot)| slot.evicted.is_cancelled() == (at >= 4)));
+
         drop((first, second));
         assert_eq!(slots.taken.lock().count(), 0);
     }

@@ -14,7 +14,7 @@ use crate::aliases::slots::Slots;
 
 const MOMENT: Duration = Duration::from_millis(20);
 
-/// Listeners with 4 slots, for the nodes `web-1` and `web-2`. Only the first has a tunnel.
+/// Alias listeners with 4 connection slots, for the nodes `web-1` and `web-2`. Only `web-1` has a tunnel.
 struct FakeNginx {
     aliases: [SocketAddr; 2],
     pools: watch::Sender<Arc<Pools>>,
@@ -36,23 +36,26 @@ impl FakeNginx {
             ..template.clone()
         });
         roster.members.extend(nodes.clone());
+
         let mut inputs = PoolInputs::default();
-        // Tests that run at the same time get other aliases.
+        // Use a unique secret, so that tests that run in parallel get different aliases.
         inputs.machine.alias_secret = pair.target.node_address.port().into();
         let pools = Pools::default().next(&roster, &inputs, Instant::now());
         let aliases = nodes.map(|node| pools.addresses[&(node.id, pair.target.app.clone(), PORT)]);
+
         let mut listeners = AliasListeners::new(Arc::clone(&pair.tunnels), TaskTracker::new(), PATIENCE);
         listeners.linger = linger;
         listeners.slots.set(Arc::new(Slots::new(4))).unwrap();
         let pools = watch::Sender::new(Arc::new(pools));
         let task =
             AbortOnDropHandle::new(tokio::spawn(listeners.clone().run(pools.subscribe(), watch::Sender::default())));
+
         let nginx = Self { aliases, pools, listeners, _task: task };
         nginx.wait_for_endpoints(1).await;
         nginx
     }
 
-    /// Waits until this many endpoints of the pools have an open alias.
+    /// Waits until `count` endpoints of the pools have an open alias.
     async fn wait_for_endpoints(&self, count: usize) {
         wait_until(async || self.listeners.sockets().unwrap().len() == count).await;
     }
@@ -86,8 +89,10 @@ async fn node_that_holds_all_places_gives_way_to_another() {
     for _ in 0..4 {
         held.push(nginx.connect(&pair, 0).await);
     }
+
     let mut waiting = TcpStream::connect(nginx.aliases[0]).await.unwrap();
     assert!(timeout(5 * MOMENT, pair.app.accept()).await.is_err(), "the limit holds");
+
     tokio::spawn(relay::serve(Box::new(pair.add_spare_of("web-2").await), pair.apps.get()));
     nginx.wait_for_endpoints(2).await;
     let other = nginx.connect(&pair, 1).await;
@@ -95,6 +100,7 @@ async fn node_that_holds_all_places_gives_way_to_another() {
     for (client, app) in &mut held[..3] {
         exchange(client, app).await;
     }
+
     drop(other);
     exchange(&mut waiting, &mut patiently(pair.app.accept()).await.unwrap().0).await;
 }
@@ -106,8 +112,10 @@ async fn alias_outlasts_its_endpoint_for_a_while() {
     let nginx = FakeNginx::start(&pair, linger).await;
     let began = Instant::now();
     patiently(nginx.listeners.wait_until_none_lingers()).await;
+
     nginx.pools.send_replace(Arc::default());
     nginx.wait_for_endpoints(0).await;
+
     let refused = async {
         nginx.wait_until_refused().await;
         began.elapsed()
@@ -124,9 +132,11 @@ async fn alias_outlasts_its_endpoint_for_a_while() {
 async fn former_alias_serves_until_its_node_is_removed() {
     let pair = Pair::start(Protocol::Http).await;
     let nginx = FakeNginx::start(&pair, 10 * PATIENCE).await;
+
     nginx.pools.send_replace(Arc::default());
     nginx.wait_for_endpoints(0).await;
     nginx.connect(&pair, 0).await;
+
     pair.tunnels.restrict(Arc::new(holder(&[KEY])), Arc::new(removed("web-1")));
     assert!(pair.tunnels.connected().get().is_empty(), "the tunnel ends at once");
     nginx.wait_until_refused().await;
@@ -145,11 +155,14 @@ async fn relayed(pair: &Pair) -> (TcpStream, TcpStream, tokio::task::JoinHandle<
 async fn relay_outlasts_a_half_close_but_not_its_client() {
     let pair = Pair::start(Protocol::Tcp).await;
     let (mut client, mut app, relay) = relayed(&pair).await;
+
     client.shutdown().await.unwrap();
     assert_eq!(patiently(app.read(&mut [0])).await.unwrap(), 0);
+
     sleep(10 * MOMENT).await;
     app.write_u8(5).await.unwrap();
     assert_eq!(patiently(client.read_u8()).await.unwrap(), 5);
+
     relay::reset_on_close(&client);
     drop(client);
     patiently(relay).await.unwrap().unwrap();
@@ -164,6 +177,7 @@ async fn relay_to_a_backend_that_does_not_read_ends_with_its_client() {
     while let Ok(written) = timeout(10 * MOMENT, client.write_all(&bytes)).await {
         written.unwrap();
     }
+
     relay::reset_on_close(&client);
     drop(client);
     let _ = patiently(relay).await.unwrap();

@@ -1,7 +1,8 @@
-//! The TLS keys that follow from a backend key, and their verifiers. This module does no I/O.
+//! The TLS keys that are derived from a backend key, and their verifiers. This module does no I/O.
 //!
-//! During a key rotation, a node with several cluster keys has one backend key for each. Its SNI names them all by their
-//! tags. The balancer takes the first one that it can derive, and names it as the CA in its `CertificateRequest`.
+//! During a key rotation, a node with several cluster keys has one backend key for each. Its SNI lists the tags of all
+//! of them. The balancer chooses the first key that it can derive, and sends its tag as the CA name in the
+//! `CertificateRequest`.
 
 use std::sync::Arc;
 use std::{fmt, io};
@@ -21,10 +22,11 @@ use super::PROVIDER;
 
 /// The bytes in front of the seed in an Ed25519 private key in PKCS #8 (RFC 8410, 10.3).
 const PKCS8_PREFIX: [u8; 16] = [0x30, 0x2e, 2, 1, 0, 0x30, 5, 6, 3, 0x2b, 0x65, 0x70, 4, 0x22, 4, 0x20];
+
 /// The last label of the SNI.
 const SUFFIX: &str = ".scrimp";
 
-/// A public name of a backend key.
+/// A public identifier of a backend key, derived from the key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Tag(u64);
 
@@ -47,7 +49,7 @@ pub(super) struct Name {
 }
 
 impl Name {
-    /// Returns `None` if the name has another form.
+    /// Parses an SNI. Returns `None` if it does not have the form `DIGEST.TAG.scrimp`.
     pub(super) fn parse(text: &str) -> Option<Self> {
         let mut labels = text.strip_suffix(SUFFIX)?.split('.');
         let pass = PassDigest(u128::from_str_radix(labels.next()?, 16).ok()?.to_be_bytes());
@@ -55,7 +57,8 @@ impl Name {
         Some(Self { pass, tags })
     }
 
-    /// Returns the first named key that follows from one of these cluster keys.
+    /// Returns the first backend key listed in this SNI that is derived from one of `cluster_keys`, or `None` if there
+    /// is none.
     pub(super) fn find_key(&self, cluster_keys: &[ClusterKey]) -> Option<BackendKey> {
         let keys = cluster_keys.iter().map(|cluster_key| BackendKey::of(self.pass, cluster_key));
         let listed = keys.filter_map(|key| {
@@ -82,7 +85,7 @@ pub(crate) fn check_server_name(bytes: &[u8]) {
     }
 }
 
-/// The key pairs of both sides that follow from one backend key.
+/// The key pairs of the node and of the balancer, both derived from one backend key.
 #[derive(Debug)]
 pub(super) struct Keys {
     tag: Tag,

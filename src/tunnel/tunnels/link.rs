@@ -16,18 +16,25 @@ use crate::DIALS_MAX;
 use crate::shared_time::SharedTime;
 use crate::socket::{Handle, Source};
 
-/// Number of spares that a node may have without being asked. It needs 4 for each of two processes during an upgrade.
+/// Number of spares that a node may have without a request from the balancer. During an upgrade it needs 8: 4 for each
+/// of its two processes.
 const UNASKED_SPARES_MAX: usize = 16;
-/// Time without data after which a tunnel no longer delivers. Without a spare, the node then has no tunnel. It allows for
-/// two lost SYNs, or for retransmissions behind a long queue.
+
+/// Time without received data after which a tunnel counts as silent. A silent tunnel without a spare is closed. The
+/// value allows for two lost SYNs, or for retransmissions behind a long queue.
 const SILENCE_MAX: Duration = Duration::from_secs(5);
-/// The longest wait for a new connection while the old ones deliver data. A firewall may block only new ones.
+
+/// The longest wait for a new tunnel connection while existing ones still deliver data. It needs a limit, because a
+/// firewall may block only new connections.
 pub(super) const WAIT_MAX: Duration = Duration::from_secs(30);
-/// Interval of the requests for spares while clients wait. A request may get lost.
+
+/// Interval at which a request for spares is repeated while clients wait, in case the request was lost.
 const URGENT_INTERVAL: Duration = Duration::from_millis(200);
-/// Interval of the requests while no client waits.
+
+/// Interval at which a request for spares is repeated while no client waits.
 const IDLE_INTERVAL: Duration = Duration::from_secs(1);
-/// Time after the start of a new process in which the one that it replaces may still offer spares.
+
+/// Time after the start of a backend's new process during which its old process may still dial spares.
 const TAKEOVER_MAX: Duration = Duration::from_secs(15);
 
 /// The connections of one node.
@@ -35,7 +42,7 @@ const TAKEOVER_MAX: Duration = Duration::from_secs(15);
 pub(super) struct Link {
     /// `None` until the first spare has arrived.
     pass: Option<Arc<Pass>>,
-    /// The oldest first.
+    /// The idle connections, oldest first.
     spares: VecDeque<Watched>,
     /// The clients that wait for a spare, the oldest first.
     waiters: VecDeque<oneshot::Sender<Spare>>,
@@ -52,11 +59,13 @@ pub(super) struct Link {
     round_trips: [Duration; 2],
     /// The key of the newest spare.
     key: Option<BackendKey>,
-    /// The node's address in the roster, and the one before it.
+    /// The node's address in the roster.
     address: Option<IpAddr>,
+    /// The node's previous address, until the connections from there have been reset.
     former_address: Option<IpAddr>,
-    /// The node's newest run, and when it has followed another one.
+    /// The node's newest run, which changes with each start of its process.
     run: Option<NodeId>,
+    /// When the newest run replaced an older one. Cleared after [`TAKEOVER_MAX`].
     replaced_at: Option<Instant>,
 }
 
@@ -83,7 +92,7 @@ enum Supply {
     Down,
     /// The node has a spare.
     Stocked,
-    /// The node has had no spare since this time. The next one should be on its way.
+    /// The node has had no spare since this time, but is expected to dial a new one.
     EmptySince(Instant),
 }
 
@@ -110,18 +119,20 @@ impl Link {
         self.spares.drain(..self.spares.len().saturating_sub(count));
     }
 
-    /// Whether the link has nothing that must be remembered.
+    /// Whether the node has neither a tunnel nor connections in use, so that the link can be dropped.
     pub(super) fn is_unused(&self) -> bool {
         !self.is_connected() && self.handles().next().is_none()
     }
 
-    /// Gives a new spare to the client that has waited longest, or keeps it. `watcher` starts the task for a kept one.
+    /// Gives a new spare to the client that has waited longest, or stores it if no client waits. For a stored spare, it
+    /// calls `watcher` to spawn the task that notices when the connection closes.
     pub(super) fn add(&mut self, mut spare: Spare, id: u64, watcher: impl FnOnce() -> AbortOnDropHandle<()>) {
         let now = spare.arrived;
         self.pass = Some(Arc::clone(&spare.pass));
         self.record_round_trip(spare.round_trip);
         self.follow_source(&spare.source);
         self.supply = Supply::Stocked;
+
         while let Some(waiter) = self.waiters.pop_front() {
             match waiter.send(spare) {
                 Ok(()) => {
@@ -131,6 +142,7 @@ impl Link {
                 Err(unused) => spare = unused,
             }
         }
+
         if self.spares.len() >= UNASKED_SPARES_MAX + self.allowance {
             self.spares.pop_front();
         }
@@ -141,12 +153,14 @@ impl Link {
         self.round_trips = [self.round_trips[1], newest];
     }
 
-    /// Returns the shorter round trip of the last two handshakes. A single one may have lost a packet.
+    /// Returns the shorter round trip of the last two handshakes, because a lost packet can inflate a single
+    /// measurement.
     pub(super) fn round_trip(&self) -> Duration {
         self.round_trips[0].min(self.round_trips[1])
     }
 
-    /// Retires the connections that a new spare shows to be outdated.
+    /// Retires the connections in use that have become outdated, if a new spare shows that the node has a new key or
+    /// address.
     fn follow_source(&mut self, new: &Source) {
         let has_new_key = self.key.replace(new.key.clone()).is_some_and(|old| old != new.key);
         if has_new_key {
@@ -173,7 +187,8 @@ impl Link {
         }
     }
 
-    /// Notes the time if the last spare is gone. The node replaces a used spare without a request.
+    /// Records that the node has run out of spares, if it just has. If no client waits, the next request for spares is
+    /// delayed, because the node replaces a used spare by itself.
     fn note_shortage(&mut self, now: Instant) {
         if self.has_spare() || self.supply != Supply::Stocked {
             return;
@@ -196,16 +211,17 @@ impl Link {
         silent_at.checked_duration_since(now).filter(|remaining| !remaining.is_zero())
     }
 
-    /// Enters a connection into the table of those in use.
+    /// Adds a connection to the table of connections in use. It stays there until the returned handle is dropped.
     pub(super) fn register(&mut self, socket: std::net::TcpStream, source: Source) -> Arc<Handle> {
         let handle = Arc::new(Handle::new(socket, source, Arc::clone(&self.last_data)));
 
         // Remove closed connections only when the table is full.
         if self.in_use.len() == self.in_use.capacity() {
             self.in_use.retain(|handle| handle.strong_count() > 0);
-            // At least as many connections as remain are added before the next pass.
+            // Leave room for as many new entries as remain, so that the cleanup takes amortized constant time.
             self.in_use.reserve(self.in_use.len());
         }
+
         self.in_use.push(Arc::downgrade(&handle));
         handle
     }
@@ -214,7 +230,8 @@ impl Link {
         self.in_use.iter().filter_map(Weak::upgrade)
     }
 
-    /// Ready when the spare with this id is gone. Removes it if it has ended, or if the node has sent data unasked.
+    /// Returns `Ready` when the spare with this id is gone. Removes the spare if its connection has closed, or if the
+    /// node has sent unexpected data on it.
     pub(super) fn poll_spare(&mut self, id: u64, cx: &mut Context<'_>) -> Poll<()> {
         if let Some(index) = self.spares.iter().position(|watched| watched.id == id) {
             let loss = ready!(self.spares[index].spare.poll_input(cx)).err().unwrap_or(Loss::Broken);
@@ -224,7 +241,8 @@ impl Link {
         Poll::Ready(())
     }
 
-    /// Draws the conclusions from a spare that was lost at `time` or later.
+    /// Updates the link after a spare was lost. If the connection broke, the other spares that arrived before `time`
+    /// are presumed dead too.
     pub(super) fn record_loss(&mut self, loss: Loss, time: Instant) {
         match loss {
             Loss::Exited if self.spares.is_empty() => self.close(),
@@ -233,7 +251,8 @@ impl Link {
         }
     }
 
-    /// Drops the spares that arrived before `time`, and keeps the connections in use from being reused.
+    /// Handles a possible change of the network path: drops the spares that arrived before `time`, and keeps the
+    /// connections in use from being reused.
     fn distrust(&mut self, time: Instant) {
         self.spares.retain(|watched| watched.spare.arrived > time);
         self.handles().for_each(|handle| handle.mark_stale());
@@ -250,7 +269,7 @@ impl Link {
         self.supply = Supply::Down;
     }
 
-    /// Ends the spares and the connections in use that `is_cut` selects.
+    /// Closes the spares, and resets the connections in use, for which `is_cut` returns true.
     pub(super) fn cut(&mut self, is_cut: impl Fn(&Pass, &Source) -> bool) {
         let Some(pass) = self.pass.clone() else { return };
         self.handles().filter(|handle| is_cut(&pass, &handle.source)).for_each(|handle| handle.cut());
@@ -258,7 +277,8 @@ impl Link {
         self.note_shortage(Instant::now());
     }
 
-    /// Notes the node's address in the roster. A change of the family says nothing: the node may have both.
+    /// Records the node's address in the roster, and drops its spares if the address has changed. A switch between IPv4
+    /// and IPv6 does not count as a change, because the node may have both addresses.
     pub(super) fn follow_address(&mut self, address: IpAddr, now: Instant) {
         let address = address.to_canonical();
         let former = self.address.replace(address);
@@ -270,8 +290,11 @@ impl Link {
         }
     }
 
-    /// Notes the node's newest run. After an upgrade, its old process exits when its connections have ended, so they must not
-    /// be reused. A connection does not say which process has it, so all are retired for a while. Call this every second.
+    /// Records the node's newest run (start of its process). Call this every second.
+    ///
+    /// After an upgrade, the node's old process exits only when its connections have closed, so they must not be
+    /// reused. The balancer cannot tell which process a connection belongs to, so it marks all as stale for
+    /// [`TAKEOVER_MAX`].
     pub(super) fn follow_run(&mut self, run: NodeId, now: Instant) {
         if self.run.replace(run).is_some_and(|former| former != run) {
             self.replaced_at = Some(now);
@@ -285,7 +308,7 @@ impl Link {
         }
     }
 
-    /// Returns the number of waiting clients if a request for spares is due.
+    /// Returns the number of waiting clients if a request for spares is due, and records the request as sent.
     pub(super) fn request(&mut self, now: Instant) -> Option<u16> {
         self.waiters.retain(|waiter| !waiter.is_closed());
         let waiting = self.waiters.len().min(DIALS_MAX);
@@ -301,7 +324,7 @@ impl Link {
         u16::try_from(waiting).ok()
     }
 
-    /// Returns when the last request must be repeated, or `None` if none is open.
+    /// Returns when the last request for spares must be repeated, or `None` if no request is pending.
     pub(super) fn next_request(&self) -> Option<Instant> {
         if self.has_spare() {
             return None;
@@ -311,7 +334,8 @@ impl Link {
         self.last_request.map(|last| last.at + interval)
     }
 
-    /// Gives up the tunnel if it has had no spare for too long. Returns when to call this again.
+    /// Closes the tunnel if it has had no spare for too long. Returns when to call this again, or `None` if no timeout
+    /// is running.
     pub(super) fn expire(&mut self, now: Instant) -> Option<Instant> {
         let Supply::EmptySince(since) = self.supply else { return None };
         let silent_since = self.last_data.get().map_or(since, |last_data| last_data.max(since));

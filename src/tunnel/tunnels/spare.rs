@@ -17,19 +17,25 @@ use crate::socket::{KEEPALIVE, Socket, Source};
 use crate::tls::Accepted;
 use crate::wire::{self, Open, Status};
 
-/// A spare is dead if the backend's kernel acknowledges nothing for 3 round trips, but at least for this time.
+/// Lower limit of the ACK timeout. When a spare is used, it counts as dead if the backend's kernel acknowledges nothing
+/// for 3 round trips, but at least for this time.
 const ACK_TIMEOUT_MIN: Duration = Duration::from_millis(300);
-/// The limit for that timeout. A busy backend makes the round trip of the handshake look longer than it is.
+
+/// Upper limit of the ACK timeout, which is derived from the round trip of the handshake. A busy backend makes that
+/// round trip look longer than it is.
 const ACK_TIMEOUT_MAX: Duration = Duration::from_secs(2);
-/// The limit while other connections of the backend deliver data. The acknowledgement may wait in a queue behind it.
+
+/// Upper limit of the ACK timeout while other connections of the backend deliver data, because the ACK may be queued
+/// behind that data.
 const ACK_TIMEOUT_BEHIND_DATA: Duration = Duration::from_secs(4);
 
-/// A spare is given up after this silence, so that a blocked tunnel is noticed without a visitor. That costs no request.
+/// An idle spare is closed if the backend acknowledges nothing for this time. The balancer thus notices a blocked
+/// tunnel even without clients. Closing an idle spare fails no request, so the timeout can be short.
 const SPARE_SILENCE_MAX: Duration = Duration::from_secs(11);
 const SPARE_KEEPALIVE: TcpKeepalive =
     TcpKeepalive::new().with_time(Duration::from_secs(6)).with_interval(Duration::from_secs(1));
 
-/// A connection that waits for its use.
+/// An idle tunnel connection, which waits until a client needs it.
 #[derive(Debug)]
 pub(super) struct Spare {
     pub(super) stream: Box<TlsStream<Socket>>,
@@ -40,12 +46,12 @@ pub(super) struct Spare {
     pub(super) round_trip: Duration,
 }
 
-/// How a spare has ended.
+/// How a spare was lost.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Loss {
-    /// The backend has closed it with `close_notify`, and goes on.
+    /// The backend has closed the connection with `close_notify`, and keeps running.
     Closed,
-    /// The backend's kernel has closed it, because the process has ended.
+    /// The backend's kernel has closed the connection without `close_notify`, because the process has exited.
     Exited,
     /// The connection was reset, or has timed out. The path to the backend may have changed.
     Broken,
@@ -57,12 +63,14 @@ impl Spare {
         let source = Source { ip: stream.get_ref().0.tcp.peer_addr()?.ip().to_canonical(), key };
         let _ = SockRef::from(&stream.get_ref().0.tcp).set_tcp_keepalive(&SPARE_KEEPALIVE);
         let spare = Self { stream: Box::new(stream), pass, source, arrived: Instant::now(), round_trip };
-        // Keepalive alone is not enough. It does not run while the end of the handshake is unacknowledged.
+
+        // Set `TCP_USER_TIMEOUT` too, because the kernel sends no keepalive probes while the last data of the handshake
+        // is unacknowledged.
         spare.set_ack_timeout(Some(SPARE_SILENCE_MAX));
         Ok(spare)
     }
 
-    /// Ready when data has arrived, or when the connection has ended.
+    /// Returns `Ready` when data has arrived, or with the kind of loss when the connection has closed.
     pub(super) fn poll_input(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Loss>> {
         Poll::Ready(match ready!(Pin::new(&mut *self.stream).poll_fill_buf(cx)) {
             Ok([]) => Err(Loss::Closed),
@@ -77,8 +85,11 @@ impl Spare {
     pub(super) async fn request_open(&mut self, open: &Open) -> Result<Status, Loss> {
         let ack_timeout = (3 * self.round_trip).clamp(ACK_TIMEOUT_MIN, ACK_TIMEOUT_MAX);
         self.set_ack_timeout(Some(ack_timeout));
-        // After a failed write, the read tells how the connection has ended.
+
+        // Ignore a failed write: the read below reports how the connection was lost.
         let _ = wire::send(&mut self.stream, open).await;
+
+        // Wait for the reply in short steps, so that the ACK timeout can be extended between them.
         let began = Instant::now();
         while began.elapsed() < ACK_TIMEOUT_BEHIND_DATA {
             if let Ok(input) = timeout(ACK_TIMEOUT_MIN / 3, poll_fn(|cx| self.poll_input(cx))).await {
@@ -93,6 +104,8 @@ impl Spare {
             self.set_ack_timeout(Some(limit.min(ACK_TIMEOUT_BEHIND_DATA)));
         }
         poll_fn(|cx| self.poll_input(cx)).await?;
+
+        // The reply has arrived, so switch to the more tolerant timeouts of a connection in use.
         self.set_ack_timeout(None);
         let _ = SockRef::from(&self.stream.get_ref().0.tcp).set_tcp_keepalive(&KEEPALIVE);
 

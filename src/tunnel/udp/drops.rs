@@ -9,7 +9,8 @@ use parking_lot::Mutex;
 use scrimp_report::log::Limiter;
 use tracing::warn;
 
-/// All connections share these, so that new connections cannot fill the log.
+/// The number of dropped datagrams. All connections share this counter and the rate limit of the warnings, so that
+/// opening new connections cannot flood the log.
 pub(super) static DROPPED: AtomicUsize = AtomicUsize::new(0);
 static WARNINGS: LazyLock<Mutex<Limiter>> = LazyLock::new(Mutex::default);
 

@@ -25,7 +25,7 @@ impl<T> Flows<T> {
         self.table.is_empty()
     }
 
-    /// Notes that a flow has carried a datagram, and returns it. Returns `None` if it is unknown.
+    /// Records that a flow has carried a datagram, and returns its value. Returns `None` if the flow is unknown.
     pub(super) fn touch(&mut self, flow: Flow, now: Instant) -> Option<&T> {
         let (last_use, value) = self.table.get_mut(&flow)?;
         *last_use = now;
@@ -73,6 +73,7 @@ mod tests {
         flows.touch(flow(1), at(2));
         flows.add(flow(3), (), at(3));
         assert_eq!(flows.touch(flow(2), at(3)), None, "the limit has not evicted it");
+
         flows.expire(at(12), Duration::from_secs(10));
         assert_eq!([1, 3].map(|port| flows.touch(flow(port), at(12)).is_some()), [false, true]);
     }

@@ -9,10 +9,11 @@
 
 use std::net::{Ipv4Addr, SocketAddrV4};
 
-/// Identifies a flow. It is only a name to the backend, which never sends to this address.
+/// Identifies a flow by the address of its client socket on the balancer. The backend treats it as an opaque ID, and
+/// never sends to this address.
 pub(crate) type Flow = SocketAddrV4;
 
-/// A frame from the backend with this flow says that the application has refused a datagram.
+/// A reserved flow ID. With a frame for it, the backend reports that the application has refused a datagram.
 pub(crate) const REFUSED: Flow = SocketAddrV4::new(Ipv4Addr::UNSPECIFIED, 0);
 
 const HEADER_BYTES: usize = 8;
@@ -37,7 +38,7 @@ pub(crate) fn decode<'a>(bytes: &mut &'a [u8]) -> Option<(Flow, &'a [u8])> {
 /// Decodes any bytes as frames, for the fuzzer.
 ///
 /// # Panics
-/// If the frames have another encoding than the bytes that they were read from.
+/// If the decoded frames encode to different bytes than they were read from.
 #[cfg(any(test, feature = "testing"))]
 pub fn check_frames(bytes: &[u8]) {
     let mut rest = bytes;
@@ -58,6 +59,7 @@ mod tests {
         for datagram in [&[][..], b"ping", &[7; 65_535]] {
             let mut bytes = Vec::new();
             encode(flow, datagram, &mut bytes);
+
             assert!((0..bytes.len()).all(|length| decode(&mut &bytes[..length]).is_none()));
             assert_eq!(decode(&mut &bytes[..]), Some((flow, datagram)));
             check_frames(&bytes);
@@ -67,8 +69,10 @@ mod tests {
     #[test]
     fn format_of_a_frame() {
         use scrimp_model::testing::{Growth, check_format};
+
         let mut frame = Vec::new();
         encode(Flow::new(Ipv4Addr::LOCALHOST, 40_000), b"ping", &mut frame);
+
         check_format("tunnel-udp", Growth::Never, frame, |mut bytes| {
             decode(&mut bytes).map(|(flow, data)| (flow, data.to_vec()))
         });

@@ -1,4 +1,4 @@
-//! The parts of a tunnel connection for UDP that both of its ends have: the queue of frames, and the table of flows.
+//! The state that both ends of a tunnel connection for UDP need: the queue of outgoing frames, and the table of flows.
 
 use std::io::{self, ErrorKind};
 use std::time::{Duration, Instant};
@@ -13,15 +13,17 @@ use super::frame::{self, Flow};
 
 /// Datagrams are dropped while this many bytes wait for the connection.
 const QUEUE_BYTES_MAX: usize = 256 * 1024;
+
 /// Minimum free space for one read. It is the size of a TLS record.
 const READ_BYTES: usize = 16 * 1024;
+
 /// Minimum interval between two searches for idle flows.
 const SWEEP_MIN: Duration = Duration::from_millis(100);
 
-/// One end of a connection. `T` is the state of a flow.
+/// One end of a tunnel connection for UDP. `T` is the state of a flow.
 #[derive(Debug)]
 pub(super) struct Link<T> {
-    /// Names the application in warnings.
+    /// The description of the application, for warnings.
     app: String,
     pub(super) flows: Mutex<Flows<T>>,
     queue: Mutex<Vec<u8>>,
@@ -44,8 +46,8 @@ impl<T> Link<T> {
         }
     }
 
-    /// Writes the queued datagrams to `stream`, and gives those from there to `deliver`. Returns when the connection has
-    /// ended.
+    /// Writes the queued datagrams to `stream`, and passes the datagrams that arrive on it to `deliver`. Returns when
+    /// the connection has closed.
     pub(super) async fn run(
         &self,
         stream: impl AsyncRead + AsyncWrite,
@@ -56,11 +58,12 @@ impl<T> Link<T> {
             ended = read(reader, deliver) => ended,
             ended = self.write(writer) => ended,
         };
+
         self.count_lost(ended.as_ref().err().map_or(ErrorKind::UnexpectedEof, io::Error::kind));
         ended
     }
 
-    /// Counts the datagrams that are lost because the connection has ended with `error`.
+    /// Counts the datagrams that are lost because the connection has failed with `error`.
     fn count_lost(&self, error: ErrorKind) {
         let queue = self.queue.lock();
         let mut rest = &queue[..];
@@ -81,7 +84,8 @@ impl<T> Link<T> {
         }
     }
 
-    /// Waits for a quarter of `idle`, and removes the flows that have been idle for all of it. Returns whether any is left.
+    /// Sleeps for a quarter of `idle`, and then removes the flows that have been idle for at least `idle`. Returns
+    /// whether any flow is left.
     pub(super) async fn sweep(&self, idle: Duration) -> bool {
         tokio::time::sleep((idle / 4).max(SWEEP_MIN)).await;
         let mut flows = self.flows.lock();
@@ -91,13 +95,14 @@ impl<T> Link<T> {
 }
 
 async fn read(mut reader: impl AsyncRead + Unpin, mut deliver: impl FnMut(Flow, &[u8])) -> io::Result<()> {
-    // Between reads, it holds less than one frame.
+    // Between reads, the buffer holds at most one incomplete frame.
     let mut buffer = Vec::new();
     loop {
         buffer.reserve(READ_BYTES);
         if reader.read_buf(&mut buffer).await? == 0 {
             return Ok(());
         }
+
         let mut rest = &buffer[..];
         while let Some((flow, datagram)) = frame::decode(&mut rest) {
             deliver(flow, datagram);
@@ -116,6 +121,7 @@ mod tests {
         (0..1000).for_each(|_| link.send(frame::REFUSED, &[0; 1016]));
         assert_eq!(link.queue.lock().len(), QUEUE_BYTES_MAX);
         assert!(drops::DROPPED.load(std::sync::atomic::Ordering::Relaxed) >= 744, "256 datagrams fit");
+
         link.count_lost(ErrorKind::ConnectionReset);
         assert!(drops::DROPPED.load(std::sync::atomic::Ordering::Relaxed) >= 1000);
     }

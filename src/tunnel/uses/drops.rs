@@ -19,7 +19,7 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 /// How long the status keeps showing lost data after the last dropped connection.
 const SHOWN: Duration = Duration::from_secs(600);
 
-/// Programs have written data that did not arrive, and have seen no error.
+/// The problem that programs have written data that did not arrive, and have seen no error.
 const LOST: Kind = Kind::new("use-data-lost", Alerting::Never);
 
 /// The dropped connections to one application.
@@ -30,7 +30,7 @@ struct Counts {
     with_data: u64,
 }
 
-/// The counts since the last 10 minutes without a drop.
+/// The counts of dropped connections, by application. They are reset after 10 minutes without a drop.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Drops(watch::Sender<BTreeMap<AppName, Counts>>);
 
@@ -43,16 +43,19 @@ impl Drops {
         });
     }
 
-    /// Returns the task that sets the problem, and warns at most once a minute. It never ends.
+    /// Returns the task that reports lost data as a problem, and logs a warning at most once a minute. The task never
+    /// returns.
     pub(super) fn report(&self) -> impl Future<Output = ()> + use<> {
         let counts = self.0.clone();
         async move {
             let mut changes = counts.subscribe();
             let mut warnings = Limiter::default();
+
             loop {
                 if timeout(SHOWN, changes.changed()).await.is_err() {
                     counts.send_replace(BTreeMap::new());
                 }
+
                 let apps = changes.get_and_update();
                 let with_lost_data = apps.iter().filter(|(_, counts)| counts.with_data > 0);
                 LOST.set(with_lost_data.map(|(app, counts)| data_lost(app, counts.with_data)));

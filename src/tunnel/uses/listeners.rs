@@ -18,7 +18,7 @@ use tokio::time::sleep;
 
 use crate::aliases::BACKLOG;
 
-/// Interval of the attempts to open a socket again.
+/// Interval of the attempts to reopen a socket that has failed, or whose file was deleted.
 const REPAIR_INTERVAL: Duration = Duration::from_secs(1);
 
 /// One listening socket.
@@ -38,11 +38,13 @@ pub(super) struct FileId {
 
 type Sockets = Result<Vec<Arc<Listener>>, Failure>;
 
-/// The listeners of all `[[use]]` of a node. A socket closes when the last copy is dropped.
+/// The listeners for all `[[use]]` entries of a node. Clones share the sockets, and a socket closes when the last clone
+/// that has it is dropped.
 #[derive(Debug, Clone, Default)]
 pub struct UseListeners(pub(super) Vec<(Use, Sockets)>);
 
-/// Whether the sockets are open, and programs find them. The file of a Unix socket may have been deleted.
+/// Whether the sockets of a `[[use]]` entry are open and reachable. A Unix socket is unreachable if its file was
+/// deleted or replaced.
 fn works((Use { address, .. }, sockets): &(Use, Sockets)) -> bool {
     let is_reachable = |listener: &Arc<Listener>| match (&**listener, address) {
         (Listener::Unix(_, file), LocalAddress::Unix(path)) => file.is_some() && *file == file_at(path),
@@ -56,7 +58,7 @@ fn file_at(path: &Path) -> Option<FileId> {
 }
 
 impl UseListeners {
-    /// Returns the listeners for `uses`. It keeps the sockets that work, and opens the others.
+    /// Returns the listeners for `uses`. It reuses the existing sockets that still work, and opens the missing ones.
     #[must_use]
     pub fn next(&self, uses: &[Use]) -> Self {
         let sockets = |entry: &Use| match self.0.iter().find(|old| old.0.address == entry.address && works(old)) {
@@ -66,7 +68,8 @@ impl UseListeners {
         Self(uses.iter().map(|entry| (entry.clone(), sockets(entry))).collect())
     }
 
-    /// Waits until a socket that does not work can be opened, or fails in another way. Returns the new listeners.
+    /// Retries broken sockets every second, and returns the new listeners when one has opened or fails with a different
+    /// error. Also returns them if the file of a Unix socket has disappeared.
     pub(super) async fn wait_for_repair(&self) -> Self {
         let can_change =
             self.0.iter().any(|(entry, sockets)| sockets.is_err() || matches!(entry.address, LocalAddress::Unix(_)));
@@ -95,13 +98,15 @@ impl UseListeners {
         self.0.iter().filter_map(|(entry, sockets)| Some((entry, sockets.as_ref().err()?)))
     }
 
-    /// Returns the first `[[use]]` that has no socket, except those in `known`, with the reason and the remedy.
+    /// Returns why the first `[[use]]` entry without a socket has failed, with a hint for the user. Entries in `known`
+    /// are skipped.
     #[must_use]
     pub fn error(&self, known: &[Use]) -> Option<Failure> {
         self.failures().find(|(entry, _)| !known.contains(entry)).map(|(_, failure)| failure.clone())
     }
 
-    /// Returns the TCP sockets. Only these can be opened by another user.
+    /// Returns the TCP sockets, which the caller keeps open so that no other user can bind their ports. Unix sockets do
+    /// not have that risk, and are left out.
     #[must_use]
     pub fn ports(&self) -> Vec<BorrowedFd<'_>> {
         self.listeners()
@@ -144,7 +149,9 @@ fn open(address: &LocalAddress) -> io::Result<Vec<Arc<Listener>>> {
                 let socket = inherit(&address.into(), || std::net::TcpListener::bind(address))?;
                 TcpListener::from_std(socket.into()).map(Listener::Tcp)
             };
-            // `localhost` may lead to ::1 first, where another user could collect the password.
+
+            // Listen at ::1 too. `localhost` may resolve to it first, and another user who listened there could collect
+            // the program's password.
             match (bind(*address)?, bind((Ipv6Addr::LOCALHOST, address.port()).into())) {
                 (_, Err(taken)) if taken.kind() == io::ErrorKind::AddrInUse => return Err(taken),
                 (ipv4, ipv6) => [ipv4].into_iter().chain(ipv6).collect(),
@@ -154,12 +161,14 @@ fn open(address: &LocalAddress) -> io::Result<Vec<Arc<Listener>>> {
     Ok(listeners.into_iter().map(Arc::new).collect())
 }
 
-/// Takes the socket of the process before this one, or else calls `bind`.
+/// Listens at `address`. Uses the socket inherited from the previous process if there is one, and calls `bind`
+/// otherwise.
 fn inherit<T: Into<Socket>>(address: &SockAddr, bind: impl FnOnce() -> io::Result<T>) -> io::Result<Socket> {
     let socket = match inherited::take(Type::STREAM, address) {
         Some(passed) => passed.socket,
         None => bind()?.into(),
     };
+
     socket.listen(BACKLOG)?;
     socket.set_nonblocking(true)?;
     Ok(socket)
@@ -168,6 +177,7 @@ fn inherit<T: Into<Socket>>(address: &SockAddr, bind: impl FnOnce() -> io::Resul
 fn explain(Use { app, address }: &Use, error: &io::Error) -> Failure {
     const STOP: &str = "find that program with `ss -lnp` and stop it, or change this [[use]]";
     let is_taken = error.kind() == io::ErrorKind::AddrInUse;
+
     let failure = match address {
         LocalAddress::Ip(_) if is_taken => Failure::new("another program has taken that port, there or at ::1", STOP),
         LocalAddress::Ip(_) => Failure::of(error).or_remedy("choose a port from 1024 on"),

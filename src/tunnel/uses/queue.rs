@@ -1,7 +1,8 @@
 //! Limits how many connections of programs are opened at once.
 //!
-//! A connection pool may open hundreds. Side by side, their handshakes would fill a slow line or processor. Each would then
-//! be late, and be repeated at the next balancer. The visitors' connections through the tunnel would time out behind them.
+//! A connection pool may open hundreds of connections. In parallel, their handshakes would saturate a slow link or CPU.
+//! Each would then be late, and be repeated at the next balancer. The visitors' connections through the tunnel would
+//! time out behind them.
 
 use std::time::Duration;
 
@@ -11,16 +12,23 @@ use tokio::time::{Instant, sleep, sleep_until};
 use super::POLL_INTERVAL;
 use crate::shared_time::SharedTime;
 
-/// Maximum number of connections of one `[[use]]` that are opened at once. At 256 kbit/s, their handshakes take about 1 s.
+/// Maximum number of connections of one `[[use]]` that are opened at once. At 256 kbit/s, their handshakes take about 1
+/// s.
 const OPENING_MAX: usize = 16;
-/// Time in which a connection begins new attempts. So a program may start before its node has joined.
+
+/// How long a connection keeps starting new attempts to reach a balancer. This lets a program start before its node has
+/// joined the cluster.
 pub(super) const WAIT_MAX: Duration = Duration::from_secs(5);
-/// Time without a success after which a connection goes on without a turn. The others may hang at a frozen balancer.
+
+/// If no connection in the queue has opened for this time, a waiting connection proceeds without its turn, because the
+/// ones ahead of it may hang at a frozen balancer.
 const STALL_MAX: Duration = Duration::from_secs(3);
-/// The longest wait for a turn. Most programs have given up by then.
+
+/// The longest time that a connection waits in the queue. Most programs have given up by then.
 const QUEUED_MAX: Duration = Duration::from_secs(30);
-/// Maximum wait for a turn if the program has closed the connection without data. A half-close, as by `nc -N`, looks the
-/// same, and must still pass a short queue.
+
+/// The longest time in the queue for a connection that its program has closed without data. It is not zero, because a
+/// half close, as by `nc -N`, looks like a full close and must still get through a short queue.
 const CLOSED_MAX: Duration = Duration::from_secs(1);
 
 /// The state of the program's end of a connection.
@@ -28,9 +36,9 @@ const CLOSED_MAX: Duration = Duration::from_secs(1);
 pub(super) enum Program {
     /// The connection is open, so the program would see a reset.
     Waits,
-    /// The connection is closed, and all data was read.
+    /// The program has closed the connection, and has left no unread data.
     LeftNothing,
-    /// The connection is closed, and the program takes its unread data for delivered.
+    /// The program has closed the connection. It has left unread data, which it believes to be delivered.
     LeftData,
 }
 
@@ -46,11 +54,12 @@ impl Queue {
         Self { turns: Semaphore::new(OPENING_MAX), last_success: SharedTime::default() }
     }
 
-    /// Waits for a turn, and calls `open` with the deadline for new attempts. Returns `None` if that fails, or after
-    /// [`QUEUED_MAX`] without a turn, or after [`CLOSED_MAX`] if the program has left nothing.
+    /// Waits for a turn, and calls `open` with the deadline for new attempts. Returns `None` if `open` fails, or after
+    /// [`QUEUED_MAX`] without a turn, or after [`CLOSED_MAX`] if the program has closed the connection without data.
     ///
-    /// The deadline is [`WAIT_MAX`] after the arrival or after the queue's last success, whichever is later. If the program
-    /// has left data, it is [`QUEUED_MAX`] after that, and the connection keeps its place for as long as the queue moves.
+    /// The deadline is [`WAIT_MAX`] after the connection's arrival or the queue's last success, whichever is later. If
+    /// the program has closed the connection with unread data, giving up would lose that data. The connection then
+    /// stays in the queue, and `open` gets a second try with [`QUEUED_MAX`] in place of [`WAIT_MAX`].
     pub(super) async fn run<T, F: Future<Output = Option<T>>>(
         &self,
         state: impl Fn() -> Program,
@@ -58,6 +67,7 @@ impl Queue {
     ) -> Option<T> {
         let arrived = Instant::now();
         let last_progress = || self.last_success.get().map_or(arrived, |last| arrived.max(last.into()));
+
         let stall = async {
             while last_progress().elapsed() < STALL_MAX {
                 sleep_until(last_progress() + STALL_MAX).await;
@@ -81,10 +91,12 @@ impl Queue {
             turn = self.turns.acquire() => turn.ok(),
             () = stall => None,
         };
+
         let opened = match open(last_progress() + WAIT_MAX).await {
             None if state() == Program::LeftData => open(last_progress() + QUEUED_MAX).await?,
             opened => opened?,
         };
+
         self.last_success.set(Instant::now().into());
         Some(opened)
     }
@@ -96,7 +108,8 @@ mod tests {
 
     use super::*;
 
-    /// Queues one connection for each entry, which opens after that many seconds. Returns after how many seconds each began.
+    /// Queues one connection for each entry of `seconds`, which is the time that it takes to open. Returns the second
+    /// at which each connection got its turn, or `None` for one that gave up.
     async fn begins(seconds: &[u64], state: Program) -> Vec<Option<u64>> {
         let queue = Arc::new(Queue::new());
         let start = Instant::now();
