@@ -36,7 +36,12 @@ impl Admission {
     /// Returns why a backend must not be at `ip`, as text that follows the address. `name` is the host name that the list
     /// has in its place.
     pub(super) fn refusal(&self, ip: IpAddr, name: Option<&Hostname>) -> Option<Failure> {
-        forbidden(ip).map(Failure::from).or_else(|| match (&self.hosts, name) {
+        if let Some(reason) = forbidden(ip) {
+            return Some(Failure::from(reason));
+        }
+
+        // Only a local list may point to this machine, and not through a name that the DNS controls.
+        match (&self.hosts, name) {
             (Some(_), None) => None,
             (Some(hosts), Some(name)) if defines(hosts, name.as_str(), ip) => None,
             _ if !self.own.contains(ip) => None,
@@ -46,7 +51,7 @@ impl Admission {
             (None, _) => {
                 Some(Failure::new("is this machine, which a remote list may not name", "write it into `backends`"))
             }
-        })
+        }
     }
 }
 
@@ -66,7 +71,9 @@ mod tests {
     #[test]
     fn only_this_machine_may_name_itself() {
         let admission = |hosts: Option<&str>| Admission { own: OwnAddresses::read(), hosts: hosts.map(str::to_owned) };
-        let (local, remote) = (admission(Some("127.0.1.1 box Box.lan # old.lan\n")), admission(None));
+        let local = admission(Some("127.0.1.1 box Box.lan # old.lan\n"));
+        let remote = admission(None);
+
         for (ip, name, by_local, by_remote) in [
             ("203.0.113.1", "", true, true),
             ("203.0.113.1", "web.lan", true, true),

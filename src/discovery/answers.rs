@@ -4,13 +4,14 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::Value;
 
-/// Returns the values in etcd's answer to a `range` request, and the revision that it shows.
-pub(super) fn of_etcd(answer: &Value) -> Result<(String, u64), String> {
-    // etcd sends numbers as strings.
-    let revision = answer["header"]["revision"].as_str().and_then(|revision| revision.parse().ok());
-    let revision = revision.ok_or("the answer has no revision")?;
+/// Returns the values in etcd's response to a `range` request, one in each line, and the revision of the response.
+pub(super) fn of_etcd(response: &Value) -> Result<(String, u64), String> {
+    // Parse the revision from a string, because etcd encodes numbers as JSON strings.
+    let revision = response["header"]["revision"].as_str().and_then(|revision| revision.parse().ok());
+    let revision = revision.ok_or("the response has no revision")?;
+
     let mut list = String::new();
-    for entry in elements(&answer["kvs"]) {
+    for entry in elements(&response["kvs"]) {
         let value = STANDARD.decode(entry["value"].as_str().unwrap_or_default());
         let value = value.map_err(|error| format!("a value is not base64: {error}"))?;
         list.push_str(&String::from_utf8_lossy(&value));
@@ -19,14 +20,15 @@ pub(super) fn of_etcd(answer: &Value) -> Result<(String, u64), String> {
     Ok((list, revision))
 }
 
-/// Returns the instances in Consul's answer about the health of a service.
-pub(super) fn of_consul(answer: &Value) -> Result<String, String> {
-    if !answer.is_array() {
-        return Err("the answer is not a list of instances".to_owned());
+/// Returns the instances in Consul's response to a health query for a service, one backend in each line.
+pub(super) fn of_consul(response: &Value) -> Result<String, String> {
+    if !response.is_array() {
+        return Err("the response is not a list of instances".to_owned());
     }
     let weight = |instance: &Value| instance["Service"]["Weights"]["Passing"].as_u64().unwrap_or(1);
-    let instances = elements(answer);
-    // In Consul, all have weight 1 by default. Then the weight of the application counts.
+    let instances = elements(response);
+    // Consul's default weight is 1. If all instances have it, write no weights, so that the application's weight
+    // applies.
     let has_weights = instances.iter().any(|instance| weight(instance) != 1);
     let mut list = String::new();
     for instance in instances {
@@ -42,12 +44,13 @@ pub(super) fn of_consul(answer: &Value) -> Result<String, String> {
     Ok(list)
 }
 
-/// Returns the ready endpoints in a list of EndpointSlices, and the version of that list. If a slice has several ports,
-/// the port of the application counts.
-pub(super) fn of_kubernetes(answer: &Value) -> Result<(String, String), String> {
-    let version = answer["metadata"]["resourceVersion"].as_str().ok_or("the answer has no resourceVersion")?;
+/// Returns the ready endpoints in a list of EndpointSlices, one in each line, and the `resourceVersion` of that list.
+/// If a slice has several ports, its lines get no port, so that the application's port applies.
+pub(super) fn of_kubernetes(response: &Value) -> Result<(String, String), String> {
+    let version = response["metadata"]["resourceVersion"].as_str().ok_or("the response has no resourceVersion")?;
+
     let mut list = String::new();
-    for slice in elements(&answer["items"]).iter().filter(|slice| slice["addressType"] != "FQDN") {
+    for slice in elements(&response["items"]).iter().filter(|slice| slice["addressType"] != "FQDN") {
         let port = match elements(&slice["ports"]) {
             [only] => only["port"].as_u64(),
             _ => None,
@@ -87,9 +90,9 @@ mod tests {
     #[test]
     fn values_of_etcd_are_lines() {
         let value = |text: &str| json!({ "key": "d2Vi", "value": STANDARD.encode(text) });
-        let answer =
+        let response =
             json!({ "header": { "revision": "7" }, "kvs": [value("10.0.0.5"), value("10.0.0.6:81,weight=5")] });
-        assert_eq!(of_etcd(&answer), Ok(("10.0.0.5\n10.0.0.6:81,weight=5\n".to_owned(), 7)));
+        assert_eq!(of_etcd(&response), Ok(("10.0.0.5\n10.0.0.6:81,weight=5\n".to_owned(), 7)));
         assert_eq!(of_etcd(&json!({ "header": { "revision": "7" } })), Ok((String::new(), 7)));
         assert!(of_etcd(&json!([])).is_err());
     }
@@ -117,10 +120,10 @@ mod tests {
             endpoint("10.1.0.4", json!({ "ready": true, "terminating": true })),
         ]);
         let slice = |ports: Value| json!({ "addressType": "IPv4", "endpoints": endpoints, "ports": ports });
-        let answer = |ports: Value| json!({ "metadata": { "resourceVersion": "9" }, "items": [slice(ports)] });
-        let one = of_kubernetes(&answer(json!([{ "port": 8080 }])));
+        let response = |ports: Value| json!({ "metadata": { "resourceVersion": "9" }, "items": [slice(ports)] });
+        let one = of_kubernetes(&response(json!([{ "port": 8080 }])));
         assert_eq!(one, Ok(("10.1.0.1:8080\n10.1.0.2:8080\n".to_owned(), "9".to_owned())));
-        let two = of_kubernetes(&answer(json!([{ "port": 8080 }, { "port": 9090 }])));
+        let two = of_kubernetes(&response(json!([{ "port": 8080 }, { "port": 9090 }])));
         assert_eq!(two, Ok(("10.1.0.1\n10.1.0.2\n".to_owned(), "9".to_owned())));
     }
 }

@@ -10,9 +10,11 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use super::TOO_LONG;
 use super::provider::BYTES_MAX;
 
-/// Maximum size of an answer. It has more than the list itself: some registries describe each backend with 2 KiB.
-pub(super) const ANSWER_BYTES_MAX: usize = 4 * BYTES_MAX;
-/// Maximum size of the body of an error.
+/// Maximum size of a registry's response. It is larger than the limit for a list, because some registries describe each
+/// backend with 2 KiB.
+pub(super) const RESPONSE_BYTES_MAX: usize = 4 * BYTES_MAX;
+
+/// Maximum size of the body of an error response.
 const ERROR_BYTES_MAX: usize = 16 * 1024;
 /// Maximum length of a server's error in a message.
 const ERROR_CHARS_MAX: usize = 200;
@@ -35,7 +37,7 @@ pub(super) async fn require_ok(response: Result<Response<Body>, ExchangeError>) 
     // etcd and Kubernetes answer with JSON.
     let message = parse_json(&reason).ok().and_then(|error| Some(error["message"].as_str()?.to_owned()));
     let message = message.unwrap_or_else(|| String::from_utf8_lossy(&reason).into_owned());
-    Err(format!("the answer has status {status}: {}", printable(&message)).into())
+    Err(format!("the response has status {status}: {}", printable(&message)).into())
 }
 
 /// Returns the first line of a server's error without characters that could disturb a terminal.
@@ -46,12 +48,12 @@ pub(super) fn printable(error: &str) -> String {
 
 /// Reads a whole body as JSON.
 pub(super) async fn read_json(response: Response<Body>) -> Result<Value, Failure> {
-    let body = response.into_body().read(ANSWER_BYTES_MAX).await.map_err(|error| error.to_string())?;
+    let body = response.into_body().read(RESPONSE_BYTES_MAX).await.map_err(|error| error.to_string())?;
     parse_json(&body).map_err(Failure::from)
 }
 
 pub(super) fn parse_json(body: &[u8]) -> Result<Value, String> {
-    serde_json::from_slice(body).map_err(|error| format!("the answer is not JSON: {error}"))
+    serde_json::from_slice(body).map_err(|error| format!("the response is not JSON: {error}"))
 }
 
 /// A connection with messages. The bytes of an incomplete message stay here if receiving is cancelled.
@@ -72,8 +74,9 @@ impl Wire {
     /// Returns the next message. `parse` returns the message at the start of the bytes with its length, or `None` if it is
     /// not complete.
     pub(super) async fn receive<T>(&mut self, parse: Parser<T>) -> Result<T, Failure> {
-        /// Least free space for the next bytes.
-        const ROOM: usize = 4096;
+        /// Minimum free space in the buffer for each read.
+        const READ_BYTES: usize = 4096;
+
         loop {
             if let Some((message, length)) = parse(&self.received)? {
                 self.received.drain(..length);
@@ -82,10 +85,12 @@ impl Wire {
                 }
                 return Ok(message);
             }
-            if self.received.len() > ANSWER_BYTES_MAX {
+
+            if self.received.len() > RESPONSE_BYTES_MAX {
                 return Err(TOO_LONG.into());
             }
-            self.received.reserve(ROOM.max(self.received.len()));
+
+            self.received.reserve(READ_BYTES.max(self.received.len()));
             let length = self.connection.read_buf(&mut self.received).await.map_err(|error| error.to_string())?;
             if length == 0 {
                 return Err("the server has closed the connection".into());

@@ -24,29 +24,30 @@ impl Consul {
         Self { client, index: 0 }
     }
 
-    async fn ask(&mut self, more: &str) -> Result<Response<Body>, Failure> {
+    /// Queries the healthy instances of the service. `extra_query` is empty, or begins with `&`.
+    async fn query(&mut self, extra_query: &str) -> Result<Response<Body>, Failure> {
         let token = self.client.secret().await?;
         let headers: Vec<_> = token.iter().map(|token| ("x-consul-token", token.as_str())).collect();
-        let path = format!("/v1/health/service/{}?passing{more}", self.client.registry.key);
+        let path = format!("/v1/health/service/{}?passing{extra_query}", self.client.registry.key);
         self.client.request(Method::GET, &path, &headers, String::new()).await
     }
 
-    async fn text(&mut self) -> Result<String, Failure> {
-        let response = self.ask("").await?;
-        self.index = index(response.headers()).ok_or("the answer has no X-Consul-Index")?;
+    async fn read_text(&mut self) -> Result<String, Failure> {
+        let response = self.query("").await?;
+        self.index = index(response.headers()).ok_or("the response has no X-Consul-Index")?;
         answers::of_consul(&read_json(response).await?).map_err(Failure::from)
     }
 }
 
 impl Provider for Consul {
     fn read(&mut self) -> Work<'_, Listing> {
-        Box::pin(async { self.text().await.map(Into::into) })
+        Box::pin(async { self.read_text().await.map(Into::into) })
     }
 
     fn changed(&mut self) -> Work<'_, ()> {
         Box::pin(async {
-            // Consul answers after a change, or after this time.
-            self.ask(&format!("&index={}&wait=55s", self.index.max(1))).await.map(drop)
+            // This is a blocking query: Consul responds only after a change, or after the `wait` time.
+            self.query(&format!("&index={}&wait=55s", self.index.max(1))).await.map(drop)
         })
     }
 }

@@ -22,11 +22,11 @@ const LOOKUPS_MAX: usize = 16;
 
 /// The host names of one list with their last known addresses.
 #[derive(Debug, Default)]
-pub(super) struct Names {
+pub(super) struct NameCache {
     known: BTreeMap<Hostname, Vec<IpAddr>>,
 }
 
-impl Names {
+impl NameCache {
     pub(super) fn is_empty(&self) -> bool {
         self.known.is_empty()
     }
@@ -40,22 +40,28 @@ impl Names {
         };
         let names: BTreeSet<Hostname> = list.lines.iter().filter_map(name).collect();
         let failures = self.look_up(&names).await;
-        let mut remedy = failures.first().map(|_| "check the spelling and the DNS".to_owned());
-        let (mut lines, mut refused) = (Vec::new(), Vec::new());
+        let mut remedy = (!failures.is_empty()).then(|| "check the spelling and the DNS".to_owned());
+
+        let mut lines = Vec::new();
+        let mut refused = Vec::new();
         for Line { host, port, priority, weight } in list.lines {
             let (ips, name) = match host {
                 Host::Ip(ip) => (vec![ip], None),
                 Host::Name(name) => (self.known.get(&name).cloned().unwrap_or_default(), Some(name)),
             };
             for line in ips.into_iter().map(|host| Line { host, port, priority, weight }) {
+                let Some(refusal) = admission.refusal(line.host, name.as_ref()) else {
+                    lines.push(line);
+                    continue;
+                };
+
+                let (reason, own_remedy) = refusal.into_parts();
+                remedy = own_remedy.or(remedy);
                 let address = Line { priority: 0, weight: None, ..line };
-                let (reason, own_remedy) = admission.refusal(line.host, name.as_ref()).map(Failure::into_parts).unzip();
-                remedy = own_remedy.flatten().or(remedy);
-                match (reason, &name) {
-                    (None, _) => lines.push(line),
-                    (Some(reason), None) => refused.push(format!("left out: {address} {reason}")),
-                    (Some(reason), Some(name)) => refused.push(format!("left out: {name} at {address} {reason}")),
-                }
+                refused.push(match &name {
+                    None => format!("left out: {address} {reason}"),
+                    Some(name) => format!("left out: {name} at {address} {reason}"),
+                });
             }
         }
         lines.sort_unstable();
@@ -74,21 +80,26 @@ impl Names {
             self.known.entry(name.clone()).or_default();
             lookups.spawn(look_up(name.clone()));
         }
-        let late = |name: &Hostname| (name.clone(), format!("no answer within {RESOLVE_TIMEOUT:?}"));
-        let mut failed: BTreeMap<Hostname, String> = names.iter().map(late).collect();
-        let all = async {
+
+        // Each name counts as timed out until its lookup completes.
+        let timed_out = |name: &Hostname| (name.clone(), format!("no answer within {RESOLVE_TIMEOUT:?}"));
+        let mut failed: BTreeMap<Hostname, String> = names.iter().map(timed_out).collect();
+        let collect_results = async {
             while let Some(done) = lookups.join_next().await {
                 match done {
                     Ok((name, Ok(ips))) => {
                         failed.remove(&name);
                         self.known.insert(name, ips);
                     }
-                    Ok((name, Err(error))) => drop(failed.insert(name, error)),
+                    Ok((name, Err(error))) => {
+                        failed.insert(name, error);
+                    }
                     Err(_) => {}
                 }
             }
         };
-        let _ = timeout(RESOLVE_TIMEOUT, all).await;
+        let _ = timeout(RESOLVE_TIMEOUT, collect_results).await;
+
         failed.into_iter().map(|(name, error)| format!("cannot resolve {name}: {error}")).collect()
     }
 }
@@ -109,9 +120,8 @@ async fn look_up(name: Hostname) -> (Hostname, Result<Vec<IpAddr>, String>) {
     let lookup = spawn_blocking(move || {
         // The thread holds the permit, because it goes on if nothing waits for it any more.
         let _permit = permit;
-        (host.as_str(), 0)
-            .to_socket_addrs()
-            .map(|all| all.map(|address| address.ip().to_canonical()).collect::<Vec<IpAddr>>())
+        let addresses = (host.as_str(), 0).to_socket_addrs()?;
+        Ok(addresses.map(|address| address.ip().to_canonical()).collect::<Vec<IpAddr>>())
     });
     (name, lookup.await.map_err(std::io::Error::other).flatten().map_err(|error| error.to_string()))
 }

@@ -59,15 +59,21 @@ fn lines(targets: &[Target]) -> String {
     text
 }
 
-/// Returns the weight of a target from 1 to 1000. Weights are only compared within a priority, so those of one priority are
-/// scaled together if one is too large, or if one is 0: that means "almost never" beside others, and nothing else if all are 0.
-fn weight(target: &Target, all: &[Target]) -> u32 {
-    let class = || all.iter().filter(|other| other.priority == target.priority).map(|other| u32::from(other.weight));
-    let (least, most) = (class().min().unwrap_or(0), class().max().unwrap_or(0));
-    match (least, most) {
+/// Converts the SRV weight of `target` to a weight from 1 to 1000.
+///
+/// Weights are compared only within a priority, so all weights of one priority are scaled together if one of them is
+/// too large or is 0. A weight of 0 means "almost never" compared with other weights. If all are 0, the targets get
+/// equal shares.
+fn weight(target: &Target, targets: &[Target]) -> u32 {
+    let weights =
+        || targets.iter().filter(|other| other.priority == target.priority).map(|other| u32::from(other.weight));
+    let smallest = weights().min().unwrap_or(0);
+    let largest = weights().max().unwrap_or(0);
+
+    match (smallest, largest) {
         (_, 0) => 1,
         (1.., ..=WEIGHT_MAX) => target.weight.into(),
-        _ => (u32::from(target.weight) * WEIGHT_MAX / most).max(1),
+        _ => (u32::from(target.weight) * WEIGHT_MAX / largest).max(1),
     }
 }
 
@@ -76,9 +82,12 @@ mod tests {
     use super::*;
 
     fn weights(of: &[(u16, u16)]) -> Vec<u32> {
-        let target = |(priority, weight): &(u16, u16)| {
-            let (priority, weight) = (*priority, *weight);
-            Target { priority, weight, port: 80, host: "b.test".to_owned(), ips: Vec::new() }
+        let target = |&(priority, weight): &(u16, u16)| Target {
+            priority,
+            weight,
+            port: 80,
+            host: "b.test".to_owned(),
+            ips: Vec::new(),
         };
         let targets: Vec<Target> = of.iter().map(target).collect();
         targets.iter().map(|target| weight(target, &targets)).collect()

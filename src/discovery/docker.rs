@@ -121,13 +121,16 @@ impl Docker {
         connection::read_json(connection::require_ok(Ok(response)).await?).await
     }
 
-    async fn text(&mut self) -> Result<String, Failure> {
-        // Ask for the events first, so that no change between both is missed.
+    async fn read_text(&mut self) -> Result<String, Failure> {
+        // Subscribe to the events before listing the containers, so that no change in between is missed.
         self.events = Some(self.get(EVENTS).await?.into_body());
-        let mut answer = connection::read_json(self.get(CONTAINERS).await?).await?;
+        let mut response = connection::read_json(self.get(CONTAINERS).await?).await?;
+
         let mut in_use = HashSet::new();
-        for container in answer.as_array_mut().into_iter().flatten().filter(|container| container.is_object()) {
-            let [id, image] = ["Id", "ImageID"].map(|key| container[key].as_str().unwrap_or_default().to_owned());
+        for container in response.as_array_mut().into_iter().flatten().filter(|container| container.is_object()) {
+            let id = container["Id"].as_str().unwrap_or_default().to_owned();
+            let image = container["ImageID"].as_str().unwrap_or_default().to_owned();
+
             if !self.image_labels.contains_key(&image) {
                 let label = self.inspect("images", &image).await?["Config"]["Labels"][LABEL].clone();
                 self.image_labels.insert(image.clone(), label);
@@ -140,14 +143,14 @@ impl Docker {
             }
         }
         self.image_labels.retain(|image, _| in_use.contains(image));
-        Ok(answer.to_string())
+        Ok(response.to_string())
     }
 }
 
 impl Provider for Docker {
     fn read(&mut self) -> Work<'_, Listing> {
-        // The engine knows when all containers are gone.
-        Box::pin(async { Ok(Listing { is_authoritative: true, ..self.text().await?.into() }) })
+        // The list is authoritative: if the engine reports no containers, they are really gone.
+        Box::pin(async { Ok(Listing { is_authoritative: true, ..self.read_text().await?.into() }) })
     }
 
     fn changed(&mut self) -> Work<'_, ()> {
@@ -155,7 +158,10 @@ impl Provider for Docker {
             let events = self.events.as_mut().ok_or("there are no events")?;
             let event = events.chunk().await.map_err(|error| error.to_string())?;
             self.event_at = Some(Instant::now());
-            event.map(drop).ok_or_else(|| "the events have ended".into())
+            match event {
+                Some(_) => Ok(()),
+                None => Err("the events have ended".into()),
+            }
         })
     }
 
@@ -206,10 +212,10 @@ impl Container {
     /// Reads the engine's answer. Leaves out the containers of `docker compose run`.
     ///
     /// # Errors
-    /// If the answer is not a list of containers.
-    pub fn read_all(answer: &str) -> Result<Vec<Self>, String> {
-        let answer = connection::parse_json(answer.as_bytes())?;
-        let containers = answer.as_array().ok_or("the answer is not a list of containers")?;
+    /// If the response is not a list of containers.
+    pub fn read_all(response: &str) -> Result<Vec<Self>, String> {
+        let response = connection::parse_json(response.as_bytes())?;
+        let containers = response.as_array().ok_or("the response is not a list of containers")?;
         Ok(containers.iter().filter_map(Self::read).collect())
     }
 
@@ -254,17 +260,19 @@ impl Container {
             return Ok((None, port));
         }
         let protocol = if transport == Transport::Udp { "udp" } else { "tcp" };
-        let is_it = |one: &&PublishedPort| one.inside == u64::from(port.get()) && one.transport == protocol;
-        // A port is listed twice if it is published for IPv4 and IPv6.
-        let widest = self.published.iter().filter(is_it).min_by_key(|one| one.address.map(|ip| ip.is_loopback()));
-        let suffix = if protocol == "udp" { "/udp" } else { "" };
-        let missing = || {
-            Failure::new(
+        let is_match =
+            |published: &&PublishedPort| published.inside == u64::from(port.get()) && published.transport == protocol;
+
+        // A port can be listed several times, such as for IPv4 and IPv6. Prefer all addresses, and loopback last.
+        let matching = self.published.iter().filter(is_match);
+        let Some(widest) = matching.min_by_key(|published| published.address.map(|ip| ip.is_loopback())) else {
+            let suffix = if protocol == "udp" { "/udp" } else { "" };
+            return Err(Failure::new(
                 format!("port {port} is not published"),
                 format!("start the container with -p 127.0.0.1::{port}{suffix}"),
-            )
+            ));
         };
-        widest.map(|one| (one.address, one.outside)).ok_or_else(missing)
+        Ok((widest.address, widest.outside))
     }
 }
 
@@ -293,8 +301,8 @@ mod tests {
 
     #[test]
     fn published_ports_of_containers_are_found() {
-        for (answer, outside) in [(DOCKER, 32768), (PODMAN, 32897)] {
-            let containers = Container::read_all(answer).unwrap();
+        for (response, outside) in [(DOCKER, 32768), (PODMAN, 32897)] {
+            let containers = Container::read_all(response).unwrap();
             let port = |name: &str, port: u16, transport: Transport| {
                 let container = containers.iter().find(|container| container.name == name).unwrap();
                 assert!(container.is_healthy && container.apps == "web:8080,domain=example.com");
@@ -306,8 +314,9 @@ mod tests {
             assert!(port("published", 8081, Transport::Http).unwrap_err().to_string().contains("-p 127.0.0.1::8081"));
             assert!(port("published", 8080, Transport::Udp).unwrap_err().to_string().contains("::8080/udp"));
             assert_eq!(port("local", 8080, Transport::Tcp).unwrap().0, Some([127, 0, 0, 1].into()));
-            // Podman's list does not tell the host's network from none.
-            assert_eq!(port("host", 8080, Transport::Http).ok(), (answer == DOCKER).then_some((None, 8080)));
+            // Podman's list alone does not distinguish the host's network from no network, so the port is found only
+            // with Docker.
+            assert_eq!(port("host", 8080, Transport::Http).ok(), (response == DOCKER).then_some((None, 8080)));
         }
         let containers = Container::read_all(DOCKER).unwrap();
         assert_eq!(containers.iter().filter(|container| !container.is_healthy).count(), 1);

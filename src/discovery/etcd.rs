@@ -39,23 +39,25 @@ impl Etcd {
         let Some(password) = self.client.secret().await? else { return Ok(()) };
         self.token.clear();
         let login = json!({ "name": self.client.registry.user, "password": password });
-        let answer = read_json(self.post("/v3/auth/authenticate", &login).await?).await?;
-        answer["token"].as_str().ok_or("the answer to the login has no token")?.clone_into(&mut self.token);
+
+        let response = read_json(self.post("/v3/auth/authenticate", &login).await?).await?;
+        response["token"].as_str().ok_or("the response to the login has no token")?.clone_into(&mut self.token);
         Ok(())
     }
 
-    async fn text(&mut self) -> Result<String, Failure> {
+    async fn read_text(&mut self) -> Result<String, Failure> {
         self.client.begin_read();
         self.log_in().await?;
-        let answer = read_json(self.post("/v3/kv/range", &keys(&self.client.registry.key)).await?).await?;
-        let (list, revision) = answers::of_etcd(&answer)?;
+
+        let response = read_json(self.post("/v3/kv/range", &key_range(&self.client.registry.key)).await?).await?;
+        let (list, revision) = answers::of_etcd(&response)?;
         self.revision = revision;
         self.client.end_read();
         Ok(list)
     }
 
     async fn wait(&mut self) -> Result<(), Failure> {
-        let mut create = keys(&self.client.registry.key);
+        let mut create = key_range(&self.client.registry.key);
         create["start_revision"] = (self.revision + 1).to_string().into();
         let mut body = self.post("/v3/watch", &json!({ "create_request": create })).await?.into_body();
         // The first line confirms the watch. Each further one is a change, or says that the watch has ended.
@@ -74,7 +76,7 @@ impl Etcd {
 
 impl Provider for Etcd {
     fn read(&mut self) -> Work<'_, Listing> {
-        Box::pin(async { self.text().await.map(Into::into) })
+        Box::pin(async { self.read_text().await.map(Into::into) })
     }
 
     fn changed(&mut self) -> Work<'_, ()> {
@@ -82,9 +84,10 @@ impl Provider for Etcd {
     }
 }
 
-/// Returns the part of a request that names all keys with a prefix.
-fn keys(prefix: &str) -> Value {
-    // The range ends before the prefix whose last byte is greater by one. UTF-8 has no byte 255.
+/// Returns the fields of an etcd request that select all keys with a prefix.
+fn key_range(prefix: &str) -> Value {
+    // The exclusive end of the range is the prefix with its last byte incremented. That cannot overflow, because UTF-8
+    // has no byte 255.
     let mut end = prefix.as_bytes().to_vec();
     if let Some(last) = end.last_mut() {
         *last += 1;

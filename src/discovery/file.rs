@@ -13,22 +13,27 @@ use tokio::time::sleep;
 use super::TOO_LONG;
 use super::provider::{BYTES_MAX, Listing, Provider, Work};
 
-/// Time between two looks at a file.
-const LOOK: Duration = Duration::from_millis(200);
+/// Time between two checks whether the file has changed.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 pub(super) struct File {
     path: PathBuf,
-    /// The state of the file when it was last read. `None` if that failed.
-    read: Option<Stamp>,
+    /// The state of the file at the last read. `None` if that read failed.
+    read_stamp: Option<Stamp>,
 }
 
 /// Identifies one state of a file: inode, time of the last change, and size.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Stamp(u64, i64, i64, u64);
+struct Stamp {
+    inode: u64,
+    mtime: i64,
+    mtime_nsec: i64,
+    size: u64,
+}
 
 impl File {
     pub(super) fn new(path: PathBuf) -> Self {
-        Self { path, read: None }
+        Self { path, read_stamp: None }
     }
 
     async fn stamp(&self) -> io::Result<Stamp> {
@@ -37,11 +42,16 @@ impl File {
         if !metadata.is_file() {
             return Err(io::Error::other("not a regular file"));
         }
-        Ok(Stamp(metadata.ino(), metadata.mtime(), metadata.mtime_nsec(), metadata.len()))
+        Ok(Stamp {
+            inode: metadata.ino(),
+            mtime: metadata.mtime(),
+            mtime_nsec: metadata.mtime_nsec(),
+            size: metadata.len(),
+        })
     }
 
-    async fn text(&mut self) -> io::Result<String> {
-        self.read = None;
+    async fn read_text(&mut self) -> io::Result<String> {
+        self.read_stamp = None;
         let stamp = self.stamp().await?;
         let too_long = |error: io::Error| match error.kind() {
             io::ErrorKind::FileTooLarge => io::Error::other(TOO_LONG),
@@ -49,7 +59,8 @@ impl File {
         };
         let bytes = paths::read_async(&self.path, BYTES_MAX as u64).await.map_err(too_long)?;
         let text = io::read_to_string(bytes.as_slice())?;
-        self.read = Some(stamp);
+
+        self.read_stamp = Some(stamp);
         Ok(text)
     }
 }
@@ -57,19 +68,22 @@ impl File {
 impl Provider for File {
     fn read(&mut self) -> Work<'_, Listing> {
         Box::pin(async {
-            self.text().await.map(Into::into).map_err(|error| Failure::of(&error).context("cannot read it"))
+            self.read_text().await.map(Into::into).map_err(|error| Failure::of(&error).context("cannot read it"))
         })
     }
 
     /// Waits until the file has changed and has then stayed the same for [`LOOK`], because some programs write it in pieces.
     fn changed(&mut self) -> Work<'_, ()> {
         Box::pin(async {
-            let mut last = self.read;
+            let mut last = self.read_stamp;
             loop {
-                sleep(LOOK).await;
+                sleep(POLL_INTERVAL).await;
+
+                // A deleted file has the stamp `None`, so its deletion counts as a change too.
                 let stamp = self.stamp().await.ok();
-                // A file that has vanished is reported too.
-                if stamp != self.read && stamp == last {
+                let has_changed = stamp != self.read_stamp;
+                let has_settled = stamp == last;
+                if has_changed && has_settled {
                     return Ok(());
                 }
                 last = stamp;

@@ -21,18 +21,20 @@ impl Kubernetes {
         Self { client, version: String::new() }
     }
 
-    async fn ask(&mut self, more: &str) -> Result<Response<Body>, Failure> {
+    /// Queries the EndpointSlices of the service. `extra_query` is empty, or begins with `&`.
+    async fn query(&mut self, extra_query: &str) -> Result<Response<Body>, Failure> {
         let (namespace, service) = self.client.registry.key.split_once('/').unwrap_or_default();
         let slices = format!("/apis/discovery.k8s.io/v1/namespaces/{namespace}/endpointslices");
-        let path = format!("{slices}?labelSelector=kubernetes.io%2Fservice-name%3D{service}{more}");
-        // Kubernetes replaces the token in the file every hour.
+        let path = format!("{slices}?labelSelector=kubernetes.io%2Fservice-name%3D{service}{extra_query}");
+
+        // Read the token for each request, because Kubernetes replaces it every hour.
         let token = self.client.secret().await?.map(|token| format!("Bearer {token}"));
         let headers: Vec<_> = token.iter().map(|token| (AUTHORIZATION.as_str(), token.as_str())).collect();
         self.client.request(Method::GET, &path, &headers, String::new()).await
     }
 
-    async fn text(&mut self) -> Result<String, Failure> {
-        let (list, version) = answers::of_kubernetes(&read_json(self.ask("").await?).await?)?;
+    async fn read_text(&mut self) -> Result<String, Failure> {
+        let (list, version) = answers::of_kubernetes(&read_json(self.query("").await?).await?)?;
         self.version = version;
         Ok(list)
     }
@@ -40,16 +42,21 @@ impl Kubernetes {
 
 impl Provider for Kubernetes {
     fn read(&mut self) -> Work<'_, Listing> {
-        // Kubernetes knows when all pods are gone.
-        Box::pin(async { Ok(Listing { is_authoritative: true, ..self.text().await?.into() }) })
+        // The list is authoritative: if Kubernetes reports no endpoints, the pods are really gone.
+        Box::pin(async { Ok(Listing { is_authoritative: true, ..self.read_text().await?.into() }) })
     }
 
     fn changed(&mut self) -> Work<'_, ()> {
         Box::pin(async {
-            let response = self.ask(&format!("&watch=true&resourceVersion={}", self.version)).await?;
-            // Any event will do: a change, or that the version is too old.
+            let response = self.query(&format!("&watch=true&resourceVersion={}", self.version)).await?;
+
+            // Do not parse the event. It reports either a change or that the version is too old, and both call for a
+            // new read.
             let event = response.into_body().chunk().await.map_err(|error| error.to_string())?;
-            event.map(drop).ok_or_else(|| "the watch has ended".into())
+            match event {
+                Some(_) => Ok(()),
+                None => Err("the watch has ended".into()),
+            }
         })
     }
 }

@@ -42,7 +42,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use admission::Admission;
-use dns_hosts::Names;
+use dns_hosts::NameCache;
 use docker::Docker;
 pub use docker::{Container, Containers, Engine};
 pub use line::Line;
@@ -60,19 +60,21 @@ pub use crate::registry::Registry;
 pub use crate::source::{Source, SourceError};
 
 /// Shortest time between two reads.
-const PAUSE: Duration = Duration::from_millis(100);
+const READ_GAP_MIN: Duration = Duration::from_millis(100);
+
 /// Timeout of a read.
 const READ_TIMEOUT: Duration = Duration::from_secs(5);
 /// Backoff after a failed read.
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(30));
 /// Shortest time until a retry that follows a change of a source that could not be read.
 const RETRY_AFTER_CHANGE: Duration = Duration::from_secs(1);
-/// Time until the next read of a source that can be read but not watched.
-const UNWATCHED: Duration = Duration::from_secs(2);
+
+/// Delay before the next read if watching a source for changes has failed.
+const WATCH_FAILURE_DELAY: Duration = Duration::from_secs(2);
 
 const TOO_LONG: &str = "the list has more than 1 MiB";
 const EMPTY: &str = "the list is empty";
-const ANSWERING_STAY: &str = "the earlier backends stay in use while they answer";
+const RESPONDING_STAY: &str = "the earlier backends stay in use while they respond";
 const LIST_STAYS: &str = "the last good list stays in use";
 
 /// The newest list of a source.
@@ -95,7 +97,9 @@ pub type Answers = BTreeMap<Source, Arc<Answer>>;
 /// first good read.
 pub async fn follow(source: Source, answers: watch::Sender<Answers>, stop: CancellationToken) {
     let mut answer = answers.get().get(&source).map(|answer| Answer::clone(answer)).unwrap_or_default();
-    let (mut reader, mut names) = (Reader::new(source.open()), Names::default());
+    let mut reader = Reader::new(source.open());
+    let mut names = NameCache::default();
+
     let follow = async {
         loop {
             let read = reader.next().await;
@@ -107,7 +111,9 @@ pub async fn follow(source: Source, answers: watch::Sender<Answers>, stop: Cance
                 Err(problem) => answer.fail(problem),
             }
             reader.interval = if names.is_empty() { Duration::MAX } else { dns_hosts::INTERVAL };
-            answers.send_modify(|all| drop(all.insert(source.clone(), Arc::new(answer.clone()))));
+            answers.send_modify(|answers| {
+                answers.insert(source.clone(), Arc::new(answer.clone()));
+            });
         }
     };
     stop.run_until_cancelled(follow).await;
@@ -129,9 +135,9 @@ pub async fn follow_containers(engine: Engine, containers: watch::Sender<Contain
 /// Reads a provider again and again.
 struct Reader {
     provider: Box<dyn Provider>,
-    /// Whether the last read succeeded. `None` before the first one.
-    is_read: Option<bool>,
-    /// Time until the next retry.
+    /// Whether the last read succeeded. `None` before the first read.
+    has_succeeded: Option<bool>,
+    /// The backoff before the next retry, without jitter.
     retry: Duration,
     /// Longest time until the next read, if it is shorter than that of the provider.
     interval: Duration,
@@ -139,19 +145,19 @@ struct Reader {
 
 impl Reader {
     fn new(provider: Box<dyn Provider>) -> Self {
-        Self { provider, is_read: None, retry: BACKOFF.initial, interval: Duration::MAX }
+        Self { provider, has_succeeded: None, retry: BACKOFF.initial, interval: Duration::MAX }
     }
 
     /// Waits until the list may have changed, and reads it. The first call does not wait.
     async fn next(&mut self) -> Result<Listing, Failure> {
-        match self.is_read {
+        match self.has_succeeded {
             None => {}
             Some(true) => self.wait_for_change().await,
             Some(false) => self.wait_for_retry().await,
         }
         let read = timeout(READ_TIMEOUT, self.provider.read()).await;
-        let read = read.unwrap_or_else(|_| Err(format!("no answer within {READ_TIMEOUT:?}").into()));
-        self.is_read = Some(read.is_ok());
+        let read = read.unwrap_or_else(|_| Err(format!("no response within {READ_TIMEOUT:?}").into()));
+        self.has_succeeded = Some(read.is_ok());
         read
     }
 
@@ -159,9 +165,10 @@ impl Reader {
     async fn wait_for_change(&mut self) {
         self.retry = BACKOFF.initial;
         let until = Instant::now() + self.provider.interval().min(self.interval);
-        sleep(PAUSE).await;
+
+        sleep(READ_GAP_MIN).await;
         if let Ok(Err(_)) = timeout_at(until, self.provider.changed()).await {
-            sleep(UNWATCHED).await;
+            sleep(WATCH_FAILURE_DELAY).await;
         }
     }
 
@@ -184,8 +191,13 @@ impl Answer {
         if !self.is_empty || is_authoritative {
             self.lines = list.lines;
         }
-        let empty = || if self.lines.is_empty() { EMPTY.to_owned() } else { format!("{EMPTY}: {ANSWERING_STAY}") };
-        self.problem = list.problem.or_else(|| self.is_empty.then(empty).map(Failure::from));
+
+        self.problem = match list.problem {
+            Some(problem) => Some(problem),
+            None if !self.is_empty => None,
+            None if self.lines.is_empty() => Some(EMPTY.into()),
+            None => Some(format!("{EMPTY}: {RESPONDING_STAY}").into()),
+        };
         self.read_at = Some(SystemTime::now());
     }
 
@@ -208,9 +220,9 @@ pub mod testing {
     pub fn read_answer(kind: u8, bytes: &[u8]) {
         let json = || connection::parse_json(bytes);
         let list = match kind % 6 {
-            0 => json().and_then(|answer| answers::of_etcd(&answer)).map(|(list, _)| list),
-            1 => json().and_then(|answer| answers::of_consul(&answer)),
-            2 => json().and_then(|answer| answers::of_kubernetes(&answer)).map(|(list, _)| list),
+            0 => json().and_then(|response| answers::of_etcd(&response)).map(|(list, _)| list),
+            1 => json().and_then(|response| answers::of_consul(&response)),
+            2 => json().and_then(|response| answers::of_kubernetes(&response)).map(|(list, _)| list),
             3 => read_containers(&String::from_utf8_lossy(bytes)),
             4 => web::lines(&String::from_utf8_lossy(bytes)),
             _ => read_frames(bytes),
@@ -218,8 +230,8 @@ pub mod testing {
         let _ = list.and_then(|list| List::read(&list));
     }
 
-    fn read_containers(answer: &str) -> Result<String, String> {
-        for container in Container::read_all(answer)? {
+    fn read_containers(response: &str) -> Result<String, String> {
+        for container in Container::read_all(response)? {
             let port = const { Port::new(8080).unwrap() };
             let _ = container.published_port(port, Transport::Http);
         }
@@ -231,7 +243,8 @@ pub mod testing {
         while let Some((frame, length)) = zookeeper::parse_frame(bytes)? {
             assert_eq!(length, frame.len() + 4);
             bytes = &bytes[length..];
-            let _ = zookeeper::parse_head(&frame);
+
+            let _ = zookeeper::parse_header(&frame);
             list.extend(zookeeper::parse_children(&frame).unwrap_or_default());
             list.extend(zookeeper::parse_data(&frame));
         }

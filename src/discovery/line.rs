@@ -36,7 +36,9 @@ impl FromStr for Line<Host> {
         let address = parts.next().unwrap_or_default();
         let wrong = |what: &str| format!("{what} in \"{}\"", shown(text));
         let (host, port) = host_and_port(address).map_err(wrong)?;
-        let (mut weight, mut priority) = (None, None);
+
+        let mut weight = None;
+        let mut priority = None;
         for part in parts {
             match part.split_once('=') {
                 Some(("weight", number)) if weight.is_none() => {
@@ -78,14 +80,16 @@ fn host_and_port(text: &str) -> Result<(Host, Option<Port>), &'static str> {
     }
     let (name, number) = text.split_once(':').map_or((text, None), |(name, number)| (name, Some(number)));
     let name: Hostname = name.parse().map_err(|_| NO_HOST)?;
-    // "10.0.0.300" is a mistake and no name.
-    let top = name.as_str().rsplit('.').next().unwrap_or_default();
-    if top.bytes().all(|byte| byte.is_ascii_digit()) {
+
+    // Reject a numeric last label: "10.0.0.300" is a mistyped address, not a host name.
+    let last_label = name.as_str().rsplit('.').next().unwrap_or_default();
+    if last_label.bytes().all(|byte| byte.is_ascii_digit()) {
         return Err(NO_HOST);
     }
-    let number =
-        number.map(|number| number.parse::<u16>().map_err(|_| "a port that is not from 1 to 65535")).transpose()?;
-    Ok((Host::Name(name), number.map_or(Ok(None), port)?))
+
+    let Some(number) = number else { return Ok((Host::Name(name), None)) };
+    let number = number.parse::<u16>().map_err(|_| "a port that is not from 1 to 65535")?;
+    Ok((Host::Name(name), port(number)?))
 }
 
 /// Writes the line as lists have it.
@@ -126,9 +130,11 @@ impl List<Host> {
     /// All lines are wrong, or there are too many.
     pub(super) fn read(text: &str) -> Result<Self, String> {
         let without_comment = |line: &str| line.split('#').next().unwrap_or_default().trim().to_owned();
-        let all = text.lines().map(without_comment).enumerate().filter(|(_, line)| !line.is_empty());
-        let (mut lines, mut wrong) = (Vec::new(), Vec::new());
-        for (at, line) in all {
+        let numbered = text.lines().map(without_comment).enumerate().filter(|(_, line)| !line.is_empty());
+
+        let mut lines = Vec::new();
+        let mut wrong = Vec::new();
+        for (at, line) in numbered {
             match line.parse::<Line<Host>>() {
                 Ok(line) => lines.push(line),
                 Err(error) => wrong.push(format!("line {}: {error}", at + 1)),

@@ -43,7 +43,7 @@ impl Redis {
         Self { client, reads: None, changes: None }
     }
 
-    async fn text(&mut self) -> Result<String, Failure> {
+    async fn read_text(&mut self) -> Result<String, Failure> {
         let mut reads = match self.reads.take() {
             Some(reads) => reads,
             None => {
@@ -63,14 +63,15 @@ impl Redis {
 
 impl Provider for Redis {
     fn read(&mut self) -> Work<'_, Listing> {
-        Box::pin(async { self.text().await.map(Into::into) })
+        Box::pin(async { self.read_text().await.map(Into::into) })
     }
 
     fn changed(&mut self) -> Work<'_, ()> {
         Box::pin(async {
             let Some((changes, budget)) = &mut self.changes else { return std::future::pending().await };
             if changes.on_message().next().await.is_none() {
-                (self.reads, self.changes) = (None, None);
+                self.reads = None;
+                self.changes = None;
                 return Err("the server has closed the connection".into());
             }
             // One read covers all queued messages. `unconstrained` keeps tokio from ending the loop early.
@@ -117,7 +118,8 @@ async fn open(client: &RegistryClient) -> Result<(RedisConnectionInfo, Connectio
     }
     let (reader, writer) = tokio::io::split(client.connect().await?);
     let budget = Budget(Arc::new(AtomicUsize::new(REPLY_BYTES_MAX)));
-    Ok((login, Box::new(tokio::io::join(Limited { reader, budget: budget.clone() }, writer)), budget))
+    let limited = Limited { reader, budget: budget.clone() };
+    Ok((login, Box::new(tokio::io::join(limited, writer)), budget))
 }
 
 /// The number of bytes that a connection may still receive. The `redis` crate itself buffers replies and queues messages
@@ -130,14 +132,14 @@ impl Budget {
         self.0.store(REPLY_BYTES_MAX, Ordering::Relaxed);
     }
 
-    fn left(&self) -> usize {
+    fn remaining(&self) -> usize {
         self.0.load(Ordering::Relaxed)
     }
 
     /// Returns the message for an error of the connection that has this budget.
     fn explain(&self, error: &RedisError) -> Failure {
         match error.kind() {
-            _ if self.left() == 0 => TOO_LONG.into(),
+            _ if self.remaining() == 0 => TOO_LONG.into(),
             redis::ErrorKind::Parse => {
                 Failure::new("the server does not speak the Redis protocol", "check the host and the port")
             }
@@ -154,13 +156,13 @@ struct Limited {
 
 impl AsyncRead for Limited {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        if self.budget.left() == 0 {
+        if self.budget.remaining() == 0 {
             return Poll::Ready(Err(io::Error::new(io::ErrorKind::ConnectionAborted, TOO_LONG)));
         }
         let before = buffer.filled().len();
         ready!(Pin::new(&mut self.reader).poll_read(cx, buffer))?;
         let received = buffer.filled().len() - before;
-        self.budget.0.fetch_sub(received.min(self.budget.left()), Ordering::Relaxed);
+        self.budget.0.fetch_sub(received.min(self.budget.remaining()), Ordering::Relaxed);
         Poll::Ready(Ok(()))
     }
 }

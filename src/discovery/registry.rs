@@ -86,7 +86,8 @@ pub struct Registry {
 /// Writes the URL without user and options.
 impl fmt::Display for Registry {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (scheme, key) = (self.scheme.name, &self.key);
+        let scheme = self.scheme.name;
+        let key = &self.key;
         if self.servers.iter().all(|(host, _)| host == POD_SERVER) {
             return write!(f, "{scheme}:{key}");
         }
@@ -119,14 +120,19 @@ impl Registry {
         let (rest, options) = rest.split_once('?').unwrap_or((rest, ""));
         let Some(rest) = rest.strip_prefix("//") else {
             if kind != Kind::Kubernetes || !options.is_empty() {
-                return Err("the address names no server".to_owned());
+                return Err("the address has no server".to_owned());
             }
             let in_pod = format!("//{POD_SERVER}/{rest}?ca={POD_FILES}/ca.crt&token={POD_FILES}/token");
             return Self::parse_rest(scheme, &in_pod);
         };
         let (servers, path) = rest.split_once('/').unwrap_or((rest, ""));
         let (database, key) = if kind == Kind::Redis { database_and_key(path)? } else { (None, path) };
-        if key.is_empty() || (kind == Kind::Kubernetes && !is_service(key)) || (kind == Kind::Consul && !is_name(key)) {
+        let is_valid_key = match kind {
+            Kind::Kubernetes => is_service(key),
+            Kind::Consul => is_name(key),
+            Kind::Etcd | Kind::Redis | Kind::ZooKeeper => !key.is_empty(),
+        };
+        if !is_valid_key {
             return Err(format!("the address has no {}", scheme.path));
         }
         let (user, servers) = servers.split_once('@').map_or((None, servers), |(user, rest)| (Some(user), rest));
@@ -135,7 +141,8 @@ impl Registry {
         }
         let servers = parse_servers(scheme, servers)?;
         let mut files = parse_files(scheme, options)?;
-        let (secret, ca) = (files.remove(scheme.secret), files.remove("ca"));
+        let secret = files.remove(scheme.secret);
+        let ca = files.remove("ca");
         let identity = match (files.remove("cert"), files.remove("key")) {
             (Some(chain), Some(key)) => Some((chain, key)),
             (None, None) => None,
@@ -252,7 +259,7 @@ mod tests {
     #[test]
     fn wrong_addresses_are_explained() {
         for (address, reason) in [
-            ("etcd:web", "names no server"),
+            ("etcd:web", "has no server"),
             ("etcd://host", "no PREFIX: write etcd://HOST:2379/PREFIX, if needed with ?password=FILE&ca=FILE"),
             ("etcd://host:0/web", "not HOST or HOST:PORT"),
             ("etcd://fd00::1/web", "not HOST or HOST:PORT"),

@@ -28,7 +28,10 @@ impl SavedLists {
     /// Returns the lists in the file, by the keys of their sources. Lines that are not valid are ignored.
     pub fn read(&self) -> HashMap<String, Vec<Line>> {
         let text = self.file.load_lines(|line| line.starts_with("# "));
-        let (mut lists, mut key) = (HashMap::<String, Vec<Line>>::new(), String::new());
+
+        // A line `# KEY` starts the section of a source.
+        let mut lists = HashMap::<String, Vec<Line>>::new();
+        let mut key = String::new();
         for line in text.lines() {
             match (line.strip_prefix("# "), line.parse()) {
                 (Some(next), _) => next.clone_into(&mut key),

@@ -118,7 +118,7 @@ impl FromStr for Source {
         if let Some(command) = text.strip_prefix("exec:") {
             let unclosed = "exec: has an unclosed quote or ends with a backslash: quote arguments as in a shell";
             let words = shlex::split(command).ok_or_else(|| SourceError(unclosed.to_owned()))?;
-            return if words.is_empty() { Err(unknown("exec: names no program")) } else { Ok(Self::Command(words)) };
+            return if words.is_empty() { Err(unknown("exec: has no program")) } else { Ok(Self::Command(words)) };
         }
         if text.starts_with("docker:") {
             let form = "write `backends = \"docker:\"` in an [[app]] without other keys, on the backend that has them";
@@ -132,7 +132,7 @@ impl FromStr for Source {
         }
         if let Some(rest) = text.strip_prefix("srv:") {
             let wrong = || unknown(format_args!("{} is not like srv:_web._tcp.example.com", redact::url(text)));
-            return srv(rest).ok_or_else(wrong);
+            return parse_srv(rest).ok_or_else(wrong);
         }
         if let Some((scheme, _)) = text.split_once("://") {
             return Err(unknown(format_args!("the scheme {:?} is not known", redact::url(scheme))));
@@ -141,24 +141,33 @@ impl FromStr for Source {
     }
 }
 
-/// Reads `NAME[?server=IP[:PORT]]`.
-fn srv(text: &str) -> Option<Source> {
-    let (name, server) = text.split_once('?').map_or((text, None), |(name, server)| (name, Some(server)));
-    let labels = name.strip_suffix('.').unwrap_or(name);
-    let is_letter = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_');
-    let is_label = |label: &str| (1..=63).contains(&label.len()) && label.bytes().all(is_letter);
-    let server = match server.map(|server| server.strip_prefix("server=")) {
-        None => None,
-        Some(server) => {
-            let (server, with_port) = (server?, |ip: IpAddr| SocketAddr::new(ip, DNS_PORT));
-            Some(server.parse::<SocketAddr>().or_else(|_| server.parse().map(with_port)).ok()?)
-        }
+/// Parses `NAME[?server=IP[:PORT]]`, the part after `srv:`. Returns `None` if it is invalid.
+fn parse_srv(text: &str) -> Option<Source> {
+    let (name, server) = match text.split_once('?') {
+        Some((name, option)) => (name, Some(parse_dns_server(option.strip_prefix("server=")?)?)),
+        None => (text, None),
     };
-    let is_name = labels.len() <= 253 && labels.split('.').all(is_label);
-    is_name.then(|| Source::Srv { name: name.to_owned(), server })
+    is_dns_name(name).then(|| Source::Srv { name: name.to_owned(), server })
 }
 
-/// Like `Display`, because URLs and arguments may contain secrets.
+/// Parses `IP[:PORT]`. The default port is 53.
+fn parse_dns_server(text: &str) -> Option<SocketAddr> {
+    let with_default_port = |ip: IpAddr| SocketAddr::new(ip, DNS_PORT);
+    text.parse::<SocketAddr>().or_else(|_| text.parse().map(with_default_port)).ok()
+}
+
+/// Whether `name` is a valid DNS name. Unlike a host name, it may contain underscores.
+fn is_dns_name(name: &str) -> bool {
+    const NAME_BYTES_MAX: usize = 253;
+    const LABEL_BYTES_MAX: usize = 63;
+
+    let labels = name.strip_suffix('.').unwrap_or(name);
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_');
+    let is_label = |label: &str| (1..=LABEL_BYTES_MAX).contains(&label.len()) && label.bytes().all(is_allowed);
+    labels.len() <= NAME_BYTES_MAX && labels.split('.').all(is_label)
+}
+
+/// Uses the redacted output of `Display`, because URLs and arguments may contain secrets.
 impl fmt::Debug for Source {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         fmt::Display::fmt(self, f)

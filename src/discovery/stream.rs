@@ -15,8 +15,10 @@ use super::TOO_LONG;
 use super::provider::{BYTES_MAX, Listing, Provider, Work};
 
 /// Shortest time between two starts of a program.
-const START_AGAIN: Duration = Duration::from_secs(10);
-/// A list is used if no other follows within this time, or after [`SKIPPED_MAX`] others.
+const RESTART_INTERVAL: Duration = Duration::from_secs(10);
+
+/// How long to wait for a newer list before the one just received is used. Of a burst of lists, only the last one
+/// counts.
 const SETTLE: Duration = Duration::from_millis(10);
 /// Maximum number of lists that are skipped at once, because newer ones have arrived.
 const SKIPPED_MAX: usize = 1000;
@@ -24,35 +26,38 @@ const SKIPPED_MAX: usize = 1000;
 /// Bytes with several lists.
 struct Lists {
     bytes: BufReader<Box<dyn AsyncRead + Send + Unpin>>,
-    /// The beginning of the next list. It stays here if [`Lists::next`] is cancelled.
-    begun: Vec<u8>,
+    /// The part of the next list that has arrived so far. It is stored here so that cancelling [`Lists::next`] loses
+    /// nothing.
+    partial: Vec<u8>,
 }
 
 impl Lists {
     fn new(bytes: Box<dyn AsyncRead + Send + Unpin>) -> Self {
-        Self { bytes: BufReader::new(bytes), begun: Vec::new() }
+        Self { bytes: BufReader::new(bytes), partial: Vec::new() }
     }
 
     /// Returns the next list, and whether more can follow. The last list may be empty.
     async fn next(&mut self) -> Result<(String, bool), Failure> {
         loop {
-            let room = (BYTES_MAX + 1).saturating_sub(self.begun.len()) as u64;
-            let length = (&mut self.bytes).take(room).read_until(b'\n', &mut self.begun).await;
+            let room = (BYTES_MAX + 1).saturating_sub(self.partial.len()) as u64;
+            let length = (&mut self.bytes).take(room).read_until(b'\n', &mut self.partial).await;
             let length = length.map_err(|error| error.to_string())?;
-            if self.begun.len() > BYTES_MAX {
+
+            if self.partial.len() > BYTES_MAX {
                 return Err(TOO_LONG.into());
             }
             if length == 0 {
-                // The text stays, because the caller may be cancelled before it has used it.
-                return Ok((String::from_utf8_lossy(&self.begun).into_owned(), false));
+                // At the end of the stream, keep the text in the buffer: the caller may be cancelled before it has used
+                // the list, and will then call again.
+                return Ok((String::from_utf8_lossy(&self.partial).into_owned(), false));
             }
             let is_blank = |line: &[u8]| line.trim_ascii().is_empty();
-            let line = self.begun.strip_suffix(b"\n").unwrap_or(&self.begun).rsplit(|byte| *byte == b'\n').next();
-            if is_blank(&self.begun) {
-                // Empty lines before a list.
-                self.begun.clear();
+            let line = self.partial.strip_suffix(b"\n").unwrap_or(&self.partial).rsplit(|byte| *byte == b'\n').next();
+            if is_blank(&self.partial) {
+                // Skip empty lines before a list.
+                self.partial.clear();
             } else if line.is_some_and(is_blank) {
-                return Ok((String::from_utf8_lossy(&std::mem::take(&mut self.begun)).into_owned(), true));
+                return Ok((String::from_utf8_lossy(&std::mem::take(&mut self.partial)).into_owned(), true));
             }
         }
     }
@@ -91,8 +96,8 @@ impl Input {
     async fn take_next(&mut self) -> Result<(), Failure> {
         // After the end, the last list stands.
         let Some(lists) = &mut self.lists else { return std::future::pending().await };
-        let (text, is_going_on) = lists.next().await?;
-        if !is_going_on {
+        let (text, has_more) = lists.next().await?;
+        if !has_more {
             self.lists = None;
         }
         if !text.is_empty() || self.newest.is_none() {
@@ -149,8 +154,11 @@ impl Program {
         for _ in 0..SKIPPED_MAX {
             match timeout(SETTLE, self.next()).await {
                 Ok(Ok(list)) => self.newest = Some(Ok(list)),
-                // The list before it is used first.
-                Ok(Err(failure)) => return self.failure = Some(failure),
+                Ok(Err(failure)) => {
+                    // Hold the failure back until the next call, so that the list before it is published first.
+                    self.failure = Some(failure);
+                    return;
+                }
                 Err(_) => return,
             }
         }
@@ -160,11 +168,12 @@ impl Program {
         loop {
             if self.running.is_none() {
                 sleep_until(self.start_at).await;
-                (self.start_at, self.has_list) = (Instant::now() + START_AGAIN, false);
+                self.start_at = Instant::now() + RESTART_INTERVAL;
+                self.has_list = false;
                 self.running = Some(start(&self.words)?);
             }
             let Some((child, lists)) = &mut self.running else { continue };
-            let (text, is_going_on) = match lists.next().await {
+            let (text, has_more) = match lists.next().await {
                 Ok(next) => next,
                 Err(problem) => {
                     // Ends a program whose output is too long.
@@ -172,7 +181,8 @@ impl Program {
                     return Err(problem);
                 }
             };
-            if !is_going_on {
+
+            if !has_more {
                 let status = child.wait().await.map_err(|error| error.to_string())?;
                 self.running = None;
                 if !status.success() {

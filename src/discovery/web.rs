@@ -38,7 +38,7 @@ impl FromStr for HttpUrl {
     fn from_str(text: &str) -> Result<Self, String> {
         // The parser guesses like a browser: it would read `http:///list` as `http://list/`.
         if text.split_once("://").is_none_or(|(_, rest)| rest.starts_with('/')) {
-            return Err("the URL names no host".to_owned());
+            return Err("the URL has no host".to_owned());
         }
         if text.contains(char::is_whitespace) {
             return Err("the URL has spaces".to_owned());
@@ -80,10 +80,11 @@ impl Web {
         let (response, url) = response.map_err(|error| error.to_string())?;
         // An error page may repeat the URL with a secret in its query, so the message does not quote it.
         if response.status() != http::StatusCode::OK {
-            return Err(format!("the answer has status {}", response.status()).into());
+            return Err(format!("the response has status {}", response.status()).into());
         }
         let body = response.into_body().read(BYTES_MAX).await.map_err(|error| error.to_string())?;
-        Ok(Listing { is_from_elsewhere: !is_on_this_machine(&url), ..lines(&String::from_utf8_lossy(&body))?.into() })
+        let text = lines(&String::from_utf8_lossy(&body))?;
+        Ok(Listing { is_from_elsewhere: !is_on_this_machine(&url), ..text.into() })
     }
 }
 
@@ -108,7 +109,7 @@ pub(super) fn lines(text: &str) -> Result<String, String> {
             (_, Value::Array(targets), _) => targets.iter().map(Value::as_str).collect(),
             _ => None,
         };
-        lines.extend(found.ok_or_else(|| format!("entry {} of the JSON names no address", at + 1))?);
+        lines.extend(found.ok_or_else(|| format!("entry {} of the JSON has no address", at + 1))?);
     }
     Ok(lines.join("\n"))
 }
