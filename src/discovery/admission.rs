@@ -1,8 +1,8 @@
-//! Decides which addresses a list may name, against server-side request forgery (SSRF).
+//! Decides which addresses a list may contain, to prevent server-side request forgery (SSRF).
 //!
-//! Applications often write to a remote source. Unchecked, a line such as `127.0.0.1:6379` would lead visitors to a
-//! service that only the balancer's machine is meant to reach. Refused addresses never leave this crate, so no pool, no
-//! health check and no generated configuration gets them.
+//! Applications often have write access to a remote source. Unchecked, a line such as `127.0.0.1:6379` would lead
+//! visitors to a service that only the balancer's machine is meant to reach. Refused addresses never leave this crate,
+//! so no pool, no health check and no generated configuration gets them.
 
 use std::net::IpAddr;
 
@@ -14,10 +14,10 @@ use scrimp_sys::local_address::OwnAddresses;
 use super::Source;
 use super::provider::Listing;
 
-/// The host names that this machine defines itself.
+/// The file with the host names that this machine defines itself, without the DNS.
 const HOSTS_FILE: &str = "/etc/hosts";
 
-/// The rules for one read of a list.
+/// Decides which backend addresses are allowed in one read of a list.
 pub(super) struct Admission {
     own: OwnAddresses,
     /// The text of `/etc/hosts`. `None` if the list comes from another machine.
@@ -33,8 +33,8 @@ impl Admission {
         Self { own, hosts }
     }
 
-    /// Returns why a backend must not be at `ip`, as text that follows the address. `name` is the host name that the list
-    /// has in its place.
+    /// Returns why a backend at `ip` is refused, or `None` if it is allowed. The reason is worded to follow the
+    /// address, as in "is this machine". `name` is the host name that resolved to `ip`, if the list had a name.
     pub(super) fn refusal(&self, ip: IpAddr, name: Option<&Hostname>) -> Option<Failure> {
         if let Some(reason) = forbidden(ip) {
             return Some(Failure::from(reason));
@@ -55,7 +55,7 @@ impl Admission {
     }
 }
 
-/// Whether a name has this address without the DNS: by the hosts file, or as `localhost` (RFC 6761).
+/// Whether `name` resolves to `ip` without the DNS: through the hosts file, or because it is `localhost` (RFC 6761).
 fn defines(hosts: &str, name: &str, ip: IpAddr) -> bool {
     let is_entry = |line: &str| {
         let mut words = line.split('#').next().unwrap_or_default().split_whitespace();

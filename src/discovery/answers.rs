@@ -1,4 +1,4 @@
-//! Reads the JSON answers of etcd, Consul and Kubernetes as lists. This module does no I/O.
+//! Converts the JSON responses of etcd, Consul and Kubernetes to lists of backends. This module does no I/O.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -25,16 +25,19 @@ pub(super) fn of_consul(response: &Value) -> Result<String, String> {
     if !response.is_array() {
         return Err("the response is not a list of instances".to_owned());
     }
+
     let weight = |instance: &Value| instance["Service"]["Weights"]["Passing"].as_u64().unwrap_or(1);
     let instances = elements(response);
     // Consul's default weight is 1. If all instances have it, write no weights, so that the application's weight
     // applies.
     let has_weights = instances.iter().any(|instance| weight(instance) != 1);
+
     let mut list = String::new();
     for instance in instances {
         let service = &instance["Service"];
         let own = service["Address"].as_str().filter(|address| !address.is_empty());
         let address = own.or_else(|| instance["Node"]["Address"].as_str()).unwrap_or_default();
+
         push_line(&mut list, address, service["Port"].as_u64().filter(|port| *port > 0));
         if has_weights {
             list.push_str(&format!(",weight={}", weight(instance).clamp(1, 1000)));
@@ -55,9 +58,10 @@ pub(super) fn of_kubernetes(response: &Value) -> Result<(String, String), String
             [only] => only["port"].as_u64(),
             _ => None,
         };
+
         for endpoint in elements(&slice["endpoints"]) {
             let conditions = &endpoint["conditions"];
-            // A condition that is missing stands for a ready endpoint.
+            // Compare with explicit values, because Kubernetes treats an endpoint with missing conditions as ready.
             if conditions["ready"] == false || conditions["terminating"] == true {
                 continue;
             }
@@ -103,6 +107,7 @@ mod tests {
             let service = json!({ "Address": address, "Port": 8080, "Weights": { "Passing": weight } });
             json!({ "Node": { "Address": "10.0.0.5" }, "Service": service })
         };
+
         let equal = json!([instance("", 1), instance("fd00::1", 1)]);
         assert_eq!(of_consul(&equal), Ok("10.0.0.5:8080\n[fd00::1]:8080\n".to_owned()));
         let weighted = json!([instance("10.0.0.6", 1), instance("10.0.0.7", 3000)]);

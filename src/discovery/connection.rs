@@ -16,7 +16,8 @@ pub(super) const RESPONSE_BYTES_MAX: usize = 4 * BYTES_MAX;
 
 /// Maximum size of the body of an error response.
 const ERROR_BYTES_MAX: usize = 16 * 1024;
-/// Maximum length of a server's error in a message.
+
+/// Maximum number of characters of a server's error that a message quotes.
 const ERROR_CHARS_MAX: usize = 200;
 
 /// A connection to a registry.
@@ -26,15 +27,16 @@ pub(super) trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<S: AsyncRead + AsyncWrite + Send + Unpin> Stream for S {}
 
-/// Returns a response with status 200. For any other status, the error has the server's explanation.
+/// Returns `response` if its status is 200. For any other status, it returns an error with the server's explanation.
 pub(super) async fn require_ok(response: Result<Response<Body>, ExchangeError>) -> Result<Response<Body>, Failure> {
     let response = response.map_err(|error| error.to_string())?;
     let status = response.status();
     if status == StatusCode::OK {
         return Ok(response);
     }
+
     let reason = response.into_body().read(ERROR_BYTES_MAX).await.unwrap_or_default();
-    // etcd and Kubernetes answer with JSON.
+    // etcd and Kubernetes send their explanation in the JSON field `message`. For other servers, quote the body itself.
     let message = parse_json(&reason).ok().and_then(|error| Some(error["message"].as_str()?.to_owned()));
     let message = message.unwrap_or_else(|| String::from_utf8_lossy(&reason).into_owned());
     Err(format!("the response has status {status}: {}", printable(&message)).into())
@@ -56,7 +58,8 @@ pub(super) fn parse_json(body: &[u8]) -> Result<Value, String> {
     serde_json::from_slice(body).map_err(|error| format!("the response is not JSON: {error}"))
 }
 
-/// A connection with messages. The bytes of an incomplete message stay here if receiving is cancelled.
+/// A connection that is read message by message. Receiving is cancel-safe: the bytes of an incomplete message stay
+/// buffered.
 pub(super) struct Wire {
     connection: Connection,
     received: Vec<u8>,
@@ -71,8 +74,8 @@ impl Wire {
         self.connection.write_all(bytes).await.map_err(|error| Failure::of(&error))
     }
 
-    /// Returns the next message. `parse` returns the message at the start of the bytes with its length, or `None` if it is
-    /// not complete.
+    /// Returns the next message. `parse` returns the message at the start of the bytes with its length, or `None` if it
+    /// is not complete.
     pub(super) async fn receive<T>(&mut self, parse: Parser<T>) -> Result<T, Failure> {
         /// Minimum free space in the buffer for each read.
         const READ_BYTES: usize = 4096;
@@ -99,5 +102,6 @@ impl Wire {
     }
 }
 
-/// Returns the message at the start of the bytes with its length, or `None` if it is not complete.
+/// A function that parses the message at the start of a buffer. It returns the message and its length in bytes, or
+/// `None` if the message is incomplete.
 pub(super) type Parser<T> = fn(&[u8]) -> Result<Option<(T, usize)>, String>;

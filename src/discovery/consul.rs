@@ -1,4 +1,4 @@
-//! A list in Consul: the instances of a service whose health checks pass.
+//! Reads a list of backends from Consul: the instances of a service whose health checks pass.
 
 use http::header::HeaderMap;
 use http::{Method, Response};
@@ -10,12 +10,12 @@ use super::connection::read_json;
 use super::provider::{Listing, Provider, Work};
 use crate::registry_client::RegistryClient;
 
-/// The header with the version of an answer.
+/// The header in which Consul sends the version of a response, for blocking queries.
 const INDEX: &str = "x-consul-index";
 
 pub(super) struct Consul {
     client: RegistryClient,
-    /// The version of the last answer.
+    /// The `X-Consul-Index` of the last response.
     index: u64,
 }
 

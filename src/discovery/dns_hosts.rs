@@ -15,8 +15,10 @@ use super::line::{Line, List};
 
 /// Time between two reads of a list with host names.
 pub(super) const INTERVAL: Duration = Duration::from_secs(5);
-/// Timeout for all names of a list.
+
+/// Timeout for resolving all host names of a list.
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(5);
+
 /// Maximum number of names that are looked up at the same time. The system's resolver blocks a thread for each.
 const LOOKUPS_MAX: usize = 16;
 
@@ -31,8 +33,8 @@ impl NameCache {
         self.known.is_empty()
     }
 
-    /// Replaces each host name by its addresses. A name that cannot be resolved keeps its last ones. Leaves out the addresses
-    /// that `admission` refuses, sorts the lines, and removes duplicates.
+    /// Replaces each host name in `list` by its addresses. A name that cannot be resolved keeps its last addresses.
+    /// Also leaves out the addresses that `admission` refuses, sorts the lines, and removes duplicates.
     pub(super) async fn resolve(&mut self, list: List<Host>, admission: &Admission) -> List {
         let name = |line: &Line<Host>| match &line.host {
             Host::Name(name) => Some(name.clone()),
@@ -49,6 +51,7 @@ impl NameCache {
                 Host::Ip(ip) => (vec![ip], None),
                 Host::Name(name) => (self.known.get(&name).cloned().unwrap_or_default(), Some(name)),
             };
+
             for line in ips.into_iter().map(|host| Line { host, port, priority, weight }) {
                 let Some(refusal) = admission.refusal(line.host, name.as_ref()) else {
                     lines.push(line);
@@ -64,17 +67,20 @@ impl NameCache {
                 });
             }
         }
+
         lines.sort_unstable();
         lines.dedup_by_key(|line| (line.host, line.port));
+
         let summaries = [summary(&failures, "names fail"), summary(&refused, "addresses are refused")];
         let problems: Vec<String> =
             list.problem.iter().map(Failure::description).chain(summaries.into_iter().flatten()).collect();
         List { lines, problem: (!problems.is_empty()).then(|| (problems.join("; "), remedy).into()) }
     }
 
-    /// Looks up all names at once. Returns the failures.
+    /// Resolves all `names` concurrently, and stores their addresses. Returns a message for each name that has failed.
     async fn look_up(&mut self, names: &BTreeSet<Hostname>) -> Vec<String> {
         self.known.retain(|name, _| names.contains(name));
+
         let mut lookups = JoinSet::new();
         for name in names {
             self.known.entry(name.clone()).or_default();
@@ -104,7 +110,8 @@ impl NameCache {
     }
 }
 
-/// Returns the first problem, after their number and `things` if there are several.
+/// Summarizes problems in one message. Several are written as "COUNT `things`, for example: FIRST". Returns `None` if
+/// there are none.
 fn summary(problems: &[String], things: &str) -> Option<String> {
     match problems {
         [] => None,
@@ -116,9 +123,10 @@ fn summary(problems: &[String], things: &str) -> Option<String> {
 async fn look_up(name: Hostname) -> (Hostname, Result<Vec<IpAddr>, String>) {
     static LOOKUPS: Semaphore = Semaphore::const_new(LOOKUPS_MAX);
     let permit = LOOKUPS.acquire().await;
+
     let host = name.clone();
     let lookup = spawn_blocking(move || {
-        // The thread holds the permit, because it goes on if nothing waits for it any more.
+        // Move the permit into the thread, because the lookup keeps running even if the caller has timed out.
         let _permit = permit;
         let addresses = (host.as_str(), 0).to_socket_addrs()?;
         Ok(addresses.map(|address| address.ip().to_canonical()).collect::<Vec<IpAddr>>())

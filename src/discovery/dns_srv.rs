@@ -1,4 +1,4 @@
-//! Lists in the DNS: the SRV records of a name (RFC 2782).
+//! Reads a list of backends from the SRV records of a DNS name (RFC 2782).
 
 use std::fmt::Write as _;
 use std::net::SocketAddr;
@@ -9,10 +9,11 @@ use scrimp_sys::dns::Target;
 
 use super::provider::{Listing, Provider, Work};
 
-/// Shortest and longest time until the next question, whatever lifetime the records have.
+/// Lower and upper limit for the time until the next DNS query, which otherwise follows the TTL of the records.
 const INTERVAL_MIN: Duration = Duration::from_secs(1);
 const INTERVAL_MAX: Duration = Duration::from_secs(300);
-/// Time until the next question if there are no records.
+
+/// Time until the next DNS query if there are no records.
 const INTERVAL_EMPTY: Duration = Duration::from_secs(5);
 
 /// Largest weight of a backend.

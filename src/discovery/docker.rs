@@ -21,28 +21,38 @@ use super::provider::{Listing, Provider, READ_INTERVAL, Work};
 
 /// The label whose value describes the applications of a container.
 const LABEL: &str = "scrimp.app";
-/// The label that is `True` for the containers of `docker compose run`. They have the other labels of their service.
+
+/// The label that is `True` for the one-off containers of `docker compose run`. These must be skipped, because they
+/// inherit all other labels of their service.
 const ONE_OFF: &str = "com.docker.compose.oneoff";
-/// The key that scrimp adds to a container in the engine's answer: the value of [`LABEL`] in its image.
+
+/// The key that scrimp adds to each container in the engine's response. It holds the value of [`LABEL`] in the
+/// container's image.
 const IMAGE_LABEL: &str = "scrimp.image-label";
-/// The key that scrimp adds to a container without listed networks: its network mode, such as `host` or `none`.
+
+/// The key that scrimp adds to a container for which the engine lists no networks. It holds the network mode, such as
+/// `host` or `none`.
 const NETWORK_MODE: &str = "scrimp.network-mode";
-/// The socket of Docker. Podman has it too if `podman-docker` is installed.
+
+/// The default socket of Docker. Podman provides it too if `podman-docker` is installed.
 const SOCKET: &str = "/var/run/docker.sock";
 
-/// The containers with the label `scrimp.app`, without a version in the path: Docker 29 refuses old ones.
+/// The API path that lists the containers with the label `scrimp.app`. It has no API version, because Docker 29 rejects
+/// old versions.
 const CONTAINERS: &str = "/containers/json?filters=%7B%22label%22%3A%5B%22scrimp.app%22%5D%7D";
-/// The events after which the list of containers may differ: `start`, `die` and `health_status`. Podman 4 says `died`, and knows no filter for
-/// labels.
+
+/// The API path that streams the events that may change the list of containers: `start`, `die` and `health_status`. For
+/// Podman 4, it also includes `died`, and has no filter for labels, which that version does not support.
 const EVENTS: &str = "/events?filters=%7B%22type%22%3A%5B%22container%22%5D%2C%22event%22%3A%5B%22start%22%2C%22die%22%2C%22died%22%2C%22health_status%22%5D%7D";
 
-/// Time after an event in which the list of containers may still be the old one: Docker says that a container has ended, and
-/// only then releases its network and changes the list.
+/// Time after an event during which the list of containers may still be outdated. Docker reports that a container has
+/// exited before it releases the container's network and updates the list.
 const SETTLED_AFTER: Duration = Duration::from_secs(3);
-/// Time between two reads during [`SETTLED_AFTER`].
+
+/// Time between two reads during [`SETTLED_AFTER`], while the list of containers may still change after an event.
 const UNSETTLED_INTERVAL: Duration = Duration::from_millis(300);
 
-/// A program that runs containers: `docker:` or `docker://SOCKET`.
+/// A container engine, Docker or Podman, identified by its API socket. It is written `docker:` or `docker://SOCKET`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Engine {
     socket: PathBuf,
@@ -57,6 +67,7 @@ impl FromStr for Engine {
             Some(rest) => rest.strip_prefix("//").unwrap_or_default(),
             None => "",
         };
+
         if socket.starts_with('/') {
             Ok(Self { socket: socket.into() })
         } else {
@@ -74,16 +85,17 @@ impl fmt::Display for Engine {
     }
 }
 
-/// Reads the containers of an engine. The text of a listing is its answer, with the keys [`IMAGE_LABEL`] and
-/// [`NETWORK_MODE`] added, for [`Container::read_all`].
+/// Reads the containers of an engine. The text of its listing is not a list of backends, but the engine's JSON
+/// response, with the keys [`IMAGE_LABEL`] and [`NETWORK_MODE`] added. [`Container::read_all`] parses it.
 pub(super) struct Docker {
     engine: Engine,
     client: Client,
-    /// The events since the last read.
+    /// The stream of the engine's events since the last read.
     events: Option<Body>,
     /// When the last event arrived.
     event_at: Option<Instant>,
-    /// The value of [`LABEL`] in each image in use, by the id of the image. An image never changes.
+    /// Caches the value of [`LABEL`] in each image in use, by the id of the image. That is safe, because an image never
+    /// changes.
     image_labels: HashMap<String, Value>,
 }
 
@@ -109,11 +121,13 @@ impl Docker {
         connection::require_ok(Ok(self.send(path).await?)).await
     }
 
-    /// Returns the details of one of the `containers` or `images`. Returns `null` if the engine has none with this id.
+    /// Returns the engine's details about the object with this `id`. `kind` is `containers` or `images`. Returns JSON
+    /// `null` if there is no such object.
     async fn inspect(&self, kind: &str, id: &str) -> Result<Value, Failure> {
         if id.is_empty() {
             return Ok(Value::Null);
         }
+
         let response = self.send(&format!("/{kind}/{id}/json")).await?;
         if response.status() == StatusCode::NOT_FOUND {
             return Ok(Value::Null);
@@ -137,11 +151,14 @@ impl Docker {
             }
             container[IMAGE_LABEL] = self.image_labels[&image].clone();
             in_use.insert(image);
-            // Podman 4 lists no networks for the host's, for none, and for that of a rootless container.
+
+            // Podman 4 lists no networks in three cases: the host's network, no network, and a rootless container. Look
+            // up the network mode to tell them apart.
             if container["NetworkSettings"]["Networks"].as_object().is_none_or(Map::is_empty) {
                 container[NETWORK_MODE] = self.inspect("containers", &id).await?["HostConfig"]["NetworkMode"].clone();
             }
         }
+
         self.image_labels.retain(|image, _| in_use.contains(image));
         Ok(response.to_string())
     }
@@ -174,31 +191,31 @@ impl Provider for Docker {
 /// The containers of an engine that have the label `scrimp.app`.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Containers {
-    /// The containers of the last answer.
+    /// The containers from the last successful read.
     pub all: Vec<Container>,
-    /// Why the engine cannot be read at present.
+    /// Why the engine currently cannot be read. `None` if the last read succeeded.
     pub problem: Option<Failure>,
-    /// When the last answer arrived. `None` before the first one.
+    /// When the last successful read took place. `None` before the first one.
     pub read_at: Option<SystemTime>,
 }
 
 /// A running container with the label `scrimp.app`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Container {
-    /// Its name.
+    /// The name of the container.
     pub name: String,
-    /// The value of the label.
+    /// The value of the label `scrimp.app`.
     apps: String,
-    /// Whether its image has the label with the same value.
+    /// Whether the container's image has the label `scrimp.app` with the same value.
     is_label_inherited: bool,
-    /// Whether its own health check, if it has one, passes.
+    /// Whether the container's own health check passes. True if it has none.
     pub is_healthy: bool,
-    /// Whether it has no network of its own, so that its ports are those of this machine.
+    /// Whether the container uses the host's network, so that its ports are those of this machine.
     has_host_network: bool,
     published: Vec<PublishedPort>,
 }
 
-/// A port of this machine that leads to one of a container.
+/// A port of this machine that is forwarded to a port of a container.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct PublishedPort {
     inside: u64,
@@ -209,7 +226,7 @@ struct PublishedPort {
 }
 
 impl Container {
-    /// Reads the engine's answer. Leaves out the containers of `docker compose run`.
+    /// Parses the engine's JSON list of containers. Skips the one-off containers of `docker compose run`.
     ///
     /// # Errors
     /// If the response is not a list of containers.
@@ -226,6 +243,7 @@ impl Container {
         if labels[ONE_OFF].as_str().is_some_and(|value| value.eq_ignore_ascii_case("true")) {
             return None;
         }
+
         Some(Self {
             name: container["Names"][0].as_str().unwrap_or("?").trim_start_matches('/').to_owned(),
             apps: labels[LABEL].as_str()?.to_owned(),
@@ -236,10 +254,11 @@ impl Container {
         })
     }
 
-    /// Returns the applications in the label, as `--app` describes them.
+    /// Returns the applications in the label `scrimp.app`, each in the syntax of `--app`.
     ///
     /// # Errors
-    /// If the label comes from the image, whose author must not choose domains and ports. The text says what to do.
+    /// If the label is inherited from the image, because the author of an image must not choose domains and ports. The
+    /// error includes a hint for the user.
     pub fn apps(&self) -> Result<impl Iterator<Item = &str>, Failure> {
         if self.is_label_inherited {
             return Err(Failure::new(
@@ -250,15 +269,16 @@ impl Container {
         Ok(self.apps.split_whitespace())
     }
 
-    /// Returns the port of this machine that leads to a port of the container, after its address if it is published at
-    /// only one.
+    /// Returns the address and the port of this machine at which a port of the container is published. The address is
+    /// `None` if the port is published at all addresses.
     ///
     /// # Errors
-    /// If the port is not published. The text says what to do.
+    /// If the port is not published. The error includes a hint for the user.
     pub fn published_port(&self, port: Port, transport: Transport) -> Result<(Option<IpAddr>, Port), Failure> {
         if self.has_host_network {
             return Ok((None, port));
         }
+
         let protocol = if transport == Transport::Udp { "udp" } else { "tcp" };
         let is_match =
             |published: &&PublishedPort| published.inside == u64::from(port.get()) && published.transport == protocol;
@@ -283,7 +303,7 @@ impl PublishedPort {
             inside: port["PrivatePort"].as_u64()?,
             outside,
             transport: port["Type"].as_str()?.to_owned(),
-            // Podman leaves out the address if it is 0.0.0.0.
+            // A missing address also means all addresses, because Podman omits 0.0.0.0.
             address: port["IP"].as_str().and_then(|ip| ip.parse().ok()).filter(|ip: &IpAddr| !ip.is_unspecified()),
         })
     }
@@ -293,10 +313,12 @@ impl PublishedPort {
 mod tests {
     use super::*;
 
-    /// The answer of Docker 20.10 about containers with a published port, with one for this machine only, with the network
-    /// of this machine, and with a health check that fails.
+    /// A response of Docker 20.10 with four containers: one with a published port, one with a port on loopback only,
+    /// one with the host's network, and one whose health check fails.
     const DOCKER: &str = include_str!("../../tests/fixtures/docker-containers.json");
-    /// The answer of Podman 4.3 about the first three.
+
+    /// A response of Podman 4.3 with three containers: one with a published port, one with a port on loopback only, and
+    /// one with the host's network.
     const PODMAN: &str = include_str!("../../tests/fixtures/podman-containers.json");
 
     #[test]
@@ -310,6 +332,7 @@ mod tests {
                     .published_port(Port::new(port).unwrap(), transport)
                     .map(|(address, port)| (address, port.get()))
             };
+
             assert_eq!(port("published", 8080, Transport::Http), Ok((None, outside)));
             assert!(port("published", 8081, Transport::Http).unwrap_err().to_string().contains("-p 127.0.0.1::8081"));
             assert!(port("published", 8080, Transport::Udp).unwrap_err().to_string().contains("::8080/udp"));
@@ -318,6 +341,7 @@ mod tests {
             // with Docker.
             assert_eq!(port("host", 8080, Transport::Http).ok(), (response == DOCKER).then_some((None, 8080)));
         }
+
         let containers = Container::read_all(DOCKER).unwrap();
         assert_eq!(containers.iter().filter(|container| !container.is_healthy).count(), 1);
         assert!(Container::read_all("{}").is_err());

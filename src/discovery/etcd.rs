@@ -1,4 +1,4 @@
-//! A list in etcd: the values of all keys with a prefix.
+//! Reads a list of backends from etcd: the values of all keys with a prefix.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -15,7 +15,7 @@ use crate::registry_client::RegistryClient;
 
 pub(super) struct Etcd {
     client: RegistryClient,
-    /// The revision that the last read has shown.
+    /// The etcd revision of the last read. The watch starts after it.
     revision: u64,
     /// The token of the last login. Empty without a password.
     token: String,
@@ -27,7 +27,7 @@ impl Etcd {
     }
 
     async fn post(&mut self, path: &str, body: &Value) -> Result<Response<Body>, Failure> {
-        // With this header, a member that has lost the others answers with an error.
+        // With this header, an etcd member that has lost its leader returns an error instead of stale data.
         let mut headers = vec![("grpc-metadata-hasleader", "true")];
         if !self.token.is_empty() {
             headers.push((AUTHORIZATION.as_str(), self.token.as_str()));
@@ -52,6 +52,7 @@ impl Etcd {
         let response = read_json(self.post("/v3/kv/range", &key_range(&self.client.registry.key)).await?).await?;
         let (list, revision) = answers::of_etcd(&response)?;
         self.revision = revision;
+
         self.client.end_read();
         Ok(list)
     }
@@ -60,7 +61,9 @@ impl Etcd {
         let mut create = key_range(&self.client.registry.key);
         create["start_revision"] = (self.revision + 1).to_string().into();
         let mut body = self.post("/v3/watch", &json!({ "create_request": create })).await?.into_body();
-        // The first line confirms the watch. Each further one is a change, or says that the watch has ended.
+
+        // The first line of the stream confirms the watch. Any further data reports a change or the end of the watch,
+        // and both call for a new read.
         let mut is_confirmed = false;
         while let Some(bytes) = body.chunk().await.map_err(|error| error.to_string())? {
             for byte in bytes {

@@ -1,4 +1,4 @@
-//! A list in a file.
+//! Reads a list of backends from a file, and polls the file for changes.
 
 use std::io;
 use std::os::unix::fs::MetadataExt as _;
@@ -22,7 +22,7 @@ pub(super) struct File {
     read_stamp: Option<Stamp>,
 }
 
-/// Identifies one state of a file: inode, time of the last change, and size.
+/// Identifies one version of a file by its metadata.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Stamp {
     inode: u64,
@@ -38,7 +38,7 @@ impl File {
 
     async fn stamp(&self) -> io::Result<Stamp> {
         let metadata = fs::metadata(&self.path).await?;
-        // Reading a pipe or a device could wait forever.
+        // Accept only regular files, because reading a pipe or a device could block forever.
         if !metadata.is_file() {
             return Err(io::Error::other("not a regular file"));
         }
@@ -53,6 +53,7 @@ impl File {
     async fn read_text(&mut self) -> io::Result<String> {
         self.read_stamp = None;
         let stamp = self.stamp().await?;
+
         let too_long = |error: io::Error| match error.kind() {
             io::ErrorKind::FileTooLarge => io::Error::other(TOO_LONG),
             _ => error,
@@ -72,7 +73,8 @@ impl Provider for File {
         })
     }
 
-    /// Waits until the file has changed and has then stayed the same for [`LOOK`], because some programs write it in pieces.
+    /// Waits until the file has changed and has then stayed the same for [`POLL_INTERVAL`], because some programs write
+    /// it in pieces.
     fn changed(&mut self) -> Work<'_, ()> {
         Box::pin(async {
             let mut last = self.read_stamp;

@@ -1,4 +1,4 @@
-//! A list of one backend in the configuration itself.
+//! A source with a single backend, which is written directly in the configuration.
 
 use super::provider::{Listing, Provider, Work};
 

@@ -1,4 +1,4 @@
-//! A list in Kubernetes: the ready endpoints of a service.
+//! Reads a list of backends from Kubernetes: the ready endpoints of a service.
 
 use http::header::AUTHORIZATION;
 use http::{Method, Response};
@@ -12,7 +12,7 @@ use crate::registry_client::RegistryClient;
 
 pub(super) struct Kubernetes {
     client: RegistryClient,
-    /// The version of the last list.
+    /// The `resourceVersion` of the last list. The watch starts after it.
     version: String,
 }
 

@@ -1,19 +1,20 @@
-//! Service discovery for backends that run no scrimp. Their list comes from a source: the configuration, a file, the DNS, a
-//! service registry such as etcd, an HTTP URL, standard input or a command.
+//! Service discovery for backends that run no scrimp. Their list comes from a source: the configuration, a file, the
+//! DNS, a service registry such as etcd, an HTTP URL, standard input or a command.
 //!
-//! [`follow`] reads one [`Source`] until it is told to stop, and publishes the newest [`Answer`]. The same rules hold for
-//! all sources:
+//! [`follow`] reads one [`Source`] until it is cancelled, and publishes its newest list as an [`Answer`]. The same
+//! rules hold for all sources:
 //!
-//! - If a source cannot be read, its last list stays in use, and it is tried again after 0.1 s, later every 30 s.
-//! - Wrong lines are left out and reported. A list with wrong lines only counts as a source that cannot be read.
-//! - The whole list is read each time: when the source says that it may have changed, and every 30 s anyway. Two reads are at
-//!   least 0.1 s apart.
+//! - If a source cannot be read, its last list stays in use. It is retried with a backoff from 0.1 s to 30 s.
+//! - Invalid lines are left out and reported. A list that has only invalid lines counts as a failed read.
+//! - The whole list is read each time: when the source signals a possible change, and every 30 s anyway. Two reads are
+//!   at least 0.1 s apart.
 //! - A read takes at most 5 s. A list has at most 1 MiB and 1,024 lines.
-//! - Host names in a list are resolved each time, and the list is then read every 5 s. A name that cannot be resolved keeps
-//!   its last addresses.
-//! - Only a source on this machine may name this machine. No source may name a link-local address or a metadata service.
+//! - Host names in a list are resolved on each read, and such a list is read every 5 s. A name that cannot be resolved
+//!   keeps its last addresses.
+//! - Only a source on this machine may list this machine as a backend. No source may list a link-local address or a
+//!   cloud's metadata service.
 //!
-//! Each kind of source has its own file, which implements `Provider`.
+//! Each kind of source has its own module, which implements the trait `Provider`.
 
 mod admission;
 mod answers;
@@ -64,9 +65,11 @@ const READ_GAP_MIN: Duration = Duration::from_millis(100);
 
 /// Timeout of a read.
 const READ_TIMEOUT: Duration = Duration::from_secs(5);
+
 /// Backoff after a failed read.
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(30));
-/// Shortest time until a retry that follows a change of a source that could not be read.
+
+/// Minimum delay before a failed read is retried early because the source has signalled a change.
 const RETRY_AFTER_CHANGE: Duration = Duration::from_secs(1);
 
 /// Delay before the next read if watching a source for changes has failed.
@@ -77,12 +80,13 @@ const EMPTY: &str = "the list is empty";
 const RESPONDING_STAY: &str = "the earlier backends stay in use while they respond";
 const LIST_STAYS: &str = "the last good list stays in use";
 
-/// The newest list of a source.
+/// The current state of a source: its last good list of backends, and its problem, if any.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Answer {
-    /// The backends of the last good list. If the newest list is empty, these are still the earlier ones.
+    /// The backends of the last good list. An empty list replaces them only if the source is authoritative, like
+    /// Kubernetes.
     pub lines: Vec<Line>,
-    /// Whether the newest list is empty. Backends that answer stay in use then, the others do not.
+    /// Whether the newest list is empty. The earlier backends in `lines` then stay in use only while they respond.
     pub is_empty: bool,
     /// The problem of the source or of its newest list.
     pub problem: Option<Failure>,
@@ -93,8 +97,8 @@ pub struct Answer {
 /// The newest list of each source.
 pub type Answers = BTreeMap<Source, Arc<Answer>>;
 
-/// Reads `source` until `stop`, and publishes each new answer. If `answers` has one already, its list stays in use until the
-/// first good read.
+/// Reads `source` until `stop` is cancelled, and publishes the result of each read in `answers`. If `answers` already
+/// has a list for the source, that list stays in use until the first successful read.
 pub async fn follow(source: Source, answers: watch::Sender<Answers>, stop: CancellationToken) {
     let mut answer = answers.get().get(&source).map(|answer| Answer::clone(answer)).unwrap_or_default();
     let mut reader = Reader::new(source.open());
@@ -110,6 +114,8 @@ pub async fn follow(source: Source, answers: watch::Sender<Answers>, stop: Cance
                 }
                 Err(problem) => answer.fail(problem),
             }
+
+            // Read more often if the list has host names, because nothing signals a change of their addresses.
             reader.interval = if names.is_empty() { Duration::MAX } else { dns_hosts::INTERVAL };
             answers.send_modify(|answers| {
                 answers.insert(source.clone(), Arc::new(answer.clone()));
@@ -119,7 +125,7 @@ pub async fn follow(source: Source, answers: watch::Sender<Answers>, stop: Cance
     stop.run_until_cancelled(follow).await;
 }
 
-/// Reads the containers of an engine until `stop`, and publishes each answer.
+/// Reads the containers of an engine until `stop` is cancelled, and publishes the result of each read.
 pub async fn follow_containers(engine: Engine, containers: watch::Sender<Containers>, stop: CancellationToken) {
     let mut reader = Reader::new(Box::new(Docker::new(engine)));
     while let Some(read) = stop.run_until_cancelled(reader.next()).await {
@@ -132,14 +138,14 @@ pub async fn follow_containers(engine: Engine, containers: watch::Sender<Contain
     }
 }
 
-/// Reads a provider again and again.
+/// Schedules the reads of a provider: after each change, at an interval, and with a backoff after failures.
 struct Reader {
     provider: Box<dyn Provider>,
     /// Whether the last read succeeded. `None` before the first read.
     has_succeeded: Option<bool>,
     /// The backoff before the next retry, without jitter.
     retry: Duration,
-    /// Longest time until the next read, if it is shorter than that of the provider.
+    /// The longest time until the next read. The provider's own interval applies if it is shorter.
     interval: Duration,
 }
 
@@ -155,13 +161,14 @@ impl Reader {
             Some(true) => self.wait_for_change().await,
             Some(false) => self.wait_for_retry().await,
         }
+
         let read = timeout(READ_TIMEOUT, self.provider.read()).await;
         let read = read.unwrap_or_else(|_| Err(format!("no response within {READ_TIMEOUT:?}").into()));
         self.has_succeeded = Some(read.is_ok());
         read
     }
 
-    /// Waits until a source that was read may have another list.
+    /// Waits after a successful read until the source signals a change, or the interval has passed.
     async fn wait_for_change(&mut self) {
         self.retry = BACKOFF.initial;
         let until = Instant::now() + self.provider.interval().min(self.interval);
@@ -176,6 +183,7 @@ impl Reader {
     async fn wait_for_retry(&mut self) {
         let retry = self.retry.mul_f64(0.5 + fastrand::f64() / 2.0);
         self.retry = BACKOFF.after(self.retry);
+
         let until = Instant::now() + retry;
         sleep(retry.min(RETRY_AFTER_CHANGE)).await;
         if let Ok(Err(_)) = timeout_at(until, self.provider.changed()).await {
@@ -185,7 +193,7 @@ impl Reader {
 }
 
 impl Answer {
-    /// Takes a list into use. If it is empty, the earlier backends stay, unless the source is authoritative.
+    /// Stores a new list. If it is empty, the earlier backends are kept, unless the source is authoritative.
     fn update(&mut self, list: List, is_authoritative: bool) {
         self.is_empty = list.lines.is_empty();
         if !self.is_empty || is_authoritative {
@@ -201,7 +209,7 @@ impl Answer {
         self.read_at = Some(SystemTime::now());
     }
 
-    /// Records why the newest list is missing. The last one stays in use.
+    /// Records why a read has failed. The last good list stays in use.
     fn fail(&mut self, problem: Failure) {
         self.problem = Some(if self.lines.is_empty() { problem } else { problem.context(LIST_STAYS) });
     }
@@ -216,7 +224,7 @@ pub mod testing {
     use super::line::List;
     use super::{Container, answers, connection, web, zookeeper};
 
-    /// Reads an answer of the registry that `kind` chooses, and then its list.
+    /// Parses `bytes` as a response of the registry that `kind` selects, and then parses the list in that response.
     pub fn read_answer(kind: u8, bytes: &[u8]) {
         let json = || connection::parse_json(bytes);
         let list = match kind % 6 {

@@ -12,19 +12,20 @@ use scrimp_model::redact;
 
 /// Maximum number of backends in a list.
 pub(super) const LINES_MAX: usize = 1024;
-/// Maximum length of a wrong line in a message.
+
+/// Maximum number of characters of an invalid line that an error message quotes.
 const SHOWN_CHARS_MAX: usize = 60;
 
-/// One backend. Its host is an address, or a [`Host`] until that is resolved.
+/// One backend in a list. `H` is its IP address, or a [`Host`], which may be a name, before names are resolved.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Line<H = IpAddr> {
-    /// Its address.
+    /// The backend's address or host name.
     pub host: H,
-    /// Its port. `None`: the port of the application.
+    /// The backend's port. `None` uses the port of the application.
     pub port: Option<Port>,
-    /// Backends with a larger number get requests only while none with a smaller one takes them.
+    /// Backends with a larger number get requests only while no backend with a smaller number can take them.
     pub priority: u16,
-    /// Its share of the requests. `None`: that of the application.
+    /// The backend's share of the requests. `None` uses the weight of the application.
     pub weight: Option<Weight>,
 }
 
@@ -52,11 +53,12 @@ impl FromStr for Line<Host> {
                 _ => return Err(wrong(&format!("unknown setting \"{}\"", shown(part)))),
             }
         }
+
         Ok(Self { host, port, priority: priority.unwrap_or_default(), weight })
     }
 }
 
-/// Reads a line whose host is resolved.
+/// Parses a line whose host is an IP address. A host name is an error.
 impl FromStr for Line {
     type Err = String;
 
@@ -72,12 +74,14 @@ impl FromStr for Line {
 fn host_and_port(text: &str) -> Result<(Host, Option<Port>), &'static str> {
     const NO_HOST: &str = "no address or host name";
     let port = |number: u16| Port::new(number).map(Some).ok_or("port 0");
+
     if let Ok(address) = text.parse::<SocketAddr>() {
         return Ok((Host::Ip(address.ip().to_canonical()), port(address.port())?));
     }
     if let Ok(ip) = text.parse::<IpAddr>() {
         return Ok((Host::Ip(ip.to_canonical()), None));
     }
+
     let (name, number) = text.split_once(':').map_or((text, None), |(name, number)| (name, Some(number)));
     let name: Hostname = name.parse().map_err(|_| NO_HOST)?;
 
@@ -92,7 +96,7 @@ fn host_and_port(text: &str) -> Result<(Host, Option<Port>), &'static str> {
     Ok((Host::Name(name), port(number)?))
 }
 
-/// Writes the line as lists have it.
+/// Formats the backend as a line of a list, which can be parsed again.
 impl fmt::Display for Line {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.port {
@@ -109,25 +113,25 @@ impl fmt::Display for Line {
     }
 }
 
-/// Returns the beginning of a text without the secrets of a URL, and without characters that could disturb a terminal.
+/// Makes `text` safe to quote in a message: shortens it, redacts the secrets of a URL, and replaces control characters.
 fn shown(text: &str) -> String {
     redact::url(text).chars().take(SHOWN_CHARS_MAX).map(|char| if char.is_control() { ' ' } else { char }).collect()
 }
 
-/// A whole list.
+/// A parsed list of backends.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct List<H = IpAddr> {
     /// The backends.
     pub(super) lines: Vec<Line<H>>,
-    /// The first wrong line, and how many there are.
+    /// Describes the first invalid line, and how many more there are. `None` if all lines are valid.
     pub(super) problem: Option<Failure>,
 }
 
 impl List<Host> {
-    /// Reads a list. Empty lines and comments, which begin with `#`, are ignored.
+    /// Parses a list. Empty lines and comments, which begin with `#`, are ignored.
     ///
     /// # Errors
-    /// All lines are wrong, or there are too many.
+    /// If all lines are invalid, or there are more than [`LINES_MAX`].
     pub(super) fn read(text: &str) -> Result<Self, String> {
         let without_comment = |line: &str| line.split('#').next().unwrap_or_default().trim().to_owned();
         let numbered = text.lines().map(without_comment).enumerate().filter(|(_, line)| !line.is_empty());
@@ -143,6 +147,7 @@ impl List<Host> {
                 return Err(format!("the list has more than {LINES_MAX} lines"));
             }
         }
+
         let problem = match wrong.as_slice() {
             [] => None,
             [only] => Some(only.clone()),
@@ -170,11 +175,13 @@ mod tests {
             Some((host, line.port.map(Port::get), line.weight.map(Weight::get), line.priority))
         };
         let expected = |host: &str, port, weight, priority| Some((host.to_owned(), port, weight, priority));
+
         assert_eq!(line("10.0.0.5"), expected("10.0.0.5", None, None, 0));
         assert_eq!(line("10.0.0.5:81, weight=50"), expected("10.0.0.5", Some(81), Some(50), 0));
         assert_eq!(line("[fd00::1]:81,priority=7"), expected("fd00::1", Some(81), None, 7));
         assert_eq!(line("fd00::1"), expected("fd00::1", None, None, 0));
         assert_eq!(line("b1.example.com:81"), expected("b1.example.com", Some(81), None, 0));
+
         for wrong in
             ["", "10.0.0.300", "10.0.0.5:0", "a b", "a:b", "10.0.0.5,weight=0", "10.0.0.5,x=1", "a,priority=-1"]
         {
@@ -200,6 +207,7 @@ mod tests {
                 && problem.to_string().contains("1 more"),
             "{problem}"
         );
+
         assert!(List::read("x y\n<p>").is_err());
         assert_eq!(List::read("# nothing\n"), Ok(List { lines: vec![], problem: None }));
         assert!(List::read(&"10.0.0.1\n".repeat(LINES_MAX + 1)).is_err());

@@ -5,28 +5,28 @@ use std::time::Duration;
 
 use scrimp_model::Failure;
 
-/// A step of a provider. Errors are for people to read.
+/// The future that a method of a [`Provider`] returns. Its error is a message for the user.
 pub(super) type Work<'a, T> = Pin<Box<dyn Future<Output = Result<T, Failure>> + Send + 'a>>;
 
-/// Time between two reads of a source that does not say when its list changes.
+/// Time between two reads of a source that signals no change.
 pub(super) const READ_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Maximum size of a list. Providers read no more than this into memory.
 pub(super) const BYTES_MAX: usize = 1024 * 1024;
 
-/// Reads one source. Each kind of source has its own file with one `Provider`.
+/// Reads one source of backends. Each kind of source has its own module with one `Provider`.
 ///
-/// A provider only reads and watches. [`follow`](super::follow) calls it, and has the rules for timeouts, retries, wrong
-/// lists and empty ones.
+/// A provider only reads and watches. Its caller, [`follow`](super::follow), handles timeouts, retries, and invalid or
+/// empty lists.
 pub(super) trait Provider: Send {
     /// Reads the whole list. The caller cancels this after 5 s.
     fn read(&mut self) -> Work<'_, Listing>;
 
-    /// Watches the source until its list may have changed since the last call of `read`. A wrong alarm does no harm, and a
-    /// missed change is found after [`Provider::interval`], at which the caller cancels this.
+    /// Waits until the list may have changed since the last call of `read`. A false alarm does no harm. A missed change
+    /// is found after [`Provider::interval`], when the caller cancels this future and reads anyway.
     ///
-    /// On an error the source is read again after 2 s, or later if reading fails too. Sources that cannot be watched wait here
-    /// forever, as this default does.
+    /// After an error, the source is read again in 2 s, or later if reading fails too. The default implementation waits
+    /// forever, which suits sources that cannot be watched.
     fn changed(&mut self) -> Work<'_, ()> {
         Box::pin(std::future::pending())
     }
@@ -37,15 +37,16 @@ pub(super) trait Provider: Send {
     }
 }
 
-/// The list of a source.
+/// The unparsed result of one read of a source.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(super) struct Listing {
-    /// One backend in each line, as [`Line`](super::Line) reads it.
+    /// One backend in each line, in the format of [`Line`](super::Line).
     pub(super) text: String,
-    /// Whether an empty list removes all backends at once, because the source knows that they are gone. Otherwise those that
-    /// answer stay in use, because a registry may have lost its content.
+    /// Whether an empty list removes all backends at once, because the source knows that they are gone. Otherwise the
+    /// backends that still respond stay in use, because a registry may merely have lost its data.
     pub(super) is_authoritative: bool,
-    /// Whether the source has redirected the reader to another machine.
+    /// Whether the list came from another machine, for example after an HTTP redirect. It then counts as a remote list,
+    /// even if the configured source is local.
     pub(super) is_from_elsewhere: bool,
 }
 

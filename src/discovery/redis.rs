@@ -1,4 +1,4 @@
-//! A list in Redis: the members of a set.
+//! Reads a list of backends from Redis: the members of a set.
 
 use std::io;
 use std::pin::Pin;
@@ -19,16 +19,18 @@ use super::connection::{Connection, printable};
 use super::provider::{BYTES_MAX, Listing, Provider, Work};
 use crate::registry_client::RegistryClient;
 
-/// Time between two reads. Redis reports changes only if `notify-keyspace-events` is set, or if a client publishes them.
+/// Time between two reads. It is short, because Redis reports changes only if `notify-keyspace-events` is set, or if a
+/// client publishes them.
 const INTERVAL: Duration = Duration::from_secs(2);
+
 /// Maximum size of a reply: the longest list, and 16 bytes of framing for each of its 1,024 lines.
 const REPLY_BYTES_MAX: usize = BYTES_MAX + 16 * 1024;
 
 pub(super) struct Redis {
     client: RegistryClient,
-    /// The connection for reads. `None` before the first one and after a failure.
+    /// The connection for reads. `None` before the first read and after a failure.
     reads: Option<Reads>,
-    /// A connection that receives a message after a change. `None` if Redis does not allow that.
+    /// The pub/sub connection that receives a message after a change. `None` if subscribing has failed.
     changes: Option<(PubSub, Budget)>,
 }
 
@@ -48,14 +50,16 @@ impl Redis {
             Some(reads) => reads,
             None => {
                 let reads = connect(&self.client).await?;
-                // Subscribe before reading, so that no change between both is missed.
+                // Subscribe before reading, so that no change in between is missed.
                 self.changes = subscribe(&self.client).await.ok();
                 reads
             }
         };
+
         reads.budget.refill();
         let members = redis::cmd("SMEMBERS").arg(&self.client.registry.key).query_async(&mut reads.connection).await;
         let members: Vec<Vec<u8>> = members.map_err(|error| reads.budget.explain(&error))?;
+
         self.reads = Some(reads);
         Ok(String::from_utf8_lossy(&members.join(&b'\n')).into_owned())
     }
@@ -74,7 +78,9 @@ impl Provider for Redis {
                 self.changes = None;
                 return Err("the server has closed the connection".into());
             }
-            // One read covers all queued messages. `unconstrained` keeps tokio from ending the loop early.
+
+            // Discard the other queued messages, because one read of the list covers them all. `unconstrained` keeps
+            // tokio's cooperative scheduling from ending the loop early.
             while let Some(Some(_)) = tokio::task::unconstrained(changes.on_message().next()).now_or_never() {}
             budget.refill();
             Ok(())
@@ -88,7 +94,8 @@ impl Provider for Redis {
 
 async fn connect(client: &RegistryClient) -> Result<Reads, Failure> {
     let (login, stream, budget) = open(client).await?;
-    // The caller has the timeout.
+
+    // Disable the library's timeout, because the caller already limits the time of each read.
     let config = AsyncConnectionConfig::new().set_response_timeout(None);
     let connected = MultiplexedConnection::new_with_config(&login, stream, config).await;
     let (connection, driver) = connected.map_err(|error| budget.explain(&error))?;
@@ -99,6 +106,7 @@ async fn connect(client: &RegistryClient) -> Result<Reads, Failure> {
 async fn subscribe(client: &RegistryClient) -> Result<(PubSub, Budget), Failure> {
     let (login, stream, budget) = open(client).await?;
     let mut changes = PubSub::new(&login, stream).await.map_err(|error| budget.explain(&error))?;
+
     let key = &client.registry.key;
     for channel in [key.clone(), format!("__keyspace@{}__:{key}", login.db())] {
         changes.subscribe(channel).await.map_err(|error| budget.explain(&error))?;
@@ -106,7 +114,8 @@ async fn subscribe(client: &RegistryClient) -> Result<(PubSub, Budget), Failure>
     Ok((changes, budget))
 }
 
-/// Opens a connection. Returns the login to send on it, the connection and its budget.
+/// Opens a connection to Redis. Returns the credentials to send on it, the connection, and the budget that limits how
+/// many bytes it receives.
 async fn open(client: &RegistryClient) -> Result<(RedisConnectionInfo, Connection, Budget), Failure> {
     let database = client.registry.database.unwrap_or(0);
     let mut login = RedisConnectionInfo::default().set_db(database.into()).set_skip_set_lib_name();
@@ -116,14 +125,15 @@ async fn open(client: &RegistryClient) -> Result<(RedisConnectionInfo, Connectio
     if let Some(password) = client.secret().await? {
         login = login.set_password(password);
     }
+
     let (reader, writer) = tokio::io::split(client.connect().await?);
     let budget = Budget(Arc::new(AtomicUsize::new(REPLY_BYTES_MAX)));
     let limited = Limited { reader, budget: budget.clone() };
     Ok((login, Box::new(tokio::io::join(limited, writer)), budget))
 }
 
-/// The number of bytes that a connection may still receive. The `redis` crate itself buffers replies and queues messages
-/// without a limit.
+/// The number of bytes that a connection may still receive. The limit is needed because the `redis` crate buffers
+/// replies and queues messages without one.
 #[derive(Clone)]
 struct Budget(Arc<AtomicUsize>);
 
@@ -136,7 +146,8 @@ impl Budget {
         self.0.load(Ordering::Relaxed)
     }
 
-    /// Returns the message for an error of the connection that has this budget.
+    /// Converts a Redis error to a message for the user. If this budget is spent, the real cause is that the list is
+    /// too long.
     fn explain(&self, error: &RedisError) -> Failure {
         match error.kind() {
             _ if self.remaining() == 0 => TOO_LONG.into(),
@@ -148,7 +159,7 @@ impl Budget {
     }
 }
 
-/// The receiving half of a connection. It ends when its budget is spent.
+/// The receiving half of a connection. Its reads fail once its budget is spent.
 struct Limited {
     reader: ReadHalf<Connection>,
     budget: Budget,
@@ -159,6 +170,7 @@ impl AsyncRead for Limited {
         if self.budget.remaining() == 0 {
             return Poll::Ready(Err(io::Error::new(io::ErrorKind::ConnectionAborted, TOO_LONG)));
         }
+
         let before = buffer.filled().len();
         ready!(Pin::new(&mut self.reader).poll_read(cx, buffer))?;
         let received = buffer.filled().len() - before;

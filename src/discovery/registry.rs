@@ -8,26 +8,28 @@ use scrimp_model::redact;
 
 /// Maximum number of servers in a URL. Clusters of etcd and ZooKeeper have 3 to 7.
 const SERVERS_MAX: usize = 16;
-/// Maximum length of an address.
+
+/// Maximum length of a registry's URL, without its scheme.
 const ADDRESS_BYTES_MAX: usize = 1024;
 
-/// The files that each pod in Kubernetes has.
+/// The directory in which Kubernetes gives each pod its token and the CA of the API server.
 const POD_FILES: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
-/// The name of the API server within a cluster of Kubernetes.
+
+/// The host name of the API server inside a Kubernetes cluster.
 const POD_SERVER: &str = "kubernetes.default.svc";
 
 /// The kind of a registry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Kind {
-    /// The values of all keys with a prefix.
+    /// etcd. The list consists of the values of all keys with a prefix.
     Etcd,
-    /// The healthy instances of a service.
+    /// Consul. The list consists of the healthy instances of a service.
     Consul,
-    /// The members of a set.
+    /// Redis. The list consists of the members of a set.
     Redis,
-    /// The data of a node's children.
+    /// ZooKeeper. The list consists of the data of a znode's children.
     ZooKeeper,
-    /// The ready endpoints of a service: `NAMESPACE/SERVICE`.
+    /// Kubernetes. The list consists of the ready endpoints of a service, written `NAMESPACE/SERVICE`.
     Kubernetes,
 }
 
@@ -37,9 +39,9 @@ struct Scheme {
     kind: Kind,
     name: &'static str,
     default_port: u16,
-    /// The meaning of the path, for messages.
+    /// The placeholder for the URL's path in error messages, such as `PREFIX`.
     path: &'static str,
-    /// The option that names the file with the secret.
+    /// The name of the URL option that specifies the file with the secret: `password` or `token`.
     secret: &'static str,
 }
 
@@ -63,12 +65,13 @@ const SCHEMES: [Scheme; 6] = [
 
 /// The URL of a list in a service registry: `KIND://[USER@]HOST[:PORT]/KEY[?OPTION=FILE&…]`.
 ///
-/// The options are `password` or `token`, `ca`, and `cert` with `key`. etcd and ZooKeeper take several servers, with commas
-/// between them. Redis takes a database number before the key: `redis://HOST/2/KEY`.
+/// The options are `password` or `token`, `ca`, and `cert` with `key`. etcd and ZooKeeper take several servers, with
+/// commas between them. Redis takes a database number before the key: `redis://HOST/2/KEY`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Registry {
     scheme: Scheme,
-    /// The name of the list in the registry. Its meaning depends on the kind.
+    /// The name of the list in the registry: a key prefix, a service, a set or a path, depending on the kind of
+    /// registry.
     pub(super) key: String,
     /// The database number of Redis, if the URL has one.
     pub(super) database: Option<u32>,
@@ -77,7 +80,7 @@ pub struct Registry {
     pub(super) servers: Vec<(String, u16)>,
     /// The file with the password or the token.
     pub(super) secret: Option<PathBuf>,
-    /// The CA bundle that verifies the server. `None`: the CAs of this machine.
+    /// The CA bundle that verifies the server. `None` uses the CAs of this machine.
     pub(super) ca: Option<PathBuf>,
     /// The files of the client certificate and of its private key.
     pub(super) identity: Option<(PathBuf, PathBuf)>,
@@ -91,6 +94,7 @@ impl fmt::Display for Registry {
         if self.servers.iter().all(|(host, _)| host == POD_SERVER) {
             return write!(f, "{scheme}:{key}");
         }
+
         let servers: Vec<String> = self.servers.iter().map(|(host, port)| format!("{host}:{port}")).collect();
         let database = self.database.map(|number| format!("{number}/")).unwrap_or_default();
         f.write_str(&redact::url(&format!("{scheme}://{}/{database}{key}", servers.join(","))))
@@ -98,12 +102,13 @@ impl fmt::Display for Registry {
 }
 
 impl Registry {
-    /// Reads a URL. Returns `None` if its scheme is not that of a registry. No error quotes a secret.
+    /// Parses a registry's URL. Returns `None` if its scheme is not that of a registry. No error quotes a secret.
     pub(super) fn parse(text: &str) -> Option<Result<Self, String>> {
         let (name, rest) = text.split_once(':')?;
         if name.starts_with("redis") && name.ends_with("sentinel") {
             return Some(Err("Redis Sentinel is not supported: write redis://HOST:6379/KEY for one server".to_owned()));
         }
+
         let scheme = SCHEMES.into_iter().find(|scheme| scheme.name == name)?;
         Some(Self::parse_rest(scheme, rest).map_err(|problem| {
             let Scheme { default_port, path, secret, .. } = scheme;
@@ -112,19 +117,24 @@ impl Registry {
         }))
     }
 
+    /// Parses the part of a URL after the scheme and its colon.
     fn parse_rest(scheme: Scheme, rest: &str) -> Result<Self, String> {
         let kind = scheme.kind;
         if rest.len() > ADDRESS_BYTES_MAX || rest.chars().any(|char| char.is_control() || char.is_whitespace()) {
             return Err("the address is too long, or has spaces".to_owned());
         }
+
         let (rest, options) = rest.split_once('?').unwrap_or((rest, ""));
         let Some(rest) = rest.strip_prefix("//") else {
             if kind != Kind::Kubernetes || !options.is_empty() {
                 return Err("the address has no server".to_owned());
             }
+
+            // Expand the short form `kubernetes:NAMESPACE/SERVICE` with the API server and the credentials of a pod.
             let in_pod = format!("//{POD_SERVER}/{rest}?ca={POD_FILES}/ca.crt&token={POD_FILES}/token");
             return Self::parse_rest(scheme, &in_pod);
         };
+
         let (servers, path) = rest.split_once('/').unwrap_or((rest, ""));
         let (database, key) = if kind == Kind::Redis { database_and_key(path)? } else { (None, path) };
         let is_valid_key = match kind {
@@ -135,11 +145,14 @@ impl Registry {
         if !is_valid_key {
             return Err(format!("the address has no {}", scheme.path));
         }
+
         let (user, servers) = servers.split_once('@').map_or((None, servers), |(user, rest)| (Some(user), rest));
         if user.is_some_and(|user| user.contains(':')) {
             return Err("the password must be in a file".to_owned());
         }
+
         let servers = parse_servers(scheme, servers)?;
+
         let mut files = parse_files(scheme, options)?;
         let secret = files.remove(scheme.secret);
         let ca = files.remove("ca");
@@ -151,6 +164,7 @@ impl Registry {
         if user.is_some() && secret.is_none() {
             return Err("the user has no password".to_owned());
         }
+
         Ok(Self { scheme, key: key.to_owned(), database, user: user.map(str::to_owned), servers, secret, ca, identity })
     }
 
@@ -163,7 +177,8 @@ impl Registry {
     }
 }
 
-/// Splits `[DATABASE/]KEY`. A first segment of digits is the database number, as in other URLs of Redis.
+/// Splits the path of a Redis URL, `[DATABASE/]KEY`. A first segment of digits is the database number, as is usual in
+/// Redis URLs.
 fn database_and_key(path: &str) -> Result<(Option<u32>, &str), String> {
     let (first, key) = path.split_once('/').unwrap_or((path, ""));
     if first.is_empty() || !first.bytes().all(|byte| byte.is_ascii_digit()) {
@@ -172,13 +187,14 @@ fn database_and_key(path: &str) -> Result<(Option<u32>, &str), String> {
     Ok((Some(first.parse().map_err(|_| "the database number is too large")?), key))
 }
 
-/// Reads `HOST[:PORT][,HOST[:PORT]]…`.
+/// Parses `HOST[:PORT][,HOST[:PORT]]…`.
 fn parse_servers(scheme: Scheme, text: &str) -> Result<Vec<(String, u16)>, String> {
     let mut servers = Vec::new();
     for server in text.split(',') {
         let (host, port) = host_and_port(server).ok_or("the server is not HOST or HOST:PORT")?;
         servers.push((host.to_owned(), port.unwrap_or(scheme.default_port)));
     }
+
     if servers.len() > 1 && !matches!(scheme.kind, Kind::Etcd | Kind::ZooKeeper) {
         return Err("only etcd and ZooKeeper take several servers".to_owned());
     }
@@ -188,11 +204,11 @@ fn parse_servers(scheme: Scheme, text: &str) -> Result<Vec<(String, u16)>, Strin
     Ok(servers)
 }
 
-/// Reads `OPTION=FILE&…`.
+/// Parses the options of a URL, `OPTION=FILE&…`, into the path for each option.
 fn parse_files(scheme: Scheme, options: &str) -> Result<BTreeMap<&str, PathBuf>, String> {
     let mut files = BTreeMap::new();
     for option in options.split('&').filter(|option| !option.is_empty()) {
-        // An option without a name may be a token.
+        // Do not quote an option without a name in the error, because it may be a token.
         let (name, file) = option.split_once('=').ok_or("an option is not NAME=FILE")?;
         if ![scheme.secret, "ca", "cert", "key"].contains(&name) || files.contains_key(name) {
             return Err(format!("{name:?} is not known here, or given twice"));
@@ -236,10 +252,12 @@ mod tests {
         let etcd = parse("etcd://me@10.0.0.9/web/?ca=/etc/ca.pem&password=/etc/secret").unwrap();
         assert_eq!((etcd.servers[0].0.as_str(), etcd.servers[0].1, etcd.key.as_str()), ("10.0.0.9", 2379, "web/"));
         assert_eq!((etcd.user.as_deref(), etcd.secret.as_deref()), (Some("me"), Some(Path::new("/etc/secret"))));
-        // Neither user nor files are shown.
+        // The URL is displayed without its user and its files.
         assert_eq!(etcd.to_string(), "etcd://10.0.0.9:2379/web/");
+
         assert_eq!(parse("redis://[fd00::1]:7000/web").unwrap().to_string(), "redis://[fd00::1]:7000/web");
         assert_eq!(parse("etcd://[fd00::1]//web").unwrap().key, "/web");
+
         let pod = parse("kubernetes:shop/web").unwrap();
         assert_eq!((pod.to_string().as_str(), pod.servers[0].1), ("kubernetes:shop/web", 443));
         assert!(pod.ca.is_some() && pod.secret.is_some());

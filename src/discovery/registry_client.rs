@@ -1,5 +1,5 @@
-//! Connects to the servers of a service registry. The files that its URL names are read again for each connection or
-//! request, so that a renewed token or certificate is used without a restart.
+//! Connects to the servers of a service registry. The secret and certificate files in its URL are read again for each
+//! connection or request, so that a renewed token or certificate is used without a restart.
 
 use std::path::Path;
 
@@ -16,14 +16,15 @@ use tokio::task::spawn_blocking;
 use crate::connection::{Connection, require_ok};
 use crate::registry::Registry;
 
-/// Maximum size of a file that a URL names. The CA bundle of a whole system has 250 KiB.
+/// Maximum size of a secret or certificate file. The CA bundle of a whole system has 250 KiB.
 const FILE_BYTES_MAX: u64 = 1024 * 1024;
 
 pub(super) struct RegistryClient {
     pub(super) registry: Registry,
-    /// The position of the server in use in `registry.servers`.
+    /// The index of the current server in `registry.servers`.
     server: usize,
-    /// Whether the last read began and did not succeed. A read that times out is dropped, and cannot report that itself.
+    /// Whether the last read has not succeeded. It is set at the start of each read and cleared on success, because a
+    /// read that times out is dropped, and cannot record its own failure.
     has_failed: bool,
     /// The HTTP client with its open connections, and the certificates that it was built with.
     http: Option<(Trust, Client)>,
@@ -34,7 +35,8 @@ impl RegistryClient {
         Self { registry, server: 0, has_failed: false, http: None }
     }
 
-    /// Chooses the server for a read. Fails over to the next one unless the last read ended with [`Self::end_read`].
+    /// Chooses the server for a read. Fails over to the next server unless the last read was confirmed with
+    /// [`Self::end_read`].
     pub(super) fn begin_read(&mut self) {
         if self.has_failed {
             self.server = (self.server + 1) % self.registry.servers.len();
@@ -47,7 +49,7 @@ impl RegistryClient {
         self.has_failed = false;
     }
 
-    /// Reads the password or the token, if the URL names its file.
+    /// Reads the password or the token from its file. Returns `None` if the URL specifies no such file.
     pub(super) async fn secret(&self) -> Result<Option<String>, Failure> {
         let Some(path) = &self.registry.secret else { return Ok(None) };
         Ok(Some(String::from_utf8_lossy(&read_file(path).await?).trim().to_owned()))
@@ -58,6 +60,7 @@ impl RegistryClient {
         let (host, port) = &self.registry.servers[self.server];
         let host = host.trim_matches(['[', ']']);
         let trust = self.trust().await?;
+
         let tcp = TcpStream::connect((host, *port)).await.map_err(|error| format!("cannot connect: {error}"))?;
         if !self.registry.has_tls() {
             return Ok(Box::new(tcp));
@@ -65,8 +68,8 @@ impl RegistryClient {
         Ok(Box::new(trust.connect(tcp, host).await.map_err(|error| format!("cannot connect with TLS: {error}"))?))
     }
 
-    /// Sends an HTTP request that changes nothing, and returns the response, whose body may still arrive. Follows no
-    /// redirect, because headers and body may carry secrets.
+    /// Sends an idempotent HTTP request, and returns the response as soon as its headers have arrived. Follows no
+    /// redirect, because the request's headers and body may carry secrets.
     ///
     /// # Errors
     /// If there is no response, or if its status is not 200.
@@ -84,6 +87,8 @@ impl RegistryClient {
             request = request.header(*name, *value);
         }
         let request = request.body(Bytes::from(body)).map_err(|error| format!("the request is not valid: {error}"))?;
+
+        // Reuse the HTTP client and its connections, unless the certificates have changed.
         let trust = self.trust().await?;
         self.http.take_if(|(built_with, _)| *built_with != trust);
         let (_, client) = self.http.get_or_insert_with(|| {
@@ -100,6 +105,7 @@ impl RegistryClient {
             None if self.registry.has_tls() => system_trust().await?.roots,
             None => Vec::new(),
         };
+
         let identity = match &self.registry.identity {
             Some((chain, key)) => {
                 let chain = certificate::read_chain(&read_file(chain).await?);
@@ -109,6 +115,7 @@ impl RegistryClient {
             }
             None => None,
         };
+
         Ok(Trust { roots, identity })
     }
 }

@@ -19,13 +19,13 @@ pub struct SavedLists {
 }
 
 impl SavedLists {
-    /// Chooses the file in the state directory.
+    /// Creates a handle for the file in the state directory, without reading or writing it.
     #[must_use]
     pub fn new(state: &StateDirectory) -> Self {
         Self { file: state.file("lists"), written: String::new() }
     }
 
-    /// Returns the lists in the file, by the keys of their sources. Lines that are not valid are ignored.
+    /// Returns the lists in the file, indexed by the [`key`] of their source. Invalid lines are ignored.
     pub fn read(&self) -> HashMap<String, Vec<Line>> {
         let text = self.file.load_lines(|line| line.starts_with("# "));
 
@@ -42,12 +42,13 @@ impl SavedLists {
         lists
     }
 
-    /// Writes the file if a list has changed.
+    /// Saves the non-empty lists in `answers`. Writes the file only if its content has changed.
     pub fn keep(&mut self, answers: &Answers) {
         let mut text = String::new();
         for (source, answer) in answers.iter().filter(|(_, answer)| !answer.lines.is_empty()) {
             text += &section(source, answer);
         }
+
         if text != self.written {
             self.file.write(&text);
             self.written = text;
@@ -63,7 +64,7 @@ fn section(source: &Source, answer: &Arc<Answer>) -> String {
     text
 }
 
-/// Returns the key of a source. It does not show the source, which may contain a password.
+/// Returns the key under which a source's list is saved. It is a hash, because the source may contain a password.
 pub fn key(source: &Source) -> String {
     let whole = match source {
         Source::Web(url) => url.with_secrets().to_owned(),
@@ -94,6 +95,7 @@ mod tests {
             (sources[1].clone(), answer(&second)),
             (sources[2].clone(), answer(&[])),
         ]);
+
         assert!(SavedLists::new(&state).read().is_empty());
         SavedLists::new(&state).keep(&answers);
         let read = SavedLists::new(&state).read();
@@ -107,6 +109,7 @@ mod tests {
         let saved = SavedLists::new(&StateDirectory { path: directory.path().into(), prefix: "a".into() });
         let key = key(&"redis://10.0.0.1:6379/shop".parse().unwrap());
         let text = format!("# {key}\n{}\n", "10.0.0.2:8080".parse::<Line>().unwrap());
+
         check_text("state-lists", Growth::Never, &text, |text| {
             saved.file.write(text);
             saved.read().remove(&key)

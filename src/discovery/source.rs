@@ -1,4 +1,4 @@
-//! The sources of service discovery, as the setting `backends` names them.
+//! The sources of service discovery, as they are written in the setting `backends`.
 //!
 //! This module does no I/O.
 
@@ -34,26 +34,28 @@ pub enum Source {
     Fixed(String),
     /// A file: `file:///PATH`.
     File(PathBuf),
-    /// Standard input: `-`. An empty line or the end completes a list.
+    /// Standard input: `-`. An empty line or the end of the input completes a list.
     Input,
-    /// The output of a program: `exec:PROGRAM ARGUMENT…`, quoted as in a shell. An empty line or the end completes a list.
+    /// The output of a program: `exec:PROGRAM ARGUMENT…`, quoted as in a shell. An empty line or the end of the output
+    /// completes a list.
     Command(Vec<String>),
     /// A registry, such as etcd.
     Registry(Registry),
     /// An HTTP URL: `http://HOST/PATH` or `https://HOST/PATH`.
     Web(HttpUrl),
-    /// SRV records: `srv:NAME`, or `srv:NAME?server=IP[:PORT]` to ask another server than the system's.
+    /// SRV records: `srv:NAME`, or `srv:NAME?server=IP[:PORT]` to query a specific DNS server.
     Srv {
         /// The name of the records, such as `_web._tcp.example.com`. A final dot turns the search domains off.
         name: String,
-        /// The DNS server. `None`: those in `/etc/resolv.conf`.
+        /// The DNS server to query. `None` uses the servers in `/etc/resolv.conf`.
         server: Option<SocketAddr>,
     },
 }
 
 impl Source {
-    /// Whether the list comes from this machine. A server counts if the source names it by an address of this machine, or as
-    /// `localhost`. The system's DNS servers do not: they pass on the answers of others.
+    /// Whether the list comes from this machine. A server counts as local if the source specifies it by an address of
+    /// this machine, or as `localhost`. The system's DNS servers never count, because they forward the answers of
+    /// remote servers.
     pub(super) fn is_local(&self, own: &OwnAddresses) -> bool {
         match self {
             Self::Fixed(_) | Self::File(_) | Self::Input | Self::Command(_) => true,
@@ -63,7 +65,7 @@ impl Source {
         }
     }
 
-    /// Returns the provider that reads this source. It begins with the first read.
+    /// Returns the provider for this source. The provider connects or starts its program only on the first read.
     pub(super) fn open(&self) -> Box<dyn Provider> {
         match self {
             Self::Fixed(text) => Box::new(Fixed(text.clone())),
@@ -86,12 +88,13 @@ impl Source {
     }
 }
 
-/// Why a text is not a source.
+/// Why a value of the setting `backends` is not a valid source.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct SourceError(String);
 
-/// Returns the error for a text that may have been meant as any kind of source.
+/// Returns an error with `problem` and a list of the valid forms, for a value that may have been meant as any kind of
+/// source.
 fn unknown(problem: impl fmt::Display) -> SourceError {
     SourceError(format!(
         "{problem}: write HOST, HOST:PORT, srv:NAME, https://HOST/PATH, file:///PATH, exec:PROGRAM, etcd://…, or - for standard input"
@@ -102,11 +105,13 @@ impl FromStr for Source {
     type Err = SourceError;
 
     fn from_str(text: &str) -> Result<Self, SourceError> {
-        // Plain backends come first: `redis:6379` is a host with a port, and no registry.
+        // Try a plain backend first, because `redis:6379` is a host with a port, not a registry URL.
         let Err(problem) = text.parse::<Line<Host>>() else { return Ok(Self::Fixed(text.to_owned())) };
+
         if text == "-" {
             return Ok(Self::Input);
         }
+
         if let Some(path) = text.strip_prefix("file://") {
             let path = PathBuf::from(path);
             return if path.is_absolute() {
@@ -115,25 +120,30 @@ impl FromStr for Source {
                 Err(unknown(format_args!("{} has no path from /", redact::url(text))))
             };
         }
+
         if let Some(command) = text.strip_prefix("exec:") {
             let unclosed = "exec: has an unclosed quote or ends with a backslash: quote arguments as in a shell";
             let words = shlex::split(command).ok_or_else(|| SourceError(unclosed.to_owned()))?;
             return if words.is_empty() { Err(unknown("exec: has no program")) } else { Ok(Self::Command(words)) };
         }
+
         if text.starts_with("docker:") {
             let form = "write `backends = \"docker:\"` in an [[app]] without other keys, on the backend that has them";
             return Err(SourceError(format!("containers name their applications themselves: {form}")));
         }
+
         if let Some(registry) = Registry::parse(text) {
             return registry.map(Self::Registry).map_err(SourceError);
         }
         if text.starts_with("http://") || text.starts_with("https://") {
             return text.parse().map(Self::Web).map_err(unknown);
         }
+
         if let Some(rest) = text.strip_prefix("srv:") {
             let wrong = || unknown(format_args!("{} is not like srv:_web._tcp.example.com", redact::url(text)));
             return parse_srv(rest).ok_or_else(wrong);
         }
+
         if let Some((scheme, _)) = text.split_once("://") {
             return Err(unknown(format_args!("the scheme {:?} is not known", redact::url(scheme))));
         }
@@ -180,7 +190,7 @@ impl fmt::Display for Source {
             Self::Fixed(text) => f.write_str(text),
             Self::File(path) => write!(f, "file://{}", path.display()),
             Self::Input => f.write_str("standard input"),
-            // The arguments may have secrets.
+            // Show only the program, because its arguments may contain secrets.
             Self::Command(words) => write!(f, "exec:{}", words.first().map_or("", String::as_str)),
             Self::Registry(registry) => registry.fmt(f),
             Self::Web(address) => write!(f, "{address}"),

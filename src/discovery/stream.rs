@@ -1,5 +1,5 @@
-//! Lists that arrive one after another: from standard input, or from the output of a program. An empty line or the end
-//! completes a list.
+//! Reads lists of backends that arrive one after another: from standard input, or from the output of a program. An
+//! empty line or the end of the stream completes a list.
 
 use std::os::fd::AsFd as _;
 use std::process::Stdio;
@@ -20,10 +20,11 @@ const RESTART_INTERVAL: Duration = Duration::from_secs(10);
 /// How long to wait for a newer list before the one just received is used. Of a burst of lists, only the last one
 /// counts.
 const SETTLE: Duration = Duration::from_millis(10);
-/// Maximum number of lists that are skipped at once, because newer ones have arrived.
+
+/// Maximum number of lists in a row that are skipped for a newer one, so that an endless burst still yields a list.
 const SKIPPED_MAX: usize = 1000;
 
-/// Bytes with several lists.
+/// Splits a stream of bytes into lists, at empty lines.
 struct Lists {
     bytes: BufReader<Box<dyn AsyncRead + Send + Unpin>>,
     /// The part of the next list that has arrived so far. It is stored here so that cancelling [`Lists::next`] loses
@@ -36,7 +37,7 @@ impl Lists {
         Self { bytes: BufReader::new(bytes), partial: Vec::new() }
     }
 
-    /// Returns the next list, and whether more can follow. The last list may be empty.
+    /// Returns the next list, and whether more can follow. The list at the end of the stream may be empty.
     async fn next(&mut self) -> Result<(String, bool), Failure> {
         loop {
             let room = (BYTES_MAX + 1).saturating_sub(self.partial.len()) as u64;
@@ -51,6 +52,7 @@ impl Lists {
                 // the list, and will then call again.
                 return Ok((String::from_utf8_lossy(&self.partial).into_owned(), false));
             }
+
             let is_blank = |line: &[u8]| line.trim_ascii().is_empty();
             let line = self.partial.strip_suffix(b"\n").unwrap_or(&self.partial).rsplit(|byte| *byte == b'\n').next();
             if is_blank(&self.partial) {
@@ -63,9 +65,9 @@ impl Lists {
     }
 }
 
-/// Standard input.
+/// Reads lists of backends from standard input.
 pub(super) struct Input {
-    /// `None` after the end.
+    /// `None` after the end of the input.
     lists: Option<Lists>,
     /// The newest list. `None` before the first one.
     newest: Option<String>,
@@ -81,9 +83,10 @@ impl Input {
         Self { lists: Some(Lists::new(input)), newest: None }
     }
 
-    /// Waits for the next list, and takes the newest one that has arrived.
+    /// Waits for the next list, and stores it. If more lists follow at once, it keeps only the newest.
     async fn advance(&mut self) -> Result<(), Failure> {
         self.take_next().await?;
+
         for _ in 0..SKIPPED_MAX {
             match timeout(SETTLE, self.take_next()).await {
                 Ok(next) => next?,
@@ -94,12 +97,14 @@ impl Input {
     }
 
     async fn take_next(&mut self) -> Result<(), Failure> {
-        // After the end, the last list stands.
+        // After the end of the input, the last list stays in use forever.
         let Some(lists) = &mut self.lists else { return std::future::pending().await };
         let (text, has_more) = lists.next().await?;
         if !has_more {
             self.lists = None;
         }
+
+        // The input may end right after a list. That empty rest must not replace the list.
         if !text.is_empty() || self.newest.is_none() {
             self.newest = Some(text);
         }
@@ -122,16 +127,16 @@ impl Provider for Input {
     }
 }
 
-/// A program that writes lists. It is started again when it ends.
+/// Runs a program that prints lists of backends, and restarts it when it exits.
 pub(super) struct Program {
     words: Vec<String>,
     running: Option<(Child, Lists)>,
     /// Whether the running program has written a list.
     has_list: bool,
     start_at: Instant,
-    /// The newest list, or the failure of the program since then. `None` before both.
+    /// The newest list, or the program's failure if that is newer. `None` until either has arrived.
     newest: Option<Result<String, Failure>>,
-    /// A failure that came right after `newest`.
+    /// A failure that came right after the list in `newest`. It is held back so that the list is published first.
     failure: Option<Failure>,
 }
 
@@ -140,7 +145,7 @@ impl Program {
         Self { words, running: None, has_list: false, start_at: Instant::now(), newest: None, failure: None }
     }
 
-    /// Waits for the next list or failure, and takes the newest list that has arrived.
+    /// Waits for the next list or failure, and stores it. If more lists follow at once, it keeps only the newest.
     async fn advance(&mut self) {
         let next = match self.failure.take() {
             Some(failure) => Err(failure),
@@ -151,6 +156,7 @@ impl Program {
         if !is_list {
             return;
         }
+
         for _ in 0..SKIPPED_MAX {
             match timeout(SETTLE, self.next()).await {
                 Ok(Ok(list)) => self.newest = Some(Ok(list)),
@@ -172,11 +178,12 @@ impl Program {
                 self.has_list = false;
                 self.running = Some(start(&self.words)?);
             }
+
             let Some((child, lists)) = &mut self.running else { continue };
             let (text, has_more) = match lists.next().await {
                 Ok(next) => next,
                 Err(problem) => {
-                    // Ends a program whose output is too long.
+                    // Dropping the child kills the program, which may still be writing a list that is too long.
                     self.running = None;
                     return Err(problem);
                 }
@@ -189,6 +196,9 @@ impl Program {
                     return Err(format!("the program failed ({status})").into());
                 }
             }
+
+            // The output may end right after a list. That empty rest counts as a list only if the program has printed
+            // no other.
             if !text.is_empty() || !self.has_list {
                 self.has_list = true;
                 return Ok(text);
@@ -219,6 +229,7 @@ fn start(words: &[String]) -> Result<(Child, Lists), Failure> {
     let (program, arguments) = words.split_first().ok_or("no program")?;
     let mut command = Command::new(program);
     command.args(arguments).stdin(Stdio::null()).stdout(Stdio::piped()).kill_on_drop(true);
+
     let mut child = command.spawn().map_err(|error| format!("cannot start the program: {error}"))?;
     let output = child.stdout.take().ok_or("the program has no output")?;
     Ok((child, Lists::new(Box::new(output))))

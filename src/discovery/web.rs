@@ -1,4 +1,4 @@
-//! A list at an HTTP URL: lines as in a file, or JSON.
+//! Reads a list of backends from an HTTP URL. The body has lines as in a file, or is JSON.
 
 use std::fmt;
 use std::str::FromStr;
@@ -21,7 +21,7 @@ const INTERVAL: Duration = Duration::from_secs(5);
 pub struct HttpUrl(Url);
 
 impl HttpUrl {
-    /// Returns the whole URL. It must not be shown.
+    /// Returns the whole URL, including its password and query. The result must never be logged or shown.
     pub(super) fn with_secrets(&self) -> &str {
         self.0.as_str()
     }
@@ -34,15 +34,17 @@ impl HttpUrl {
 impl FromStr for HttpUrl {
     type Err = String;
 
-    /// Reads a URL. The error does not quote it, because it may contain secrets.
+    /// Parses a URL. The error does not quote it, because it may contain secrets.
     fn from_str(text: &str) -> Result<Self, String> {
-        // The parser guesses like a browser: it would read `http:///list` as `http://list/`.
+        // Reject a missing host here, because the `url` crate guesses like a browser: it would read `http:///list` as
+        // `http://list/`.
         if text.split_once("://").is_none_or(|(_, rest)| rest.starts_with('/')) {
             return Err("the URL has no host".to_owned());
         }
         if text.contains(char::is_whitespace) {
             return Err("the URL has spaces".to_owned());
         }
+
         text.parse().map(Self).map_err(|error| format!("the URL is not valid ({error})"))
     }
 }
@@ -76,12 +78,15 @@ impl Web {
             Some(client) => client,
             None => self.client.insert(Client::new(&Route::Environment, &system_trust().await?, None)),
         };
+
         let response = client.get(&self.address.0, "text/plain, application/json, */*").await;
         let (response, url) = response.map_err(|error| error.to_string())?;
-        // An error page may repeat the URL with a secret in its query, so the message does not quote it.
+
+        // Report only the status, not the body: an error page may repeat the URL with a secret in its query.
         if response.status() != http::StatusCode::OK {
             return Err(format!("the response has status {}", response.status()).into());
         }
+
         let body = response.into_body().read(BYTES_MAX).await.map_err(|error| error.to_string())?;
         let text = lines(&String::from_utf8_lossy(&body))?;
         Ok(Listing { is_from_elsewhere: !is_on_this_machine(&url), ..text.into() })
@@ -98,10 +103,12 @@ impl Provider for Web {
     }
 }
 
-/// Returns the lines of a list. JSON is an array of lines, of Prometheus' `{"targets": [LINE…]}`, or of `{"addr": LINE}`.
+/// Converts the body of a response to a list with one backend in each line. A JSON body is an array of lines, of
+/// Prometheus' `{"targets": [LINE…]}`, or of `{"addr": LINE}`. Any other body is returned unchanged.
 pub(super) fn lines(text: &str) -> Result<String, String> {
-    // A line can begin with the bracket of an IPv6 address.
+    // Detect JSON by parsing it. A leading `[` is not enough, because a plain line can begin with an IPv6 address.
     let Ok(Value::Array(entries)) = serde_json::from_str(text) else { return Ok(text.to_owned()) };
+
     let mut lines = Vec::new();
     for (at, entry) in entries.iter().enumerate() {
         let found = match (entry, &entry["targets"], &entry["addr"]) {

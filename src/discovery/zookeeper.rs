@@ -1,4 +1,5 @@
-//! A list in ZooKeeper: the data of a node's children. A child without data is named like a line of a list.
+//! Reads a list of backends from ZooKeeper: the data of a znode's children. If a child has no data, its name is used as
+//! the line.
 
 use std::time::Duration;
 
@@ -28,7 +29,7 @@ const EVENT_XID: i32 = -1;
 const PING_XID: i32 = -2;
 const AUTHENTICATE_XID: i32 = -4;
 
-/// The error "the node does not exist".
+// ZooKeeper's error codes: the znode does not exist, access is denied, and the login has failed.
 const NO_NODE: i32 = -101;
 const NO_AUTH: i32 = -102;
 const AUTH_FAILED: i32 = -115;
@@ -53,13 +54,16 @@ impl ZooKeeper {
 
     async fn read_text(&mut self) -> Result<String, Failure> {
         self.client.begin_read();
-        // The session comes back only if all went well.
+
+        // Take the session, and put it back only on success, so that the next read reconnects after a failure or a
+        // timeout.
         let mut session = match self.session.take() {
             Some(session) => session,
             None => Session::start(&self.client).await?,
         };
         session.has_changed = false;
         let list = session.read(&format!("/{}", self.client.registry.key)).await?;
+
         self.session = Some(session);
         self.client.end_read();
         Ok(list)
@@ -83,7 +87,7 @@ impl Provider for ZooKeeper {
     }
 }
 
-/// A connection to a server, which reports changes of all that was read.
+/// A session with a ZooKeeper server. Each read sets a watch, so the server reports the next change of that data.
 struct Session {
     wire: Wire,
     /// The ID of the last request.
@@ -97,7 +101,7 @@ impl Session {
         let mut session = Self { wire: Wire::new(client.connect().await?), xid: 0, has_changed: false };
 
         let mut hello = Vec::new();
-        // Protocol version 0, and no change seen yet.
+        // The protocol version (4 bytes) and the last zxid seen (8 bytes) are both 0.
         hello.extend([0; 4 + 8]);
         hello.extend((SESSION_TIMEOUT.as_millis() as i32).to_be_bytes());
         // Request a new session: the session ID and the session password are all zeros.
@@ -105,6 +109,7 @@ impl Session {
         push_bytes(&mut hello, &[0; 16]);
         session.send(&hello).await?;
         session.wire.receive(parse_frame).await?;
+
         if let Some(password) = client.secret().await? {
             let user = client.registry.user.as_deref().unwrap_or_default();
             let mut login = vec![0; 4];
@@ -115,7 +120,7 @@ impl Session {
         Ok(session)
     }
 
-    /// Reads the data of all children, and asks for a report of each change.
+    /// Reads the data of all children of `path`, one in each line, and sets watches on `path` and its children.
     async fn read(&mut self, path: &str) -> Result<String, Failure> {
         let children = match self.request_and_watch(GET_CHILDREN, path).await? {
             Ok(reply) => parse_children(&reply)?,
@@ -127,6 +132,7 @@ impl Session {
             }
             Err(error) => return Err(describe(error)),
         };
+
         let mut list = String::new();
         for child in children {
             match self.request_and_watch(GET_DATA, &format!("{}/{child}", path.trim_end_matches('/'))).await? {
@@ -135,7 +141,7 @@ impl Session {
                     list.push_str(if data.trim().is_empty() { &child } else { &data });
                     list.push('\n');
                 }
-                // The child has gone in the meantime.
+                // Skip a child that was deleted after it was listed.
                 Err(NO_NODE) => {}
                 Err(error) => return Err(describe(error)),
             }
@@ -143,7 +149,7 @@ impl Session {
         Ok(list)
     }
 
-    /// Waits until a change is reported.
+    /// Waits until the server reports a change, and pings it meanwhile. Fails if a ping gets no reply.
     async fn wait(&mut self) -> Result<(), Failure> {
         let mut is_ping_pending = false;
         while !self.has_changed {
@@ -210,7 +216,7 @@ fn push_bytes(to: &mut Vec<u8>, bytes: &[u8]) {
     to.extend(bytes);
 }
 
-/// Takes a number from the start of the bytes.
+/// Removes a big-endian `i32` from the start of `bytes`, and returns it.
 fn take_number(bytes: &mut &[u8]) -> Result<i32, String> {
     let (number, rest) = bytes.split_first_chunk().ok_or(NOT_ZOOKEEPER)?;
     *bytes = rest;
@@ -226,11 +232,13 @@ fn take_text(bytes: &mut &[u8]) -> Result<String, String> {
     Ok(String::from_utf8_lossy(text).into_owned())
 }
 
-/// Parses a frame: its length, and then its content. See [`Parser`](super::connection::Parser).
+/// Parses a length-prefixed frame at the start of `bytes`. Returns its content and the number of bytes consumed, or
+/// `None` if it is incomplete.
 pub(super) fn parse_frame(mut bytes: &[u8]) -> Result<Option<(Vec<u8>, usize)>, String> {
     if bytes.len() < 4 {
         return Ok(None);
     }
+
     let length = usize::try_from(take_number(&mut bytes)?).ok().filter(|length| *length <= BYTES_MAX);
     let length = length.ok_or(NOT_ZOOKEEPER)?;
     Ok(bytes.get(..length).map(|frame| (frame.to_vec(), 4 + length)))
