@@ -9,7 +9,7 @@ const PAGE: &str = include_str!("../../../../deploy/docs/security.md");
 
 /// The first sentence after each "Cannot" without its links, and the names of tests in `tests` or `src`.
 const PROMISES: &[(&str, &[&str])] = &[
-    // A stranger on the network
+    // An attacker on the network
     (
         "join, read or forge gossip, or read requests in the tunnel",
         &[
@@ -24,7 +24,7 @@ const PROMISES: &[(&str, &[&str])] = &[
         &["no_query_is_in_clear_text_and_no_port_is_open", "only_invited_machines_offer_and_use"],
     ),
     (
-        "pass `auth` or choose its identity headers, also while the login server is missing or broken",
+        "bypass `auth` or choose its identity headers, even while the login server is missing or broken",
         &[
             "login_server_decides_and_only_it_names_the_user",
             "client_chooses_no_identity_under_any_name_or_route",
@@ -34,7 +34,7 @@ const PROMISES: &[(&str, &[&str])] = &[
         ],
     ),
     (
-        "change anything with a replayed message, also after a restart of the balancer",
+        "change anything with a replayed message, even after a restart of the balancer",
         &[
             "malformed_and_replayed_requests_get_nothing",
             "recorded_invitation_gives_nothing_away",
@@ -42,11 +42,11 @@ const PROMISES: &[(&str, &[&str])] = &[
         ],
     ),
     (
-        "take unbounded memory with a flood on port 7377",
+        "consume unbounded memory with a flood on port 7377",
         &["flood_of_invalid_datagrams_changes_nothing", "burst_of_a_member_passes_during_a_flood"],
     ),
     (
-        "take a balancer far above `lb.limits.memory` with requests or stalled connections",
+        "push a balancer far above `lb.limits.memory` with requests or stalled connections",
         &[
             "unread_pages_for_an_unknown_host_are_bounded",
             "unread_websockets_in_the_tunnel_are_bounded",
@@ -72,7 +72,7 @@ const PROMISES: &[(&str, &[&str])] = &[
         ],
     ),
     (
-        "lead visitors to scrimp's admin socket, or through a link to the socket of another user",
+        "route visitors to scrimp's admin socket, or through a link to the socket of another user",
         &[
             "program_gains_nothing_by_links_with_the_package",
             "socket_of_an_application_never_leads_to_scrimp",
@@ -161,7 +161,7 @@ const PROMISES: &[(&str, &[&str])] = &[
         &["one_key_has_at_most_512_connections", "removal_of_either_end_cuts_its_connections"],
     ),
     (
-        "get requests for other domains, pose as a balancer or another backend, or invite a machine",
+        "get requests for other domains, impersonate a balancer or another backend, or invite a machine",
         &[
             "backend_gets_only_the_domains_of_its_pass",
             "thief_cannot_speak_for_a_backend_or_a_balancer",
@@ -170,7 +170,7 @@ const PROMISES: &[(&str, &[&str])] = &[
         ],
     ),
     (
-        "otherwise answer a CA at these paths, or get the key of one of scrimp's certificates",
+        "otherwise respond to a CA at these paths, or get the key of one of scrimp's certificates",
         &[
             "key_of_a_backend_gives_no_certificate",
             "only_the_cluster_key_gets_documents",
@@ -184,7 +184,7 @@ const PROMISES: &[(&str, &[&str])] = &[
         &["bad_dns_provider_is_named_and_changes_nothing", "domain_of_a_backend_gets_no_record"],
     ),
     (
-        "get another request or return with its key, after `scrimp remove NAME` has ended with status 0",
+        "get another request or rejoin with its key, after `scrimp remove NAME` has exited with status 0",
         &[
             "removal_under_load_loses_no_request_on_direct_paths",
             "removed_key_gets_no_tunnel",
