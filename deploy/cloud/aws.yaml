@@ -1,5 +1,5 @@
 # A site on AWS, on cheap spot instances: two balancers that share an Elastic IP, and a group that runs your application.
-# AWS takes spot instances back with a notice of two minutes. scrimp then moves the requests, or the address, to the others.
+# AWS reclaims spot instances with two minutes' notice. scrimp then moves the requests, or the address, to the others.
 #
 # The guide docs/guides/aws-spot.md has the commands that store the cluster key and the reusable invitation, and create the stack.
 #
@@ -53,7 +53,7 @@ Parameters:
     Description: Amazon Linux for arm64, or another image that has the commands aws and nft
 
 Resources:
-  # The balancers leave their addresses here, so that new machines find them. You put the releases here.
+  # The balancers write their addresses here, so that new machines find them. You put the releases here.
   Seeds:
     Type: AWS::S3::Bucket
     DeletionPolicy: RetainExceptOnCreate
@@ -198,7 +198,7 @@ Resources:
             export AWS_DEFAULT_REGION=${AWS::Region}
             retry() { for _ in $(seq 60); do "$@" && return; sleep 5; done; return 1; }
             secret() { retry aws ssm get-parameter --name "$1" --with-decryption --query Parameter.Value --output text; }
-            # CloudFormation takes a signal only while it creates or updates the group.
+            # CloudFormation accepts a signal only while it creates or updates the group.
             signal() {
                 aws cloudformation signal-resource --stack-name ${AWS::StackName} --logical-resource-id Balancers \
                   --unique-id "$(cat /var/lib/cloud/data/instance-id)" --status "$1" || true
@@ -267,7 +267,7 @@ Resources:
         IamInstanceProfile: { Arn: !GetAtt BackendProfile.Arn }
         # A backend needs a public address for its downloads, also in a subnet that assigns none.
         NetworkInterfaces: [{ DeviceIndex: 0, AssociatePublicIpAddress: true, Groups: [!Ref Cluster] }]
-        # With one hop, the answers of the metadata service reach no container behind a bridge.
+        # With one hop, the responses of the metadata service reach no container behind a bridge.
         MetadataOptions: { HttpTokens: required, HttpPutResponseHopLimit: 1 }
         UserData:
           Fn::Base64: !Sub |
@@ -275,7 +275,7 @@ Resources:
             export AWS_DEFAULT_REGION=${AWS::Region}
             retry() { for _ in $(seq 60); do "$@" && return; sleep 5; done; return 1; }
             secret() { retry aws ssm get-parameter --name "$1" --with-decryption --query Parameter.Value --output text; }
-            # CloudFormation takes a signal only while it creates or updates the group.
+            # CloudFormation accepts a signal only while it creates or updates the group.
             signal() {
                 aws cloudformation signal-resource --stack-name ${AWS::StackName} --logical-resource-id Backends \
                   --unique-id "$(cat /var/lib/cloud/data/instance-id)" --status "$1" || true
@@ -307,11 +307,11 @@ Resources:
             END
             systemctl enable --now scrimp-metadata
             invitation=$(secret ${Invitation})
-            # This waits until a balancer answers, and starts the service. After an error the service may still join.
+            # This waits until a balancer responds, and starts the service. After an error the service may still join.
             echo "$invitation" | scrimp join - || systemctl is-active scrimp-backend
             cat > /usr/local/bin/deploy-shop << 'END'
             #!/bin/sh -eu
-            # Usage: deploy-shop [RELEASE [-- MIGRATION...]]. The default is the release that the object `current` names.
+            # Usage: deploy-shop [RELEASE [-- MIGRATION...]]. The default is the release that the object `current` points to.
             get() { aws s3 cp --region ${AWS::Region} "s3://${Seeds}/releases/$1" -; }
             umask 077; exec 9>/run/deploy-shop; flock 9; umask 022
             if [ $# = 0 ]; then name=$(get current); else name=$1; shift; fi
@@ -353,7 +353,7 @@ Resources:
       # An update needs room for one more machine, and a template cannot add numbers. No policy scales this group.
       MaxSize: "100"
       VPCZoneIdentifier: !Ref Subnets
-      # Starts a new machine when AWS expects to take one back soon.
+      # Starts a new machine when AWS expects to reclaim one soon.
       CapacityRebalance: true
       MixedInstancesPolicy:
         InstancesDistribution:

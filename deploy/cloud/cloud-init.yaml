@@ -5,8 +5,8 @@
 # Replace INVITATION, KEY-ID, SECRET, REGION, BUCKET-URL and INSTALL-URL. Get the invitation on a balancer:
 #   scrimp invite --reusable web --domain example.com --use db
 #
-# User data is a secret. Its key reads the site's variables, and must have no other right. With its invitation, a machine can join.
-# So only root and scrimp may reach the metadata service. `scrimp remove web` ends the invitation, and removes its machines.
+# User data is a secret. Its key reads the site's variables, and must allow nothing else. Its invitation lets a machine join.
+# So only root and scrimp may reach the metadata service. `scrimp remove web` revokes the invitation, and removes its machines.
 write_files:
   - path: /root/scrimp-invitation
     permissions: "0600"
@@ -37,7 +37,7 @@ write_files:
     permissions: "0755"
     content: |
       #!/bin/sh -eu
-      # Usage: deploy-shop [RELEASE [-- MIGRATION...]]. The default is the release that the object `current` names.
+      # Usage: deploy-shop [RELEASE [-- MIGRATION...]]. The default is the release that the object `current` points to.
       get() { curl -fsS --max-time 600 --config /root/bucket.curl "BUCKET-URL/releases/$1"; }
       umask 077; exec 9>/run/deploy-shop; flock 9; umask 022
       if [ $# = 0 ]; then name=$(get current); else name=$1; shift; fi
@@ -55,7 +55,7 @@ write_files:
 
 packages: [curl, nftables]
 
-# These run only once, so each step is repeated until it works. `scrimp join` itself waits for a balancer.
+# These run only once, so each step is retried until it works. `scrimp join` itself waits for a balancer.
 runcmd:
   - until curl -fsSL INSTALL-URL/install.sh -o /run/install.sh && sh /run/install.sh; do sleep 5; done
   - scrimp join - < /root/scrimp-invitation
