@@ -34,7 +34,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::clock;
 
-/// The sending ends of the server's sources. Tests change the reports through them.
+/// The senders of the channels from which the server reads its reports. Tests change the reports through them.
 struct Reports {
     lifecycle: watch::Sender<Lifecycle>,
     roster: watch::Sender<Arc<Roster>>,
@@ -80,7 +80,7 @@ fn roster(members: Vec<Member>) -> Arc<Roster> {
     Arc::new(Roster { cluster: "default".parse().unwrap(), me: NodeId(1), members })
 }
 
-/// A balancer (node 1), two backends with one application, one of them suspected, and one that is down.
+/// Returns a balancer (node 1), two backends of one application, one of them suspected, and a node that is down.
 fn members() -> Vec<Member> {
     use MemberState::{Alive, Down, Suspect};
     let web = app("web", 8080, &["example.com", "www.example.com"]);
@@ -253,7 +253,7 @@ fn post(host: &str, more: &str) -> String {
     format!("POST /v1/reload HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\nContent-Length: 0\r\n{more}\r\n")
 }
 
-/// Answers each reload with `answer` and counts them.
+/// Responds to each reload request with `answer`. Returns a receiver with the number of reloads.
 fn answer_reloads(reports: &mut Reports, answer: Result<&'static str, &'static str>) -> watch::Receiver<u32> {
     let (_, empty) = mpsc::channel(1);
     let mut reloads = std::mem::replace(&mut reports.reloads, empty);
@@ -557,7 +557,7 @@ async fn status_lists_all_problems() {
         assert_eq!(view[field], json, "{field}");
     }
 
-    // The total includes the problems that have no sentence of their own.
+    // The total also counts the problems that the status does not list one by one.
     let one = reports.local_apps.get()[0].clone();
     let many = (0..15).map(|number| LocalAppReport { app: app(&format!("web{number}"), 8080, &[]), ..one.clone() });
     reports.local_apps.send_replace(Arc::new(many.collect()));
@@ -599,7 +599,8 @@ async fn explain_says_that_a_port_is_closed() {
     assert!(notes.contains("served by web") && !notes.contains("a request now"), "{notes}");
 }
 
-/// The pattern without `..` makes this test fail to compile if a counter is added. Add it here and to the metrics.
+/// Destructures the counters without `..`, so this test fails to compile if a counter is added. Add a new counter here
+/// and to the metrics.
 #[tokio::test]
 async fn metrics_have_all_gossip_counters() {
     let server = serve();
@@ -730,7 +731,7 @@ async fn second_reload_is_refused() {
     let first = tokio::spawn(async move { client.post("/v1/reload").await });
     let start = Instant::now();
     let error = loop {
-        // The test never takes the first request out of the channel, so the other one is refused.
+        // The test never takes the first reload request out of the channel, so the server rejects a second one.
         let second = timeout(Duration::from_millis(200), server.client().post("/v1/reload")).await;
         if let Ok(Err(error)) = second {
             break error.to_string();
@@ -750,7 +751,7 @@ async fn web_pages_cannot_change_anything() {
         (post(&loopback, ""), 200),
         (post("localhost", ""), 200),
         (post("[::1]:9377", ""), 200),
-        // A page of another site, and one after DNS rebinding.
+        // Requests that a browser sends for an attacker: from a page of another site, and after DNS rebinding.
         (post(&loopback, "Origin: https://evil.example\r\n"), 403),
         (post("evil.example", ""), 403),
         (post("evil.example:9377", ""), 403),
@@ -771,7 +772,7 @@ async fn web_page_after_dns_rebinding_reads_nothing() {
     };
     for path in ["/healthz", "/metrics", "/v1/status", "/v1/members", "/v1/apps"] {
         assert_eq!(get(path, "evil.example:9377").await, 403, "{path}");
-        // Scrapers use an address or the node's name.
+        // Metrics scrapers send an IP address or the node's name as the host, so the server must accept both.
         for host in [&server.loopback.to_string(), "10.0.0.1:9377", "node-1:9377"] {
             assert_eq!(get(path, host).await, 200, "{path} at {host}");
         }
@@ -794,7 +795,7 @@ async fn long_body_or_head_is_refused() {
     assert_eq!(status_of(&exchange(stream, &request).await), 413);
     let request = format!("GET /healthz HTTP/1.1\r\nHost: localhost\r\nX-Long: {}\r\n\r\n", "x".repeat(64 * 1024));
     let mut stream = TcpStream::connect(server.loopback).await.unwrap();
-    // The server may close the connection before it has read everything.
+    // Ignore a failed write: the server may close the connection before it has read everything.
     let _ = stream.write_all(request.as_bytes()).await;
     let mut answer = Vec::new();
     let _ = timeout(PATIENCE, stream.read_to_end(&mut answer)).await.unwrap();
@@ -828,21 +829,21 @@ async fn shutdown_does_not_wait_for_clients() {
     assert_eq!(mode & 0o777, 0o600);
     let error = Admin::bind(std::slice::from_ref(&server.unix), None).unwrap_err();
     assert!(matches!(error, AdminError::SocketInUse(_)), "{error}");
-    // Neither a silent client nor a request without an answer may delay the shutdown.
+    // Neither a silent client nor a request that still waits for its response may delay the shutdown.
     let _silent = TcpStream::connect(server.loopback).await.unwrap();
     let mut waiting = TcpStream::connect(server.loopback).await.unwrap();
     waiting.write_all(post("localhost", "").as_bytes()).await.unwrap();
     assert!(server.client().ready().await.is_ok());
     let _unanswered = timeout(PATIENCE, server.reports.reloads.recv()).await.unwrap().unwrap();
     server.shutdown.cancel();
-    // On the paused clock, only the server's timers count.
+    // Pause the clock, so that the measured time depends only on the server's timers.
     tokio::time::pause();
     timeout(Duration::from_secs(4), server.task).await.expect("the server shuts down").unwrap();
     tokio::time::resume();
     assert!(!server.socket.exists());
     let error = Client::new(server.unix, None).status().await.unwrap_err();
     assert!(matches!(error, ClientError::NotRunning(_)), "{error}");
-    // A child process that another test has just forked has a copy of the listener.
+    // Retry: a child process that another test has just forked may still hold a copy of the listener.
     eventually_async("the port is closed", async || TcpStream::connect(server.loopback).await.is_err()).await;
 }
 
@@ -896,7 +897,7 @@ async fn client_refuses_an_endless_response() {
 #[tokio::test]
 async fn aborted_reload_does_not_block_the_next() {
     let mut server = serve();
-    // The first client disconnects before its reload is answered.
+    // The first client disconnects before it gets the response to its reload.
     let client = server.client();
     let asking = tokio::spawn(async move { client.post("/v1/reload").await });
     let reply = timeout(PATIENCE, server.reports.reloads.recv()).await.unwrap().unwrap();

@@ -1,4 +1,5 @@
-//! Runs the script for real providers against the fakes. `dns::hosted` and `dns::route53` run it against theirs.
+//! Runs `tests/tools/check-provider`, which is meant for real providers, against the fakes. `dns::hosted` and
+//! `dns::route53` run it against their own fakes.
 
 #[path = "../tools/check-provider/check.rs"]
 mod check;
@@ -18,7 +19,8 @@ async fn run(config: &str, answer: &str, stop: impl Future<Output = ()>) -> Resu
     Box::pin(check::run(&file, answer.as_bytes(), stop)).await.map_err(|error| format!("{error:#}"))
 }
 
-/// Runs the script with these lines of `[lb.dns]`.
+/// Runs the provider check with `settings` as lines of `[lb.dns]`. `answer` is the user's input at the confirmation
+/// prompt.
 pub(crate) async fn run_dns(settings: &str, answer: &str) -> Result<(), String> {
     run(&format!("[lb.dns]\nnames = '{NAME}'\n{settings}"), answer, pending()).await
 }
@@ -54,7 +56,7 @@ async fn records_change_only_with_consent_and_at_an_unused_name() {
     assert!(run_dns(&settings, "no").await.unwrap_err().starts_with("not confirmed"));
     assert_eq!(knot.serial(), 1);
 
-    // Each run needs an unused name, so it also checks the cleanup of the run before.
+    // Each run requires a name without records, so it also verifies that the previous run has cleaned up.
     let config = format!("[lb.dns]\nnames = '{NAME}'\n{settings}");
     assert_eq!(run(&config, "yes", ready(())).await.unwrap_err(), "interrupted");
     assert_eq!(run_dns(&settings, "yes").await, Ok(()));

@@ -10,10 +10,10 @@ use tokio::task::spawn_blocking;
 /// Runs `future` while no timer of this runtime fires, unless the future calls `tokio::time::advance`. Fails after
 /// [`PATIENCE`] of real time.
 ///
-/// A future that ends has waited for no timeout, and a busy machine has tripped none.
+/// So a future that completes has not relied on any timeout, and a busy machine cannot trigger one.
 pub(crate) async fn frozen<T>(future: impl Future<Output = T>) -> T {
     tokio::time::pause();
-    // A paused clock jumps to the next timer when the runtime is idle, but not while a blocking task runs.
+    // A paused clock jumps to the next timer when the runtime is idle. Keep a blocking task running to prevent that.
     let (_running, ended) = mpsc::channel::<()>();
     let deadline = spawn_blocking(move || ended.recv_timeout(PATIENCE));
     let value = tokio::select! {

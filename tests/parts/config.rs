@@ -1,4 +1,4 @@
-//! Tests of the configuration: from files, environment variables and flags to settings or mistakes.
+//! Tests of the configuration: from files, environment variables and flags to settings or errors.
 
 use std::collections::HashMap;
 use std::fs;
@@ -138,7 +138,8 @@ fn valid_fixtures_are_accepted() {
     }
 }
 
-/// Each fixture has its snapshot beside it. `cli::commands::check_reports_every_mistake` reads these snapshots too.
+/// The snapshot of each fixture is in the fixture's directory. `cli::commands::check_reports_every_mistake` reads these
+/// snapshots too.
 #[test]
 fn invalid_fixtures_have_the_expected_messages() {
     let files = fixtures("invalid");
@@ -977,7 +978,7 @@ fn small_limits_stay_consistent() {
     assert_eq!(etc.check(&Arguments::default()).unwrap().lb.pools.allow, Allow { rules: vec![] });
 }
 
-/// The examples are valid, apart from the files that the administrator creates.
+/// The example configurations must be valid, except that they refer to files that the administrator creates.
 #[test]
 fn deployed_examples_are_valid() {
     let directory = support::repository("deploy/examples");

@@ -1,4 +1,4 @@
-//! A contributor's first build, and the messages on a machine that lacks something.
+//! Tests a contributor's first build, and the messages on a machine that lacks a tool.
 
 use std::collections::BTreeSet;
 use std::process::Command;

@@ -32,14 +32,15 @@ fn values(texts: &[&str]) -> Values {
     texts.iter().map(ToString::to_string).collect()
 }
 
-/// Asserts the kind of an error and a part of its message, and that it does not have `secret`.
+/// Asserts that an error has this `kind`, and that its message contains `part` but not `secret`.
 #[track_caller]
 fn assert_error(error: &ProviderError, kind: ErrorKind, part: &str, secret: &str) {
     assert!(error.kind == kind && error.message.contains(part), "expected {kind:?} with {part:?}: {error:?}");
     assert!(!format!("{error:?}").contains(secret), "{error:?}");
 }
 
-/// Adds and removes values in each kind of set of these names. `stored` reads a set from the provider by other means.
+/// Adds and removes values in each kind of record set of these names. `stored` reads a set from the provider without
+/// the client under test.
 async fn assert_round_trips(dns: &Dns, names: &[&str], stored: impl Fn(&RecordSet) -> Values) {
     for name in names.iter().copied().map(host) {
         for (set, [first, second]) in [
@@ -67,7 +68,7 @@ async fn assert_round_trips(dns: &Dns, names: &[&str], stored: impl Fn(&RecordSe
     }
 }
 
-/// Checks the write access without and with this balancer's mark.
+/// Asserts that `check_write` leaves the set of marks unchanged, whether or not it contains this balancer's mark.
 async fn assert_write_check_keeps_marks(dns: &Dns, stored: impl Fn(&RecordSet) -> Values) {
     let marks = RecordSet::Marks(host("example.com"));
     dns.check_write(&host("example.com"), MARK).await.unwrap();
@@ -77,7 +78,8 @@ async fn assert_write_check_keeps_marks(dns: &Dns, stored: impl Fn(&RecordSet) -
     assert_eq!(stored(&marks), values(&[MARK]));
 }
 
-/// Runs the test `name` again in a process with these variables, and returns `false`. In that process it returns `true`.
+/// Runs the test `name` again in a child process with these environment variables, and returns `false`. In the child
+/// process it returns `true`.
 fn has_environment(name: &str, variables: &[(&str, &str)]) -> bool {
     const IS_CHILD: &str = "SCRIMP_TEST_CHILD";
     if std::env::var_os(IS_CHILD).is_some() {

@@ -69,8 +69,8 @@ fn assert_none(findings: impl IntoIterator<Item = String>) {
     assert!(findings.is_empty(), "\n{}", findings.join("\n"));
 }
 
-/// Each user of a machine can read a command line. So an invitation may be on one only if that command is the first to
-/// start the program: `--app NAME:auto`.
+/// Every user of a machine can read a command line, and so can a program that scrimp already runs. So a page or message
+/// may put an invitation on a command line only if that command is the first to start the program: `--app NAME:auto`.
 #[test]
 fn no_text_shows_an_invitation_to_a_running_program() {
     let cloud = fs::read_dir(repository("deploy/cloud")).unwrap().map(|entry| Page::read(entry.unwrap().path()));
@@ -78,7 +78,8 @@ fn no_text_shows_an_invitation_to_a_running_program() {
     let is_exposed = |line: &str| {
         let arguments = ["scrimp1-...", "INVITATION", "$", "\"$", "'$"].map(|word| format!("scrimp join {word}"));
         let mut rests = arguments.iter().filter_map(|start| Some(line.split_once(start)?.1));
-        // The printed line and the synopsis have no flags, so they do not run.
+        // Allow the line that `scrimp invite` prints, and the synopsis: they have no flags, so they do not run as they
+        // are.
         let is_argument = rests.any(|rest| !rest.starts_with('`') && !rest.starts_with(" ["));
         let is_substituted = line.split("$(").skip(1).any(|rest| rest.contains("scrimp invite"));
         let is_advice = ["invitation with --renew", "invitation with `--renew`", "here with --renew"]

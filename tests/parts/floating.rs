@@ -18,7 +18,8 @@ const fn ip(last: u8) -> IpAddr {
     IpAddr::V4(Ipv4Addr::new(203, 0, 113, last))
 }
 
-/// A provider with the servers `other`, which has the address, and `own`; and the client of `own`.
+/// A fake provider with two servers, and the client that runs on the server `own`. The server `other` holds the
+/// floating address.
 struct Account {
     cloud: Cloud,
     client: FloatingIp,
@@ -35,7 +36,8 @@ impl Account {
         Self { client: client(provider, &cloud, FLOATING, &cloud.endpoint()), cloud, own, other }
     }
 
-    /// Makes each kind of call. Checks that all fail with this text and without the token, and returns the first error.
+    /// Makes each kind of API call. Checks that each fails with a message that contains `text` but not the token, and
+    /// returns the first error.
     async fn all_calls_fail(&self, text: &str) -> ProviderError {
         let (client, addresses) = (&self.client, [ip(2)]);
         let (holder, machine, take, write) = tokio::join!(
@@ -98,7 +100,7 @@ async fn own_machine_is_found_on_a_later_page() {
         let Account { cloud, client, .. } = Account::new(provider);
         let ids = Vec::from_iter((0..=255).map(|last| cloud.add_server("more", [198, 18, 0, last].into())));
         assert_eq!(client.own_machine(&[[198, 18, 0, 255].into()]).await.unwrap().0, ids[255]);
-        // All Droplets have the second address.
+        // All Droplets have the private address 10.114.0.2, so it must not identify one of them.
         let error = client.own_machine(&[ip(9), [10, 114, 0, 2].into(), FLOATING]).await.unwrap_err();
         assert_eq!(error.kind, ErrorKind::Refused);
         assert!(error.message.ends_with("(203.0.113.9, 10.114.0.2)"), "{error}");
@@ -261,7 +263,8 @@ async fn partial_response_is_not_an_unassigned_address() {
     }
 }
 
-/// The shapes in the tests of hcloud-python, godo and pydo: no next page is named, and a machine has no addresses.
+/// The responses come from the tests of hcloud-python, godo and pydo: they have no link to a next page, and list a
+/// machine without addresses.
 #[tokio::test]
 async fn machine_without_addresses_is_no_error() {
     let servers = r#"{"servers":[{"id":7,"public_net":{},"iso":null},
@@ -303,7 +306,7 @@ async fn program_gets_and_takes_the_address() {
     let (path, state) = (directory.path().join("move"), directory.path().join("move.state"));
     let script = "#!/bin/sh\ncase \"$*\" in\n'get 203.0.113.100') cat \"$0.state\" ;;\n\
                   'take 203.0.113.100') echo own > \"$0.state\" ;;\n*) exit 2 ;;\nesac\n";
-    // A copy by another process: a file that this one has open for writing cannot be run (ETXTBSY).
+    // Let `cp` create the script: a file that this process has open for writing cannot be executed (ETXTBSY).
     fs::write(&state, script).unwrap();
     assert!(std::process::Command::new("cp").args([&state, &path]).status().unwrap().success());
     fs::set_permissions(&path, fs::Permissions::from_mode(0o700)).unwrap();

@@ -91,7 +91,7 @@ fn requests_reach_exactly_the_present_backends() {
     }
     assert_eq!(running.counters.reloads.get(), before, "the file did not change");
 
-    // It drains. Clients get a 503 that asks them to retry.
+    // The suspected backend drains, so clients get a 503 that asks them to retry.
     running.publish(pools(vec![draining(offer(2, &b, &site)), offer(3, &c, &["example.net"])]));
     let response = await_status(listen, "example.com", "/", 503);
     assert_eq!(response.headers.get("retry-after").map(String::as_str), Some("5"));
@@ -196,12 +196,13 @@ fn upgrades_to_other_protocols_are_forwarded() {
     };
     let text = seen("\r\n");
     assert!(text.contains("upgrade: spdy/3.1\r\n") && text.contains("connection: upgrade\r\n"), "{text}");
-    // A backend could read the body as the next request.
+    // An upgrade request with a body must close the backend connection: the backend could read the body as the next
+    // request.
     let text = seen("Content-Length: 1\r\n\r\nx");
     assert!(text.contains("connection: close\r\n"), "{text}");
 }
 
-/// An HTTPS server that answers every request.
+/// Starts an HTTPS server that responds to every request, and returns its port.
 fn https_origin(site: &tls::TestCertificate) -> u16 {
     let (listener, config) = (TcpListener::bind("127.0.0.1:0").unwrap(), site.server());
     let port = listener.local_addr().unwrap().port();
@@ -223,7 +224,8 @@ fn https_origin(site: &tls::TestCertificate) -> u16 {
 fn certificates_of_https_backends_are_verified() {
     let (ours, other) = (tls::Authority::new(), tls::Authority::new());
     let listed = ours.self_signed("listed", &["listed.example"]);
-    // Each application has the domain of its name. `node` has only a wildcard, so the name of its node is used.
+    // The domain of each application is `NAME.example`. `node` has only a wildcard domain, so nginx verifies the node's
+    // name instead.
     let apps = [
         ("right", ours.site("right", &["right.example"])),
         ("wrong", ours.site("wrong", &["all.example"])),
@@ -253,7 +255,8 @@ fn certificates_of_https_backends_are_verified() {
     let ca = Some(ours.write("ca.pem", &(pem(&ours.file()) + &pem(&listed.files.chain))));
     let default = BackendTls::default;
     assert_eq!(accepted(&apps, BackendTls { ca: ca.clone(), ..default() }), ["right", "listed", "node"]);
-    // nginx parses all CAs of the machine again for each location, which is slow. One application shows the rule.
+    // Test the default CAs with only one application: nginx parses all CAs of the machine again for each location,
+    // which is slow.
     assert_eq!(accepted(&apps[..1], default()), [""; 0], "no CA of this machine signed it");
     let server_name = Some("all.example".parse().unwrap());
     assert_eq!(accepted(&apps, BackendTls { ca, server_name, ..default() }), ["wrong"]);
@@ -494,7 +497,7 @@ fn with_certificates_http_redirects_to_https() {
     let config = Config { certificates, ..nginx.config(nginx.template_with_ports(http, https)) };
     nginx.launch();
     let running = Running::start(config, Pools::default());
-    // Without applications, port 80 redirects and port 443 answers 503.
+    // Without applications, port 80 redirects and port 443 responds with 503.
     let moved = await_status(http, "www.second.example", "/x?y", 301);
     assert_eq!(moved.headers["location"], "https://www.second.example/x?y");
     assert_eq!(tls_get(https, "www.second.example").0.status, 503);
@@ -512,7 +515,7 @@ fn with_certificates_http_redirects_to_https() {
         response if response.status == 200 && response.origin() == "a" => Ok(()),
         other => Err(other),
     });
-    // Until the reload is counted, old workers of nginx answer too.
+    // Wait until the reload is counted. Before that, old workers of nginx may still respond.
     running.await_reloads(2);
     for (host, subject) in [("first.example", "first"), ("www.second.example", "second"), ("third.example", "first")] {
         let (response, peer) = tls_get(https, host);
@@ -538,7 +541,7 @@ fn port_443_without_certificate_serves_no_clear_text() {
     assert!(response.body.contains("the balancer has no certificate"), "{}", response.body);
 }
 
-/// A certificate that the balancer has got by itself. `subject` is its common name.
+/// Creates a certificate as if the balancer had obtained it through ACME. `subject` is its common name.
 fn managed(authority: &tls::Authority, host: &str, subject: &str) -> Arc<ManagedCertificate> {
     let site =
         authority.site_with(subject, &[host], |wanted| wanted.distinguished_name.push(DnType::CommonName, subject));
@@ -580,19 +583,20 @@ fn nginx_answers_challenges_and_uses_managed_certificates() {
 
     let moved = await_status(http, "held.example", "/x?y", 301);
     assert_eq!(moved.headers["location"], "https://held.example/x?y");
-    // For some milliseconds, old workers of nginx answer too.
+    // Retry, because old workers of nginx still respond for some milliseconds after a reload.
     let await_answer = |host: &str| {
         eventually(host, || get(http, host, CHALLENGE).is_ok_and(|response| response.body == "aB-_9.thumb"));
     };
     ["held.example", "soon.example", "unknown.example"].iter().for_each(|host| await_answer(host));
     eventually("the last reload has ended", || running.counters.reloads.get() == running.counters.writes.get());
     wait_for_old_workers();
-    // Another balancer may already order its certificate.
+    // Challenges for this host get a response too, because another balancer may already be ordering a certificate for
+    // it.
     await_answer("own.example");
     assert_eq!(get(http, "soon.example", "/").unwrap().origin(), "backend");
     let send = |request: &str| Client::connect(http).unwrap().send(&format!("{request}\r\n\r\n")).unwrap();
     assert_eq!(send("POST / HTTP/1.1\r\nHost: held.example\r\nContent-Length: 0").status, 308);
-    // A proxy in front has ended TLS.
+    // A request is not redirected if a proxy in front has already terminated TLS.
     let forwarded = send("GET / HTTP/1.1\r\nHost: held.example\r\nX-Forwarded-Proto: https");
     assert_eq!(forwarded.origin(), "backend");
 
@@ -672,7 +676,7 @@ fn tcp_and_udp_pass_through_nginx() {
     let expect_tcp = |expected: &str| {
         until_ok("TCP", || match ask_tcp().map_err(|error| error.kind()) {
             Ok(answer) if answer == expected => Ok(()),
-            // Unread data in a closed connection causes a reset.
+            // nginx closes the connection without reading the client's data, which may cause a reset.
             Err(ErrorKind::ConnectionReset) if expected.is_empty() => Ok(()),
             other => Err(other),
         });
@@ -763,10 +767,10 @@ fn nginx_limits_bandwidth_by_server_name() {
     };
     until_ok("it serves", || load("fast.example", 1).map(drop).map_err(|error: std::io::Error| error.kind()));
     assert_eq!(running.report().error, None);
-    // nginx allows the bytes of one second at once.
+    // nginx sends the first second's worth of bytes at once, and throttles only the rest.
     let slow = load("slow.example", BYTES).unwrap();
     assert!(slow >= Duration::from_millis(900), "{slow:?}");
-    // At the limit of the other application, this download would take a minute.
+    // If the limit of the slow application applied here too, this download would take a minute.
     let fast = load("fast.example", 30 * BYTES).unwrap();
     assert!(fast < PATIENCE, "{fast:?}");
 }
@@ -841,7 +845,7 @@ fn site(port: u16) -> Vec<App> {
     vec![web("web", port, 8000, &["a.example"])]
 }
 
-/// Creates backends 1 to `all`. The first `silent` ones do not answer this balancer's probes.
+/// Creates backends 1 to `all`. The first `silent` ones do not respond to this balancer's probes.
 fn some_members(all: u64, silent: u64) -> Vec<Member> {
     let reach = |n| if n <= silent { Reach::Silent } else { Reach::Answers };
     (1..=all).map(|n| Member { reach: reach(n), ..member(n, &format!("10.0.0.{n}"), site(8080)) }).collect()
@@ -955,16 +959,18 @@ fn restart_keeps_the_file_until_backends_are_known() {
     });
     let text = place.text().unwrap();
     let again = Running::start(place.config(), Pools::default());
-    // Applications in lists are there at once, and say nothing about those of the members.
+    // Statically listed applications are known at once. They must not count as a sign that the members' applications
+    // are known too.
     let listed = web("listed", 8080, 80, &["listed.com"]);
     let backend = ListedBackend { member: member(9, "127.0.0.9", vec![listed.clone()]), priority: 0 };
     let listed = Arc::new(vec![ListedApp { app: listed, backends: vec![backend] }]);
     let mut early = pools_by(Vec::new(), &PoolInputs { listed, ..PoolInputs::default() });
-    // The routes that the last run has known say nothing about them either.
+    // Routes restored from the previous run must not count as a sign that the members' applications are known.
     let start = (Instant::now(), SystemTime::now());
     early.routes.extend(Pools::with_known_routes(&some_pools(2).known_routes(start), start).routes);
     again.publish(early);
-    // Changes are applied within 0.1 s, or 1 s after the last one if the cluster may still grow.
+    // Watch the file for 1.4 s: a change is applied within 0.1 s, or 1 s after the last change if the cluster may still
+    // grow.
     let watched = Instant::now();
     while watched.elapsed() < Duration::from_millis(1400) {
         assert_eq!(place.text().as_ref(), Some(&text));
@@ -980,7 +986,7 @@ fn many_changes_in_a_second_cause_two_reloads() {
     let place = Scripted::new();
     let running = Running::start(place.config(), some_pools(1));
     running.await_reloads(1);
-    // Wait until the first reload no longer counts for the limit.
+    // Wait until the first reload no longer counts towards the rate limit of reloads.
     std::thread::sleep(Duration::from_millis(1100));
     let begun = Instant::now();
     for change in 0..500 {
@@ -1076,7 +1082,7 @@ fn duplicate_default_server_is_reported_with_a_remedy() {
     let running = Running::start(config, all);
     let reason = running.await_error("a duplicate default server");
     assert!(reason.contains("remove /etc/nginx/sites-enabled/default"), "{reason}");
-    // Each retry puts the new file in place for a moment.
+    // Poll, because each retry puts the new file in place for a moment.
     eventually("the new file is removed", || !target.exists());
     // When the other file is removed, the balancer recovers without a reload command.
     std::fs::remove_file(nginx.directory.path().join("conf.d/default.conf")).unwrap();
@@ -1106,7 +1112,7 @@ fn failed_reload_restores_the_file_and_is_retried() {
     place.reload.answer(1, "no way\n");
     running.publish(some_pools(2));
     running.await_error("no way");
-    // The new file is in place only while an attempt runs.
+    // Poll, because the new file is in place while an attempt runs.
     eventually("the old file is back", || place.text().as_ref() == Some(&old));
     let calls = place.reload.calls();
     eventually("the reload is retried", || place.reload.calls() > calls);
@@ -1285,7 +1291,7 @@ fn check_with_candidate_runs_before_the_file_is_replaced() {
 
 // ---- properties -----------------------------------------------------------------------------------------------------
 
-/// Generates texts as they may arrive from the network. Most are valid, some hostile. Parsers drop the invalid ones.
+/// Generates strings as they may arrive from the network. Most are valid, some hostile. Parsers drop the invalid ones.
 fn word(pattern: &'static str) -> impl Strategy<Value = String> {
     prop_oneof![
         8 => proptest::string::string_regex(pattern).unwrap(),
@@ -1403,7 +1409,8 @@ fn nginx_accepts_all_rendered_files() {
     let ports: Vec<u16> = (0..4).map(|_| free_port()).collect();
     let config = ProptestConfig { cases: 24, failure_persistence: None, ..ProptestConfig::default() };
     proptest!(config, |(roster in any_roster(ports))| {
-        // Without any application, the file would listen on port 80, which `nginx -t` opens for a moment.
+        // Add an application on a free port. Without any, the file would listen on port 80, which `nginx -t` opens for
+        // a moment.
         let mut roster = roster;
         let listen = free_port();
         roster.push(member(99, "192.0.2.99", vec![web("always", 80, listen, &["always.example"])]));

@@ -18,7 +18,7 @@ use support::flood::{Flood, Kind, Relay};
 use support::{promise, short_or_full};
 use tokio::time::timeout;
 
-/// Limit for everything that a test waits for.
+/// The timeout for everything that a test waits for.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
 fn key(byte: u8) -> Vec<ClusterKey> {
@@ -43,7 +43,7 @@ fn start(name: &str, role: Role, keys: Vec<ClusterKey>) -> (Gossip, SocketAddr) 
     (bound.start(address, Arc::new(GossipCounters::default())).unwrap(), address)
 }
 
-/// Gives a node other cluster keys.
+/// Replaces the cluster keys of a node.
 async fn rekey(node: &Gossip, keys: Vec<ClusterKey>) -> anyhow::Result<()> {
     let me = node.roster.clone().wait_for(|roster| roster.this_node().is_some()).await?.this_node().unwrap().clone();
     node.rekey(scrimp_model::pass::Credentials::self_issued(&keys, &me.name.unwrap(), me.address)).await
@@ -155,7 +155,7 @@ async fn forged_and_replayed_datagrams_change_nothing() {
     other_cluster.leave().await;
     assert!(foreign.iter().any(|datagram| datagram[1] == ours[0][1]), "no foreign datagram names our key");
 
-    // The balancer's own probes go on, and change the measured distance.
+    // Compare the members without their distance, which the balancer's own probes keep changing.
     let members = || -> Vec<_> {
         lb.roster.get().members.iter().map(|member| Member { distance: None, ..member.clone() }).collect()
     };
@@ -198,7 +198,7 @@ async fn forged_and_replayed_datagrams_change_nothing() {
     wait_for(&lb, "the backend can still change its offer", |roster| apps_of(roster, "web") == 2).await;
 }
 
-/// Sends bytes to a node, and returns its answer.
+/// Sends bytes to a node, and returns its response.
 fn tell(address: SocketAddr, bytes: &[u8]) -> Vec<u8> {
     let mut stream = TcpStream::connect(address).unwrap();
     stream.set_read_timeout(Some(TIMEOUT)).unwrap();
@@ -208,7 +208,7 @@ fn tell(address: SocketAddr, bytes: &[u8]) -> Vec<u8> {
     answer
 }
 
-/// A machine between the balancer and a new machine records the exchange, and repeats both sides of it.
+/// A man in the middle records the exchange between the balancer and a new machine, and replays both sides of it.
 #[tokio::test]
 async fn recorded_invitation_gives_nothing_away() {
     let bound = Bound::bind(config("hidden-name", "lb", Role::Balancer, key(77))).unwrap();
@@ -221,14 +221,14 @@ async fn recorded_invitation_gives_nothing_away() {
     let invitation = invite();
     let recorder = std::thread::spawn(move || {
         let mut stream = middle.accept().unwrap().0;
-        // A length of 4 bytes, and as many bytes as that says.
+        // Read the request: a 4-byte length, followed by that many bytes.
         let mut request = vec![0; 4];
         stream.read_exact(&mut request).unwrap();
         request.resize(4 + u32::from_be_bytes(request[..4].try_into().unwrap()) as usize, 0);
         stream.read_exact(&mut request[4..]).unwrap();
         let response = tell(lb_address, &request);
         stream.write_all(&response).unwrap();
-        // The second machine that uses the invitation gets the same response.
+        // Replay the recorded response to the second machine that uses the invitation.
         let mut second = middle.accept().unwrap().0;
         second.write_all(&response).unwrap();
         let _ = second.read_to_end(&mut Vec::new());
@@ -277,7 +277,7 @@ async fn cluster_keys_change_without_losing_members() {
     };
     wait_for_key(&lb, "all members use the old key", old).await;
     let both = [key(2), key(1)].concat();
-    // One node has the new key before all others. It continues to use the old one with them.
+    // One node gets the new key before all others. It keeps using the old key for messages to them.
     rekey(&a, both.clone()).await.unwrap();
     for node in [&lb, &b] {
         let mut keys = node.keys.clone();
@@ -311,7 +311,7 @@ async fn cluster_keys_change_without_losing_members() {
 }
 
 /// An authentic datagram for another run, or a recorded join request, must not change what a node knows about its
-/// sender's keys. Otherwise the node would seal its answers with a key that the sender has removed since.
+/// sender's keys. Otherwise the node would seal its replies with a key that the sender has since removed.
 #[tokio::test]
 async fn replay_for_another_run_does_not_change_known_keys() {
     let (lb, lb_address) = start("lb", Role::Balancer, key(1));
@@ -325,7 +325,7 @@ async fn replay_for_another_run_does_not_change_known_keys() {
     let recorded = relay.recorded(20);
     lb.seeds(vec![relay.address]).await;
     wait_for(&lb, "the backend is known", |roster| apps_of(roster, "web") == 1).await;
-    // The first balancer is late with the new key: it prefers the old one as long as the receiver has it.
+    // The first balancer lags behind in the key rotation: it prefers the old key as long as the receiver has it.
     rekey(&lb, [key(1), key(2)].concat()).await.unwrap();
     for keys in [[key(2), key(1)].concat(), key(2)] {
         for node in [&web, &other] {
@@ -349,7 +349,7 @@ async fn replay_for_another_run_does_not_change_known_keys() {
     for datagram in &recorded {
         socket.send_to(datagram, lb_address).unwrap();
     }
-    // The last datagram is malformed. Once it is counted, all others are read too.
+    // Send a malformed datagram last. Once the balancer has counted it, it has read all earlier ones too.
     socket.send_to(&[0], lb_address).unwrap();
     let read = async {
         while lb.counters.dropped_malformed.get() == 0 {
@@ -362,7 +362,8 @@ async fn replay_for_another_run_does_not_change_known_keys() {
     assert!(!known_keys.has_changed().unwrap(), "{:?}", lb.keys.get());
     lb.offer(offer(0, 0)).await;
     assert!(lb.wait_for_delivery(TIMEOUT).await);
-    // Each recorded join request gets one answer under the key of the request. Nothing else may use the removed key.
+    // Each recorded join request gets one reply, sealed with the key of the request. Nothing else may use the removed
+    // key.
     let join_requests = recorded.len() as u64 - for_other_runs;
     let with_removed_key = refused.get() - before.0;
     assert!(with_removed_key <= join_requests, "{with_removed_key} datagrams were sealed with the removed key");

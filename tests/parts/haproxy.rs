@@ -14,13 +14,14 @@ use support::haproxy::Haproxy;
 use support::nginx::*;
 use support::{Origin, eventually, free_port, repository, tls, until_ok};
 
-/// Sends a request with these fields. Returns the answer in lower case.
+/// Sends a request with these headers. Returns the response in lower case.
 fn seen(listen: u16, target: &str, fields: &str) -> String {
     let request = format!("GET {target} HTTP/1.1\r\n{fields}\r\n\r\n");
     Client::connect(listen).unwrap().send(&request).unwrap().body.to_ascii_lowercase()
 }
 
-/// Starts a HAProxy with the file for `offer`. Its template is the built-in one with another text in one place.
+/// Starts a HAProxy with the generated file for `offer`. The template is the built-in one, with `old` replaced by
+/// `new`.
 fn with_template((old, new): (&str, &str), config: Config, offer: &Pools) -> Haproxy {
     let mut haproxy = Haproxy::prepare();
     let built_in = std::fs::read_to_string(repository("templates/haproxy.cfg.tera")).unwrap();
@@ -51,7 +52,7 @@ fn haproxy_serves_the_present_backends_of_each_host() {
     await_origins(listen, &format!("x.deep.example.com:{listen}"), "/", &["c"]);
     assert_eq!(get(listen, "example.org", "/").unwrap().status, 404);
 
-    // A backend that drains gets nothing. Without others, clients get a 503 that asks them to retry.
+    // A draining backend gets no requests. If there is no other backend, clients get a 503 that asks them to retry.
     running.publish(pools(vec![draining(offer(1, &a, &site)), offer(2, &b, &site), deep.clone()]));
     await_origins(listen, "example.com", "/", &["b"]);
     running.publish(pools(vec![draining(offer(2, &b, &site)), deep]));
@@ -148,7 +149,7 @@ fn haproxy_forwards_tcp_by_server_name_and_sends_the_proxy_protocol() {
     let (source, text) = exchange(listen);
     assert!(text.starts_with(&format!("PROXY TCP4 127.0.0.1 127.0.0.1 {source} {listen}\r\n")), "{text}");
     assert_eq!(exchange(empty).1, "", "no backend is ready");
-    // The report comes after the reload.
+    // Poll, because the generator publishes its report only after the reload.
     until_ok("a warning", || match &running.report().warnings[..] {
         [warning] if warning.to_string().contains("UDP port 5300 of application dns is not served") => Ok(()),
         other => Err(other.to_vec()),
@@ -170,7 +171,7 @@ fn haproxy_uses_the_configured_certificates() {
         std::os::unix::fs::symlink(&files.key, beside(files)).unwrap();
     }
 
-    // The backend speaks TLS too. HAProxy believes only the certificate for its name.
+    // The backend speaks TLS too. HAProxy accepts only a certificate for the backend's name.
     let backend = |site: &tls::TestCertificate| {
         let (listener, config) = (TcpListener::bind("127.0.0.1:0").unwrap(), site.server());
         let port = listener.local_addr().unwrap().port();
@@ -223,16 +224,16 @@ fn refused_configuration_leaves_the_last_one_in_use() {
     let old = std::fs::read(&target).unwrap();
     let assert_unchanged = || {
         assert_eq!(get(good, "a.example", "/").unwrap().origin(), "a");
-        // Each retry can put the new file in place for some seconds.
+        // Poll, because each retry can put the new file in place for some seconds.
         eventually("the old file is in place", || std::fs::read(&target).unwrap() == old);
     };
 
-    // The check accepts a port that another program uses.
+    // HAProxy's configuration check accepts a port that another program uses, so only the reload fails.
     running.publish(offer(taken.local_addr().unwrap().port()));
     running.await_error("HAProxy received the reload signal but went on with its old configuration");
     assert_unchanged();
 
-    // HAProxy would accept two frontends with the same port.
+    // HAProxy would accept two frontends with the same port, so the generator must detect the conflict itself.
     let main = haproxy.path("haproxy.cfg");
     let right = std::fs::read_to_string(&main).unwrap();
     let next = free_port();
@@ -266,7 +267,7 @@ fn haproxy_that_does_not_load_the_file_is_reported() {
 #[test]
 #[ignore = "needs haproxy"]
 fn pauses_of_a_response_are_not_cut() {
-    // Answers in two parts, with a pause before each that is longer than the client's timeout.
+    // Responds in two parts. The delay before each part is longer than the client timeout.
     let origin = Origin::start(|mut stream| {
         let mut bytes = [0; 1000];
         while let Ok(1..) = stream.read(&mut bytes) {

@@ -71,7 +71,7 @@ fn dependencies(name: &str) -> toml::Table {
     manifest.parse::<toml::Table>().unwrap()["dependencies"].as_table().unwrap().clone()
 }
 
-/// Cargo refuses cycles. This test also refuses a dependency on a crate of the same or a higher layer.
+/// Cargo rejects only cycles. This test also rejects a dependency on a crate of the same or a higher layer.
 #[test]
 fn crates_use_only_lower_layers_of_the_map() {
     let map = fs::read_to_string(support::repository("src/ARCHITECTURE.md")).unwrap();
@@ -84,7 +84,7 @@ fn crates_use_only_lower_layers_of_the_map() {
     for (file, _) in sources() {
         let Some(name) = file.strip_suffix("/lib.rs") else { continue };
         for (dependency, settings) in &dependencies(name) {
-            // Only the feature `testing` has optional dependencies.
+            // Skip optional dependencies, which only the feature `testing` enables.
             let Some(used) = dependency.strip_prefix("scrimp-").filter(|_| settings.get("optional").is_none()) else {
                 continue;
             };
@@ -95,7 +95,7 @@ fn crates_use_only_lower_layers_of_the_map() {
     assert!(checked > 50, "only {checked} dependencies were recognised");
 }
 
-/// The layers would allow these imports.
+/// These dependencies between crates are forbidden although the layers would allow them.
 #[test]
 fn crates_avoid_the_forbidden_imports() {
     let forbidden = [
@@ -106,7 +106,7 @@ fn crates_avoid_the_forbidden_imports() {
         ("config", "proxy"),
         ("acme", "proxy"),
         ("acme", "generate"),
-        // `acme` imports `replication`.
+        // `acme` imports `replication`, so the restrictions of `acme` apply to `replication` too.
         ("replication", "proxy"),
         ("replication", "generate"),
     ];
@@ -123,7 +123,8 @@ fn modules_without_io_keep_their_promise() {
     assert_absent(&sources, IO_NAMES);
 }
 
-/// Another user may be able to change a path, so `scrimp_sys::paths` opens it. These files may do that themselves.
+/// Another user may be able to redirect a path, so files must be opened through `scrimp_sys::paths`. Only the listed
+/// source files may open paths directly.
 #[test]
 fn paths_are_opened_in_one_place() {
     let allowed = [
@@ -143,13 +144,13 @@ fn paths_are_opened_in_one_place() {
         // The files of nginx and HAProxy, whose master processes read them as root.
         "generate/haproxy.rs",
         "generate/workers.rs",
-        // This one reads with the rights of the program's user.
+        // This module reads with the permissions of the program's user.
         "supervisor/process/environment.rs",
         // Whoever can replace the socket of a container engine can start any container anyway.
         "sys/http_client.rs",
-        // Commands have the rights of the user who gives them the path.
+        // Commands run with the permissions of the user who gives them the path.
         "cli/",
-        // `scrimp php` has only the rights of the site.
+        // `scrimp php` has only the permissions of the site.
         "php/",
     ];
     let mut sources = sources();

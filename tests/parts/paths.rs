@@ -11,14 +11,15 @@ use support::haproxy::Haproxy;
 use support::nginx::{Client, Nginx, Running, member, pools};
 use support::{Node, Origin, TestProxy, free_port, http_app, require, short_or_full};
 
-/// Applications by path, and a root application for all other paths.
+/// The host with several applications by path, and a root application for all other paths.
 const RULES: &str = "rules.example";
-/// One application below `/public`, and nothing else.
+/// The host with one application below `/public`, and nothing else.
 const ONLY: &str = "only.example";
-/// One application for all paths.
+/// The host with one application for all paths.
 const ROOT: &str = "root.example";
 
-/// One application whose rules refuse all clients at `/admin`, `/public/private`, `/stock` and one very long path.
+/// The host with one application whose rules reject all clients at `/admin`, `/public/private`, `/stock` and one very
+/// long path.
 const GUARDED: &str = "guarded.example";
 
 /// Each application with its host and its path.
@@ -33,7 +34,7 @@ const APPS: [(&str, &str, &str); 8] = [
     ("guarded", GUARDED, "/"),
 ];
 
-/// Host, target, and the application that answers or the status of the refusal.
+/// Host, target, and the application that responds or the status with which the request is rejected.
 const CASES: &[(&str, &str, &str)] = &[
     // Ordinary paths.
     (RULES, "/", "root"),
@@ -111,7 +112,7 @@ const CASES: &[(&str, &str, &str)] = &[
     (RULES, "//public/../admin", "400"),
     (RULES, "//x/../admin", "400"),
     (RULES, "//public/a/../b", "public"),
-    // Names that end earlier, or have other letters, for some servers.
+    // Segments that some servers cut short or decode differently.
     (RULES, "/admin;x/y", "400"),
     (RULES, "/admin;", "400"),
     (RULES, "/admin%3bx", "400"),
@@ -187,7 +188,7 @@ impl Balancers {
                 let mut app = http_app(name, listen, origin.address, hosts, path);
                 if *host == GUARDED {
                     let rule = |path: &str| Rule { clients: Some(Clients::none()), ..Rule::new(path.parse().unwrap()) };
-                    // No path has a longer pattern than this one, and nginx limits their length.
+                    // This path gives the longest possible regular expression, which must stay within nginx's limit.
                     let longest = "/s/k".to_owned() + &"/i".repeat(126);
                     app.settings_mut().rules = ["/admin", "/public/private", "/stock", &longest].map(rule).into();
                 }
@@ -219,8 +220,8 @@ impl Balancers {
         }
     }
 
-    /// Sends a request over HTTP/1.1 to the proxy, to nginx and to HAProxy. Returns the application that answers each, or the
-    /// status of the refusal.
+    /// Sends a request over HTTP/1.1 to the proxy, to nginx and to HAProxy. Returns for each the application that
+    /// responds, or the status with which the request is rejected.
     fn ask(&self, host: &str, target: &str) -> [String; 3] {
         [self.proxy.address(self.port), self.nginx, self.haproxy].map(|address| {
             let response = Client::at(address).and_then(|mut client| client.get(host, target)).unwrap();
@@ -352,12 +353,13 @@ fn proxy_nginx_and_haproxy_agree_on_any_path() {
         let pieces: String = pieces.collect();
         let target = if pieces.starts_with('/') { pieces } else { format!("/{pieces}") };
         let [proxy, nginx, haproxy] = balancers.ask(host, &target);
-        // For rules, the templates refuse a few more paths with nested escapes or a line feed.
+        // On a host with rules, nginx and HAProxy reject a few more paths than the proxy: some with nested escapes or a
+        // line feed.
         let is_odd = target.contains("%25") || target.contains("%0a");
         if host == GUARDED && is_odd && [&nginx, &haproxy] == ["400"; 2] {
             continue;
         }
-        // nginx refuses malformed paths wherever they lead.
+        // nginx rejects malformed paths even on a host where the path does not select the application.
         let is_refused_by_nginx = host == ROOT && proxy == "site" && nginx == "400";
         assert!(proxy == nginx || is_refused_by_nginx, "{host}{target}: the proxy says {proxy}, nginx {nginx}");
         assert!(proxy == haproxy, "{host}{target}: the proxy says {proxy}, HAProxy {haproxy}");
@@ -372,12 +374,12 @@ fn proxy_nginx_and_haproxy_agree_on_any_path() {
 fn unusual_requests_of_curl_pass() {
     let balancers = Balancers::with(&[("site", "site.example", "/"), ("any", "", "/")], Nginx::start());
     for (arguments, origin, field) in [
-        // HAProxy's default health check has no host either.
+        // A request without a host, like HAProxy's default health check.
         (&["--http1.0", "--header", "Host:"][..], "any", "host: 127.0.0.1\r\n"),
-        // Elasticsearch's search needs such a request.
+        // A GET with a body, as Elasticsearch's search API uses.
         (&["--request", "GET", "--data", "hello", "--header", "Host: site.example"], "site", "content-length: 5\r\n"),
     ] {
-        // HAProxy passes HTTP/1.0 on as it is, which the origins of these tests refuse.
+        // Skip HAProxy for HTTP/1.0: it forwards that version unchanged, and the origins of these tests reject it.
         let haproxy = Some(balancers.haproxy).filter(|_| !arguments.contains(&"--http1.0"));
         for address in [balancers.proxy.address(balancers.port), balancers.nginx].into_iter().chain(haproxy) {
             let mut curl = require::command("curl");

@@ -65,7 +65,8 @@ async fn s3_store_meets_the_contract() {
     assert_eq!(head.unwrap().content_type(), Some("application/json"));
 }
 
-/// Checks the behaviour that all stores with objects share. `put` writes any bytes into the seeds folder, past scrimp.
+/// Checks the behaviour that all stores with objects share. `put` writes arbitrary bytes into the seeds folder,
+/// bypassing scrimp.
 async fn check_contract(url: &str, put: impl AsyncFn(&str, &[u8])) {
     let store = open(url);
     assert!(store.keeps_objects());
@@ -480,7 +481,7 @@ async fn balancer_writes_refreshes_and_removes_its_object() {
     let directory = tempfile::tempdir().unwrap();
     let url = format!("file://{}", directory.path().display());
     let pace = Pace { refresh: Duration::from_secs(2), ..Pace::default() };
-    // Stores keep whole seconds.
+    // Allow one second, because stores round times down to whole seconds.
     let started = SystemTime::now() - Duration::from_secs(1);
     let own = SeedObject { written_at: SystemTime::UNIX_EPOCH, ..me() };
     let seeker = Running::start(&[&url], Role::Balancer, pace, Some(own));
@@ -521,7 +522,7 @@ async fn two_balancers_with_one_name_are_reported() {
     };
     for url in [file, s3_url_at(stub.address, credentials.path())] {
         let warned = warnings();
-        // An object of an earlier run of the node is not another node.
+        // An object from an earlier run of this node must not cause the warning about another node with the same name.
         open(&url).publish(&SeedObject { epoch: 1, ..me() }).await.unwrap();
         let first = Running::start(&[&url], Role::Balancer, pace, Some(SeedObject { epoch: 2, ..me() }));
         first.further_reads(20).await;
@@ -545,7 +546,7 @@ async fn found_addresses_are_newest_first_without_own() {
         let addresses = vec![SocketAddr::from(([10, 0, 0, last], 7377)), me().addresses[0]];
         let written_at = now - Duration::from_secs(60 * minutes);
         open(&url).publish(&SeedObject { addresses, written_at, ..object(name, 1) }).await.unwrap();
-        // The kernel may give files that are written within 10 ms the same time.
+        // Wait, because the kernel may give the same timestamp to files that are written within 10 ms.
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     let mut seeker = Running::start(&[&url], Role::Balancer, Pace::default(), Some(me()));
@@ -571,7 +572,7 @@ async fn backend_reads_often_only_while_alone() {
     assert_eq!(found, object("lb-1", 1).addresses);
 
     seeker.alone.send_replace(false);
-    // A read that has already begun still ends, then there are no more.
+    // A read that has already begun still completes. After that, the seeker must not read again.
     let mut reads = seeker.counters.reads.get();
     eventually_async("the backend stops reading", async || {
         tokio::time::sleep(Duration::from_millis(200)).await;
@@ -743,7 +744,7 @@ async fn slow_first_write_precedes_first_read() {
     let seeker = Running::start(&[&url], Role::Balancer, Pace::default(), Some(me()));
     clock::frozen(async {
         first_write_arrives(&stub).await;
-        // Leave time for a read that comes too early. Then let the write end.
+        // Leave time for a read that wrongly starts before the write has completed. Then let the write complete.
         clock::real_sleep(Duration::from_millis(200)).await;
         tokio::time::advance(Duration::from_millis(210)).await;
         seeker.first_read().await;
@@ -962,7 +963,7 @@ async fn first_write_arrives(stub: &Stub) {
     }
 }
 
-/// Runs `future`, and promises that it takes at most `seconds`.
+/// Runs `future`, and records the performance promise that it takes at most `seconds`.
 async fn promised<T>(what: &str, seconds: u64, future: impl Future<Output = T>) -> T {
     let (start, limit) = (Instant::now(), Duration::from_secs(seconds));
     let value = tokio::time::timeout(limit + PATIENCE, future).await.expect(what);

@@ -1,5 +1,5 @@
-//! Each provider that needs only a token, against a fake. `dns-update` takes no endpoint, so the fake has their host names
-//! in the sandbox.
+//! Tests each provider that needs only an API token against a fake. `dns-update` has no setting for the endpoint, so
+//! the providers' host names resolve to the fake in the sandbox.
 
 mod apis;
 
@@ -33,7 +33,7 @@ const HOSTS: [&str; 7] = [
 ];
 const TOKEN: &str = "hunter2-writer";
 const READ_ONLY_TOKEN: &str = "hunter2-reader";
-/// The beginning of all tokens.
+/// The prefix of all API tokens in these tests.
 const SECRET: &str = "hunter2";
 /// The file with the only trusted CA. The sandbox has a `/run` of its own.
 const TRUSTED: &str = "/run/trusted.pem";
@@ -41,11 +41,11 @@ const TRUSTED: &str = "/run/trusted.pem";
 #[derive(Default)]
 struct State {
     api: Api,
-    /// The status and the body with which all requests are answered.
+    /// If set, the status and the body of every response.
     fault: Option<(u16, &'static str)>,
-    /// A method whose requests succeed and change nothing.
+    /// An HTTP method whose requests succeed but change nothing.
     ignored: &'static str,
-    /// A method whose next request gets no response.
+    /// An HTTP method whose next request gets no response.
     lost: &'static str,
     /// The time that each request takes.
     delay: Duration,
@@ -58,7 +58,8 @@ struct Fake {
 }
 
 impl Fake {
-    /// Starts it in a new process of the test `name`. Returns `None` in the first process, after that one has passed.
+    /// Runs the test `name` again in a child process, and starts the fake there. Returns `None` in the parent process,
+    /// after the child has passed.
     fn start(name: &str) -> Option<Self> {
         require::sandbox();
         let variables = [("SSL_CERT_FILE", TRUSTED), ("SSL_CERT_DIR", "/nonexistent")];
@@ -95,7 +96,8 @@ impl Fake {
     }
 }
 
-/// Returns the names of all providers, so that a new one fails until the fake has its responses.
+/// Returns the names of all supported providers, so that the tests fail for a new provider until the fake implements
+/// its API.
 fn providers() -> impl Iterator<Item = &'static str> {
     Service::ALL.iter().map(|service| service.name).inspect(|name| println!("{name}"))
 }
@@ -187,7 +189,7 @@ async fn repaired_ttl_of_a_zone_is_read_again() {
 #[ignore = "needs namespaces"]
 async fn record_is_removed_from_any_page_in_any_spelling() {
     let Some(fake) = Fake::start("record_is_removed_from_any_page_in_any_spelling") else { return };
-    // Hetzner has no ids of records.
+    // Skip Hetzner, whose records have no ids.
     for provider in providers().filter(|provider| *provider != "hetzner") {
         let (dns, set) = (fake.client(provider, TOKEN), RecordSet::Aaaa(host(ZONE)));
         for index in 0..PAGE_SIZE {

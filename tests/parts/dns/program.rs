@@ -12,7 +12,7 @@ use tempfile::TempDir;
 
 use super::{MARK, a, assert_error, assert_round_trips, assert_write_check_keeps_marks, client, host, values};
 
-/// Returns the client of a shell script, and the directory of the script.
+/// Returns a DNS client that runs `text` as a shell script, and the directory of the script.
 fn script(text: &str) -> (Dns, TempDir) {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("dns");
@@ -70,7 +70,7 @@ async fn failed_or_garbled_list_is_no_set() {
 #[tokio::test]
 #[ignore = "needs namespaces"]
 async fn program_gets_no_variable_of_scrimp() {
-    // The sandbox sets SCRIMP_TEST_SANDBOX.
+    // This test needs the environment variable `SCRIMP_TEST_SANDBOX`, which the sandbox sets.
     require::sandbox();
     let (dns, _directory) = script("env | cut -d = -f 1");
     let names = dns.list(&RecordSet::Marks(host(ZONE))).await.unwrap();
@@ -93,7 +93,7 @@ async fn hanging_or_abandoned_program_is_killed_with_its_children() {
             tokio::time::resume();
             assert_error(&call.await.unwrap().unwrap_err(), ErrorKind::Unavailable, "within 30s", "hunter2");
         }
-        // A process that has ended has no command line, even before it is reaped.
+        // A process that has exited has an empty command line, even before it is reaped.
         let command_line = format!("/proc/{}/cmdline", child().trim());
         eventually_async("the child has ended", async || fs::read(&command_line).unwrap_or_default().is_empty()).await;
     }

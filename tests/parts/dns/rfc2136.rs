@@ -197,7 +197,7 @@ async fn silent_or_closed_server_is_named() {
     }
 }
 
-/// No forged answer may pass for a set, or for a change that has happened.
+/// The client must not accept a forged answer as the content of a record set, or as the confirmation of an update.
 #[tokio::test]
 #[ignore = "needs knot"]
 async fn forged_answers_are_not_believed() {
@@ -211,13 +211,13 @@ async fn forged_answers_are_not_believed() {
             answer.truncate(12);
             answer[4..].fill(0);
         },
-        // Another signature. The last 6 bytes follow it.
+        // Corrupt the signature, which ends 6 bytes before the end of the message.
         |answer| *answer.iter_mut().nth_back(6).unwrap() ^= 1,
         |answer| answer.truncate(20),
     ];
     for forge in forgeries {
         for is_update in [false, true] {
-            // The first answer has the zone.
+            // Leave the first answer intact, because the client finds the zone with it.
             let count = AtomicUsize::new(0);
             let forger = relay(&knot, move |answer| {
                 if count.fetch_add(1, Ordering::SeqCst) > 0 {

@@ -10,10 +10,10 @@ use support::{Origin, ok};
 use super::{MARK, NAMES, a, assert_error, assert_round_trips, client, has_environment, host, values};
 
 const ZONE: &str = "example.com";
-/// The beginning of the secrets in [`ENVIRONMENT`].
+/// The prefix of the secrets in [`ENVIRONMENT`].
 const SECRET: &str = "s3cr3t";
 
-/// Returns the texts between `<name>` and `</name>`.
+/// Returns the content of each XML element `name`.
 fn elements<'a>(xml: &'a str, name: &str) -> Vec<&'a str> {
     let (start, end) = (format!("<{name}>"), format!("</{name}>"));
     xml.split(start.as_str()).skip(1).map(|rest| rest.split(end.as_str()).next().unwrap()).collect()
@@ -39,7 +39,7 @@ async fn values_are_added_listed_and_removed() {
     let zone = moto.add_zone(ZONE, false);
     let dns = client(DnsProvider::Route53(Some(moto.endpoint().parse().unwrap())));
     assert_round_trips(&dns, NAMES, |set| stored(&moto, &zone, set)).await;
-    // Without a mark, because moto refuses a batch that brings a set back to the values of an earlier one.
+    // Check the write access only without a mark: moto rejects a batch that restores the values of an earlier batch.
     dns.check_write(&host(ZONE), MARK).await.unwrap();
     assert_eq!(stored(&moto, &zone, &RecordSet::Marks(host(ZONE))), values(&[]));
     assert_eq!(dns.zone(&host("example.org")).await, Ok(None));
@@ -64,7 +64,8 @@ struct Fake {
 }
 
 impl Fake {
-    /// `extra` is a further element of the set. Each change gets this status and body.
+    /// Starts the fake, which responds to each change with `status` and `body`. `extra` is an additional XML element of
+    /// the record set.
     fn start(extra: &'static str, status: u16, body: &'static str) -> Self {
         let requests = Arc::<Mutex<Vec<String>>>::default();
         let seen = Arc::clone(&requests);
@@ -123,7 +124,7 @@ async fn change_is_conditional_on_the_set_that_was_read() {
     assert_eq!(elements(batch, "Value"), ["192.0.2.1", "192.0.2.2", "192.0.2.2"]);
 }
 
-/// The shapes in the tests of boto and of the AWS SDK for Go.
+/// The error responses come from the tests of boto and of the AWS SDK for Go.
 #[tokio::test]
 async fn recorded_conflicts_are_tried_again() {
     if !has_environment("route53::recorded_conflicts_are_tried_again", &ENVIRONMENT) {

@@ -8,7 +8,7 @@ use super::{Page, assert_none, pages_below};
 
 /// Returns the targets of the links and pictures in a page, without those that have a scheme.
 fn targets(page: &Page) -> Vec<String> {
-    // Code spans have no links.
+    // Drop the code spans, because their content is never a link.
     let text: String = page.prose().split('`').step_by(2).collect();
     let mut found = Vec::new();
     for (start, end) in [("](", ')'), ("src=\"", '"'), ("href=\"", '"')] {
@@ -33,11 +33,11 @@ fn resolve<'t>(page: &Page, target: &'t str) -> (PathBuf, &'t str) {
     (if file.is_empty() { page.path.clone() } else { page.path.parent().unwrap().join(file) }, anchor)
 }
 
-/// Returns a sentence for each link to a file or a heading that does not exist.
+/// Returns a message for each link to a file or a heading that does not exist.
 fn dead_links(pages: &[Page]) -> Vec<String> {
     let (mut dead, mut checked) = (Vec::new(), 0);
     for page in pages {
-        // GitHub resolves this link to the releases of the repository.
+        // Skip links to `../../releases`, which GitHub resolves to the releases of the repository.
         for target in targets(page).iter().filter(|target| !target.starts_with("../../releases")) {
             let (file, anchor) = resolve(page, target);
             if !file.exists() || !anchor.is_empty() && !anchors(&Page::read(file)).iter().any(|one| one == anchor) {

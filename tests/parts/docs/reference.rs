@@ -1,5 +1,5 @@
-//! Compares the reference with the program: keys, variables, commands, flags and metrics. The reference must have all
-//! of them, and no page may name one that the program lacks.
+//! Compares the reference with the program: keys, variables, commands, flags and metrics. The reference must list all
+//! of them, and no page may mention one that the program lacks.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -35,13 +35,14 @@ fn first_column(text: &str) -> impl Iterator<Item = &str> {
     text.lines().filter_map(|line| line.strip_prefix("| ")?.split('|').next()).flat_map(code_spans)
 }
 
-/// Returns the words that begin with `prefix`, and go on with letters, digits and underscores.
+/// Returns the words that begin with `prefix` and continue with letters, digits and underscores.
 fn identifiers<'t>(text: &'t str, prefix: &'t str) -> impl Iterator<Item = &'t str> {
     let words = text.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
     words.filter(move |word| word.starts_with(prefix) && !word.ends_with('_'))
 }
 
-/// Returns the keys that the parser offers in place of [`UNKNOWN`]. Returns none if it does not look for keys there.
+/// Returns the keys that the parser's error suggests in place of [`UNKNOWN`]. The list is empty if the parser expects
+/// no keys at that position.
 fn offered_keys(file: &str, apps: &[String]) -> Vec<String> {
     let etc = tempfile::tempdir().unwrap();
     fs::write(etc.path().join("scrimp.toml"), file).unwrap();
@@ -108,7 +109,7 @@ fn example_keys(page: &Page) -> Vec<String> {
     found
 }
 
-/// Returns the paths that the text of a page names, such as `lb.hold` and `[lb.dns]`.
+/// Returns the key paths that the prose of a page mentions, such as `lb.hold` and `[lb.dns]`.
 fn named_keys(page: &Page, keys: &BTreeSet<String>) -> Vec<String> {
     let prose = page.prose();
     let words = code_spans(&prose).filter_map(|span| span.split(' ').next()).map(|word| word.trim_matches(['[', ']']));
@@ -119,13 +120,14 @@ fn named_keys(page: &Page, keys: &BTreeSet<String>) -> Vec<String> {
     words.filter(is_path).map(str::to_owned).collect()
 }
 
-/// Guards the other tests: a key that the parser reads only under some condition would be hidden from them.
+/// The other tests learn the keys from the parser's error messages. They would miss a key that the parser reads only
+/// under some condition, so this test compares with the source.
 #[test]
 fn parser_lists_every_key_that_it_reads() {
     let keys = parser_keys();
     let names: BTreeSet<_> = keys.iter().filter_map(|path| path.rsplit('.').next()).collect();
     let mut hidden = Vec::new();
-    // Only scrimp writes the table [release] of a site.
+    // Skip `site.rs`: it reads the table `[release]` of a site, which only scrimp writes.
     for (file, code) in sources().iter().filter(|(file, _)| file.starts_with("config/") && file != "config/site.rs") {
         for call in [".take", ".require", ".section"].iter().flat_map(|start| code.split(start).skip(1)) {
             let Some((method, arguments)) = call.split_once('(') else { continue };
@@ -144,7 +146,7 @@ fn reference_has_every_key() {
     let pages = reference();
     let mut documented: BTreeSet<_> = pages.iter().flat_map(example_keys).collect();
     documented.extend(pages.iter().flat_map(|page| named_keys(page, &keys)));
-    // The tables about applications name their keys without a path.
+    // The tables about applications list their keys without a path.
     for key in first_column(&page("settings.md").text) {
         documented.extend(["app", "app.rule"].map(|table| format!("{table}.{key}")));
     }
@@ -255,7 +257,7 @@ fn reference_has_exactly_the_commands_and_flags() {
     assert_none(missing.chain(stale));
 }
 
-/// The names come from the source, because no single node has all metrics.
+/// Returns the names of all metrics. They come from the source, because no single node exports all of them.
 pub(super) fn metrics() -> BTreeSet<String> {
     let mut real = BTreeSet::new();
     for (_, code) in sources().iter().filter(|(file, _)| file.starts_with("admin/")) {
@@ -277,7 +279,8 @@ fn reference_has_exactly_the_metrics() {
         real.difference(&documented).map(|name| format!("add {name} to deploy/docs/metrics.md")).collect();
     for page in user_pages() {
         let names = identifiers(&page.text, "scrimp_").map(|name| name.trim_end_matches("_bucket"));
-        // The generated configurations have variables with the same prefix, and `challenge` has a cookie.
+        // Not every name with the prefix is a metric: `challenge` has a cookie, and the generated configurations have
+        // variables.
         let names = names.filter(|name| *name != "scrimp_visitor");
         let unknown = names.filter(|name| !real.contains(*name) && !page.text.contains(&format!("${name}")));
         findings.extend(unknown.map(|name| format!("{} names {name}, which is no metric", page.path.display())));

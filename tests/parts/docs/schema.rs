@@ -12,18 +12,19 @@ use super::{Page, assert_none, user_pages};
 
 /// A word that resembles no real one. The parser's error for it lists the keys of a table, or the values of a key.
 const UNKNOWN: &str = "qqqqqqqqqqqq";
-/// Each key that takes free text accepts one of these.
+/// Sample values, separated by spaces. Each key that takes a free-form string accepts one of them.
 const TEXTS: &str = "web /a GET 1s 1MB 1GB 1% 200-299 10.0.0.1 10.0.0.1:80 https://ca.test/a a=info";
 /// Words that some keys accept although their errors omit them.
 const UNLISTED: &str = "auto off none dns";
 /// The `pattern` of a port in quotes. Each other pattern is a prefix.
 const DIGITS: &str = "^[0-9]+$";
-/// Keys that the parser knows only to say that they belong in a rule.
+/// Keys that the parser knows only in order to report that they belong in a rule.
 const MISPLACED: [&str; 5] = ["app.exact", "app.extensions", "app.methods", "app.redirect", "app.respond"];
 /// Keys that are required only in some tables. The schemas leave them to `scrimp check`.
 const CONDITIONAL: [&str; 5] = ["app.name", "app.port", "program.command", "program.name", "use.port"];
 
-/// Returns the lines that a key needs beside it. A value is valid if the parser accepts it with one of them.
+/// Returns alternatives for the other lines that the key at `path` needs in its table. A value is valid if the parser
+/// accepts it with one of them.
 fn neighbours(path: &str) -> &'static [&'static str] {
     match path {
         "app.fallback" => &["files = '/a'"],
@@ -107,13 +108,14 @@ impl Schema {
         let file = SiteFile { name: "shop".parse().unwrap(), path: self.etc.path().join("scrimp.toml"), text };
         let site = Some(&file).filter(|_| self.name == "site");
         if site.is_none() {
-            // Truncating the old file would make the test five times slower on ext4.
+            // Remove the old file first: truncating it would make the test five times slower on ext4.
             let _ = fs::remove_file(&file.path);
             fs::write(&file.path, &file.text).unwrap();
         }
         let (flags, env) = (Common::default(), |_: &str| None::<String>);
         let sources = Sources { site, etc: self.etc.path(), ..Sources::new(&flags, &env) };
-        // `Inspect` needs few files to exist, but it skips this key.
+        // Prefer `Inspect`, which requires few files to exist. It does not read `lb.error-page`, so that key needs
+        // `Check`.
         let purpose = if path == "lb.error-page" { Purpose::Check(None) } else { Purpose::Inspect };
         let mut errors = scrimp_config::load(&sources, purpose).err().map_or_else(Vec::new, |errors| errors.0);
         errors.retain(|error| error.position.to_string().replace("[1]", "").ends_with(&format!(": {path}")));
@@ -130,7 +132,7 @@ impl Schema {
         let error = self.errors(format!("{headers}{UNKNOWN} = 1"), &format!("{prefix}{UNKNOWN}")).concat();
         let mut keys: BTreeSet<_> = words(error.split_once(": use ").unwrap_or_default().1).collect();
         keys.retain(|key| !MISPLACED.contains(&format!("{prefix}{key}").as_str()));
-        // Only scrimp writes this table, so the error omits it.
+        // Only scrimp writes the table `release` of a site, so the parser's error does not list it.
         keys.extend((self.name == "site" && prefix.is_empty()).then_some("release"));
         let lacking = keys.iter().filter(|key| !properties.contains_key(**key));
         findings.extend(lacking.map(|key| format!("{prefix}{key}: add this key")));
@@ -209,7 +211,7 @@ fn schemas_have_the_keys_and_values_of_the_parser() {
     }
 }
 
-/// Neither file refers to the other, so that a user can copy one alone.
+/// Each schema repeats the definitions instead of referring to the other one, so that a user can copy just one file.
 #[test]
 fn schemas_have_the_same_definitions() {
     let [main, site] = ["main", "site"].map(Schema::read);
@@ -226,7 +228,8 @@ fn taplo(schema: &str, text: &str) -> Option<String> {
     (!output.status.success()).then(|| String::from_utf8_lossy(&output.stderr).into_owned())
 }
 
-/// Returns the TOML examples of a page. A line without a header gets that of the first table with its key.
+/// Returns the TOML examples of a page. A line outside of any table gets the header of the first table that has its
+/// key.
 fn examples(page: &Page, keys: &BTreeSet<String>) -> Vec<String> {
     let mut found = Vec::new();
     for block in page.text.split("```toml\n").skip(1).filter_map(|rest| rest.split("```").next()) {

@@ -1,4 +1,4 @@
-//! Checks the wording of the texts that users read.
+//! Checks the wording of the messages and pages that users read.
 
 use super::{assert_none, user_pages};
 use crate::invariants::sources;

@@ -41,7 +41,8 @@ async fn call_ec2() {
 fn call(endpoint: &str, steps: &str, changes: &[(&str, &str)]) -> Vec<String> {
     let mut command = Command::new(env::current_exe().unwrap());
     command.args(["--exact", "floating::aws::call_ec2", "--ignored", "--nocapture"]).env_clear();
-    // On a busy machine, a debug build needs seconds to load all CAs of the system, and a lookup has 3 s.
+    // Trust only one CA: on a busy machine, a debug build needs seconds to load all CAs of the system, and a lookup
+    // times out after 3 s.
     let (authority, trusted) =
         (rcgen::generate_simple_self_signed(["ca.test".to_owned()]).unwrap(), NamedTempFile::new().unwrap());
     fs::write(&trusted, authority.cert.pem()).unwrap();
@@ -77,7 +78,8 @@ fn elastic_ip_moves_between_instances() {
     assert_eq!(moto.holder(FLOATING), Some(b));
 }
 
-/// The shapes in the tests of botocore: a value that is not set is empty or missing, and other lists have items too.
+/// The responses come from the tests of botocore: a value that is not set is empty or missing, and unrelated lists have
+/// `item` elements too.
 #[test]
 fn recorded_shapes_of_ec2_are_read() {
     let addresses = "<addressesSet>
@@ -112,7 +114,7 @@ fn recorded_shapes_of_ec2_are_read() {
 
 #[test]
 fn errors_of_ec2_are_named_without_credentials() {
-    // The id of the instance chooses the error.
+    // The instance id in the request selects the error that the fake returns.
     let api = Origin::http(|request| {
         let Some((_, rest)) = request.text().split_once("InstanceId=") else { return Some(ok(ADDRESSES)) };
         let (status, code) = rest.split('&').next().unwrap().split_once('-').unwrap();

@@ -1,4 +1,5 @@
-//! The templates are frozen: each key of an application is applied, or else reported.
+//! The templates get no new features, so they do not support every key. Each key of an application must be either
+//! applied or reported as ignored.
 
 use std::collections::BTreeSet;
 use std::fs;

@@ -13,7 +13,7 @@ use support::require;
 
 /// The system calls that change or sync the files.
 const CALLS: [&str; 7] = ["openat", "fchmod", "write", "fsync", "linkat", "rename", "unlink"];
-/// Names the file to replace, for the process that is killed.
+/// The environment variable that gives the child process the path of the file to replace.
 const TARGET: &str = "SCRIMP_TEST_TARGET";
 
 fn prepare(target: PathBuf) -> Apply {
@@ -31,19 +31,20 @@ fn prepare(target: PathBuf) -> Apply {
     Apply::new(&config, Arc::default()).unwrap()
 }
 
-/// Not a test by itself.
+/// Not a test by itself: `replace_until` runs it in the child process that it kills.
 #[test]
 #[ignore = "helper: another test runs it in a process of its own"]
 fn replace_file() {
     let mut apply = prepare(std::env::var_os(TARGET).expect("only another test can run this helper").into());
-    // With one thread for files, strace counts all its system calls together.
+    // Use one thread for file operations, because strace counts the system calls of each thread separately.
     let mut runtime = tokio::runtime::Builder::new_current_thread();
     let runtime = runtime.enable_all().max_blocking_threads(1).build().unwrap();
     runtime.block_on(apply.apply("new")).unwrap();
 }
 
-/// Replaces the file `scrimp.conf` in a process that is killed just before its system call `call` number `number` for the
-/// file, its directory or the files beside it. Returns whether the process has come so far.
+/// Replaces `scrimp.conf` in a child process, and kills that process just before it makes the system call `call` for
+/// the `number`th time. Only calls on the file, its directory and its temporary files count. Returns whether the
+/// process was killed.
 fn replace_until(directory: &Path, call: &str, number: usize) -> bool {
     let mut strace = require::command("strace");
     strace.args(["--follow-forks", "--quiet=all", "--output=/dev/null", "-P"]).arg(directory);

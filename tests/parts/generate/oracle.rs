@@ -360,7 +360,7 @@ fn check_references(directives: &[Directive]) -> Result<(), String> {
             return Err(format!("an upstream without servers: {:?}", upstream.words));
         }
     }
-    // The variable of a list of clients stands for the upstream in that list.
+    // A `geo` variable for a list of clients stands for the upstream in that list.
     let lists = directives.iter().filter(|d| d.name() == "geo");
     let is_known = |entry: &Directive| entry.name() == "default" || names.contains(&entry.words[1].as_str());
     let lists: Vec<&str> =

@@ -22,11 +22,11 @@ pub(super) struct Api {
 #[derive(Clone)]
 pub(super) struct Record {
     id: usize,
-    /// The full name.
+    /// The fully qualified name.
     pub(super) name: String,
     pub(super) record_type: String,
     pub(super) value: String,
-    /// `None` stands for the default.
+    /// `None` stands for the default TTL.
     pub(super) ttl: Option<u64>,
     pub(super) is_proxied: bool,
 }
@@ -199,7 +199,7 @@ impl Api {
         }
     }
 
-    /// Changes a set at Hetzner.
+    /// Applies an action of Hetzner's API to a record set.
     fn act(&mut self, name: &str, record_type: &str, action: &str, body: &Value) -> Value {
         let (name, value) = (full(name), body["records"][0]["value"].as_str().unwrap_or_default());
         let is_in_set = |record: &Record| record.name == name && record.record_type == record_type;
