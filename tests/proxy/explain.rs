@@ -60,7 +60,7 @@ fn random_app(random: &mut Rng, origins: &[Origin], ports: &[Port]) -> App {
     http_app(&format!("app-{at}"), listen, origins[at].address, &domains, pick(random, &PREFIXES))
 }
 
-/// Returns the answer of the proxy to expect.
+/// Returns the status and the body that the proxy must respond with, according to `verdict`.
 fn expected(verdict: &Verdict) -> (u16, String) {
     match verdict {
         // The route of an application stays for a minute after its last backend has left.
@@ -93,7 +93,7 @@ fn explanation_agrees_with_the_proxy_in_random_cases() {
     let cases_per_round = support::quick_or_usual(40, 400);
     let (mut cases, mut served, mut waiting) = (0, 0, 0);
     for round in 0..ROUNDS {
-        // This host tells when a worker has the new applications.
+        // A host that exists only in this round shows when the worker has the new applications.
         let marker = format!("round-{round}.marker");
         let mut apps: Vec<App> =
             ports.iter().map(|port| http_app("app-0", *port, origins[0].address, &[&marker], "/")).collect();
@@ -114,7 +114,8 @@ fn explanation_agrees_with_the_proxy_in_random_cases() {
                 let target: Target = format!("http://{host}:{port}{path}").parse().unwrap();
                 expected(&decide(&pools, &target, true))
             };
-            // The proxy closes the connection after status 400. All other requests share one.
+            // The proxy closes the connection after status 400, so each such request needs its own. The other requests
+            // share connections.
             let (refused, others): (Vec<_>, Vec<_>) = requests.partition(|request| wanted(request).0 == 400);
             for requests in refused.chunks(1).chain(others.chunks(40)) {
                 for (request, answer) in requests.iter().zip(ask(&proxy, port, requests)) {

@@ -46,8 +46,8 @@ fn every_kind_of_grpc_call_works() {
     let servers = [(Protocol::H2c, serve(None)), (Protocol::H2, serve(Some(&authority.site("a", &["127.0.0.1"]))))];
     let proxy = TestProxy::with(|config| config.backend_tls.ca = Some(authority.file()));
     let port = proxy.free_port();
-    // One backend at a time, because some cases ask the server which calls were cancelled there. The second round shows
-    // that nothing of the first backend is left.
+    // Use one backend at a time, because some cases query the server for the calls that were cancelled there. The
+    // second round shows that nothing of the first backend is left.
     for (protocol, server) in &servers {
         proxy.publish_and_open(&[Node::new(1, vec![app("grpc", *protocol, port, server.1)])], port);
         let output = python("client.py").arg(proxy.address(port).to_string()).output().unwrap();
@@ -67,7 +67,7 @@ fn h2_backend_needs_a_good_certificate_and_alpn() {
     let (good, unknown, config) = (serve(Some(&right)), serve(Some(&wrong)), right.server());
     let without_alpn = Origin::start(move |stream| drop(tls::read_head(&mut tls::accept(stream, &config))));
     let upgrade = "Connection: upgrade\r\nUpgrade: websocket\r\n";
-    // A refused upgrade is not the fault of a backend that speaks only HTTP/2.
+    // A backend that speaks only HTTP/2 cannot take an upgrade, so the rejected upgrade does not count as its failure.
     for (backend, headers, failures) in [(unknown.1, "", 1), (without_alpn.address, "", 1), (good.1, upgrade, 0)] {
         let proxy = TestProxy::with(|config| config.backend_tls.ca = Some(authority.file()));
         let port = proxy.free_port();

@@ -19,7 +19,7 @@ const BOB: &str = "bob:$2b$10$KsUSuk0DpcXZM2arwY55He7Vkw4ObBCyl1fw1lAutk3o89PTnF
 /// The address 127.0.0.`TRUSTED` is a trusted proxy.
 const TRUSTED: u8 = 250;
 
-/// A proxy with two workers, and an application that answers with the request.
+/// A proxy with two workers, and an application that echoes each request in its response.
 struct GuardedProxy {
     proxy: HttpProxy,
     origin: Origin,
@@ -85,7 +85,7 @@ fn admin(users: &str) -> impl FnOnce(&mut AppSettings) {
     move |settings| settings.rules.push(Rule { users: Some(users.parse().unwrap()), ..rule("/admin") })
 }
 
-/// Returns the lines about the user that the application has received.
+/// Returns the headers about the user's identity from a request that the application has echoed.
 fn identity(mirrored: &str) -> Vec<&str> {
     mirrored.lines().filter(|line| line.contains("user") || line.starts_with("authorization")).collect()
 }
@@ -151,7 +151,7 @@ fn rate_counts_by_rule_and_original_client() {
         assert!(status == 200 || (3000..=3600).contains(&retry_after(&answer)), "{answer:?}");
     }
 
-    // An upload is routed twice, and pays once.
+    // The proxy routes an upload twice, but must count it only once against the rate limit.
     let mut wire = begin_upload(&site, 4, "/login", "");
     assert_eq!(finish_upload(&mut wire).status(), 200);
     let mut client = site.proxy.http2_client();
@@ -193,12 +193,13 @@ fn application_gets_the_verified_name_and_no_password() {
     }
     assert_eq!(site.get(3, "/admin", &login("ann:first:ä").replace("Basic ", "bASIC  ")).status(), 200);
 
-    // A refused client is not asked for its body.
+    // A rejected client gets no `100 Continue`, so it need not send its body.
     let mut wire = site.connect(3);
     wire.send("PUT /admin HTTP/1.1\r\nhost: a.example\r\nexpect: 100-continue\r\ncontent-length: 9000000\r\n\r\n");
     assert_eq!(wire.response().status(), 401);
 
-    // A new password ends the remembered one. A page may send more requests at once than it has wrong passwords.
+    // A new password invalidates the cached old one. Parallel requests with the right password must all succeed, even
+    // if there are more of them than the limit for wrong passwords.
     site.set(admin(ANN_LATER));
     until("the old password is refused", || site.get(4, "/admin", &login("ann:first:ä")).status() == 401);
     let (mut client, streams) = (site.proxy.http2_client(), (1..60).step_by(2));
@@ -270,7 +271,7 @@ fn flood_of_wrong_passwords_leaves_visitors_their_response_time() {
             scope.spawn(|| {
                 let mut wire = site.connect(TRUSTED);
                 while !is_over.load(SeqCst) && began.elapsed() < PATIENCE {
-                    // The address changes, so that no guess is blocked.
+                    // Use a new client address for each guess, so that the proxy blocks none of them.
                     let from = format!("x-forwarded-for: 2001:db8:{:x}::1\r\n", addresses.fetch_add(1, SeqCst));
                     assert!(matches!(get(&mut wire, "/admin", &(login("bob:guess") + &from)).status(), 401 | 503));
                     guesses.fetch_add(1, SeqCst);
@@ -288,7 +289,7 @@ fn flood_of_wrong_passwords_leaves_visitors_their_response_time() {
         is_over.store(true, SeqCst);
     });
     times.sort();
-    // One verification takes about 70 ms.
+    // One password verification takes about 70 ms, so a visitor who had to wait for one would exceed this limit.
     promise::time(
         "the 90th percentile of a visitor's requests",
         times[times.len() * 9 / 10],

@@ -30,13 +30,14 @@ struct RequestCounts {
     counted: AtomicUsize,
 }
 
-/// Sets the timeouts for clients far above the deadlines of tests, so that a timeout cannot pass for another reaction.
+/// Sets the client timeouts far above the deadlines of tests, so that a timeout cannot be mistaken for the expected
+/// reaction.
 fn without_timeouts(config: &mut Config) {
     let (timeouts, hour) = (&mut config.timeouts, Duration::from_secs(3600));
     (timeouts.first_byte, timeouts.header, timeouts.body_progress, timeouts.idle) = (hour, hour, hour, hour);
 }
 
-/// Time that the origin takes to answer `/page`.
+/// The time that the origin takes to respond to `/page`.
 const PAGE_TIME: Duration = Duration::from_millis(8);
 
 /// Starts an origin whose response depends on the path. Returns it with its counter of complete requests.
@@ -81,7 +82,7 @@ fn read_body(wire: &mut Wire, request: &mut Message) {
     }
 }
 
-/// Returns the response to a request. `None`: never answer.
+/// Returns the response to a request, or `None` if the origin must never respond.
 fn answer(head: &Message, request: &Message) -> Option<Vec<u8>> {
     let is = |path: &str| head.line.split(' ').nth(1) == Some(path);
     let body = match () {

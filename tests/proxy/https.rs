@@ -1,5 +1,5 @@
-//! HTTPS that needs no setting: certificates that the balancer gets by itself, the challenges of the authority, and
-//! redirects. The tests play the authority's part.
+//! Automatic HTTPS: certificates that the balancer obtains through ACME, the CA's challenges, and redirects. The tests
+//! act as the CA.
 
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
 use std::process::Stdio;
@@ -29,7 +29,7 @@ fn host(name: &str, site: &TestCertificate) -> Arc<ManagedCertificate> {
     managed(CertificateName::Host(name.parse().unwrap()), site)
 }
 
-/// A proxy that gets certificates by itself, with ports for HTTP and HTTPS.
+/// A proxy with automatic certificates, and ports for HTTP and HTTPS.
 pub(crate) struct HttpsProxy {
     pub(crate) proxy: TestProxy,
     pub(crate) clear: Port,
@@ -49,7 +49,7 @@ impl HttpsProxy {
         Self { proxy, clear, sealed, managed }
     }
 
-    /// Tells the proxy and the pools about new certificates, as a node does, and publishes the backends.
+    /// Notifies the proxy and the pools of new certificates, as a node does, and publishes the backends.
     fn update(&mut self, change: impl FnOnce(&mut Managed), nodes: &[Node]) {
         change(&mut self.managed);
         let hosts = self.managed.certificates.iter().map(|one| one.name.to_string());
@@ -73,7 +73,7 @@ impl HttpsProxy {
         leaf(&self.connect(name).unwrap())
     }
 
-    /// Requests a path without TLS, and returns the status with the body, or with the place of a redirect.
+    /// Requests a path without TLS, and returns the status with the body, or with the location of a redirect.
     fn clear(&self, host: &str, path: &str) -> String {
         let mut wire = Wire::new(self.proxy.connect(self.clear));
         wire.send(format!("GET {path} HTTP/1.1\r\nhost: {host}\r\n\r\n"));
@@ -91,7 +91,7 @@ impl HttpsProxy {
 fn challenges_are_answered_on_both_ports() {
     let mut site = HttpsProxy::new(|_| {});
     let origin = Origin::named("backend");
-    // No application is there, and the name is not known yet.
+    // Challenges must get a response even before any application serves the name.
     site.update(|managed| managed.pending = vec!["a.com".parse().unwrap()], &[]);
     site.proxy.until_open(site.clear);
     assert_eq!(site.clear("a.com", CHALLENGE), format!("200 {ANSWER}"));
@@ -107,7 +107,7 @@ fn challenges_are_answered_on_both_ports() {
     assert_eq!(site.sealed("a.com", CHALLENGE), format!("200 {ANSWER}"));
     assert_eq!(site.sealed("unknown.com", CHALLENGE), format!("200 {ANSWER}"));
     assert_eq!(site.clear("203.0.113.7", CHALLENGE), format!("200 {ANSWER}"));
-    // This balancer does not want that certificate yet, but another one may already order it.
+    // This balancer does not need a certificate for b.com yet, but another balancer may already be ordering it.
     assert_eq!(site.clear("b.com", CHALLENGE), format!("200 {ANSWER}"));
     let (head, body) = ask(
         &mut site.proxy.connect(site.clear),
@@ -116,10 +116,10 @@ fn challenges_are_answered_on_both_ports() {
     .unwrap();
     assert!(head.contains("content-type: text/plain\r\n") && body.is_empty(), "{head}");
     assert!(head.contains(&format!("content-length: {}\r\n", ANSWER.len())), "{head}");
-    // The host of these requests is unknown.
+    // A challenge over HTTP/2, for a host that the proxy does not know.
     let answer = Client::new(site.proxy.connect(site.clear)).ask(1, CHALLENGE);
     assert_eq!((answer.status, answer.text()), (200, ANSWER));
-    // Without a thumbprint, the balancer gets no certificates.
+    // Without an account thumbprint, the balancer orders no certificates and responds to no challenges.
     site.managed = Managed::default();
     site.proxy.managed.send_replace(Arc::default());
     until("no challenge is answered", || site.clear("a.com", CHALLENGE) == "200 backend");
@@ -168,7 +168,8 @@ fn port_80_stays_closed_without_redirects_and_managed_names() {
     site.update(|_| {}, std::slice::from_ref(&node));
     site.proxy.until_open(site.sealed);
     until("the thumbprint is known", || site.sealed("b.com", CHALLENGE) == format!("200 {ANSWER}"));
-    // All ports are opened in one step, so a new one shows that port 80 would be open too.
+    // The proxy opens all ports in one step. So once this new port is open, port 80 would be open too if the proxy
+    // wanted it.
     let more = site.proxy.free_port();
     let second = Node::new(2, vec![http_app("more", more, origin.address, &["a.com"], "/")]);
     site.update(|_| {}, &[node, second]);
@@ -205,7 +206,7 @@ fn certificates_of_files_win_over_managed_ones() {
     let pending = site.shown(Some("soon.com"));
     assert!(pending != file.leaf && pending != old.leaf);
     assert_eq!(site.sealed("soon.com", "/"), "200 backend");
-    // A new certificate changes no open connection.
+    // A new certificate does not affect open connections.
     let mut open = site.connect(Some("b.com")).unwrap();
     site.update(|managed| managed.certificates[2] = host("b.com", &b), &[node]);
     until("the new certificate is used", || site.shown(Some("b.com")) == b.leaf);
@@ -224,17 +225,18 @@ fn client_without_a_host_name_gets_the_certificate_of_the_address() {
     let all = vec![host("a.com", &named), address("2001:db8::7", &v6), address("203.0.113.7", &v4)];
     site.update(|managed| managed.certificates = all, &[node]);
     site.proxy.until_open(site.sealed);
-    // The address of the test is neither of the two, as behind a router. It is one of IPv4.
+    // As behind NAT, the proxy's local address is in neither certificate. It is an IPv4 address, so the proxy must
+    // choose the IPv4 certificate.
     until("the certificate is used", || site.shown(None) == v4.leaf);
     assert_eq!(site.shown(Some("a.com")), named.leaf);
     let (head, body) = get(&mut site.connect(None).unwrap(), "203.0.113.7", "/").unwrap();
     assert!(head.starts_with("http/1.1 200 ") && body == "backend", "{head}");
-    // Scanners of addresses do not learn the names of sites.
+    // An unknown server name gets neither certificate, so that scanners do not learn the names of sites.
     assert!(![&v4.leaf, &named.leaf].contains(&&site.shown(Some("unknown.com"))));
 }
 
-/// Checks a name at port 443 as an authority does (RFC 8737), and returns the certificate. The connection must end without
-/// a request. rustls refuses such a certificate, and OpenSSL does not.
+/// Validates a name at port 443 as a CA does (TLS-ALPN-01, RFC 8737), and returns the certificate. The connection must
+/// close without a request. Uses OpenSSL, because rustls rejects such a certificate.
 fn validate(address: SocketAddr, name: &str) -> Option<CertificateDer<'static>> {
     let output = require::command("openssl")
         .args(["s_client", "-ign_eof", "-alpn", "acme-tls/1", "-servername", name, "-connect", &address.to_string()])
@@ -300,7 +302,8 @@ fn port_80_redirects_once_every_balancer_has_the_certificate() {
     assert_eq!(site.clear("b.com", "/"), "200 http");
     assert_eq!(site.clear("a.com", CHALLENGE), format!("200 {ANSWER}"), "the CA is not redirected");
     assert!(has_hsts(&site));
-    // A proxy that ends TLS and speaks HTTP to this one would get redirects for ever.
+    // A proxy in front that terminates TLS and forwards plain HTTP must get no redirect, because that would loop
+    // forever.
     for host in ["a.com", "own.com"] {
         for (client, expected) in [(2, "http/1.1 200 "), (3, "http/1.1 301 ")] {
             let mut stream: TcpStream = site.proxy.connect_from(client, site.clear);
@@ -322,7 +325,7 @@ fn change_among_many_certificates_loads_only_new_keys() {
     site.update(|managed| managed.certificates = all, std::slice::from_ref(&node));
     site.proxy.until_open(site.sealed);
     until("all are used", || site.shown(Some("n199.com")) == site_files.leaf);
-    // An invalid key is refused when it is loaded. The others stay in use.
+    // An invalid key is rejected when it is loaded. The other certificates stay in use.
     let next = authority.site("next", &["a.com"]);
     let broken = ManagedCertificate {
         name: CertificateName::Host("n1.com".parse().unwrap()),

@@ -1,4 +1,4 @@
-//! The PROXY protocol: a header before the data of a connection tells the client's address. The proxy reads it from
+//! The PROXY protocol: a header before the data of a connection carries the client's address. The proxy reads it from
 //! proxies in front of it, and sends it to backends. Tested with HAProxy and nginx on both sides.
 
 use std::fs;
@@ -40,7 +40,7 @@ fn proxy_that_expects_headers(change: impl FnOnce(&mut Config)) -> (TestProxy, P
     (proxy, port)
 }
 
-/// Returns a TCP application for all clients, because the headers name public addresses.
+/// Returns a TCP application that allows all clients, because the PROXY headers of the tests contain public addresses.
 fn tcp_app(port: Port, address: SocketAddr) -> App {
     let mut app = support::tcp_app(port, address);
     app.settings_mut().root.clients = Some(Clients::any());
@@ -57,8 +57,8 @@ fn open(proxy: &TestProxy, nodes: &[Node], port: Port) {
     proxy.until_bound(port);
 }
 
-/// Sends `header` and a request, and returns the `X-Forwarded-For` that the origin got (the origin answers with its
-/// request).
+/// Sends `header` and a request, and returns the `X-Forwarded-For` that the origin got. The origin must echo the
+/// request.
 fn forwarded_for(stream: TcpStream, header: &[u8]) -> String {
     let mut wire = Wire::new(stream);
     wire.send(header);
@@ -333,7 +333,8 @@ fn nginx_and_haproxy_understand_our_header() {
             app.settings_mut().proxy_protocol = Some(version);
             open(&proxy, &[Node::new(1, vec![app])], port);
             let mut client = connect_from([127, 0, 0, 88], proxy.address(port)).unwrap();
-            // This nginx answers without a request, and would reset the connection if it had not read one.
+            // Send a request only to HAProxy. This nginx responds without reading one, so an unread request would cause
+            // a reset.
             if at == haproxy_at {
                 client.write_all(b"GET / HTTP/1.0\r\n\r\n").unwrap();
             }

@@ -1,4 +1,4 @@
-//! Request and response rules hold alike for clients of HTTP/1.1 and HTTP/2.
+//! Request and response rules apply equally to clients of HTTP/1.1 and HTTP/2.
 
 use support::tls::Authority;
 use support::{Node, Origin, Wire, frames, http_app, require};
@@ -44,7 +44,7 @@ fn hsts_is_set_once_in_every_response() {
     let (site, _origin, _authority) = start();
     let address = site.proxy.address(site.sealed);
     for (option, version) in [("--http1.1", "http/1.1"), ("--http2", "http/2")] {
-        // The backend's response, a page, and the page for a request that is refused while it is parsed.
+        // The backend's response, an error page of the proxy, and the error page for a request that the parser rejects.
         for (method, path, status) in [("GET", "/app", 200), ("GET", "/other", 404), ("TRACE", "/app", 405)] {
             let output = require::command("curl")
                 .args(["-ski", option, "-m", "20", "-X", method])

@@ -149,7 +149,7 @@ fn max_body_is_exact_for_buffered_and_streamed_bodies() {
                 Rule { max_body: bytes(4), ..rule("/tiny") },
             ];
         });
-        // The client is not asked for a body that is refused.
+        // The proxy sends no `100 Continue` for a body that it rejects.
         let head = format!(
             "PUT / HTTP/1.1\r\nhost: a.example\r\nexpect: 100-continue\r\ncontent-length: {}\r\n\r\n",
             LIMIT + 1

@@ -10,7 +10,7 @@ use support::nginx::{Nginx, Running, await_status, member, pools, web};
 use support::tls::{self, Authority};
 use support::{Node, Origin, TestProxy, Wire, connect_from, frames, free_port, http_app, until_ok, with_policy};
 
-/// Starts a server that answers with `name`, and sets a cookie of its own.
+/// Starts a server that responds with `name`, and sets a cookie of its own.
 fn origin(name: &'static str) -> Origin {
     let response = format!("HTTP/1.1 200 OK\r\nSet-Cookie: own=1\r\nContent-Length: 1\r\n\r\n{name}");
     Origin::http(move |_| Some(response.clone().into_bytes()))

@@ -160,7 +160,7 @@ fn bulk_data_arrives_unchanged_in_both_directions() {
         }
     });
     let total = BYTES as u64 * CLIENTS;
-    // A client's last bytes may still be on their way to the origin.
+    // Poll the counters, because a client's last bytes may still be on their way to the origin.
     let counted = || (proxy.counters.bytes_in.get(), proxy.counters.bytes_out.get());
     until("all bytes are counted", || counted() == (total, total));
     assert_eq!(proxy.counters.broken.get(), 0);
@@ -170,7 +170,7 @@ fn bulk_data_arrives_unchanged_in_both_directions() {
 fn slow_reader_gets_all_bytes_after_backend_has_closed() {
     let proxy = TestProxy::new();
     let port = proxy.free_port();
-    // More than all buffers of the kernel hold.
+    // Send more bytes than all buffers of the kernel hold.
     let bytes: Vec<u8> = (0..40_000_000_u32).map(|i| (i.wrapping_mul(2_654_435_761) >> 24) as u8).collect();
     let sent = Arc::new(bytes);
     let all = Arc::clone(&sent);
@@ -198,7 +198,7 @@ fn caddy_docker_proxy_800_kill_cuts_connections_of_removed_backend() {
     let (a, b) = (Origin::greeting("a"), Origin::greeting("b"));
     let nodes = [Node::new(1, vec![tcp_app(port, a.address)]), Node::new(2, vec![tcp_app(port, b.address)])];
     proxy.publish_and_open(&nodes, port);
-    // The connection that has checked the port would be cut and counted too.
+    // Wait until the connection that has probed the port is closed. Otherwise it would be cut and counted too.
     proxy.settle();
     let clients: Vec<(char, TcpStream)> = (0..8)
         .map(|_| {
@@ -230,7 +230,7 @@ fn kill_cuts_connections_when_address_changes() {
     let client = proxy.connect(port);
     assert_eq!(read_exactly(&client, 1), b"o");
     proxy.publish(&[Node::new(1, vec![tcp_app(port, new.address)])]);
-    // The client gets a reset, not an orderly end.
+    // The client gets a reset, not a graceful close.
     let began = Instant::now();
     assert_eq!(read_all(&client).unwrap_err().kind(), ErrorKind::ConnectionReset);
     promise::time("cut of the connection", began.elapsed(), CUT_MAX);
@@ -269,7 +269,7 @@ fn connection_is_cut_only_when_backend_is_down() {
     assert_eq!(read_exactly(&client, 1), b"a");
     let with_a = |state, reach| [seen(&nodes[..1], state, reach), nodes[1..].to_vec()].concat();
     for _ in 0..3 {
-        // Bytes from a backend count as a sign of life for 1 s.
+        // Publish repeatedly, because a backend is not suspected within 1 s after it has sent bytes.
         until("new clients go to b", || {
             let pools = proxy.publish(&with_a(MemberState::Alive, Reach::Silent));
             pools.unhealthy() > 0 && greeted_by(&proxy, port) == 'b'
@@ -476,7 +476,7 @@ fn client_bytes_arrive_after_backend_half_close() {
         let _ = said.send(read_all(&stream));
     });
     proxy.publish_and_open(&[Node::new(1, vec![tcp_app(port, origin.address)])], port);
-    // The connection that finds the port open may end with a reset, because its client does not read.
+    // Ignore the result of the connection that has probed the port. Its client does not read, so it may be reset.
     let _ = heard.recv_timeout(SOON).unwrap();
     let mut client = proxy.connect(port);
     assert_eq!(read_all(&client).unwrap(), b"go");
@@ -515,7 +515,7 @@ fn client_reset_after_half_close_reaches_backend() {
     heard.recv_timeout(SOON).unwrap().unwrap_or_default();
     let client = proxy.connect(port);
     assert_eq!(read_all(&client).unwrap(), b"");
-    // The direction towards the client has ended, and the other one waits for input.
+    // The direction towards the client is closed, and the direction towards the backend still waits for input.
     reset(client);
     assert_eq!(heard.recv_timeout(SOON).unwrap(), Err(ErrorKind::ConnectionReset));
 }
@@ -876,7 +876,7 @@ fn states_towards(remote: SocketAddr) -> Vec<u8> {
 
 /// The state of a socket that has half-closed while its last bytes still wait.
 const FIN_WAIT: [u8; 1] = [4];
-/// More than a receiver with small buffers takes, less than a sender's buffer holds.
+/// A number of bytes that exceeds a small receive buffer, but fits into the sender's buffer.
 const WAITING_BYTES: usize = 1_000_000;
 
 /// Opens a connection with a small receive buffer.
@@ -898,7 +898,7 @@ fn backend_bytes_arrive_although_client_sends_more() {
     proxy.until_bound(port);
     let mut client = connect_with_small_buffer(proxy.address(port));
     until("the half-close is forwarded", || states_towards(client.local_addr().unwrap()) == FIN_WAIT);
-    // The backend has closed its socket, so it answers with a reset.
+    // The backend has closed its socket, so its kernel replies to this byte with a reset.
     client.write_all(b"x").unwrap();
     until("the reset has arrived", || proxy.counters.bytes_in.get() == 1 && states_towards(origin.address).is_empty());
     assert_eq!(read_all(&client).map(|bytes| bytes.len()).unwrap(), WAITING_BYTES);
@@ -987,7 +987,8 @@ fn backend_at_own_listen_port_is_not_used() {
     for bind in [None, Some(IpAddr::from([0, 0, 0, 0]))] {
         let proxy = TestProxy::with(|config| {
             config.bind = bind.map_or_else(|| config.bind.clone(), |ip| vec![ip]);
-            // If the proxy connects to itself, this leaves descriptors to other tests.
+            // Limit the connections, so that a proxy that connects to itself cannot use up the file descriptors of
+            // other tests.
             config.limits.connections = Some(50);
         });
         let (port, good) = (proxy.free_port(), Origin::greeting("g"));
@@ -1076,7 +1077,7 @@ fn port_released_by_other_balancer_opens_soon() {
         until("the port opens", || proxy.report(port).is_some_and(|report| report.error.is_none()));
         since.elapsed()
     });
-    // On a busy machine, most ports may open late, but not all.
+    // Judge only the fastest opening, because a busy machine may delay most of them.
     promise::time("fastest opening of a released port", waits.min().unwrap(), Duration::from_millis(50));
 }
 
@@ -1096,7 +1097,7 @@ fn urgent_bytes_stay_in_the_stream() {
         let mut sent = Vec::new();
         for letter in [b'a', b'b', b'c'] {
             client.write_all(&vec![letter; bytes]).unwrap();
-            // The urgent byte may be the last one that the proxy reads for now.
+            // Send the urgent byte at the end of a write, so that it may be the last byte of one of the proxy's reads.
             socket2::SockRef::from(&client).send_out_of_band(b"!").unwrap();
             sent.extend(std::iter::repeat_n(letter, bytes).chain([b'!']));
         }

@@ -228,7 +228,7 @@ fn invalid_first_message_gets_alert() {
         [&b"\x16\x03\x01\x00\x05hello"[..], b"\0\0\0\0\0\0\0\0", b"\x80\x2e\x01\0\x02\0\x15\0\0\0\x10", &long, &large]
     {
         let mut stream = proxy.connect(port);
-        // A message that is too long may be refused before all of it is sent.
+        // Ignore a failed write: the proxy may reject an oversized message before all of it is sent.
         let _ = stream.write_all(garbage);
         let said = read_all(&stream).unwrap();
         assert_eq!((said.first(), said.len()), (Some(&ALERT), 7), "{:?}", &garbage[..8]);
@@ -254,7 +254,7 @@ fn invalid_record_ends_only_its_connection() {
         assert_eq!(status(&get(&mut stream, "a.example", "/").unwrap().0), "200");
         let _ = stream.sock.write_all(&garbage);
         assert!(get(&mut stream, "a.example", "/").is_err(), "{what}");
-        // Reads the last answer, if it has arrived.
+        // Read the proxy's last bytes, if they have arrived.
         let _ = read_all(&stream.sock);
         until(what, || is_ended(&stream.sock));
     }
@@ -332,8 +332,9 @@ fn proxy_header_and_handshake_share_one_deadline() {
     proxy.publish(&[Node::new(1, vec![http_app("a", port, origin.address, &[], "/")])]);
     proxy.until_bound(port);
     let began = Instant::now();
-    // The second client sends nothing. Its deadline lies between the shared deadline of the first client and one that
-    // would restart after the PROXY header.
+    // The second client sends nothing, and serves as a clock. The first client's PROXY header and handshake share one
+    // deadline, so it must be closed before the second. If the deadline restarted after the header, the order would be
+    // reversed.
     let [mut stream, second] = [1, 2].map(|count| {
         let stream = proxy.connect(port);
         until("the client is accepted", || proxy.counters.connections.get() == count);
@@ -393,7 +394,7 @@ fn reload_replaces_certificates_and_keeps_connections() {
     assert_eq!(shown("a.example"), next.leaf);
     assert_eq!(status(&get(&mut open, "a.example", "/").unwrap().0), "200", "open connections stay open");
     assert!(!is_ended(&half));
-    // An invalid certificate changes nothing, and the error names the problem.
+    // An invalid certificate changes nothing, and the error reports the problem.
     let other = authority.site("other", &["a.example"]);
     std::fs::copy(&other.files.key, &place.files.key).unwrap();
     let error = reload().unwrap_err().to_string();
@@ -471,7 +472,8 @@ fn request_for_host_of_other_certificate_gets_421() {
     assert_eq!(status(&get(&mut other, "a.example", "/").unwrap().0), "200");
 }
 
-/// Clients of HTTP/2 do use one connection for several hosts.
+/// HTTP/2 clients reuse one connection for several hosts, so a request's host may not match the connection's
+/// certificate.
 #[test]
 #[ignore = "needs curl"]
 fn http2_request_for_host_of_other_certificate_gets_421() {
@@ -557,7 +559,7 @@ fn redirect_port_closes_when_not_needed() {
     config.certificates.clear();
     proxy.reload_certificates(&config).unwrap();
     until("the redirect port closes", || proxy.report(clear).is_none());
-    // The port for HTTPS serves no clear text without certificates either.
+    // The HTTPS port must not serve plain HTTP, even without certificates.
     let mut wire = Wire::new(proxy.connect(sealed));
     wire.send("GET / HTTP/1.1\r\nhost: a\r\n\r\n");
     assert_eq!(wire.response().status(), 400);
@@ -829,7 +831,7 @@ fn tcp_port_routes_by_server_name() {
         client.read_exact(&mut back).is_ok() && back == *b"hello"
     });
     assert_eq!(connect_to(Some("one.example"), 0).unwrap(), b'1');
-    // The same for clients that wait for the server's first message.
+    // The application without domains also gets clients that wait for the server's first message.
     let greeting = Origin::greeting("ready");
     proxy.publish(&[Node::new(
         1,

@@ -57,7 +57,7 @@ fn read_body(tls: &mut Tls) -> Vec<u8> {
     }
 }
 
-/// Returns what `ss` says about the socket with this local address and this peer.
+/// Returns the output of `ss` for the socket with this local address and this peer.
 fn socket_state(local: SocketAddr, peer: SocketAddr) -> String {
     let filter = ["-Htni", "src", &local.to_string(), "dst", &peer.to_string()];
     String::from_utf8(require::command("ss").args(filter).output().unwrap().stdout).unwrap()
@@ -73,7 +73,7 @@ fn queued_bytes(client: &TcpStream) -> usize {
 /// Returns an HTTP/2 client that has read nothing, and the body that it is owed. The kernel's buffers are full, the
 /// stream has ended, and the last bytes wait in the proxy's TLS layer.
 fn stalled_client(change: impl FnOnce(&mut Config)) -> (TestProxy, Tls, Vec<u8>) {
-    /// Two of these fit into the TLS layer.
+    /// The size of one piece of the body. Two pieces fit into the buffer of the TLS layer.
     const PIECE_BYTES: usize = 30_000;
     let (sender, accepted) = mpsc::channel();
     let origin = Origin::start(move |mut stream| {
@@ -106,7 +106,7 @@ fn stalled_client(change: impl FnOnce(&mut Config)) -> (TestProxy, Tls, Vec<u8>)
 fn drain_waits_for_bytes_in_the_tls_layer() {
     let (mut proxy, mut tls, body) = stalled_client(|_| {});
     let drained = proxy.drain(Duration::from_secs(3600));
-    // An idle client would get GOAWAY after one second, and a reset after another.
+    // Wait long enough for the drain to close an idle client: it would get GOAWAY after 1 s, and a reset after 2 s.
     sleep(Duration::from_secs(3));
     assert!(read_body(&mut tls) == body, "the body has changed");
     drop(tls);
@@ -119,13 +119,13 @@ fn pings_do_not_keep_a_client_that_reads_nothing() {
     let (_proxy, mut tls, _) =
         stalled_client(|config| (config.timeouts.body_progress, config.timeouts.idle) = (SAFE_TIMEOUT, SAFE_TIMEOUT));
     eventually("the proxy ends the connection", || {
-        // Slowly, so that it does not count as a flood.
+        // Send the PINGs slowly, so that they do not count as a flood.
         sleep(SAFE_TIMEOUT / 3);
         tls.write_all(&Frame::new(PING, 0, 0, [0; 8]).bytes()).and_then(|()| tls.flush()).is_err()
     });
 }
 
-/// On loopback, each write of this size is one segment.
+/// Counts TCP segments to count the proxy's writes: on loopback, each write of a page's size is one segment.
 #[test]
 #[ignore = "needs ss"]
 fn page_takes_one_write() {
@@ -149,7 +149,7 @@ fn page_takes_one_write() {
         let before = fetch(0);
         let segments = (1..=PAGES).map(fetch).max().unwrap() - before;
         println!("{protocol}: {segments} segments for {PAGES} pages");
-        // The kernel may split or repeat a few.
+        // Allow some extra segments, because the kernel may split or retransmit a few.
         assert!(segments < PAGES * 3 / 2, "{protocol}: {segments} segments for {PAGES} pages");
     }
 }

@@ -48,7 +48,8 @@ fn websocket_client_and_server_work_through_the_proxy() {
 
 /// All timeouts of the proxy during an attack.
 const DEADLINE: Duration = SAFE_TIMEOUT;
-/// The promised additional time in which the proxy closes 1,000 connections. It reads on after it has sent an error.
+/// The promised additional time in which the proxy closes 1,000 connections. It is needed because the proxy keeps
+/// reading for a while after it has sent an error.
 const MARGIN: Duration = Duration::from_secs(5);
 /// Time in which slowhttptest must have opened 1,000 connections.
 const ARRIVAL_MAX: Duration = Duration::from_secs(30);
@@ -77,7 +78,8 @@ fn attack(mode: &[&str], path: &str) {
     let counters = &proxy.counters;
     let url = format!("http://{}{path}", proxy.address(proxy.port));
     let start = Instant::now();
-    // `stdbuf -oL` makes it write each line at once. It is killed before it would have filled its output buffer.
+    // `stdbuf -oL` makes slowhttptest flush each line. Otherwise it would be killed before its output buffer fills, and
+    // print nothing.
     let mut command = Command::new("stdbuf");
     command.arg("-oL").arg(require::program("slowhttptest")).args(mode);
     command.args(["-c", "1000", "-r", "500", "-l", "60", "-p", "2", "-v", "1", "-u", &url]);
@@ -108,7 +110,7 @@ fn attack(mode: &[&str], path: &str) {
         assert_eq!(proxy.get("/").status(), 200);
         slowest = slowest.max(begin.elapsed());
         requests += 1;
-        // The proxy closes this test's own connection a moment after the response.
+        // Give the proxy time to close this test's own connection, so that it does not count as an attacker's.
         thread::sleep(Duration::from_millis(20));
         let (closed, accepted) = (counters.connections_closed.get(), counters.connections.get());
         if accepted >= requests + 1000 {
@@ -166,7 +168,8 @@ fn generated_error_responses_pass_httplint() {
     });
     let app = |name: &str, at| http_app(name, proxy.port, at, &[&format!("{name}.example")], "/");
     let nodes = [
-        // The application that had all hosts has only one now. Otherwise its route would stay for a minute.
+        // Keep the application `web`, which had all hosts, with only one host. If it were removed, its route for all
+        // hosts would stay for a minute.
         Node::new(1, vec![app("none", closed_address()), app("web", closed_address())]).with_state(AppState::Starting),
         Node::new(2, vec![app("refused", closed_address()), app("silent", silent.address)]),
     ];

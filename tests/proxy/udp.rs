@@ -16,8 +16,8 @@ use scrimp_sys::watch::Watched as _;
 use support::crowd::UdpClients;
 use support::{Node, SOON, TestProxy, app, closed_address, eventually, promise, require, until, with_policy};
 
-/// How long the proxy waits for the answer to a datagram. No setting changes it, so a test on a busy machine can only
-/// require that nothing is given up earlier.
+/// How long the proxy waits for the reply to a datagram. No setting changes it, so a test on a busy machine can only
+/// require that the proxy does not give up earlier.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
 
 fn udp_app(listen: Port, backend: SocketAddr) -> App {
@@ -38,7 +38,7 @@ impl Server {
 
     fn at(address: SocketAddr, answer: impl Fn(&[u8], SocketAddr, &UdpSocket) + Send + 'static) -> Self {
         let socket = socket2::Socket::new(socket2::Domain::IPV4, socket2::Type::DGRAM, None).unwrap();
-        // Some thousand datagrams may have to wait while other tests use the processor.
+        // Enlarge the buffer: thousands of datagrams may have to wait while other tests use the CPU.
         let _ = socket.set_recv_buffer_size(4 * 1024 * 1024);
         socket.bind(&address.into()).unwrap();
         let socket: UdpSocket = socket.into();
@@ -57,7 +57,7 @@ impl Server {
         Self { address, socket, stopped }
     }
 
-    /// Starts a server that answers each datagram with its name and the same bytes.
+    /// Starts a server that replies to each datagram with its name and the same bytes.
     fn named(name: &'static str) -> Self {
         // No other test takes this port after the server has stopped.
         Self::named_at(closed_address(), name)
@@ -80,7 +80,7 @@ impl Server {
         let probe = client(address);
         probe.send(b"end").unwrap();
         drop(self);
-        // Each refusal fails only the next call, so every result counts.
+        // The kernel reports each refusal only to the next call on the socket, so check the result of every send.
         until("datagrams are refused", || {
             probe.send(b"?").is_err_and(|error| error.kind() == ErrorKind::ConnectionRefused)
         });
@@ -108,7 +108,7 @@ fn ask(client: &UdpSocket, question: &[u8]) -> Vec<u8> {
     receive(client)
 }
 
-/// Returns the name of the server that answers.
+/// Returns the name of the server that replies.
 fn server_name(client: &UdpSocket) -> char {
     let answer = ask(client, b"who?");
     assert_eq!(&answer[1..], b"who?");
@@ -144,7 +144,7 @@ fn datagrams_of_any_length_arrive_unchanged() {
     let report = proxy.report(port).unwrap();
     assert_eq!((report.transport.as_str(), report.error), ("udp", None));
     let client = client(proxy.address(port));
-    // These include the longest datagram of IPv4, and empty ones.
+    // The lengths include the largest IPv4 datagram, and empty datagrams.
     for length in [1, 0, 512, 1500, 9000, 65_507, 0, 3] {
         let bytes: Vec<u8> = (0..length).map(|i: u32| (i.wrapping_mul(2_654_435_761) >> 24) as u8).collect();
         assert!(ask(&client, &bytes) == bytes, "{length} bytes");
@@ -218,13 +218,13 @@ fn ipv6_answer_comes_from_the_address_that_was_asked() {
     expect_answers_from([0_u16; 8].into(), &["::1"]);
 }
 
-/// Checks that a proxy at the wildcard address `bind` answers from each of the addresses `asked`.
+/// Checks that a proxy at the wildcard address `bind` replies from each of the addresses `asked`.
 fn expect_answers_from(bind: IpAddr, asked: &[&str]) {
     let proxy = TestProxy::with(|config| config.bind = vec![bind]);
     let (port, server) = (proxy.free_port(), Server::echo());
     open_udp(&proxy, &[Node::new(1, vec![udp_app(port, server.address)])], port);
     for address in asked {
-        // A connected client receives no answers from other addresses.
+        // The client's socket is connected, so it receives no replies from other addresses.
         let client = client(SocketAddr::new(address.parse().unwrap(), port.get()));
         for question in [&b"where?"[..], b"", &[7; 60_000]] {
             assert!(ask(&client, question) == question, "{address}");
@@ -295,8 +295,8 @@ fn datagrams_reach_backend_that_returns() {
     });
 }
 
-/// Sends datagrams until one is answered, and returns their number. Sends the next one only after the proxy has counted
-/// the last one as lost.
+/// Sends datagrams until one gets a reply, and returns their number. Sends the next one only after the proxy has
+/// counted the previous one as lost.
 fn datagrams_until_answer(proxy: &TestProxy, client: &UdpSocket) -> usize {
     let lost = || proxy.counters.connect_failures.get() + proxy.counters.udp_no_backend.get();
     let mut sent = 0;
@@ -358,7 +358,7 @@ fn flow_gets_late_answer_of_backend_it_has_left() {
         let began = Instant::now();
         client.send(b"slow").unwrap();
         let (_, from) = asked.recv_timeout(SOON).unwrap();
-        // The answer to a second question leaves the first one open.
+        // The reply to a second request must not make the proxy forget that the first one is still pending.
         client.send(b"quick").unwrap();
         asked.recv_timeout(SOON).unwrap();
         slow.socket.send_to(b"quick", from).unwrap();
@@ -375,12 +375,12 @@ fn flow_gets_late_answer_of_backend_it_has_left() {
             other.recv(&mut [0; 10]).is_ok()
         });
         if on_removal == OnRemoval::Kill {
-            // An earlier datagram would move the flow, and leave nothing to cut.
+            // Wait for the cut before sending again. An earlier datagram would move the flow, and leave nothing to cut.
             until("the cut flow is counted", || proxy.counters.killed.get() >= 1);
         }
         assert_eq!(server_name(&client), 'b', "{case}");
         slow.socket.send_to(b"late", from).unwrap();
-        // The proxy has the late answer before this question, so it forwards it before the answer of b.
+        // The proxy receives the late reply before this request, so it forwards the late reply before the reply of b.
         let mut answer = ask(&client, b"who?");
         if on_removal == OnRemoval::Kill {
             assert!(is_silent(&client, Duration::from_millis(200)), "{case}");
@@ -461,7 +461,7 @@ fn idle_flow_is_removed() {
     open_udp(&proxy, &[Node::new(1, vec![udp_app(port, server.address)])], port);
     let (busy, idle) = (client(proxy.address(port)), client(proxy.address(port)));
     let (flows, closed) = (|| proxy.counters.udp_flows.get(), || proxy.counters.udp_flows_closed.get());
-    // A flow that is removed during a stall of the machine loses its answer, so do not wait for answers.
+    // A flow that is removed during a stall of the machine loses its reply, so do not wait for replies.
     let mut sent = 0;
     let mut send = |client: &UdpSocket| {
         client.send(b"?").unwrap();
@@ -502,13 +502,13 @@ fn new_flow_replaces_quiet_unproven_flow() {
     let (port, server) = (proxy.free_port(), Server::echo());
     open_udp(&proxy, &[Node::new(1, vec![udp_app(port, server.address)])], port);
     let [known, quiet, third, fourth] = [(); 4].map(|()| client(proxy.address(port)));
-    // A second datagram after an answer proves the flow.
+    // A second datagram after a reply makes the flow proven, which protects it from eviction.
     (0..2).for_each(|_| drop(ask(&known, b"known")));
     let start = Instant::now();
     for client in [&quiet, &third, &fourth] {
         ask(client, b"once");
     }
-    // Sends a datagram, and returns whether it is answered or dropped because the table is full.
+    // Sends a datagram. Returns `true` if it gets a reply, and `false` if it is dropped because the flow table is full.
     let is_admitted = |client: &UdpSocket| {
         let dropped = proxy.counters.udp_full.get();
         client.send(b"?").unwrap();
@@ -593,7 +593,7 @@ fn drain_waits_only_for_expected_answers() {
     let (idle, waiting) = (client(proxy.address(port)), client(proxy.address(port)));
     ask(&idle, b"?");
     let drained = proxy.drain(Duration::from_secs(60));
-    // Each drain keeps the ports open for 1 s.
+    // Wait for the first second of the drain, in which the ports stay open anyway.
     thread::sleep(Duration::from_secs(1));
     let began = Instant::now();
     waiting.send(b"slow").unwrap();
@@ -601,7 +601,7 @@ fn drain_waits_only_for_expected_answers() {
     assert_eq!(ask(&waiting, b"quick"), b"quick");
     drop(holder);
     until("the idle flow is removed", || proxy.counters.udp_flows_closed.get() >= 1);
-    // One question gets an answer of three datagrams.
+    // One request gets a reply of three datagrams.
     for _ in 0..3 {
         server.socket.send_to(b"late", from).unwrap();
         until("the answer arrives, or the flow is removed", || {
@@ -627,7 +627,7 @@ fn drain_does_not_wait_for_missing_answer() {
     open_udp(&proxy, &[Node::new(1, vec![udp_app(port, server.address)])], port);
     client(proxy.address(port)).send(b"?").unwrap();
     asked.recv_timeout(SOON).unwrap();
-    // The drain could wait for 60 s, and a flow may be idle for 30 s, but an answer must come within 1 s.
+    // The drain could wait for 60 s, and a flow may be idle for 30 s, but the proxy waits only 1 s for a reply.
     let began = Instant::now();
     let drained = proxy.drain(Duration::from_secs(60));
     until("the port closes", || proxy.listeners.get().is_empty());
@@ -635,7 +635,7 @@ fn drain_does_not_wait_for_missing_answer() {
     assert_eq!(drained.recv_timeout(SOON).unwrap(), 0);
 }
 
-/// Sends a datagram with its number for each client, and returns which server has answered it.
+/// Sends a datagram with its number for each client, and returns which server has replied to it.
 fn ask_all(crowd: &mut UdpClients, clients: std::ops::Range<u32>) -> HashMap<u32, u8> {
     let question = |client: u32| client.to_be_bytes().to_vec();
     crowd.ask_all(clients, question, |client, answer| {
@@ -675,7 +675,7 @@ fn busy_host_leaves_room_for_others() {
     let (port, server) = (proxy.free_port(), Server::echo());
     open_udp(&proxy, &[Node::new(1, vec![udp_app(port, server.address)])], port);
     let crowd: Vec<UdpSocket> = (0..ROOM).map(|_| client(proxy.address(port))).collect();
-    // A second datagram after an answer proves each flow.
+    // A second datagram after a reply makes each flow proven, which protects it from eviction.
     crowd.iter().for_each(|client| (0..2).for_each(|_| assert_eq!(ask(client, b"x"), b"x")));
     let another = client(proxy.address(port));
     another.send(b"x").unwrap();

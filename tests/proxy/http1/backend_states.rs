@@ -78,7 +78,7 @@ fn publish_as(proxy: &HttpProxy, backends: &[SocketAddr], count: usize, state: M
     proxy.publish(&nodes);
 }
 
-/// Removes all backends and waits until open connections have been told.
+/// Removes all backends and waits until the open connections have been notified.
 fn remove_all(proxy: &HttpProxy) {
     let before = proxy.pools();
     proxy.publish(&[]);
@@ -139,7 +139,7 @@ fn get_leaves_a_suspected_backend_and_post_waits() {
     paused.answer_all();
     assert_eq!(post.response().text(), "paused");
     assert_eq!((paused.requests(), proxy.counters.killed.get()), (2, 0));
-    // The same happens each time that the backend recovers and is suspected again.
+    // A waiting GET moves to the good backend again each time that its backend recovers and is suspected anew.
     let paused = PausedOrigin::new("paused");
     let both = [paused.origin.address, good.address];
     for _ in 0..3 {
@@ -214,14 +214,14 @@ fn requests_wait_while_all_backends_are_suspected() {
         one.requests() > 1 && two.requests() > 1
     });
     assert!(!wires.iter().any(Wire::is_readable), "no backend has answered");
-    // One of them answers.
+    // One of the two suspected backends responds.
     let at_two = two.requests();
     two.answer_all();
     until("its requests are answered", || wires.iter().filter(|wire| wire.is_readable()).count() == at_two);
     wires.retain_mut(|wire| !wire.is_readable() || wire.response().text() != "two");
     assert_eq!(wires.len(), one.requests(), "no request moves to another suspected backend");
     assert_eq!(two.requests(), at_two);
-    // When it is no longer suspected, the other backend's requests move to it.
+    // Once backend two is no longer suspected, the requests that wait at backend one move to it.
     let mut nodes = proxy.nodes(&both);
     nodes[0] = nodes[0].clone().seen(MemberState::Alive, Reach::Silent);
     proxy.publish(&nodes);
@@ -237,14 +237,14 @@ fn envoy_3263_only_backend_still_gets_requests_until_it_is_down() {
         let at = [paused.origin.address];
         let proxy = HttpProxy::on(TestProxy::with(|config| config.on_removal = on_removal), &at);
         publish_as(&proxy, &at, 1, MemberState::Suspect, Reach::Silent);
-        // Requests still go to it, and later changes of its state do not abort them.
+        // The suspected backend still gets requests, and later changes of its state do not abort them.
         let mut late = send_to(&proxy, &paused, POST);
         publish_as(&proxy, &at, 1, MemberState::Alive, Reach::Silent);
         publish_as(&proxy, &at, 1, MemberState::Alive, Reach::Answers);
         paused.answer_all();
         assert_eq!(late.response().text(), "paused", "{on_removal:?}");
         assert_eq!(proxy.counters.no_backend.get(), 0);
-        // Its address may belong to a stranger now.
+        // A backend that is down gets no requests, because its address may belong to another machine by now.
         publish_as(&proxy, &at, 1, MemberState::Down, Reach::Silent);
         until("the workers have the new state", || {
             proxy.pools().loads().all(|load| load.health() == scrimp_model::backend::BackendHealth::Down)
@@ -285,7 +285,7 @@ fn suspicion_does_not_abort_a_response() {
     let both = [origin.address, good.address];
     let proxy = HttpProxy::on(TestProxy::with(|config| config.on_removal = OnRemoval::Kill), &both[..1]);
     let mut wire = read_half(&proxy);
-    // A backend is not suspected within 1 s after the head of a response.
+    // Publish repeatedly, because a backend is not suspected within 1 s after it has sent the head of a response.
     until("the backend is suspected", || {
         publish_as(&proxy, &both, 1, MemberState::Alive, Reach::Silent);
         proxy.pools().unhealthy() > 0
@@ -330,7 +330,7 @@ fn backend_is_not_suspected_within_1_s_after_a_response() {
     }
 }
 
-/// Starts a proxy that holds requests. Its only application is starting from the beginning.
+/// Starts a proxy that holds requests while no backend is ready. Its only application is in the state `Starting`.
 fn holding_proxy(backend: SocketAddr) -> HttpProxy {
     let proxy = TestProxy::with(|config| {
         without_timeouts(config);

@@ -20,7 +20,7 @@ fn get(path: &str) -> String {
     GET.replacen('/', path, 1)
 }
 
-/// Starts an origin that follows `script` for `/rogue`, and answers other requests with their target.
+/// Starts an origin that follows `script` for `/rogue`, and responds to other requests with their target.
 fn rogue(script: impl Fn() -> Vec<Step> + Send + Sync + 'static) -> Recorder {
     gated_rogue(move |_| script()).0
 }
@@ -49,7 +49,8 @@ fn try_next_clients(proxy: &HttpProxy) -> Result<(), String> {
     Ok(())
 }
 
-/// A timeout for something that never happens in its test, so that a stall changes nothing.
+/// A timeout that the test expects to expire. It can be short, because a stall of the machine does not change the
+/// result.
 const SHORT: Duration = Duration::from_millis(300);
 
 #[test]
@@ -141,7 +142,7 @@ fn lost_request_is_retried_only_if_idempotent() {
 
 #[test]
 fn lost_kept_connection_does_not_repeat_post() {
-    // The origin answers the first request of a connection, and closes it after the second one.
+    // The origin responds to the first request of a connection, and closes the connection after the second one.
     let origin = Recorder::new(|seen| match seen.number {
         0 => Step::answer(ok("first")),
         _ => vec![Step::Body, Step::Close],
@@ -288,7 +289,7 @@ fn early_response_keeps_the_order() {
     let mut client = proxy.client();
     client.send("POST /early HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\n5\r\nhel");
     assert_eq!(client.response("POST").text(), "early");
-    // The proxy may keep the connection or not, but bytes of the next request are no part of the body.
+    // The proxy may keep or close the connection, but must not treat bytes of the next request as a part of the body.
     client.try_send("lo\r\n0\r\n\r\n");
     client.try_send(get("/next"));
     body_may.open();
@@ -308,7 +309,7 @@ fn client_half_close_cancels_request() {
     client.send(POST);
     origin.until("the origin has the request", |log| log.complete_requests() == 1);
     client.close_write();
-    // The client is closed before the origin answers.
+    // The proxy closes the client's connection before the origin responds.
     assert_eq!(client.reader.rest(), (Vec::new(), Stop::End));
     proxy.until_all_closed();
     go.open();
@@ -433,7 +434,7 @@ fn time_to_end(proxy: &HttpProxy, begin: &str, drip: &str) -> Duration {
             client.try_send([byte]);
             thread::sleep(Duration::from_millis(50));
         }
-        // Skip the response before the end.
+        // Discard any response, to find out whether the connection is closed behind it.
         client.stream.set_read_timeout(Some(Duration::from_millis(1))).unwrap();
         loop {
             match client.stream.read(&mut [0; 1000]) {
@@ -453,7 +454,8 @@ fn slow_request_header_is_closed_at_its_deadline() {
     const IDLE: Duration = HEADER.saturating_add(Duration::from_millis(500));
     let origin = Recorder::named("origin");
     let check = |begin: &str, drip: &str, deadline: Duration| {
-        // Shorter timeouts must not close the connection, and longer ones cannot.
+        // Keep the timeouts up to `deadline`, which must not close the connection early. Disable the longer ones, so
+        // that only the timeout under test can close it.
         let proxy = HttpProxy::with(&[origin.address], |config| {
             let times = [FIRST_BYTE, HEADER, IDLE].map(|time| if time <= deadline { time } else { NEVER });
             [config.timeouts.first_byte, config.timeouts.header, config.timeouts.idle] = times;
@@ -566,7 +568,7 @@ fn upload_below_minimum_rate_gets_408() {
             let stream = (0..125).map(|_| "1\r\nx\r\n".to_owned()).chain(["0\r\n\r\n".to_owned()]);
             assert_eq!(drip(&steady, &chunked, stream).0, [200]);
         });
-        // At most 20 bytes per second.
+        // This upload sends at most 20 bytes per second, which is below the minimum rate.
         let (statuses, took) = drip(&proxy, &declared(200), vec!["x".to_owned(); 200]);
         assert_eq!(statuses, [408]);
         assert!(took >= DEADLINE, "{took:?}");
@@ -874,7 +876,7 @@ fn differs_at(received: &[u8], sent: &[u8]) -> Option<(usize, usize)> {
 enum Expected {
     /// The client gets status 502.
     Bad,
-    /// The header is forwarded, and the body is visibly cut. Status 502 is fine too.
+    /// The head is forwarded, and the client can tell that the body is truncated. Status 502 is fine too.
     Cut,
     /// The response is forwarded with this body.
     Whole(&'static str),
@@ -1002,7 +1004,7 @@ fn rogues() -> Vec<(Vec<u8>, Expected)> {
             b"HTTP/1.1 200 OK\r\nA:\r\nB: \xff\r\nContent-Length:3\r\n\r\none",
             b"HTTP/1.1 299 Odd\r\nContent-Length: 3\r\n\r\none",
             b"HTTP/1.0 200 OK\r\nContent-Length: 3\r\n\r\none",
-            // Lines of old programs.
+            // Unusual spellings that old servers use, such as a line feed without a carriage return.
             b"HTTP/1.1 200 OK\nContent-Length: 3\n\none",
             b"HTTP/1.1 200 OK\r\nA: b\nContent-Length: 3\r\n\r\none",
             b"HTTP/1.1 200 OK\r\nContent-Length: 3\r\n\none",
@@ -1047,9 +1049,9 @@ fn shown(bytes: &[u8]) -> String {
 #[derive(Clone, Default)]
 struct Rogue {
     bytes: Vec<u8>,
-    /// Whether the origin closes the connection behind it.
+    /// Whether the origin closes the connection after the response.
     is_closing: bool,
-    /// Whether it is sent byte by byte.
+    /// Whether the origin sends the response byte by byte.
     is_slow: bool,
     /// Opens when the origin has sent all bytes.
     sent: Gate,
@@ -1207,7 +1209,7 @@ fn forwarded_fields_of_trusted_proxies_are_extended() {
     let list = all.join(", ");
     assert_eq!(list.split(',').map(str::trim).collect::<Vec<_>>(), ["6.6.6.6", "7.7.7.7", "127.0.0.1"]);
     assert_eq!(seen.field("x-forwarded-proto"), Some("https"));
-    // Applications build their links with the prefix.
+    // A trusted proxy's `X-Forwarded-Prefix` is passed on, because applications build their links with it.
     let more = "X-Forwarded-Prefix: /shop\r\nX_Forwarded_Proto: ftp\r\nX-Real-IP: 6.6.6.6\r\n";
     proxy.ask(format!("GET / HTTP/1.1\r\nHost: a\r\n{more}\r\n"));
     let seen = &origin.requests()[1];
@@ -1236,7 +1238,7 @@ fn missing_route_gives_404_and_missing_backend_503() {
 
 #[test]
 fn request_loop_ends_soon() {
-    // If requests loop, this leaves descriptors to other tests.
+    // Limit the connections, so that a request loop cannot use up the file descriptors of other tests.
     let proxy = HttpProxy::with(&[closed_address()], |config| config.limits.connections = Some(100));
     let mut node = Node::new(1, vec![http_app("web", proxy.port, proxy.address(proxy.port), &[], "/")]);
     node.ip = proxy.ip;

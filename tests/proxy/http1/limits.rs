@@ -21,7 +21,8 @@ fn silent_and_slow_clients_are_closed() {
     const IDLE: Duration = HEADER.saturating_add(Duration::from_millis(1500));
     let origin = Origin::named("a");
     let check = |what: &str, begin: &str, drip: bool, timeout: Duration, late_ms: u64| {
-        // Shorter timeouts must not close the connection, and longer ones cannot.
+        // Keep the timeouts up to `timeout`, which must not close the connection early. Disable the longer ones, so
+        // that only the timeout under test can close it.
         let proxy = TestProxy::with(|config| {
             let times = [FIRST_BYTE, HEADER, IDLE].map(|time| if time <= timeout { time } else { NEVER });
             [config.timeouts.first_byte, config.timeouts.header, config.timeouts.idle] = times;
@@ -257,7 +258,7 @@ fn free_place_goes_to_a_waiting_client_of_any_port() {
     }
 }
 
-/// Starts an origin that answers `/begun` with a response that never ends, and other paths with `a`.
+/// Starts an origin that sends an endless response for `/begun`, and `a` for other paths.
 fn endless_origin() -> Origin {
     let begun = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n5\r\nhello\r\n";
     Origin::http(|request| Some(if request.line.contains("begun") { begun.to_vec() } else { ok("a") }))
@@ -301,7 +302,7 @@ fn busy_clients_of_one_address_stay_while_idle_ones_can_go() {
         assert_eq!(wire.response().text(), "a");
         wire
     };
-    // Clients are not closed in their first idle second, so the new ones wait that long.
+    // A client is not evicted in its first idle second, so the new clients wait for up to 1 s.
     let idle = [2, 3].map(ask_from);
     let _new = [4, 5].map(ask_from);
     assert!(idle.iter().all(|wire| is_ended(&wire.stream)));
@@ -343,14 +344,15 @@ fn check_idle_clients_are_replaced(workers: usize) {
     };
     let first: Vec<Wire> = (2..LIMIT).map(|_| ask()).collect();
     assert!(!first.iter().any(|wire| is_ended(&wire.stream)), "no client is closed below the limit");
-    // As many new clients replace all idle ones, and only those.
+    // Connect one new client for each idle one. They must evict the idle clients, and no others.
     let start = Instant::now();
     let second: Vec<(Instant, Wire)> = (2..LIMIT).map(|_| (Instant::now(), ask())).collect();
     promise::time("letting in 18 new clients", start.elapsed(), Duration::from_secs(4));
     let ended_first = || first.iter().filter(|wire| is_ended(&wire.stream)).count();
     let ended_second = || second.iter().filter(|(_, wire)| is_ended(&wire.stream));
     until("18 idle clients are closed", || ended_first() + ended_second().count() >= LIMIT - 2);
-    // Each worker chooses among its own clients. With two workers, a new client may go once it has been idle for 1 s.
+    // Each worker evicts only its own clients. So with two workers, a new client may be evicted too once it has been
+    // idle for 1 s.
     let may_go = |connected: &Instant| workers > 1 && connected.elapsed() >= Duration::from_secs(1);
     assert!(ended_second().all(|(connected, _)| may_go(connected)), "the newest clients stay");
     half.send("Host: a\r\n\r\n");

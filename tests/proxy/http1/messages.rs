@@ -26,7 +26,7 @@ fn connections_are_reused_on_both_sides() {
     // Another client takes over the same connection to the backend.
     assert_eq!(proxy.get("/").text(), "a");
     assert_eq!(origin.accepted(), 1);
-    // Pipelined requests are answered in order.
+    // Pipelined requests get their responses in order.
     wire.send(GET.repeat(5));
     assert!((0..5).all(|_| wire.response().text() == "a"));
 }
@@ -154,7 +154,7 @@ fn bodies_pass_whole_and_with_a_length() {
     }
 }
 
-/// A backend may ignore such a body, and read it as the next request.
+/// A backend may ignore the body of a GET and read it as the next request, so the proxy must not reuse that connection.
 #[test]
 fn get_with_a_body_ends_the_backend_connection() {
     let origin = Recorder::named("a");
@@ -346,7 +346,7 @@ fn aborted_response_is_aborted_for_the_client() {
         assert_eq!((response.status(), response.is_cut), (200, true), "{path}");
         assert_eq!(response.text(), "half!", "the client gets the bytes that had arrived");
     }
-    // In HTTP/1.0 the body ends when the connection is closed, so the proxy must reset the connection.
+    // In HTTP/1.0 a normal close marks the end of the body, so the proxy must signal a truncated body with a reset.
     let mut wire = proxy.wire();
     wire.send("GET /chunked HTTP/1.0\r\nHost: a\r\n\r\n");
     let mut response = wire.head().unwrap();
@@ -393,7 +393,7 @@ fn interim_responses_pass_in_order() {
     assert_eq!(proxy.ask(GET.replace("/1.1", "/1.0")).text(), "done");
 }
 
-/// Starts an origin that sends `first` after the head of a request, then reads the body and answers with it.
+/// Starts an origin that sends `first` after the head of a request, then reads the body and echoes it in the response.
 fn origin_with_interim(first: &'static str) -> Origin {
     Origin::start(move |stream| {
         let mut wire = Wire::new(stream);
@@ -431,7 +431,7 @@ fn backend_asks_for_a_streamed_body() {
     let response = final_response(&mut wire);
     assert_eq!((response.status(), response.field("connection")), (417, Some("close")));
     assert_eq!(wire.rest().unwrap(), b"");
-    // Without a reachable backend the client is not asked for the body.
+    // Without a reachable backend, the client gets no `100 Continue`.
     let closed = [closed_address()];
     let refused = HttpProxy::on(TestProxy::new(), &closed).streaming(&closed);
     assert_eq!(refused.ask(ASK).status(), 502);

@@ -10,13 +10,13 @@ use support::reader::Stop;
 use support::recorder::{ReceivedRequest, Recorder};
 use support::{Message, Origin, SOON, TestProxy, oracle, promise};
 
-/// The promised time in which the proxy answers a case or closes its connection.
+/// The promised time in which the proxy responds to a case or closes its connection.
 const CASE_MAX: Duration = Duration::from_secs(3);
 
 /// The required result of a case.
 #[derive(Debug, Clone)]
 enum Must {
-    /// The proxy answers with one of these statuses and closes the connection. Nothing reaches the origin.
+    /// The proxy responds with one of these statuses and closes the connection. Nothing reaches the origin.
     Refuse(&'static [u16]),
     /// Like `Refuse`, for an error after the head: a part of the request may reach the origin, but never all of it.
     Break(&'static [u16]),
@@ -173,8 +173,8 @@ impl Setup {
         Self { proxy, origin }
     }
 
-    /// Returns the requests that have reached the origin after the first `before` ones. Sends one more request of its
-    /// own (`/marker`), so that a late one is noticed too, and leaves that out.
+    /// Returns the requests that have reached the origin after the first `before` ones. First sends a request for
+    /// `/marker`, so that a delayed request has arrived too. The result omits the marker.
     fn new_at_origin(&self, before: usize) -> Result<Vec<ReceivedRequest>, String> {
         let marker = self.proxy.get("/marker");
         if marker.text() != "origin" {
@@ -1421,7 +1421,7 @@ fn chunk_with_a_wrong_size_aborts_the_request() {
     let (head, body) = ("POST / HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\n", "3\r\nabcd\r\n0\r\n\r\n");
     assert_eq!(proxy.ask([head, body].concat()).status(), 400);
     assert_eq!(origin.log().connections.len(), 0);
-    // The proxy finds the mistake after it has forwarded the head.
+    // The proxy detects the error only after it has forwarded the head.
     let mut wire = proxy.wire();
     wire.send(head);
     origin.until("the head has arrived", |log| log.requests.len() == 1);

@@ -34,7 +34,7 @@ fn caddy_4245_hanging_connect_delays_no_other_request() {
     until("all requests have begun", || proxy.counters.requests.get() == 10);
     until("half of the requests are answered", || wires.iter().filter(|wire| wire.is_readable()).count() == 5);
     assert_eq!(proxy.counters.connect_failures.get(), 0, "the other connects still hang");
-    // The kernel repeats the connects, and now they are refused.
+    // Close the black hole. The kernel retransmits the pending connects, and they are now refused.
     drop(hole);
     assert!(wires.iter_mut().all(|wire| wire.response().text() == "g"));
     assert_eq!(proxy.counters.connect_failures.get(), 5);
@@ -81,7 +81,7 @@ fn request_is_tried_on_at_most_3_backends() {
 
 #[test]
 fn sozu_1442_closed_idle_connection_fails_no_request() {
-    // The origin answers one request on each connection, then closes it without announcing that.
+    // The origin responds to one request on each connection, then closes it without a `Connection: close` header.
     let closed = Arc::new(AtomicUsize::new(0));
     let count = Arc::clone(&closed);
     let origin = Origin::start(move |stream| {
@@ -103,8 +103,8 @@ fn sozu_1442_closed_idle_connection_fails_no_request() {
 
 #[test]
 fn haproxy_1423_post_never_meets_a_closing_idle_connection() {
-    // The origin drops a request on a connection that was idle during a pause of 1 s. A real one closes the connection
-    // just before the request arrives.
+    // The origin drops a request that arrives on a connection that was idle while the test slept for 1 s. This
+    // simulates a server that closes an idle connection just before the request arrives.
     let pauses = Arc::new(AtomicUsize::new(0));
     let counted = Arc::clone(&pauses);
     let origin = Origin::start(move |stream| {
@@ -144,7 +144,8 @@ fn failing_application_gets_at_most_a_fifth_twice() {
         })
     });
     let proxy = HttpProxy::new(&origins.each_ref().map(|origin| origin.address));
-    // A new application may repeat 300 requests more. Use up that budget, and then the share of these requests.
+    // A new application starts with a budget of 300 extra retries. Use that up in the first round, and in the second
+    // the retries that the first round's requests have earned.
     for _ in 0..2 {
         thread::sleep(Duration::from_millis(100));
         let mut client = proxy.client();
@@ -168,14 +169,15 @@ fn failing_application_gets_at_most_a_fifth_twice() {
         }
     });
     let sends = sends.load(Ordering::SeqCst);
-    // On a slow machine, the budget's minimum of 10 retries a second applies at times.
+    // Allow some slack: on a slow machine, the retry budget's minimum of 10 retries per second applies at times.
     let slack = 20 + 10 * began.elapsed().as_secs() as usize;
     assert!((requests..=requests * 12 / 10 + slack).contains(&sends), "{sends} sends of {requests} requests");
 }
 
 #[test]
 fn request_counts_as_saved_only_with_a_good_and_whole_response() {
-    // The response to the retry, and the entries of the failed and of the saved requests.
+    // Each case has the backend's response to the retry, and the expected entries in the lists of failed and of saved
+    // requests.
     let cases = [
         ("200 OK\r\ncontent-length: 0", vec![], vec![(502, RequestOutcome::SavedByRetry)]),
         ("500 Error\r\ncontent-length: 0", vec![(500, RequestOutcome::Failed)], vec![]),

@@ -1,4 +1,4 @@
-//! Which application gets a request, and the proxy's own responses if none can answer.
+//! Which application gets a request, and the proxy's own responses if no application can serve it.
 
 use std::io::{Read, Write};
 use std::thread;
@@ -175,11 +175,11 @@ fn browser_gets_a_page_for_people_if_an_application_fails() {
     let text = page.text();
     assert!(text.contains("<p>The application behind this site could not answer.\n"), "{text}");
     assert!(text.contains("Error 502, request abc-1.2<"), "{text}");
-    // A malformed id could change the page or the log. The proxy creates another one.
+    // A malformed request id could inject text into the error page or the log, so the proxy replaces it.
     let text = proxy.ask("GET / HTTP/1.1\r\nHost: a\r\nX-Request-Id: <b>\r\n\r\n");
     let id = text.text().strip_prefix("502: The application behind this site could not answer. (request ").unwrap();
     assert!(id.len() == 18 && id[..16].bytes().all(|byte| byte.is_ascii_hexdigit()), "{id}");
-    // A page of the operator's own, over both versions of HTTP.
+    // The operator's custom error page, over both versions of HTTP.
     let own = HttpProxy::with(&[closed_address()], |config| {
         let page = |app: Option<&str>, text: &str| (app.map(|app| app.parse().unwrap()), text.into());
         let own = "<p>{status}: {message} Call us and say {request-id}.";

@@ -1,4 +1,4 @@
-//! Slow clients keep no process of an application busy: long bodies wait for them in temporary files.
+//! Slow clients must not keep an application's processes busy: the proxy buffers long bodies in temporary files.
 
 use std::io::Write;
 use std::path::PathBuf;
@@ -12,7 +12,7 @@ use scrimp_proxy::TemporaryFiles;
 use support::http_proxy::HttpProxy;
 use support::{Message, Node, Origin, TestProxy, Wire, closed_address, http_app, ok, require, until};
 
-/// More than the kernel buffers for two connections.
+/// The size of a long body. It exceeds what the kernel buffers for two connections.
 const BYTES: usize = 30 << 20;
 
 fn body() -> Arc<Vec<u8>> {
@@ -21,7 +21,7 @@ fn body() -> Arc<Vec<u8>> {
     Arc::new(body)
 }
 
-/// Starts an application with one process, which serves one request at a time. It answers `/long…` with `body`.
+/// Starts an application with one process, which serves one request at a time. It responds to `/long…` with `body`.
 fn single_process(body: &Arc<Vec<u8>>) -> Origin {
     let (body, process) = (Arc::clone(body), Mutex::new(()));
     Origin::start(move |stream| {
@@ -96,7 +96,7 @@ fn upload(proxy: &HttpProxy, method: &str, body: &[u8], check: impl FnOnce()) ->
 #[test]
 fn backend_gets_the_long_upload_of_a_slow_client_when_it_is_complete() {
     let (body, received) = (body(), Arc::new(AtomicUsize::new(0)));
-    // The first backend that gets a request closes the connection without an answer.
+    // The first backend that gets a request closes the connection without a response.
     let origins = [(); 2].map(|()| {
         let (expected, received) = (Arc::clone(&body), Arc::clone(&received));
         Origin::http(move |request| {
@@ -109,7 +109,7 @@ fn backend_gets_the_long_upload_of_a_slow_client_when_it_is_complete() {
         thread::sleep(Duration::from_millis(200));
         assert!(origins.iter().all(|origin| origin.accepted() == 0), "no backend may see the request yet");
     };
-    // A PUT may be sent twice.
+    // A PUT is idempotent, so the proxy may retry it.
     assert_eq!(upload(&proxy, "PUT", &body, check).text(), "received");
     assert_eq!(received.load(Ordering::SeqCst), 2);
     assert_eq!(upload(&proxy, "POST", &body, || {}).text(), "received");

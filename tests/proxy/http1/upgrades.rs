@@ -13,7 +13,7 @@ use super::GET;
 
 pub(super) const UPGRADE: &str = "GET / HTTP/1.1\r\nHost: a\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\r\n";
 
-/// Starts an origin that answers every request with an upgrade, then echoes.
+/// Starts an origin that accepts every request as an upgrade, then echoes.
 pub(super) fn upgrading_origin() -> Origin {
     Origin::start(|stream| {
         let mut wire = Wire::new(stream);
@@ -88,7 +88,8 @@ fn websocket_bytes_pass_unchanged() {
 fn silent_tunnel_outlives_the_http_timeouts() {
     let origin = upgrading_origin();
     let (proxy, mut wire) = tunnel(&origin, Duration::from_secs(60));
-    // Meanwhile HTTP timeouts end an idle connection and an incomplete upload, twice.
+    // While the tunnel is silent, let the HTTP timeouts expire twice, for an idle connection and for an incomplete
+    // upload.
     for _ in 0..2 {
         let mut kept = proxy.wire();
         kept.send(GET);

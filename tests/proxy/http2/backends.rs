@@ -154,7 +154,7 @@ fn trailers_follow_a_body_of_known_length() {
 #[test]
 fn quiet_call_outlives_the_timeout_of_uploads() {
     const SHORT: Duration = Duration::from_millis(200);
-    // The backend answers only the second message.
+    // The backend responds only to the second message.
     let origin = h2c_backend(|client, frame| {
         if frame.kind == DATA && frame.is(END_STREAM) {
             client.send(HEADERS, END_HEADERS, frame.stream, [STATUS_200]);

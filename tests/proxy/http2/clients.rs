@@ -47,8 +47,8 @@ fn parallel_requests_with_large_cookies_are_served() {
     }
 }
 
-/// Starts an origin that refuses uploads as soon as it has their head. It either reads the rest of them, or closes its
-/// connection at once.
+/// Starts an origin that rejects an upload as soon as it has the head. It then reads the rest of the body if
+/// `reads_rest`, and otherwise closes the connection at once.
 fn refusing_origin(reads_rest: bool) -> Origin {
     Origin::start(move |mut stream| {
         let mut head = Vec::new();
@@ -68,7 +68,7 @@ fn refusing_origin(reads_rest: bool) -> Origin {
     })
 }
 
-/// Clients send much more before they get the response from a distant server.
+/// Also uses a link with high latency, over which a client sends much more of the body before the rejection reaches it.
 #[test]
 #[ignore = "needs curl"]
 fn refused_uploads_get_their_response() {

@@ -14,7 +14,7 @@ use support::{PATIENCE, SOON, promise, until};
 
 use super::{counting_origin, origin, without_timeouts};
 
-/// A flood.
+/// One kind of flood: the frames that an attacker sends.
 struct Flood {
     what: &'static str,
     /// Sends frames once at the beginning.
@@ -226,7 +226,7 @@ fn expect_closed(is_chosen: fn(&Flood) -> bool) {
         }
         let used = (sent_bytes as f64 / f64::from(1 << 20)).min(took.as_secs_f64());
         promise::at_most(&format!("{what}: length of the flood"), used, 1.0, "MiB or s, whichever is less");
-        // The proxy reads the client's last bytes for 1 s.
+        // After GOAWAY, the proxy discards the client's input for 1 s before it closes the connection.
         promise::time(&format!("{what}: close after GOAWAY"), close_took, Duration::from_secs(2));
     }
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
@@ -248,7 +248,7 @@ fn floods_do_not_delay_other_clients() {
     let _backend = cluster.backend("one", &[&format!("web:{},listen={}", origin.port(), listen.port())]);
     lb.wait_ready_backends("web", 1);
     let measure = || p99(request_times(listen, 500));
-    // Other programs take the processor now and then. So measure in turns, and compare the best times.
+    // Other programs use the CPU now and then. So alternate the two measurements, and compare the best times.
     let times = [(); 3].map(|()| (measure(), under_attack(listen, measure)));
     let alone = times.iter().map(|(alone, _)| *alone).min().unwrap();
     let flooded = times.iter().map(|(_, flooded)| *flooded).min().unwrap();
@@ -261,7 +261,8 @@ fn under_attack(listen: SocketAddr, measure: impl Fn() -> Duration) -> Duration 
     let attackers = [0, 1].map(|half| {
         let (is_over, floods) = (Arc::clone(&is_over), Arc::clone(&floods));
         thread::spawn(move || {
-            // Real attackers use other machines, so theirs must not take processor time from the proxy.
+            // Real attackers use other machines, so lower this thread's priority: it must not take CPU time from the
+            // proxy.
             rustix::process::setpriority_process(None, 19).unwrap();
             for flood in FLOODS.iter().skip(half).step_by(2).cycle().take_while(|_| !is_over.load(Ordering::SeqCst)) {
                 run(flood, connect(listen));
@@ -303,7 +304,8 @@ fn busy_client_is_not_closed_as_a_flood() {
     assert!(client.is_alive());
 }
 
-/// A flood is ended after 2 MB of useless headers, but these are of valid requests.
+/// The proxy closes a connection after 2 MB of useless headers. Headers of valid requests must not count towards that
+/// limit.
 #[test]
 fn large_headers_of_valid_requests_are_no_flood() {
     let (origin, seen) = counting_origin();

@@ -12,8 +12,8 @@ use support::{Origin, SAFE_TIMEOUT, Wire};
 use super::backends::{STATUS_200, h2c_backend, h2c_proxy, h2c_proxy_with};
 use super::origin;
 
-/// Starts a backend that handles its first request with `act`, and answers the later ones with their number (the second
-/// with "1"). Returns it with its counter of requests.
+/// Starts a backend that handles its first request with `act`, and responds to the later ones with their number (the
+/// second with "1"). Returns it with its counter of requests.
 fn backend_with_first(act: impl Fn(&mut Client, u32) + Send + Sync + 'static) -> (Origin, Arc<AtomicUsize>) {
     let seen = Arc::new(AtomicUsize::new(0));
     let count = Arc::clone(&seen);
@@ -115,7 +115,7 @@ fn invalid_backend_responses_are_not_passed_on() {
         let (backend, _) = backend_with_first(act);
         let proxy = h2c_proxy(&[backend.address]);
         let mut wire = proxy.wire();
-        // A POST, because the proxy would send a GET again.
+        // Use a POST, because the proxy would retry a GET.
         wire.send("POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 0\r\n\r\n");
         let response = loop {
             let response = wire.response();
@@ -194,7 +194,7 @@ fn request_after_goaway_uses_a_new_connection() {
 
 #[test]
 fn get_survives_a_connection_closed_on_reuse() {
-    // The backend answers the first request of each connection and closes the connection at the second.
+    // The backend responds to the first request of each connection and closes the connection at the second.
     let seen = Arc::new(AtomicUsize::new(0));
     let count = Arc::clone(&seen);
     let backend = h2c_backend(move |client, frame| {
@@ -217,7 +217,7 @@ fn get_survives_a_connection_closed_on_reuse() {
     // A POST must not be sent twice.
     client.send(HEADERS, END_HEADERS | END_STREAM, 101, request("POST", "/", &[]));
     let status = client.answer(101).status;
-    // A POST gets a new connection if the old one has been idle for 900 ms.
+    // On a slow machine the POST may succeed: it gets a new connection if the old one has been idle for 900 ms.
     let has_new_connection = status == 200 && last_get.elapsed() >= Duration::from_millis(900);
     assert!(status == 502 || has_new_connection, "{status}");
     assert_eq!(seen.load(Ordering::SeqCst), 20);
@@ -267,7 +267,8 @@ fn stalled_client_delays_no_other_client() {
     assert!(stalled.answers.values().all(|answer| answer.body.is_empty()));
 }
 
-/// gRPC for Go measures the round trip: client and server answer each message with WINDOW_UPDATE and PING.
+/// gRPC for Go measures the round-trip time: client and server reply to each message with WINDOW_UPDATE and PING. The
+/// proxy must not take that for a flood.
 #[test]
 fn ping_with_every_grpc_message_is_accepted() {
     const MESSAGES: usize = 600;
@@ -313,7 +314,7 @@ fn many_large_heads_are_accepted() {
     let proxy = h2c_proxy(&[backend.address]);
     let mut client = proxy.http2_client();
     for number in 0..100 {
-        // A POST, because the proxy would hide a failure by sending a GET again.
+        // Use a POST, because the proxy would hide a failure by retrying a GET.
         client.send(HEADERS, END_HEADERS | END_STREAM, 1 + 2 * number, request("POST", "/", &[]));
         assert_eq!(client.answer(1 + 2 * number).status, 200, "request {number}");
     }
@@ -325,8 +326,8 @@ fn many_large_heads_are_accepted() {
     }
 }
 
-/// Starts a backend that answers a GET with 1,600 DATA frames of 40 bytes. Of a POST it reads no more than the initial
-/// window (65,535 bytes), because it never sends WINDOW_UPDATE.
+/// Starts a backend that responds to a GET with 1,600 DATA frames of 40 bytes. Of a POST it reads no more than the
+/// initial window (65,535 bytes), because it never sends WINDOW_UPDATE.
 fn small_frames_backend() -> Origin {
     h2c_backend(|client, frame| {
         if frame.kind == HEADERS && frame.is(END_STREAM) {
@@ -381,7 +382,7 @@ fn silent_backend_connection_is_replaced_after_a_timeout() {
     let count = Arc::clone(&connections);
     let backend = h2c_backend(move |client, frame| match frame.kind {
         SETTINGS if frame.flags == 0 => drop(count.fetch_add(1, Ordering::SeqCst)),
-        // The first connection falls silent after its first answer.
+        // The first connection falls silent after its first response.
         HEADERS if frame.stream == 1 || count.load(Ordering::SeqCst) > 1 => {
             client.send(HEADERS, END_HEADERS | END_STREAM, frame.stream, [STATUS_200]);
         }

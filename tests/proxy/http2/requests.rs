@@ -100,7 +100,7 @@ fn bodies_pass_both_ways() {
     let mut client = proxy.http2_client();
     let body: Vec<u8> = (0..1_000_000_u32).flat_map(u32::to_le_bytes).take(1_500_000).collect();
     let length = body.len().to_string();
-    // The client confirms no later SETTINGS, so a larger window for streams never applies.
+    // The client acknowledges no later SETTINGS, so the streams keep their initial window.
     let (mut whole, initial) = (65535, client.settings[&4] as usize);
     for (stream, fields) in [(1, &[("content-length", &*length)][..]), (3, &[])] {
         client.post(stream, "/", fields);
@@ -109,7 +109,7 @@ fn bodies_pass_both_ways() {
         while sent < body.len() {
             let count = (body.len() - sent).min(16000).min(window).min(whole);
             if count == 0 {
-                // One for the stream before may come late.
+                // Ignore a late WINDOW_UPDATE for the previous stream.
                 client.until("a window", |client| [0, stream].iter().any(|id| client.window_updates.contains_key(id)));
                 whole += client.window_updates.remove(&0).unwrap_or_default();
                 window += client.window_updates.remove(&stream).unwrap_or_default();
@@ -209,7 +209,8 @@ fn unknown_expectations_get_417() {
     assert_eq!(client.answer(7).text(), "ok");
 }
 
-/// While many heads wait for a backend, nothing is read from a client. Uploads need more from it.
+/// The proxy stops reading from a client while many of its request heads wait for a backend. That must not block
+/// uploads, whose bodies are still to be read.
 #[test]
 fn many_uploads_with_long_heads_arrive() {
     let (origin, _) = origin();
@@ -358,7 +359,7 @@ fn slow_receivers_slow_down_the_sender() {
     client.until("a window of it", |client| client.answers.get(&1).is_some_and(|answer| answer.body.len() == 65535));
     let before = written.load(Ordering::SeqCst);
     assert!(client.is_alive() && client.answers[&1].body.len() == 65535);
-    // The buffers of the sockets hold the rest of what the origin has written.
+    // The origin may have written more than the client's window, but only as much as the socket buffers hold.
     assert!(before < LENGTH / 2, "{before} bytes were taken from the origin");
     client.reset(1, CANCEL);
     // An upload within the window is accepted, even if the origin does not read it yet.
@@ -401,13 +402,13 @@ fn cookies_count_as_one_field() {
     let (origin, _) = origin();
     let proxy = HttpProxy::new(&[origin.address]);
     let mut client = proxy.http2_client();
-    // Browsers send each cookie on its own.
+    // Browsers send each cookie in a header of its own.
     let block = request("GET", "/", &[("cookie", "name=value"); 150]);
     client.send(HEADERS, END_HEADERS | END_STREAM, 1, block);
     assert_eq!(client.answer(1).status, 200);
 }
 
-/// Reads for a moment and confirms the settings that have arrived. Returns the present window of a stream.
+/// Reads for a moment and acknowledges the settings that have arrived. Returns the current window of a stream.
 fn read_window(client: &mut Client) -> u32 {
     client.read(Duration::from_millis(20));
     let before = client.frames.len();
@@ -428,7 +429,8 @@ fn idle_clients_make_way_when_the_memory_for_uploads_is_short() {
     let upload = |limit: Duration| {
         let mut client = proxy.http2_client();
         client.post(1, "/", &[]);
-        // A window that is used up in some milliseconds is too small for the distance.
+        // Use up the window quickly. The proxy then concludes that it is too small for the link's latency, and grows
+        // it.
         let (start, mut sent, mut window) = (Instant::now(), 0, SMALL);
         while start.elapsed() < limit && window == SMALL {
             let more = |stream| client.window_updates.get(&stream).copied().unwrap_or_default();
@@ -446,10 +448,11 @@ fn idle_clients_make_way_when_the_memory_for_uploads_is_short() {
     let (mut first, window) = upload(PATIENCE);
     assert!(window > SMALL, "the window does not grow");
     let has_goaway = |client: &Client| client.goaways.iter().any(|goaway| goaway.1 == NO_ERROR);
-    // The proxy looks at an idle client each second.
+    // Wait for 1.5 s, because the proxy checks an idle client once per second.
     assert!(!first.until_within(Duration::from_millis(1500), has_goaway), "GOAWAY although the memory is not short");
     assert!(first.is_alive());
-    // About ten windows make the memory short. Any idle client may be the one that ends the shortage.
+    // About ten grown windows cause memory pressure. The proxy may send GOAWAY to any of the idle clients to relieve
+    // it.
     let (began, mut idle) = (Instant::now(), vec![first]);
     while !idle.iter_mut().any(|client| client.until_within(Duration::from_millis(1), has_goaway)) {
         assert!(began.elapsed() < 2 * PATIENCE, "no GOAWAY after {} uploads", idle.len());
@@ -510,7 +513,7 @@ fn read_slowly(has_drain: bool) {
     let origin = once(move |mut wire, _| {
         let _ = tell_asked.send(());
         let head = format!("HTTP/1.1 200 OK\r\nContent-Length: {LENGTH}\r\nConnection: close\r\n\r\n");
-        // The last request may be cancelled during this write.
+        // Ignore a failed write: the last request may be cancelled meanwhile.
         let _ = wire.stream.write_all(&[head.as_bytes(), &vec![b'x'; LENGTH]].concat());
         // Returns when the proxy has read the whole response.
         let _ = wire.rest();
@@ -540,7 +543,7 @@ fn read_slowly(has_drain: bool) {
     client.reset(stream, CANCEL);
     taken.recv_timeout(SOON).expect("the last request does not end at the origin");
     let cut = has_drain.then(|| proxy.drain(3 * PATIENCE));
-    // Longer than the proxy waits for a client that has received everything.
+    // Sleep longer than the proxy would wait before it closes a client that has received everything.
     thread::sleep(Duration::from_millis(2500) + if has_drain { Duration::ZERO } else { SAFE_TIMEOUT });
     let is_whole = |client: &Client, id| client.answers.get(&id).is_some_and(|it: &Response| it.is_complete);
     client.until("all responses", |client| (1..stream).step_by(2).all(|id| is_whole(client, id)));
@@ -552,19 +555,21 @@ fn read_slowly(has_drain: bool) {
     }
 }
 
-/// A frame that arrives after the close would make the kernel drop the rest of the response.
+/// The proxy must keep the socket open until the response is delivered. If a frame arrived after the close, the kernel
+/// would drop the rest of the response.
 #[test]
 fn response_in_the_kernel_reaches_a_slow_client_after_a_drain() {
     let (mut proxy, mut client, _origin) = proxy_with_undelivered_response(3 * PATIENCE);
     let cut = proxy.drain(3 * PATIENCE);
-    // Longer than the proxy waits for a client that has received everything.
+    // Sleep longer than the proxy would wait before it closes a client that has received everything.
     thread::sleep(Duration::from_secs(4));
     client.window(0, 1);
     assert_eq!(client.answer(1).body.len(), UNDELIVERED_BYTES);
     assert_eq!(cut.recv_timeout(PATIENCE).unwrap(), 0);
 }
 
-/// Node.js drops the unread part of a response when the connection ends.
+/// Node.js drops the unread part of a response when the connection closes, so a drain waits for 1 s after the last
+/// response.
 #[test]
 fn client_has_a_second_to_use_its_last_response() {
     let (mut proxy, mut client, _origin) = proxy_with_undelivered_response(3 * PATIENCE);
@@ -588,7 +593,7 @@ fn client_that_never_reads_its_response_does_not_hold_up_a_drain() {
     assert_eq!(cut_count, Some(0));
 }
 
-/// More than the client's receive buffer takes, and less than the proxy's send buffer.
+/// A response size that exceeds the client's receive buffer, but fits into the proxy's send buffer.
 const UNDELIVERED_BYTES: usize = 24 << 10;
 
 /// Returns a proxy that has got a whole response for stream 1 of the client, which has read nothing of it.
@@ -639,7 +644,7 @@ fn stalled_clients_time_out() {
         config.timeouts.header = SAFE_TIMEOUT;
     });
     let proxy = &proxy;
-    // All clients wait side by side.
+    // The clients wait for their timeouts in parallel.
     thread::scope(|scope| {
         for (what, is_greeted, act) in cases {
             scope.spawn(move || {
@@ -660,7 +665,7 @@ fn stalled_clients_time_out() {
             client.send(HEADERS, 0, 3, request("GET", "/", &[]));
             client.until("the connection is closed", |client| client.is_closed);
         });
-        // A body that stops, and an empty one without an end: only the stream ends, not the connection.
+        // A body that stalls, and an empty one without END_STREAM: only the stream is closed, not the connection.
         scope.spawn(|| {
             let mut client = proxy.http2_client();
             client.post(1, "/", &[]);
