@@ -1,5 +1,5 @@
-//! The proxy without free file descriptors. The limit holds for a whole process, so this is a test program of its own
-//! with a single test, which runs all parts one after another.
+//! Tests the proxy without free file descriptors. The limit applies to a whole process, so this is a separate test
+//! binary with a single test, which runs all parts one after another.
 #![allow(clippy::print_stdout, clippy::print_stderr)]
 
 use std::fs::File;
@@ -48,13 +48,14 @@ fn accepts_pause_until_descriptors_are_free() {
         client.connect(&proxy.address(port).into()).unwrap();
     }
     until("accepts fail", || proxy.counters.accept_failures.get() > 0);
-    // After a failed accept each of the two workers pauses for 10 to 50 ms instead of retrying at once.
+    // After a failed accept, each of the two workers backs off for 10 to 50 ms instead of retrying at once.
     let (start, accepted) = (Instant::now(), proxy.counters.connections.get());
     let before = (proxy.counters.accept_failures.get(), processor_time(&stat));
     std::thread::sleep(Duration::from_millis(500));
     let (failures, used) = (proxy.counters.accept_failures.get() - before.0, processor_time(&stat) - before.1);
     let (took, accepted) = (start.elapsed(), proxy.counters.connections.get() - accepted);
-    // A client that gets no backend frees its descriptor. The next accept succeeds, and the pauses begin at 10 ms again.
+    // A client that gets no backend frees its file descriptor. The next accept succeeds, and the backoff restarts at 10
+    // ms.
     let limit = 80.0 * took.as_secs_f64() + 2.0 * accepted as f64;
     assert!((failures as f64) < limit, "accepts are retried too often: {failures} in {took:?}, {accepted} succeeded");
     drop(clients);
@@ -147,7 +148,7 @@ fn idle_backend_connection_is_closed_for_a_new_one() {
     proxy.settle();
     let mut client = Wire::new(proxy.connect(port));
     let ask = |client: &mut Wire, name: &str| client.send(format!("GET / HTTP/1.1\r\nHost: {name}.example\r\n\r\n"));
-    // Accepts a new connection from the proxy and answers the request on it.
+    // Accepts a new connection from the proxy and responds to the request on it.
     let answer = |client: &mut Wire, origin: &TcpListener, text: &str| {
         let mut wire = Wire::new(origin.accept().unwrap().0);
         wire.request().unwrap();
@@ -184,7 +185,7 @@ fn quiet_udp_flow_is_ended_for_a_new_one() {
     drop(exhausted);
 }
 
-/// Reads the processor time of this process so far from its open `/proc/self/stat`.
+/// Reads the CPU time of this process so far from its open `/proc/self/stat`.
 fn processor_time(stat: &File) -> Duration {
     let mut text = [0; 1024];
     let length = stat.read_at(&mut text, 0).unwrap();

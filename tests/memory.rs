@@ -23,15 +23,15 @@ static HEAP: Cap<System> = Cap::new(System, usize::MAX);
 /// A part of a response body. It is static, so that it takes no memory in the tasks that send it.
 static PIECE: [u8; 8192] = [b'x'; 8192];
 
-/// The origin waits for this number of requests for `/crowd` before it answers them, so that the proxy has to open a
+/// The origin waits for this number of requests for `/crowd` before it responds, so that the proxy has to open a
 /// connection for each.
 const CROWD: usize = 30;
 
-/// Limit for each wait. A debug build needs seconds of processor time for 4,000 requests.
+/// The timeout for each wait. A debug build needs seconds of CPU time for 4,000 requests.
 const DEADLINE: Duration = Duration::from_secs(60);
 
-/// Starts an origin that answers `/short` and `/crowd` with 1,000 bytes, and any other GET with a body of 1 GB. It
-/// never reads the body of a POST. It runs in one light task per connection, because its memory is measured too.
+/// Starts an origin that responds to `/short` and `/crowd` with 1,000 bytes, and to any other GET with a body of 1 GB.
+/// It never reads the body of a POST. It runs in one light task per connection, because its memory is measured too.
 fn start_origin() -> std::net::SocketAddr {
     let (started, address) = std::sync::mpsc::channel();
     std::thread::spawn(move || {
@@ -39,10 +39,10 @@ fn start_origin() -> std::net::SocketAddr {
         runtime.block_on(async {
             let socket = tokio::net::TcpSocket::new_v4().unwrap();
             socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
-            // As much as is sent in one piece. Without a limit the kernel takes some megabytes for each of 2,000 connections,
-            // and the proxy has to wait for responses as long as this fills them.
+            // Limit the send buffer to what the origin writes at once. Otherwise the kernel takes some megabytes for
+            // each of 2,000 connections, and responses are delayed while the origin fills those buffers.
             socket.set_send_buffer_size(32 * 1024).unwrap();
-            // All connections of a test arrive at once.
+            // Use a large backlog, because all connections of a test arrive at once.
             let listener = socket.listen(4096).unwrap();
             started.send(listener.local_addr().unwrap()).unwrap();
             let crowd = Arc::new(tokio::sync::Barrier::new(CROWD));
@@ -59,7 +59,7 @@ fn start_origin() -> std::net::SocketAddr {
                         crowd.wait().await;
                     }
                     if matches!(&first, b"GET /s" | b"GET /c") {
-                        // Only one request is answered on each connection.
+                        // The origin serves only one request on each connection.
                         let connection = if &first == b"GET /s" { "close" } else { "keep-alive" };
                         let head =
                             format!("HTTP/1.1 200 OK\r\nContent-Length: 1000\r\nConnection: {connection}\r\n\r\n");
@@ -99,7 +99,7 @@ fn memory_of_each_connection_is_bounded() {
         config.workers = 1;
         // The budget of a machine with 512 MB.
         config.limits.memory = Some(128 << 20);
-        // Without files, all that a stalled client holds is in memory, and nothing is on its way to the disk.
+        // Disable temporary files, so that all data of a stalled client is in memory and none is being written to disk.
         Arc::make_mut(&mut config.temporary_files).size_max = 0;
     });
     let port = proxy.free_port();
@@ -125,7 +125,7 @@ fn memory_of_each_connection_is_bounded() {
         println!("stalled HTTP/1.1 client, upload: {is_upload}: {each} bytes");
         assert!(each < 2 * 64 * 1024, "{each} bytes: more than 64 KiB each way");
     }
-    // The same with HTTP/2, and 100 requests on each connection, the most that are allowed.
+    // Stalled downloads and uploads over HTTP/2, with the maximum of 100 requests on each connection.
     for (is_upload, is_wide) in [(false, true), (false, false), (true, true)] {
         let each = bytes_each(&proxy, short_or_full(8, 20), 100, is_upload, || {
             stalled_http2(http2_connection(&proxy, port, window, is_wide), is_upload, "/", 100, "")
@@ -139,7 +139,8 @@ fn memory_of_each_connection_is_bounded() {
     });
     println!("stalled HTTP/2 client, window 0: {each} bytes");
     assert!(each < 1 << 20, "{each} bytes for a busy connection");
-    // The same with 1.5 MB of cookies. All connections together may keep 32 MB more than the others.
+    // Clients with a window of 0 that each send 1.5 MB of cookies. Together they may hold 32 MB more than without
+    // cookies.
     let cookie = "x".repeat(15_000);
     let each = bytes_each(&proxy, 40, 100, false, || {
         stalled_http2(http2_connection(&proxy, port, 0, true), false, "/short", 100, &cookie)
@@ -151,11 +152,11 @@ fn memory_of_each_connection_is_bounded() {
         stalled_http2(http2_connection(&proxy, port, window, true), false, "/", 1, "")
     });
     println!("1,000 slow HTTP/2 clients: {each} bytes each");
-    // Send buffers are optional memory, which ends at three quarters of the budget.
+    // Send buffers are optional memory, which the proxy grants only up to three quarters of the budget.
     assert!(1000 * each <= 96 << 20, "{each} bytes for each of 1,000 slow clients");
 
-    // Idle connections to backends. They come last, since this origin answers no second request on them. Its own memory for
-    // them counts too.
+    // Idle connections to backends. Measure them last, because this origin serves no second request on them. The result
+    // includes the origin's own memory for them.
     let before = HEAP.allocated();
     let crowd: Vec<TcpStream> = (0..CROWD).map(|_| proxy.connect(port)).collect();
     for mut client in &crowd {
@@ -171,8 +172,8 @@ fn memory_of_each_connection_is_bounded() {
     assert!(each < 10 * 1024, "{each} bytes for an idle connection to a backend");
 }
 
-/// Returns the bytes that each of `count` connections takes when all of its requests have begun, and, but for uploads, all of
-/// its responses.
+/// Opens `count` connections, and returns the heap bytes for each. Measures once all requests have begun, and for
+/// downloads all responses too.
 fn bytes_each(
     proxy: &TestProxy,
     count: usize,

@@ -1,5 +1,5 @@
-//! The memory and processor time that the offers of one key take on a balancer. The test measures the heap of its whole
-//! process, so it is a test program of its own.
+//! The memory and CPU time that the offers of one backend key cost a balancer. The test measures the heap of its whole
+//! process, so it is a separate test binary.
 #![allow(clippy::print_stdout, clippy::print_stderr)]
 
 use std::alloc::System;
@@ -24,16 +24,18 @@ use support::{promise, short_or_full};
 #[global_allocator]
 static HEAP: Cap<System> = Cap::new(System, usize::MAX);
 
-/// The most that one key may add to a balancer.
+/// The most memory that the offers of one backend key may add to a balancer.
 const BYTES_MAX: usize = 16_000_000;
-/// The most processor time for the next pools and the next file, in a debug build. The slowest test takes 7 s at 2 GHz.
+/// The most CPU time for computing the next pools and rendering the next file, in a debug build. The slowest test takes
+/// 7 s at 2 GHz.
 const TIME_MAX: Duration = Duration::from_secs(10);
 /// The number of runs of one key that a balancer remembers.
 const RUNS_MAX: u64 = 4;
 
-/// Returns the result of `work`, and the most memory that it had at one time.
+/// Returns the result of `work`, and its peak memory use in bytes.
 fn peak<T>(work: impl FnOnce() -> T) -> (T, usize) {
-    // The allocator cannot forget its last peak, so this fills the heap up to it. No page of it is touched.
+    // The allocator's peak cannot be reset, so allocate ballast up to that peak. The pages of the ballast are never
+    // touched.
     let ballast = std::hint::black_box(Vec::<u8>::with_capacity(HEAP.max_allocated() - HEAP.allocated()));
     let before = HEAP.max_allocated();
     let result = work();
@@ -47,7 +49,7 @@ fn alone() -> impl Drop {
     LOCK.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// The form of some applications.
+/// Parameters from which a test generates applications.
 #[derive(Debug, Clone, Default)]
 struct Shape {
     apps: usize,
@@ -114,7 +116,7 @@ fn shape() -> impl Strategy<Value = Shape> {
 }
 
 impl Values {
-    /// Returns a rule with these values. Those of rules with another `number` differ.
+    /// Returns a rule with these numbers and sizes of values. Rules with different `number`s get different values.
     fn rule(self, path: PathPrefix, number: usize) -> Rule {
         const HASH: &str = "$2b$04$abcdefghijklmnopqrstuuabcdefghijklmnopqrstuvwxyz01234";
         let header = |at| FixedHeader::new(&format!("h{at}"), &format!("{number}{}", "v".repeat(self.header_bytes)));
@@ -238,7 +240,7 @@ impl Balancer {
         let roster = Roster { cluster: "test".parse().unwrap(), me: NodeId(0), members };
         let next = self.pools.next(&roster, &self.inputs, self.now);
         assert!(next.refused.iter().all(|refused| refused.node != NodeId(1)));
-        // The last pools stay in use meanwhile.
+        // Render before the previous pools are dropped, because a real balancer still uses them meanwhile.
         let text = self.generator.as_ref().map(|generator| generator.render(&next).unwrap());
         assert!(text.as_ref().is_none_or(|text| text.contains("shop.test") && text.contains("10.0.0.7:8080")));
         self.pools = next;
@@ -246,7 +248,8 @@ impl Balancer {
     }
 }
 
-/// Lets the key have `runs` at a time, which change their offers `changes` times. Returns the memory that this has added.
+/// Offers applications of these shapes from `runs` simultaneous runs of one key, and changes each offer `changes`
+/// times. Returns the peak memory that this adds, in bytes.
 fn cost(shapes: &[Shape], template: Option<TemplateSource>, runs: u64, changes: u64) -> usize {
     let mut balancer = Balancer::new(template);
     balancer.follow(&[]);
@@ -269,7 +272,7 @@ fn templates() -> impl Strategy<Value = Option<TemplateSource>> {
 fn random_offers_of_one_key_take_at_most_16_mb() {
     let _alone = alone();
     let cases = ProptestConfig { failure_persistence: None, max_shrink_iters: 40, ..ProptestConfig::default() };
-    // Only the long tier looks for new failures.
+    // Only `tests/run long` uses new seeds to look for new failures.
     let seed = support::test_seed();
     let cases = ProptestConfig {
         cases: short_or_full(support::quick_or_usual(2, 24), 600),
@@ -298,7 +301,7 @@ fn changing_routes_take_at_most_16_mb() {
     }
 }
 
-/// Each route has its own copy of the list.
+/// Each route has its own copy of the list of clients, which multiplies the cost of a long list.
 #[test]
 fn long_lists_of_clients_take_at_most_16_mb() {
     let _alone = alone();
@@ -332,8 +335,8 @@ fn ready(apps: impl IntoIterator<Item = App>) -> Offer {
     offer
 }
 
-/// Lets the key have one run for each offer. Checks the memory and the processor time that this takes.
-/// Returns whether the budget has refused an application.
+/// Publishes each offer from its own run of one key. Checks the memory and the CPU time that this takes. Returns
+/// whether the budget has rejected an application.
 fn exceeds_budget(template: Option<TemplateSource>, offers: impl IntoIterator<Item = Offer>) -> bool {
     let processor_time = || Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).unwrap();
     let runs: Vec<_> = (0..).zip(offers).map(|(run, offer)| run_of_evil(run, offer)).collect();
@@ -345,7 +348,7 @@ fn exceeds_budget(template: Option<TemplateSource>, offers: impl IntoIterator<It
     balancer.pools.refused.iter().any(|refused| refused.reason.contains("MiB on the balancer"))
 }
 
-/// All these rules are merged into one table, for each spelling of the path.
+/// The rules of all applications on one route are merged into one table, once for each spelling of the path.
 #[test]
 #[ignore = "slow: 4 s of processor time"]
 fn many_rules_for_one_route_are_cheap() {
@@ -355,7 +358,7 @@ fn many_rules_for_one_route_are_cheap() {
     assert!(exceeds_budget(None, (0..RUNS_MAX).map(|run| offer(&shapes, &format!("r{run}")))));
 }
 
-/// The budget comes before the check that refuses such a list.
+/// The budget is computed before the validation that rejects such a long list, so the computation must be cheap too.
 #[test]
 fn long_lists_of_extensions_are_cheap() {
     let _alone = alone();
@@ -368,7 +371,7 @@ fn long_lists_of_extensions_are_cheap() {
     assert!(exceeds_budget(None, (0..RUNS_MAX).map(run)));
 }
 
-/// Each entry of a table has the timeout of each backend.
+/// Each entry of a route's rule table stores the timeout of each backend, so the cost grows with rules times backends.
 #[test]
 fn many_timeouts_for_one_route_are_cheap() {
     let _alone = alone();
@@ -382,7 +385,7 @@ fn many_timeouts_for_one_route_are_cheap() {
     assert!(exceeds_budget(None, (0..4).map(|run| ready((0..256).map(|at| app(run * 256 + at))))));
 }
 
-/// Each pool with such weights has a long schedule for round robin.
+/// Each pool with large, unequal weights needs a long round-robin schedule.
 #[test]
 fn unequal_weights_are_cheap() {
     let _alone = alone();
@@ -411,7 +414,8 @@ fn many_hosts_below_a_wildcard_are_cheap() {
     assert!(!exceeds_budget(Some(TemplateSource::Nginx), [ready(wildcards_with_long_rules().chain([hosts]))]));
 }
 
-/// An application for `/` would hide the wildcard's routes from its hosts. This one is refused for its foreign domain.
+/// An application for `/` would hide the wildcard's routes from its hosts. The one in this test is rejected for its
+/// foreign domain, so it hides nothing.
 #[test]
 fn hosts_of_a_refused_application_are_cheap() {
     let _alone = alone();
@@ -454,7 +458,8 @@ fn ordinary_offers_are_accepted() {
     for apps in [vec![ordinary("web", &domains(900))], each(15, ordinary), each(APPS_MAX, plain), with_wildcard] {
         for template in [None, Some(TemplateSource::Nginx), Some(TemplateSource::Haproxy)] {
             let offer = ready(apps.clone());
-            // After a restart, the balancer still has the run before.
+            // After a backend restarts, the balancer still remembers its previous run, so both runs must fit into the
+            // budget.
             let (runs, mut balancer) = ([0, 1].map(|run| run_of_evil(run, offer.clone())), Balancer::new(template));
             balancer.follow(&runs);
             assert_eq!(balancer.pools.refused, [], "{} applications", apps.len());
@@ -475,7 +480,7 @@ fn number_that_nginx_cannot_read_is_refused() {
     assert!(!file.contains(&u64::MAX.to_string()) && balancer.pools.refused.len() == 1);
 }
 
-/// Each of these keys stays within its budget.
+/// Each of the 70 keys stays within its own budget, but their sum is large.
 #[test]
 #[ignore = "slow: 22 s of processor time"]
 fn file_is_written_although_many_keys_add_up() {

@@ -191,7 +191,7 @@ fn measure(proxy: &str, fault: &Fault) -> anyhow::Result<Account> {
         ensure!(started.elapsed() < Duration::from_secs(20), "it does not answer: {}", log());
         thread::sleep(Duration::from_millis(50));
     }
-    // Some proxies send nothing to applications before their second health check.
+    // Wait, because some proxies send no requests to an application before its second health check.
     pause(2);
     let traffic = Traffic::start(&[listen], (fault.load)());
     pause(1);

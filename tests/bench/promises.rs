@@ -1,4 +1,4 @@
-//! Checks every promise about time, memory and processor use, and fails if one is broken.
+//! Checks every promise about time, memory and CPU use, and fails if one is broken.
 //!
 //! ```text
 //! tests/run promises [NAME...]
@@ -8,7 +8,7 @@
 //! `support::promise`. Tests in `tests/e2e` measure the program that the packages install. The others measure a debug build in
 //! their own process, which is slower.
 //!
-//! Six tests run side by side, and can disturb each other. So a test with a broken promise is measured once more, alone,
+//! Six tests run in parallel, and can disturb each other. So a test with a broken promise is measured once more, alone,
 //! and that run counts. The report shows both runs. A test that fails is not run again.
 #![allow(clippy::print_stdout, clippy::print_stderr)]
 

@@ -49,7 +49,7 @@ pub fn start(name: &str, directory: &Path, listen: SocketAddr, backends: &[u16])
         _ => anyhow::bail!("no configuration for {name}"),
     };
     let log = fs::File::create(directory.join("log"))?;
-    // With setpriv, the proxy ends with this process.
+    // setpriv makes the kernel kill the proxy when this process exits.
     let mut command = Command::new("setpriv");
     command.args(["--pdeathsig", "KILL"]).arg(find(name).map_err(anyhow::Error::msg)?).args(arguments);
     command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);

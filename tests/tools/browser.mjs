@@ -86,7 +86,7 @@ function serve() {
     socket.on("message", (message, isBinary) => socket.send(message, { binary: isBinary }));
   });
   server.listen(0, "127.0.0.1", () => console.log(server.address().port));
-  // The site ends with the process that started it.
+  // The site exits when the process that started it closes the standard input.
   process.stdin.on("end", () => process.exit()).resume();
 }
 
@@ -159,7 +159,7 @@ async function use(uploadBytes) {
   const run = async (name) => {
     results[name] = await parts[name]().catch((error) => String(error));
   };
-  // All others take place while the stream of events is open.
+  // All other parts run while the event stream is open.
   const [events, ...others] = Object.keys(parts);
   const inTurn = async () => {
     for (const name of others) await run(name);

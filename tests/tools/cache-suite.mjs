@@ -1,6 +1,7 @@
 // Runs the public suite http-tests/cache-tests against a balancer on loopback: `node cache-suite.mjs PROGRAM CHECKOUT`.
 //
-// Run `npm install --omit=dev` in the checkout first. Ends with 1 if fewer than 120 required tests pass, or if a miss has no reason.
+// Run `npm install --omit=dev` in the checkout first. Exits with status 1 if fewer than 120 required tests pass, or if
+// a miss has no reason.
 
 import { execFileSync, spawn } from "node:child_process";
 import { mkdtempSync, rmSync, writeFileSync } from "node:fs";

@@ -7,7 +7,7 @@ SERVER and SCRIMP are the programs. Each seed gives one configuration and its re
 - With status 0, backend, path, status and headers must agree, except for the differences that `scrimp migrate` always lists.
 - With any status, scrimp must not pass on a request that the original refuses.
 
-A failure is shrunk, and ends the run with status 1. The last line of a good run has the counts. The servers use fixed ports
+A failure is shrunk, and the exit status is 1. The last line of a good run has the counts. The servers use fixed ports
 and a mount at /etc/scrimp, so run this in namespaces of its own.
 """
 
@@ -30,7 +30,7 @@ KIND, SERVER, SCRIMP = sys.argv[1:4]
 DIRECTORY = Path(tempfile.mkdtemp())
 # The configurations that one process of scrimp serves, each at a port of its own.
 BATCH = 20
-# The body of a configured 404 or 405. Its length tells them from the answers for files, also for HEAD.
+# The body of a configured 404 or 405. Its length distinguishes these from the responses for files, even for HEAD.
 REFUSAL = "refused"
 ERRORS, NO_INDEX = DIRECTORY / "nginx-errors", "x-no-index"
 # A body with each escape of nginx, and with backslashes that stay.
@@ -172,7 +172,7 @@ def nginx_command(name, text):
 
 
 def run_nginx(configs):
-    """Returns the input of `scrimp migrate` and the answers for each configuration, or None if nginx refuses it."""
+    """Returns the input of `scrimp migrate` and the responses for each configuration, or None if nginx refuses it."""
     results = []
     for config in configs:
         text = nginx_text(config)
@@ -341,7 +341,7 @@ def normalized(target):
 
 
 def summary(request, answer, port):
-    """Returns the parts of an answer that must agree."""
+    """Returns the parts of a response that must agree."""
     status, headers, body = answer
     if status == 0 or status >= 400:
         return (status,)
@@ -355,7 +355,7 @@ def summary(request, answer, port):
 
 
 def is_listed_difference(request, old, new, text):
-    """Whether the answers differ in a way that `scrimp migrate` always lists."""
+    """Whether the responses differ in a way that `scrimp migrate` always lists."""
     path = request.path.partition("?")[0]
     is_passed = "x-seen-by" in old[1] or "x-seen-by" in new[1]
     other_spelling = path.rstrip("/") if path.endswith("/") else path + "/"
@@ -431,7 +431,7 @@ def migrate(text):
 
 
 def run_scrimp(configs, outputs):
-    """Returns the answers for each configuration. A backend beside the balancer serves the files."""
+    """Returns the responses for each configuration. A backend alongside the balancer serves the files."""
     served, files, ports = "", "", []
     for config, output in zip(configs, outputs):
         output = re.sub(r'(?m)^(# )?name = "', rf'\g<0>c{config.port}-', output)

@@ -1,7 +1,7 @@
 """A Django site in one file, for tests/support/django.rs.
 
-    /up          answers 200 at once
-    any other    waits for ?seconds=N, and answers with the length of the request's body
+    /up          responds with 200 at once
+    any other    waits for ?seconds=N, and responds with the length of the request's body
 
 Each request but /up is noted in the file REQUESTS when it begins.
 """

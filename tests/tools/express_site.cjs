@@ -1,6 +1,6 @@
 // Express applications and their clients. NODE_PATH must name the modules that `tests/install` has installed.
 //
-//   ntlm PORT        answers with the name of the user whom NTLM has authenticated
+//   ntlm PORT        responds with the name of the user whom NTLM has authenticated
 //   socket.io PORT   a socket.io server that sends its port to each client
 //   client URL ADDRESS...   connects once for each address, as a proxy in front would. Prints the ports, or "failed".
 

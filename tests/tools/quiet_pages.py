@@ -8,7 +8,7 @@ The working directory is a release. Its file `fault` is read at each request:
     login              /cart fails for a visitor with a cookie
     removed            /cart is not found
     redirect           / redirects to /broken
-    starting           all pages answer 503 for 4 s from the first request
+    starting           all pages respond with 503 for 4 s from the first request
     websocket          Express fails each WebSocket handshake
     hosts              Django has a wrong ALLOWED_HOSTS
 

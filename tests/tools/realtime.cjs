@@ -1,6 +1,6 @@
 // Both ends of WebSockets, with the libraries ws and socket.io.
 //
-//   realtime.cjs serve PORT NAME     answers requests with NAME, and sends NAME to each new socket
+//   realtime.cjs serve PORT NAME     responds to requests with NAME, and sends NAME to each new socket
 //   realtime.cjs ws HOST:PORT        prints "open NAME" and "close CODE", and connects again at once
 //   realtime.cjs socket.io HOST:PORT the same with the reason of socket.io, which connects again by itself
 const http = require("http");

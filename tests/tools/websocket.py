@@ -21,7 +21,7 @@ async def serve_one(socket):
 
 
 async def echo(socket):
-    """Echoes; what begins with "close" is carried out, and /pieces sends fragments."""
+    """Echoes each message, at /pieces in fragments. The message "close CODE REASON" closes the connection."""
     async for message in socket:
         if isinstance(message, str) and message.startswith("close "):
             _, code, reason = message.split(" ", 2)
@@ -63,7 +63,7 @@ async def client(url):
                 assert await socket.recv() == b"".join(bytes([byte]) * 1000 for byte in range(50))
                 await (await socket.ping(b"how are you?"))
                 passed += 2
-    # Many at once, each way, without waiting for an answer.
+    # Send many messages at once in both directions, without waiting for replies.
     async with connect(url + "/", max_size=LIMIT) as socket:
         sent = [os.urandom(1 + at * 37 % 5000) for at in range(1000)]
 
@@ -76,7 +76,7 @@ async def client(url):
             assert await socket.recv() == message
         await sending
         passed += 1
-    # Who closes, and with what, is told to the other side as it is.
+    # The close code and the reason must reach the other side unchanged.
     for code, reason in ((1000, ""), (1000, "bye"), (1001, "away"), (1011, "ä" * 60), (3000, "x"), (4999, "r" * 123)):
         async with connect(url + "/") as socket:
             await socket.send(f"close {code} {reason}")

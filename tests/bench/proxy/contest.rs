@@ -21,9 +21,9 @@ pub const BEST_PEER: &str = "best peer";
 /// The unit of a row's values. Less is better, except for `Bytes`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Unit {
-    /// Processor time for one unit of work with this name, in µs.
+    /// CPU time for one unit of work with this name, in µs.
     Time(&'static str),
-    /// GB per second of processor time.
+    /// GB per second of CPU time.
     Bytes,
     /// 99th percentile of the latency in µs.
     P99,
@@ -257,7 +257,7 @@ impl Bench {
         let verdicts: Vec<Verdict> = verdicts.collect();
         verdicts.iter().for_each(|verdict| println!("  {verdict}"));
         let is_missed = verdicts.iter().any(|verdict| verdict.is_met == Some(false));
-        // If a goal is missed, tell at least whether scrimp is worse than nginx.
+        // If a goal is missed, report at least whether scrimp is worse than nginx.
         if let (true, Some([low, ratio, high])) = (is_missed, ratios.get("nginx")) {
             let (is_worse, may_be_equal) =
                 if unit == Unit::Bytes { (*ratio < 1.0, *high >= 1.0) } else { (*ratio > 1.0, *low <= 1.0) };

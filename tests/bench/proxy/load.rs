@@ -193,8 +193,8 @@ impl Client {
         self.stream.get_mut().write_all(request(path, false).as_bytes())
     }
 
-    /// Reads the head of the next response. Returns the origin that it names, and the length of the body, which
-    /// follows.
+    /// Reads the head of the next response. Returns the name of the origin that sent it, and the length of the body,
+    /// which follows.
     pub fn head(&mut self) -> anyhow::Result<(String, u64)> {
         let (mut origin, mut length) = (String::new(), 0);
         self.next_line()?;
@@ -218,7 +218,7 @@ impl Client {
         Ok(())
     }
 
-    /// Reads the next response with its body, and returns the origin that it names.
+    /// Reads the next response with its body, and returns the name of the origin that sent it.
     pub fn answer(&mut self) -> anyhow::Result<String> {
         let (origin, length) = self.head()?;
         io::copy(&mut (&mut self.stream).take(length), &mut io::sink())?;
@@ -251,7 +251,7 @@ fn clients(
     Ok(Outcome::of(latencies, bytes, began.elapsed()))
 }
 
-/// One connection of a load at a rate.
+/// One connection of a load with a fixed request rate.
 struct Paced {
     client: Client,
     /// Time at which the next request is due.
@@ -334,7 +334,7 @@ pub fn bulk(address: SocketAddr, connections: usize, time: Duration) -> anyhow::
 pub fn tls(certificate: &[u8], resumes: bool) -> anyhow::Result<Arc<ClientConfig>> {
     let mut roots = RootCertStore::empty();
     roots.add(CertificateDer::from(certificate.to_vec()))?;
-    // Only some proxies have a post-quantum key exchange, which takes more work.
+    // Leave out the post-quantum key exchange: it takes more work, and only some proxies support it.
     let provider = Arc::new(CryptoProvider {
         cipher_suites: vec![aws_lc_rs::cipher_suite::TLS13_AES_128_GCM_SHA256],
         kx_groups: vec![aws_lc_rs::kx_group::X25519],
@@ -416,7 +416,7 @@ pub fn handshakes_at_rate(
     })
 }
 
-/// Sends a datagram and waits for the answer.
+/// Sends a datagram and waits for the reply.
 pub fn datagram(socket: &UdpSocket) -> io::Result<()> {
     let mut buffer = [0; 128];
     socket.send(&[7; 64])?;

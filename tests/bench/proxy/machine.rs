@@ -9,7 +9,7 @@ use rustix::thread::{CpuSet, sched_getaffinity};
 
 const DESCRIPTORS: u64 = 65_536;
 
-/// The use of the cores on which this process may run.
+/// The assignment of the available CPU cores to the proxies and the load.
 #[derive(Debug, Clone, Copy)]
 pub struct Cores {
     /// For the worker of each proxy.
@@ -41,9 +41,9 @@ pub fn raise_descriptors() -> u64 {
     getrlimit(Resource::Nofile).current.unwrap_or(DESCRIPTORS)
 }
 
-/// High scheduling priority, so that other programs of the machine do not disturb the measurement. Kernels with
-/// autogroup scheduling share the processor among sessions first, so the priority of the session is raised too, until
-/// the drop.
+/// A guard for high scheduling priority, so that other programs of the machine do not disturb the measurement. Kernels
+/// with autogroup scheduling share the CPU among sessions first, so the session's priority is raised too, until the
+/// guard is dropped.
 pub struct Priority;
 
 impl Priority {
@@ -63,7 +63,7 @@ impl Drop for Priority {
     }
 }
 
-/// Describes the machine: processor, cores, memory, kernel and load.
+/// Describes the machine: CPU, cores, memory, kernel and load.
 pub fn describe() -> String {
     let read = |path: &str| fs::read_to_string(Path::new(path)).unwrap_or_default();
     let cpu = read("/proc/cpuinfo");

@@ -1,4 +1,4 @@
-//! Benchmark of the proxy: the processor time and memory that it needs, compared with nginx, HAProxy and, if installed,
+//! Benchmark of the proxy: the CPU time and memory that it needs, compared with nginx, HAProxy and, if installed,
 //! a current nginx, Envoy and Caddy. `deploy/docs/performance.md` has the set-up and the results.
 //!
 //! ```text
@@ -247,7 +247,7 @@ fn run(mut options: Options) -> anyhow::Result<bool> {
 fn static_program() -> anyhow::Result<PathBuf> {
     println!("compiling the static program; --scrimp PATH measures another one");
     let mut command = Command::new(Path::new(env!("CARGO_MANIFEST_DIR")).join("deploy/packages/build"));
-    // Build scripts that watch these variables of `cargo bench` would run again.
+    // Remove the variables that `cargo bench` has set. Otherwise, build scripts that watch them would run again.
     for (name, _) in
         std::env::vars().filter(|(name, _)| name.starts_with("CARGO_PKG_") || name.starts_with("CARGO_MANIFEST_"))
     {

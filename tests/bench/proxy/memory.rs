@@ -20,7 +20,8 @@ const STORMS: usize = 3;
 impl Bench {
     /// Measures new processes, because those of the other rows hold memory from their loads.
     pub fn memory(&mut self) -> anyhow::Result<()> {
-        // scrimp keeps descriptors in reserve: with 20,000 it takes 7,266 clients, and closes further ones.
+        // Limit the clients to 36 % of the file descriptors, because scrimp keeps some in reserve: with 20,000 it
+        // accepts 7,266 clients, and closes further ones.
         let storm_clients = STORM_CLIENTS.min(self.setup.descriptors as usize * 36 / 100);
         ensure!(
             storm_clients >= IDLE_CLIENTS,
@@ -81,7 +82,7 @@ struct Footprint {
     idle: u64,
     /// With [`IDLE_CLIENTS`] idle clients.
     busy: u64,
-    /// After these clients have gone.
+    /// After the idle clients have disconnected.
     after: u64,
     /// After each of the storms.
     storms: Vec<u64>,
@@ -108,7 +109,8 @@ impl Footprint {
         };
         let p99_beside = p99()?;
         drop(clients);
-        // The lowest value, until there has been none that is 1 MiB lower for 12 s: some proxies release memory late.
+        // Returns the lowest memory use. Some proxies release memory late, so sample until it has not dropped by 1 MiB
+        // for 12 s.
         let lowest = || {
             let (mut least, mut since) = (peer.tree.memory_bytes(), Instant::now());
             while since.elapsed() < Duration::from_secs(12) {

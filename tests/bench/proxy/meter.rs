@@ -1,4 +1,4 @@
-//! Measures the processor time and the memory of a process and its descendants.
+//! Measures the CPU time and the memory of a process and its descendants.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -11,12 +11,12 @@ const TICK: Duration = Duration::from_millis(10);
 #[derive(Debug, Clone, Default)]
 pub struct Tree(Vec<u32>);
 
-/// Processor time so far.
+/// The CPU time that a process tree has used so far.
 #[derive(Debug, Default)]
 pub struct Spent {
     /// Nanoseconds of each thread that still runs, by process and thread id.
     threads: BTreeMap<(u32, u32), u64>,
-    /// Ticks of all processes. These include threads that have ended.
+    /// Ticks of all processes. These include threads that have exited.
     user_ticks: u64,
     kernel_ticks: u64,
 }
@@ -74,18 +74,18 @@ impl Tree {
 }
 
 impl Spent {
-    /// Returns the processor time since an earlier measurement.
+    /// Returns the CPU time since an earlier measurement.
     pub fn since(&self, earlier: &Self) -> Duration {
         let of_thread =
             |(id, now): (&(u32, u32), &u64)| now.saturating_sub(earlier.threads.get(id).copied().unwrap_or(0));
         let exact = Duration::from_nanos(self.threads.iter().map(of_thread).sum());
-        // The nanoseconds of a thread are lost when it ends, its ticks are not. So the ticks are the lower limit.
+        // The nanoseconds of a thread are lost when it exits, but its ticks are not. So use the ticks as a lower bound.
         let (user, kernel) = self.ticks_since(earlier);
         let ticks = TICK * u32::try_from(user + kernel).unwrap_or(u32::MAX);
         exact.max(ticks.saturating_sub(TICK * 2))
     }
 
-    /// Returns the kernel's share of the processor time since an earlier measurement, from 0 to 1.
+    /// Returns the kernel's share of the CPU time since an earlier measurement, from 0 to 1.
     pub fn kernel_share_since(&self, earlier: &Self) -> f64 {
         let (user, kernel) = self.ticks_since(earlier);
         kernel as f64 / (user + kernel) as f64

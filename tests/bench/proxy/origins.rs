@@ -37,7 +37,7 @@ impl Origins {
         fs::File::create(own.join("bulk"))?.set_len(BULK_BYTES)?;
         fs::create_dir(own.join("site"))?;
         for file in [SMALL, PAGE, IMAGE] {
-            // Compression would shrink this content, so it would be noticed.
+            // Use compressible content, so that the benchmark notices if a proxy compresses it.
             fs::write(own.join(&file.path[1..]), "x".repeat(file.bytes as usize))?;
         }
         let addresses: Vec<SocketAddr> = (0..ORIGINS).map(|_| free_address()).collect();

@@ -40,8 +40,8 @@ impl Bench {
             let few = median(samples.iter().map(|(few, _)| *few).collect());
             let many = median(samples.iter().map(|(_, many)| *many).collect());
             println!("  {name:20} {few:>8.0} {many:>8.0} {:>8.2}", many / few);
-            // The larger pool does not fit into the processor's caches, so picking may take a little longer. It must
-            // not look at all backends.
+            // The larger pool does not fit into the CPU caches, so picking may take a little longer. It must not scan
+            // all backends.
             self.judge(&format!("Picking with {name}: 10,000 backends, more than 3"), many - few, PICK_MORE_NS, "ns");
         }
         Ok(())
@@ -79,7 +79,7 @@ impl Bench {
     }
 }
 
-/// Returns whether the code in this process is worth measuring, and says so if it is not.
+/// Returns whether this process is an optimized build, and prints a note if it is not.
 pub fn is_optimized() -> bool {
     if cfg!(debug_assertions) {
         println!("  left out: measuring inside the benchmark needs an optimized build of it");

@@ -56,7 +56,7 @@ pub struct Peer {
     pub tree: Tree,
     listeners: BTreeMap<Listener, SocketAddr>,
     directory: PathBuf,
-    /// The proxy, and before it scrimp's backends, because processes are stopped in this order.
+    /// scrimp's backends, followed by the proxy. The processes are stopped in this order.
     _processes: Vec<Process>,
 }
 
@@ -155,7 +155,7 @@ impl Kind {
         Ok(program)
     }
 
-    /// Asks the program for its version, such as `1.22.1`.
+    /// Returns the version that the program reports, such as `1.22.1`.
     pub fn version(&self, program: &Path) -> anyhow::Result<String> {
         let argument = match self {
             Self::Nginx | Self::NginxCurrent | Self::Haproxy => "-v",
@@ -170,7 +170,7 @@ impl Kind {
         version.map(str::to_owned).with_context(|| format!("{} names no version: {text}", program.display()))
     }
 
-    /// Starts the proxy and waits until every origin answers through it.
+    /// Starts the proxy and waits until every origin responds through it.
     pub fn start(&self, setup: &Setup, profile: Profile) -> anyhow::Result<Peer> {
         let directory = tempfile::tempdir_in(&setup.directory)?.keep();
         let both = [setup.cores.proxy, setup.cores.second];
@@ -498,7 +498,7 @@ impl Start<'_> {
         Process::start(&self.program, arguments, self.cores, &self.directory.join("log"))
     }
 
-    /// Sends one request, and returns the origin that has answered it.
+    /// Sends one request, and returns the origin that has responded.
     fn ask(&self, listener: Listener, address: SocketAddr) -> anyhow::Result<String> {
         if listener != Listener::Https {
             return Client::connect(address)?.ask("/");
@@ -511,7 +511,7 @@ impl Start<'_> {
         origin.map(str::to_owned).context("the response names no origin")
     }
 
-    /// Waits until every origin has answered through the HTTP, the HTTPS and the TCP listener, as far as the proxy has them.
+    /// Waits until every origin has responded through each of the HTTP, HTTPS and TCP listeners that the proxy has.
     fn ready(
         &self,
         mut processes: Vec<Process>,

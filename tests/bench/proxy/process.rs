@@ -57,7 +57,7 @@ impl Drop for Process {
     fn drop(&mut self) {
         let began = Instant::now();
         let _ = kill_process(Pid::from_child(&self.child), Signal::TERM);
-        // For `deploy/packages/build --train`, scrimp writes its counts when it ends.
+        // Allow more time for `deploy/packages/build --train`, where scrimp writes its profile data as it exits.
         let limit = Duration::from_secs(if std::env::var_os("LLVM_PROFILE_FILE").is_some() { 20 } else { 1 });
         while began.elapsed() < limit {
             if !matches!(self.child.try_wait(), Ok(None)) {

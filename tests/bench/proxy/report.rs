@@ -58,7 +58,7 @@ impl fmt::Display for Verdict {
 }
 
 impl Report {
-    /// Returns lines that name the date, the machine and the versions.
+    /// Returns one line each for the date, the machine and the versions.
     pub fn circumstances(&self) -> [String; 3] {
         let versions: Vec<String> = self.versions.iter().map(|(name, version)| format!("{name} {version}")).collect();
         [format!("{}, {}", self.date, self.samples), self.machine.clone(), versions.join(", ")]

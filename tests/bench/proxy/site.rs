@@ -13,7 +13,7 @@ use crate::peers::{Listener, Profile};
 /// Number of new visitors that connect at once.
 const VISITORS: usize = 800;
 const COOKIE_BYTES: usize = 300;
-/// Headers as Chromium sends them. The cookie is the ninth.
+/// Request headers as Chromium sends them. The cookie is added separately.
 const HEADERS: [&str; 8] = [
     "user-agent: Mozilla/5.0 (X11; Linux x86_64) AppleWebKit/537.36 (KHTML, like Gecko) Chrome/140.0.0.0 Safari/537.36",
     "accept: text/html,application/xhtml+xml,application/xml;q=0.9,image/avif,image/webp,image/apng,*/*;q=0.8",
@@ -25,7 +25,7 @@ const HEADERS: [&str; 8] = [
     "sec-fetch-site: same-origin",
 ];
 
-/// Browsers that ask for one file again and again.
+/// Browsers that request one file again and again.
 struct Browsers {
     file: File,
     alpn: Alpn,

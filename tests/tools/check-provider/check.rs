@@ -14,10 +14,11 @@ use scrimp_provider::floating::{FloatingIp, FloatingProvider, FloatingSettings, 
 use scrimp_provider::{ErrorKind, ProviderError};
 use tokio::time::{Instant, sleep};
 
-/// Time in which a read must show a write.
+/// The time within which a write must become visible to reads.
 const DEADLINE: Duration = Duration::from_secs(90);
 
-/// Checks the provider in a configuration file, if `input` confirms the plan. When `stop` ends, the cleanup begins.
+/// Checks the provider in a configuration file, if `input` confirms the plan. When `stop` completes, the cleanup
+/// begins.
 pub(crate) async fn run(file: &Path, input: impl BufRead, stop: impl Future<Output = ()>) -> Result<()> {
     let (flags, env) = (Common { config: Some(file.to_owned()), ..Common::default() }, |_: &str| None);
     let config = scrimp_config::load(&Sources::new(&flags, &env), Purpose::Inspect)?;
@@ -55,7 +56,8 @@ async fn change<T: PartialEq + Debug>(
     }
 }
 
-/// Runs `steps` to their end, and fails if `stop` has come meanwhile. A cancelled write could arrive after the cleanup.
+/// Runs `steps` to completion, and fails if `stop` has completed meanwhile. The steps are not cancelled, because a
+/// cancelled write could arrive after the cleanup.
 async fn finish(steps: impl Future<Output = Result<()>>, stop: impl Future<Output = ()>) -> Result<()> {
     let mut steps = Box::pin(steps);
     let outcome = tokio::select! {
@@ -139,7 +141,8 @@ async fn check_floating(
     ensure!(!is_program, "a program cannot give the address back: try it with `scrimp drain`");
     let (client, address) = (FloatingIp::new(settings.clone(), config.node.name.clone()), settings.address);
     let holder = async || Ok::<_, ProviderError>(client.holder().await?.map(|holder| holder.machine));
-    // The clients cannot unassign an address, so they could not restore that state.
+    // Require an assigned address: the clients cannot unassign one, so the cleanup could not restore an unassigned
+    // state.
     let first = holder().await?.with_context(|| format!("no server has {address}: assign it to the first one"))?;
     let second = client.own_machine(config.lb.failover.public_addresses.as_deref().unwrap_or_default()).await?;
     ensure!(first != second, "server {} has {address} already: name another in lb.public-addresses", first.0);

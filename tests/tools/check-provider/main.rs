@@ -11,7 +11,8 @@ use tokio::signal::unix::{SignalKind, signal};
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> anyhow::Result<()> {
     let file = std::env::args_os().nth(1).context("name a file with [lb.dns] or [lb.floating-ip]")?;
-    // The handlers begin with the first change. Until then, a signal ends the process.
+    // The signal handlers are installed when `stop` is first polled, at the first change. Until then, a signal kills
+    // the process.
     let stop = async {
         let kinds = [SignalKind::interrupt(), SignalKind::terminate()];
         let [mut interrupt, mut terminate] = kinds.map(|kind| signal(kind).expect("the runtime handles signals"));
