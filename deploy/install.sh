@@ -1,17 +1,17 @@
 #!/bin/sh
 # Installs scrimp on this machine, or upgrades it:
 #   curl -fsSL ADDRESS/install.sh | sudo sh
-# It downloads the package for this distribution and processor, compares its checksum and installs it. It asks nothing,
-# starts nothing and makes no key. `curl … | sh -s -- --dry-run` only says what it would do.
+# It downloads the package for this distribution and CPU, verifies its checksum and installs it. It has no prompts,
+# starts nothing and makes no key. `curl … | sh -s -- --dry-run` only prints what it would do.
 #
-# Take this file from a release: `deploy/packages/build` fills in the next two values. SCRIMP_URL names a copy of the
+# Take this file from a release: `deploy/packages/build` fills in the next two values. SCRIMP_URL selects a mirror of the
 # release at another address.
 set -eu
 url=${SCRIMP_URL:-'@URL@'}
 checksums='@CHECKSUMS@'
 
 main() {
-    # The checksums of a release name files, which have a dot.
+    # Real checksums come with file names, which contain a dot. The placeholder has none.
     case $checksums in *.*) ;; *) fail "this copy has no checksums: take install.sh from a release" ;; esac
     case $url in ?*://?*) ;; *) fail "set SCRIMP_URL to the address of the release" ;; esac
     processor=$(uname -m)
@@ -80,11 +80,11 @@ install_when_unlocked() {
     printf '%s\n' "$output"
 }
 
-# The packages need no other package, so no repository is asked.
+# The packages have no dependencies, so the installation contacts no repository.
 install_package() {
     case $1 in
         *.deb) dpkg --install --force-confold "$1" ;;
-        # The script has compared the checksum, and new versions of rpm refuse packages without a signature of their own.
+        # This script has verified the checksum. Skip the signature, because new versions of rpm reject unsigned packages.
         *.rpm) rpm --upgrade --oldpackage --replacepkgs --nosignature "$1" ;;
         *.apk) apk add --quiet --no-network --allow-untrusted "$1" ;;
         *.gz)
@@ -100,5 +100,5 @@ fail() {
     exit 1
 }
 
-# The last line starts everything, so that half a download does nothing.
+# Nothing runs before this last line, so a truncated download has no effect.
 main "$@"

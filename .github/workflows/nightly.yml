@@ -22,7 +22,7 @@ jobs:
       - name: Allow user namespaces
         run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
       - run: sudo tests/run --container long
-      # The long tier has fixed seeds. These are new each night.
+      # The long tier has fixed seeds. This step uses new seeds each night.
       - run: sudo tests/run --container faults
 
   advisories:

@@ -38,7 +38,7 @@ jobs:
         with:
           path: ${{ matrix.folder }}
           persist-credentials: false
-          # The build counts the commits since the compiler's profile.
+          # Fetch the whole history: the build counts the commits since the last update of the PGO profile.
           fetch-depth: 0
       - run: deploy/packages/release check "$TAG"
         env:
@@ -92,7 +92,7 @@ jobs:
       - name: Make the root folder of ${{ matrix.system }}
         env:
           SYSTEM: ${{ matrix.system }}
-        # A server has curl and useradd, but some images lack them.
+        # Install curl and useradd: a real server has them, but some images lack them.
         run: |
           docker run --name root "$SYSTEM" sh -ec '
             if command -v apt-get; then apt-get -qq update; apt-get -qq install --yes curl; fi

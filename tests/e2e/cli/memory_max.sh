@@ -14,10 +14,10 @@ read -r node web _ <<< "$before"
 if grep -qw memory /sys/fs/cgroup/cgroup.controllers; then
     systemctl set-property --runtime scrimp-backend MemoryMax=300M MemorySwapMax=0
 else
-    # On a computer with version 1 of cgroups, this systemd cannot limit memory. The kernel does the same here.
+    # With cgroups v1, this systemd cannot limit memory, so set the same limit directly in the kernel.
     mount --mkdir -t cgroup -o memory memory /run/memory
     limited=$(mktemp -d /run/memory/scrimp-test.XXXXXX)
-    # The hog starts and ends again and again, so the list of processes can be out of date.
+    # Retry the cleanup: the memory hog keeps restarting, so the list of processes can be out of date.
     trap 'wait_for "xargs -n1 < $limited/cgroup.procs > /run/memory/cgroup.procs; rmdir $limited"' EXIT
     echo 300M > "$limited/memory.limit_in_bytes"
     echo 0 > "$limited/memory.swappiness"

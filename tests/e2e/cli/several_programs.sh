@@ -22,7 +22,7 @@ files=$(find /etc/scrimp -type f | sort)
 ends_with 78 'the site blog exists' scrimp add blog --user blog --directory / -- sleep 100
 ends_with 78 'invited only for' scrimp add other --app other:8000,domain=other.org
 ends_with 78 'no such program' scrimp add other --user blog --directory / -- ./gone
-# Only the launcher notices this, in the check.
+# Only the launcher notices a world-writable directory, when it checks the configuration.
 chmod o+w /run/scrimp-deploy
 ends_with 78 'own user can change' scrimp add other --user blog --directory / -- sleep 100
 chmod o-w /run/scrimp-deploy
@@ -101,7 +101,7 @@ scrimp restart blog
 wait_for '[ "$(journalctl -t blog | grep -c "The blog has stopped")" -gt "$stops" ]'
 
 echo "== a program cannot kill the launcher through one of its threads"
-# The program exits, and leaves a process that shoots at the launcher's threads until that stops it.
+# The program exits, and leaves a child that sends SIGKILL to the launcher's threads until the launcher stops it.
 cat > /srv/blog/shoot.py <<'END'
 import contextlib, os, signal, time
 launcher, end = os.getppid(), time.time() + 3

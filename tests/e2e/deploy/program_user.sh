@@ -44,7 +44,7 @@ directory = "/srv/shop/current"
 environment-file = "/etc/shop.env"
 END
 
-# Beside the cluster key, the program needs a user.
+# On a machine with the cluster key, the program needs a user of its own.
 status=0; scrimp backend 2> /tmp/said || status=$?
 [ $status = 78 ]
 grep 'program.user: this machine is a balancer' /tmp/said
@@ -91,14 +91,14 @@ ln /etc/shop.env /etc/hard.env
 wrong 's|/etc/shop.env|/etc/hard.env|' 'the user shop cannot read /etc/hard.env'
 rm /etc/hard.env
 wrong 's|"./shop"|"false"|' 'the new false exited with status 1'
-# A node that could write the configuration could become any user.
+# The configuration is rejected if the node can write it, because the node could then become any user.
 cp /tmp/right $config
 for part in $config /etc/scrimp; do
     chmod g+w $part
     refused "own user can change $part,"
     chmod g-w $part
 done
-# The same holds for a link in the middle of a chain.
+# A chain of symlinks to the configuration is rejected if the node can replace a link in its middle.
 cp /tmp/right /etc/right.toml
 ln -s ../../../etc/right.toml /var/lib/scrimp-backend/link
 ln -sf /var/lib/scrimp-backend/link $config
@@ -122,7 +122,7 @@ wait_for 'journalctl -t web | grep "shop is in /srv/shop/2"'
 wait_for 'scrimp status --role backend'
 if scrimp status | grep 'has changed'; then exit 1; fi
 
-# Without its launcher, the backend ends, and systemd starts it again.
+# Without its launcher, the backend exits, and systemd starts it again.
 kill -9 "$(pgrep -P "$node")"
 wait_for '[ "$(systemctl show --property NRestarts --value scrimp-backend)" = 1 ] && get true'
 systemctl stop scrimp-backend
@@ -138,7 +138,7 @@ cat /tmp/said
 grep 'got:probed by scrimp-program' /tmp/said
 if grep -E 'got:(of-root|typed)' /tmp/said; then exit 1; fi
 
-# A launcher that was suspended still ends with its backend, and kills the program.
+# A launcher that was suspended still exits with its backend, and kills the program.
 scrimp backend -- sleep 1000 &
 node=$!
 wait_for 'pgrep -u scrimp-program sleep'

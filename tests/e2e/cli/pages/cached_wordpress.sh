@@ -1,4 +1,4 @@
-# Runs on the laptop of guides/cache.md. The administrator and a stranger take turns.
+# Runs on the laptop of guides/cache.md. The administrator and an anonymous visitor take turns.
 . ~/blog/blog.env
 get /wp-login.php -c /tmp/jar -d "log=admin&pwd=$ADMIN_PASSWORD"
 wait_for 'status / > /dev/null; is_hit /'

@@ -1,5 +1,5 @@
-# Runs after fleet.sh, on the backend of guides/php.md. Asks one FPM for a page through `scrimp php` and through nginx, in turns.
-# The last line is the ratio of the processor times. They include FPM, but neither the client nor the database.
+# Runs after fleet.sh, on the backend of guides/php.md. Requests a page from one FPM through `scrimp php` and nginx in turns.
+# The last line is the ratio of the CPU times. They include FPM, but neither the client nor the database.
 root=$(echo /srv/blog/releases/*/public) server=$(pgrep -f '^scrimp php')
 port=$(tr '\0' '\n' < "/proc/$server/environ" | sed -n 's/^PORT=//p')
 cat > /tmp/nginx.conf <<END

@@ -3,7 +3,7 @@ cd ~/blog
 ssh root@10.0.0.11 'echo "<?php echo 1;" > /srv/blog/uploads/x.php'
 for path in /wp-content/uploads/x.php /.user.ini /wp-includes/version.php; do ends_with 22 404 get $path; done
 
-# commit NUMBER: the page /slow.php prints the number from its own file, and later that from another file.
+# commit NUMBER: the page /slow.php prints the number from its own file, and later the number from another file.
 commit() {
     echo "<?php echo $1, ' '; usleep(500000); require \$_SERVER['DOCUMENT_ROOT'] . '/part.php';" > public/slow.php
     echo "$1" > public/part.php
