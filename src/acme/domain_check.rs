@@ -61,8 +61,9 @@ pub(super) async fn has_record(record: &Record) -> bool {
     texts.is_ok_and(|texts| texts.is_ok_and(|texts| record.is_in(&texts)))
 }
 
-/// Runs the domain check on the addresses of a name. With `needs_public`, private addresses get no request. `record`,
-/// if given, must also be in the DNS.
+/// Checks whether each address of a name leads to this cluster, by requesting a made-up HTTP-01 challenge. With
+/// `needs_public` (for a public CA), private addresses get no request. The TXT `record`, if given, must also be in the
+/// DNS.
 pub(super) async fn check_domain(
     name: &CertificateName,
     thumbprint: &str,
@@ -169,8 +170,8 @@ pub(super) async fn check_tls(
     }
     let results = tasks.join_all().await;
 
-    // The worst result counts. But an address that is down fails HTTP and HTTPS alike, so it does not prevent a
-    // redirect.
+    // Use the worst result, but ignore unreachable addresses. An address that is down fails HTTP and HTTPS alike, so it
+    // is no reason against redirecting HTTP to HTTPS.
     let rank = |result: &TlsCheck| match result {
         TlsCheck::Unreachable => 0,
         TlsCheck::Secure => 1,

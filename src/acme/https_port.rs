@@ -27,7 +27,7 @@ pub(super) fn conflict(pools: &Pools) -> Option<Reason> {
     Some(Reason::new(format!("{owner} has port 443")).with_remedy(remedy))
 }
 
-/// Adds the conflict to the report of a name.
+/// Adds to a certificate's `report` that its names get no HTTPS because another application occupies port 443.
 pub(super) fn explain(conflict: &Reason, report: &mut CertificateReport) {
     report.no_redirect = report.expires.map(|_| conflict.to_string());
     conflict.set_cause_of(&format!("{} is served without HTTPS", report.names.join(", ")), report);

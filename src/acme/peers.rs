@@ -37,9 +37,11 @@ impl Reader for Inbox {
         announced.filter(|(node, new)| known_digest(node) != Some(read_with(*new, &keys))).collect()
     }
 
-    /// Fetches the certificates that are missing here, and then records the index.
+    /// Handles `bytes`, the certificate index of the balancer `node`: fetches the listed certificates that this
+    /// balancer lacks, and then stores the index.
     async fn accept(&self, gossip: &Gossip, node: NodeId, bytes: &[u8]) -> Result<(), String> {
-        // Take the fingerprint of the keys first. If they change during the fetches, the index is then read again.
+        // Take the fingerprint of the cluster keys before fetching. If the keys change in the meantime, the stored
+        // digest is outdated, and the index is read again.
         let digest = read_with(digest_of(bytes), &self.key_tags());
         let (index, wanted) = self.read(bytes)?;
 

@@ -15,7 +15,7 @@ use crate::Settings;
 
 const NO_STANDBY: Kind = Kind::new("no-standby", Alerting::Local("failover"));
 
-/// The last other balancer that could take over.
+/// Tracks the standby: the other balancer that was last seen ready, and so could take over if this one fails.
 #[derive(Debug)]
 struct Standby {
     name: Option<NodeName>,
@@ -24,8 +24,9 @@ struct Standby {
 }
 
 impl Standby {
-    /// Returns the time from which the missing standby is a problem. `None` if a standby is ready, or none is known.
-    /// Without a `timeout`, it forgets the last standby.
+    /// Records which other balancer is ready to take over (the standby). If none is ready any more, returns when that
+    /// must be reported as a problem: `timeout` after the last one was lost. Without a `timeout`, returns `None` and
+    /// forgets the last standby.
     fn update(&mut self, others: &[OtherBalancer], timeout: Option<Duration>, now: Instant) -> Option<Instant> {
         let ready = others.iter().find(|other| other.is_ready());
         self.missing_since = ready.is_none().then(|| self.missing_since.unwrap_or(now));

@@ -12,8 +12,8 @@ use crate::workers::Program;
 
 type Report = watch::Sender<Arc<GenerateReport>>;
 
-/// Reports that a file for `pools` is about to be loaded, so that its backends count as in use alongside those of the
-/// current file. Returns the passes of the new file's direct backends.
+/// Reports that nginx or HAProxy is about to load a file for `pools`, so that its backends count as in use in addition
+/// to those of the current file. Returns the credentials of the backends that the new file reaches without the tunnel.
 pub(crate) fn note_loading(report: &Report, pools: &Pools) -> Vec<Arc<Pass>> {
     let direct = pools.endpoints.values().filter(|endpoint| endpoint.tunnel.is_none());
     let mut passes = Vec::new();
@@ -27,8 +27,8 @@ pub(crate) fn note_loading(report: &Report, pools: &Pools) -> Vec<Arc<Pass>> {
     passes
 }
 
-/// Reports that the file with the backends `passes` has replaced all earlier ones. The backends of earlier files count
-/// as in use until the old workers have exited.
+/// Reports that nginx or HAProxy has loaded a new file, which connects directly to the backends with the credentials
+/// `passes`. The backends of earlier files count as in use until the old worker processes have exited.
 pub(crate) fn note_loaded(report: &Report, passes: Vec<Arc<Pass>>, program: &Program) {
     change(report, |DirectBackends { in_file, in_old_workers }| {
         add(in_old_workers, in_file.take().unwrap_or_default());
@@ -49,7 +49,7 @@ pub(crate) fn change(report: &Report, edit: impl FnOnce(&mut DirectBackends)) {
     });
 }
 
-/// Adds those of `more` that `passes` lacks.
+/// Appends the credentials in `more` to `passes`, without duplicates.
 fn add(passes: &mut Vec<Arc<Pass>>, more: impl IntoIterator<Item = Arc<Pass>>) {
     for pass in more {
         if !passes.contains(&pass) {

@@ -33,7 +33,7 @@ const RETRY_FACTOR: u32 = 6;
 /// case the file can use the port.
 const PORT_RETRY_DELAY: Duration = Duration::from_secs(600);
 
-/// Routes that are left out together.
+/// A set of routes that can be left out of the generated file as a unit, if nginx or HAProxy rejects the file.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Group {
     /// The routes that a backend offers.
@@ -231,8 +231,8 @@ pub(crate) struct Check {
     pub(crate) took: Duration,
 }
 
-/// A binary search for the backends that make the check fail. It starts from a file without any suspect backend, adds
-/// them in batches, and splits each batch that fails.
+/// A binary search for the backends whose routes make nginx or HAProxy reject the generated file. It starts from a file
+/// without any backend that could be the cause, adds them in batches, and splits each batch that fails the check.
 pub(crate) struct Search {
     /// The batches that are not in the file yet. The last one is tried next.
     pending: Vec<Vec<Group>>,
@@ -241,7 +241,8 @@ pub(crate) struct Search {
 }
 
 impl Search {
-    /// Begins a search. Returns `None` if no further backend can be left out.
+    /// Begins a search for backends that make the generated file invalid, in addition to those already `found`. Returns
+    /// `None` if no further backend may be left out.
     pub(crate) fn new(pools: &Pools, found: Rejected) -> Option<Self> {
         let mut suspects = Vec::from_iter(&limited_backends(pools) - &found.groups());
         if suspects.is_empty() {
@@ -257,7 +258,8 @@ impl Search {
         let mut search = Self { pending: Vec::new(), checks: 0, found };
         search.split(&suspects);
 
-        // Begin with an empty batch, to verify that the file passes without any of the suspects.
+        // Begin with an empty batch, to verify that the generated file passes its check when all suspected backends are
+        // left out.
         search.pending.push(Vec::new());
         Some(search)
     }
@@ -268,10 +270,11 @@ impl Search {
         Some(later.iter().flatten().cloned().chain(self.found.groups()).collect())
     }
 
-    /// Records the check of the file without [`Search::left_out`]. Returns `None` if the file fails even without any
-    /// suspect backend.
+    /// Records the result of checking a generated file that omits [`Search::left_out`]. Returns `None` if the file
+    /// fails even without any of the suspected backends.
     ///
-    /// After [`CHECKS_MAX`] checks the search stops, and each undecided backend stays out until its own retry.
+    /// After [`CHECKS_MAX`] checks the search stops, and each backend that is still undecided stays out of the file
+    /// until it is retried on its own.
     pub(crate) fn record(mut self, check: &Check) -> Option<Self> {
         let batch = self.pending.pop().unwrap_or_default();
         self.checks += usize::from(!batch.is_empty());
@@ -291,8 +294,8 @@ impl Search {
         Some(self)
     }
 
-    /// Returns what must be left out, or `None` if no route would remain. In that case it is better to keep the last
-    /// good file.
+    /// Returns the backends and ports to leave out of the generated file, or `None` if no route would remain. In that
+    /// case it is better to keep the last good file.
     pub(crate) fn finish(self, pools: &Pools) -> Option<Rejected> {
         (!routes(pools, &self.found.groups()).is_empty()).then_some(self.found)
     }

@@ -1,9 +1,10 @@
 //! The TCP port of a balancer. It has its own thread, so that handshakes never delay the gossip.
 //!
-//! A connection takes a slot until it has got its response, or has become a spare of the tunnel. Connections from the
-//! addresses of members and from unknown addresses have separate slots, so a flood from any number of addresses takes
-//! none from a member. If the slots of one kind are full, the address with the most connections loses its oldest one.
-//! TLS handshakes with unknown addresses are also rate-limited, which limits the CPU time that an attacker can cause.
+//! A connection takes a slot until it has got its response, or has become an idle tunnel connection. Connections from
+//! the addresses of members and from unknown addresses have separate slots, so a flood from any number of addresses
+//! takes none from a member. If the slots of one kind are full, the address with the most connections loses its oldest
+//! one. TLS handshakes with unknown addresses are also rate-limited, which limits the CPU time that an attacker can
+//! cause.
 
 use std::collections::{HashMap, HashSet};
 use std::io;
@@ -111,7 +112,8 @@ struct KnownAddresses {
     roster: watch::Receiver<Arc<Roster>>,
     /// Where the last valid handshake of each member came from. A NAT may use another address for TCP than for UDP.
     proven: HashMap<NodeName, IpAddr>,
-    /// The proven addresses and those in the roster.
+    /// The networks of all members: those from which they have completed a valid handshake, and those of their
+    /// addresses in the roster.
     networks: HashSet<IpAddr>,
 }
 
@@ -147,7 +149,7 @@ struct Outcome {
     /// Whether the connection has one of the slots for members.
     is_member: bool,
     slot: Key<IpAddr>,
-    /// The node that has proven its pass, if any.
+    /// The node that has authenticated itself on the connection, if any.
     node: Option<NodeName>,
 }
 
@@ -229,8 +231,8 @@ impl Listener {
     }
 }
 
-/// Handles one connection. Returns the name in the client's pass, or `None` for a machine with an invitation. With a
-/// `handshake_queue`, waits for its turn before the TLS handshake.
+/// Handles one connection. Returns the node name in the client's credential, or `None` for a new machine that joins
+/// with an invitation. With a `handshake_queue`, waits for its turn before the TLS handshake.
 async fn serve(
     server: &Server,
     stream: TcpStream,

@@ -60,8 +60,8 @@ pub(super) struct Server {
 }
 
 impl Server {
-    /// Handles a TLS connection: hands it to the tunnel, or responds to its request. Returns the name in the client's
-    /// pass.
+    /// Handles a TLS connection: hands it to the tunnel, or responds to its request. Returns the node name in the
+    /// client's credential.
     pub(super) async fn serve_member(&self, stream: TcpStream, from: IpAddr) -> io::Result<NodeName> {
         let mut accepted = tls::accept(stream, &self.access.credentials.get(), &self.access.removals.get()).await?;
         let node = accepted.pass.node.name.clone();

@@ -58,7 +58,8 @@ impl Node {
         self.spawn(forward_seeds(Arc::clone(&self.gossip), found_rx, self.closed.clone()));
         rejoin::start(self, role, is_isolated.clone());
 
-        // Cancel the seeker when this process is replaced. A normal stop would delete the seed object that the new process needs.
+        // When an upgrade replaces this process, cancel the task that accesses the seed stores. A normal stop would
+        // delete this balancer's file in the stores, which the new process needs.
         let stopping = self.stopping.clone();
         let replaced = self.replaced.clone();
         self.spawn(async move {
@@ -87,7 +88,8 @@ impl Node {
         local_rx
     }
 
-    /// Starts to keep this balancer's seed object up to date, and returns its channel.
+    /// Starts a task that keeps the seed object up to date: the file with this balancer's addresses for the seed
+    /// stores. Returns a channel with its current content.
     fn publish_seed_object(
         &mut self,
         advertise: SocketAddr,
@@ -99,7 +101,8 @@ impl Node {
             is_auto: self.config.node.finds_address(),
         };
 
-        // Create the object before the seeker starts, so that the seeker writes it before its first read.
+        // Create the object now, so that the task that accesses the seed stores publishes this balancer's addresses
+        // before its first read.
         let (object, object_rx) = watch::channel(source.object(advertise, &local_addresses.get()));
 
         let gossip = Arc::clone(&self.gossip);
@@ -109,7 +112,7 @@ impl Node {
     }
 }
 
-/// Tells the seeker whether this node is isolated, and so must read the seed stores often. A backend also counts as
+/// Publishes in `alone` whether this node is isolated, and so must read the seed stores often. A backend also counts as
 /// isolated if no balancer responds, because a new balancer does not know the backends: they must find it in the seed
 /// stores.
 async fn watch_isolation(
@@ -133,7 +136,7 @@ async fn watch_isolation(
     }
 }
 
-/// Forwards the addresses that the seeker finds to the gossip.
+/// Forwards the addresses that are found in the seed stores to the gossip.
 async fn forward_seeds(gossip: Arc<Gossip>, mut found: mpsc::Receiver<Vec<SocketAddr>>, closed: CancellationToken) {
     while let Some(Some(seeds)) = closed.run_until_cancelled(found.recv()).await {
         gossip.seeds(seeds).await;

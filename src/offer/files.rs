@@ -42,9 +42,9 @@ impl FileServers {
         Ok(Self { servers })
     }
 
-    /// Lets the servers of the `running` applications also serve files that exist only in their `next` directories,
-    /// until [`Self::replace`]. Skips an application whose settings change, because the new settings may protect these
-    /// files.
+    /// Prepares for a deploy: until [`Self::replace`], the file servers of the `running` applications fall back to the
+    /// directories in `next` for files that they lack. Skips an application whose settings change, because the new
+    /// settings may protect these files.
     pub fn announce(&self, running: &[AppConfig], next: &[AppConfig]) {
         for old in running {
             let Some((server, current)) = address(old).and_then(|address| self.servers.get(&address)) else { continue };
@@ -55,7 +55,8 @@ impl FileServers {
         }
     }
 
-    /// Applies the result of [`Self::next`], and stops the servers that it does not have.
+    /// Switches to the file servers that [`Self::next`] has prepared, and stops the current ones that are not among
+    /// them.
     pub fn replace(&mut self, next: Self) {
         for (server, site) in next.servers.values() {
             server.set_site(Arc::clone(site));

@@ -57,8 +57,9 @@ pub struct Shared {
     pub events: Arc<EventLog>,
     /// Reads the settings for a restart.
     pub read: ReadConfig,
-    /// Returns why no program may start now, or `None` if programs may start. A program must not start while a
-    /// `[[use]]` has no listener: another user could listen at that port, and capture the program's password.
+    /// Returns why no program may start now, or `None` if programs may start. They must wait until scrimp listens at
+    /// the local port of each internal application in `[[use]]`, such as a database. Otherwise another user could
+    /// listen there, and capture the program's password.
     pub obstacle: Arc<dyn Fn() -> Option<Failure> + Send + Sync>,
     /// Cancelled when the node shuts down. No program starts after that.
     pub stopping: CancellationToken,
@@ -73,7 +74,7 @@ pub(crate) struct ProgramSupervisor {
     launcher: Arc<Launcher>,
     /// The settings in use. Each successful restart updates them.
     pub(crate) config: watch::Sender<ProgramConfig>,
-    /// Whether the launcher has accepted `config`.
+    /// Whether the launcher, the process that starts the programs, has read and accepted `config`.
     is_checked: bool,
     /// Decides whether the program is started again after it has exited.
     pub(crate) policy: RestartPolicy,
@@ -82,13 +83,13 @@ pub(crate) struct ProgramSupervisor {
     /// While the program is down, the time of its next start. While it runs, the time at which it counts as stable.
     due: Option<Instant>,
     pub(crate) report: watch::Sender<ProgramReport>,
-    /// The old process during the trial of a new one, kept for a rollback.
+    /// The old process, kept for a rollback until its replacement has passed the trial period after a restart.
     previous: Option<Program>,
     /// The tasks that stop replaced processes once no balancer uses them any more.
     retiring: JoinSet<()>,
     /// Has receivers while the supervisor is busy: each restart in progress and each `retiring` task holds one.
     pub(crate) busy: watch::Sender<()>,
-    /// Cancelled to stop the replaced processes without waiting for the balancers.
+    /// Cancelled to stop the replaced processes at once, without waiting until the balancers no longer use them.
     stop_retiring: CancellationToken,
 }
 
@@ -106,12 +107,13 @@ pub struct Target {
 
 /// A request to a supervisor to replace its program.
 pub(crate) struct RestartRequest {
-    /// The program that a deploy wants. `None` for `scrimp restart`, which reads the settings from the configuration
-    /// files and keeps the applications.
+    /// The settings and applications that a deploy switches to. `None` for `scrimp restart`, which reads the settings
+    /// from the configuration files and keeps the applications.
     pub(crate) target: Option<Target>,
     /// How long to wait for the new program to become healthy, and then for the old one to drain.
     pub(crate) deadline: Duration,
-    /// With `--watch`, the length of the trial, which then also judges the responses.
+    /// The value of `--watch`: the length of the trial period in which the new program can be rolled back. If set, the
+    /// program's responses can cause a rollback too.
     pub(crate) watch: Option<Duration>,
     pub(crate) reply: BackendAnswer,
 }
@@ -120,8 +122,8 @@ pub(crate) struct RestartRequest {
 pub(crate) enum StopReason {
     /// The node shuts down, and has already drained the program's applications.
     Shutdown,
-    /// The program was removed from the configuration, and its applications must drain first. Those in `retired` are
-    /// removed with it. Those in `kept` are offered again after it has exited.
+    /// The program was removed from the configuration, and its applications must drain first. Those in `retired` were
+    /// removed too. Those in `kept` remain configured, so they only pause until the program has exited.
     Removed { retired: Vec<AppConfig>, kept: Vec<AppConfig> },
 }
 
@@ -173,7 +175,8 @@ impl ProgramSupervisor {
         let apps = self.apps();
         let program = Program::start(&self.launcher, &config.name, port_variables(&apps), false)?;
 
-        // The link to the release may have changed since the last run. No deploy has checked the new release, so warn.
+        // The symbolic link to the release directory may have changed since the program last started. Warn in that
+        // case, because no deploy has checked the new release.
         let release = self.launcher.release(&config, false);
         let runs = self.shared.offering.runs();
         if let Some(last) = apps.iter().find_map(|app| runs.get(&app.app.port)?.release.as_ref())
@@ -370,7 +373,8 @@ impl ProgramSupervisor {
 
     /// Records in the offer that the newly started `program` serves `apps`, with its release and its user.
     fn record_run(&self, apps: &[AppConfig], release: Option<Release>, program: &Program) {
-        // If the program has `auto` ports, skip its fixed ports: another process may serve these.
+        // If the program has `auto` ports, skip its applications with fixed ports, because another process may serve
+        // those.
         let has_auto_port = apps.iter().any(|app| app.has_auto_port);
         let served: Vec<AppConfig> = apps.iter().filter(|app| app.has_auto_port || !has_auto_port).cloned().collect();
 

@@ -1,20 +1,20 @@
-//! The failure detector: decides when a balancer loses its assignment. The same rules hold for records and for the
-//! floating address:
+//! The failure detector: decides when a balancer loses its assignment, which is its DNS record or the floating IP. The
+//! same rules hold for both:
 //!
 //! | the other balancer | a ready one replaces it |
 //! |---|---|
 //! | is leaving | at once |
 //! | says that it is not ready, by gossip or with 503 | after 2 s in which this one was ready |
 //! | is silent in the gossip, and its last probe got no `ready` | at once |
-//! | holds the floating address, and reaches only some of this one's applications | after 5 s |
-//! | is unknown, and its address has not answered as this cluster | after 10 s |
+//! | holds the floating IP, and reaches only some of this one's applications | after 5 s |
+//! | is unknown, and its address has not responded as this cluster | after 10 s |
 //!
 //! Any machine that is given a freed IP address can respond to probes with `ready`. So that response is enough to keep
 //! an assignment, but a balancer only withdraws in favour of one that the gossip also hears.
 //!
 //! In a network partition, each side believes that the other is dead, and one side acts first. The other side then sees
-//! a change at the provider. That change is a *sign of life*, and starts a *pause* in which its author is not replaced.
-//! This module does no I/O.
+//! a change at the DNS or cloud provider. That change is a *sign of life*, and starts a *pause* in which its author is
+//! not replaced. This module does no I/O.
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
@@ -45,22 +45,26 @@ pub(super) const UNKNOWN_WAIT: Duration = Duration::from_secs(10);
 /// their names, so that they do not all write at once.
 const TURN: Duration = Duration::from_secs(2);
 
-/// Time for which a silent balancer is not replaced after a change at the provider has proved that it is alive. It
-/// doubles while the partition lasts.
+/// Grace period in which a silent balancer is not replaced, after it has proved that it is alive by changing a DNS
+/// record or moving the floating IP. That indicates a network partition, and the period doubles while the partition
+/// lasts.
 const PAUSE: Backoff = Backoff::new(Duration::from_secs(60), Duration::from_secs(600));
 
-/// Time for which a sign of life is remembered while its balancer is still heard. The two sides notice a partition at
-/// different times, so the balancer may fall silent only after its change at the provider.
+/// How long to remember that a balancer has changed a DNS record or moved the floating IP, while that balancer still
+/// responds. The two sides of a network partition notice it at different times, so the balancer may appear silent only
+/// after its change, which must still count as proof that it is alive.
 const SIGN_WINDOW: Duration = Duration::from_secs(5);
 
-/// Time for which this balancer counts as not ready after it has lost its assignment. It bridges the delay until the
-/// readiness check learns of the loss.
+/// Time for which this balancer counts as not ready after it has lost its floating IP or DNS record. It bridges the
+/// delay until the readiness check learns of the loss.
 const LOSS_HOLD: Duration = Duration::from_secs(3);
 
-/// Time for which the history of an owner is kept after it was last seen. It must be longer than the longest [`PAUSE`].
+/// Time for which the failure detector remembers a machine after it was last seen. It must be longer than the longest
+/// [`PAUSE`].
 const MEMORY: Duration = Duration::from_secs(3600);
 
-/// Limit on the number of owner histories. Above it, owners that are no longer seen are forgotten at once.
+/// Limit on the number of machines whose history the failure detector keeps. Above it, machines that are no longer seen
+/// are forgotten at once.
 const REMEMBERED_MAX: usize = 256;
 
 /// The machine to which a DNS record or the floating address leads. A DNS record identifies it by IP address, and the
@@ -71,42 +75,48 @@ pub(super) enum RecordOwner {
     Machine(MachineId),
 }
 
-/// The state of an owner, according to the gossip and the probes.
+/// The state of a machine that has, or may get, a DNS record or the floating IP, according to the gossip and the
+/// probes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Status {
-    /// The owner is a balancer of this cluster, and is ready.
+    /// The machine is a balancer of this cluster, and is ready.
     Ready(NodeName),
-    /// The owner responds to probes as a ready balancer with this name, but is not a member. Either the gossip is cut
+    /// The machine responds to probes as a ready balancer with this name, but is not a member. Either the gossip is cut
     /// off, or an impostor has the address.
     Unverified(NodeName),
-    /// The owner may lose its assignment.
+    /// The machine is unfit to serve clients, so its floating IP or DNS record may be taken from it.
     Faulty(Reason),
-    /// The owner holds the floating address and serves HTTP on port 80, but is not a balancer of this cluster.
+    /// The machine holds the floating IP and serves HTTP on port 80, but is not a balancer of this cluster.
     Stranger,
 }
 
-/// The status of an owner over time.
+/// What the failure detector has observed over time about one machine that has, or may get, a DNS record or the
+/// floating IP.
 #[derive(Debug)]
 struct History {
     status: Status,
-    /// The time since which the owner has had its current status.
+    /// The time since which the machine has had its current status.
     since: Instant,
-    /// The time since which the owner is silent in both the gossip and the probes. `None` while it is heard.
+    /// The time since which the machine is silent in both the gossip and the probes. `None` while it responds to
+    /// either.
     unheard_since: Option<Instant>,
-    /// The time since which probes of the owner get no response at all.
+    /// The time since which probes of the machine get no response at all.
     missing_since: Option<Instant>,
-    /// The time since which this balancer reaches all of the owner's applications and more.
+    /// The time since which this machine reaches only a proper subset of the applications that the local balancer
+    /// reaches.
     fewer_apps_since: Option<Instant>,
-    /// The protection from being replaced that the owner's last sign of life has earned it.
+    /// The grace period in which the machine is not replaced although it is silent, because it has recently changed a
+    /// DNS record or moved the floating IP.
     pause: Option<Pause>,
-    /// When the owner last appeared at the provider or among the known balancers.
+    /// When the machine was last seen in a DNS record, as the holder of the floating IP, or among the known balancers.
     seen_at: Instant,
 }
 
-/// A period in which a silent owner is not replaced, because a change at the provider proves that it is alive.
+/// A grace period in which a silent balancer is not replaced, because it has proved that it is alive by changing a DNS
+/// record or moving the floating IP.
 #[derive(Debug, Clone, Copy)]
 struct Pause {
-    /// When this balancer saw the change.
+    /// When this balancer saw the change of the DNS record or floating IP that started the grace period.
     start: Instant,
     length: Duration,
 }
@@ -118,16 +128,19 @@ struct ProbeResponse<'a> {
     name: &'a NodeName,
 }
 
-/// A summary of another balancer's state. When it changes, this balancer reads the provider again.
+/// A summary of another balancer's state. When it changes, this balancer fetches the state of the DNS records and the
+/// floating IP from their provider again.
 #[derive(Debug, PartialEq, Eq)]
 struct Peer {
     id: NodeId,
-    /// Whether the peer's name sorts before this balancer's, which gives it an earlier turn at repairs.
+    /// Whether the peer's name sorts before this balancer's. Balancers attempt a failover in that order, so the peer
+    /// goes first.
     is_ahead: bool,
     is_present: bool,
     is_ready: bool,
     is_leaving: bool,
-    /// Whether the peer and this balancer are both ready, and one reaches all applications of the other and more.
+    /// Whether the peer and this balancer are both ready, and one of them reaches only a proper subset of the
+    /// applications that the other reaches.
     has_other_apps: bool,
     addresses: Vec<IpAddr>,
 }
@@ -162,17 +175,18 @@ pub(super) struct Detector {
     is_ready: bool,
     /// The time at which `is_ready` last changed.
     since: Instant,
-    /// The time at which this balancer became ready. Only an assignment that it had after that time can count as lost.
-    /// Leaving or a loss resets it to `None`.
+    /// The time at which this balancer became ready. Losing a floating IP or DNS record counts as unplanned only if the
+    /// balancer had it after that time. Reset to `None` by such a loss, or when the balancer leaves.
     serves_since: Option<Instant>,
-    /// The time until which this balancer counts as not ready after a loss: see [`LOSS_HOLD`].
+    /// The time until which this balancer counts as not ready after it has lost its floating IP or DNS record: see
+    /// [`LOSS_HOLD`].
     held_until: Option<Instant>,
     /// The other balancers that the gossip or a probe hears.
     peers: Vec<Peer>,
-    /// The time since which a peer [has other applications](Peer::has_other_apps).
+    /// The time since which a ready peer [reaches more or fewer applications](Peer::has_other_apps) than this balancer.
     apps_differ_since: Option<Instant>,
-    /// The time of the last update at which the balancers' applications had differed for long enough to explain a move
-    /// of the floating address.
+    /// The last time at which the floating IP may have moved because one balancer had reached more applications than
+    /// another for long enough.
     apps_differed_at: Option<Instant>,
     histories: BTreeMap<RecordOwner, History>,
 }
@@ -194,8 +208,8 @@ impl Detector {
         }
     }
 
-    /// Updates the status of `owners` and of all known balancers. Returns how the balancers have changed since the last
-    /// update.
+    /// Updates the status of all known balancers and of `owners`, the machines to which the DNS records or the floating
+    /// IP lead. Returns how the balancers have changed since the last update.
     pub(super) fn update(
         &mut self,
         facts: &Facts<'_>,
@@ -208,7 +222,8 @@ impl Detector {
         let apps_differ = self.peers.iter().any(|peer| peer.has_other_apps);
         self.apps_differ_since = apps_differ.then(|| self.apps_differ_since.unwrap_or(now));
 
-        // Also track the balancers that have no assignment, so that their history is known when they get one.
+        // Also track the balancers that have no DNS record or floating IP, so that their history is known when they get
+        // one.
         let mut tracked: BTreeMap<RecordOwner, Option<IpAddr>> =
             owners.map(|(owner, address)| (owner, Some(address))).collect();
         for other in facts.others {
@@ -296,8 +311,8 @@ impl Detector {
             seen_at: now,
         });
 
-        // A pause only protects an owner that stays silent. Drop it when the owner is heard, unless the sign of life is
-        // so recent that this side may not have noticed the partition yet.
+        // The grace period (`pause`) only protects a machine that stays silent. Drop it when the machine responds,
+        // unless it began so recently that this side of a network partition may not have noticed the partition yet.
         let stays_silent = !is_heard && history.unheard_since.is_some();
         history.pause = history.pause.filter(|pause| stays_silent || now <= pause.start + SIGN_WINDOW);
 
@@ -313,7 +328,7 @@ impl Detector {
         history.seen_at = now;
     }
 
-    /// Returns the status of an owner, and whether the gossip or a probe hears it.
+    /// Returns the status of the machine `owner`, and whether it is present in the gossip or responds to a probe.
     fn examine(&self, facts: &Facts<'_>, owner: &RecordOwner, address: Option<IpAddr>) -> (Status, bool) {
         // A new balancer may reuse the address, the machine or the name of a dead one, so prefer a live match.
         let balancers = facts.others.iter().filter(|other| owns(other, owner, address));
@@ -327,7 +342,8 @@ impl Detector {
             probed_addresses().filter_map(|probed| self.probe_response(facts, owner, balancer, *probed)).max();
         let is_probed = probed_addresses().any(|probed| facts.probes.contains_key(probed));
 
-        // A balancer may not have looked up its machine id yet, so for a machine it is enough that the name matches.
+        // A balancer may not have looked up its id at the cloud provider yet. So if `owner` is such a machine id, any
+        // present member with the name in the probe response verifies that response.
         let is_machine = matches!(owner, RecordOwner::Machine(_));
         let is_verified = |name: &NodeName| {
             let mut members = facts.others.iter().filter(|other| other.is_present() && other.name == *name);
@@ -359,8 +375,8 @@ impl Detector {
         (status, is_present || response.is_some())
     }
 
-    /// Returns the response to the last probe of the address `probed`. `None` if there was none, or if it cannot be
-    /// attributed to `owner`. `balancer` is the known balancer that matches the owner, if any.
+    /// Returns the response to the last probe of the address `probed`. `None` if there was none, or if it may not have
+    /// come from the machine `owner`. `balancer` is the known balancer on that machine, if any.
     fn probe_response<'a>(
         &self,
         facts: &Facts<'a>,
@@ -413,7 +429,8 @@ impl Detector {
         self.histories.get(owner).map(|history| &history.status)
     }
 
-    /// Returns the name of the balancer behind an owner, or `None` if it is not known to be a balancer.
+    /// Returns the name of the balancer on the machine `owner`, or `None` if that machine is not known to be a
+    /// balancer.
     pub(super) fn balancer(&self, owner: &RecordOwner) -> Option<&NodeName> {
         match self.status(owner)? {
             Status::Ready(name)
@@ -425,15 +442,16 @@ impl Detector {
         }
     }
 
-    /// Returns the time since which the probes of an owner get no response.
+    /// Returns the time since which probes of the machine `owner` get no response.
     pub(super) fn missing_since(&self, owner: &RecordOwner) -> Option<Instant> {
         self.histories.get(owner)?.missing_since
     }
 
-    /// Returns when this balancer may replace an owner, and why. `None` if it may not.
+    /// Returns when this balancer may take the DNS record or floating IP away from the machine `owner`, and why. `None`
+    /// if it may not.
     ///
-    /// `extra` is an additional delay for a silent or unknown owner, which may be alive and replacing this balancer at
-    /// the same time.
+    /// `extra` is an additional delay for a silent or unknown machine, which may be alive and replacing this balancer
+    /// at the same time.
     pub(super) fn replacement(&self, owner: &RecordOwner, extra: Duration) -> Option<(Instant, Reason)> {
         let history = self.histories.get(owner)?;
         let Status::Faulty(reason) = &history.status else { return None };
@@ -448,35 +466,37 @@ impl Detector {
         Some((self.turn(due)? + extra, reason.clone()))
     }
 
-    /// Returns when this balancer may replace a ready owner that reaches fewer applications, but not before `earliest`.
+    /// Returns when this balancer may take the floating IP from `owner`, a ready balancer that reaches fewer
+    /// applications than this one. The time is not before `earliest`.
     pub(super) fn improvement(&self, owner: &RecordOwner, earliest: Instant) -> Option<(Instant, Reason)> {
         let due = self.histories.get(owner)?.fewer_apps_since? + FEWER_APPS_WAIT;
         let turn = self.turn(due.max(earliest))?;
         Some((turn, Reason::FewerApps(self.balancer(owner)?.clone())))
     }
 
-    /// Returns the last time at which another balancer may have taken the floating address because it reached more
-    /// applications. That balancer can notice the difference sooner than this one, so a difference counts here after
-    /// half of [`FEWER_APPS_WAIT`].
+    /// Returns the last time at which another balancer may have moved the floating IP to itself because it reached more
+    /// applications than the holder. That balancer can notice the difference sooner than this one, so assume that it
+    /// may act after only half of [`FEWER_APPS_WAIT`].
     pub(super) fn apps_differed_at(&self, now: Instant) -> Option<Instant> {
         let has_lasted = self.apps_differ_since.is_some_and(|since| now >= since + FEWER_APPS_WAIT / 2);
         if has_lasted { Some(now) } else { self.apps_differed_at }
     }
 
-    /// Returns when this balancer has its turn at a repair that is possible from `due`. Balancers with lower names go
-    /// first. `None` if this balancer is not ready.
+    /// Returns when this balancer may carry out a failover that is allowed from `due` on. Balancers take turns in the
+    /// order of their names, so that they do not all act at once. `None` if this balancer is not ready.
     pub(super) fn turn(&self, due: Instant) -> Option<Instant> {
         let ahead = self.peers.iter().filter(|peer| peer.is_ahead && peer.is_present && !peer.is_leaving);
         let wait_for_ready = ahead.clone().filter(|peer| peer.is_ready).map(|_| TURN).sum::<Duration>();
 
-        // Balancers often become ready together, before they can know that of each other. So right after becoming
-        // ready, also leave a turn to the peers that do not seem ready yet.
+        // Balancers often become ready together, before the gossip has told them about each other. So right after
+        // becoming ready, also wait for the turns of the peers that do not seem ready yet.
         let wait_for_all = ahead.map(|_| TURN).sum::<Duration>();
 
         self.is_ready.then(|| (due + wait_for_ready).max(self.since + wait_for_all))
     }
 
-    /// Returns when this balancer must withdraw in favour of `successor`, and why. `None` if it need not.
+    /// Returns when this balancer must give up its DNS record or floating IP in favour of `successor`, and why. `None`
+    /// if it need not.
     pub(super) fn withdrawal(&self, successor: &RecordOwner) -> Option<(Instant, Reason)> {
         let history = self.histories.get(successor).filter(|history| matches!(history.status, Status::Ready(_)))?;
 
@@ -489,8 +509,8 @@ impl Detector {
         }
     }
 
-    /// Returns whether the owner has been faulty for long enough that any balancer may replace it, regardless of turns
-    /// and pauses.
+    /// Returns whether the machine `owner` has been faulty for long enough that some balancer may replace it. Ignores
+    /// whose turn it is, and any grace period for a network partition.
     pub(super) fn may_be_replaced(&self, owner: &RecordOwner, now: Instant) -> bool {
         self.histories.get(owner).is_some_and(|history| match &history.status {
             Status::Faulty(reason) => now >= history.since + wait(reason),
@@ -498,7 +518,8 @@ impl Detector {
         })
     }
 
-    /// Returns whether the rules have allowed other balancers to replace this one at some time since `read_at`.
+    /// Returns whether other balancers were allowed to take this one's DNS record or floating IP at some time since
+    /// `read_at`, when their state was read from the provider.
     pub(super) fn self_may_be_replaced(&self, read_at: Instant, now: Instant) -> bool {
         if self.is_leaving {
             return true;
@@ -507,12 +528,13 @@ impl Detector {
         if self.is_ready { self.since > read_at } else { now >= self.since + NOT_READY_WAIT }
     }
 
-    /// Records that `actor` may have changed something at the provider since the read at `read_at`. `is_explained` says
-    /// whether the rules allowed that change, as far as this balancer can see.
+    /// Records that `actor` may have changed a DNS record or moved the floating IP since `read_at`, when their state
+    /// was read from the provider. `is_explained` says whether the failover rules allowed that change, as far as this
+    /// balancer can see.
     ///
-    /// An unexplained change, or one by an actor that has been silent since `read_at`, indicates a partition, and
-    /// protects the actor from being replaced for a while. Other changes do not, so a balancer that dies just after it
-    /// has added itself or taken over is replaced at once.
+    /// An unexplained change, or one by an actor that has been silent since `read_at`, indicates a network partition,
+    /// and protects the actor from being replaced for a while. Other changes do not, so a balancer that dies just after
+    /// it has added itself or taken over is replaced at once.
     pub(super) fn note_change(&mut self, actor: RecordOwner, is_explained: bool, read_at: Instant, now: Instant) {
         let history = self.histories.entry(actor).or_insert(History {
             status: Status::Faulty(Reason::Unknown),
@@ -529,7 +551,8 @@ impl Detector {
             return;
         }
 
-        // Double the pause only if the previous one has run out, and the actor is still silent.
+        // Double the grace period in which the actor is not replaced only if the previous one has expired, and the
+        // actor is still silent.
         let length = match history.pause {
             Some(last) if now < last.start + last.length => last.length,
             Some(last) if history.unheard_since.is_some() => PAUSE.after(last.length),
@@ -538,8 +561,9 @@ impl Detector {
         history.pause = Some(Pause { start: now, length });
     }
 
-    /// Records that an owner has newly got an assignment, and restarts its timer for not being ready. A balancer only
-    /// takes an assignment when it is ready, and the provider may show that sooner than a probe does.
+    /// Records that the machine `owner` has just got a DNS record or the floating IP, and restarts the timer that
+    /// replaces it for not being ready. A balancer only takes these when it is ready, so an earlier "not ready" from a
+    /// probe may be outdated.
     pub(super) fn note_arrival(&mut self, owner: &RecordOwner, now: Instant) {
         if let Some(history) = self.histories.get_mut(owner)
             && matches!(history.status, Status::Faulty(Reason::NotReady(_)))
@@ -548,8 +572,8 @@ impl Detector {
         }
     }
 
-    /// Records that another balancer has taken over the assignment that this balancer had at `read_at`. Returns whether
-    /// that is an unplanned loss.
+    /// Records that another balancer has taken over the DNS record or floating IP that this balancer had at `read_at`.
+    /// Returns whether that loss was unplanned.
     pub(super) fn note_loss(&mut self, read_at: Instant, now: Instant) -> bool {
         let is_unplanned = self.serves_since.take_if(|since| *since <= read_at).is_some();
         if is_unplanned {
@@ -572,8 +596,8 @@ impl Detector {
         Some((history.since + UNKNOWN_WAIT, Warning::Unverified { target, address, name: name.clone() }))
     }
 
-    /// Returns the warning for a silent owner that is not replaced because it has shown a sign of life, and the time at
-    /// which the warning began.
+    /// Returns a warning about a network partition, and the time at which it began, if the machine `owner` is silent
+    /// but is not replaced because it still changes DNS records or moves the floating IP.
     pub(super) fn partition(&self, owner: &RecordOwner, target: Target, now: Instant) -> Option<(Instant, Warning)> {
         let history = self.histories.get(owner).filter(|history| history.pause_end().is_some_and(|end| now < end))?;
         let Pause { start, length } = history.pause?;
@@ -588,8 +612,8 @@ impl Peer {
 }
 
 impl History {
-    /// Returns until when a sign of life protects the owner from being replaced. `None` if there was none, if the owner
-    /// is heard, or if it has begun to leave since.
+    /// Returns the end of the grace period in which this silent machine is not replaced. `None` if it has no grace
+    /// period, is not silent, or has begun to leave the cluster since the period started.
     fn pause_end(&self) -> Option<Instant> {
         let Pause { start, length } = self.pause?;
         let has_left_since = matches!(self.status, Status::Faulty(Reason::Leaving(_))) && self.since > start;
@@ -641,7 +665,7 @@ fn compare_apps(facts: &Facts<'_>, other: &OtherBalancer) -> Option<Ordering> {
     is_comparable.then(|| theirs.len().cmp(&ours.len()))
 }
 
-/// Returns whether `owner` is the balancer `other`. `address` is where probes reach the owner.
+/// Returns whether the balancer `other` runs on the machine `owner`. `address` is where probes reach that machine.
 fn owns(other: &OtherBalancer, owner: &RecordOwner, address: Option<IpAddr>) -> bool {
     let has_address = || address.is_some_and(|address| addresses(other).contains(&address));
 

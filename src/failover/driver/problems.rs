@@ -1,4 +1,4 @@
-//! Reports the warnings of the core on the board of problems.
+//! Reports the warnings of the failover logic as problems in `scrimp status`.
 
 use std::collections::BTreeMap;
 
@@ -32,7 +32,7 @@ const UNVERIFIED: Kind = Kind::new("unclaimed-address", Alerting::Shared("public
 
 const KINDS: [Kind; 5] = [PROVIDER, DEAD_RECORD, STRANGER, PARTITION, UNVERIFIED];
 
-/// Replaces the problems of the failover with those for `warnings`.
+/// Reports `warnings` as problems in the status, in place of the failover's previous ones.
 pub(super) fn set(warnings: &[Warning], settings: &Settings) {
     let problems: Vec<_> = warnings.iter().map(|warning| describe(warning, settings)).collect();
 

@@ -67,7 +67,8 @@ pub struct Witness {
 }
 
 impl Witness {
-    /// Creates a witness that probes the addresses which the balancers list in their feedback in `join`.
+    /// Creates the prober with which a backend checks floating IPs. The balancers request the addresses to probe by
+    /// gossip, and their requests arrive in `join`.
     #[must_use]
     pub fn new(cluster: ClusterName, join: watch::Receiver<Arc<JoinReport>>) -> Self {
         Self { cluster, join, failures: 0 }

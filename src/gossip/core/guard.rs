@@ -25,8 +25,9 @@ pub(super) const SUSPICION_TIMEOUT: Duration = Duration::from_secs(2);
 /// Interval at which a postponed decision to mark a suspect as down is checked again.
 const RECHECK: Duration = Duration::from_millis(250);
 
-/// A node marks a suspect as down only if it has heard this many other members since the suspicion began, or all of
-/// them if there are fewer. A node that hears fewer may be in trouble itself: it waits, and joins again if that lasts.
+/// A node marks a suspected member as down only if it has heard from this many other members since the suspicion began,
+/// or from all of them if there are fewer. A node that hears from fewer may be cut off itself, so it waits, and rejoins
+/// the cluster if that lasts.
 pub(super) const HEARD_MEMBERS_MIN: usize = 3;
 
 /// Maximum number of members that one member has introduced and that have sent no message yet. A newcomer to a large
@@ -46,7 +47,7 @@ struct Suspicion {
 /// The progress of a suspicion whose timeout has expired.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Stage {
-    /// The timeout has not expired before.
+    /// The initial stage: the decision to mark the suspected member as down has not been postponed yet.
     First,
     /// This node has heard from too few other members to mark the suspect as down.
     Postponed,
@@ -130,7 +131,8 @@ impl Core {
 
         // Send an echo request at each check until the suspect replies, because a request may be lost.
         if next.stage == Stage::Probing && !has_replied {
-            // Prefer the peer's address, because the one in foca's entry may come from an unverified update.
+            // Prefer the address in this node's own `peers` table, because the one in foca's member list may come from
+            // an unverified update.
             let peer = peer.filter(|peer| peer.route.member_key == Some(suspect.member_key()));
             let addr = peer.map_or(suspect.addr, |peer| peer.addr);
             self.send(addr, suspect.node, Message::EchoRequest(0));
@@ -160,7 +162,7 @@ impl Core {
     }
 
     /// Returns the members that a packet of `src` mentions and that this node does not know. Rejects the packet if
-    /// there are too many, or if they need more entries than are free.
+    /// there are too many, or if they do not fit into foca's member list.
     pub(super) fn find_new_members(&self, src: &Identity, mut updates: &[u8]) -> Result<NewMembers, Dropped> {
         let me = self.foca.identity();
 
@@ -168,7 +170,8 @@ impl Core {
         let count = usize::from(updates.try_get_u16().unwrap_or(0));
         let free = MEMBERS_MAX.saturating_sub(self.foca.iter_membership_state().len());
 
-        // Searching foca's list is slow, so skip it while the free entries suffice for the whole packet.
+        // Searching foca's member list is slow, so skip the search while the list has room for all members in the
+        // packet.
         let needs_entry = |id: &Identity| count >= free && id != me && self.listed_identity(id.member_key()).is_none();
 
         let mut new_members = NewMembers::new();

@@ -68,9 +68,9 @@ impl Core {
         }
     }
 
-    /// Publishes the indexes of the active balancers if they have changed. A run that a restart has replaced still
-    /// counts while the roster lists it. Its documents hold its votes for the primary of a database, and without them a
-    /// database that several machines offer would take no connections.
+    /// Publishes the digests of the active balancers' document indexes, if they have changed. A restarted balancer's
+    /// previous process is included while the roster lists it as active. Its documents hold its votes in the election
+    /// of database primaries, and without these a database that several machines offer would take no connections.
     pub(super) fn publish_indexes(&mut self) {
         let members = self.published.roster.as_ref().map(|roster| roster.members.as_slice()).unwrap_or_default();
         let is_listed = |node: NodeId| members.iter().any(|member| member.id == node && member.state.is_active());

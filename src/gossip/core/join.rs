@@ -80,7 +80,7 @@ const EPOCH_MAX: u64 = 1 << 46;
 /// same address. A member that was marked as down, or whose clock went back, renews itself only once or twice.
 const CONTESTED_RENEWALS: u32 = 10;
 
-/// Maximum time between two renewals that count as consecutive.
+/// Maximum time between two renewals of this node's gossip identity for them to count as consecutive.
 const RENEWAL_GAP_MAX: Duration = Duration::from_secs(10);
 
 /// The progress of joining.
@@ -95,7 +95,8 @@ pub(super) struct Joining {
     pub(super) last_new_member: Instant,
     /// See [`JoinReport::misses_balancers`].
     misses_balancers: bool,
-    /// The number of consecutive renewals, each within [`RENEWAL_GAP_MAX`] of the previous one.
+    /// How many times in a row this node has renewed its gossip identity, each within [`RENEWAL_GAP_MAX`] of the
+    /// previous time.
     renewals: u32,
     last_renewal: Instant,
     /// When this node last started a new encryption session.
@@ -200,8 +201,9 @@ impl Core {
     fn is_seed_a_member(&self, addr: SocketAddr) -> bool {
         let replier = self.joining.seeds.get(&addr).and_then(|seed| seed.member);
 
-        // An invited backend counts only members that have proved their key. Otherwise a forged update that claims a
-        // balancer's address could keep the backend from joining that balancer.
+        // On an invited backend, consider only members that have proved possession of their key. Otherwise a forged
+        // member at a balancer's address would make that seed look joined, and the backend would never contact the real
+        // balancer.
         let is_proved = |id: &Identity| self.peers.get(&id.node).is_some_and(|peer| peer.trust.is_proved());
         let members = self.foca.iter_members().map(foca::Member::id);
         members
@@ -385,9 +387,9 @@ impl Core {
         !self.joining.seeds.is_empty() && self.joining.seeds.values().all(|seed| seed.member.is_some())
     }
 
-    /// Sends `src` the epoch of its entry in foca's list, if that entry outranks it. This happens when a node restarts
-    /// with its clock set back. Members ignore its older epoch, and its own renewals add only 1 ms each. So without
-    /// this message it could not join until its clock has caught up.
+    /// Tells `src` if foca's member list has a newer epoch (the timestamp in a gossip identity) for it than the one it
+    /// uses. This happens when a node restarts with its clock set back. Members ignore its older epoch, and each
+    /// renewal of its identity adds only 1 ms. So without this message it could not join until its clock has caught up.
     pub(super) fn report_newer_epoch(&mut self, src: &Identity) {
         use foca::Identity as _;
 
@@ -401,11 +403,12 @@ impl Core {
         }
     }
 
-    /// Returns whether the entry of `src` in foca's list holds another run that is down or expelled, such as a clone of
-    /// the machine that was stopped.
+    /// Returns whether foca's member list has another process in the place of `src`, and that process is down or
+    /// expelled. An example is a clone of the machine that was stopped.
     ///
-    /// Then `src` must be sent the newer epoch even though it sends no join request. foca makes an older run renew its
-    /// identity in response to each of its packets, and each renewal postpones that run's join request.
+    /// In that case `src` must be told the listed epoch (the timestamp in a gossip identity) even though it sends no
+    /// join request. foca responds to each packet with an older epoch by making the sender renew its identity, and each
+    /// renewal postpones the sender's join request.
     pub(super) fn is_other_run_gone(&self, src: &Identity) -> bool {
         let listed = self.foca.iter_membership_state().find(|member| member.id().member_key() == src.member_key());
         let Some(other_run) = listed.filter(|member| member.id().node != src.node) else { return false };
@@ -414,7 +417,8 @@ impl Core {
             || self.peers.get(&other_run.id().node).is_some_and(|peer| peer.trust.is_expelled)
     }
 
-    /// Takes a newer epoch than the one that another member has listed for this node, and announces it to that member.
+    /// Handles a member's report that it knows this node under a newer `epoch` (the timestamp in a gossip identity).
+    /// Switches to an even newer one, so that this node is no longer ignored, and announces it to that member.
     pub(super) fn handle_newer_epoch(&mut self, now: Instant, stamp: &Stamp, epoch: u64) {
         let last = *self.foca.identity();
         if (last.epoch..EPOCH_MAX).contains(&epoch) {
@@ -424,7 +428,8 @@ impl Core {
         }
     }
 
-    /// Counts a renewal. After [`CONTESTED_RENEWALS`] in a row, warns that another node seems to use the same address.
+    /// Counts a renewal of this node's gossip identity. After [`CONTESTED_RENEWALS`] in a row, warns that another node
+    /// seems to use the same address.
     pub(super) fn count_renewal(&mut self, now: Instant) {
         let joining = &mut self.joining;
         let is_consecutive = now - joining.last_renewal < RENEWAL_GAP_MAX;
@@ -484,8 +489,9 @@ impl Core {
         has_balancer
     }
 
-    /// Forgets the member list but not the records of the nodes, and joins again as a newcomer. If this node marked the
-    /// others as down instead, each of them would have to change its identity as soon as it hears this node again.
+    /// Forgets foca's member list, but not what the nodes have published about themselves, and joins again as a
+    /// newcomer. If this node marked the other members as down instead, each of them would have to change its identity
+    /// as soon as it hears this node again.
     pub(super) fn rejoin(&mut self, now: Instant) {
         let next = foca::Identity::renew(self.foca.identity()).unwrap_or_else(|| *self.foca.identity());
         self.settings.identity = next;

@@ -181,7 +181,8 @@ fn renewal_is_reported_but_address_change_is_not() {
     introduce(&mut core, now, other, &[]).unwrap();
     assert!(!is_renewed(&mut core));
 
-    // Another member knows a newer run at this address, from before the clock went back.
+    // Another member knows this node under a newer epoch (the timestamp in its identity), from before the clock went
+    // back.
     receive(&mut core, now, other, Message::NewerEpoch(50)).unwrap();
     assert_eq!((core.identity().epoch, is_renewed(&mut core)), (51, true));
 
@@ -216,7 +217,8 @@ fn one_member_introduces_at_most_1024_unheard_members() {
     assert_eq!(core.foca.num_members(), 1 + UNHEARD_MEMBERS_MAX);
     assert_eq!(roster(&mut core, now).members.len(), 2 + UNHEARD_MEMBERS_MAX);
 
-    // Other members can still introduce nodes, and members that were heard no longer count against the faulty one.
+    // The limit is per introducer, so other members can still introduce nodes. And a node that has sent a message no
+    // longer counts towards the limit of the faulty member that introduced it.
     introduce(&mut core, now, identity(2, 1), &[identity(3, 1)]).unwrap();
     for heard in &made_up[..32] {
         receive(&mut core, now, *heard, Message::RecordRequest).unwrap();
@@ -241,7 +243,7 @@ fn cluster_has_at_most_4096_members() {
     let members = core.foca.iter_membership_state().len();
     assert!((MEMBERS_MAX - 32..=MEMBERS_MAX).contains(&members), "{members}");
 
-    // The number of records from unknown nodes is limited too.
+    // The number of member records that are accepted from unknown nodes is limited too.
     let mut dropped = 0;
     for number in 100_000..100_000 + 3 * MEMBERS_MAX as u32 {
         let unknown = identity(number, 1);
@@ -336,7 +338,7 @@ fn balancer_uses_offer_only_after_reply_from_its_address() {
     for after in (0..5000).step_by(10) {
         let then = now + Duration::from_millis(after);
         core.handle(then, Input::Wake).unwrap();
-        // The node does not receive the echo requests, so it can only guess the number.
+        // The backend does not receive the echo requests, so it can only guess the number that its reply must repeat.
         receive(&mut core, then, web, Message::EchoReply(after as u32)).unwrap();
 
         let mut requests =
@@ -413,7 +415,7 @@ fn backend_is_not_joined_before_it_knows_its_addresses() {
     assert!(!core.must_choose_first(now, member));
 }
 
-/// Returns the versions that the core acknowledges to `by` since the last call.
+/// Returns the versions of member records that the core has acknowledged to `by` since the last call.
 fn acknowledged(core: &mut Core, by: Identity) -> Vec<u32> {
     let sent = sent_messages(core).into_iter().filter(|(to, _)| *to == by.addr);
     let versions = sent.filter_map(|(_, message)| match message::decode(&message)?.1 {
@@ -430,14 +432,16 @@ fn machine_restored_with_its_memory_gets_a_newer_record() {
     let web = identity(1, 1);
     introduce(&mut core, now, web, &[]).unwrap();
 
-    // The last record reuses a version for other applications, so the balancer must acknowledge a higher one.
+    // The last member record repeats version 10 with different applications. The balancer must acknowledge a higher
+    // version, which makes the sender raise its own.
     for (version, apps, known) in [(9, 1, 9), (5, 1, 9), (10, 1, 10), (10, 1, 10), (10, 2, 11)] {
         let record = record_of(web, version, &offer(apps, 1, 1)).encode();
         receive(&mut core, now, web, Message::Record(&record)).unwrap();
         assert_eq!(acknowledged(&mut core, web), [known]);
     }
 
-    // Now the core is the restored machine: a member acknowledges a higher version than the core has.
+    // Now swap roles: the core is the machine that was restored from a snapshot, so a member acknowledges a higher
+    // version of the core's member record than the core has.
     let own = core.record.version;
     receive(&mut core, now, web, Message::RecordAck(own + 4)).unwrap();
     assert_eq!(core.record.version, own + 5);
@@ -599,7 +603,7 @@ fn feedback_fits_a_datagram_and_is_forgotten() {
     let [(to, message), ..] = &sent_messages(&mut lb)[..] else { panic!("expected a message") };
     assert!(*to == other.addr && message.len() + seal::OVERHEAD_BYTES <= DATAGRAM_BYTES_MAX, "{}", message.len());
 
-    // A second core plays the backend, and receives the balancer's feedback.
+    // A second core plays the backend, and receives the balancer's feedback about its offer.
     let mut core = balancer(now);
     introduce(&mut core, now, other, &[]).unwrap();
     let record = Record { role: Role::Balancer, ..record_of(other, 1, &offer(0, 0, 0)) };

@@ -21,7 +21,7 @@ use crate::{INTERVAL, Judge, Question};
 
 const HOST: &str = "shop.example";
 
-/// The port of program 0, which is the suspect. The other programs use the following ports.
+/// The port of program 0, the one that outlier detection is tested on. The other programs use the following ports.
 const FIRST_PORT: u16 = 8000;
 
 /// The seconds after which a visitor gives up.
@@ -44,7 +44,7 @@ pub(super) struct Record {
     pub(super) ejected_max: usize,
     pub(super) first_symptom: Option<(f64, Symptom)>,
     pub(super) last_symptom: Option<Symptom>,
-    /// Whether there is any finding at the end.
+    /// Whether any balancer reports an outlier or a symptom at the end of the simulation.
     pub(super) has_problem: bool,
     /// The requests that visitors saw fail.
     pub(super) failed: u32,
@@ -95,7 +95,8 @@ struct Balancer {
     inputs: PoolInputs,
     pools: Pools,
     queue: VecDeque<Request>,
-    /// The version of the watched offer, and whether the old program serves in it.
+    /// The version of the newest offer that this balancer has from the deploying backend, and whether the old program
+    /// serves requests in that offer.
     offer: Option<(u64, bool)>,
     /// The programs with a page check request in flight.
     asked: BTreeSet<usize>,
@@ -373,7 +374,8 @@ impl<'a> World<'a> {
         }
     }
 
-    /// Handles a response as the proxy does: records it, and retries a failed GET at the other program of a watch.
+    /// Handles a response as the proxy does: records it, and, while a deploy runs an old and a new program, retries a
+    /// failed GET at the other one.
     fn respond(&mut self, request: Request, lease: &Lease, split: Option<SplitRequest>, status: u16, took: Duration) {
         let backend = lease.backend();
         let has_failed = status >= 500;

@@ -33,8 +33,9 @@ impl AppKey {
 }
 
 impl AppSettings {
-    /// Returns the keys that the application or one of its rules sets, except those that are `"off"`. The key of a
-    /// rule, such as `exact`, counts as required only if leaving out the whole rule would do harm.
+    /// Returns the setting keys that the application or one of its rules uses, except those that are `"off"`. A key in
+    /// a rule, such as `exact`, is marked `is_required` only if ignoring that whole rule would expose something
+    /// protected or cause a wrong response.
     #[must_use]
     pub fn keys(&self) -> BTreeSet<AppKey> {
         let keys_of = |fields: Vec<Field<'_>>| -> BTreeSet<AppKey> {

@@ -23,7 +23,7 @@ const INVITE_TO_OFFER: &str =
 const LIST_PORT: &str = "add a rule with this port and the application's domains to lb.allow of the balancers";
 const OTHER_PORT: &str = "run the application at another port";
 
-/// Checks the applications of limited backends.
+/// Checks the applications of limited backends, which were invited only for certain domains.
 pub(super) struct LimitedOffers<'a> {
     allow: &'a Allow,
     /// The ports for HTTP and HTTPS: 80 and 443, except in tests.
@@ -33,7 +33,7 @@ pub(super) struct LimitedOffers<'a> {
 }
 
 impl<'a> LimitedOffers<'a> {
-    /// Collects the listen ports that balancers may open. `members` are the members whose offers count.
+    /// Collects the listen ports that balancers may open. `members` are the members whose offers the balancer uses.
     pub(super) fn new(inputs: &'a PoolInputs, members: &[&Member]) -> Self {
         let allow = &inputs.settings.allow;
         let web_ports = [inputs.secure_hosts.clear_port, inputs.secure_hosts.tls_port];
@@ -48,8 +48,8 @@ impl<'a> LimitedOffers<'a> {
         Self { allow, web_ports, listen_ports: claimed.chain(allowed).chain(web_ports).collect() }
     }
 
-    /// Checks that the member's pass allows `app`. For a limited backend, also checks the application's listen port and
-    /// its own port.
+    /// Checks that the member's credential allows `app`. For a backend that is limited to certain domains, also checks
+    /// the port at which the balancers would listen and the port at which the application runs.
     pub(super) fn check(&self, map: &ClusterMap<'_>, member: &Member, app: &App) -> Result<(), Refusal> {
         let Some(pass) = &member.pass else { return Ok(()) };
         let refuse = |what: &str, remedy| {

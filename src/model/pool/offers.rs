@@ -36,7 +36,7 @@ pub(super) struct Offers {
     pub(super) aliases: Arc<Aliases>,
     /// The applications that claim each route.
     pub(super) claims: BTreeMap<RouteKey, Claims>,
-    /// The claims for the names of internal applications.
+    /// The applications that claim each internal name. Internal applications are reached by name instead of by route.
     pub(super) internal: Claims,
     /// The machines that offer each internal application. A database elects its primary from them.
     pub(super) candidates: BTreeMap<AppName, Vec<Candidate>>,
@@ -48,7 +48,8 @@ pub(super) struct Offers {
 }
 
 impl Offers {
-    /// Reads the offers in `roster`, and the listed applications in `inputs`. Endpoints that `last` has keep their state.
+    /// Reads the offers in `roster`, and the applications from service discovery in `inputs`. Endpoints that already
+    /// exist in the `last` pools keep their state.
     pub(super) fn read(last: &Pools, roster: &Roster, map: &ClusterMap<'_>, inputs: &PoolInputs, now: Instant) -> Self {
         let members = members(roster);
         let verdicts = last.verdicts.next(&members, inputs.settings.prices());
@@ -81,7 +82,8 @@ impl Offers {
 /// How this balancer has learned of a backend.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Source {
-    /// The backend runs scrimp, and sends its own offer. Its pass and `lb.allow` restrict what it may claim.
+    /// The backend runs scrimp, and sends its own offer. Its credential and `lb.allow` restrict which routes it may
+    /// claim.
     Gossip,
     /// This balancer's service discovery lists the backend, with a failover priority. The balancer's own configuration
     /// describes the application, so it may use any port, and this machine too.
@@ -119,8 +121,8 @@ struct Health {
     /// The application's reported state, except that a busy application counts as ready.
     state: AppState,
     reason: HealthReason,
-    /// Whether the node is down and has a direct path. Its address may belong to someone else by now, so it is not even
-    /// a last resort.
+    /// Whether the node is down and is reached without the tunnel, which would authenticate it. Its address may belong
+    /// to someone else by now, so it gets no requests even if no other backend is left.
     is_unproved: bool,
 }
 
@@ -144,7 +146,8 @@ struct OfferReader<'a> {
 }
 
 impl OfferReader<'_> {
-    /// Adds the applications that `members` offer, except those that a verdict excludes.
+    /// Adds the applications that `members` offer, except those that `verdicts`, the results of validating the offers,
+    /// exclude.
     fn add_members(&mut self, members: &[&Member], verdicts: &Verdicts) {
         for member in members {
             let (Some(name), Some(offer)) = (&member.name, &member.offer) else { continue };
@@ -174,7 +177,7 @@ impl OfferReader<'_> {
     /// Adds the applications from service discovery. `me` is this balancer.
     fn add_listed(&mut self, listed: &[ListedApp], me: NodeId) {
         for ListedApp { app, backends } in listed {
-            // Claim the routes even if the list has no backend, so that clients get 503 and not 404.
+            // Claim the routes even if service discovery has found no backend, so that clients get 503 and not 404.
             let offered = offered_settings(app, true);
             for (host, path) in claimed_routes(app) {
                 let claim = self.claim(app, host, path);
@@ -252,7 +255,8 @@ impl OfferReader<'_> {
         });
     }
 
-    /// Validates an application's address and domains, and chooses its path. Returns `None` if it has no path yet.
+    /// Validates an application's address and domains, and chooses how to reach it: directly or through the tunnel.
+    /// Returns `None` if there is no way to reach it yet.
     fn way(&mut self, offered: OfferedApp<'_>) -> Result<Option<Way>, Refusal> {
         let OfferedApp { member, app, source, .. } = offered;
         match source {
@@ -268,7 +272,8 @@ impl OfferReader<'_> {
         }
     }
 
-    /// Combines what an application's node reports with what this balancer observes on the `way` to it.
+    /// Determines an application's health from what its node reports, and from what this balancer observes when it
+    /// connects over `way`.
     fn judge_health(&mut self, offered: OfferedApp<'_>, way: &Way) -> Health {
         let OfferedApp { member, app, state, source, .. } = offered;
         let reported = HealthReason::of(member);
@@ -276,7 +281,8 @@ impl OfferReader<'_> {
         // Only the tunnel authenticates the backend. The address of a node that is down, such as a spot instance, may
         // soon belong to someone else, so data from that address proves nothing.
         let is_unproved = source == Source::Gossip && way.tunnel.is_none() && reported == HealthReason::NodeDown;
-        // The health check of a listed backend counts more than its responses, which may be errors.
+        // For a backend from service discovery, a failed health check takes precedence over the fact that it responds,
+        // because its responses may be errors.
         let fails_listed_check = source.is_listed() && reported.health() != BackendHealth::Healthy;
 
         let reason = if is_unproved || fails_listed_check {
@@ -301,7 +307,8 @@ impl OfferReader<'_> {
         Health { state: AppState::Ready, reason, is_unproved }
     }
 
-    /// Checks that `lb.allow` lets an application claim its listen port. Listed and internal applications are exempt.
+    /// Checks that `lb.allow` lets an application claim its listen port. Internal applications and those from service
+    /// discovery are exempt.
     fn check_port(&self, offered: OfferedApp<'_>) -> Result<(), Refusal> {
         let OfferedApp { member, app, source, .. } = offered;
         let ip = destination::plain(member.address.ip());
@@ -312,7 +319,8 @@ impl OfferReader<'_> {
         Err(self.allow.refusal(ip, &format!("port {}", app.listen)))
     }
 
-    /// Checks that `lb.allow` lets an application claim `host`, or any host for `None`. Listed applications are exempt.
+    /// Checks that `lb.allow` lets an application claim `host`, or any host for `None`. Applications from service
+    /// discovery are exempt.
     fn check_host(&self, offered: OfferedApp<'_>, host: Option<&DomainPattern>) -> Result<(), Refusal> {
         let OfferedApp { member, app, source, .. } = offered;
         let ip = destination::plain(member.address.ip());
@@ -324,8 +332,9 @@ impl OfferReader<'_> {
         Err(self.allow.refusal(ip, &format!("{host} on port {}", app.listen)))
     }
 
-    /// Adds the endpoint of an application, and returns its backend. Returns `None` if the backend must get no requests:
-    /// a healthier run of its node has the same address, or the address may belong to someone else by now.
+    /// Adds the endpoint of an application, and returns its backend. Returns `None` if the backend must get no
+    /// requests: a healthier process of the same node has the same address (as after a restart), or the address may
+    /// belong to someone else by now.
     fn add_endpoint(&mut self, offered: OfferedApp<'_>, way: &Way, health: Health) -> Option<ReadyBackend> {
         let OfferedApp { member, node_name, app, source, .. } = offered;
 
@@ -346,8 +355,8 @@ impl OfferReader<'_> {
         })
     }
 
-    /// Claims the name of an internal application, or else each of the application's routes that `lb.allow` permits.
-    /// `backend` joins these claims if its state lets it serve.
+    /// Registers the application's claim on each of its routes that `lb.allow` permits, or on its name if it is
+    /// internal. Adds `backend` to these claims if its state lets it serve requests.
     fn add_claims(
         &mut self,
         offered: OfferedApp<'_>,
@@ -405,8 +414,8 @@ impl OfferReader<'_> {
     }
 }
 
-/// Pairs the old and the new program of each watched restart, so that a request which fails at one can be retried at
-/// the other. `backends` are those of one member, with their offered ports and states.
+/// Pairs the old and the new program of each restart with `--watch`, so that a request which fails at one can be
+/// retried at the other. `backends` are those of one member, with their offered ports and states.
 fn pair_programs(watched: &[Takeover], backends: &[(Port, AppState, Arc<Backend>)]) -> Vec<ProgramPair> {
     let at = |wanted: Port| backends.iter().filter(move |(port, ..)| *port == wanted).map(|(.., backend)| backend);
     let pair = |takeover: &Takeover| {
@@ -421,7 +430,8 @@ fn pair_programs(watched: &[Takeover], backends: &[(Port, AppState, Arc<Backend>
         let mut both_ways = pairs.iter().flat_map(|ProgramPair { old, new, .. }| [(old, new), (new, old)]);
         let other = both_ways.find(|(one, _)| Arc::ptr_eq(one, backend)).map(|(_, other)| Arc::clone(other));
 
-        // After the watch, a program that drains keeps its partner for the requests that are still open.
+        // When the `--watch` period is over, a draining program stays paired with the other one, so that its open
+        // requests can still be retried there.
         if other.is_some() || !state.is_draining() {
             backend.load.set_other_program(other);
         }
@@ -444,11 +454,11 @@ fn offered_settings(app: &App, is_usable: bool) -> Arc<AppSettings> {
     settings
 }
 
-/// Returns the members whose offers count, the healthiest first. If two runs of a node have the same address, the
-/// healthier one thus defines the endpoint.
+/// Returns the members whose offers the balancer uses, the healthiest first. If the old and the new process of a
+/// restarted node have the same address, the healthier one thus defines the endpoint.
 ///
-/// A node that is down still counts, so that its routes stay and clients are told to try again. It stops counting when
-/// a node with the same name is up, perhaps with another offer, or has left the cluster since.
+/// A node that is down is included, so that its routes stay and clients are told to try again. It is dropped when a
+/// node with the same name is up, perhaps with another offer, or has left the cluster since.
 fn members(roster: &Roster) -> Vec<&Member> {
     let health = |member: &Member| HealthReason::of(member).health();
     let (left, mut members): (Vec<&Member>, Vec<&Member>) =
@@ -477,8 +487,8 @@ fn members(roster: &Roster) -> Vec<&Member> {
     members
 }
 
-/// Creates the backend of an application with neutral values: the application's whole limits, priority 0 and a full
-/// share.
+/// Creates the `Backend` for an application, with neutral values for the caller to adjust: limits that are not divided
+/// among the balancers, priority 0, and a full share of the traffic.
 fn backend(member: &Member, node_name: &NodeName, app: &App, way: &Way, load: Arc<Load>) -> Backend {
     let exact = |domain: &DomainPattern| match domain {
         DomainPattern::Exact(name) => Some(name.clone()),

@@ -1,5 +1,5 @@
 //! Validates offers and checks their memory budget. That can take a large part of a second, so the result is cached for
-//! each backend key until its offers change.
+//! each backend, identified by its cryptographic key, until its offers change.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -32,13 +32,15 @@ pub(super) enum Verdict {
     Unusable(Refusal),
 }
 
-/// The offers of all runs that use one backend key.
+/// The offers of all processes that use the same backend's cryptographic key, such as the old and the new one after a
+/// restart.
 type KeyOffers = BTreeMap<NodeId, Arc<Offer>>;
 
 /// The verdict about each application that is not served, by node, name and port.
 type Refusals = HashMap<(NodeId, AppName, Port), Verdict>;
 
-/// The verdicts about one backend key, with the prices and offers from which they follow.
+/// The cached result of validating one backend's offers, with its inputs: the offers, and the memory costs (`prices`)
+/// of their parts.
 #[derive(Debug)]
 struct Judged {
     prices: Prices,
@@ -46,13 +48,13 @@ struct Judged {
     refusals: Arc<Refusals>,
 }
 
-/// The verdicts about the offers of all backend keys.
+/// The results of validating the offers of all backends: which applications are not served, and why.
 #[derive(Debug, Default)]
 pub struct Verdicts(HashMap<Owner, Judged>);
 
 impl Verdicts {
-    /// Returns the verdicts about the offers of `members`. Judges a backend key again only if its applications or the
-    /// prices have changed. A new state of an application does not count.
+    /// Validates the offers of `members`. Reuses a backend's result from `self` unless its applications or the memory
+    /// costs (`prices`) have changed. A mere change of an application's state causes no new validation.
     pub(super) fn next(&self, members: &[&Member], prices: Prices) -> Self {
         let mut keys: HashMap<(Owner, bool), KeyOffers> = HashMap::new();
         for member in members {
@@ -73,7 +75,8 @@ impl Verdicts {
         Self(judged.collect())
     }
 
-    /// Returns a function that finds the verdict about an application of `member`.
+    /// Returns a function that looks up why an application of `member` is not served. It gives `None` for a valid
+    /// application.
     pub(super) fn of(&self, member: &Member) -> impl Fn(&App) -> Option<Verdict> {
         let refusals = self.0.get(&member.owner()).map(|judged| &judged.refusals);
         move |app| refusals?.get(&(member.id, app.name.clone(), app.port)).cloned()
@@ -84,7 +87,7 @@ fn apps(offers: &KeyOffers) -> impl Iterator<Item = (NodeId, &App)> {
     offers.iter().flat_map(|(node, offer)| offer.apps.iter().map(|(app, _)| (*node, app)))
 }
 
-/// Returns a verdict for each application in the `offers` of one backend key that cannot be served.
+/// Validates the `offers` of one backend, and returns the reason for each application that cannot be served.
 fn judge(offers: &KeyOffers, prices: Prices, is_limited: bool) -> Refusals {
     let excess = prices.excess(apps(offers));
 
@@ -95,7 +98,8 @@ fn judge(offers: &KeyOffers, prices: Prices, is_limited: bool) -> Refusals {
 
     let verdict = |node: NodeId, app: &App| {
         let has_port = |(owner, other): &(NodeId, &App)| *owner == node && other.port == app.port;
-        // All Unix sockets have the same port in an offer. So they count as one program only if they share a domain.
+        // Applications at the same port belong to the same program. But an offer gives all Unix sockets the same
+        // placeholder port, so for these also require a common domain.
         let is_same_program = |other: &(NodeId, &App)| {
             has_port(other) && (app.port != SOCKET_PORT || app.domains.iter().any(|own| other.1.domains.contains(own)))
         };

@@ -61,7 +61,8 @@ pub(super) fn serve(node: &mut Node, seen: SeenInvitations) -> mpsc::Sender<Invi
     sender
 }
 
-/// Starts a task that updates the inviter after each change of the keys, and every [`UPDATE_INTERVAL`].
+/// Starts a task that refreshes the `Inviter`, which issues invitations, after each change of the cluster keys and
+/// every [`UPDATE_INTERVAL`].
 fn update_inviter(node: &mut Node) {
     let inviter = Arc::clone(&node.gossip.inviter);
     let mut credentials = node.gossip.credentials.subscribe();
@@ -76,8 +77,8 @@ fn update_inviter(node: &mut Node) {
     });
 }
 
-/// Starts a task that notifies the inviter when this balancer knows the list of removals. The returned token is cancelled
-/// right after that.
+/// Starts a task that tells the `Inviter`, which issues invitations, when this balancer knows the list of removed
+/// backends. The returned token is cancelled right after that.
 fn announce_removals(node: &mut Node) -> CancellationToken {
     let inviter = Arc::clone(&node.gossip.inviter);
     let mut state = node.balancers.own();

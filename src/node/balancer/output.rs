@@ -131,7 +131,8 @@ impl Running {
         }
     }
 
-    /// Returns a future that completes when a part of the proxy or the generator has stopped.
+    /// Returns a future that completes when a task of the proxy or of the configuration generator has exited, for
+    /// example after a panic.
     pub(super) fn stopped(&self) -> WaitForCancellationFutureOwned {
         match self {
             Self::Proxy(proxy) => proxy.stopped(),

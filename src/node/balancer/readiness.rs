@@ -88,8 +88,8 @@ pub(super) async fn publish(balancers: Balancers, inputs: Inputs) {
             state.readiness = readiness;
             state.certificates = check.announced(now);
 
-            // Provisional pools have no backends yet. Until the first real ones, keep the values that the old process
-            // has handed over.
+            // While the balancer starts, its pools are placeholders without backends. Until the real ones arrive, keep
+            // the values that the previous process has handed over in an upgrade.
             if !newest_pools.is_provisional {
                 state.failover.serves_https = facts.https == Https::Open;
                 state.failover.apps = if failover.has_floating() { reached_apps(&newest_pools) } else { None };

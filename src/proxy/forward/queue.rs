@@ -48,7 +48,8 @@ pub(crate) enum HoldEnd {
     /// A backend may be able to take the request, or the application has gone into maintenance.
     TryAgain,
     TimedOut,
-    /// The request has no visitor's cookie (the second rank), and gets the waiting page.
+    /// The queue is overloaded, and the request lacks the cookie that identifies a returning visitor. It gets a waiting
+    /// page, which sets that cookie.
     Challenged,
     ClientGone,
 }
@@ -78,7 +79,8 @@ impl Hold {
         downstream: &mut F,
     ) -> HoldEnd {
         let limited_app = route::current_pool(client, request).and_then(|pool| {
-            // Ranks matter only in an overload. A request that is held during a restart keeps the first rank.
+            // Lower the rank of a request without a visitor cookie only if the backends are overloaded. A request that
+            // merely waits for a restart keeps its normal rank.
             let has_rank = pool.are_backends_full() || request.visitor_cookie.is_some();
             if has_rank && challenge::rank(client, request, &pool) == Rank::Second {
                 self.second_since.get_or_insert_with(Instant::now);
@@ -149,8 +151,8 @@ impl Hold {
     }
 }
 
-/// Decides whether a request in the second rank leaves the queue early, because memory is short or
-/// the queue is overloaded. `since` is when it got that rank. Returns `None` if it keeps waiting.
+/// Decides whether a low-priority request (one without a visitor cookie) leaves the queue early, because memory is
+/// short or the queue is overloaded. `since` is when it got that priority. Returns `None` if it keeps waiting.
 fn shed_second_rank(client: &Client, request: &Request, since: Instant, queued: Option<&Queued>) -> Option<HoldEnd> {
     let is_crowded = client.account.is_budget_crowded();
     let is_late = Instant::now() >= since + SECOND_RANK_WAIT && queued.is_some_and(Queued::is_overloaded);

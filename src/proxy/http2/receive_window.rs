@@ -23,7 +23,8 @@ pub(crate) const STREAM_BYTES_MIN: u32 = 64 * 1024;
 /// The largest window of a stream: about 120 MB a second at a round trip of 50 ms.
 const STREAM_BYTES_MAX: u32 = 8 << 20;
 
-/// A window that is used up in less than this time does not grow, because it does not slow down its sender.
+/// A flow-control window that is used up in less than this time does not grow. The round trip must be very short then,
+/// so the window does not limit the sender's throughput.
 const FAST: Duration = Duration::from_millis(1);
 
 /// A window that takes longer than this to use up does not grow, because it is large enough for any round-trip time.
@@ -33,7 +34,8 @@ const SLOW: Duration = Duration::from_millis(250);
 pub(crate) struct ReceiveWindow {
     /// The connection's window in bytes while its streams have the smallest window.
     connection_bytes: u32,
-    /// How many streams may fill a large window while the others still have room.
+    /// How many streams can fill an enlarged stream window at once without exhausting the connection's window for the
+    /// other streams.
     large_streams: u32,
     /// For a client, the largest stream window that was announced to it. `None` for a backend, whose stream windows may
     /// shrink.

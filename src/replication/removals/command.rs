@@ -50,7 +50,8 @@ sessions of its visitors. If the machine ever had the cluster key, as each balan
 pub struct SeenInvitations(watch::Sender<BTreeSet<NodeName>>);
 
 impl SeenInvitations {
-    /// Maximum number of remembered names. Removing an invitation that did not fit needs `--force`.
+    /// Maximum number of reusable invitations whose names are remembered. To revoke one that is not remembered, `scrimp
+    /// remove` needs `--force`.
     const NAMES_MAX: usize = 256;
 
     /// Remembers a name, unless 256 are known.
@@ -111,8 +112,9 @@ struct Remover {
 }
 
 impl Remover {
-    /// Handles `scrimp admit`: stops waiting for the list of removals, so that invited backends get requests. The
-    /// `exceptions` are removed first.
+    /// Handles `scrimp admit`. A balancer that lacks the list of removed backends sends no requests to invited
+    /// backends, and this command makes it stop waiting for that list. The backends in `exceptions` are removed from
+    /// the cluster first.
     async fn admit(&self, exceptions: &[NodeName]) -> Result<String, String> {
         if self.ledger.is_known.get() {
             let text = "this balancer has the list of removals, so no backend waits";
@@ -127,8 +129,8 @@ impl Remover {
         let roster = self.roster.get();
         let mut removals = Removals::clone(&self.ledger.removals.get());
 
-        // The generation of a machine that is offline is unknown. Use the Unix time, which is higher than that of any
-        // pass.
+        // A removal revokes only credentials with a lower generation number, and that of an offline machine is unknown.
+        // Use the Unix time, which is higher than any of them.
         let generation = std::time::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs() as u32;
         for name in exceptions {
             for key in &keys {
@@ -233,8 +235,8 @@ fn absent(others: &[OtherBalancer], roster: &Roster) -> BTreeMap<String, String>
     last_runs.filter_map(|run| Some((run.name.to_string(), reason(run)?.to_owned()))).collect()
 }
 
-/// Returns the entries that remove `name` under all `keys`, and the first lines of the reply. An error says why nothing
-/// can be removed.
+/// Returns the entries for the list of removed backends that revoke `name` under each of the cluster `keys`, and the
+/// first lines of the command's output. An error says why nothing can be removed.
 fn plan(
     name: &NodeName,
     is_forced: bool,
@@ -249,8 +251,9 @@ fn plan(
         member.role == Some(Role::Balancer) || member.pass.as_deref().is_some_and(|pass| !is_removable(pass))
     };
     let mut holders = roster.members.iter().filter(|member| member.name.as_ref() == Some(name)).filter(has_key);
-    // A backend that has switched to its own key is still listed with its previous run, which had the cluster key. So
-    // an inactive run counts only if there is no pass to revoke.
+    // A node that has the cluster key cannot be removed. But after a backend has switched to its own key, the roster
+    // still lists its previous process with the cluster key. So ignore inactive processes if there is a credential to
+    // revoke.
     let keeps_key = holders.any(|holder| revoked.is_empty() || holder.state.is_active());
     let refusal = keeps_key.then(|| format!("{name} has the cluster key, so it cannot be removed. {REPLACE_THE_KEY}"));
 
@@ -268,7 +271,8 @@ fn plan(
     let mut removal = Removals::default();
     let mut errors = Vec::from_iter(refusal);
     for key in keys {
-        // Consider the generations in the passes too: if this balancer has lost its list, a pass can be newer.
+        // The removal must exceed the generation number of every credential for this name. Check the credentials in the
+        // roster too, because this balancer may have lost its list of removed backends.
         let issued =
             revoked.iter().flat_map(|pass| names_of(pass)).filter(|issued| issued.name == *name && issued.key == *key);
         let last = issued.map(|issued| issued.generation).fold(known.issue(*key, name).generation, u32::max);
@@ -290,7 +294,8 @@ fn plan(
     Ok((removal, Reply { lines: describe(name, &revoked), errors }))
 }
 
-/// Returns the names whose removal revokes a pass.
+/// Returns the names with which `scrimp remove` revokes a credential: that of its node, and that of the reusable
+/// invitation it came from.
 fn names_of(pass: &Pass) -> impl Iterator<Item = &IssuedName> {
     is_removable(pass).then_some(&pass.node).into_iter().chain(invitation_of(pass))
 }

@@ -1,4 +1,5 @@
-//! Tests of the listeners at aliases, with the test in place of nginx.
+//! Tests of the listeners at loopback aliases, through which nginx reaches backends over the tunnel. The tests connect
+//! in place of nginx.
 
 use std::time::Instant;
 
@@ -14,7 +15,8 @@ use crate::aliases::slots::Slots;
 
 const MOMENT: Duration = Duration::from_millis(20);
 
-/// Alias listeners with 4 connection slots, for the nodes `web-1` and `web-2`. Only `web-1` has a tunnel.
+/// Listeners at the loopback aliases of the nodes `web-1` and `web-2`, with room for 4 connections. Only `web-1` has a
+/// tunnel.
 struct FakeNginx {
     aliases: [SocketAddr; 2],
     pools: watch::Sender<Arc<Pools>>,
@@ -38,7 +40,7 @@ impl FakeNginx {
         roster.members.extend(nodes.clone());
 
         let mut inputs = PoolInputs::default();
-        // Use a unique secret, so that tests that run in parallel get different aliases.
+        // Use a unique secret, so that tests that run in parallel derive different loopback aliases from it.
         inputs.machine.alias_secret = pair.target.node_address.port().into();
         let pools = Pools::default().next(&roster, &inputs, Instant::now());
         let aliases = nodes.map(|node| pools.addresses[&(node.id, pair.target.app.clone(), PORT)]);
@@ -55,7 +57,7 @@ impl FakeNginx {
         nginx
     }
 
-    /// Waits until `count` endpoints of the pools have an open alias.
+    /// Waits until `count` endpoints of the pools have a listener at their loopback alias.
     async fn wait_for_endpoints(&self, count: usize) {
         wait_until(async || self.listeners.sockets().unwrap().len() == count).await;
     }

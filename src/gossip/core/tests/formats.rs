@@ -137,8 +137,8 @@ fn unknown_variant_in_a_record_spoils_only_its_own_part() {
         record
     };
 
-    // The first change of each pair locates the variant to replace by an unknown one. The second gives the expected
-    // result.
+    // The first function of each pair changes one enum, which locates the byte to overwrite with an unknown variant.
+    // The second turns the original record into the expected result of decoding.
     let cases: [(Change, Change); 6] = [
         (|new| new.role = Role::Backend, |read| read.role = Role::Backend),
         (|new| new.presence = Presence::Leaving, |read| read.presence = Presence::Staying),

@@ -35,7 +35,7 @@ const PATHS_MAX: usize = 8 * RULES_MAX;
 /// Maximum number of entries in a table. If the rules of a route's backends need more, the route rejects all clients.
 const ENTRIES_MAX: usize = 2 * CASES_MAX;
 
-/// The final values of one route's keys.
+/// The effective settings for each path of one route, merged from the rules of all its backends.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct RuleTable {
     /// The path of the route, without a final slash unless it is `/`. `strip-path` removes it.
@@ -63,7 +63,8 @@ pub struct RuleTable {
     pub below: Vec<PathValues>,
     /// The values for the requests of the route that match no entry of `below`.
     pub base: PathValues,
-    /// How many segments of a path can select a rule. At least 1 if there is a rule or `auth`, otherwise 0.
+    /// How many leading segments of a request's path matter for finding its rule: the length of the longest rule path.
+    /// At least 1 if there is a rule or `auth`, otherwise 0.
     pub depth: usize,
     /// The keys in which the backends differ, sorted.
     pub differences: Vec<String>,
@@ -78,7 +79,8 @@ pub struct RuleTable {
 pub struct PathValues {
     /// The path in lower case, without a trailing slash unless it is `/`. Matching ignores case.
     pub path: PathPrefix,
-    /// The requests below `path` that these values are for.
+    /// The subset of the requests below `path` to which these values apply, such as those with certain extensions or
+    /// methods.
     #[serde(default)]
     pub case: Case,
     /// The clients that may pass. It replaces `clients` in the settings of the pool.
@@ -100,7 +102,7 @@ pub struct PathValues {
     pub cache: Option<Duration>,
     /// The backend-specific values that most ready backends have.
     usual_response: BackendValues,
-    /// The values of the backends that differ from `usual_response`.
+    /// The backend-specific values of those backends that differ from the majority in `usual_response`.
     other_responses: Vec<OtherResponse>,
 }
 
@@ -113,13 +115,13 @@ pub enum LoginServer {
     Disputed,
 }
 
-/// The entries of a table for one request. The two differ if the backend could see another extension or method in the
-/// request than the balancer does.
+/// The two entries of a `RuleTable` that apply to one request: one for access control, and one for all other settings.
+/// They differ if the backend could see another extension or method in the request than the balancer does.
 #[derive(Debug, Clone, Copy)]
 pub struct Found<'t> {
-    /// The entry for `clients`, `users` and `auth`.
+    /// The table entry that decides access control: the settings `clients`, `users` and `auth`.
     pub guard: &'t PathValues,
-    /// The entry for all keys other than `clients`, `users` and `auth`.
+    /// The table entry that decides all settings other than access control (`clients`, `users` and `auth`).
     pub values: &'t PathValues,
 }
 
@@ -132,7 +134,7 @@ impl<'t> Found<'t> {
     }
 }
 
-/// The [`BackendValues`] of those backends that have `settings`, where they differ from the majority's.
+/// The [`BackendValues`] of a minority of a route's backends, which is identified by its `settings`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 struct OtherResponse {
     /// In an `Arc`, because settings can take 64 KiB and each entry of each route refers to them.
@@ -274,8 +276,8 @@ impl RuleTable {
         self.entry(path, method, Some("html"))
     }
 
-    /// Returns the first entry that matches a request. If `fixed_extension` is `None`, the extension is taken from
-    /// [`RequestPath::loose_reading`].
+    /// Returns the first entry that matches a request. If `fixed_extension` is `None`, the file extension is taken from
+    /// the path as the most lenient servers read it ([`RequestPath::loose_reading`]).
     fn entry(&self, path: &RequestPath<'_>, method: &str, fixed_extension: Option<&str>) -> &PathValues {
         let reading = if path.is_plain() { path.resolved() } else { path.loose_reading() };
         let extension = fixed_extension.unwrap_or_else(|| extension(reading));
@@ -336,10 +338,12 @@ impl RuleTable {
             || (!path.is_plain() && self.below.iter().any(|values| values.has_unclear_end(path, ends_with_dots)))
     }
 
-    /// Whether a path with a slash inside a `;` parameter could match a rule that its resolved form does not match.
+    /// Whether a backend could read a path with a slash inside a `;` parameter so that it matches a rule which the
+    /// balancer's normalized path does not match.
     ///
-    /// It is unknown which segments a server drops with the parameter. So it is enough that any segment of `folded`,
-    /// the loose reading after [`fold_letters`], equals the last segment of such a rule.
+    /// It is unknown which segments a server drops with the parameter. So this is true if any segment of `folded`
+    /// equals the last segment of such a rule. `folded` is the most lenient reading of the path, after
+    /// [`fold_letters`].
     fn may_reach_other_rule(&self, path: &RequestPath<'_>, folded: &str) -> bool {
         let lower = folded.to_ascii_lowercase();
         let names: HashSet<&str> = lower.split('/').map(first_line).collect();
@@ -423,7 +427,7 @@ impl PathValues {
             || (!self.case.extensions.is_empty() && self.path.covers_any_case(path.resolved()) && ends_with_dots)
     }
 
-    /// Whether this entry has a protection, a rate limit or an error response that `other` lacks.
+    /// Whether this entry has an access restriction, a rate limit or a fixed error response that `other` lacks.
     fn is_stricter_than(&self, other: &Self) -> bool {
         (self.clients.is_some() && self.clients != other.clients)
             || (self.users.is_some() && self.users != other.users)
@@ -436,9 +440,9 @@ impl PathValues {
         self.respond.as_ref().is_some_and(FixedResponse::is_refusal)
     }
 
-    /// Returns the values for the backend that has the settings `backend`. With `None`, returns those of most ready
-    /// backends. They are for the balancer's own pages, and for nginx and HAProxy, which cannot use the values of the
-    /// chosen backend.
+    /// Returns the backend-specific values for the backend that has the settings `backend`. With `None`, returns the
+    /// values that most ready backends have. Pass `None` for the balancer's own pages, and for nginx and HAProxy, which
+    /// cannot vary these values by backend.
     #[must_use]
     pub fn of_backend(&self, backend: Option<&AppSettings>) -> &BackendValues {
         let other = self.other_responses.iter().find(|other| Some(&*other.settings) == backend);
@@ -446,7 +450,7 @@ impl PathValues {
     }
 }
 
-/// One of the distinct settings among the backends of a route.
+/// A group of a route's backends that all have the same settings.
 struct Variant<'a> {
     settings: &'a Arc<AppSettings>,
     /// The number of ready backends with these settings. If no backend of the route is ready, all backends count.
@@ -467,28 +471,31 @@ impl<'a> Variant<'a> {
     }
 }
 
-/// Merges the values of the variants, and records the keys in which they differ.
+/// Merges the differing settings of a route's backends into one value for each key, and records the keys in which they
+/// differ.
 struct Merger<'a> {
     variants: &'a [Variant<'a>],
     differences: BTreeSet<&'static str>,
 }
 
 impl Merger<'_> {
-    /// Returns the entries for `root` and the paths of all `rules` below it, the most specific first.
+    /// Builds the table entries for `root` and for the paths of all `rules` below it, the most specific first.
     fn sorted_entries(&mut self, root: &PathPrefix, rules: &[&Rule]) -> Vec<PathValues> {
         let mut entries = Vec::new();
         for cases in Cases::of_paths(root, rules) {
             entries.append(&mut self.entries(&cases));
         }
 
-        // The sort is stable, so reversing first puts the most specific case of each path first.
+        // The entries of each path are ordered from general to specific. Reverse them, and the stable sort by path
+        // length keeps the most specific one of each path first.
         entries.reverse();
         entries.sort_by_key(|values| Reverse(values.path.as_str().len()));
         entries
     }
 
-    /// Returns the entries for the cases of one path, the most general first. A case gets no entry if a more general
-    /// entry that matches its requests has the same values.
+    /// Builds the table entries for one path, the most general first. Each of the `cases` is a subset of the path's
+    /// requests, such as those with one extension. It gets no entry if a more general entry already gives it the same
+    /// values.
     fn entries(&mut self, cases: &Cases<'_>) -> Vec<PathValues> {
         let mut entries: Vec<PathValues> = Vec::new();
         cases.for_each(|case, request| {
@@ -501,7 +508,8 @@ impl Merger<'_> {
         entries
     }
 
-    /// Merges the values that each variant gives to `request`, which is a sample of `case`.
+    /// Builds the table entry for `case`, a subset of the requests below `path`. It evaluates the settings of each
+    /// group of backends for `request`, an example from that subset, and merges the results.
     fn values(&mut self, path: &PathPrefix, case: Case, request: &RuleInput<'_>) -> PathValues {
         let variants = self.variants;
         let chains: Vec<Chain<'_>> = variants.iter().map(|variant| variant.settings.chain(request)).collect();
@@ -522,7 +530,8 @@ impl Merger<'_> {
         let redirects = self.column("redirect", each().map(|chain| redirect(chain, request)));
         let fixed = self.column("respond", each().map(|chain| chain.respond(request)));
 
-        // The chosen backend decides these three keys, so only record whether they differ.
+        // For these three settings, each request uses the values of the backend that it is sent to. So do not merge
+        // them, but record whether they differ.
         let responses: Vec<BackendValues> = each().map(backend_values).collect();
         self.column("headers", responses.iter().map(|response| &response.headers));
         self.column("request-headers", responses.iter().map(|response| &response.request_headers));
@@ -552,7 +561,8 @@ impl Merger<'_> {
         }
     }
 
-    /// Collects the value of `key` for each variant, and records `key` as a difference if they are not all equal.
+    /// Collects the `values` of the setting `key`, one for each group of backends with equal settings. Records `key` as
+    /// a difference if they are not all equal.
     fn column<T: PartialEq>(&mut self, key: &'static str, values: impl Iterator<Item = T>) -> Vec<T> {
         let values: Vec<T> = values.collect();
         if values.windows(2).any(|pair| pair[0] != pair[1]) {
@@ -562,7 +572,7 @@ impl Merger<'_> {
     }
 
     /// Returns the value on which all ready backends agree, or `None` if they differ or do not set it. `column` has one
-    /// value for each variant.
+    /// value for each group of backends with equal settings.
     fn agreed<T: Clone + PartialEq>(&self, column: &[Option<T>]) -> Option<T> {
         let mut ready = column.iter().zip(self.variants).filter(|(_, variant)| variant.votes > 0);
         let (first, _) = ready.next()?;

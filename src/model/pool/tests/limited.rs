@@ -20,7 +20,7 @@ fn limited(node: Node) -> Node {
     Node { domains: Some(&["h.com"]), ..node }
 }
 
-/// Adds a rule for one port to the default of `lb.allow`.
+/// Returns inputs in which `lb.allow` has an additional rule that allows `domains` on the port `listen`.
 fn listing(listen: u16, domains: &[&str]) -> PoolInputs {
     let mut inputs = PoolInputs::default();
     let domains = domains.iter().map(|domain| domain.parse().unwrap()).collect();
@@ -81,7 +81,8 @@ fn http_claim_keeps_no_port_from_an_unlimited_backend() {
     let all = [node(1, &[stream("db", Protocol::Tcp, 5432)]), thief(&[evil(Protocol::Http, 5432)])];
     assert_eq!(tcp(&after(&[&all[1..], &all], &listing(5432, &[])), 5432), "db 1");
 
-    // A certificate does not win the port for the attacker, not even for the route that is kept after it has left.
+    // A certificate does not win the port for the attacker, not even while its route is retained after it has left the
+    // cluster.
     let inputs = with_certificates(&["evil.com"]);
     for listen in [80, 443] {
         let all = [node(1, &[stream("mail", Protocol::Tcp, listen)]), thief(&[evil(Protocol::Http, 80)])];
@@ -171,6 +172,7 @@ fn costly_changes_of_one_key_wait_and_those_of_another_do_not() {
         pace.charge(Duration::from_millis(if has_passed && tick > 0 { 300 } else { 1 }), now);
     }
 
-    // The key gets a twentieth of the minute and of the 10 s burst: 3.5 s of CPU time, or about 12 changes of 300 ms.
+    // One backend's offers may use a twentieth of the test's 60 s plus the 10 s burst: 3.5 s of CPU time, or about 12
+    // changes of 300 ms.
     assert!((11..=14).contains(&passed), "{passed}");
 }

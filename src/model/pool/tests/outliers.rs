@@ -1,4 +1,5 @@
-//! How the pools apply the findings of outlier detection. The simulation of `scrimp-judge` tests how they are found.
+//! Tests how the pools treat backends that outlier detection has flagged. The detection itself is tested by the
+//! simulation in `scrimp-judge`.
 
 use super::*;
 use crate::backend::Section;

@@ -83,7 +83,8 @@ impl Requests {
         }
     }
 
-    /// Replies to the waiting drain requests, unless `stage` says that the clients are still moving.
+    /// Replies to the pending `scrimp drain` requests, unless `stage` says that this balancer's clients are still
+    /// moving to other balancers.
     pub(super) fn reply_to_waiting(&mut self, stage: Stage) {
         while stage.waits_until().is_none()
             && let Some(request) = self.waiting.pop_front()
@@ -120,7 +121,8 @@ impl Requests {
     /// Applies `request` to the applications of this machine, if it concerns them. The reply has their result, followed by
     /// the message that `failover` returns.
     fn finish(&self, mut request: BackendRequest, failover: impl Future<Output = String> + Send + 'static) {
-        // Pass `undrain` on even without applications: it clears the saved drain of one that is added again later.
+        // Forward `undrain` even if this machine has no applications now. It clears the saved drain state, which would
+        // otherwise apply to an application that is added again later.
         let has_apps = self.offering.has_apps();
         let concerns_apps = request.scope == Scope::All && (has_apps || request.action == BackendAction::Undrain);
         let apps = concerns_apps.then(|| self.apps.clone());
