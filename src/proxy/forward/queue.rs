@@ -48,8 +48,8 @@ pub(crate) enum HoldEnd {
     /// A backend may be able to take the request, or the application has gone into maintenance.
     TryAgain,
     TimedOut,
-    /// The queue is overloaded, and the request lacks the cookie that identifies a returning visitor. It gets a waiting
-    /// page, which sets that cookie.
+    /// The queue is overloaded or memory is short, and the request lacks the cookie that identifies a returning
+    /// visitor. It gets a waiting page and that cookie.
     Challenged,
     ClientGone,
 }
