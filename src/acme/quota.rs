@@ -16,8 +16,8 @@ pub(super) const ORDERS_MAX: usize = 270;
 /// The sliding window of the rate limit.
 pub(super) const PERIOD: Duration = Duration::from_secs(3 * 3600);
 
-/// A backend may place an order while it has used less than this multiple of the remaining quota. So the first backend
-/// gets 203 of the 270 orders, and the second gets 51 of the other 67.
+/// A backend may order a certificate while its own orders are fewer than this multiple of the remaining quota. So a
+/// first backend can take 203 of the 270 orders, and a second one 51 of the remaining 67.
 const SHARE: usize = 3;
 
 /// The identity under which a backend's orders count against the quota.
@@ -43,7 +43,8 @@ pub(super) struct Quota {
 }
 
 impl Quota {
-    /// Adds an order. A name counts only once, because this balancer also sees the results of its own orders.
+    /// Counts a certificate order against the quota. Each name is counted only once, because this balancer adds its own
+    /// orders twice: when it places them, and when it sees the resulting certificate.
     pub(super) fn add(&mut self, name: &CertificateName, backend: Claimant, now: Instant) {
         if !self.orders.iter().any(|(_, known, _)| known == name) {
             self.orders.push_back((now, name.clone(), backend));

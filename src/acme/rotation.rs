@@ -1,12 +1,14 @@
-//! Decides what a change of the cluster key means for orders and for the old certificates.
+//! Decides how a rotation of the cluster key affects ACME orders and the certificates whose private keys are derived
+//! from the old key.
 //!
-//! 1. Orders wait until all balancers have the same first key. Otherwise one would respond to a challenge with the
-//!    wrong key.
-//! 2. The schedule replaces each certificate.
+//! 1. Orders wait until all balancers have the same preferred cluster key. Otherwise one would respond to a challenge
+//!    with the wrong key.
+//! 2. The module `schedule` replaces each certificate.
 //! 3. An old certificate is revoked when all balancers have its successor. Every balancer sends the revocation, so that
 //!    it does not depend on any single one staying up.
 //!
-//! Only running balancers count. One that is down fetches the new certificates when it returns. This module does no I/O.
+//! Only running balancers are waited for. One that is down fetches the new certificates when it returns.
+//! This module does no I/O.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -40,7 +42,8 @@ const RETRY: Backoff = Backoff::new(Duration::from_secs(5), Duration::from_secs(
 /// The progress of a rotation of the cluster key. It is empty while no rotation is under way.
 #[derive(Debug, Default)]
 pub(super) struct Rotation {
-    /// A balancer whose first cluster key differs from this balancer's, and since when any balancer's has differed.
+    /// A balancer whose preferred cluster key differs from this balancer's, and the time since which the balancers have
+    /// disagreed about that key.
     other_key: Option<(NodeId, Instant)>,
     revocations: BTreeMap<DocumentDigest, Revocation>,
     /// Whether a revocation request is in progress. Only one runs at a time.
@@ -59,9 +62,9 @@ struct Revocation {
 }
 
 impl Rotation {
-    /// Updates the rotation from the certificates and the indexes of the other balancers. `has_all_indexes` says that
-    /// no index is missing. Returns `true` when the last balancer with a different key has just switched to this
-    /// balancer's key.
+    /// Updates the rotation from this balancer's certificates and the certificate lists (indexes) of the other
+    /// balancers. `has_all_indexes` says that every balancer's list has arrived. Returns `true` when the last balancer
+    /// with a different cluster key has just switched to this balancer's key.
     pub(super) fn update(&mut self, chains: &Chains, others: &Others, has_all_indexes: bool, now: Now) -> bool {
         let own = chains.keys().map(|keys| keys.tag());
         let differs = others.iter().find(|(_, (_, index))| index.key.is_some() && index.key != own);
@@ -150,8 +153,8 @@ impl Rotation {
     }
 }
 
-/// Whether the balancer with this `index` may still serve the certificate `old`, which has this `digest`, or an earlier
-/// certificate for the same name.
+/// Whether another balancer, judged by its certificate list `index`, may still serve the certificate `old` or an
+/// earlier one for the same name. `digest` is the digest of `old`.
 fn may_serve(index: &Index, digest: DocumentDigest, old: &ManagedCertificate) -> bool {
     let mut held = index.entries.iter().filter(|entry| entry.name == old.name).filter_map(|entry| entry.certificate);
     held.any(|(not_before, held)| held == digest || not_before < seconds(old.not_before))

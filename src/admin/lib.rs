@@ -85,7 +85,8 @@ pub const LEAVING: Kind = Kind::new(LEAVING_NAME, Alerting::Never).not_logged();
 /// The name of [`LEAVING`] in JSON.
 pub const LEAVING_NAME: &str = "leaving";
 
-/// The name in JSON of the problems that balancers have with the applications of a backend.
+/// The name in JSON of one kind of status problem: those that balancers report back to a backend about its
+/// applications.
 pub const FEEDBACK_NAME: &str = "balancer-feedback";
 
 /// The state of all parts of a node, from which the admin API builds its responses.
@@ -153,7 +154,7 @@ pub struct Sources {
     pub reload: mpsc::Sender<ReloadAnswer>,
     /// Receives requests to drain the applications of this machine and to restart their program.
     pub backend: Option<mpsc::Sender<BackendRequest>>,
-    /// Receives the steps of deploys. `None` on a balancer.
+    /// Receives requests to run one step of a deploy: prepare, apply or finish. `None` on a balancer.
     pub deploys: Option<mpsc::Sender<scrimp_report::requests::DeployRequest>>,
     /// Receives requests for invitations, if this node is a balancer.
     pub invitations: Option<mpsc::Sender<InvitationRequest>>,

@@ -32,7 +32,7 @@ pub(super) async fn admit(node: Node, RawQuery(query): RawQuery, _: Bytes) -> Re
     }
 }
 
-/// Passes a request to the balancer, and turns its reply into a response.
+/// Passes a request to remove or admit backends to this node's balancer, and turns its reply into an HTTP response.
 async fn send_request(State(shared): Node, action: RemovalAction) -> Response {
     // Require the unix socket or a token: any user of this machine can connect to a loopback address, and a removal
     // cannot be undone.

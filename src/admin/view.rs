@@ -79,7 +79,7 @@ pub struct StatusView {
     pub all_backends_fail: bool,
     /// This node's own applications; `None` on a balancer.
     pub local_apps: Option<Vec<LocalAppView>>,
-    /// The lists from service discovery, whose backends do not run scrimp.
+    /// The state of each backend list from service discovery. These backends do not run scrimp.
     #[serde(default)]
     pub lists: Vec<ListReport>,
     /// The most important termination notice for this machine, and how the node reacts to it.
@@ -89,7 +89,8 @@ pub struct StatusView {
     pub programs: Vec<ProgramReport>,
     /// The backend's program if it runs exactly one; `None` if it runs none or several.
     pub program: Option<ProgramReport>,
-    /// The version of the launcher, if it is still the one from before an upgrade. Left out of the JSON otherwise.
+    /// The version of the launcher (the parent process of the programs), if it still runs the version from before an
+    /// upgrade. Left out of the JSON otherwise.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub old_launcher: Option<String>,
     /// All problems, each as a sentence with a suggested fix where one is known.
@@ -151,7 +152,7 @@ pub struct MemoryView {
 pub struct NodeView {
     /// The node's name.
     pub name: String,
-    /// The id of this run of the node.
+    /// The node's random id, which changes at each start.
     pub id: String,
     /// `balancer` or `backend`.
     pub role: String,
@@ -251,7 +252,7 @@ pub struct MembersView {
 /// One member.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MemberView {
-    /// The id of this run of the node.
+    /// The node's random id, which changes at each start.
     pub id: String,
     /// The member's name; `None` until it is known.
     pub name: Option<String>,
@@ -562,7 +563,7 @@ pub struct TrafficView {
     pub p99: Vec<Option<f64>>,
 }
 
-/// `GET /v1/revision`. Each process counts the revisions of its routing table from 1.
+/// The response to `GET /v1/revision`: the version numbers of the routing table. They restart at 1 in each process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RevisionView {
     /// The revision that includes every change which the admin API has shown so far. It may not be computed yet.
@@ -597,7 +598,8 @@ pub struct ExplainView {
     pub app: Option<String>,
     /// The backends of the application that gets the request.
     pub backends: Vec<BackendView>,
-    /// Further sentences: the next backend, refused offers, the certificate.
+    /// Additional sentences for the user, for example about which backend gets the next request, refused offers, and
+    /// the certificate.
     pub notes: Vec<String>,
 }
 

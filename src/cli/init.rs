@@ -73,8 +73,8 @@ async fn create(args: &args::Init, site: Option<&SiteFile>, given: &Config, has_
     Ok(setup)
 }
 
-/// Keeps the configuration in `file`, and adds a key if there is none. Fails if an argument conflicts with that
-/// configuration.
+/// Keeps the existing configuration in `file`, and creates a cluster key if there is none. Fails if a command-line
+/// argument conflicts with that configuration.
 async fn keep(file: &Path, site: Option<&SiteFile>, given: &Config, has_key: bool) -> Result<Setup, End> {
     let file = file.display();
     let no_flags = args::Common::default();
@@ -113,7 +113,8 @@ async fn keep(file: &Path, site: Option<&SiteFile>, given: &Config, has_key: boo
     Ok(setup)
 }
 
-/// Returns the arguments whose values are not in the configuration. `given` is the configuration with the arguments applied.
+/// Returns the command-line arguments whose values are missing from `written`, the existing configuration. `given` is
+/// the configuration with the arguments applied.
 fn differences(site: Option<&SiteFile>, given: &Config, written: &Config) -> Vec<&'static str> {
     let has_site = site.is_none_or(|site| std::fs::read_to_string(&site.path).is_ok_and(|text| text == site.text));
     let has_seeds = given.cluster.seed_urls().all(|seed| written.cluster.seed_urls().any(|other| other == seed));

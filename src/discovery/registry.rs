@@ -63,15 +63,15 @@ const SCHEMES: [Scheme; 6] = [
     },
 ];
 
-/// The URL of a list in a service registry: `KIND://[USER@]HOST[:PORT]/KEY[?OPTION=FILE&…]`.
+/// The URL of a list of backends in a service registry: `KIND://[USER@]HOST[:PORT]/KEY[?OPTION=FILE&…]`.
 ///
 /// The options are `password` or `token`, `ca`, and `cert` with `key`. etcd and ZooKeeper take several servers, with
 /// commas between them. Redis takes a database number before the key: `redis://HOST/2/KEY`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Registry {
     scheme: Scheme,
-    /// The name of the list in the registry: a key prefix, a service, a set or a path, depending on the kind of
-    /// registry.
+    /// Where the registry keeps the list of backends: a key prefix, a service, a set or a path, depending on the kind
+    /// of registry.
     pub(super) key: String,
     /// The database number of Redis, if the URL has one.
     pub(super) database: Option<u32>,

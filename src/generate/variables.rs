@@ -1,4 +1,4 @@
-//! The variables of templates, computed from pools.
+//! Computes the variables for the nginx and HAProxy templates from the pools.
 //!
 //! All values are numbers, come from the balancer's own configuration, or were parsed into the types of
 //! `scrimp_model::name` and `scrimp_model::app`. So no value has white space, quotes, braces, semicolons or dollar
@@ -45,7 +45,7 @@ pub struct Environment {
     pub backend_tls: BackendTls,
     /// The remaining settings of `[lb]` that templates get, such as timeouts and trusted proxies.
     pub lb: LbSettings,
-    /// The loopback address at which scrimp serves the ready path.
+    /// The loopback address at which scrimp serves its readiness check.
     pub ready_address: Address,
     /// The directory for nginx's password files.
     pub passwords: PathBuf,
@@ -76,9 +76,10 @@ pub struct Model {
     /// The thumbprint of the ACME account key. The response to an HTTP-01 challenge is `TOKEN.THUMBPRINT` (RFC 8555,
     /// 8.1). Empty if automatic HTTPS is off.
     pub thumbprint: String,
-    /// The ready path, and the address at which scrimp serves it.
+    /// The URL path of the readiness check, and the address at which scrimp serves it.
     pub ready: ReadyModel,
-    /// The maps from requests to path rules, for hosts with several paths.
+    /// For hosts with several paths: the maps that tell which path rule a request matches in its raw form, before
+    /// decoding.
     pub path_maps: Vec<PathMap>,
     /// HTTP listen ports, in order.
     pub http: Vec<HttpPort>,
@@ -147,8 +148,8 @@ pub struct HttpServer {
     pub grpc: bool,
     /// Whether some location has rules.
     pub has_rules: bool,
-    /// The number of the server's [`PathMap`], or 0 if it needs none. A location rejects a request if the map assigns
-    /// the request to another path.
+    /// The number of the server's [`PathMap`], or 0 if it needs none. The map finds the path rule that the raw,
+    /// undecoded request matches. A location rejects the request if that rule is not its own.
     pub path_map: usize,
     /// Whether the server responds to ACME HTTP-01 challenges.
     pub challenges: bool,
@@ -170,7 +171,7 @@ pub struct Location {
     pub matches: Vec<String>,
     /// The application.
     pub app: String,
-    /// The name of its pool. Empty if no backend is ready, or if the pool has a list of clients.
+    /// The name of its pool. Empty if no backend is ready, or if the pool is restricted to certain clients.
     pub pool: String,
     /// The protocol of the pool: `http`, `https`, `h2c` or `h2`. Empty without a pool.
     pub protocol: &'static str,
@@ -186,7 +187,7 @@ pub struct StreamPort {
     pub listen: u16,
     /// The application.
     pub app: String,
-    /// The name of its pool. Empty if no backend is ready, or if the pool has a list of clients.
+    /// The name of its pool. Empty if no backend is ready, or if the pool is restricted to certain clients.
     pub pool: String,
     /// The protocol of the pool: `tcp`, `tls` or `udp`. Empty without a pool.
     pub protocol: &'static str,
@@ -209,20 +210,20 @@ pub struct StreamName {
     pub pattern: String,
     /// The application.
     pub app: String,
-    /// The name of its pool. Empty if no backend is ready, or if the pool has a list of clients.
+    /// The name of its pool. Empty if no backend is ready, or if the pool is restricted to certain clients.
     pub pool: String,
     /// The settings of its pool.
     #[serde(flatten)]
     pub settings: SettingsModel,
 }
 
-/// Maximum number of combinations of a host and a route from which a model is computed. This many take little time, yet
-/// are far more than a file of 16 MiB can hold.
+/// Maximum number of (host, route) pairs for which template variables are computed. This many are quick to process, yet
+/// far more than a generated file of 16 MiB can hold.
 const STEPS_MAX: usize = 2_000_000;
 
 impl Model {
-    /// Computes the model for `pools` and a template that applies all keys. Returns `None` if their hosts and paths have
-    /// too many combinations for a file.
+    /// Computes the template variables for `pools`, assuming that the template supports all application settings.
+    /// Returns `None` if there are too many combinations of hosts and paths for a generated file.
     #[must_use]
     pub fn new(pools: &Pools, environment: &Environment) -> Option<Self> {
         Self::with_routes(pools, pools.routes.iter().collect(), environment, |_| false)
@@ -278,7 +279,8 @@ impl Model {
         })
     }
 
-    /// Returns all pools: public, restricted and guarded.
+    /// Returns all pools: those open to all clients, those restricted to certain clients, and those guarded by rules
+    /// such as passwords.
     pub fn all_pools(&self) -> impl Iterator<Item = &PoolModel> {
         self.pools.iter().chain(&self.restricted_pools).chain(&self.guarded_pools)
     }
@@ -382,7 +384,7 @@ fn http_ports(
     Some(tables.iter().map(port).collect())
 }
 
-/// Returns the ports that are open even if no application claims them.
+/// Returns the listen ports that stay open even if no application uses them.
 fn standing_ports(needs_port_80: bool, environment: &Environment) -> Vec<u16> {
     let has_certificates = !environment.certificates.is_empty();
     if has_certificates && !environment.is_https_port_taken {
@@ -394,7 +396,7 @@ fn standing_ports(needs_port_80: bool, environment: &Environment) -> Vec<u16> {
     }
 }
 
-/// All path maps. Servers with the same rules share one.
+/// All maps that tell which path rule a raw, undecoded request matches. Servers with the same path rules share one map.
 #[derive(Default)]
 struct PathMaps {
     maps: Vec<PathMap>,
@@ -433,7 +435,7 @@ fn depth(layers: &[&Layer<'_>]) -> usize {
     routes.map(|(path, target)| path.segments().count().max(target.rule_depth)).max().unwrap_or(0)
 }
 
-/// The properties in which the hosts of one server must agree. Hosts with equal keys share a server.
+/// The properties in which hosts must agree to share one virtual server in the generated file.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct ServerKey {
     /// The index of the certificate in [`Environment::certificates`]. 0 without TLS.
@@ -509,8 +511,8 @@ fn http_port(
     HttpPort { listen, tls, certificates: chains, hosts: host_rules(&servers), servers }
 }
 
-/// Removes the applications' exact matches for the ready path. The template has its own location for that path, and
-/// nginx would reject a duplicate.
+/// Removes the applications' exact-match locations for the URL path of scrimp's readiness check. The template has its
+/// own location for that path, and nginx would reject a duplicate.
 fn reserve_ready_path(servers: &mut [HttpServer]) {
     let reserved = format!("= {}", ready_path::PATH);
     for location in servers.iter_mut().flat_map(|server| &mut server.locations) {
@@ -591,7 +593,8 @@ impl<'a> HttpTable<'a> {
     }
 }
 
-/// Merges the layers of a host into one list. A path is left out if a layer with precedence covers it.
+/// Merges the routes that apply to a host into one list of locations. `layers` groups them by precedence: the host's
+/// own routes, those of wildcards, and those for any host. A path is left out if an earlier layer has a prefix of it.
 fn locations(layers: &[&Layer<'_>]) -> Vec<Location> {
     let mut covered: HashSet<&str> = HashSet::new();
     let mut locations = Vec::new();

@@ -34,7 +34,7 @@ pub(crate) type AppsDigest = [u8; 16];
 /// A node's description of itself.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Record {
-    /// The run of the node that this record describes.
+    /// The id of the node that this record describes. It changes at each start of the node.
     pub(crate) node: NodeId,
     /// Grows by 1 with each change.
     pub(crate) version: u32,
@@ -50,8 +50,8 @@ pub(crate) struct Record {
     pub(crate) presence: Presence,
     /// The address of a balancer in the IP family that it does not advertise.
     pub(crate) other_address: Option<SocketAddr>,
-    /// The node's pass and key ids, if it has the cluster key. `None` for an invited backend, which shows its pass only
-    /// to balancers.
+    /// The node's credential and the ids of its cluster keys. `None` for a backend that joined with an invitation: it
+    /// has no cluster key, and shows its credential only to balancers.
     pub(crate) holder: Option<Holder>,
     /// The deploys of the node's programs.
     pub(crate) deploys: Deploys,
@@ -92,17 +92,19 @@ fn states_or_starting<'de, D: Deserializer<'de>>(input: D) -> Result<Vec<AppStat
     Ok(Vec::deserialize(input)?.into_iter().map(|Variant(state)| state.unwrap_or(AppState::Starting)).collect())
 }
 
-/// What a node with the cluster key says about its keys.
+/// The part of a member record that only nodes with the cluster key have: their credential, and the ids of their
+/// cluster keys.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Holder {
-    /// The pass that the node has issued to itself.
+    /// The credential that the node has issued to itself.
     pub(crate) pass: Pass,
     /// The ids of the node's cluster keys, the preferred one first.
     pub(crate) keys: Vec<KeyId>,
 }
 
 impl Holder {
-    /// Describes the node with this keyring. Returns `None` for an invited backend.
+    /// Takes the credential and the cluster key ids from a node's keyring. Returns `None` for a backend that joined
+    /// with an invitation, which has no cluster key.
     pub(crate) fn of(keyring: &Keyring) -> Option<Self> {
         if keyring.is_invited() {
             return None;
@@ -110,8 +112,8 @@ impl Holder {
         Some(Self { pass: Pass::clone(&keyring.credentials.pass), keys: keyring.ids().collect() })
     }
 
-    /// Returns whether a received holder has at most [`KEYS_MAX`] keys, and the default permissions of a self-issued
-    /// pass.
+    /// Returns whether this received value lists at most [`KEYS_MAX`] cluster keys, and its credential has the default
+    /// permissions, as every self-issued one does.
     fn is_valid(&self) -> bool {
         self.keys.len() <= KEYS_MAX && self.pass.rights == Rights::default()
     }
@@ -127,7 +129,7 @@ pub(crate) enum Presence {
     Stopping,
 }
 
-/// Maximum size of an encoded [`Catalog`]. A worker takes at most 174 bytes.
+/// Maximum size of an encoded [`Catalog`]. Each worker (a program without an application) adds at most 174 bytes.
 pub(crate) const CATALOG_BYTES_MAX: usize = OFFER_BYTES_MAX + 175 * WORKERS_MAX;
 
 /// An [`Offer`] without the states of its applications, which change more often.
@@ -149,12 +151,13 @@ impl From<Vec<App>> for Catalog {
 pub(crate) enum Apps {
     Inline(#[serde(serialize_with = "wire::part::serialize", deserialize_with = "whole_catalog")] Catalog),
     Digest(AppsDigest),
-    /// The name, the protocol, the port, the listen port and the weight of as many applications as fit.
+    /// The reduced form that is sent to backends: the name, protocol, port, listen port and weight of as many
+    /// applications as fit into the datagram.
     Outline(Vec<(AppName, Variant<Protocol>, Port, Port, Weight)>),
 }
 
 impl Record {
-    /// Creates version 0 of the record of a node that stays and has no applications.
+    /// Creates version 0 of a node's member record. The node has no applications yet, and is not leaving the cluster.
     pub(crate) fn new(node: NodeId, name: NodeName, role: Role) -> Self {
         Self {
             node,
@@ -191,7 +194,8 @@ impl Record {
             last.reason = None;
         }
 
-        // Reserve 2 bytes: the length prefixes of the outline and of the states may each grow by one byte.
+        // Reserve 2 bytes: the length prefixes of the lists `outline` and `states` may each grow by one byte as entries
+        // are added.
         let mut size = wire::encode(&empty).len() + 2;
         let mut outline = Vec::new();
         let mut states = Vec::new();
@@ -208,7 +212,8 @@ impl Record {
         wire::encode(&Self { apps: Apps::Outline(outline), states, ..empty })
     }
 
-    /// Returns the applications that the record contains or outlines. Returns `None` if it has only their digest.
+    /// Returns the applications in this member record, with default settings if it has only their reduced form. Returns
+    /// `None` if it has only their digest.
     pub(crate) fn contained_apps(&self) -> Option<Catalog> {
         let outlined = |(name, Variant::<Protocol>(protocol), port, listen, weight)| App {
             weight,

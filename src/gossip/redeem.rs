@@ -40,7 +40,8 @@ pub enum JoinFailure {
     Refused(Refusal),
 }
 
-/// Redeems an invitation at the first of these addresses that accepts it. Returns that address and its welcome.
+/// Redeems an invitation at the first of these balancer addresses that accepts it. Returns that address and its
+/// response, which has this machine's name and keys.
 ///
 /// # Errors
 /// If none accepts it: the reason of each address that was tried.
@@ -58,7 +59,7 @@ pub async fn redeem(
     }
 
     let mut failures = Vec::new();
-    // Connect in parallel, but send one request at a time, so that only one balancer issues a pass.
+    // Connect in parallel, but send one request at a time, so that only one balancer issues a credential.
     while let Some(Ok((address, connected))) = attempts.join_next().await {
         let result = match connected {
             Ok(stream) => exchange(stream, invitation, applicant).await,
@@ -69,8 +70,8 @@ pub async fn redeem(
             Err(failure) => failure,
         };
 
-        // Stop after a definite refusal. Another balancer may not know its reason yet, such as a removal, and would
-        // accept.
+        // Do not try other balancers after a definite refusal. They may not know its cause yet, such as the removal of
+        // this backend, and would wrongly accept the invitation.
         let is_final = matches!(&failure, JoinFailure::Refused(refusal) if *refusal != Refusal::TryLater);
         failures.push((address, failure));
         if is_final {
@@ -107,7 +108,7 @@ fn unreachable(address: SocketAddr, error: &io::Error) -> JoinFailure {
     ))
 }
 
-/// Sends the request with an invitation, and returns the balancer's welcome.
+/// Asks a balancer to redeem the invitation, and returns its response with this machine's name and keys.
 async fn exchange(
     mut stream: TcpStream,
     invitation: &Invitation,

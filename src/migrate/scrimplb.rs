@@ -29,7 +29,8 @@ pub(super) fn is_known(json: &Json) -> bool {
         .any(|key| json.get(key).is_some())
 }
 
-/// Adds the documents of one machine to `plan`. Fails if they configure more than one node.
+/// Translates the scrimplb JSON files of one machine, and adds the result to `plan`. Fails if they configure more than
+/// one node.
 pub(super) fn read(documents: &[Json], plan: &mut Plan) -> Result<(), MigrateError> {
     let is_app = |json: &&Json| json.get("application-port").is_some();
     let nodes: Vec<&Json> = documents.iter().filter(|json| !is_app(json)).collect();
@@ -53,12 +54,14 @@ pub(super) fn read(documents: &[Json], plan: &mut Plan) -> Result<(), MigrateErr
     Ok(())
 }
 
-/// Translates the configuration of a node. `has_apps` says whether the input also has files with single applications.
+/// Translates the scrimplb configuration of a node. `has_apps` says whether the user has also passed files that each
+/// define one application.
 fn node(node: &Json, has_apps: bool, plan: &mut Plan) {
     let is_balancer = plan.origin == Origin::ScrimplbBalancer;
     for (key, value) in node.entries() {
         match key.as_str() {
-            // These are translated elsewhere: the role by `read`, and the others by `bind` and `seeds`.
+            // Other functions translate these keys: `read` handles `lb`, `bind` the address and port, and `seeds` the
+            // provider.
             "lb" | "bind-address" | "port" | "provider" | "provider-config" => {}
             "resolver" => resolver(value, plan),
             "load-balancer-config" if is_balancer => balancer(value, plan),

@@ -8,7 +8,8 @@ use serde::{Deserialize, Serialize};
 use crate::app::App;
 use crate::name::{AppName, DomainPattern, NodeName};
 
-/// Maximum size in bytes of encoded [`Rights`]. The other parts of a pass take up to 160 of its 648 bytes.
+/// Maximum size in bytes of encoded [`Rights`]. They must fit into a node's credential of at most 648 bytes, whose
+/// other fields take up to 160.
 const RIGHTS_BYTES_MAX: usize = 481;
 
 /// The permissions of a backend. The default allows all public applications, and no internal one.
@@ -63,7 +64,7 @@ impl Rights {
     /// domain, no public application is allowed. The domain `*` allows all.
     ///
     /// # Errors
-    /// If a value is invalid, if `*` is not the only domain, or if the permissions do not fit into a pass.
+    /// If a value is invalid, if `*` is not the only domain, or if the permissions do not fit into a node's credential.
     pub fn parse<T: AsRef<str>>(domains: &[T], offers: &[T], uses: &[T]) -> Result<Option<Self>, String> {
         fn list<N: std::str::FromStr<Err: fmt::Display>>(
             flag: &str,
@@ -88,7 +89,7 @@ impl Rights {
     /// Returns the union of these permissions and `more`.
     ///
     /// # Errors
-    /// If the union does not fit into a pass.
+    /// If the union does not fit into a node's credential.
     pub fn and(self, more: Self) -> Result<Self, String> {
         fn join<T: PartialEq>(mut old: Vec<T>, new: Vec<T>) -> Vec<T> {
             for one in new {

@@ -125,7 +125,7 @@ use crate::tunnel::{INTERNAL_LISTEN, LocalApps, is_internal};
 /// The settings in `[lb]` that decide how offers become pools. A reload replaces them as a whole.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PoolSettings {
-    /// The claims that backends may make.
+    /// The domains and listen ports that backends may claim (`lb.allow`).
     pub allow: Allow,
     /// The networks in which requests may travel in clear text (`lb.direct`).
     pub direct: Vec<IpNet>,
@@ -140,7 +140,7 @@ pub struct PoolSettings {
     /// Whether the proxy loads another copy of the system's CA bundle for each configuration block that has a backend
     /// with TLS. nginx does, which makes such offers more expensive.
     pub copies_ca_bundle: bool,
-    /// Whether port 80 is always open for the ready path, because the failover is on.
+    /// Whether port 80 stays open even without routes, because the failover is on and needs the readiness check there.
     pub keeps_port_80: bool,
     /// Whether `lb.trusted-proxies` covers all addresses of an IP family, so that any client can forge its address.
     pub trusts_any_proxy: bool,
@@ -193,7 +193,8 @@ pub struct PoolInputs {
     pub tunnels: Arc<HashSet<PassDigest>>,
     /// The tunnelled endpoints whose port also accepts connections at their node's address.
     pub open_ports: Arc<HashSet<EndpointKey>>,
-    /// The loopback addresses that cannot serve as aliases for the tunnel, because another process listens there.
+    /// The loopback addresses that cannot be assigned to tunnelled endpoints as aliases, because another process
+    /// listens there.
     pub taken_aliases: Arc<HashSet<SocketAddr>>,
     /// The addresses of this balancer's own applications.
     pub local_apps: Arc<LocalApps>,
@@ -203,9 +204,9 @@ pub struct PoolInputs {
     pub secure_hosts: SecureHosts,
     /// The applications from service discovery, whose backends run no scrimp.
     pub listed: Arc<Vec<ListedApp>>,
-    /// The nodes that `scrimp remove` has removed since the last pools.
+    /// The nodes that `scrimp remove` has removed since the pools were last computed.
     pub removed: BTreeSet<NodeName>,
-    /// The election state of each database at other balancers and in the seed stores.
+    /// What other balancers and the seed stores know about the election of each database's primary machine.
     pub votes: Votes,
 }
 
@@ -221,7 +222,7 @@ pub struct ListedApp {
 /// A backend that runs no scrimp.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ListedBackend {
-    /// The backend as a member that offers only its application.
+    /// The backend represented as if it were a cluster member that offers just this one application.
     pub member: Member,
     /// The failover priority: see [`Backend::priority`].
     pub priority: u16,
@@ -232,13 +233,14 @@ pub struct ListedBackend {
 pub struct Pool {
     /// The application that the route belongs to.
     pub app: AppName,
-    /// The first domain of the application in alphabetical order, if all backends of the route are limited. See
-    /// [`Pool::scope`].
+    /// The application's first domain in alphabetical order, if all backends of the route were invited only for certain
+    /// domains. It tells apart applications of different sites with the same name: see [`Pool::scope`].
     pub site: Option<DomainPattern>,
     /// The settings that hold for the whole pool, before a backend is chosen: see [`AppSettings::of_pool`].
     pub settings: Arc<AppSettings>,
-    /// The settings that can differ by path, and `canonical` and `strip-path`. `None` if no backend has such a setting.
-    /// For HTTP, the `clients` in this table replace those of [`Pool::settings`].
+    /// The merged table of the settings that can differ by path, plus the settings `canonical` and `strip-path`. `None`
+    /// if no backend has such a setting. For HTTP, the `clients` allowlists in this table replace that of
+    /// [`Pool::settings`].
     pub rules: Option<Arc<RuleTable>>,
     /// The backends that get new requests, sorted by address. May be empty.
     pub backends: Vec<Arc<Backend>>,
@@ -250,7 +252,8 @@ pub struct Pool {
     /// The time since which the user has drained all backends of the pool, which lasts until `scrimp undrain`. `None`
     /// if the pool is not drained. The last backend may still serve for a moment after this time.
     pub drained_since: Option<Instant>,
-    /// The backends that are ejected from `backends`, and the splits of outlier detection.
+    /// The effect of outlier detection: the backends ejected from `backends`, and the running tests that send some of a
+    /// suspicious backend's requests to another one to compare their errors.
     pub ejection: Ejection,
     /// The load balancing policy and its state.
     pub balancer: Balancer,
@@ -260,8 +263,9 @@ pub struct Pool {
 pub type Scope<'a> = (&'a AppName, Option<&'a DomainPattern>);
 
 impl Pool {
-    /// Returns the key under which the application's clients are counted. The name alone is not enough: a limited backend
-    /// could use up the limits of another site by choosing its name. It cannot choose another site's domain.
+    /// Returns the key under which the limits count the application's clients: its name and its site's domain. With the
+    /// name alone, a backend that was invited only for certain domains could use up another site's limits by copying
+    /// its application's name. It cannot copy that site's domain.
     #[must_use]
     pub fn scope(&self) -> Scope<'_> {
         (&self.app, self.site.as_ref())
@@ -326,8 +330,9 @@ impl Pool {
         self.backends.iter().chain(&self.backups)
     }
 
-    /// Returns the names of the settings in use for this pool: all that its backends set, and the required ones that
-    /// apply as a default or because a backend that is not ready sets them.
+    /// Returns the names of the settings in use for this pool. These are all settings that its backends have, plus the
+    /// required ones (without which the application must not be served) that come from a default or from a backend that
+    /// is not ready.
     #[must_use]
     pub fn keys(&self) -> BTreeSet<AppKey> {
         let variants: BTreeSet<&AppSettings> = self.all_backends().map(|backend| &*backend.settings).collect();
@@ -388,11 +393,11 @@ pub struct Pools {
     pub local_ports: LocalPorts,
     /// The address that this balancer advertises.
     pub own_address: Option<IpAddr>,
-    /// The names of the cluster and of this node, which this balancer sends in its responses at the ready path.
+    /// The names of the cluster and of this node, which this balancer includes in its responses to the readiness check.
     pub identity: Option<Identity>,
     /// The addresses that the entry `members` of the setting `clients` stands for, in canonical form.
     pub members: BTreeSet<IpAddr>,
-    /// The address of each member, including members whose offers do not count yet.
+    /// The address of each member in the roster, including members whose offers these pools do not use.
     pub node_addresses: HashMap<NodeId, IpAddr>,
     /// The pool of each internal application. Internal and public applications with the same name are unrelated.
     pub internal: BTreeMap<AppName, Arc<Pool>>,
@@ -400,26 +405,29 @@ pub struct Pools {
     pub databases: BTreeMap<AppName, Database>,
     /// The state of the election of each database's primary. Balancers share and save it.
     pub elections: Elections,
-    /// The members whose connections to this balancer cross a network outside of `lb.direct`, by their address.
+    /// The members whose connections to this balancer cross a network in which `lb.direct` does not allow clear text,
+    /// by their address.
     pub remote_members: HashMap<IpAddr, RemoteMember>,
     /// Grows whenever the setting `clients` of a route changes. Open connections must then be checked again.
     pub clients_revision: u64,
     /// All endpoints that members offer, including those that drain and those of nodes that are down.
     pub endpoints: HashMap<EndpointKey, Endpoint>,
-    /// The address in the key of each endpoint, by node, application and offered port: see [`Pools::address_of`].
+    /// The address that identifies each endpoint, by node, application and offered port. For a tunnelled endpoint it is
+    /// a loopback alias: see [`Pools::address_of`].
     pub addresses: Addresses,
-    /// The aliases of current and former tunnelled endpoints. The next pools share this table unless they add an alias.
+    /// The loopback addresses (aliases) assigned to current and former tunnelled endpoints. The next `Pools` shares
+    /// this table unless it adds an alias.
     pub aliases: Arc<Aliases>,
     /// The tunnelled endpoints that anyone on the internet can also reach at their node's address, sorted.
     pub exposed: Vec<EndpointKey>,
     /// Load counters that no endpoint uses any more, but that still have open connections. An endpoint gets new
-    /// counters after its node was gone or down, or when its path changes.
+    /// counters after its node was gone or down, or when its network path (direct or tunnel) changes.
     pub former_loads: HashMap<EndpointKey, Vec<Arc<Load>>>,
     /// The applications from service discovery, whose backends run no scrimp.
     pub listed: Arc<Vec<ListedApp>>,
     /// The result of outlier detection with which these pools were computed.
     pub findings: Arc<Findings>,
-    /// The programs that `scrimp restart --watch` compares.
+    /// The pairs of an old and a new program that run side by side during `scrimp restart --watch`, to be compared.
     pub watched: Vec<ProgramPair>,
     /// The secret key for the cookies of sticky sessions and of the setting `challenge`.
     pub cookie_key: CookieKey,
@@ -431,13 +439,14 @@ pub struct Pools {
     /// Whether this balancer is new, and still waits for the routes that other balancers know. A request without a
     /// route then gets 503, not 404.
     pub may_lack_routes: bool,
-    /// The time at which the pools must be computed again, even if the roster does not change. At that time the
-    /// [`EVIDENCE`] for an endpoint expires, a local port becomes free, a kept route expires, or the share of a new
-    /// backend grows.
+    /// The time at which the pools must be computed again, even if the roster does not change. At that time an
+    /// endpoint's last data becomes too old to prove it alive ([`EVIDENCE`]), a reserved local port becomes free, a
+    /// route without backends expires, or slow start raises a new backend's share of requests.
     pub recheck_at: Option<Instant>,
     /// The results of validating the offers, cached so that the next pools need not validate unchanged offers again.
     pub verdicts: Verdicts,
-    /// The merged rule tables, cached so that the next pools need not merge unchanged rules again.
+    /// The path rules of each application, merged from all its backends. They are cached so that the next computation
+    /// of the pools need not merge unchanged rules again.
     pub tables: Tables,
 }
 
@@ -453,7 +462,8 @@ impl Pools {
         (from.redirects(host) || to.redirects(host)) && matches!(to.route(host, path), Ok(Some(_)))
     }
 
-    /// Returns the address in the key of the endpoint at which `member` offers `app`. It may be an alias.
+    /// Returns the address that identifies the endpoint at which `member` offers `app`. For a tunnelled endpoint, that
+    /// is its loopback alias.
     #[must_use]
     pub fn address_of(&self, member: &Member, app: &App) -> SocketAddr {
         let known = self.addresses.get(&(member.id, app.name.clone(), app.port));
@@ -512,7 +522,8 @@ impl Pools {
         self.next_with(&[], roster, inputs, now)
     }
 
-    /// Like [`Pools::next`], with `learned` routes of other balancers or of the last process: see [`read_known_routes`].
+    /// Like [`Pools::next`], but also takes the routes `learned` from other balancers or saved by this balancer's
+    /// previous process: see [`read_known_routes`].
     ///
     /// The [module documentation](self) explains the numbered steps.
     #[must_use]
@@ -581,13 +592,13 @@ impl Pools {
             remote_members: access::remote_members(roster, &map, &inputs.settings.direct),
             node_addresses: roster.members.iter().map(|member| (member.id, member.address.ip())).collect(),
 
-            // Inputs that the users of the pools need too.
+            // Inputs that are copied because the code that reads the pools needs them too.
             settings: inputs.settings.clone(),
             cookie_key: inputs.cookie_key.clone(),
             listed: Arc::clone(&inputs.listed),
             findings: Arc::clone(&inputs.findings),
 
-            // The node sets these fields where it needs other values.
+            // Defaults. The code that publishes the pools overrides them where needed.
             roster: Weak::new(),
             is_provisional: false,
             may_lack_routes: false,
@@ -595,8 +606,8 @@ impl Pools {
     }
 
     /// Returns the load counters that still have open connections, although no endpoint in `next` uses them. If an
-    /// endpoint has moved to another path, they are listed under its new key, so that a drain of the endpoint finds
-    /// them.
+    /// endpoint's key has changed with its network path (direct or tunnel), they are listed under the new key, so that
+    /// a drain of the endpoint finds them.
     fn former_loads(
         &self,
         next: &HashMap<EndpointKey, Endpoint>,
@@ -631,8 +642,8 @@ impl Pools {
         })
     }
 
-    /// Returns the number of open requests and connections at each endpoint. An endpoint appears once more for each of
-    /// its earlier load counters that is still in use.
+    /// Returns the number of open requests and connections at each endpoint. An endpoint can appear several times: its
+    /// counters may have been replaced while connections that use the old ones are still open.
     pub fn open(&self) -> impl Iterator<Item = (&EndpointKey, u32)> {
         self.all_loads().map(|(key, load)| (key, load.active.load(Ordering::SeqCst)))
     }
@@ -644,7 +655,8 @@ impl Pools {
         current.chain(former)
     }
 
-    /// Cuts the connections to all nodes whose pass `is_revoked`, including nodes that have left: see [`Load::expel`].
+    /// Cuts the connections to all nodes whose credential `is_revoked`, including nodes that have left: see
+    /// [`Load::expel`].
     pub fn expel(&self, is_revoked: impl Fn(&Pass) -> bool) {
         for (_, load) in self.all_loads() {
             if load.pass().is_some_and(|pass| is_revoked(&pass)) {
@@ -693,7 +705,7 @@ impl Pools {
         })
     }
 
-    /// Whether a healthy backend gets the new connections that `endpoint` would get.
+    /// Whether another, healthy backend is available to take the new connections in place of `endpoint`.
     fn is_replaced(&self, endpoint: &Endpoint) -> bool {
         let is_served = |pool: &Arc<Pool>| !pool.is_last_resort && !pool.backends.is_empty();
         if let Some(app) = internal_name(endpoint) {
@@ -730,8 +742,9 @@ impl Pools {
         all
     }
 
-    /// Publishes the conditions of the backends in `next` to their open requests. Cancels [`Load::removed`] of each
-    /// load that `next` does not have: its endpoint is gone, or its node went down.
+    /// Passes the state and health of each backend in `next` on to its open requests. Also signals [`Load::removed`] to
+    /// the requests of each backend whose load counters `next` no longer uses, because its endpoint is gone or its node
+    /// went down.
     pub fn update_loads(&self, next: &Self) {
         self.update_some_loads(next, |(_, address)| !is_internal(*address));
     }
@@ -742,7 +755,7 @@ impl Pools {
         self.update_some_loads(next, |(_, address)| is_internal(*address));
     }
 
-    /// Updates the loads of the endpoints for which `is_selected` returns true.
+    /// Passes the changes in `next` on to the open requests of the endpoints for which `is_selected` returns true.
     fn update_some_loads(&self, next: &Self, is_selected: fn(&EndpointKey) -> bool) {
         // A firewall that now blocks the direct path may have cut the open connections too. Suspect the old endpoint,
         // so that its requests fail over if they can.
@@ -788,7 +801,8 @@ impl Pools {
         }
     }
 
-    /// Marks the load of `endpoint` as removed, unless `next` still uses it.
+    /// Tells the open requests of `endpoint` that their backend is removed, unless `next` still uses the same load
+    /// counters.
     fn remove_unused_load(&self, next: &Self, key: &EndpointKey, endpoint: &Endpoint) {
         let Endpoint { load, node, .. } = endpoint;
         let successor = next.endpoints.get(key);
@@ -796,7 +810,7 @@ impl Pools {
             return;
         }
 
-        // Set the health before the removal: the requests that the removal cuts read it to decide whether to retry.
+        // Update the health first: the requests that `mark_removed` interrupts read it to decide whether to retry.
         let node_has_moved =
             next.node_addresses.get(node).is_some_and(|new| self.node_addresses.get(node) != Some(new));
         if let Some(successor) = successor
@@ -811,7 +825,7 @@ impl Pools {
     }
 }
 
-/// Returns the drain that closes the connections to `endpoint`.
+/// Returns a drain state that makes the open connections to `endpoint` close.
 fn closing_drain(endpoint: &Endpoint) -> Drain {
     Drain { state: AppState::Closing, since: endpoint.condition.since, is_last: false }
 }
@@ -858,7 +872,7 @@ impl Pools {
         self.endpoints.values().map(|endpoint| &endpoint.load)
     }
 
-    /// For tests: returns how many endpoints are suspected or down.
+    /// For tests: returns how many endpoints are busy, suspected or down.
     #[must_use]
     pub fn unhealthy(&self) -> usize {
         self.endpoints.values().filter(|endpoint| endpoint.condition.health() != BackendHealth::Healthy).count()

@@ -49,8 +49,8 @@ use crate::worker::{Worker, is_full};
 /// After reading this many datagrams, a task yields to other tasks.
 const BATCH_MAX: usize = 64;
 
-/// How long a backend's reply may take. For this long, an unproven flow is not evicted, and a flow that changes its
-/// backend keeps its old socket open.
+/// How long a backend's reply may take. For this long, a flow is not evicted even if its client's address may be
+/// spoofed, and a flow that changes its backend keeps its old socket open.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How long a flow stays with a suspected backend that has replied before but is silent now. The machine may only have
@@ -91,7 +91,8 @@ impl Drop for GroupGuard {
             }
         }
 
-        // During a drain, flows that wait for a reply remain. Their group then stays open until the worker exits.
+        // This removes the socket's group of flows only if it is empty. During a drain, flows that wait for a reply
+        // remain, so the group stays until the worker exits.
         flows.close_group(self.group);
     }
 }
@@ -306,7 +307,7 @@ impl ReadBatch<'_> {
             return true;
         }
 
-        // The backend is no longer in the pool, so its health decides.
+        // The backend is no longer in the pool. Whether the flow stays with it depends on its health.
         let is_silent = |limit| flow.awaiting_since.get().is_some_and(|at| now.duration_since(at) >= limit);
         match backend.load.health() {
             _ if pool.backends.is_empty() => true,
@@ -350,7 +351,7 @@ impl ReadBatch<'_> {
         Some(flow)
     }
 
-    /// Takes a slot for a flow of `client`, and evicts another flow if necessary.
+    /// Reserves room for a new flow of `client` within the limit on flows, and evicts another flow if necessary.
     fn take_slot(&self, flows: &mut Flows<Entry>, client: IpAddr, now: Instant) -> Option<FlowSlot> {
         if let Some(slot) = self.take_free_slot() {
             return Some(slot);
@@ -407,7 +408,7 @@ impl ReadBatch<'_> {
     fn retire(&self, flow: &Flow, reply_task: AbortHandle, now: Instant) {
         let may_reply = flow.awaits_reply(now) && !flow.is_unreachable.get() && !self.is_killed(flow);
 
-        // While the old socket stays open, it needs a slot of its own.
+        // While the old socket stays open, it counts against the limit on flows like a flow of its own.
         if may_reply && let Some(slot) = self.take_free_slot() {
             tokio::task::spawn_local(async move {
                 tokio::time::sleep(REPLY_TIMEOUT).await;
@@ -506,8 +507,9 @@ impl Flow {
         now < self.sent_at.get() + REPLY_TIMEOUT
     }
 
-    /// Whether the flow stays open for replies after the listen ports have closed. An upgrade gives it a grace period.
-    /// A stop waits only briefly, because no process serves the ports in the meantime.
+    /// Whether the flow stays open for replies after the listen ports have closed. In an upgrade of scrimp, it does for
+    /// a grace period. In a shutdown, it does only while a reply is due, because no process serves the ports in the
+    /// meantime.
     fn survives_port_close(&self, shared: &Shared, now: Instant) -> bool {
         match shared.replaced_at.get() {
             Some(replaced_at) => now < *replaced_at + UDP_UPGRADE_GRACE,

@@ -1,7 +1,7 @@
-//! The exchange of documents between balancers. It runs once for each [`Topic`].
+//! The exchange of documents, such as certificates and routes, between balancers. It runs once for each [`Topic`].
 //!
-//! Each balancer announces the digest of its index in a datagram. The others fetch the index over TCP if it is new to
-//! them, and give it to the [`Reader`] of the topic.
+//! Each balancer has an index, which lists its documents, and announces the digest of that index in a datagram. The
+//! other balancers fetch the index over TCP if it is new to them, and give it to the [`Reader`] of the topic.
 
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
@@ -17,19 +17,21 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-/// Delay before the retry of a fetch that did not return the announced index. A new announcement cuts it short.
+/// Delay before fetching a balancer's document index again, if the last fetch did not return the version that it has
+/// announced. A new announcement cuts the delay short.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// Number of rejections in a row after which a balancer's index is reported as unreadable. A single one may only mean
-/// that a document has just changed.
+/// Number of times in a row that another balancer's document index must be rejected before it is reported as
+/// unreadable. A single rejection may only mean that a document has just changed.
 const REFUSALS_MIN: u32 = 3;
 
-/// Receives the indexes that other balancers publish about one topic.
+/// Receives the indexes (lists of documents) that other balancers publish about one topic, such as certificates.
 pub trait Reader: Clone + Send + Sync + 'static {
-    /// The topic whose indexes this reader receives.
+    /// The kind of documents that this reader receives from other balancers, such as certificates or routes.
     const TOPIC: Topic;
 
-    /// Returns the balancers in `announced` whose index this reader does not have, each with the announced digest.
+    /// Returns the balancers whose current document index this reader does not have yet, each with the digest of that
+    /// index from `announced`.
     fn outdated(&self, announced: &Indexes) -> Vec<(NodeId, DocumentDigest)>;
 
     /// Processes the newest index of the balancer `node`, and fetches the documents that this reader needs from that
@@ -39,14 +41,14 @@ pub trait Reader: Clone + Send + Sync + 'static {
     /// If the index is malformed, or a document cannot be fetched.
     fn accept(&self, gossip: &Gossip, node: NodeId, index: &[u8]) -> impl Future<Output = Result<(), String>> + Send;
 
-    /// Called when an index could not be fetched. The exchange retries by itself.
+    /// Called when the document index of the balancer `node` could not be fetched. The fetch is retried automatically.
     fn note_failure(&self, node: NodeId, error: String) {
         tracing::debug!("cannot fetch the {:?} of {node}: {error}", Self::TOPIC);
     }
 }
 
-/// Offers `documents` to the other balancers, and gives their indexes to `reader`. Returns when the gossip has stopped,
-/// or `documents` has lost its sender.
+/// Offers `documents` to the other balancers, and gives their indexes (lists of documents) to `reader`. Returns when
+/// the gossip has stopped, or the sender of `documents` is dropped.
 pub async fn exchange<R: Reader>(gossip: Arc<Gossip>, mut documents: watch::Receiver<Arc<Documents>>, reader: R) {
     let mut indexes = gossip.indexes.clone();
     documents.mark_changed();
@@ -86,8 +88,8 @@ pub async fn exchange<R: Reader>(gossip: Arc<Gossip>, mut documents: watch::Rece
     }
 }
 
-/// Fetches the index of `node`, and gives it to `reader`. Returns the reason if the reader rejects it. `announced` is
-/// the digest that `node` has announced.
+/// Fetches the index (list of documents) of the balancer `node`, and gives it to `reader`. Returns the reason if the
+/// reader rejects it. `announced` is the digest of the index that `node` has announced.
 async fn fetch_index<R: Reader>(
     gossip: Arc<Gossip>,
     reader: R,
@@ -109,10 +111,11 @@ async fn fetch_index<R: Reader>(
     refusal
 }
 
-/// For each balancer, how often its index was rejected in a row, and the last reason.
+/// For each other balancer: how many times in a row this one has rejected its document index, and the last reason.
 type Refusals = BTreeMap<NodeId, (u32, String)>;
 
-/// Reports a problem for each balancer whose index was rejected at least [`REFUSALS_MIN`] times in a row.
+/// Reports a status problem for each balancer whose document index this one has rejected at least [`REFUSALS_MIN`]
+/// times in a row.
 fn report(topic: Topic, refused: &Refusals, roster: &Roster) {
     let (kind, document) = match topic {
         Topic::State => ("state-mismatch", "state"),

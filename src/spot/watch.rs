@@ -22,13 +22,13 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Timeout for a request, apart from long polls.
 pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Number of failures in a row after which a source counts as failing.
+/// Number of failed polls in a row after which a source of termination notices is reported as failing.
 const FAILURES_MIN: u32 = 3;
 
-/// Maximum number of bytes that are read from a notice file.
+/// Maximum number of bytes that are read from a file that holds a termination notice.
 const FILE_BYTES_MAX: u64 = 1024;
 
-/// Maximum length of the reason in a notice file.
+/// Maximum length of the reason that is taken from a file that holds a termination notice.
 const REASON_CHARS_MAX: usize = 200;
 
 /// The header that Google's metadata service requires in each request.
@@ -44,14 +44,15 @@ const GOOGLE_PREEMPTED: &str = "/computeMetadata/v1/instance/preempted";
 /// The path at which Azure reports the name of the machine.
 const AZURE_NAME: &str = "/metadata/instance/compute/name?api-version=2021-02-01&format=text";
 
-/// The latest notices and errors of a source, for each value that is polled.
+/// The latest termination notices and poll errors from a metadata service or a file, for each value that is polled
+/// there.
 #[derive(Debug, Clone, Default)]
 pub struct Heard(BTreeMap<&'static str, PollState>);
 
 /// The result of the recent polls of one value.
 #[derive(Debug, Clone, Default)]
 struct PollState {
-    /// The notices of the last successful poll. They stay active while later polls fail.
+    /// The termination notices from the last successful poll. They stay active while later polls fail.
     notices: Vec<Notice>,
     /// The number of failed polls in a row.
     failures: u32,
@@ -60,7 +61,7 @@ struct PollState {
 }
 
 impl Heard {
-    /// Returns all active notices.
+    /// Returns all active termination notices.
     #[must_use]
     pub fn notices(&self) -> Vec<Notice> {
         self.0.values().flat_map(|state| state.notices.iter().cloned()).collect()
@@ -72,8 +73,8 @@ impl Heard {
         self.0.values().find(|state| state.failures >= FAILURES_MIN)?.error.as_ref()
     }
 
-    /// Records the result of a poll of the value `key`. Returns whether watchers must be notified: the notices have
-    /// changed, or the value has started or stopped to count as failing.
+    /// Records the result of polling the metadata value `key`. Returns whether watchers must be notified: the
+    /// termination notices have changed, or the polls have begun to fail persistently or have recovered from that.
     fn record(&mut self, key: &'static str, result: Result<Vec<Notice>, impl Into<Failure>>) -> bool {
         let state = self.0.entry(key).or_default();
         let was_failing = state.failures >= FAILURES_MIN;
@@ -93,7 +94,8 @@ impl Heard {
     }
 }
 
-/// Polls a source every second (Google Cloud: with long polls), and publishes the results in `heard`. Never returns.
+/// Polls a metadata service or a file for termination notices every second (Google Cloud: with long polls), and
+/// publishes the results in `heard`. Never returns.
 pub async fn watch(source: &Source, heard: &Sender<Heard>) -> Infallible {
     match source {
         Source::File(path) => watch_file(path, heard).await,
@@ -154,7 +156,8 @@ pub(super) fn body(response: Response<String>, path: &str) -> Result<Option<Stri
     }
 }
 
-/// Parses the result of [`body`] into at most one notice. A missing value announces nothing.
+/// Parses the result of [`body`] into at most one termination notice. There is none if the metadata service has no such
+/// value.
 fn parse_body(body: Option<String>, parse: Parser) -> Result<Vec<Notice>, String> {
     match body {
         Some(text) => parse(&text).map(Vec::from_iter),
@@ -226,7 +229,7 @@ impl AwsSession {
     }
 }
 
-/// Long-polls one value of Google's service, which responds when the value changes or after a minute.
+/// Long-polls one value of Google Cloud's metadata service, which responds when the value changes or after a minute.
 async fn watch_google(endpoint: &Endpoint, key: &'static str, parse: Parser, heard: &Sender<Heard>) -> Infallible {
     const WAIT: Duration = Duration::from_mins(1);
     /// A placeholder that matches no ETag, so the service responds immediately with the current value.
@@ -290,7 +293,7 @@ async fn watch_file(path: &Path, heard: &Sender<Heard>) -> Infallible {
     }
 }
 
-/// Returns a notice if the file exists. Its first line is the reason.
+/// Returns a termination notice if the file exists. The file's first line is the reason.
 fn read_file(path: &Path) -> Result<Vec<Notice>, String> {
     let reason = match path.metadata() {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
@@ -307,7 +310,7 @@ fn read_file(path: &Path) -> Result<Vec<Notice>, String> {
 /// Returns the first line of a notice file, shortened and without control characters.
 fn read_reason(path: &Path) -> String {
     let mut bytes = Vec::new();
-    // Ignore a failed read: the file's existence is the notice, even if this user may not read it.
+    // Ignore a failed read: the file's mere existence announces the termination, even if this user may not read it.
     let _ = scrimp_sys::paths::open(path).and_then(|file| file.take(FILE_BYTES_MAX).read_to_end(&mut bytes));
 
     let text = String::from_utf8_lossy(&bytes);

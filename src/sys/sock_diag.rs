@@ -213,7 +213,8 @@ pub fn user_of_listener(address: SocketAddr) -> Option<u32> {
     let mut user = None;
     let _ = find(IPPROTO_TCP, address, SocketAddr::new(address.ip(), 0), |socket| user = Some(socket.header.uid));
 
-    // That lookup misses a listener that is bound to an interface, so fall back to the list of all listeners.
+    // The lookup above misses a listener that is bound to a network interface, so fall back to the list of all
+    // listeners.
     user.or_else(|| crate::peer::user_at(&tcp_listeners(address.port()).ok()?, address.ip()))
 }
 
@@ -301,7 +302,8 @@ fn list(request: &[u8], mut found: impl FnMut(&InetResponse)) -> io::Result<()> 
             let (payload, next) = split_message(rest)?;
             match payload {
                 NetlinkPayload::Done(_) => return Ok(()),
-                // An error without a code acknowledges the request for a single socket.
+                // In netlink, an error message without a code is an acknowledgement. It ends the response to a query
+                // for a single socket.
                 NetlinkPayload::Error(error) if error.code.is_none() => return Ok(()),
                 NetlinkPayload::Error(error) => return Err(error.to_io()),
                 NetlinkPayload::InnerMessage(SockDiagMessage::InetResponse(response)) => found(&response),
@@ -445,8 +447,8 @@ mod tests {
         client.read_exact(&mut [0; 6]).unwrap();
         let asking = Instant::now();
         let answered = traffic().unwrap();
-        // Correct for the duration of the query: the kernel reports ages, so the computed times are too early by up to
-        // that.
+        // The kernel reports how long ago data arrived, so the computed time is too early by up to the duration of the
+        // query. Add that duration.
         let heard = answered.heard.map(|heard| heard + asking.elapsed());
         assert!(answered.oldest_wait.is_none() && heard > Some(before), "{answered:?}");
 

@@ -1,4 +1,4 @@
-//! Connects a spare to an application of this node, and copies the bytes in both directions.
+//! Connects a tunnel connection to an application of this node, and copies the bytes in both directions.
 //!
 //! The application sees a connection close as it would without the tunnel: `close_notify` becomes a half close, and any
 //! other close becomes a reset. An idle connection holds no buffer except that of TLS.
@@ -36,8 +36,8 @@ const READ_BYTES: usize = 64 * 1024;
 /// Interval of the attempts to connect to a Unix socket whose listen queue is full.
 const FULL_QUEUE_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Serves a spare that the balancer has begun to use: reads which application it wants, connects to it, and relays the
-/// data.
+/// Serves a previously idle tunnel connection that the balancer has begun to use: reads which application it wants,
+/// connects to it, and relays the data.
 pub(crate) async fn serve(mut tls: Box<Stream>, apps: Arc<LocalApps>) {
     let Ok(Open { app, port, is_probe }) = wire::receive(&mut tls).await else { return };
     let found = apps.get(&(app.clone(), port)).cloned();
@@ -155,8 +155,9 @@ pub(crate) async fn copy<A: AsyncRead + AsyncWrite + AsFd + Unpin>(
     Err(Cut { error, is_unanswered, is_one_way })
 }
 
-/// Copies between a tunnel connection and the client of an alias, until both directions are closed or the client is
-/// gone. Without the check for the client, a backend could hold the connection forever by neither sending nor reading.
+/// Copies between a tunnel connection and a client that has connected to a backend's loopback alias, such as nginx.
+/// Runs until both directions are closed or the client is gone. Without the check for the client, a backend could hold
+/// the connection forever by neither sending nor reading.
 ///
 /// A client that has only half-closed may wait for any time. It counts as gone when the kernel has closed its
 /// connection, which is checked every `interval`. `client` needs TCP keepalive for that: a full close looks like a half
@@ -192,7 +193,7 @@ pub(crate) fn reset_on_close(socket: &impl AsFd) {
     let _ = SockRef::from(socket).set_linger(Some(Duration::ZERO));
 }
 
-/// The state of one direction.
+/// The state of one direction of a relayed connection.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Flow {
     Open,
@@ -201,8 +202,8 @@ enum Flow {
     Closed,
 }
 
-/// Copies data between a tunnel connection and a connection to an application. At an alias, `app` is the alias's
-/// client.
+/// Copies data between a tunnel connection and a connection to an application. When a balancer serves a backend's
+/// loopback alias, `app` is instead the client that has connected there, such as nginx.
 pub(crate) struct Relay<'a, T, A> {
     tls: &'a mut T,
     app: &'a mut A,
@@ -287,7 +288,7 @@ impl<'a, T: AsyncBufRead + AsyncWrite + Unpin, A: AsyncRead + AsyncWrite + Unpin
                 break;
             }
 
-            // The flag stays set if `ready!` returns early.
+            // Set the flag before the write, so that it stays set if the write is pending and `ready!` returns early.
             self.is_upload_stalled = true;
             match ready!(Pin::new(&mut self.app).poll_write(cx, bytes)) {
                 Ok(count) => Pin::new(&mut *self.tls).consume(count),

@@ -27,23 +27,23 @@ pub(super) struct Series {
     pub(super) key: Key,
     /// The node of a backend. `None` for an application.
     pub(super) node: Option<NodeName>,
-    /// Whether the pools had the application or backend at the last sample.
+    /// Whether the application or backend was in the routing table when the traffic counters were last read.
     #[serde(skip)]
     pub(super) is_present: bool,
-    /// The address to show to users, if the address in `key` is only an internal alias for the tunnel.
+    /// The address to show to users, if the address in `key` is only the loopback alias of a tunnelled backend.
     #[serde(skip)]
     pub(super) behind_alias: Option<SocketAddr>,
-    /// One track for each of [`Range::ALL`].
+    /// The history for each time range in [`Range::ALL`]: 5 minutes, an hour and a day.
     tracks: [Track; 3],
     minute: Steps<ResponseTimes>,
 }
 
-/// The history in one [`Range`].
+/// The traffic history for one time [`Range`], such as the last hour.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 struct Track {
     points: Steps<Point>,
-    /// The response times of the step in progress. They are kept in full, because a step's quantiles cannot be computed
-    /// from the quantiles of its samples.
+    /// The distribution of response times in the chart's current time step. It is kept until the step is over, because
+    /// quantiles of parts of a step cannot be combined into those of the whole step.
     times: Steps<ResponseTimes>,
 }
 
@@ -94,7 +94,8 @@ impl Series {
         self.minute.entry(MINUTE.step(time)).add(&traffic.times);
     }
 
-    /// Adds the history of a backend that this one has replaced.
+    /// Merges in the history of this backend's predecessor, so that the chart stays continuous when a deploy changes
+    /// the backend's address.
     pub(super) fn merge(&mut self, other: &Self) {
         for (track, other) in self.tracks.iter_mut().zip(&other.tracks) {
             track.points.merge(&other.points, Point::merge);

@@ -166,7 +166,8 @@ impl Processes {
         Ok(())
     }
 
-    /// Writes the release that the next program of `backend` runs, and returns the path of its file.
+    /// Writes the file that determines which release `backend` runs when it next starts its program. Returns the file's
+    /// path.
     pub(super) fn install(&self, backend: &str, release: Release) -> anyhow::Result<PathBuf> {
         let name = format!("{backend}.json");
         self.write(&name, &serde_json::to_string(&release)?)?;

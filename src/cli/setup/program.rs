@@ -1,4 +1,4 @@
-//! Makes a site from the flags, and checks that its program can start.
+//! Builds a site's configuration file from command-line flags, and checks that its program can start.
 
 use std::path::{Path, PathBuf};
 
@@ -14,7 +14,8 @@ use super::services::{Manager, program_variables};
 use crate::End;
 use crate::site::invalid;
 
-/// Returns the site of `options` for a machine with this role: see [`scrimp_config::compose_site`].
+/// Builds the site file that the flags in `options` describe, for a machine with this role: see
+/// [`scrimp_config::compose_site`].
 pub(crate) fn site(name: Option<&SiteName>, options: &args::SiteOptions, role: Role) -> Result<Option<SiteFile>, End> {
     let process = choose(options, role).map_err(invalid)?;
     Ok(scrimp_config::compose_site(name, options, process.as_ref())?)

@@ -123,8 +123,8 @@ pub(crate) async fn test_stores(config: &Config) -> Result<(), End> {
     Ok(())
 }
 
-/// Starts the nodes that do not run yet, waits for them, and prints their state and then `advice`. If a node has no
-/// service, this process replaces itself by the first such node.
+/// Starts this machine's nodes that do not run yet, waits for them, and prints their state and then `advice`. If some
+/// node has no system service, this process runs the first such node in the foreground with `exec`.
 pub(crate) async fn start(setup: &Setup, advice: &str) -> Result<(), End> {
     let mut without_service = Vec::new();
     for role in &setup.roles {
@@ -194,7 +194,8 @@ async fn wait_until_started(node: &Client, name: &str) -> Result<(), End> {
 /// Returns whether a balancer has queried all its seeds, and has joined if they list another node. Until it has joined,
 /// its address may still change to the one at which the members see it.
 fn is_settled(stores: &[StoreReport], is_alone: bool) -> bool {
-    // A store with one seed lists no other node, because a balancer writes its own seed before it reads the store.
+    // A seed store with a single address lists only this balancer, which writes its own address before it reads the
+    // store.
     let lists_another =
         |store: &StoreReport| store.contact.map_or(store.seeds > 1, |contact| contact != Contact::Itself);
 

@@ -53,12 +53,13 @@ impl<'n> RuleReader<'n> {
         rules
     }
 
-    /// Reads the keys that both an application and a rule can have, as a rule for `/`. An invalid value is recorded as
-    /// an error, and counts as not set.
+    /// Reads the settings that are valid both for an application and for a rule, and returns them as a rule for the
+    /// path `/`. An invalid value is recorded as an error, and treated as unset.
     pub(super) fn values(&mut self, section: &mut Section<'_>) -> Rule {
         let rate = section.take("rate", rate);
         let burst = section.take("burst", |node| value::integer(node, 1..=Rate::COUNT_MAX.into()));
-        // Drop the burst if the rate is invalid. A burst without a rate would cause a follow-up error.
+        // Ignore `burst` if `rate` is invalid. Otherwise the user would get a second error, about a `burst` without a
+        // `rate`.
         let burst = if section.is_invalid("rate") { None } else { burst };
 
         let range = Duration::from_millis(1)..=Duration::from_hours(24);

@@ -6,7 +6,8 @@ use crate::error::{ErrorCollector, SourcePosition};
 use crate::section::unknown;
 use crate::tree::{Entry, Node, Value, quote};
 
-/// The keys that only the application can have, and not its rules. In a SPEC they come before the first `rule=`.
+/// The settings that only an application can have, and not its rules. In the value of `--app` they come before the
+/// first `rule=`.
 const APP_KEYS: [&str; 30] = [
     "listen",
     "internal",
@@ -40,7 +41,7 @@ const APP_KEYS: [&str; 30] = [
     "bandwidth",
 ];
 
-/// The keys that a rule can have. The application itself can have those that precede `rule` in this list.
+/// The settings that a rule can have. Those before `rule` in this list are also valid for the application itself.
 const RULE_KEYS: [&str; 17] = [
     "client",
     "users",
@@ -61,7 +62,7 @@ const RULE_KEYS: [&str; 17] = [
     "respond",
 ];
 
-/// The keys whose value is `true` or `false`. A file has these without quotes.
+/// The settings whose value is `true` or `false`. In a configuration file, these values have no quotes.
 pub(crate) const BOOLEAN_KEYS: [&str; 7] =
     ["internal", "strip-path", "rewrite-location", "compress", "buffer-requests", "challenge", "exact"];
 

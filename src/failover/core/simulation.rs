@@ -1,4 +1,5 @@
-//! Runs the rules through random histories of partitions, deaths, restarts and provider errors.
+//! Simulates the failover logic in random histories: sequences of network partitions, crashes, restarts and provider
+//! errors.
 //!
 //! The seeds are fixed. `SCRIMP_TEST_SEED` runs one history and prints its steps, and `SCRIMP_TEST_FULL` runs 10,000.
 
@@ -16,8 +17,8 @@ use scrimp_provider::floating::{Holder, MachineId};
 use self::provider::{Health, TIMEOUT};
 use self::world::{Kind, STRANGER, World};
 
-/// Milliseconds within which a world must have converged once all faults have stopped. The protection of a silent
-/// balancer and the backoff after a lost assignment each take up to 10 min.
+/// Milliseconds within which the simulation must converge once all faults have stopped. It is this long because the
+/// failover can wait up to 10 min before it replaces a silent balancer that has recently proved to be alive.
 const SETTLE_TIME_MAX: u64 = 720_000;
 
 #[derive(Debug, Clone, Copy)]
@@ -57,7 +58,8 @@ impl Fault {
 }
 
 impl World {
-    /// Creates 2 to 4 machines, and records that were made by hand or by another cluster.
+    /// Creates a random simulation with 2 to 4 machines, and with DNS records that an administrator or another cluster
+    /// has made.
     fn random(seed: u64) -> Self {
         let kinds = [Kind::ConditionalDns, Kind::PlainDns, Kind::ALL[2 + (seed / 9 % 3) as usize]];
         let mut world = Self::new(seed, kinds[(seed % 3) as usize], 2 + (seed / 3 % 3) as usize);
@@ -173,8 +175,8 @@ impl World {
         }
     }
 
-    /// Heals all faults of the network and the provider, and lets at least one balancer serve. Returns the milliseconds
-    /// until the world has converged.
+    /// Ends all simulated faults of the network and the provider, and makes sure that at least one balancer serves.
+    /// Returns how many milliseconds the simulation then takes to converge.
     fn calm_down(&mut self) -> u64 {
         self.trace(format_args!("CALM"));
         self.heal();
@@ -204,16 +206,16 @@ impl World {
     }
 }
 
-/// Statistics over several histories.
+/// Statistics over several simulation runs.
 #[derive(Debug, Default)]
 struct Totals {
     changes: usize,
     emptied: usize,
-    /// The number of histories that took more than a minute to converge.
+    /// The number of simulation runs that took more than a minute to converge.
     slow: u64,
 }
 
-/// A guard that prints the seed of a history if the test panics.
+/// A guard that prints the random seed of a simulation run if the test panics.
 struct Seed(u64);
 
 impl Drop for Seed {
@@ -245,7 +247,7 @@ fn run_history(seed: u64, totals: &mut Totals) {
     world.pass(delay);
     totals.slow += u64::from(world.calm_down() > 60_000);
 
-    // After convergence, only leftover TXT marks may still be cleaned up.
+    // After convergence, the only change still allowed is the deletion of leftover ownership TXT records.
     let changes = world.provider.changes.len();
     let end = world.now + SETTLE_TIME_MAX;
     world.pass(35_000);
@@ -259,7 +261,8 @@ fn run_history(seed: u64, totals: &mut Totals) {
     totals.emptied += world.emptied_count;
 }
 
-/// Runs the histories of one kind of provider: every third seed, beginning with `first`.
+/// Runs the random simulations for one of the three kinds of provider. The seed selects the kind, so this uses every
+/// third seed, beginning with `first`.
 fn run_histories(first: u64) {
     let mut totals = Totals::default();
     if let Some(seed) = given_seed() {

@@ -1,5 +1,6 @@
-//! Changes of keys: key rotation, a new pass, and removals. A node whose key is no longer accepted is expelled: it
-//! leaves the roster at once, so that it gets no more requests. This module does no I/O.
+//! Handles key changes: a rotation of the cluster key, a new credential (pass) for this node, and the removal of
+//! backends. A node whose key is no longer accepted is expelled: it leaves the roster at once, so that it gets no more
+//! requests. This module does no I/O.
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::SocketAddr;
@@ -17,16 +18,16 @@ use crate::keyring::{Keyring, Sender};
 use crate::message::Refusal;
 use crate::record::Holder;
 
-/// After a cluster key is deleted, a holder that claims to have one of the remaining keys must use it within this time,
-/// or is expelled. In that time this node makes six attempts to send it the new record.
+/// After a cluster key is deleted, a peer that still used it but claims to have a remaining key must switch to that key
+/// within this time, or is expelled. In that time this node makes six attempts to send the peer its new member record.
 const PROOF_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How long a refusal of this node's key is reported after the balancer last sent it. A refused node retries at least
 /// every 5 s.
 const REFUSAL_SHOWN: Duration = Duration::from_secs(20);
 
-/// Two runs with the same pass are reported as clones if both were heard for longer than this. The two processes of an
-/// upgrade overlap for less.
+/// Two processes with the same credential are reported as cloned machines if both were running at once for longer than
+/// this. The old and the new process of an upgrade overlap for less.
 const OVERLAP_MAX: Duration = Duration::from_secs(5);
 
 /// The problems with keys that this node reports.
@@ -34,7 +35,7 @@ const OVERLAP_MAX: Duration = Duration::from_secs(5);
 pub(super) struct KeyProblems {
     /// The last refusal of this node's key.
     refused: Option<Refused>,
-    /// One problem for each pass that several machines use.
+    /// One status problem for each backend credential that several machines use at once.
     clones: Vec<Problem>,
 }
 
@@ -48,7 +49,7 @@ struct Refused {
 }
 
 impl Core {
-    /// Replaces the pass and the keys of this node.
+    /// Replaces this node's credential (pass) and its cryptographic keys.
     pub(super) fn set_credentials(&mut self, now: Instant, credentials: Arc<Credentials>) {
         if credentials == self.keyring.credentials {
             return;
@@ -60,8 +61,8 @@ impl Core {
             self.reset_peer_keys(&next);
         }
 
-        // Expel the peers without a common key before the keyring changes, because their refusals must be sealed with
-        // the old keys.
+        // Expel the peers that share no key with the new keyring before switching to it. The messages that tell them so
+        // must be encrypted with the old keys.
         let has_no_key = |peer: &Peer| peer.lacks_key(&next) && !peer.claimed_keys().iter().any(|id| next.has(*id));
         self.expel_all(now, Refusal::KeyDeleted, has_no_key);
         self.schedule(now, PROOF_TIMEOUT, Timer::CheckKeys);
@@ -82,7 +83,7 @@ impl Core {
         self.update_mesh(now);
     }
 
-    /// Shows this backend's pass to all active balancers.
+    /// Presents this backend's credential to all active balancers.
     fn greet_active_balancers(&mut self) {
         let balancers = self.peers.values().filter(|peer| peer.is_active_balancer());
         let mut addresses: Vec<SocketAddr> = balancers.map(Peer::address).collect();
@@ -107,13 +108,14 @@ impl Core {
         }
     }
 
-    /// Expels the holders that have not used any of the remaining cluster keys.
+    /// Expels the peers that still use a deleted cluster key.
     pub(super) fn check_keys(&mut self, now: Instant) {
         let keyring = Arc::clone(&self.keyring);
         self.expel_all(now, Refusal::KeyDeleted, |peer| peer.lacks_key(&keyring));
     }
 
-    /// Expels the backends that were removed, and replaces the mesh key.
+    /// Applies a new list of removed backends: expels them, and replaces the mesh key, with which backends encrypt
+    /// their messages to each other.
     pub(super) fn set_removals(&mut self, now: Instant, removals: &Arc<Removals>) {
         self.removals = Arc::clone(removals);
         self.expel_all(now, Refusal::Removed, |peer| {
@@ -122,7 +124,8 @@ impl Core {
         self.update_mesh(now);
     }
 
-    /// Expels the nodes that match. Invited backends among them are sent `refusal` first.
+    /// Removes the peers for which `matches` holds from the roster. Those that joined as backends with an invitation
+    /// are first sent `refusal` as the reason.
     fn expel_all(&mut self, now: Instant, refusal: Refusal, matches: impl Fn(&Peer) -> bool) {
         let found = self.peers.iter().filter(|(_, peer)| matches(peer));
         let found: BTreeMap<NodeId, SocketAddr> = found.map(|(node, peer)| (*node, peer.addr)).collect();
@@ -152,14 +155,15 @@ impl Core {
         self.schedule_publish(now);
     }
 
-    /// Forgets a refusal by the balancer at this address, which accepts this node again.
+    /// Stops reporting that the balancer at `by` refuses this node's key, because that balancer accepts it again.
     pub(super) fn note_acceptance(&mut self, now: Instant, by: SocketAddr) {
         if self.key_problems.refused.take_if(|refused| refused.by == by).is_some() {
             self.schedule_publish(now);
         }
     }
 
-    /// Expires an old refusal if another balancer accepts this node, and looks for machines that share a pass.
+    /// Stops reporting an old refusal of this node's key if some balancer accepts the key now. Also looks for machines
+    /// that share one credential.
     pub(super) fn review_key_problems(&mut self, now: Instant) {
         let is_accepted = self.peers.values().any(|peer| peer.is_balancer() && peer.is_recently_verified(now));
         let expired = self.key_problems.refused.take_if(|refused| is_accepted && now - refused.at > REFUSAL_SHOWN);
@@ -171,7 +175,7 @@ impl Core {
         }
     }
 
-    /// Returns a problem for each pass with which several machines run at the same time.
+    /// Returns a status problem for each backend credential that several machines use at the same time.
     fn find_clones(&self, now: Instant) -> Vec<Problem> {
         let is_running = |peer: &&Peer| peer.last_heard.is_some_and(|heard| now - heard < 2 * OVERLAP_MAX);
         let mut runs = HashMap::<_, Vec<&Peer>>::new();
@@ -220,9 +224,11 @@ impl Core {
     }
 }
 
-/// Returns a problem if two of these runs of one pass have been running at the same time.
+/// Returns a status problem if two of `runs`, which are processes with the same credential, have been running at the
+/// same time.
 fn clone_problem(runs: &[&Peer]) -> Option<Problem> {
-    // Returns the addresses of two runs in ascending order, if both were running for longer than `OVERLAP_MAX`.
+    // Returns the addresses of two processes in ascending order, if they were running at the same time for longer than
+    // `OVERLAP_MAX`.
     let overlap = |a: &Peer, b: &Peer| {
         let both_admitted = a.trust.admitted.max(b.trust.admitted)?;
         let both_heard = a.last_heard.min(b.last_heard)?;

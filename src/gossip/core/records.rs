@@ -32,7 +32,8 @@ use super::{
 };
 use crate::record::{Catalog, build_offer};
 
-/// Maximum amount by which a node raises its record version because a member acknowledges a higher one.
+/// Maximum jump in the version of this node's member record. The node skips ahead when a member acknowledges a higher
+/// version than the current one, as happens after a restore from a memory snapshot.
 const VERSION_JUMP_MAX: u32 = 1 << 20;
 
 /// Backoff between requests for a record. The first request also waits, because the record may be on its way.
@@ -42,7 +43,7 @@ pub(super) const REQUEST_BACKOFF: Backoff = Backoff::new(Duration::from_millis(1
 /// three attempts, sent within 150 ms, are all lost once in 8,000 times.
 const PUSH_BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::MAX);
 
-/// How often a record is sent to a member that does not acknowledge it.
+/// How many times this node sends its member record to a member that does not acknowledge it.
 const PUSH_ATTEMPTS: u32 = 6;
 
 /// Number of members to which a changed record is sent at once.
@@ -55,7 +56,7 @@ const PUSH_BURST_INTERVAL: Duration = Duration::from_millis(10);
 pub(super) struct EncodedRecord {
     /// The record for balancers.
     full: Vec<u8>,
-    /// The record for backends, without the domains and settings of the applications.
+    /// The reduced member record that is sent to backends. It omits the domains and settings of the applications.
     outline: Vec<u8>,
 }
 
@@ -68,9 +69,10 @@ impl EncodedRecord {
 /// The progress of exchanging records with one peer, in both directions.
 #[derive(Debug, Default)]
 pub(super) struct RecordExchange {
-    /// How often this node's record was sent to the peer without an acknowledgement. `None` if nothing is left to send.
+    /// How many times this node's member record was sent to the peer without an acknowledgement. `None` if nothing is
+    /// left to send.
     pub(super) push_attempts: Option<u32>,
-    /// Whether the peer has left all [`PUSH_ATTEMPTS`] unacknowledged.
+    /// Whether the peer has acknowledged none of the [`PUSH_ATTEMPTS`] to send it this node's member record.
     pub(super) ignores_record: bool,
     /// The highest version of the peer's record that the headers of its messages have announced.
     pub(super) announced_version: u32,
@@ -79,7 +81,8 @@ pub(super) struct RecordExchange {
 }
 
 impl Core {
-    /// Sends this node's record to a node, or only the outline if that node may not see the offer.
+    /// Sends this node's member record to `node`. If `node` may not see the full offer, it gets a reduced record
+    /// without the domains and settings of the applications.
     pub(super) fn send_record(&mut self, addr: SocketAddr, node: NodeId) {
         let EncodedRecord { full, outline } = &self.encoded_record;
         let bytes = if self.may_see_offer(node) { full.clone() } else { outline.clone() };
@@ -120,8 +123,8 @@ impl Core {
 
         let is_balancer = self.settings.role == Role::Balancer;
         let known_version = match &self.peer_entry(now, stamp.node, stamp.addr).record {
-            // A machine that was restored from a memory snapshot reuses versions for different content. Acknowledge a
-            // higher version, which makes it send the record again under a new one.
+            // The same version with different content means that the sender was restored from a memory snapshot.
+            // Acknowledge a higher version, which makes it resend its member record under a new version.
             Some(known) if is_balancer && known.version == record.version && *known != record => {
                 Some(record.version.saturating_add(1))
             }
@@ -183,7 +186,8 @@ impl Core {
             return;
         }
 
-        // A long backoff makes the peer count as silent, which changes the reported firewall problems.
+        // Once the backoff is long enough, the peer is considered silent. The status derives firewall problems from
+        // that, so check whether it changes.
         let was_silent = peer.is_silent();
         let next_delay = REQUEST_BACKOFF.after(delay);
         let is_member = self.foca.iter_members().any(|member| member.id().node == node);
@@ -347,8 +351,8 @@ impl Peer {
         Some(Problem::new(addr, error.context(format!("cannot fetch the offer of {name}{addr}"))))
     }
 
-    /// Takes the peer's key and address from its identity in foca's list. That list may hold unverified updates, so an
-    /// address that the peer itself has proved takes precedence.
+    /// Takes the peer's member key and address from its entry in the member list of foca, the SWIM library. That list
+    /// may hold unverified updates, so an address that the peer itself has proved takes precedence.
     pub(super) fn set_identity(&mut self, id: Identity) {
         self.route.member_key = Some(id.member_key());
         self.set_address(self.trust.address().unwrap_or(id.addr));

@@ -41,7 +41,7 @@ pub struct AppLoad {
     queue: Mutex<Queue>,
     /// The HTTP requests that were rejected because all backends were at their connection limit, since the start.
     turned_away: AtomicU64,
-    /// Like `turned_away`, for the last minute.
+    /// The HTTP requests of the last minute that were rejected because all backends were at their connection limit.
     recently_turned_away: LastMinute,
     uploads: SharedPace,
     downloads: SharedPace,
@@ -157,13 +157,13 @@ impl AppLoad {
         self.recently_turned_away.add(now);
     }
 
-    /// Returns the number of requests that were turned away since the start.
+    /// Returns how many requests were rejected since the start because all backends were at their connection limit.
     #[must_use]
     pub fn turned_away(&self) -> u64 {
         self.turned_away.load(Ordering::Relaxed)
     }
 
-    /// Returns the number of requests that were turned away in the last minute.
+    /// Returns how many requests were rejected in the last minute because all backends were at their connection limit.
     #[must_use]
     pub fn recently_turned_away(&self, now: Instant) -> u64 {
         self.recently_turned_away.get(now)
@@ -195,8 +195,9 @@ impl AppLoad {
         self.retry_budget.lock().take(requests, now)
     }
 
-    /// Takes back the retry budget that a repeated attempt earns by being counted as a request. Call it for an attempt
-    /// that has not used [`Self::take_retry`], whose price already includes this.
+    /// Subtracts from the retry budget what one request adds to it. Every attempt is counted as a request, so repeated
+    /// attempts would otherwise grow the budget. Do not call it after [`Self::take_retry`], which already subtracts
+    /// this.
     pub fn cancel_earning(&self) {
         let mut budget = self.retry_budget.lock();
         budget.tokens = (budget.tokens - RETRY_SHARE).max(-RETRY_BUDGET_MAX);
@@ -221,7 +222,8 @@ impl RetryBudget {
             *self = Self { tokens: (self.tokens + earned).min(RETRY_BUDGET_MAX), requests, refilled_at: Some(now) };
         }
 
-        // The retry will itself be counted as a request and earn `RETRY_SHARE`. Charge that in advance.
+        // The retry will itself be counted as a request, which adds `RETRY_SHARE` to the budget. Subtract that in
+        // advance, so that retries do not earn further retries.
         let price = 1.0 + RETRY_SHARE;
         let is_allowed = self.tokens >= price;
         if is_allowed {

@@ -132,8 +132,9 @@ mod tests {
             .collect();
 
         let open: Vec<u32> = backends.iter().map(|one| one.load.active.load(Ordering::Relaxed)).collect();
-        // Comparing all backends would leave 20 open requests on each busy one and 8 on each idle one. Allow a few
-        // misses: a sample has no idle backend about once in 30,000 picks.
+        // An exact comparison of all backends would leave 20 open requests on each busy one and 8 on each idle one.
+        // Allow a few picks of busy ones: about once in 30,000 picks, the randomly sampled backends include no idle
+        // one.
         let missed: u32 = open.iter().step_by(2).map(|open| open - 20).sum();
         assert!(missed <= 4, "{missed} of 4,000");
         assert!(open.iter().skip(1).step_by(2).all(|open| (5..=10).contains(open)), "{open:?}");

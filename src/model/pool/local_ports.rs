@@ -1,8 +1,8 @@
 //! Ports of the balancer's own machine that belong to applications there.
 //!
 //! The balancer does not open these ports. Otherwise the application could not start again, and its health checks would
-//! reach the balancer instead. A limited backend reserves no port, because it could thereby close the ports of other
-//! sites.
+//! reach the balancer instead. A backend that was invited only for certain domains reserves no port, because it could
+//! thereby close the ports of other sites.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};

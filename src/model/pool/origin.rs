@@ -32,8 +32,8 @@ pub struct Origin {
 }
 
 impl Origin {
-    /// Records the current state of `backend`. Returns `None` if the backend is gone, or if a deploy of its application
-    /// is being watched.
+    /// Records the current state of `backend`, to check later whether its cached responses are still valid. Returns
+    /// `None` if the backend is gone, or while a deploy of its application can still be rolled back (`--watch`).
     #[must_use]
     pub fn new(backend: &Arc<Backend>, pools: &Pools) -> Option<Self> {
         let endpoint = pools.endpoints.get(&backend.key())?.clone();
@@ -72,8 +72,9 @@ impl Origin {
             return Validity::Current;
         }
 
-        // The backend's own machine shows best whether the release was replaced. Other machines may only have another name
-        // for the same release, so they must also show a release that did not exist when the response was made.
+        // Decide whether the backend's release was replaced, preferably from the ready backends on its own machine.
+        // Other machines may just use another name for the same release, so they count as proof only if one has a
+        // release that was unknown when the response was made.
         let (own, others): (Vec<_>, Vec<_>) = self.ready_peers(pools).partition(|peer| peer.node_name == *node_name);
         let differs = |peer: &&Endpoint| peer.settings.release != settings.release;
         let is_replaced = if own.is_empty() {

@@ -29,11 +29,13 @@ pub struct Route {
     pub pool: Arc<Pool>,
     /// The names of the nodes that offer the route, or did when the last one left. Unlike ids, they stay after a restart.
     pub nodes: Arc<BTreeSet<NodeName>>,
-    /// Whether only [limited](crate::member::Member::is_limited) nodes offer the route.
+    /// Whether all nodes that offer the route are [limited](crate::member::Member::is_limited), that is, were invited
+    /// only for certain domains.
     pub is_limited: bool,
     /// The time at which the route expires. `None` while a member offers it.
     pub ends_at: Option<Instant>,
-    /// When a balancer last saw a member begin to offer the route, or begin or end its maintenance. A snapshot has `None`.
+    /// When a balancer last saw a member begin to offer the route, or saw its maintenance begin or end. `None` in a
+    /// route that was rebuilt from a serialized snapshot.
     pub confirmed_at: Option<Instant>,
     /// The application that lost the route while all of its members were gone, and until when it can reclaim the route.
     pub former: Option<(AppName, Instant)>,

@@ -15,7 +15,7 @@ use scrimp_tunnel::UseListeners;
 use sd_notify::NotifyState::{FdName, FdStore, FdStoreRemove};
 use tracing::warn;
 
-/// The name of the sockets in systemd's store.
+/// The name under which the `[[use]]` sockets are kept in systemd's file descriptor store.
 const NAME: &str = "use";
 
 /// Takes the sockets that systemd has kept in its file descriptor store since the previous process.
@@ -24,7 +24,8 @@ pub(super) fn take_stored() -> std::io::Result<()> {
     inherited::add(inherited::own(&numbers)?, false)
 }
 
-/// Gives copies of the sockets to the launcher and to systemd, in place of the earlier ones.
+/// Gives copies of the `[[use]]` sockets to the launcher (the parent process of the programs) and to systemd, replacing
+/// the earlier copies. They keep the ports bound if this process dies.
 pub(super) fn share(listeners: &UseListeners, launcher: Option<&Launcher>) {
     let ports = listeners.ports();
     if let Some(launcher) = launcher {

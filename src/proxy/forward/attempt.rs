@@ -1,7 +1,8 @@
-//! One attempt to get a response from a backend. `retry` makes one attempt after another until a backend responds.
+//! One attempt to get a response from a backend. The module `retry` makes one attempt after another until a backend
+//! responds.
 //!
-//! The exchange of the backend's HTTP version (`http1`, `http2`) runs an [`Attempt`]. It reads the request's body from
-//! a [`Downstream`] and writes the response to it.
+//! The module for the backend's HTTP version (`http1` or `http2`) carries out an [`Attempt`]. It reads the request's
+//! body from a [`Downstream`] and writes the response to it.
 
 use std::cell::Cell;
 use std::fmt;
@@ -84,10 +85,11 @@ pub(crate) enum AttemptError {
     BackendRemoved,
     /// A backend that serves `files` has responded with 404, and another backend may have the file.
     FileNotFound,
-    /// During a watched deploy, one program has responded with 404, so the request is retried on the other: see
-    /// `fallback`.
+    /// While a deploy runs the old and the new program side by side, one has responded with 404, so the request is
+    /// retried on the other: see `fallback`.
     PageNotFound,
-    /// During a watched deploy, one program has responded with this 5xx status, so the request is retried on the other.
+    /// While a deploy runs the old and the new program side by side, one has responded with this 5xx status, so the
+    /// request is retried on the other.
     ServerError(u16),
 }
 
@@ -227,11 +229,11 @@ pub(crate) struct Attempt<'a> {
     pub(crate) connect_error: Option<io::Error>,
     /// Whether a backend that serves `files` has responded with 404.
     pub(super) lacks_file: bool,
-    /// During a watched deploy: the other program, which gets the request because this attempt has dropped its
-    /// response.
+    /// While a deploy runs the old and the new program side by side: the program on which to retry the request, after
+    /// this attempt has dropped the other one's error response.
     pub(super) fallback: Option<Arc<Backend>>,
-    /// During a watched deploy: the failed attempt on one program, if this attempt is its fallback to the other
-    /// program.
+    /// While a deploy runs the old and the new program side by side: the failed attempt on one of them, if this attempt
+    /// is the retry on the other.
     pub(super) replaces: Option<&'a FailedAttempt>,
     /// The status of the response. A gRPC stream has 200 until its trailers arrive.
     pub(super) status: Cell<u16>,
@@ -553,7 +555,7 @@ impl<'a> Attempt<'a> {
         Err(AttemptError::Refused)
     }
 
-    /// Connects to the backend for this request alone, as soon as the limits permit it.
+    /// Opens a backend connection that no concurrent request shares, as soon as the connection limits permit it.
     pub(crate) async fn connect_alone(&mut self) -> Result<Upstream, AttemptError> {
         let slot = match self.connect_permit().await? {
             ConnectPermit::OfClient(turn) => {
@@ -622,7 +624,8 @@ impl<'a> Attempt<'a> {
 
         poll_fn(|cx| match self.watch_backend(cx, true) {
             Some(_) => Poll::Ready(None),
-            // A request that has already left one suspected backend may move again, as long as it was not sent.
+            // A request normally fails over from a suspected backend only once. While connecting it may do so again,
+            // because nothing was sent yet.
             None if self.request.has_moved && self.has_better_backend() => Poll::Ready(None),
             None => connecting.as_mut().poll(cx).map(Some),
         })
@@ -639,8 +642,8 @@ impl<'a> Attempt<'a> {
         Some(error)
     }
 
-    /// Whether the request keeps waiting for a backend that is only busy, because the next choice would be a backup.
-    /// Moving a slow request there would occupy the backup too.
+    /// Whether the request keeps waiting for a backend that is slow but alive, because only backup backends are left to
+    /// fail over to. A slow request would tie up the backup too.
     #[cold]
     fn stays_with_busy_backend(&self) -> bool {
         let own = self.lease.backend();
@@ -654,8 +657,9 @@ impl<'a> Attempt<'a> {
             && route::current_pool(self.client, self.request).is_some_and(|pool| !pool.all_backends().any(is_peer))
     }
 
-    /// Like [`Self::check_backend`], without its exception for busy backends. `can_retry` means that the request can
-    /// safely be sent to another backend.
+    /// Returns an error if the attempt must be abandoned, like [`Self::check_backend`], but without that function's
+    /// special case for backends that are slow but alive. `can_retry` means that the request can safely be sent to
+    /// another backend.
     fn watch_backend(&mut self, cx: &Context<'_>, can_retry: bool) -> Option<AttemptError> {
         let changes = &self.client.worker.changes;
         self.notified.get_or_insert_with(|| Notified::new(changes)).register(cx);
@@ -685,7 +689,7 @@ impl<'a> Attempt<'a> {
             return Some(if is_harmless { AttemptError::BackendSuspected } else { AttemptError::BackendRemoved });
         }
 
-        // A request moves only once. If a second backend seems stuck too, the request itself is probably slow, and
+        // A request fails over only once. If a second backend seems stuck too, the request itself is probably slow, and
         // would block each backend that it reaches. So it keeps waiting, unless the backend's node is down.
         let may_move = !self.request.has_moved || load.health() == BackendHealth::Down;
         if can_retry && may_move && self.has_better_backend() { Some(AttemptError::BackendSuspected) } else { None }

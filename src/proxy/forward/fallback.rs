@@ -14,9 +14,9 @@ use crate::forward::incidents;
 use crate::http::request::Request;
 
 impl Attempt<'_> {
-    /// Decides whether a response with `status` is dropped, so that the request can be retried on the other program of
-    /// a watched deploy. Remembers that program for [`begin`]: if the watch ended in between, the client would get
-    /// neither response.
+    /// Decides whether to drop a response with `status` and retry the request on the other program, while a deploy runs
+    /// the old and the new program side by side. Remembers that program for [`begin`]: if the deploy ended before a
+    /// second lookup, the client would get neither response.
     ///
     /// # Errors
     /// Returns an error if the response is dropped.
@@ -36,14 +36,15 @@ impl Attempt<'_> {
         }
     }
 
-    /// Whether this attempt is a fallback after the first program responded with 404. If the fallback fails or is late,
-    /// the client gets a 404.
+    /// Whether this attempt retries a request on the other program of a deploy (old or new), after the first one
+    /// responded with 404. If the retry fails or is late, the client gets a 404.
     pub(super) fn follows_not_found(&self) -> bool {
         self.replaces.is_some_and(|failed| failed.error == AttemptError::PageNotFound)
     }
 }
 
-/// Returns the second program of a watched deploy, if there is one and the request may be retried on it.
+/// Returns the counterpart of the backend of `lease` while a deploy runs the old and the new program side by side.
+/// Returns `None` if there is none, or if the request may not be retried on it.
 #[cold]
 fn other_program(lease: &Lease, request: &Request) -> Option<Arc<Backend>> {
     let may_repeat = !request.has_fallen_back
@@ -53,9 +54,9 @@ fn other_program(lease: &Lease, request: &Request) -> Option<Arc<Backend>> {
     if may_repeat { lease.backend().load.other_program() } else { None }
 }
 
-/// Starts a fallback after the backend of `lease` has failed a request: counts the failure, and returns the other
-/// program of the watched deploy. Returns `None` if there is no fallback. `chosen` is the program that
-/// [`Attempt::check_fallback`] has remembered, if any.
+/// Starts a fallback after the backend of `lease` has failed a request, while a deploy runs the old and the new program
+/// side by side. Counts the failure, and returns the other program, or `None` if the request is not retried there.
+/// `chosen` is the program that [`Attempt::check_fallback`] has remembered, if any.
 #[cold]
 pub(super) fn begin(
     request: &mut Request,
@@ -69,7 +70,8 @@ pub(super) fn begin(
         lease.backend().load.record_success(now);
     }
 
-    // A suspected backend gets no fallback: the suspicion concerns the machine, which runs both programs.
+    // Do not fall back if the backend is suspected to be down. That concerns its whole machine, and the old and the new
+    // program run on the same machine.
     let has_failed = failed.status().is_some() && failed.error != AttemptError::BackendSuspected;
     let other = match chosen {
         Some(other) => other,

@@ -201,10 +201,10 @@ impl Drop for Pipe {
     }
 }
 
-/// Detects directions with so much data that splicing pays off.
+/// Detects whether one direction of a connection carries so much data that `splice` pays off.
 #[derive(Debug, Default)]
 pub(crate) struct Bulk {
-    /// Bytes of the large reads since the count last restarted.
+    /// The bytes of the current streak of large reads.
     bytes: usize,
     /// Small reads since the last large one.
     small_reads: u8,

@@ -65,12 +65,12 @@ const LINGER_BYTES_MAX: usize = 64 * 1024;
 /// The fatal alert `decode_error` (RFC 8446, 6.2), in a record of TLS 1.2.
 const DECODE_ERROR: [u8; 7] = [21, 3, 3, 0, 2, 2, 50];
 
-/// TLS towards clients.
+/// Terminates the TLS connections of clients.
 #[derive(Debug)]
 pub(crate) struct Server {
     config: Arc<ServerConfig>,
     certificates: Arc<Certificates>,
-    /// The sources of `certificates`.
+    /// The certificates from files and from ACME, from which `certificates` is built.
     sources: Mutex<Sources>,
     handshakes: Handshakes,
 }

@@ -119,7 +119,8 @@ async fn open(shared: &Shared, backend: &Backend, hello: BackendHello<'_>) -> io
 }
 
 /// Connects through the tunnel. After an upgrade of scrimp, the new process owns the idle tunnel connections. The old
-/// process then connects to `alias` instead, on which the new one listens.
+/// process then connects to the backend's loopback address `alias` instead, from which the new process relays into the
+/// tunnel.
 async fn open_tunnel(shared: &Shared, alias: SocketAddr, target: &TunnelTarget) -> io::Result<Carrier> {
     let slot = BackendSlot::take(&shared.admission, 0).ok_or(Errno::MFILE)?;
     match shared.tunnels.open(target).await {

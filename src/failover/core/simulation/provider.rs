@@ -14,10 +14,10 @@ use crate::core::{Reply, Request};
 /// Milliseconds after which a provider call times out.
 pub(super) const TIMEOUT: u64 = 10_000;
 
-/// How the provider behaves.
+/// How the API of the simulated DNS or floating IP provider behaves.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Health {
-    /// Each call takes at most 200 ms.
+    /// Each API call succeeds within 200 ms.
     Good,
     /// Each call takes up to 4 s.
     Slow,
@@ -25,19 +25,19 @@ pub(super) enum Health {
     SlowMoves,
     /// Calls fail, lose their responses, or take effect after their timeout.
     Flaky,
-    /// Half of all calls hit the rate limit.
+    /// Half of all API calls hit the provider's rate limit.
     Limited,
-    /// The token cannot write.
+    /// The API token has no write permission.
     ReadOnly,
-    /// Each call fails at once.
+    /// Each API call fails immediately.
     Down,
-    /// No call gets a response.
+    /// Each API call times out without a response.
     Silent,
-    /// Writes are confirmed and have no effect.
+    /// The provider reports success for writes, but does not apply them.
     Deaf,
     /// No write gets a response.
     LosesWrites,
-    /// No write check gets a response.
+    /// The harmless writes that test the API token's permissions time out without a response.
     LosesChecks,
 }
 
@@ -86,20 +86,20 @@ impl Health {
 #[derive(Debug)]
 pub(super) struct Caller {
     pub(super) machine: MachineId,
-    /// The machine's own address, if the provider reports that for the holder of a floating address.
+    /// The machine's own IP address, if the provider uses it to report which machine has the floating IP.
     pub(super) address: Option<IpAddr>,
 }
 
-/// The actual state at the provider.
+/// The state of the simulated provider: its DNS records, and which machine has the floating IP.
 #[derive(Debug, Default)]
 pub(super) struct Provider {
     pub(super) sets: BTreeMap<RecordSet, Values>,
-    /// Each value that a balancer has ever added.
+    /// Each DNS record value that a balancer has ever added, with its record set.
     pub(super) added: BTreeSet<(RecordSet, String)>,
     pub(super) holder: Option<Holder>,
-    /// The time of each move, and of each change of an A or AAAA set.
+    /// The time of each move of the floating IP, and of each change of an A or AAAA record set.
     pub(super) changes: Vec<u64>,
-    /// The time at which the last slow move finishes.
+    /// The time at which the latest slow move of the floating IP finishes. Until then, other moves are rejected.
     pub(super) busy_until: u64,
 }
 

@@ -1,4 +1,4 @@
-//! Queues the checks for a login server that has reached its limit `connections`.
+//! Queues the forward authentication checks for a login server that has reached its limit `connections`.
 //!
 //! A check takes three FIFO locks: that of its client, of its application and of the login server. So the applications
 //! take turns, and so do the clients of each.
@@ -19,19 +19,20 @@ use crate::rules::RouteContext;
 /// How often a waiting check looks for an available backend of the login server.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The checks that share one lock.
+/// A group of forward authentication checks that queue on the same lock while their login server is at its connection
+/// limit.
 #[derive(Debug, PartialEq, Eq, Hash)]
 enum Group {
     Client(Hostname, IpAddr, AppName, Option<DomainPattern>),
     App(Hostname, AppName),
-    /// All applications of a backend that is limited by `--domain`. They share one lock, so that the backend cannot
-    /// gain turns by offering more applications.
+    /// All applications of a backend that was invited only for certain domains. They share one lock, so that the
+    /// backend cannot get a larger share of the login server by offering more applications.
     Limited(Hostname, Option<NodeName>),
     Server(Hostname),
 }
 
-/// The locks on which checks wait for a login server. Each lock lives only as long as a request uses it, so the memory
-/// budget limits their number.
+/// The FIFO locks on which forward authentication checks queue for a login server. Each lock lives only as long as a
+/// request uses it, so the memory budget limits their number.
 #[derive(Debug, Default)]
 pub(crate) struct Turns(parking_lot::Mutex<HashMap<Group, Weak<Mutex<()>>>>);
 
