@@ -1,11 +1,12 @@
-//! Processes of the program, as users run them, also under faults and attacks. Only `tests/run` builds these tests.
+//! End-to-end tests: they run real scrimp processes as users do, including under faults and attacks. Only `tests/run`
+//! builds these tests.
 //!
-//! `SCRIMP_TEST_PROGRAM` runs them against another build.
+//! Set `SCRIMP_TEST_PROGRAM` to run them against another binary.
 #![allow(clippy::print_stdout, clippy::print_stderr)]
 
 mod anywhere;
 
-/// Commands, their messages, and what people see of a cluster.
+/// Commands, their messages, and the user-facing views of a cluster.
 mod cli {
     mod bad_input;
     mod commands;

@@ -18,8 +18,9 @@ pub(crate) struct ProgramSite {
 }
 
 impl ProgramSite {
-    /// Starts a balancer with each of the settings in `balancers`, at most two. `port` is the part of `--app` after the
-    /// name; empty: a fixed port. `script` is the first version: see [`Self::install`]. The backend gets `arguments`.
+    /// Starts one balancer for each entry of `balancers` (at most two), which holds its settings. `port` is the part of
+    /// `--app` after the name, or empty for a fixed port. `script` is the first version of the program: see
+    /// [`Self::install`]. `arguments` are extra flags of the backend.
     pub(crate) fn start(cluster: Cluster, balancers: &[&str], port: &str, script: &str, arguments: &[&str]) -> Self {
         let (first, [a, b, c, _]) = (cluster.listen(), cluster.ip.octets());
         let listen = [first, ([a, b, c, 255], first.port()).into()][..balancers.len()].to_vec();

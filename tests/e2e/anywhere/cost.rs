@@ -51,7 +51,7 @@ impl MeasuredPath {
         Self { link, _origin: origin, lab }
     }
 
-    /// Runs `load` on the balancer's machine. Returns the processor time of the balancer and of the backend in seconds.
+    /// Runs `load` on the balancer's machine. Returns the CPU time of the balancer and of the backend in seconds.
     fn cpu(&self, load: fn()) -> [f64; 2] {
         let used = || ["lb", "web"].map(|host| self.lab.node(host).cpu_time().as_secs_f64());
         let before = used();
@@ -110,7 +110,7 @@ fn tunnel_costs_little_processor_time() {
         let mut wire = connect(HTTP);
         (0..short_or_full(200, 5000)).for_each(|_| ask(&mut wire));
     };
-    // The direct path only splices a download. The tunnel decrypts it, which takes twice as long unless the processor has
+    // The direct path only splices a download. The tunnel decrypts it, which takes twice as long unless the CPU has
     // both VAES and AVX-512: see `crypto_gcm_avx512_enabled` in aws-lc.
     let flags = std::fs::read_to_string("/proc/cpuinfo").unwrap();
     let download_limit = if flags.contains(" vaes") && flags.contains(" avx512f") { 4.0 } else { 8.0 };
@@ -141,7 +141,7 @@ fn tunnel_costs_little_time_over_a_distance() {
         });
         promise::at_most(what, median(ratios), limit, "× direct");
     };
-    // This comes first, because it leaves many spare connections behind.
+    // Measure the burst first, because it leaves many spare tunnel connections behind.
     compare(&sites, "100 new connections after silence", 1, || at_once(100, || ask(&mut connect(TCP))), 3.3);
     compare(&sites, "a new connection and a request", ROUNDS, || seconds(|| ask(&mut connect(TCP))), 1.1);
     compare(&sites, "the time of a download", ROUNDS, || seconds(download), 1.15);

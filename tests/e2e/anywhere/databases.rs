@@ -13,7 +13,7 @@ use support::node::http_get;
 use support::{PATIENCE, Running, eventually, poll_slowly, promise, require, short_or_full};
 
 const BALANCERS: [&str; 2] = ["lb-1", "lb-2"];
-/// The name, the port and the command of each server. They run in a new directory. No connection of theirs has TLS.
+/// The name, port and command of each database server. Each runs in a new directory, and none uses TLS.
 const POSTGRES: Server = (
     "db",
     5432,
@@ -33,11 +33,12 @@ const MARIADB: Server = (
 
 type Server = (&'static str, u16, &'static str);
 
-/// The machines. `web` uses the servers on `db`, at their own ports.
+/// The machines of a test. `web` uses the database servers on `db`, at their usual ports.
 struct Machines(Lab);
 
 impl Machines {
-    /// `lb` has keys of `[lb]`, and `web` further configuration of that backend.
+    /// Starts all machines and `servers`. `lb` holds settings of `[lb]`, and `web` extra configuration for the backend
+    /// `web`.
     fn start(servers: &[Server], lb: &str, web: &str) -> Self {
         let mut lab = Lab::public(&["lb-1", "lb-2", "router-1", "router-2"]);
         lab.add_home("router-1", "db", 20);
@@ -51,7 +52,7 @@ impl Machines {
         fs::set_permissions(all.0.cluster.path(""), fs::Permissions::from_mode(0o755)).unwrap();
         let (mut offers, mut uses, mut flags) = (String::new(), web.to_owned(), String::new());
         for (name, port, command) in servers {
-            // The drop of the lab ends it.
+            // The server runs in the background until the lab is dropped.
             all.run("db", &format!("mkdir {name}; cd {name}; ({command}) > ../{name}.out 2>&1 &"));
             offers += &format!(
                 "[[app]]\nname = '{name}'\nprotocol = 'tcp'\nport = {port}\ninternal = true\nhealth.interval = '200ms'\n"
@@ -124,7 +125,7 @@ fn no_query_is_in_clear_text_and_no_port_is_open() {
         assert!(packets[2..].iter().all(|bytes| bytes.contains(".scrimp")), "the capture has missed the handshakes");
     }
     for (host, expected) in [("lb-1", "tcp udp"), ("lb-2", "tcp udp"), ("db", "udp"), ("web", "udp")] {
-        // A balancer has no listener on loopback either, which its other users could reach.
+        // Check loopback too on a balancer: other users of its machine could reach a listener there.
         let hidden = if host.starts_with("lb") { "^$" } else { " (127.0.0.1|.::1.):" };
         let sockets = all.run(host, &format!("ss -Hltun | awk '{{ print $1, $5 }}' | grep -Ev '{hidden}' | sort"));
         assert_eq!(
@@ -133,11 +134,13 @@ fn no_query_is_in_clear_text_and_no_port_is_open() {
             "{host}"
         );
     }
-    // Only the first probe of each balancer completes a handshake. MariaDB would lock out the address after 3 in a row.
+    // Only the first probe of each balancer completes a TCP handshake. MariaDB would block the address after 3 aborted
+    // connects in a row.
     let aborted = all.run("web", &format!("{maria} \"SHOW GLOBAL STATUS LIKE 'Aborted_connects'\""));
     assert!(aborted.split_whitespace().last().unwrap().parse::<u32>().unwrap() <= 2, "{aborted}");
 
-    // The way that seems to work too is clear text, and the status says so.
+    // A public application that is restricted by `clients` also works, but sends clear text. The status must warn about
+    // it.
     let (db, router) = (all.0.node("db"), all.0.address("router-2"));
     let public = format!("[[app]]\nname = 'plain'\nprotocol = 'tcp'\nport = 6379\nclients = ['{router}']");
     let _public = all.0.inside("db", || all.0.cluster.start("backend", "public", &public, &["--bind", "0.0.0.0:7378"]));
@@ -170,7 +173,7 @@ fn pgbench_is_served_after_the_balancer_in_use_loses_power() {
                 Duration::from_millis(limit),
             );
         }
-        // No connection pool hangs.
+        // The session through the lost balancer must be closed on both sides, so that no connection pool hangs.
         let said = session.join().unwrap();
         assert!(said.contains("server closed the connection unexpectedly"), "{said}");
         eventually("Postgres ends the session", || {
@@ -193,7 +196,7 @@ fn session_of_a_dead_machine_ends_although_its_answer_is_on_the_way() {
     poll_slowly(Duration::from_secs(90), "Postgres ends the session", sessions, has_ended);
 }
 
-/// The handshakes need over 10 s on this line. All at once, they would time out.
+/// The handshakes of the burst need over 10 s on this slow link. If all started at once, they would time out.
 #[test]
 #[ignore = "interop: needs root and Redis"]
 fn burst_of_connections_passes_a_slow_line() {
@@ -216,7 +219,7 @@ fn dump_arrives_unchanged() {
     let (all, megabytes) = (Machines::start(&[POSTGRES], "", ""), short_or_full(10, 1000));
     let rows = format!("SELECT n, repeat(md5(n::text), 32768) FROM generate_series(1, {megabytes}) n");
     all.run("web", &format!("psql -c 'CREATE TABLE large AS {rows}'"));
-    // Each dump has a random key in two lines.
+    // Each dump has a random key in two lines, so leave those out of the checksum.
     let [through, direct] = ["web", "db"].map(|host| all.run(host, r"pg_dump | grep -v '^\\.*restrict' | cksum"));
     assert_eq!(through, direct);
     assert!(direct.split_whitespace().last().unwrap().parse::<u64>().unwrap() > megabytes << 20, "{direct}");
@@ -233,7 +236,7 @@ select.select([db], [], [], 60); db.poll(); print(db.notifies[0].payload)";
     let mut session = Running(all.0.inside("web", || python.stdout(Stdio::piped()).spawn().unwrap()));
     let mut lines = BufReader::new(session.0.stdout.take().unwrap()).lines();
     lines.next().unwrap().unwrap();
-    // The routers forget a connection after 20 s of silence. The short run outlasts only `tcp-idle`.
+    // The routers forget a connection after 20 s of silence. The short run only waits for longer than `tcp-idle`.
     thread::sleep(Duration::from_secs(short_or_full(4, 45)));
     all.run("db", "psql -c \"NOTIFY news, 'still there'\"");
     assert_eq!(lines.next().unwrap().unwrap(), "still there");
@@ -298,13 +301,13 @@ fn pgbench_costs_no_more_than_two_hops_of_ssh() {
     all.run("db", "pgbench -qi; mkdir /run/sshd; ssh-keygen -qN '' -t ed25519 -f key");
     for (from, to, port) in [("lb", "db", 5432), ("web", "lb", 5433)] {
         all.run(to, "/usr/sbin/sshd -f /dev/null -h $PWD/key -o AuthorizedKeysFile=$PWD/key.pub -o StrictModes=no -o PidFile=none");
-        // AES-GCM is its fastest cipher, and that of the tunnel.
+        // Use AES-GCM: it is the fastest cipher of SSH, and the tunnel uses it too.
         let options =
             "-F none -i key -c aes128-gcm@openssh.com -o StrictHostKeyChecking=no -o UserKnownHostsFile=/dev/null";
         let ssh = format!("ssh {options} -fNL 5433:127.0.0.1:{port} {} > /dev/null 2>&1", all.0.address(to));
         poll_slowly(PATIENCE, "ssh connects", String::new, || all.try_run(from, &ssh).ok());
     }
-    // Returns the nanoseconds that the threads of the programs with this name have used.
+    // Returns the CPU time in nanoseconds that all processes with this name have used.
     let used = |name: &str| -> f64 {
         let script = format!("for id in $(pgrep '^{name}'); do cat /proc/$id/task/*/schedstat; done");
         all.run("web", &script).lines().map(|line| line.split(' ').next().unwrap().parse::<f64>().unwrap()).sum()

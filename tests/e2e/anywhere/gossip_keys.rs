@@ -17,7 +17,7 @@ fn reload(node: &Node) -> String {
     text
 }
 
-/// Returns the body of an answer, or an empty text if there is none.
+/// Sends a request and returns the body of the response, or an empty string if there is none.
 fn answer(listen: SocketAddr) -> String {
     let answer = http_get(listen, "example.com", "/").ok().filter(|(status, _)| *status == 200);
     answer.map(|(_, body)| body).unwrap_or_default()
@@ -27,7 +27,8 @@ fn wait_answer(lb: &Node, listen: SocketAddr, name: &str) {
     eventually_within(PATIENCE, &format!("{name} answers"), || lb.log(), || (answer(listen) == name).then_some(()));
 }
 
-/// A backend that is down keeps its requests as long as it serves them. One without an accepted key must not.
+/// A backend that the gossip declares down still gets requests as long as it serves them. A backend whose key is no
+/// longer accepted must get none.
 #[test]
 fn backends_that_miss_a_key_change_get_no_more_requests() {
     let cluster = Cluster::new();
@@ -49,7 +50,7 @@ fn backends_that_miss_a_key_change_get_no_more_requests() {
 
     fs::write(&cluster.key, &new).unwrap();
     assert!(reload(&lb).contains("holder, invited"));
-    // The traffic never pauses.
+    // Send requests without a break, so that the backend with the old key is never idle.
     let only_good = || (0..30).all(|_| answer(listen) == "good").then_some(());
     eventually_within(PATIENCE, "only the backend with the new key answers", || lb.log(), only_good);
     assert_eq!(lb.json("/v1/members")["members"].as_array().unwrap().len(), 2);

@@ -52,7 +52,7 @@ fn homes_with_one_address_see_each_other() {
     wait_all_known(&lab);
     assert_eq!(address_of(&lab, "lb", "home1").ip(), lab.address("router1"));
     assert_eq!(address_of(&lab, "lb", "home2").ip(), lab.address("router2"));
-    // The new process of the balancer cannot send first.
+    // Restart the balancer. Its new process cannot reach the homes behind NAT until they send to it.
     lab.start("lb", "lb", &[]);
     wait_all_known(&lab);
 }
@@ -114,7 +114,8 @@ fn ipv4_and_ipv6_machines_meet_through_balancers_with_both() {
     }
 }
 
-/// The balancer has only a private address. At first it does not know the public one, then it is told.
+/// The balancer has only a private address. It first runs without knowing its public address, and is then configured
+/// with it.
 #[test]
 #[ignore = "needs namespaces and nft"]
 fn balancer_behind_a_forwarded_port_has_backends() {
@@ -135,7 +136,8 @@ fn balancer_behind_a_forwarded_port_has_backends() {
     }
 }
 
-/// The backend runs in a container. At first it does not know the address of its host, then it is told.
+/// The backend runs in a container. It first runs without knowing the address of its host, and is then configured with
+/// it.
 #[test]
 #[ignore = "needs namespaces and nft"]
 fn backend_in_a_container_with_a_forwarded_port_serves() {

@@ -1,4 +1,5 @@
-//! Internal applications on loopback: rights, limits, drains, deploys and upgrades. `databases` has real ones behind NAT.
+//! Internal applications on loopback: permissions, limits, drains, deploys and upgrades. The module `databases` tests
+//! real databases behind NAT.
 
 mod one_machine;
 
@@ -17,12 +18,12 @@ use support::node::{Cluster, Node, Successor, http_get, run};
 use support::recorder::Recorder;
 use support::{Origin, PATIENCE, eventually, free_port, promise, require};
 
-/// Starts a backend whose key has the rights of these arguments of `scrimp invite`.
+/// Starts an invited backend. `rights` are the arguments of `scrimp invite` that set the permissions of its key.
 fn start(cluster: &Cluster, name: &str, rights: &str, config: &str) -> Node {
     cluster.start("backend", name, config, &["--key", &cluster.key_with(name, rights), "--bind", &bind()])
 }
 
-/// Returns an address for the gossip. An upgrade keeps it, unlike port 0.
+/// Returns a gossip address with a fixed port. Unlike port 0, a fixed port survives an upgrade.
 fn bind() -> String {
     format!("127.0.0.1:{}", free_port())
 }
@@ -38,7 +39,7 @@ fn use_at(app: &str, port: u16) -> String {
     format!("[[use]]\napp = '{app}'\nport = {port}\n")
 }
 
-/// Connects, and returns the greeting of three letters with the connection.
+/// Connects to `port`, and returns the server's three-letter greeting and the connection.
 fn greet(port: u16) -> io::Result<(String, TcpStream)> {
     let (mut stream, mut name) = (TcpStream::connect((Ipv4Addr::LOCALHOST, port))?, [0; 3]);
     stream.set_read_timeout(Some(PATIENCE))?;
@@ -120,7 +121,8 @@ fn only_invited_machines_offer_and_use() {
     web.wait_problem(&["db is not ready"]);
 }
 
-/// A backend does not ask a balancer that has refused it. A thief would.
+/// An honest backend sends no request to a balancer that has refused it. An attacker would, so this test speaks the
+/// tunnel protocol itself.
 #[test]
 fn balancer_refuses_a_connection_without_the_right() {
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -170,7 +172,8 @@ fn connection_to_a_dead_backend_is_reset() {
     trio.web.wait_problem(&["db is not ready"]);
 }
 
-/// If each connection got its 5 s only at its turn, the last one would wait for a minute.
+/// All queued connections must time out together. If the 5 s of each started only at its turn, the last one would wait
+/// for a minute.
 #[test]
 fn queued_connections_fail_together_in_an_outage() {
     let trio = Trio::start("");
@@ -183,7 +186,8 @@ fn queued_connections_fail_together_in_an_outage() {
     }
 }
 
-/// Otherwise programs that give up and try again would wait behind their own old connections.
+/// If closed connections stayed in the queue, a program that gives up and retries would wait behind its own old
+/// connections.
 #[test]
 fn closed_connection_leaves_the_queue() {
     let trio = Trio::start("");
@@ -195,7 +199,7 @@ fn closed_connection_leaves_the_queue() {
     last.shutdown(Shutdown::Write).unwrap();
     last.set_read_timeout(Some(PATIENCE)).unwrap();
     assert_reset(last);
-    // The others wait for 4 s more.
+    // The other connections stay in the queue for another 4 s.
     first.set_read_timeout(Some(Duration::from_millis(500))).unwrap();
     assert_eq!(first.peek(&mut [0]).map_err(|error| error.kind()), Err(ErrorKind::WouldBlock));
 }
@@ -223,7 +227,7 @@ fn one_key_has_at_most_512_connections() {
 
 fn check_balancing_and_drain(lb: &str) {
     let trio = Trio::start(lb);
-    // Answers a line when the file exists, as a slow query does.
+    // Like a slow query, this server replies to a line only once the file `go` exists.
     let go = trio.cluster.path("go");
     let slow = Origin::start({
         let go = go.clone();
@@ -253,7 +257,8 @@ fn check_balancing_and_drain(lb: &str) {
         assert_eq!(io::read_to_string(&busy).unwrap(), "done");
     });
     assert!(echoes(&first));
-    // The last backend serves until its connections are idle. A connection waits while it restarts.
+    // The last backend serves until its connections are idle. While it is drained, a new connection waits for its
+    // return.
     trio.db.expect("drain", 0, &[]);
     trio.web.wait_problem(&["db is not ready"]);
     thread::scope(|scope| {
@@ -275,7 +280,7 @@ fn connections_are_balanced_and_drained_beside_nginx() {
     check_balancing_and_drain(&format!("mode = 'generate'\n{}", nginx.section("nginx")));
 }
 
-/// Runs `work` while a client asks again and again. Each answer must be right.
+/// Runs `work` while a client calls `ask` in a loop. Every call must succeed.
 fn under_load<T>(ask: impl Fn() + Sync, work: impl FnOnce() -> T) -> T {
     struct Stop<'a>(&'a AtomicBool);
     impl Drop for Stop<'_> {
@@ -328,7 +333,7 @@ fn upgrade_of_each_node_keeps_and_takes_connections() {
             for node in [&trio.web, &trio.lb, &trio.db] {
                 open.push(greet(trio.port).unwrap().1);
                 successors.push(Successor::beside(node));
-                // The others must learn that the old run is gone.
+                // Wait until all nodes have learned that the old process is gone.
                 let has_one_run = |node: &Node| node.alive() == ["db", "lb", "web"];
                 eventually("all know the new run", || [&trio.web, &trio.lb, &trio.db].into_iter().all(has_one_run));
                 trio.web.wait_no_problem();
@@ -337,7 +342,7 @@ fn upgrade_of_each_node_keeps_and_takes_connections() {
     );
     assert!(open.iter().all(echoes));
     trio.lb.expect("apps", 0, &["used by web\n"]);
-    // A drain reaches the connections of the old balancer.
+    // A drain must also close the connections that the balancer's old process still holds.
     trio.db.expect("drain", 0, &[]);
     assert!(!open.iter().any(echoes));
     drop(open);
@@ -395,7 +400,7 @@ fn reload_adds_and_removes_uses() {
     fs::write(&trio.db.config, offer("db", &trio.origin).replace("internal = true", "")).unwrap();
     trio.db.expect("reload", 1, &["add internal = true"]);
     assert!(greet(trio.port).is_ok());
-    // The socket of an earlier run is replaced.
+    // Leave a stale socket file, as an earlier run would. The backend must replace it.
     drop(std::os::unix::net::UnixListener::bind(&socket).unwrap());
     reload(format!("[[use]]\napp = 'db'\nsocket = {socket:?}"), 0, &["leads to db"]);
     assert_eq!(socket.metadata().unwrap().permissions().mode() & 0o777, 0o666);
@@ -608,7 +613,7 @@ fn write_that_dies_with_its_balancer_is_counted() {
 
 #[test]
 fn last_write_of_a_dialogue_is_counted_only_if_its_balancer_dies() {
-    // The unread rest makes its close a reset.
+    // The server reads only one byte. The unread data turns its close into a TCP reset.
     let origin = Origin::start(|mut stream| {
         let _ = stream.write_all(b"+").and_then(|()| stream.read(&mut [0]));
     });
@@ -620,7 +625,7 @@ fn last_write_of_a_dialogue_is_counted_only_if_its_balancer_dies() {
     };
     greeted().write_all(b"QUIT").unwrap();
     eventually("it is closed", || trio.lb.metric("scrimp_internal_connections{app=\"db\"}") == Some(0.0));
-    // A reset at the time of a death counts.
+    // A reset close to the balancer's death would count as a lost write, so let the first reset age.
     thread::sleep(Duration::from_secs(2));
     let mut stream = greeted();
     trio.lb.signal(Signal::STOP);

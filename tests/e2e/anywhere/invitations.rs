@@ -1,4 +1,4 @@
-//! Lines from `scrimp invite`: what they give, reusable ones, and `scrimp join --renew`.
+//! Invitations from `scrimp invite`: what they permit, reusable invitations, and `scrimp join --renew`.
 
 use std::fs;
 use std::net::SocketAddr;
@@ -48,7 +48,7 @@ fn balancer(cluster: &Cluster, name: &str, listen: SocketAddr) -> Node {
 
 #[track_caller]
 fn wait_answer(lb: &Node, listen: SocketAddr, domain: &str) {
-    // A backend without a balancer reads the seed store at least every 15 s.
+    // Allow extra time: a backend without a balancer may read the seed store only every 15 s.
     eventually_within(
         2 * PATIENCE,
         &format!("{domain} is served"),
@@ -183,7 +183,7 @@ fn offline_line_waits_for_a_balancer_and_ends_with_its_removal() {
     );
     succeed(&lb, "remove fleet");
     late.is_refused(&arguments(&line), "was ended by `scrimp remove fleet`");
-    // The seed store knows the removal, so a line that is made offline has the next generation.
+    // The seed store has recorded the removal, so a new offline invitation gets the next generation and is accepted.
     let _backend = late.start(&arguments(&offline(&cluster.key)));
     late.wait_log("This machine is the backend web,");
     wait_answer(&lb, listen, "shop");
@@ -197,7 +197,7 @@ fn backends_and_reusable_line_outlive_all_balancers() {
     let s3 = S3::start();
     cluster.seed = s3.url("site");
     let listen = cluster.listen();
-    // A balancer shares only the key and the seed. It has its own address and an empty state directory.
+    // The balancers share only the key and the seed. Each has its own address and an empty state directory.
     let balancer = |name: &str| {
         let mut own = Cluster::new();
         (own.key, own.seed) = (cluster.key.clone(), cluster.seed.clone());
@@ -213,7 +213,8 @@ fn backends_and_reusable_line_outlive_all_balancers() {
     let start = |id| machine(&cluster, id).start(&format!("{line} --name {id} {}", app(&origin, id, listen)));
     let [_kept, removed] = ["kept", "removed"].map(start);
     ["kept", "removed"].into_iter().for_each(|domain| wait_served(&old, domain));
-    // The command also succeeds while a slow bucket lacks the removal, but it says so.
+    // `scrimp remove` succeeds with a warning while a slow bucket still lacks the removal. Repeat it until the warning
+    // is gone.
     let is_stored = || {
         Some(command(&old[1].0, "remove removed --force"))
             .filter(|(is_done, text)| *is_done && !text.contains("Warning:"))
@@ -222,7 +223,7 @@ fn backends_and_reusable_line_outlive_all_balancers() {
     drop((removed, old));
 
     let new = ["new-1", "new-2"].map(balancer);
-    // The new run of the removed machine has its key, and knows nothing of the removal.
+    // Start the removed machine again. It still has its key, and knows nothing of the removal.
     let (key, spec) = (cluster.path("removed.etc/scrimp/cluster.key"), app(&origin, "removed", listen));
     let arguments: Vec<&str> = spec.split(' ').chain(["--key", key.to_str().unwrap()]).collect();
     let removed = cluster.start("backend", "removed-again", "", &arguments);
@@ -250,9 +251,11 @@ fn set_keys(cluster: &Cluster, balancers: &[Node], keys: &str) {
     }
 }
 
-/// `a` has a key of its own, and `b` moves from the shared key to one.
+/// Rotates the cluster key under load. Backend `a` has a key of its own, and `b` moves from the cluster key to a key of
+/// its own.
 fn rotate_under_load(via: Via) {
-    // On a busy machine, `b` can drain before a balancer uses `a` again. Requests then wait for one of them.
+    // On a busy machine, `b` can drain before a balancer uses `a` again. Long timeouts let requests wait for either
+    // backend.
     let lb_settings = &format!("{}hold = '15s'\ntimeouts.connect = '10s'", via.setting());
     let (cluster, mut second) = (Cluster::new(), Cluster::new());
     (second.key, second.seed) = (cluster.key.clone(), cluster.seed.clone());
@@ -345,7 +348,7 @@ fn reload_refuses_a_new_domain_until_the_pass_allows_it() {
     wait_answer(&lb, listen, "new");
     wait_answer(&lb, listen, "shop");
     lb.expect("invite --renew stranger --domain new.example", 1, &["--only"]);
-    // A domain that is no longer offered can be given up.
+    // A renewal may drop a domain once the backend no longer offers it.
     fs::write(&backend.config, config("'shop.example'")).unwrap();
     succeed(&backend, "reload");
     renew(&backend, &key, &invite(&lb, "--renew web --only --domain shop.example"));

@@ -1,4 +1,4 @@
-//! The tunnel on bad lines.
+//! The tunnel over bad network links.
 
 use std::net::{SocketAddr, TcpStream};
 use std::thread;
@@ -18,8 +18,8 @@ fn home() -> Lab {
     lab
 }
 
-/// Starts a balancer with the default timeouts, and a backend that offers one server as an HTTP application and as a TCP
-/// application. The server answers `/N` with N bytes. `flags` are those of the two nodes.
+/// Starts a balancer with the default timeouts, and a backend that offers one server as an HTTP application and as a
+/// TCP application. The server responds to `/N` with N bytes. `flags` are the extra flags of the two nodes.
 fn start(lab: &mut Lab, flags: [&[&str]; 2]) -> Origin {
     let answer = |request: &Message| {
         let bytes = request.line.split([' ', '/']).nth(2).and_then(|bytes| bytes.parse::<usize>().ok());
@@ -52,7 +52,7 @@ fn post(port: u16, sent: usize, wanted: usize) {
 fn megabyte_passes_a_path_that_drops_large_packets() {
     let mut lab = home();
     for host in ["lb", "web"] {
-        // Otherwise the kernel passes several segments as one packet.
+        // Turn off segmentation offload, or the kernel would pass several segments as one large packet.
         lab.ip(host, "link set eth0 gso_max_segs 1\n");
         lab.filter(host, &["meta length > 1280 drop".to_owned()]);
     }
@@ -64,7 +64,7 @@ fn megabyte_passes_a_path_that_drops_large_packets() {
 #[ignore = "needs namespaces, nft and tc"]
 fn small_requests_wait_behind_downloads_on_a_narrow_line() {
     let mut lab = home();
-    // BBR would keep the queue short. Reno fills it sooner than CUBIC.
+    // The test needs a full queue. BBR would keep it short, and Reno fills it sooner than CUBIC.
     let (algorithm, bytes) = short_or_full(("reno", 1_500_000), ("cubic", 6_000_000));
     lab.ip("web", &format!("route replace default via 192.168.1.1 congctl {algorithm}\n"));
     let narrow = "qdisc add dev eth0 root tbf rate 5mbit burst 16k latency 1500ms";

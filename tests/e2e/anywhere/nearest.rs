@@ -11,7 +11,7 @@ use support::nginx::{Nginx, wait_for_old_workers};
 use support::node::{Successor, http_get};
 use support::{Origin, Site, eventually, ok};
 
-/// Returns how many of `count` GETs each backend has answered. None may fail.
+/// Sends `count` GETs, and returns how many each backend has served. Panics if one fails.
 fn shares(balancer: SocketAddr, count: usize) -> BTreeMap<String, usize> {
     let mut shares = BTreeMap::new();
     for _ in 0..count {
@@ -28,7 +28,7 @@ fn requests_stay_near(has_nginx: bool) {
     let (_link, mut servers, mut origins) = (lab.move_far(&halves[1], 80), Vec::new(), Vec::new());
     for [lb, backends @ ..] in halves {
         let nginx = has_nginx.then(|| lab.inside(lb, Nginx::start));
-        // On the direct path, nginx does not learn that a machine is gone: see nginx.md.
+        // Use the tunnel: on the direct path, nginx does not learn that a machine is gone. See nginx.md.
         let config =
             nginx.as_ref().map(|nginx| format!("[lb]\nmode = 'generate'\ndirect = []\n{}", nginx.section("nginx")));
         lab.start_with(lb, "lb", &config.unwrap_or_default(), &[]);
@@ -70,7 +70,8 @@ fn requests_stay_near_with_nginx() {
     requests_stay_near(true);
 }
 
-/// The balancer accepts the offer of the new process only after a round trip. It lists one run all the time.
+/// The balancer accepts the offer of the backend's new process only after a round trip. It must list exactly one active
+/// run of the backend throughout the upgrade.
 #[test]
 #[ignore = "needs root"]
 fn upgrade_of_a_far_backend_keeps_its_open_post() {

@@ -17,7 +17,7 @@ fn stolen_key_takes_no_port() {
         format!("a:{}/tcp,listen={}", evil.port(), web.port()),
         format!("b:{},listen={}", evil.port(), db.port()),
         format!("c:{},listen={}", evil.port(), unlisted.port()),
-        // The thief runs on the balancer's machine, and says that an application there has the site's listen port.
+        // The attacker runs on the balancer's machine, and claims that a local application uses the site's listen port.
         format!("d:{},listen={},path=/d", web.port(), db.port()),
     ]
     .map(|app| format!("{app},domain=blog.example"));
@@ -29,7 +29,7 @@ fn stolen_key_takes_no_port() {
     eventually("the other site answers", || http_get(web, "shop.example", "/").is_ok_and(|(_, body)| body == "shop"));
     eventually("the TCP application answers", || {
         let Ok(stream) = TcpStream::connect(db) else { return false };
-        // The origin closes the connection only after its client.
+        // Half-close after the request, because the origin closes the connection only after its client has.
         let _ = (&stream).write_all(b"GET / HTTP/1.1\r\nHost: blog.example\r\n\r\n");
         let _ = stream.shutdown(Shutdown::Write);
         read_all(&stream).is_ok_and(|answer| answer.ends_with(b"shop"))
@@ -64,7 +64,8 @@ fn stolen_key_gets_no_share_in_an_application_with_the_same_name() {
     let _closed = gate.lock().unwrap();
     let mut held = Vec::new();
     eventually("the thief holds a request", || {
-        // The request before may count for another moment. Then this one is refused.
+        // Retry on a new connection: the previous request may still count as open for a moment, and then this one is
+        // rejected.
         let mut stream = TcpStream::connect(listen).unwrap();
         stream.write_all(b"GET /hold HTTP/1.1\r\nHost: blog.example\r\n\r\n").unwrap();
         held.push(stream);

@@ -11,7 +11,7 @@ use support::hosts::{APP_PORT, GOSSIP_PORT, Lab};
 use support::node::{Cluster, Node, http_get, run, write_key};
 use support::{Origin, PATIENCE, eventually, eventually_within, ok};
 
-/// Runs a command that asks `node`, and returns its output.
+/// Runs a command against `node`, and returns its output.
 fn command(node: &Node, words: &[&str]) -> String {
     let (status, text) = run(&[words, &["--admin", &format!("unix:{}", node.socket.display())]].concat());
     assert!(status.success(), "{text}");
@@ -32,12 +32,12 @@ fn wait_paths(lb: &Node, expected: &[&str]) -> Value {
     })
 }
 
-/// Starts an HTTP server on a host. It answers with `name`.
+/// Starts an HTTP server on a host. It responds with `name`.
 fn origin(lab: &Lab, host: &str, ip: &str, name: &'static str) -> Origin {
     lab.inside(host, || Origin::http_at(&format!("{ip}:{APP_PORT}"), move |_| Some(ok(name))))
 }
 
-/// Sends a request to the balancer on the host `lb`. Returns the body, or nothing after an error.
+/// Sends a request to the balancer on the host `lb`. Returns the body, or an empty string after an error.
 fn ask(lab: &Lab) -> String {
     let answer = lab.inside("lb", || http_get(lab.at("lb", 80), "localhost", "/"));
     answer.ok().filter(|(status, _)| *status == 200).map(|(_, body)| body).unwrap_or_default()
@@ -72,7 +72,7 @@ fn reload_of_lb_direct_changes_the_path() {
             let is_it = |one: &Value| one["address"] == address && one["node"].is_string() == (via == "tunnel");
             overview["traffic"].as_array().is_some_and(|all| all.iter().any(is_it))
         });
-        // This format has a space before each number, so a round-trip time of 7376 does not match.
+        // Pretty-printed JSON has a space before each number, so a round-trip time of 7376 cannot match by accident.
         assert!(!format!("{overview:#}").contains(":7376"), "an alias is shown: {overview}");
     }
 }
@@ -144,7 +144,7 @@ fn missing_tunnel_is_named_and_sends_no_clear_text() {
     assert_eq!(ask(&lab), "", "the application's port is open, but must not be used");
     lab.filter("lb", &[]);
     wait_paths(lb, &["web tunnel ready"]);
-    // The connect timeout is short, so a request can fail on a busy machine.
+    // Retry: the connect timeout is short, so a request can fail on a busy machine.
     eventually("the application is served", || ask(&lab) == "web");
     eventually("the problem has ended", || !lb.problems().contains("has no tunnel"));
 }
@@ -164,7 +164,7 @@ fn application_that_is_open_to_the_internet_is_named() {
     wait_paths(lb, &["web tunnel ready"]);
 }
 
-/// Opens the port of the application at `ip` of the host `web`, as the user `nobody`. It answers no request.
+/// Opens the port of the application at `ip` of the host `web`, as the user `nobody`. The socket never responds.
 fn listen_as_other_user(lab: &Lab, ip: &str) -> socket2::Socket {
     lab.inside("web", || {
         let socket = socket2::Socket::new(socket2::Domain::IPV4, socket2::Type::STREAM, None).unwrap();
@@ -191,7 +191,7 @@ fn other_user_cannot_take_over_an_application() {
                 Some(ok("web"))
             })
         });
-        // Loopback comes first, also if the other user is there before scrimp.
+        // The backend prefers an application on loopback, even if the other user listens before scrimp starts.
         let early = is_on_loopback.then(|| listen_as_other_user(&lab, other));
         start(&mut lab, "lb", "lb", &[]);
         start(&mut lab, "web", "backend", &["--app", &format!("web:{APP_PORT},health=/up")]);
@@ -323,7 +323,7 @@ fn alias_stays_after_a_restart_with_a_new_cluster_key() {
     let (listen, origin, target) = (cluster.listen(), Origin::named("web"), cluster.path("nginx.conf"));
     let app = format!("web:{},listen={}", origin.port(), listen.port());
     let generate = format!("{{ target = {target:?}, check = ['true'], reload = ['true'] }}");
-    // The pass of a backend with the cluster key follows from its name and address.
+    // The pass of a backend with the cluster key is derived from its name and address, so keep the address fixed.
     let bind = cluster.listen().to_string();
     let aliases = [(); 2].map(|()| {
         write_key(cluster.directory.path(), "cluster.key");

@@ -1,4 +1,5 @@
-//! The TCP port of the gossip: who listens there, who gets an answer, and floods. Then UDP through the tunnel.
+//! The TCP port of the gossip: which nodes listen on it, which clients get a response, and floods. Also UDP through the
+//! tunnel.
 
 mod udp;
 

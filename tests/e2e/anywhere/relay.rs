@@ -23,13 +23,13 @@ use support::{Origin, PATIENCE, Wire, echo, eventually, ok, require, tls};
 
 /// Keeps the balancer from using the direct path.
 const TUNNEL_ONLY: &str = "direct = []\n";
-/// The size of large bodies: many times the buffers of TLS.
+/// The size of large bodies: many times the size of the TLS buffers.
 const LARGE_BYTES: usize = 2_000_000;
 
-/// Starts a balancer that uses only the tunnel, and writes a file for a program with these settings.
+/// Starts a balancer in generate mode that uses only the tunnel.
 fn generating(cluster: &Cluster, template: &str, settings: &scrimp_generate::Config) -> Node {
     let config = format!("[lb]\n{}", support::site::generate_mode(template, settings, TUNNEL_ONLY));
-    // An upgrade keeps only a fixed gossip port.
+    // Use a fixed gossip port, because only a fixed port survives an upgrade.
     cluster.start("lb", "lb", &config, &["--bind", &cluster.listen().to_string()])
 }
 
@@ -57,7 +57,7 @@ fn large() -> Vec<u8> {
     (0..LARGE_BYTES).map(|at| b'a' + (at % 23) as u8).collect()
 }
 
-/// Starts an HTTP server that answers with the body of the request, or with `web`. After an upgrade it echoes.
+/// Starts an HTTP server that responds with the body of the request, or with `web`. After a protocol upgrade it echoes.
 fn web_origin() -> Origin {
     Origin::start(|stream| {
         let mut wire = Wire::new(stream);
@@ -96,7 +96,7 @@ fn check_echo(wire: &mut Wire) {
     assert_eq!(wire.read_exactly(4), b"ping");
 }
 
-/// Sends many bytes to an echo server, and closes its own direction. All bytes must come back, and then the end.
+/// Sends many bytes to an echo server and half-closes the connection. All bytes must come back, followed by EOF.
 fn check_half_close(address: SocketAddr) {
     eventually("the port is open", || TcpStream::connect(address).is_ok());
     let (stream, sent, mut received) = (connect(address), large(), Vec::new());
@@ -144,7 +144,7 @@ fn proxy_sends_http2_through_the_tunnel() {
 fn certificate_of_a_tunnelled_application_is_verified() {
     let (cluster, authority) = (Cluster::new(), tls::Authority::new());
     let lb = cluster.balancer("lb", &format!("{TUNNEL_ONLY}[lb.backend-tls]\nca = {:?}", authority.file()));
-    // The first certificate is for the node's address.
+    // The certificate of `good` is for the node's address. That of `bad` is for another name, and must be rejected.
     for (app, name, status) in [("good", "127.0.0.1", 200), ("bad", "other.example", 502)] {
         let (server, body) = (authority.site(app, &[name]).server(), String::from_utf8(large()).unwrap());
         let origin = Origin::start(move |stream| {
@@ -164,7 +164,8 @@ fn certificate_of_a_tunnelled_application_is_verified() {
     eventually("the log names the certificate", || lb.log().contains("failed the TLS handshake"));
 }
 
-/// Only the end of the connection tells whether such a response is complete.
+/// Checks a response without `Content-Length`. Only the way in which the connection closes shows whether it is
+/// complete.
 fn check_response_without_length(cluster: &Cluster, lb: &Node) {
     let (orders, next) = mpsc::channel();
     let next = Mutex::new(next);
@@ -266,14 +267,14 @@ fn nginx_loses_nothing_through_an_upgrade_and_a_drain() {
     let _long = backend("b3", "long", web.port(), socket);
     let file = || fs::read_to_string(nginx.config(TemplateSource::Nginx).target).unwrap_or_default();
     eventually("the file has all aliases", || file().matches("server 127.77.").count() >= 3);
-    // The reload closes idle connections. The old file stays beside the new one until that is over.
+    // Wait for the reload, because it closes idle connections. The previous file exists until the reload is over.
     let previous = nginx.config(TemplateSource::Nginx).target.with_file_name(".scrimp.conf.previous");
     eventually("nginx has loaded the file", || !previous.exists());
     lb.wait_ready_via("web", 2, Via::Tunnel);
     check_bodies(socket);
     eventually("nginx serves", || TcpStream::connect(listen).is_ok());
     let mut websocket = open_websocket(socket);
-    // At a reload, nginx closes idle connections, also one on which a request is on its way.
+    // Turn off keep-alive: at a reload, nginx closes idle connections, even if a request is already in flight on one.
     let traffic = Traffic::start(&[listen], Load { http2: 0, slow_every: 0, keep_alive: false, ..Load::light() });
     traffic.wait_for(100);
     let before = file();
@@ -283,7 +284,7 @@ fn nginx_loses_nothing_through_an_upgrade_and_a_drain() {
     check_echo(&mut websocket);
     open_websocket(socket);
     assert_eq!(file(), before, "the upgrade has changed the file");
-    // A drain waits for all old workers of nginx.
+    // Close the WebSocket first: it keeps an old nginx worker alive, and a drain waits for all old workers.
     drop(websocket);
 
     backends[0].end();
@@ -360,7 +361,7 @@ fn backend_finds_applications_on_loopback_and_at_sockets() {
     lab.node("web").wait_problem(&["application unix is not ready", &path.display().to_string()]);
 }
 
-/// Answers each request on a connection with `unix`.
+/// Responds to each request on a connection with `unix`.
 fn answer_all(mut stream: impl io::Read + io::Write) {
     while tls::read_head(&mut stream).is_ok() && stream.write_all(&ok("unix")).is_ok() {}
 }

@@ -1,4 +1,4 @@
-//! `scrimp remove`: a backend is out at once and for good. A new cluster key revokes the old certificates.
+//! `scrimp remove` excludes a backend immediately and permanently. A new cluster key revokes the old certificates.
 
 use std::fs;
 use std::io::{ErrorKind, Read as _, Write as _};
@@ -35,7 +35,7 @@ fn web(port: u16, listen: SocketAddr) -> String {
     format!("web:{port},listen={}", listen.port())
 }
 
-/// A backend `good` and a backend `bad`, whose applications answer with these names.
+/// A backend `good` and a backend `bad`, whose applications respond with these names.
 struct GoodAndBad {
     listen: SocketAddr,
     _parts: [(Node, Origin); 2],
@@ -56,7 +56,7 @@ impl GoodAndBad {
         answer.ok().filter(|(status, _)| *status == 200).map(|(_, body)| body)
     }
 
-    /// Sends requests from now until 20 are answered. None may reach `bad`.
+    /// Sends requests until 20 have got a response. None may reach `bad`.
     #[track_caller]
     fn check_only_good(&self, cluster: &Cluster, number: u8, lb: &Node) {
         for _ in 0..20 {
@@ -198,14 +198,14 @@ fn balancer_that_was_down_learns_the_removal_from_another_before_it_serves() {
     second = start(2);
     site.check_only_good(&cluster, 2, &second);
 
-    // Its own copy is enough.
+    // With no other balancer running, the balancer's own saved list of removals is enough.
     eventually("the copy is saved", || saved(&cluster, 2).contains("bad"));
     first.kill();
     second.kill();
     second = start(2);
     site.check_only_good(&cluster, 2, &second);
 
-    // Without a copy, it uses no invited backend.
+    // Without a saved list of removals, the balancer uses no invited backend until another balancer sends the list.
     second.kill();
     fs::remove_file(state_file(&cluster, 2)).unwrap();
     second = start(2);
@@ -351,7 +351,7 @@ fn removal_of_a_reusable_line_hits_all_its_machines() {
     lb.wait_ready_backends("web", 0);
     let _from_a_new_line = start("d", 1);
     lb.wait_ready_backends("web", 1);
-    // A line without a machine needs no `--force`.
+    // A reusable invitation that no machine has used can be removed without `--force`.
     lb.expect("invite --reusable unused --domain example.com", 0, &[]);
     lb.expect("remove unused", 0, &[]);
 }
@@ -360,7 +360,7 @@ fn removal_of_a_reusable_line_hits_all_its_machines() {
 struct Shop {
     cluster: Cluster,
     pebble: Pebble,
-    /// The address at which the CA tells the state of certificates.
+    /// The application of the site.
     origin: Origin,
 }
 
@@ -392,7 +392,8 @@ impl Shop {
         eventually_within(PATIENCE, "a certificate", || lb.log(), || self.served(number))
     }
 
-    /// A renewal begins after up to 5 s, and the revocation follows 5 s after it.
+    /// Waits until the CA has revoked `certificate`. A renewal begins after up to 5 s, and the revocation follows 5 s
+    /// later.
     fn wait_revoked(&self, certificate: &CertificateDer<'_>) {
         let is_revoked = || self.is_revoked(certificate).then_some(());
         poll_slowly(3 * PATIENCE, "the old certificate is revoked", String::new, is_revoked);
@@ -450,7 +451,7 @@ fn balancer_that_gets_the_new_key_late_fetches_the_new_certificate() {
     shop.wait_revoked(&old);
     let new = shop.served(1).unwrap();
 
-    // It shares no store, so the certificate can only come from the other balancer.
+    // The late balancer shares no store, so it can get the certificate only from the other balancer.
     let seed = first.gossip_address().to_string();
     shop.cluster.env.push(("STATE_DIRECTORY".to_owned(), shop.cluster.path("late").display().to_string()));
     let late = shop.balancer(2, &["--key", late_file.to_str().unwrap(), "--seed", &seed]);
@@ -483,7 +484,7 @@ fn key_of_a_backend_gives_no_certificate() {
     let stored = shop.cluster.path("seeds/clusters/default/certificates/lb-1.json");
     eventually("the certificate is stored", || stored.exists());
 
-    // The thief uses the backend's secret as a cluster key, and can read the seed store.
+    // The attacker uses the backend's secret as a cluster key, and can read the seed store.
     let forged = write_key(shop.cluster.directory.path(), "forged.key");
     fs::write(&forged, stolen.key.0.map(|byte| format!("{byte:02x}")).concat()).unwrap();
     let thief = shop.balancer(2, &["--key", forged.to_str().unwrap(), "--app", &shop.app()]);
@@ -526,7 +527,7 @@ fn unreadable_removals_keep_the_backend_out() {
     let spoil = |copies: &[std::path::PathBuf]| copies.iter().for_each(|copy| fs::write(copy, &newer).unwrap());
     let are_repaired = || copies.iter().all(|copy| fs::read_to_string(copy).unwrap() != newer);
 
-    // Any readable copy is enough.
+    // One readable copy of the list of removals is enough, in the state file or in the seed store.
     for copy in copies.chunks(1) {
         lb.end();
         spoil(copy);
@@ -538,7 +539,7 @@ fn unreadable_removals_keep_the_backend_out() {
         assert!(beside.flatten().any(|file| fs::read_to_string(file.path()).is_ok_and(|text| text == newer)));
     }
 
-    // A running balancer keeps its list.
+    // A running balancer keeps its list through an upgrade, even if both copies are unreadable.
     spoil(&copies);
     let successor = Successor::of(&mut lb);
     site.check_only_good(&cluster, 1, &lb);
@@ -546,7 +547,8 @@ fn unreadable_removals_keep_the_backend_out() {
     drop(successor);
     eventually("it has ended", || TcpStream::connect(&bind).is_err());
 
-    // Neither an unreadable store nor an empty one makes up for the file.
+    // With an unreadable state file, the balancer uses no invited backend, whether the seed store is unreadable or
+    // empty.
     spoil(&copies);
     for is_empty in [false, true] {
         lb = cluster.balancer_at(ip(&cluster, 1), "lb-1", "hold = '0s'", &["--bind", &bind]);

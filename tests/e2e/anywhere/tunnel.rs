@@ -15,7 +15,7 @@ const TCP: u16 = 8081;
 
 /// A balancer, and a backend behind NAT with an HTTP application and a TCP application on 127.0.0.1.
 struct Home {
-    /// The number of POSTs that the HTTP application has got.
+    /// The number of POSTs that the HTTP application has received.
     posts: Arc<AtomicUsize>,
     _origins: [Origin; 2],
     lab: Lab,
@@ -117,7 +117,7 @@ fn backend_serves_again_after_its_router_gets_a_new_address() {
     assert_eq!(home.request("GET"), 200);
     home.lab.ip("router", "address flush dev eth0\naddress add 203.0.113.99/24 dev eth0\n");
     let began = Instant::now();
-    // The balancer ends the connection to the former address, which would only hang.
+    // The balancer must reset the connection through the former address, which would otherwise hang.
     assert_eq!(idle.read(&mut [0]).unwrap_err().kind(), std::io::ErrorKind::ConnectionReset);
     eventually("the backend serves again", || home.request("GET") == 200);
     promise::time("from a new NAT address to the next response", began.elapsed(), Duration::from_secs(4));
@@ -128,7 +128,7 @@ fn backend_serves_again_after_its_router_gets_a_new_address() {
 fn get_is_repeated_after_the_router_has_forgotten_its_connection() {
     let home = Home::start(60);
     assert_eq!(home.request("GET"), 200);
-    // Linux forgets the connections that it has masqueraded when their address is deleted.
+    // Delete and add the router's address: Linux then forgets the connections that it has masqueraded.
     let address = home.lab.address("router");
     home.lab.ip("router", &format!("address flush dev eth0\naddress add {address}/24 dev eth0\n"));
     let began = Instant::now();

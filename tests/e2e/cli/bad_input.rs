@@ -1,4 +1,4 @@
-//! Invalid input to the real program, from users and from the network. Each error must name its place and a remedy,
+//! Invalid input to the real program, from users and from the network. Each error must give its location and a fix,
 //! running nodes must not be disturbed, and no output may contain the cluster key.
 
 use std::io::{Read as _, Write as _};
@@ -35,7 +35,7 @@ fn run_to_end(command: &mut Command) -> (i32, String) {
     (output.status.code().unwrap_or(-1), text)
 }
 
-/// Runs `scrimp` in a folder, with arguments that are separated by spaces. Returns the exit status and the output.
+/// Runs `scrimp` in a directory, with arguments that are separated by spaces. Returns the exit status and the output.
 fn run_scrimp(directory: &Path, words: &str) -> (i32, String) {
     run_to_end(scrimp().current_dir(directory).args(words.split_whitespace()))
 }
@@ -64,10 +64,10 @@ fn chmod(path: &Path, mode: u32) {
     fs::set_permissions(path, fs::Permissions::from_mode(mode)).unwrap();
 }
 
-/// Runs `work` on a thread whose child processes must obey file permissions, also if the tests run as root.
+/// Runs `work` on a thread whose child processes must obey file permissions, even if the tests run as root.
 fn with_file_permissions<T: Send>(work: impl FnOnce() -> T + Send) -> T {
     let restrict_and_work = || {
-        // Other users do not have these capabilities.
+        // Only root has the capabilities that bypass file permissions.
         if rustix::process::geteuid().is_root() {
             remove_capability_from_bounding_set(CapabilitySet::DAC_OVERRIDE).unwrap();
             remove_capability_from_bounding_set(CapabilitySet::DAC_READ_SEARCH).unwrap();
@@ -77,7 +77,7 @@ fn with_file_permissions<T: Send>(work: impl FnOnce() -> T + Send) -> T {
     thread::scope(|scope| scope.spawn(restrict_and_work).join().unwrap())
 }
 
-/// Runs a command that asks a running node.
+/// Runs a command against a running node. Returns the exit status and the output.
 fn ask(node: &Node, command: &str) -> (i32, String) {
     let admin = format!("unix:{}", node.socket.display());
     run_to_end(scrimp().args(command.split_whitespace()).args(["--admin", &admin]))
@@ -196,7 +196,7 @@ fn files_without_permission_are_named_with_a_remedy() {
         assert!(text.contains(place) && text.contains("run scrimp as a user that may read it"), "{words}\n{text}");
         assert_eq!(status, 78, "{words}\n{text}");
     }
-    // A socket that cannot be created, and a socket without permission, are named too.
+    // A socket that cannot be created, and a socket without permission, are reported too.
     let closed = directory.join("closed");
     fs::create_dir(&closed).unwrap();
     chmod(&closed, 0o500);
@@ -397,7 +397,7 @@ fn route_stays_with_the_application_that_had_it_first() {
     );
     lb.wait_ready_backends("db", 1);
     lb.wait_ready_backends("web", 1);
-    // These names sort before the others, but the first offer counts and not the alphabet.
+    // These application names sort before the existing ones, to show that the first offer wins and not the first name.
     let late = Origin::http_line("late");
     let _second = cluster.backend(
         "second",
@@ -519,7 +519,7 @@ fn failed_check_keeps_the_last_valid_file() {
     fs::remove_file(&allow).unwrap();
     let _backend = cluster.backend("a", &[&format!("web:{},listen={}", origin.port(), listen.port())]);
     lb.wait_problem(&["the last good file stays in use", "failed (exit status: 1)", "not allowed here in x.conf:3"]);
-    // Each retry replaces the file for the time of its check.
+    // Poll, because each retry replaces the file for the duration of its check.
     eventually("the last valid file is back", || fs::read(&target).unwrap() == first);
     assert_eq!(lb.get("/readyz").unwrap().0, 200);
     fs::write(&allow, "").unwrap();
@@ -623,8 +623,8 @@ fn backend_keeps_its_offer_if_the_new_one_is_invalid() {
 
 // === nodes with another key or cluster name ===
 
-/// Checks two nodes that cannot read each other's messages. Each logs that at most once per minute, and the status of
-/// the backend explains it.
+/// Checks two nodes that cannot read each other's messages. Each must log the failure at most once per minute, and the
+/// status of the backend must explain it.
 fn check_foreign_nodes(cluster: &Cluster, lb: &Node, backend: &mut Node) {
     let both = || format!("balancer:\n{}\nbackend:\n{}", lb.log(), backend.log());
     let dropped = |reason| metric_sum(lb, &format!("scrimp_gossip_dropped_total{{reason=\"{reason}\"}}"));
@@ -704,7 +704,7 @@ fn no_output_contains_the_key() {
 struct Noise(fastrand::Rng);
 
 impl Noise {
-    /// Returns a datagram. One in four begins like a valid envelope, so that the node tries to open it.
+    /// Returns a datagram. One in four begins like a valid envelope, so that the node tries to decrypt it.
     fn datagram(&mut self) -> Vec<u8> {
         let length = self.0.usize(..1400);
         let mut bytes: Vec<u8> = (0..length).map(|_| self.0.u8(..)).collect();
@@ -741,7 +741,7 @@ fn random_datagrams_change_nothing() {
             // Sending can fail while the receiver's buffer is full. Then send another one.
             while socket.send_to(&noise.datagram(), gossip).is_err() {}
         }
-        // Wait until the node has counted these, so that its receive buffer does not overflow.
+        // Wait until the node has counted this batch, so that its receive buffer does not overflow.
         let context = || format!("{} of {} counted\n{}", drops() - before, sent + 100, lb.log());
         eventually_within(PATIENCE, "the datagrams are counted", context, || {
             (drops() - before >= sent + 100).then_some(())
@@ -772,7 +772,7 @@ fn random_datagrams_change_nothing() {
         stream.set_read_timeout(Some(PATIENCE)).unwrap();
         let mut answer = Vec::new();
         let _ = stream.read_to_end(&mut answer);
-        // Bytes that begin like TLS get an alert.
+        // The only permitted response is a TLS alert, for bytes that begin like TLS.
         assert!(matches!(answer[..], [] | [21, _, _, 0, 2, _, _]), "the node has answered invalid bytes: {answer:?}");
     }
     assert_eq!(lb.alive(), ["a", "lb"]);
@@ -898,7 +898,7 @@ fn traefik_4544_program_is_offered_when_ready_and_drained_before_stop() {
     let lb = cluster.balancer("lb", "hold = \"0s\"");
     let port = free_port();
     let (go, at_term) = (cluster.path("go"), cluster.path("at-term.json"));
-    // On SIGTERM, the program asks the balancer for the state of this backend at that moment.
+    // On SIGTERM, the program records the state in which the balancer sees this backend at that moment.
     let program = format!(
         "trap '{scrimp} apps --json --admin unix:{socket} > {at_term}; exit 7' TERM\n\
          while ! test -e {go}; do sleep 0.02; done\n\
@@ -941,7 +941,8 @@ fn two_stop_signals_at_once_are_one() {
     let mut backend = cluster.start("backend", "a", "", &["--app", "web:1", "--", "sh", "-c", &program]);
     backend.wait_ready();
     eventually("the program runs", || ready.exists());
-    // The paused node gets both signals when it continues. They differ, because the kernel merges equal signals.
+    // The paused node gets both stop signals when it continues. Use TERM and INT, because the kernel merges equal
+    // signals.
     for signal in [Signal::STOP, Signal::TERM, Signal::INT, Signal::CONT] {
         backend.signal(signal);
     }

@@ -19,12 +19,12 @@ fn run_scrimp(words: &str) -> (i32, String) {
     (status.code().unwrap_or(-1), text)
 }
 
-/// Runs a command that asks a running node.
+/// Runs a command against a running node. Returns the exit status and the output.
 fn ask(node: &Node, command: &str) -> (i32, String) {
     run_scrimp(&format!("{command} --admin unix:{}", node.socket.display()))
 }
 
-/// Runs a command that asks a running node, and returns the output. Panics if the exit status is not 0.
+/// Runs a command against a running node, and returns the output. Panics if the exit status is not 0.
 #[track_caller]
 fn answer(node: &Node, command: &str) -> String {
     let (status, text) = ask(node, command);
@@ -88,7 +88,7 @@ impl Setup {
     }
 }
 
-// === commands that ask a running node ===
+// === commands that query a running node ===
 
 #[test]
 fn members_prints_table_or_json() {
@@ -289,7 +289,7 @@ fn admin_address_comes_from_flag_file_or_environment() {
     eventually("the node is ready", || run_scrimp(&format!("healthcheck --admin {admin}")).0 == 0);
     for command in ["status", "members", "apps", "healthcheck", "reload"] {
         let (status, text) = run_scrimp(&format!("{command} --admin {admin}"));
-        // After 5 s, the status says that this node is alone.
+        // Accept exit status 3 from `status`: after 5 s it reports that this node is alone.
         assert!(status == 0 || (command, status) == ("status", 3), "scrimp {command}\n{text}");
     }
     let file = cluster.path("client.toml");
@@ -374,7 +374,7 @@ fn seeds_lists_objects_and_prunes_dead_ones() {
     fs::write(directory.join("old.json"), old).unwrap();
     let then = SystemTime::now() - Duration::from_secs(3600);
     fs::File::options().write(true).open(directory.join("old.json")).unwrap().set_modified(then).unwrap();
-    // The clock of this balancer is years behind, but the store says that the object is new.
+    // This seed's own timestamp is years old, as from a slow clock, but the store says that the object is new.
     fs::write(directory.join("slow.json"), old.replace("\"old\"", "\"slow\"")).unwrap();
     fs::write(directory.join("junk.json"), "not json").unwrap();
     let (status, text) = run_scrimp(&words);
@@ -477,7 +477,7 @@ fn check_refuses_port_auto_of_a_balancer() {
         status == 78 && text.contains("web: a balancer starts no program") && text.contains("`scrimp backend"),
         "{text}"
     );
-    // The file may be for a machine with both.
+    // With `--role`, the file is accepted: it may be for a machine that runs both a balancer and a backend.
     let (status, text) = run_scrimp(&format!("{check} --role lb"));
     assert!(status == 0 && text.contains("a balancer ignores it"), "{text}");
     let (status, text) = run_scrimp(&format!("{check} --role backend"));
@@ -495,7 +495,8 @@ fn check_notes_that_a_domain_on_tcp_needs_tls_clients() {
     assert!(!app("").1.contains("note"));
 }
 
-/// Beside each invalid configuration is a snapshot of its messages, which the tests in `tests/parts/config.rs` write.
+/// Each invalid configuration has a snapshot of its messages next to it, which the tests in `tests/parts/config.rs`
+/// write.
 #[test]
 fn check_reports_every_mistake() {
     let fixtures = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures/config/invalid");
@@ -503,7 +504,8 @@ fn check_reports_every_mistake() {
     for entry in fs::read_dir(fixtures).unwrap() {
         let path = entry.unwrap().path();
         let name = path.file_name().unwrap().to_str().unwrap().to_owned();
-        // These need key files with certain modes, which git does not store. tests/parts/config.rs covers them.
+        // Skip the cases that need key files with certain modes, which git does not store. tests/parts/config.rs covers
+        // them.
         if name.contains(".snap") || name.starts_with("key-") || name.starts_with("no-key") {
             continue;
         }
@@ -613,7 +615,7 @@ fn every_command_has_help() {
         }
     }
     assert!(!all.contains("demo-app"), "{all}");
-    // The packages' program adds its commit.
+    // Compare only the first two words: a packaged binary appends its commit.
     let (status, version) = run_scrimp("--version");
     assert!(status == 0 && version.split_whitespace().take(2).eq(["scrimp", env!("CARGO_PKG_VERSION")]), "{version}");
 }
@@ -718,7 +720,7 @@ fn bash_completes_values() {
     }
 }
 
-/// This happens in `scrimp members | head -1`.
+/// The output pipe closes early in a command such as `scrimp members | head -1`.
 #[test]
 fn closed_output_pipe_is_not_an_error() {
     let (reader, writer) = std::io::pipe().unwrap();

@@ -12,14 +12,14 @@ use support::browser::Browser;
 use support::node::scrimp;
 use support::{Running, promise, require};
 
-/// Promised time from the start to the first answered request.
+/// Promised time from the start to the first response.
 const FIRST_REQUEST_MAX: Duration = Duration::from_secs(1);
 
 #[test]
 #[ignore = "needs namespaces for port 8080"]
 fn demo_fails_over_deploys_and_rolls_back() {
     require::sandbox();
-    // The demo also works for root on a machine with the package.
+    // Add the package's user: the demo must also work for root on a machine with the package installed.
     let users = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(&users, "root:x:0:0::/root:/bin/sh\nscrimp-program:x:990:990::/:/bin/false\n").unwrap();
     assert!(require::command("mount").arg("--bind").arg(users.path()).arg("/etc/passwd").status().unwrap().success());

@@ -18,7 +18,7 @@ fn scrimp_with(etc: &Path, words: &[&str]) -> Command {
     command
 }
 
-/// Runs a command to its end. Returns its exit status, and all that it has printed.
+/// Runs a command to completion. Returns its exit status and its output.
 fn run(etc: &Path, words: &[&str]) -> (i32, String) {
     let output = scrimp_with(etc, words).output().unwrap();
     (output.status.code().unwrap(), String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned())
@@ -60,7 +60,7 @@ fn init_tests_the_bucket_and_leaves_nothing_in_it() {
     require::sandbox();
     let (server, directory) = (S3::start(), tempfile::tempdir().unwrap());
     let (etc, url) = (directory.path(), server.url("p"));
-    // A busy SeaweedFS can miss the timeout for the first object in a bucket.
+    // Warm up the bucket: a busy SeaweedFS can exceed the timeout for its first object.
     eventually("the bucket takes objects", || run(etc, &["seeds", "--test", "--seed", &server.url("other")]).0 == 0);
     for user in ["reader", "wrong"] {
         refuse(etc, &["--seed", &server.url_as(BUCKET, "p", user)], "a seed store has failed the test");
@@ -88,7 +88,7 @@ fn one_command_makes_a_machine_balancer_and_backend() {
     let run = |machine, script: &str| lab.run(machine, &format!("{FUNCTIONS}{script}"));
     for (name, address) in [("one", "10.0.0.1"), ("two", "10.0.0.2")] {
         lab.create(name, &[address]);
-        // This is what the package does, without the time to pack it.
+        // Install the files as the package would, to save the time of building it.
         lab.copy(name, Path::new(&support::program()), "/usr/bin/scrimp");
         lab.copy(name, &repository("deploy"), "/mnt/deploy");
         run(

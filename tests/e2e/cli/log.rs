@@ -1,4 +1,4 @@
-//! Checks the logs of real nodes: they are silent while all is well, and name each failure within a limit of lines.
+//! Checks the logs of real nodes: they are silent while all is well, and report each failure, within a rate limit.
 
 mod dashboard;
 mod requests;
@@ -117,7 +117,7 @@ fn healthy_cluster_logs_nothing() {
             });
         });
         scope.spawn(|| repeat("UDP", &|| is_echoed(at_dns)));
-        // The mistakes of clients are not worth a line either.
+        // Errors of clients must not be logged either.
         scope.spawn(|| {
             repeat("a client with errors", &|| {
                 let send = |text: &str| {
@@ -137,7 +137,7 @@ fn healthy_cluster_logs_nothing() {
     }
 }
 
-/// Makes a balancer use its first configuration, with `settings` at the end.
+/// Reloads a balancer with the configuration `first`, followed by `settings`.
 fn reload_with(lb: &Node, first: &str, settings: &str) {
     fs::write(&lb.config, format!("{first}{settings}\n")).unwrap();
     let (status, text) = run(&["reload", "--admin", &format!("unix:{}", lb.socket.display())]);
@@ -169,7 +169,8 @@ fn failures_are_logged_with_reason_backend_and_client() {
         format!("dns:{gone}/udp,listen={},health=none", at_dns.port()),
         format!("named:{}/tcp,listen={},domain=named.example", silent.port(), at_named.port()),
     ];
-    // Each case shortens only the timeout that it waits for. A short one could end other cases on a busy machine.
+    // Each case shortens only the timeout that it waits for. On a busy machine, a short timeout could fire in other
+    // cases.
     let lb = cluster.balancer("lb", "hold = \"0s\"\n[lb.timeouts]\nconnect = \"10s\"\n");
     let config = fs::read_to_string(&lb.config).unwrap();
     let _backend = cluster.backend("a", &apps.each_ref().map(String::as_str));
@@ -274,7 +275,7 @@ fn burst_of_failures_costs_ten_lines_a_second() {
             scope.spawn(|| fail(at, "web", &is_over, Duration::ZERO, &web));
         }
         scope.spawn(|| fail(at, "api", &is_over, Duration::from_millis(50), &api));
-        // The burst lasts 3 s, and longer if a busy machine sends fewer requests. api can get 4 lines per second.
+        // The burst lasts 3 s, and longer if a busy machine sends fewer requests. `api` can get 4 log lines per second.
         thread::sleep(Duration::from_secs(3));
         let end = Instant::now() + PATIENCE;
         while (web.load(Ordering::Relaxed) <= 1000 || api.load(Ordering::Relaxed) < 50) && Instant::now() < end {

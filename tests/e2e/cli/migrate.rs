@@ -1,5 +1,5 @@
-//! `scrimp migrate`: a balancer with the translated configuration gives the same answers as the real nginx or Caddy
-//! before it. Both use ports 80 and 443, so they are on a host of their own. Snapshots hold the translations.
+//! `scrimp migrate`: a balancer with the translated configuration gives the same responses as the real nginx or Caddy
+//! that it replaces. Both use ports 80 and 443, so they are on a host of their own. Snapshots hold the translations.
 
 use std::fs;
 use std::net::TcpStream;
@@ -14,7 +14,7 @@ const CADDY: &str = "caddy/bin/caddy";
 /// The host of the balancer.
 const LB: &str = "lb";
 
-/// A server that runs until the drop of this value.
+/// A server that runs until this value is dropped.
 struct Server(Child);
 
 impl Server {
@@ -25,7 +25,7 @@ impl Server {
 
 impl Drop for Server {
     fn drop(&mut self) {
-        // On TERM, the master of nginx also ends its workers.
+        // Send SIGTERM, on which the nginx master also stops its workers.
         let pid = rustix::process::Pid::from_child(&self.0);
         let _ = rustix::process::kill_process(pid, rustix::process::Signal::TERM);
         let _ = self.0.wait();
@@ -61,7 +61,7 @@ fn write_certificate(lab: &Lab) {
     fs::write(lab.cluster.path("key.pem"), certificate.signing_key.serialize_pem()).unwrap();
 }
 
-/// Starts an application on this thread's host. It answers with its name and the parts of the request that must be the
+/// Starts an application on this thread's host. It responds with its name and the parts of the request that must be the
 /// same behind all balancers.
 fn application(name: &'static str) -> Origin {
     Origin::http(move |request| {
@@ -71,8 +71,8 @@ fn application(name: &'static str) -> Origin {
     })
 }
 
-/// Returns the answers to these URLs: status, redirect and body. Several backends may answer, so the answers to 8
-/// requests are sorted and without repetitions.
+/// Returns the responses for these URLs: status, redirect and body. Several backends may serve a URL, so each is
+/// requested 8 times, and the responses are sorted and deduplicated.
 fn answers(lab: &Lab, urls: &[&str]) -> Vec<String> {
     let resolve = ["--connect-to", "::127.0.0.1:"];
     let ask = |url: &&str| {
@@ -82,7 +82,8 @@ fn answers(lab: &Lab, urls: &[&str]) -> Vec<String> {
             .args([*url; 8]);
         let output = lab.inside(LB, || curl.output().unwrap());
         let text = String::from_utf8_lossy(&output.stdout).into_owned();
-        // Error pages differ. Caddy redirects with status 308, scrimp with 301.
+        // Ignore the expected differences: the error pages, and that Caddy redirects with status 308 and scrimp with
+        // 301.
         let is_known = |line: &&str| ["HTTP/1.", "answered by", "STATUS"].iter().any(|word| line.contains(word));
         let mut lines: Vec<String> =
             text.lines().filter(is_known).map(|line| line.replace("STATUS 308", "STATUS 301")).collect();
@@ -156,13 +157,14 @@ fn adapt(cluster: &Cluster, config: &Path) -> PathBuf {
     file
 }
 
-/// Returns the configuration and the notes of `scrimp migrate` as one text, without the name of the cluster's folder.
+/// Returns the configuration and the notes of `scrimp migrate` as one string, without the path of the cluster's
+/// directory.
 fn translation(cluster: &Cluster, files: &[&Path]) -> String {
     let (config, notes) = migrate(files);
     format!("{config}\n=== standard error ===\n{notes}").replace(cluster.directory.path().to_str().unwrap(), "FOLDER")
 }
 
-/// Returns replacements for the fixtures that are equal in each run.
+/// Returns replacements for the placeholders in the fixtures. They are constant, so that the snapshots are stable.
 fn fixed_words() -> [(&'static str, String); 4] {
     [("PORT1", "8001"), ("PORT2", "8002"), ("PORT3", "8003"), ("BACKEND", "10.0.0.11")]
         .map(|(word, value)| (word, value.to_owned()))
@@ -240,7 +242,8 @@ fn balancer_answers_like_the_nginx_that_it_replaces() {
     let expected = ["`users`", "unknown hosts", "clients", "/static/", "serves files", "lb.https-redirect"];
     assert!(findings.len() == 6 && findings.iter().zip(expected).all(|(line, word)| line.contains(word)), "{notes}");
     assert!(config.contains("weight=300") && config.contains("response-timeout = \"5m\""), "{config}");
-    // The application for the files is a comment, for a backend.
+    // The application that serves static files is written as a comment, to be copied to a backend. It must be valid
+    // too.
     let (_, files) = config.split_once("`scrimp backend`:\n").unwrap();
     check(&lab, &files.lines().map(|line| format!("{}\n", line.trim_start_matches('#'))).collect::<Vec<_>>().concat());
     start_balancer(&mut lab, &config, &[80, 443, 5432]);

@@ -1,7 +1,7 @@
-//! Runs the commands of the README and of some guides as they stand there. Each `sh` block runs on the machines that
-//! the comment above it names, such as `<!-- on 10.0.0.11 10.0.0.12 -->`. They have a real systemd and get the real package.
+//! Runs the commands of the README and of some guides verbatim. Each `sh` block runs on the machines that the comment
+//! above it lists, such as `<!-- on 10.0.0.11 10.0.0.12 -->`. They have a real systemd and get the real package.
 //!
-//! The tests replace only what a reader replaces: the processor, the domain, the bucket and the invitation.
+//! The tests replace only what a reader replaces: the CPU architecture, the domain, the bucket and the invitation.
 
 mod cache;
 mod fleet;
@@ -34,9 +34,9 @@ const PUBLIC: &str = "198.18.0.1";
 const LB: &str = "10.0.0.1";
 /// Names and addresses of the backends.
 const BACKENDS: [(&str, &str); 2] = [("web-1", "10.0.0.11"), ("web-2", "10.0.0.12")];
-/// The pages write this in place of an invitation.
+/// The placeholder for an invitation in the documentation.
 const INVITATION: &str = "scrimp1-...";
-/// Timeout for a site to answer. It is only reached if something is broken.
+/// Timeout for a site to respond. It is only reached if something is broken.
 const TIMEOUT: Duration = Duration::from_secs(90);
 
 /// An `sh` block of a page.
@@ -184,7 +184,7 @@ fn first_site_of_the_guide_works_and_survives_a_reboot() {
         .map(|page| page.split_whitespace().last().unwrap().parse::<u32>().unwrap());
     assert!(after > before, "{before} visits before the reboot, and {after} after it");
 
-    // Four deploys take 35 s.
+    // Skip the deploy guide in the short run: its four deploys take 35 s.
     if short_or_full(false, true) {
         let guide = blocks(DEPLOY);
         for (block, greeting) in guide.chunks(1).zip(["Welcome from web-", "Hello from web-"]) {
@@ -201,7 +201,7 @@ fn first_site_of_the_guide_works_and_survives_a_reboot() {
     }
 }
 
-/// Boots a balancer that runs, and a backend with the package. The domain has these subdomains.
+/// Boots a running balancer, and a backend with the package installed. The domain has these subdomains.
 fn machines_with_the_package(subdomains: &[&str]) -> Lab {
     let lab = empty_machines(&BACKENDS[..1]);
     subdomains.iter().for_each(|name| lab.set_dns(&format!("{name}.{DOMAIN}"), PUBLIC));
@@ -212,7 +212,7 @@ fn machines_with_the_package(subdomains: &[&str]) -> Lab {
     lab
 }
 
-/// Waits until a page of a subdomain contains a text.
+/// Waits until the page at `url` contains `text`.
 fn wait_for_page(lab: &Lab, url: &str, text: &str) {
     let (url, web) = (url.replace("example.com", DOMAIN), BACKENDS[0].1);
     let page = || lab.try_run(web, &format!("curl -fsS --max-time 10 {url}")).ok().filter(|page| page.contains(text));
@@ -356,7 +356,7 @@ fn podman_recipe_of_the_guide_works_and_survives_a_reboot() {
     assert!(paste(&lab, &blocks(CONTAINERS)).contains("Hello from web-1, version 1\n"));
     assert_eq!(visit_around_a_reboot(&lab, backends), ["Hello from web-1, version 2\n"; 2]);
 
-    // Root keeps the usual path, and the socket is closed to scrimp's other users.
+    // Root can still use the socket's usual path, but scrimp's other users cannot connect.
     let ping = |user: &str, socket: &str| {
         lab.try_run(web, &format!("runuser -u {user} -- curl -fsS --unix-socket {socket} http://podman/_ping"))
     };

@@ -21,13 +21,13 @@ const ETC: [(&str, &str); 3] = [
 
 /// The machines of the README's first cluster.
 struct Machines {
-    // Ended before the directories and namespaces go.
+    // Declared first, so that the processes stop before their directories and namespaces are removed.
     running: Vec<Running>,
     lab: Lab,
     directory: PathBuf,
 }
 
-/// Returns the host that stands for a machine. A machine is named by its address in the README, or like its host.
+/// Returns the lab host for a machine, which is given by its address in the README or by the name of its host.
 fn host(machine: &str) -> &str {
     match machine {
         "10.0.0.1" => "lb",
@@ -82,7 +82,7 @@ impl Machines {
         command
     }
 
-    /// Runs a command to its end and returns its output, none if it failed.
+    /// Runs a command to completion and returns its output, or `None` if it failed.
     fn run(&self, machine: &str, line: &str) -> Option<String> {
         let output = self.output(machine, line);
         output.status.success().then(|| String::from_utf8_lossy(&output.stdout).into_owned())

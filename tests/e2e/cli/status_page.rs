@@ -30,7 +30,7 @@ fn start(names: &[&str]) -> Site {
     site
 }
 
-/// Runs a command that asks the balancer and must succeed. Returns its output.
+/// Runs a command against the balancer, and returns its output. Panics if it fails.
 fn output(site: &Site, words: &str) -> String {
     let (status, text) = site.lb.command(words);
     assert_eq!(status, 0, "{text}");
@@ -52,7 +52,6 @@ fn sum(history: &Value) -> u64 {
 #[ignore = "interop: needs Chromium and Node.js"]
 fn killed_backend_is_on_the_page_within_2_s() {
     let mut site = start(&["web-1", "web-2"]);
-    // The machine is gone, and so is its application.
     let page = Browser::open(&site.lb.page_url());
     site.backends[0].kill();
     site.lb.wait_json("/v1/members", "a member is down", |members| members.to_string().contains("\"down\""));
@@ -68,7 +67,7 @@ fn open_page_costs_little() {
     const WINDOW: Duration = Duration::from_secs(30);
     let site = start(&["web-1", "web-2"]);
     site.ask(100, "/", 200);
-    // Let the start of the cluster pass: it costs more than the page.
+    // Wait until the cluster has settled: its start costs more CPU time than the page.
     thread::sleep(Duration::from_secs(15));
     let measure = || {
         let before = site.lb.cpu_time();
@@ -95,7 +94,7 @@ fn other_sites_cannot_read_the_node() {
         assert_eq!(http_get(address, "localhost:9377", path).unwrap().0, 200, "{path}");
         assert_eq!(http_get(address, "evil.example", path).unwrap().0, 403, "{path}");
     }
-    // A tunnel of ssh leads a browser to the socket.
+    // The unix socket must check the host too, because an SSH tunnel can connect a browser to it.
     let mut socket = std::os::unix::net::UnixStream::connect(&site.lb.socket).unwrap();
     socket.write_all(b"GET / HTTP/1.1\r\nhost: evil.example:9377\r\nconnection: close\r\n\r\n").unwrap();
     let mut answer = String::new();
@@ -257,7 +256,7 @@ fn ui_opens_only_for_its_own_url() {
     let page = ask("/", &format!("{host}cookie: {cookie}\r\n"));
     assert!(page.starts_with("HTTP/1.1 200 ") && page.contains("content-security-policy: ") && page.contains("<h1"));
     assert!(ask("/v1/overview", &format!("{host}cookie: a=b; {cookie}\r\n")).contains("\"web-1\""));
-    // In a real browser, from the URL on.
+    // The printed URL must also work in a real browser.
     let page = Browser::open(url.trim());
     page.wait_text("#app-web", "Ready");
     assert_eq!(page.messages(), [""; 0]);
@@ -265,7 +264,7 @@ fn ui_opens_only_for_its_own_url() {
     ui.wait().unwrap();
 }
 
-/// Other users of the machine see the arguments of the browser.
+/// Other users of the machine can see the arguments of the browser, so these must not contain the secret.
 #[test]
 #[ignore = "interop: needs Chromium and Node.js"]
 fn browser_gets_a_private_file_without_the_secret_in_its_arguments() {
@@ -286,7 +285,7 @@ fn browser_gets_a_private_file_without_the_secret_in_its_arguments() {
     let mode = |path: &Path| path.metadata().unwrap().permissions().mode() & 0o777;
     assert_eq!((mode(file), mode(file.parent().unwrap())), (0o600, 0o700));
     Browser::open(&format!("file://{}", file.display())).wait_text("#app-web", "Ready");
-    // A closed terminal ends the command, and nothing stays behind.
+    // Closing the terminal stops the command, which must leave no file behind.
     let pid = rustix::process::Pid::from_child(&ui);
     rustix::process::kill_process(pid, rustix::process::Signal::HUP).unwrap();
     ui.wait().unwrap();

@@ -1,4 +1,4 @@
-//! A database has one machine, whatever starts or dies.
+//! Only one machine gets the connections of a database, whichever nodes start or die.
 
 use support::node::{Cluster, Node};
 use support::recorder::Recorder;

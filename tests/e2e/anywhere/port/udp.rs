@@ -17,7 +17,7 @@ use support::{PATIENCE, eventually, free_port, require};
 /// How long a client waits before it repeats a datagram.
 const RETRY: Duration = Duration::from_millis(100);
 
-/// A UDP server. It answers with its name, the address of the sender and the datagram, separated by spaces.
+/// A UDP server. It replies with its name, the address of the sender and the datagram, separated by spaces.
 struct Echo {
     port: u16,
     stop: Arc<AtomicBool>,
@@ -40,7 +40,7 @@ impl Echo {
         Self { port, stop, thread: Some(thread) }
     }
 
-    /// Starts the backend that offers it.
+    /// Starts a backend that offers this server.
     fn offer(&self, cluster: &Cluster, name: &str, listen: SocketAddr) -> Node {
         cluster.invited_backend(name, &[], &[&format!("echo:{}/udp,listen={}", self.port, listen.port())])
     }
@@ -76,7 +76,7 @@ fn ask(client: &UdpSocket, text: &str) -> (String, SocketAddr) {
     found.unwrap()
 }
 
-/// Checks that each client has its own sender on the backend and keeps it, for datagrams of these lengths.
+/// Checks that the server sees a distinct and stable source address for each client, with datagrams of these lengths.
 fn check_flows(listen: SocketAddr, lengths: &[usize]) {
     let clients: Vec<UdpSocket> = (0..20).map(|_| client(listen)).collect();
     let first: Vec<SocketAddr> = clients.iter().zip(0..).map(|(client, at)| ask(client, &format!("{at}")).1).collect();
@@ -180,9 +180,9 @@ fn late_udp_answers_outlast_an_upgrade_in_the_tunnel() {
     answer_after_upgrade(Via::Tunnel);
 }
 
-/// A DNS client asks for A and AAAA from one socket. A slow server answers both only after the balancer's upgrade.
+/// A DNS client queries A and AAAA from one socket. A slow server answers both only after the balancer's upgrade.
 fn answer_after_upgrade(via: Via) {
-    /// A balancer that stops, without an upgrade, has closed the flow by then.
+    /// Long enough that a balancer that stops without an upgrade would have closed the flow.
     const ANSWER_DELAY: Duration = Duration::from_millis(2100);
     const QUESTIONS: [&[u8]; 2] = [b"A", b"AAAA"];
     let (cluster, port) = (Cluster::new(), free_port());
@@ -197,7 +197,7 @@ fn answer_after_upgrade(via: Via) {
     let received = QUESTIONS.map(|question| {
         client.send(question).unwrap();
         loop {
-            // Health checks send datagrams too.
+            // Skip other datagrams, such as those of health checks.
             let (length, from) = server.recv_from(&mut buffer).unwrap();
             if buffer[..length] == *question {
                 return (question, from);

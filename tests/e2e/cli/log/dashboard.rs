@@ -8,7 +8,7 @@ use serde_json::Value;
 use support::node::Cluster;
 use support::{Origin, Running, eventually_within, free_port, require, tls};
 
-/// Time in which all panels have data. A rate needs two readings of the metrics.
+/// Time in which all panels must have data. A rate needs two scrapes.
 const LIMIT: Duration = Duration::from_secs(40);
 
 #[test]

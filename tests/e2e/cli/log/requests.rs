@@ -1,4 +1,4 @@
-//! The request log: its lines, its size, and requests while it hangs.
+//! The request log: its entries, its size limit, and requests while writing to it blocks.
 
 use std::fs;
 use std::io::{Read as _, Write as _};
@@ -73,7 +73,7 @@ fn each_request_has_a_line_with_its_id() {
     assert!(entry["duration_ms"].as_f64().unwrap() >= entry["first_byte_ms"].as_f64().unwrap(), "{entry:#}");
     assert!(entry["time"].as_str().unwrap().ends_with('Z') && entry.get("incomplete").is_none(), "{entry:#}");
 
-    // A trusted proxy names its client and the request.
+    // The client address and the request ID are taken from the headers of a trusted proxy.
     let url = format!("http://{at}/second");
     let curl = ["-sf", "--http2-prior-knowledge", "--interface", "127.0.0.9", "-o", "/dev/null", "-d", "text", &url];
     let fields = ["-H", "x-forwarded-for: 198.51.100.7", "-H", "x-request-id: given-1"];
@@ -83,14 +83,14 @@ fn each_request_has_a_line_with_its_id() {
     assert_eq!((&entry["protocol"], &entry["method"]), (&"HTTP/2.0".into(), &"POST".into()), "{entry:#}");
     assert!(entry["bytes"].as_u64().unwrap() > 0 && entry["backend"] == "web-1", "{entry:#}");
 
-    // Failures are logged whatever the sample is. The settings apply to open connections too.
+    // Failures are logged regardless of the sample rate. The settings apply to open connections too.
     let config = fs::read_to_string(&lb.config).unwrap();
     fs::write(&lb.config, format!("{config}sample = \"0%\"\n")).unwrap();
     let (status, text) = run(&["reload", "--admin", &format!("unix:{}", lb.socket.display())]);
     assert!(status.success(), "{text}");
     assert_eq!(http_get(at, "a.example", "/well").unwrap().0, 200);
     origin.stop_listening();
-    // The balancer still has open connections to the application.
+    // Repeat until a request fails, because the balancer still has open connections to the application.
     let answer = || Some(send(at, "POST /fails", "content-length: 0\r\n").0).filter(|head| !head[0].contains(" 200 "));
     let head = eventually_within(PATIENCE, "the application is gone", read, answer);
     let entry = wait_entry(&read, "/fails");
@@ -155,7 +155,7 @@ fn log_never_passes_its_size() {
     });
     let sizes = [&file, &older].map(|path| size(path));
     assert!(sizes.iter().sum::<u64>() <= BYTES_MAX && sizes[1] > BYTES_MAX / 4, "{sizes:?}");
-    // Another program moves the file.
+    // Move the file, as a log rotation would. The balancer must create a new one.
     fs::rename(&file, cluster.path("moved.log")).unwrap();
     assert_eq!(http_get(at, "a.example", "/new").unwrap().0, 200);
     wait_entry(&|| fs::read_to_string(&file).unwrap_or_default(), "/new");

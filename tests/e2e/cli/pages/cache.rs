@@ -1,4 +1,4 @@
-//! WordPress and Django with the keys of guides/cache.md.
+//! WordPress and Django with the settings from guides/cache.md.
 
 use support::{promise, short_or_full};
 
@@ -21,7 +21,7 @@ fn cached_django_keeps_logins_apart_and_outlasts_its_machines() {
     run(&lab, "laptop", "visit() { get /release && get /release --connect-to ::10.0.0.2:; }; repeat visit");
     std::thread::sleep(std::time::Duration::from_secs(short_or_full(30, 600)));
     run(&lab, "laptop", &format!("{FUNCTIONS}; stop; diff /dev/null /tmp/failed; status /release | grep ttl=-"));
-    // Only the replaced release has made a copy of this page.
+    // This page was cached only under the replaced release, so it must not be served.
     run(&lab, "laptop", "ends_with 22 'error: 50' get '/release?two'");
     run(&lab, LB, "ends_with 3 'do not answer' scrimp status");
     let alerts = [LB, "lb-2"].map(|machine| run(&lab, machine, "cat /tmp/alerts")).concat();

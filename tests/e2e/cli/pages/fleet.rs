@@ -13,7 +13,7 @@ const REPLACE: &str = include_str!("../../../../deploy/docs/guides/replace-backe
 const CLOUD_INIT: &str = include_str!("../../../../deploy/cloud/cloud-init.yaml");
 const WEB: &str = BACKENDS[0].0;
 
-/// Commits a release with a migration and a protection.
+/// Commits a release with a database migration and a rule that blocks `/admin`.
 const SECOND_RELEASE: &str = r#"cd ~/shop
 echo 'INSTALLED_APPS += ["django.contrib.sites"]' >> shop/settings.py
 printf '[[app.rule]]\npath = "/admin"\nclients = "none"\n' >> scrimp.toml
@@ -82,7 +82,7 @@ fn script_deploys_to_two_backends_and_to_a_replacement() {
     assert!(guide[0].script.lines().count() <= 5);
     paste(&lab, &guide[..1]);
 
-    // The site outlasts web-1, but its own worker does not.
+    // The site survives the loss of web-1, but a worker that was added only there does not.
     run(&lab, WEB, "scrimp add mail --user shop --directory / -- sleep 1000");
     run(&lab, LB, "wait_for 'scrimp status > /tmp/said'; collect_alerts");
     lab.power_off(WEB);
@@ -104,7 +104,8 @@ fn refused_or_failed_deploy_leaves_the_old_site() {
     run(&shop(1), WEB, include_str!("failed_deploys.sh"));
 }
 
-/// The steps of a deploy: a line of its output or of its trace, and the number of the rename that ends the step.
+/// The steps of a deploy. Each has a pattern for a line of the deploy's output or of its strace log, and the number of
+/// the `rename` call that completes the step.
 const STEPS: [(&str, u8); 8] = [
     ("/run/scrimp-deploy/shop.toml", 3),
     ("running python3", 4),
@@ -115,10 +116,10 @@ const STEPS: [(&str, u8); 8] = [
     ("sites.d/shop.toml.*= 0", SAVED),
     ("sites.d/shop.env.*= 0", 6),
 ];
-/// The rename that saves the site.
+/// The number of the `rename` call with which a deploy saves the site.
 const SAVED: u8 = 5;
 
-/// Ends a deploy at each of these steps, by a power cut or by SIGKILL.
+/// Interrupts one deploy at each of these steps: by a power cut if the flag is true, otherwise by SIGKILL.
 fn interrupt(faults: impl IntoIterator<Item = ((&'static str, u8), bool)>) {
     require::program("strace");
     let lab = shop(1);

@@ -16,7 +16,7 @@ pub(super) fn machines() -> Lab {
     require::file("/usr/share/wordpress", "wordpress");
     let lab = machines_with_the_package(&["store", "wiki"]);
     lab.run(WEB, &lab.run(LB, "scrimp invite 2>/dev/null"));
-    // This computer may lack the files that the first start of MariaDB needs.
+    // Initialize the data directory: this computer may lack the files that the first start of MariaDB needs.
     lab.run(WEB, "mariadb-install-db --user=mysql > /dev/null");
     boot_laptop(&lab);
     lab.copy("laptop", &require::tool("browser"), "/root/browser");

@@ -9,11 +9,11 @@ use super::{BACKENDS, LB, boot_machines};
 const BALANCERS: [&str; 2] = ["lb", "lb-2"];
 const WEB: &str = BACKENDS[0].0;
 
-/// Asks both balancers for a page that needs the database.
+/// Requests a page that needs the database from both balancers.
 const VISIT: &str = "visit() { get / && get / --connect-to ::10.0.0.2:; }";
 /// Prints the serial number of each balancer's certificate.
 const SERIALS: &str = "for at in 1 2; do openssl s_client -connect 10.0.0.$at:443 -servername $DOMAIN < /dev/null 2> /dev/null | openssl x509 -noout -serial; done";
-/// Checks a balancer.
+/// Checks that a balancer has no problem, reaches `web-1` through the tunnel, and sees the worker running.
 const IS_WELL: &str = r#"wait_for 'scrimp status > /tmp/said'
 scrimp apps --json | python3 -c 'import json, sys
 view = json.load(sys.stdin)
@@ -41,7 +41,7 @@ fn two_versions_share_a_cluster() {
     let first_programs = programs();
 
     // Balancers and backends each go first, in both directions. `lb` has the database, so it changes only while `lb-2`
-    // is new: the upgrade guide names that defect of 0.9.0.
+    // is new: the upgrade guide describes that defect of 0.9.0.
     let rounds = [
         ("new", ["lb-2", "lb", "web-1", "web-2"]),
         ("old", ["web-2", "web-1", "lb", "lb-2"]),
@@ -64,7 +64,7 @@ fn two_versions_share_a_cluster() {
     // This deploy has old balancers, a new backend and an old launcher.
     lab.run(WEB, "dpkg -i /root/new/*.deb");
     run(&lab, WEB, "release next; deploy next; runs_only next");
-    // A visitor's error has its cause on the other machines.
+    // Read the journals of the other machines, which have the cause if a visitor has seen an error.
     for machine in [WEB, LB, "lb-2"] {
         run(&lab, machine, "journalctl -o short-precise -u 'scrimp-*'");
     }
@@ -82,7 +82,7 @@ fn two_versions_share_a_cluster() {
         assert_eq!(run(&lab, "laptop", SERIALS), serials, "a certificate was ordered again");
     }
 
-    // The first release serves a site with later keys, but without their effect.
+    // The first release must serve a site that uses newer settings, although it ignores them.
     lab.run(LB, "dpkg -i /root/new/*.deb");
     let keys = "cache = '1h'\ncache-ignore = ['_ga*']\nrule = [{ path = '/admin', cache = 'off' }]";
     run(&lab, WEB, &format!("release cached; echo \"{keys}\" >> /srv/cached/scrimp.toml; deploy cached"));

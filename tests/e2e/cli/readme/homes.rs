@@ -27,7 +27,7 @@ fn machines() -> Machines {
     machines
 }
 
-/// Starts an application on a home's loopback address, and joins the cluster with a pasted line.
+/// Starts an application on a home's loopback address, and joins the cluster with a pasted invitation.
 fn join(machines: &mut Machines, home: &str) {
     machines.start(home, &format!("scrimp demo-app --listen 127.0.0.1:8080 --name {home}"));
     let line = machines.run("lb", "scrimp invite --domain example.com").unwrap();
@@ -39,7 +39,7 @@ fn logs(machines: &Machines) -> String {
     [BALANCERS, HOMES].concat().into_iter().map(log).collect()
 }
 
-/// Waits until each of `homes` has answered a request to `balancer`.
+/// Waits until each of `homes` has served a request to `balancer`.
 fn wait_answers(machines: &Machines, balancer: &str, homes: &[&str], options: &str) {
     let mut missing: BTreeSet<&str> = homes.iter().copied().collect();
     let request = format!("curl -sf -m 2 -H 'Host: example.com' {options} http://127.0.0.1/");
@@ -51,7 +51,7 @@ fn wait_answers(machines: &Machines, balancer: &str, homes: &[&str], options: &s
     });
 }
 
-/// Returns the names of the members that a machine considers alive, or `None` if it has others too.
+/// Returns the names of the members that a machine knows, or `None` unless it considers all of them alive.
 fn alive(machines: &Machines, machine: &str) -> Option<Vec<String>> {
     let view: Value = serde_json::from_str(&machines.run(machine, "scrimp members --json")?).unwrap();
     let name = |member: &Value| {

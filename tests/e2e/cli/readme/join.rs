@@ -72,7 +72,7 @@ fn invited_machines_serve_within_15_s() {
     assert!([0o600, 0o640].contains(&mode("cluster.key")));
     assert_eq!(mode("scrimp.toml"), 0o644);
 
-    // A used line gives nothing away, and a new one makes another balancer.
+    // A used invitation is rejected and reveals no secret. A new one adds another balancer.
     let used = "refuses this invitation: it was used before, by ";
     refuse(&machines, LB_2, &format!("{line} --lb"), used);
     assert!(!directory(LB_2).exists());
@@ -99,7 +99,7 @@ fn join_names_what_is_in_the_way() {
     sleep(Duration::from_secs(1));
     refuse(&machines, WEB, &format!("{expired} {app}"), "it has expired 1 min ago");
 
-    // None of these mistakes has used up the line.
+    // None of the failed attempts has used up the invitation.
     let clock = clock_one_hour_back();
     let clock: Vec<String> = clock.iter().map(|(name, value)| format!("{name}='{value}'")).collect();
     machines.start(WEB, &format!("env {} {line} {app}", clock.join(" ")));
@@ -111,7 +111,7 @@ fn join_names_what_is_in_the_way() {
     let configured = "/etc/scrimp/scrimp.toml exists, so this machine is configured already";
     refuse(&machines, WEB, &format!("{second} {app}"), configured);
 
-    // A restart of the balancer ends its invitations.
+    // A restart of the balancer invalidates its invitations.
     machines.running[0].0.kill().unwrap();
     machines.running[0].0.wait().unwrap();
     refuse(&machines, LB_2, &format!("{second} --lb"), "10.0.0.1:7377 refuses connections");
