@@ -72,10 +72,10 @@ fn machines_with_different_networks_form_one_cluster() {
     let seeds = || -> Vec<String> {
         let files = fs::read_dir(lab.cluster.path("seeds/clusters/default/seeds")).unwrap();
         let names = files.map(|file| file.unwrap().file_name().into_string().unwrap());
-        // A file with another ending is just being written.
+        // Skip files with another extension: they are still being written.
         names.filter(|name| name.ends_with(".json")).collect()
     };
-    // One seed is enough for two nodes to join.
+    // Wait for both seeds: two nodes can join as soon as one of them is written.
     eventually("both nodes have written their seeds", || seeds().len() >= 2);
     let delay = Duration::from_secs(short_or_full(5, 20));
     thread::sleep(delay.saturating_sub(lab.node("late").started.elapsed()));
@@ -120,7 +120,7 @@ fn backend_finds_the_new_address_of_the_only_balancer() {
     wait_joined(&lab, &[("lb", "10.77.0.99"), ("web", "10.77.0.2")]);
 }
 
-/// A balancer answers over both networks. The choice must not depend on which answer comes first.
+/// A balancer responds over both networks. The backend must choose the private one, whichever response comes first.
 #[test]
 #[ignore = "needs namespaces"]
 fn private_network_is_used_at_each_start() {

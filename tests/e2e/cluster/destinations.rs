@@ -28,7 +28,7 @@ fn metric_sum(node: &Node, name: &str) -> f64 {
 fn lab(hosts: &[&str]) -> Lab {
     let mut lab = Lab::new(hosts, false);
     lab.cluster.seed = lab.at(hosts[0], GOSSIP_PORT).to_string();
-    // If requests go round in a loop, this limits how much of the machine they take from other tests.
+    // Limit the file descriptors, so that a forwarding loop cannot starve other tests on the machine.
     require::program("prlimit");
     lab.cluster.under = ["prlimit", "--nofile=256"].map(str::to_owned).into();
     start_balancer(&mut lab, hosts[0]);
@@ -66,7 +66,8 @@ fn count_connections(lab: &Lab, host: &str, address: SocketAddr) -> Arc<AtomicUs
     count
 }
 
-/// Closes a listener at once. After a plain drop it may still listen in a process that another test is just starting.
+/// Closes a listener immediately. After a plain drop it may still listen in a process that another test is just
+/// forking.
 fn stop_listening(listener: TcpListener) {
     SockRef::from(&listener).shutdown(Shutdown::Both).unwrap();
     drop(listener);
@@ -80,7 +81,7 @@ fn balancers_with_each_others_listen_port_make_no_loop() {
     const PORTS: [u16; 3] = [5000, 5001, 8080];
     let mut lab = lab(&["one", "two", "client"]);
     start_balancer(&mut lab, "two");
-    // The applications do not run, so only a balancer could answer their health checks.
+    // The applications do not run, so only a balancer could respond to their health checks.
     let apps = ["--app", "db:5000/tcp", "--app", "dns:5001/udp", "--app", "web:8080,listen=8080"];
     let _backends = ["one", "two"].map(|host| {
         start_second(&lab, host, "backend", &format!("{host}-apps"), lab.at(host, SECOND_GOSSIP_PORT), &apps)
@@ -94,7 +95,7 @@ fn balancers_with_each_others_listen_port_make_no_loop() {
     let [db, dns, web] = PORTS.map(|port| lab.at("one", port));
     lab.inside("client", || {
         let socket = UdpSocket::bind("0.0.0.0:0").unwrap();
-        // 5 s are longer than two health checks of an application.
+        // Send for 5 s, which covers more than two health checks of an application.
         for _ in 0..50 {
             let _ = socket.send_to(b"round and round", dns);
             for address in [db, web] {
@@ -139,7 +140,7 @@ fn port_of_a_local_application_is_never_opened() {
         "port 9000 is not opened on the balancer's machine",
         "shop",
     ]);
-    // The local application can start.
+    // The port is still free, so the local application can start.
     let _program = lab.inside("lb", || TcpListener::bind(free).unwrap());
 }
 
@@ -226,7 +227,7 @@ fn forbidden_destinations_are_never_connected_to() {
         }
     });
     let after = counts.each_ref().map(|count| count.load(Ordering::SeqCst));
-    // The backends' own health checks connect every 2 s.
+    // Allow a few connections: the backends' own health checks connect every 2 s.
     assert!(after.iter().zip(before).all(|(after, before)| after - before < 10), "{before:?} {after:?} connections");
     // Wait for the nginx configuration that was made from all offers.
     let text = eventually_within(

@@ -25,11 +25,11 @@ const BACK_MAX: Duration = Duration::from_secs(3);
 /// Goal: after this time, nodes that can reach each other again list the same members.
 const ONE_VIEW_MAX: Duration = Duration::from_secs(20);
 
-/// Measured times may exceed their limits by this, because a check can be late when all processors are busy.
+/// Measured times may exceed their limits by this much, because a check can be late when all CPUs are busy.
 const TOLERANCE: Duration = Duration::from_millis(100);
-/// Time after which an expected event counts as never.
+/// Timeout after which an expected event counts as missing.
 const NEVER: Duration = Duration::from_secs(30);
-/// The least number of requests that each target of a [`Load`] must answer.
+/// The minimum number of requests that each target of a [`Load`] must serve.
 const ANSWERS_MIN: u32 = 51;
 
 /// Returns the interval of checks whether a condition still holds.
@@ -54,7 +54,7 @@ fn is_down(member: &MemberView) -> bool {
 // === what the nodes report ===
 
 /// Returns the hosts that a balancer has in rotation for an application, sorted. A host that is listed twice appears
-/// twice. `None` if the balancer does not answer.
+/// twice. `None` if the balancer does not respond.
 fn rotation(lab: &Lab, lb: &str, app: &str) -> Option<Vec<String>> {
     let view = lab.node(lb).json("/v1/apps");
     let entries = view["apps"].as_array()?.iter().filter(|entry| entry["name"] == app);
@@ -143,7 +143,8 @@ impl Findings {
         }
     }
 
-    /// Promises a limit for a measured time. Records a violation on `None`: the event never came.
+    /// Checks a measured time against its promised limit. Records a violation if `took` is `None`: the event never
+    /// came.
     fn expect_within(&mut self, what: &str, took: Option<Duration>, limit: Duration) {
         match took {
             Some(took) => promise::time(what, took, limit + TOLERANCE),
@@ -174,8 +175,8 @@ fn observe(window: Duration, interval: Duration, mut check: impl FnMut(Duration)
     }
 }
 
-/// Calls `check` like [`observe`] for 8 s after a pause, or 4 s in the short size. Goes on until `check` returns that
-/// the paused node is back, at most until [`NEVER`].
+/// Calls `check` like [`observe`] for 8 s after a pause, or 4 s in a short run. Then continues until `check` returns
+/// that the paused node is back, at most until [`NEVER`].
 fn observe_return(mut check: impl FnMut(Duration) -> bool) {
     let (began, window) = (Instant::now(), Duration::from_secs(short_or_full(4, 8)));
     let mut is_back = false;
@@ -258,7 +259,7 @@ impl Load {
     }
 }
 
-/// Sends requests until `stop` is set, and then until `share` of them are answered or one has failed.
+/// Sends requests until `stop` is set, and then until `share` of them have been served or one has failed.
 fn ask_until(stop: &AtomicBool, name: String, target: SocketAddr, share: u32) -> Tally {
     let pause = Duration::from_millis(short_or_full(150, 50));
     let mut tally = Tally { name, ..Tally::default() };
@@ -389,7 +390,7 @@ fn gossip_loss_of_30_percent_removes_no_node() {
     });
     for host in &all {
         let lost = lab.filtered(host);
-        // The least number is 500 in 180 s.
+        // Make sure that the filter has worked: expect at least 500 dropped datagrams per 180 s.
         found.expect(lost > 500 * seconds / 180, format!("too few datagrams were dropped at {host}"), || {
             format!("{lost} datagrams")
         });
@@ -439,7 +440,7 @@ fn identities(lab: &Lab, host: &str) -> Vec<(String, String, String)> {
     all
 }
 
-/// Prints the processor time that idle balancers and backends use.
+/// Prints the CPU time that idle balancers and backends use.
 fn print_idle_cpu(lab: &Lab, hosts: &[&str]) {
     const WINDOW: Duration = Duration::from_secs(30);
     let used = || -> Vec<u64> { hosts.iter().map(|host| cpu_ms(lab.node(host).child.id())).collect() };
@@ -454,7 +455,7 @@ fn print_idle_cpu(lab: &Lab, hosts: &[&str]) {
     }
 }
 
-/// Returns the processor time of a process in ms, in steps of 10 ms.
+/// Returns the CPU time of a process in ms, in steps of 10 ms.
 fn cpu_ms(pid: u32) -> u64 {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap();
     // The second field is the program's name in parentheses, which may contain spaces.
@@ -472,7 +473,7 @@ fn pause_backend(lab: &Lab, webs: &[String], pause: Duration) {
     let mut found = Findings::new();
     let load = load_on_both(lab, 2);
     lab.node(paused).signal(Signal::STOP);
-    // Only the scrimp process is paused. Its application still answers and may stay in use.
+    // Only the scrimp process is paused. Its application still responds and may stay in use.
     let mut missed = BALANCERS.map(|_| None);
     observe(pause, timed_sample(), |at| {
         for (lb, missed) in BALANCERS.iter().zip(&mut missed) {
@@ -493,7 +494,7 @@ fn pause_backend(lab: &Lab, webs: &[String], pause: Duration) {
         for (lb, back) in BALANCERS.iter().zip(&mut back) {
             expect_in_use(lab, &mut found, lb, "web", &rest);
             let members = lab.members(lb);
-            // A suspicion from the pause may still be on its way. It takes no backend out of use.
+            // Tolerate a suspicion from the pause that arrives late. It takes no backend out of use.
             let is_well = |seen: &MemberView| seen.state == "alive" || back.is_some() && seen.is_active();
             let is_alive = members.iter().any(|seen| seen.name == paused && is_well(seen) && seen.reach == "answers");
             let is_back = is_alive && is_in_rotation(lab, lb, "web", paused) == Some(true);
@@ -688,7 +689,7 @@ fn restart(lab: &mut Lab, found: &mut Findings, host: &str, how: Restart, what: 
                 None => {}
             }
         }
-        // Watch for some more time whether it stays.
+        // Keep watching for a while, to check that the backend stays in rotation.
         if end.is_none() && back.iter().all(Option::is_some) {
             end = Some(Instant::now() + BACK_MAX);
         }
@@ -699,7 +700,7 @@ fn restart(lab: &mut Lab, found: &mut Findings, host: &str, how: Restart, what: 
     }
 }
 
-/// Returns a node's id, which is new after each start. Empty while the node does not answer.
+/// Returns a node's id, which is new after each start. Empty while the node does not respond.
 fn own_id(lab: &Lab, host: &str) -> String {
     lab.node(host).json("/v1/status")["node"]["id"].as_str().unwrap_or_default().to_owned()
 }

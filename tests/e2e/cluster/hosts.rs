@@ -12,9 +12,9 @@ use support::hosts::{APP_PORT, GOSSIP_PORT, Lab, MemberView};
 use support::node::{http_get, run};
 use support::{eventually, eventually_within, node, promise, short_or_full};
 
-/// Time in which the status of a node names a mistake, and in which it drops a mistake that was mended.
+/// Time within which the status of a node reports a mistake, and within which it clears one that was fixed.
 const NAMED_WITHIN: Duration = Duration::from_secs(10);
-/// Pause between the requests of a client that asks all the time.
+/// Delay between the requests of a client that sends continuously.
 const ASK_PAUSE: Duration = Duration::from_millis(10);
 
 /// Waits until the node on `host` has a problem with all `fragments`, and promises [`NAMED_WITHIN`] for that.
@@ -38,14 +38,14 @@ fn wait_members(lab: &Lab, host: &str, what: &str, condition: impl Fn(&[MemberVi
     eventually_within(Duration::from_secs(30), what, context, || condition(&lab.members(host)).then_some(()));
 }
 
-/// Sends a request from the client's host. Returns the name of the host that answered, or `None` without an answer.
+/// Sends a request from the client's host. Returns the name of the host that served it, or `None` without a response.
 fn ask(lab: &Lab) -> Option<String> {
     let lb = lab.at("lb", 80);
     let (status, text) = lab.inside("client", || http_get(lb, "localhost", "/")).ok()?;
     (status == 200).then(|| text.rsplit(' ').next().unwrap_or_default().trim().to_owned())
 }
 
-/// Sends `count` requests. Checks that `host` answers each, and that the balancer tries no other backend before it.
+/// Sends `count` requests. Checks that `host` serves each, and that the balancer tries no other backend first.
 #[track_caller]
 fn assert_only_tried(lab: &Lab, host: &str, count: usize) {
     let retries = || lab.node("lb").metric("scrimp_retries_total").unwrap();
@@ -81,7 +81,7 @@ fn unplugged_host_fails_no_request(is_ipv6: bool) {
         });
     }
     wait_answers(&lab, &["web1", "web2"]);
-    // Unplug one host. Connects to it get no answer, but no request fails.
+    // Unplug one host. Connection attempts to it get no reply, but no request fails.
     lab.plug("web1", "down");
     let pulled = Instant::now();
     while pulled.elapsed() < Duration::from_secs(4) {
@@ -159,7 +159,7 @@ fn silent_connections_do_not_hide_a_large_offer() {
     crowd.join().unwrap();
 }
 
-/// Sends `POST /v1/reload` to the node on `host` and returns the answer.
+/// Sends `POST /v1/reload` to the node on `host` and returns the response.
 fn reload(lab: &Lab, host: &str) -> String {
     let admin = format!("unix:{}", lab.node(host).socket.display());
     let (status, answer) = run(&["reload", "--admin", &admin]);
@@ -196,7 +196,7 @@ fn refused_offer_is_named_at_the_backend() {
     eventually("the log says that the problem has ended", || lab.node("web").log().contains("resolved: balancer lb"));
 }
 
-/// The problem of a node that others cannot reach over UDP, and of those others.
+/// Part of the hint that both sides show when a node cannot be reached over UDP.
 const ALLOW_UDP: &str = "allow UDP port 7377 in both directions between the";
 
 #[test]
@@ -257,7 +257,7 @@ fn clock_that_is_off_by_an_hour_is_named() {
     lab.cluster.env = clock;
     lab.start_backend("web", &["web"], &[]);
     wait_named(&lab, "web", &["the clock of this machine is 60 min behind that of lb", "timedatectl set-ntp true"]);
-    // The node works all the same.
+    // The node works despite its wrong clock.
     lab.node("lb").wait_ready_backends("web", 1);
     lab.node("lb2").wait_ready_backends("web", 1);
 }

@@ -141,7 +141,7 @@ fn key_change_node_by_node_fails_no_request() {
         "{text}"
     );
 
-    // This lasts longer than the gossip needs to detect a lost node. The late node is still a member.
+    // Wait for longer than the gossip needs to detect a lost node. The late node must still be a member.
     let received = || late.metric("scrimp_gossip_datagrams_total{direction=\"received\"}").unwrap();
     let before = received();
     eventually_within(Duration::from_secs(60), "the late node receives 100 datagrams", String::new, || {
@@ -280,7 +280,7 @@ fn flood_of_invalid_datagrams_changes_nothing() {
     let resident = lb.resident_kib();
     // An envelope identifies its key by one byte, which can be the same for two keys.
     let of_stranger = if stranger[0][1] == ours[0][1] { "unauthenticated" } else { "unknown-key" };
-    // A recorded counter is recognized as a replay before the envelope is opened.
+    // A damaged datagram can also be dropped as a replay, because its counter is checked before it is decrypted.
     let damaged = "malformed unknown-key unauthenticated replayed";
     let floods = [
         (Kind::Replayed, count, &stranger, "replayed"),
@@ -301,7 +301,7 @@ fn flood_of_invalid_datagrams_changes_nothing() {
     promise::at_most("growth of memory in a flood of gossip", grown as f64, 2048.0, "KiB");
     assert_eq!(crate::steady_members(&lb), members);
     assert_eq!((web.alive(), dropped(&web, "replayed")), (vec!["lb".to_owned(), "web".to_owned()], own));
-    // The warning about another key comes once a minute.
+    // Allow one log line per minute for the warning about another key.
     let warnings = 1 + began.elapsed().as_secs() as usize / 60;
     assert!(lb.log().lines().count() <= lines + warnings, "{}", lb.log());
 }

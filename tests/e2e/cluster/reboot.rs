@@ -9,7 +9,7 @@ use support::hosts::Lab;
 use support::node::{Cluster, Node, http_get};
 use support::{BlackHole, Origin, closed_address, eventually, free_port, promise, require};
 
-/// Promised time from the last boot to the first answer of the site.
+/// Promised time from the last boot to the first response of the site.
 const BACK_WITHIN: Duration = Duration::from_secs(5);
 /// The nodes that outlive the first balancer.
 const SURVIVORS: [&str; 3] = ["a", "b", "lb-2"];
@@ -28,7 +28,7 @@ impl Survivors {
         Self { listen: cluster.listen(), cluster, origin: Origin::named("shop"), ports: SURVIVORS.map(|_| free_port()) }
     }
 
-    /// Forms the cluster through a first balancer, which is its only seed. Then turns that off for good.
+    /// Forms the cluster through a first balancer, which is its only seed. Then stops that balancer permanently.
     fn form(&mut self) -> [Node; 3] {
         let first = format!("127.0.0.1:{}", free_port());
         self.cluster.seed.clone_from(&first);
@@ -52,7 +52,7 @@ impl Survivors {
         self.cluster.start("backend", name, "", &["--bind", &bind, "--app", &app])
     }
 
-    /// Boots the nodes, each after the one before is ready. Waits until the site answers and has both backends.
+    /// Boots the nodes, each after the previous one is ready. Waits until the site responds and has both backends.
     fn boot_all(&self, order: [&str; 3]) -> [Node; 3] {
         let nodes = order.map(|name| {
             let node = self.boot(name);
@@ -134,7 +134,7 @@ fn orderly_shutdown_and_lonely_reboots_lose_no_address() {
         node.wait_ready();
         node.end();
     }
-    // Damaged lines do not hide the others.
+    // Damage some lines in the files of saved members. The intact lines must still be used.
     for entry in fs::read_dir(site.cluster.directory.path()).unwrap().flatten() {
         if entry.file_name().to_string_lossy().ends_with(".members") {
             let text = fs::read(entry.path()).unwrap();

@@ -79,7 +79,7 @@ fn render_prints_the_written_file_for_random_settings() {
         }
         let written = || fs::read_to_string(target(template)).unwrap_or_default();
         let context = || format!("written:\n{}\nprinted:\n{}\n{}", written(), output(lb, &["render"]), lb.log());
-        // The file follows the routes with a delay.
+        // Poll, because the file follows the routes with a delay.
         poll_slowly(PATIENCE, "render prints the file, from the node and from a saved roster", context, || {
             let file = Some(written()).filter(|file| lines.iter().all(|line| file.contains(line)))?;
             fs::write(&roster, output(lb, &["apps", "--json"])).unwrap();
@@ -147,7 +147,7 @@ fn applications_that_are_down_cost_little() {
     let app = |number| format!("[[app]]\nname = 'app-{number}'\nport = {port}\ndomains = ['{number}.example']\n");
     let backend = cluster.start("backend", "web", &(0..180).map(app).collect::<String>(), &[]);
     backend.wait_problem(&["is not ready", "connection refused"]);
-    // The probes are most frequent in the first 10 s.
+    // Measure the first 10 s, in which the probes are most frequent.
     std::thread::sleep(Duration::from_secs(10).saturating_sub(backend.started.elapsed()));
     support::promise::time(
         "processor time for 180 closed applications in 10 s",

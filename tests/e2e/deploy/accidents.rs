@@ -37,7 +37,7 @@ fn check_node_without_log(cluster: &mut Cluster, lb: &Node, reason: &str) {
     lb.wait_ready();
     let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
     let mut datagram = [7; 100];
-    // The second byte names a cluster key, and must not name the node's own by chance.
+    // The second byte identifies a cluster key. Make sure that it does not match the node's key by chance.
     datagram[..2].copy_from_slice(&[0x58, !cluster.cluster_key().id().0[0]]);
     socket.send_to(&datagram, lb.gossip_address()).unwrap();
     eventually("the datagram is dropped", || {
@@ -90,7 +90,7 @@ fn hanging_log_reader_blocks_nothing() {
     assert!(lb.end().success());
 }
 
-/// This happens in `scrimp status 2>&1 | head -1`.
+/// The output closes early in a command such as `scrimp status 2>&1 | head -1`.
 #[test]
 fn closed_output_causes_no_panic() {
     let closed = || {
@@ -118,7 +118,7 @@ fn panicking_cluster(text: &str) -> Cluster {
     // Only a debug build reads this variable, and the program under test may be the release build.
     cluster.program = env!("CARGO_BIN_EXE_scrimp").into();
     cluster.env.push(("SCRIMP_TEST_PANIC".to_owned(), text.to_owned()));
-    // A backtrace costs more processor time than the rest of such a test.
+    // Turn off backtraces: one costs more CPU time than the rest of such a test.
     cluster.env.push(("RUST_BACKTRACE".to_owned(), "0".to_owned()));
     cluster
 }
@@ -279,12 +279,12 @@ fn deployed(name: &str) -> String {
     fs::read_to_string(repository(directory).join(name)).unwrap()
 }
 
-/// Returns the value of a directive in a unit, or an empty text if it is missing.
+/// Returns the value of a directive in a unit, or an empty string if it is missing.
 fn directive<'a>(unit: &'a str, name: &str) -> &'a str {
     unit.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix('=')).unwrap_or_default()
 }
 
-/// Returns the commands in the head of a unit, one per line.
+/// Returns the setup commands in the header comment of a unit, one per line.
 fn steps(unit: &str) -> String {
     let text = deployed(unit);
     let steps = text.lines().skip_while(|line| !line.ends_with("with these commands:")).skip(1);
@@ -411,7 +411,7 @@ stat --format '%a %U %G' /etc/scrimp/cluster.key
     assert!(text.contains("640 root scrimp\n"), "{text}");
 }
 
-/// Builds the packages of a release from a small program that starts `/srv/scrimp`. To pack the real one takes minutes.
+/// Builds the packages of a release around a stub that starts `/srv/scrimp`. Packaging the real binary takes minutes.
 fn build_packages(directory: &Path, mask: &str) -> PathBuf {
     let (program, out) = (directory.join("program"), directory.join(mask));
     let text = r#"#!/bin/sh
@@ -512,7 +512,7 @@ impl Machine {
         let mut words = words.split(' ').map(|word| if word == "/usr/bin/scrimp" { "/run/bin/scrimp" } else { word });
         let mut command = Command::new(words.next().unwrap());
         command.args(words).current_dir("/").env_clear().env("PATH", std::env::var_os("PATH").unwrap());
-        // These could be in /etc/default/scrimp.
+        // On a real machine, these variables could be set in /etc/default/scrimp.
         command.env("SCRIMP_SEED", "file:///run/seeds").env("AWS_EC2_METADATA_DISABLED", "true");
         command
     }
@@ -530,7 +530,7 @@ impl Machine {
         assert!(child.wait().unwrap().success());
     }
 
-    /// Installs a unit, and runs the commands in its head that prepare the machine.
+    /// Installs a unit, and runs the setup commands in its header comment.
     fn install(&self, unit: &str) {
         assert!(self.command("mkdir -p /etc/systemd/system").status().unwrap().success());
         self.write(&format!("/etc/systemd/system/{unit}"), &deployed(unit));
@@ -555,14 +555,14 @@ impl Machine {
         Service(Running(self.command(&user).env("STATE_DIRECTORY", state).spawn().unwrap()))
     }
 
-    /// Runs `scrimp` as a user without rights, which belongs to these groups.
+    /// Runs `scrimp` as an unprivileged user that belongs to these groups.
     fn scrimp_as_user(&self, groups: &str, words: &str) -> (i32, String) {
         let user = format!("setpriv --reuid=65534 --regid=65534 {groups} /usr/bin/scrimp {words}");
         let Output { status, stdout, stderr } = self.command(&user).output().unwrap();
         (status.code().unwrap_or(-1), String::from_utf8([stdout, stderr].concat()).unwrap())
     }
 
-    /// Runs `scrimp` until it gets an answer that contains all `fragments`, with or without problems. Returns the output.
+    /// Runs `scrimp` until its output contains all `fragments`, whether or not it reports problems. Returns the output.
     fn wait_for_output(&self, words: &str, fragments: &[&str]) -> String {
         let context = || self.scrimp(words).1;
         eventually_within(PATIENCE, &format!("scrimp {words}: {fragments:?}"), context, || {
@@ -633,7 +633,8 @@ fn packaged_balancer_and_backend_share_a_machine() {
     backend.stop();
 }
 
-/// `scrimp check`, run by root, names the files that the service's user cannot read, with commands that help.
+/// Checks that `scrimp check`, run by root, lists the files that the service's user cannot read, with commands that fix
+/// it.
 fn check_closed_files(machine: &Machine) {
     let (code, text) = machine.scrimp("check");
     assert!(code == 0 && text.contains("valid for a balancer and a backend, both"), "{text}");
@@ -689,7 +690,7 @@ fn check_reload_command(machine: &Machine) {
     assert!(reload("scrimp-lb.service").0);
 }
 
-/// Directives that can break the user's program.
+/// Hardening directives of systemd that can break the user's program.
 const HARD: [&str; 12] = [
     "MemoryDenyWriteExecute",
     "ProtectSystem",
@@ -713,7 +714,7 @@ fn backend_unit_does_not_restrict_the_program() {
         assert_eq!(directive(&backend, name), "", "{name}");
         assert!(lb.contains(&format!("\n{name}=")) && hard.contains(&format!("\n{name}=")), "{name}");
     }
-    // Otherwise systemd would stop the program before the balancers know that it drains.
+    // With the default `KillMode`, systemd would stop the program before the balancers know that it drains.
     assert_eq!(directive(&backend, "KillMode"), "mixed");
     // A Go program exits with 2 after a panic, and must be restarted.
     assert_eq!(directive(&backend, "RestartPreventExitStatus"), "78");
@@ -727,7 +728,7 @@ fn packaged_backend_can_run_node() {
     let lb = cluster.balancer("lb", "");
     if directive(&deployed("scrimp-backend.service"), "MemoryDenyWriteExecute") == "yes" {
         require::program("python3");
-        // The directive calls prctl with PR_SET_MDWE (65).
+        // Imitate the directive, which calls prctl with PR_SET_MDWE (65).
         let deny =
             "import ctypes, os, sys; ctypes.CDLL(None).prctl(65, 1, 0, 0, 0); os.execv(sys.argv[1], sys.argv[1:])";
         cluster.under = ["python3", "-c", deny].map(str::to_owned).into();
@@ -738,6 +739,6 @@ fn packaged_backend_can_run_node() {
     let mut backend = cluster.start("backend", "a", "", &["--app", &app, "--", "node", "-e", &server]);
     lb.wait_ready_backends("web", 1);
     assert_eq!(node::http_get(listen, "x", "/").unwrap(), (200, "node".to_owned()));
-    // Ends the application too.
+    // Stopping the backend stops its application too.
     backend.end();
 }

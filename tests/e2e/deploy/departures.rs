@@ -32,7 +32,7 @@ impl BalancerPair {
         Self::with_settings(via, "")
     }
 
-    /// Starts balancers that hold requests for 15 s, which is enough for a restart on a busy machine. There, the
+    /// Starts balancers that hold requests for 15 s. That is enough for a restart on a busy machine, where the
     /// handshakes for a burst of clients also take seconds.
     fn with_long_hold(via: Via) -> Self {
         Self::with_settings(via, "hold = '15s'\ntimeouts.connect = '10s'")
@@ -50,7 +50,7 @@ impl BalancerPair {
         Self { balancers, listen: [first, second], via, cluster }
     }
 
-    /// Starts a backend with an application that runs beside it.
+    /// Starts a backend, and its application as a separate process.
     fn backend(&self, name: &'static str) -> Backend<'_> {
         self.start(name, false)
     }
@@ -106,7 +106,7 @@ impl Backend<'_> {
         }
     }
 
-    /// Starts the node, and its application if that was ended.
+    /// Starts the node, and its application if that was stopped.
     fn start(&mut self) {
         if !self.has_command && !self.application.runs() {
             self.application.start();
@@ -123,7 +123,7 @@ impl Backend<'_> {
         self.node.wait_ready().expect("undrain", 0, &[]);
     }
 
-    /// Stops the node, which drains first, and then stops the application if it has started that.
+    /// Stops the node. It drains first, and then stops the application if it has started the application itself.
     fn end_node(&mut self) {
         self.node.end();
     }
@@ -151,7 +151,7 @@ impl Backend<'_> {
     }
 }
 
-/// Answers each HTTP/2 request with REFUSED_STREAM.
+/// Rejects each HTTP/2 request with REFUSED_STREAM.
 fn refuse_all(mut stream: TcpStream) {
     let _ = stream.read_exact(&mut [0; 24]);
     let mut head = [0; 9];
@@ -269,7 +269,8 @@ fn check_kills(site: &BalancerPair) {
         let killed = Instant::now();
         thread::sleep(pause);
         if site.via == Via::Tunnel {
-            // The node passes the end of idle connections on. Until it has run, a balancer may send a POST on one.
+            // In the tunnel, a balancer learns that an idle connection has closed only once the node has relayed that.
+            // Until then it may send a POST on it, so the kill counts as lasting through the sleep.
             kills.push(Kill(began, Instant::now()));
         } else if kills_application {
             kills.push(Kill(began, killed));
@@ -301,7 +302,7 @@ fn check_failures(account: &Account, kills: &[Kill]) {
 /// How long the only backend is away.
 const AWAY: Duration = Duration::from_secs(1);
 
-/// Sends requests to the site's only backend while it is away for [`AWAY`]. All must be answered.
+/// Sends requests to the site's only backend while it is away for [`AWAY`]. All must succeed.
 fn leave_alone<'a>(mut backend: Backend<'a>, load: Load, end: fn(&mut Backend<'a>), start: fn(&mut Backend<'a>)) {
     let traffic = Traffic::start(&backend.site.listen, load);
     traffic.wait_for(50);
@@ -326,7 +327,7 @@ fn restart_of_the_only_application_fails_no_request_in_the_tunnel() {
 }
 
 fn restart_only_application(via: Via) {
-    // The application is killed, so that an open POST would fail.
+    // Send no POSTs: the application is killed, so an open POST would fail.
     let load = Load { has_posts: false, slow_every: 0, ..Load::light() };
     let end = |backend: &mut Backend<'_>| backend.application.end(Signal::KILL);
     leave_alone(BalancerPair::with_long_hold(via).backend("b1"), load, end, |backend| backend.application.start());

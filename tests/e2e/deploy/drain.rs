@@ -40,7 +40,7 @@ impl Machine {
         let (name, state) = (name.to_owned(), Arc::<State>::default());
         let shared = Arc::clone(&state);
         let origin = Origin::http(move |request| {
-            // Slow requests cause page checks, which are no visitors.
+            // Slow requests trigger page checks. Do not count those as requests of visitors.
             if request.field("user-agent") == Some("scrimp-smoke-test") {
                 return Some(support::ok(""));
             }
@@ -58,7 +58,7 @@ impl Machine {
         Self { origin, state }
     }
 
-    /// Makes slow requests wait, or ends them.
+    /// Makes slow requests wait, or lets them complete.
     fn hold(&self, is_held: bool) {
         *self.state.is_held.lock().unwrap() = is_held;
         self.state.released.notify_all();
@@ -78,7 +78,7 @@ impl Machine {
         };
         let mut clients = Vec::new();
         while clients.len() < count {
-            // The application's queue of new connections has room for 128.
+            // Connect in batches, because the application's accept queue has room for only 128 connections.
             let next = count.min(clients.len() + 100);
             clients.extend((clients.len()..next).map(|_| begin()));
             eventually("all requests are open", || self.state.open.load(Ordering::SeqCst) == next);
@@ -119,7 +119,7 @@ fn wait_drain_fails_with(node: &Node, reason: &str) {
 /// Drains a machine that has 0, 1 and many requests open, and kills it as soon as the command returns. Other clients send
 /// requests all the time. Prints when the command returned.
 fn drain_and_kill(mode: &str, via: Via, cluster: &Cluster, lb: &Node, listen: SocketAddr) {
-    // 1,000 requests need 2,000 descriptors here.
+    // 1,000 requests need 2,000 file descriptors in this process.
     require::descriptors(2200);
     let (a, b) = (Machine::new("a"), Machine::new("b"));
     let spec = |name: &str, machine: &Machine| format!("{name}:{},listen={}", machine.origin.port(), listen.port());
@@ -142,7 +142,7 @@ fn drain_and_kill(mode: &str, via: Via, cluster: &Cluster, lb: &Node, listen: So
     thread::scope(|scope| {
         let clients = [0, 1].map(|_| scope.spawn(ask_all));
         let end = End(&is_over);
-        // In the tunnel, each request needs a handshake, which is slow in a debug build.
+        // Send fewer requests through the tunnel: each needs a TLS handshake, which is slow in a debug build.
         for count in [0, 1, if via == Via::Tunnel { 20 } else { 1000 }] {
             a.kill(false);
             a.hold(true);
@@ -164,7 +164,7 @@ fn drain_and_kill(mode: &str, via: Via, cluster: &Cluster, lb: &Node, listen: So
     });
 }
 
-/// Ends the clients on drop, also if the test fails.
+/// Stops the clients on drop, even if the test fails.
 struct End<'a>(&'a AtomicBool);
 
 impl Drop for End<'_> {
@@ -173,8 +173,8 @@ impl Drop for End<'_> {
     }
 }
 
-/// Runs `scrimp drain`, ends the slow requests meanwhile, and kills the machine when the command returns. Returns the
-/// outcome of the command.
+/// Runs `scrimp drain`, lets the slow requests complete meanwhile, and kills the machine when the command returns.
+/// Returns the outcome of the command.
 fn drain(what: &str, node: &Node, machine: &Machine, lb: &Node) -> (Option<i32>, String) {
     let is_idle = machine.state.open.load(Ordering::SeqCst) == 0;
     let began = Instant::now();
@@ -221,7 +221,7 @@ fn drain_behind_proxy(via: Via) {
 /// Starts a balancer that writes `target`.
 fn generating(cluster: &Cluster, config: &scrimp_generate::Config, template: &str, via: Via) -> Node {
     if via == Via::Tunnel {
-        // All balancers take their aliases from the same loopback addresses.
+        // Use the sandbox, because the balancers of all tests take their aliases from the same loopback addresses.
         require::sandbox();
     }
     cluster.start("lb", "lb", &format!("[lb]\n{}", support::site::generate_mode(template, config, via.setting())), &[])
@@ -267,7 +267,8 @@ fn drain_behind_haproxy(via: Via) {
     drain_and_kill("HAProxy", via, &cluster, &lb, SocketAddr::from(([127, 0, 0, 1], cluster.listen().port())));
 }
 
-/// A drain steps back if a request stays open. It must not take a slow reload for such a request.
+/// A drain puts the last backend back into use while a request stays open. It must not mistake a slow reload of nginx
+/// for such a request.
 #[test]
 #[ignore = "needs nginx"]
 fn last_backend_is_drained_although_each_reload_is_slow() {
@@ -386,7 +387,8 @@ fn balancers_serve_an_application_of_a_balancers_machine() {
     await_nodes(&["lb draining"]);
     assert_eq!(command(&lb, &["undrain"]).0, Some(0));
     await_nodes(&["lb ready"]);
-    // A backend on the same machine has the same file, perhaps. The balancer leaves the application to it.
+    // A backend on the same machine may read the same configuration, and offer the same application. The balancer then
+    // leaves the application to that backend.
     let mut backend = cluster.backend("b", &[&format!("web:{port},listen={},health=/", listen.port())]);
     await_nodes(&["b ready"]);
     assert!(backend.end().success());
@@ -411,7 +413,7 @@ fn balancers_share_the_connections_that_a_backend_allows() {
         node.wait_ready_backends("web", 1);
     }
     a.hold(true);
-    // Each of both balancers may have two.
+    // Each of the two balancers may open two connections.
     let mut slow = a.begin_slow(listen, "x", 2);
     let mut waiting = TcpStream::connect(listen).unwrap();
     waiting.set_read_timeout(Some(PATIENCE)).unwrap();
@@ -484,7 +486,7 @@ fn drain_with_command(via: Via) {
     let address = format!("127.0.0.1:{port}");
     let start = || Running(node::scrimp().args(["demo-app", "--listen", &address, "--name", "a"]).spawn().unwrap());
     let mut app = start();
-    // Between two health checks, the restart goes unnoticed.
+    // The application restarts between two regular health checks, which therefore miss the restart.
     let node = cluster.backend("a", &[&format!("web:{port},listen={}", listen.port())]);
     lb.wait_ready_via("web", 1, via);
     let kill = format!("kill {0}; while kill -0 {0}; do sleep 0.01; done; exit 7", app.0.id());

@@ -1,4 +1,4 @@
-//! Deploys: a drain ends connections without an end of their own, waits for all others, and loses no request.
+//! Deploys: a drain closes connections that never finish by themselves, waits for all others, and loses no request.
 
 mod connections;
 mod departures;
@@ -66,8 +66,8 @@ fn wait_draining(lb: &Node) {
     lb.wait_json("/v1/apps", "a backend drains", |apps| apps.to_string().contains(r#""state":"draining""#));
 }
 
-/// An application that accepts each upgrade. `/events` is an event stream, `/slow` waits for [`StreamingApp::release`], and so does
-/// the second half of `/download`. Other paths answer with the application's name.
+/// An application that accepts each upgrade. `/events` is an event stream. `/slow` and the second half of `/download`
+/// wait for [`StreamingApp::release`]. Other paths respond with the application's name.
 struct StreamingApp {
     origin: Origin,
     is_released: Arc<AtomicBool>,
@@ -143,7 +143,7 @@ impl StreamingApp {
     }
 }
 
-/// A client that sends one request after the other, and keeps the answers.
+/// A client that sends one request after the other, and records the responses.
 struct Visitor {
     answers: Arc<Mutex<Vec<String>>>,
     thread: thread::JoinHandle<()>,
@@ -167,7 +167,7 @@ impl Visitor {
         Self { answers, thread, is_over }
     }
 
-    /// Waits for `count` more answers, and returns them.
+    /// Waits for `count` more responses, and returns them.
     fn next(&self, count: usize) -> Vec<String> {
         let before = self.answers.lock().unwrap().len();
         let more = || Some(self.answers.lock().unwrap().get(before..before + count)?.to_vec());

@@ -1,4 +1,4 @@
-//! Notices that a machine stops, from servers that answer like the metadata services of the clouds.
+//! Termination notices, from servers that imitate the metadata services of the clouds.
 
 use std::net::TcpStream;
 use std::time::{Duration, Instant, SystemTime};
@@ -18,7 +18,7 @@ const NAME: &str = "/metadata/instance/compute/name";
 const EVENTS: &str = "/metadata/scheduledevents";
 const NO_EVENTS: &str = r#"{"DocumentIncarnation": 1, "Events": []}"#;
 
-/// Makes a cluster whose nodes may ask metadata services.
+/// Makes a cluster whose nodes may query metadata services.
 fn cluster() -> Cluster {
     let mut cluster = Cluster::new();
     cluster.env = may_ask();
@@ -57,7 +57,7 @@ fn wait_seen(balancers: &[&Node], name: &str, state: &str, weight: u64) -> Durat
     start.elapsed()
 }
 
-/// Formats a time as AWS does.
+/// Returns the time `seconds` from now, formatted as AWS does.
 fn in_seconds(seconds: u64) -> String {
     scrimp_sys::time::Time::from(SystemTime::now() + Duration::from_secs(seconds)).to_string()
 }
@@ -79,7 +79,7 @@ fn notice_of_each_cloud_drains_until_it_is_withdrawn() {
     let balancers = balancers.each_ref();
     let start = |name: &str, settings: &str| backend(&cluster, name, settings, &app);
     let _other = start("other", "");
-    // The nodes find out which cloud they ask.
+    // The nodes get only the endpoint, and detect which cloud it belongs to.
     let ask =
         |name: &str, metadata: &Metadata| start(name, &format!("notices-endpoint = \"http://{}\"", metadata.address));
     let (aws, gcp, azure) = (ask("aws", &amazon), ask("gcp", &google), ask("azure", &microsoft));
@@ -135,7 +135,7 @@ fn notice_and_manual_drain_do_not_undo_each_other() {
     let app = web(&cluster, &origin);
     let file = cluster.path("notice");
     let lb = cluster.balancer("lb", "");
-    // With a common address, the balancer would go on sending requests there.
+    // Give the other backend its own origin. With a shared address, the balancer would keep sending requests there.
     let app_of_other = app.replace(&origin.port().to_string(), &other.port().to_string());
     let _other = backend(&cluster, "other", "", &app_of_other);
     let node = backend(&cluster, "web", &format!("notices = \"file:{}\"", file.display()), &app);
@@ -220,7 +220,7 @@ fn balancer_with_a_notice_is_not_ready_and_no_seed() {
     eventually("the balancer is back", || is_ready(&leaving) && seeds() == 1);
 }
 
-/// Returns the names of all files in a directory and its subfolders.
+/// Returns the names of all files in a directory and its subdirectories.
 fn walk(directory: &std::path::Path) -> Vec<String> {
     let entries = fs::read_dir(directory).into_iter().flatten().flatten();
     let names = entries.flat_map(|entry| match entry.path() {
@@ -230,7 +230,7 @@ fn walk(directory: &std::path::Path) -> Vec<String> {
     names.collect()
 }
 
-/// Returns a command that starts a program on a machine whose firmware names this vendor.
+/// Returns a command that starts a program on a machine whose firmware reports this vendor.
 fn machine_of(vendor: &str) -> Vec<String> {
     require::program("unshare");
     require::program("mount");
@@ -249,7 +249,7 @@ fn only_a_machine_of_a_cloud_asks_the_metadata_service() {
     ["lb", "home", "ec2"].iter().for_each(|host| lab.ip(host, &format!("route add {SERVICE}/32 dev eth0\n")));
     let [lb, home] = ["lb", "home"].map(|host| lab.address(host));
     lab.filter("cloud", &[format!("ip saddr {{ {lb}, {home} }} counter")]);
-    // An old service, which knows no tokens.
+    // Imitate an old metadata service without session tokens.
     let metadata = lab.inside("cloud", || Metadata::start((SERVICE, 80), false));
     lab.cluster.under = machine_of("QEMU");
     lab.start("lb", "lb", &[]);

@@ -18,7 +18,7 @@ use crate::program_site::ProgramSite;
 
 /// The default of `lb.hold`: how long a balancer holds a request for which it has no backend.
 const HOLD: Duration = Duration::from_secs(5);
-/// A setting of `[lb]` for tests in which no program runs for a while. On a busy machine, that can outlast [`HOLD`].
+/// A setting of `[lb]` for tests in which no program runs for a while. On a busy machine, that gap can exceed [`HOLD`].
 const LONG_HOLD: &str = "hold = \"15s\"";
 
 /// Starts a site with one balancer, which has the settings `lb`. The other arguments are as for [`ProgramSite::start`].
@@ -62,7 +62,7 @@ fn kill_program(via: Via) {
     traffic.wait_for(50);
     kill(&site.backend);
     let problem = site.backend.wait_problem(&["sh exited with status 137 (signal 9)"]);
-    // The status counts down. The log has the whole pause.
+    // The status counts down the backoff, so accept each stage. The log has its full length.
     let ends = [", next start in 1 s", ", next start in 0 s", ", started again once"];
     assert!(ends.iter().any(|end| problem.contains(&format!("{end}. What to do: "))), "{problem}");
     eventually("the log names the pause", || site.backend.log().contains("(signal 9), next start in 1 s"));
@@ -79,13 +79,13 @@ fn pauses_between_failures_grow_and_a_stop_signal_ends_them() {
     let cluster = Cluster::new();
     let program = ["--restart", "on-failure", "--app", "web:1", "--", "sh", "-c", "exit 3"];
     let mut backend = cluster.start("backend", "a", "", &program);
-    // The status counts down. The log has the whole pause.
+    // Look for the backoff in the log, which has its full length. The status counts down.
     let second_failure = "sh exited with status 3, started again once, next start in 2 s";
     eventually("the program has failed twice", || backend.log().contains(second_failure));
     backend.wait_problem(&["sh exited with status 3", ", started again ", ", next start in "]);
     let began = Instant::now();
     assert_eq!(backend.end().code(), Some(3), "{}", backend.log());
-    // A running program would have 30 s to end.
+    // The node must exit promptly. Only a running program would get 30 s to stop.
     assert!(began.elapsed() < SOON, "the node has waited for a program that does not run");
     assert!(backend.log().contains("sh exited with status 3, next start in 1 s"), "{}", backend.log());
 }
@@ -129,7 +129,7 @@ fn program_finds_its_ports_in_its_environment() {
     };
     eventually("both ports are offered", || offered("web") == first[0] && offered("the-api") == first[2]);
 
-    // Another program takes a port while this one does not run.
+    // Another process takes one of the ports, so that the program cannot get it again.
     let _other = TcpListener::bind(("127.0.0.1", first[0])).unwrap();
     fs::remove_file(&ports).unwrap();
     kill(&backend);
@@ -300,7 +300,7 @@ fn program_gets_no_secret_variable() {
     support::require::program("setpriv");
     let mut cluster = Cluster::new();
     if rustix::process::geteuid().is_root() {
-        // With its capabilities, root can read each process.
+        // Drop root's capabilities, with which it could inspect any process.
         cluster.under = ["setpriv", "--bounding-set=-all", "--inh-caps=-all"].map(str::to_owned).into();
     }
     let key = cluster.key.display().to_string();
@@ -321,7 +321,8 @@ fn program_gets_no_secret_variable() {
     eventually("the log names the variable", || backend.log().contains("AWS_SECRET_ACCESS_KEY"));
 }
 
-/// Starts a launcher for the file `a.toml`, and asks it to read that as a node would that has other settings.
+/// Starts a launcher for the file `a.toml`, and requests that it read the file, as a node with different settings
+/// would.
 fn ask_launcher_to_read(cluster: &Cluster) -> (Child, UnixStream) {
     let (mut socket, other) = UnixStream::pair().unwrap();
     let mut command = Command::new(support::program());
@@ -353,7 +354,7 @@ fn launcher_refuses_other_settings_than_the_node_has_read() {
 #[test]
 fn hanging_launcher_ends_with_its_node() {
     let cluster = Cluster::new();
-    // Opening a named pipe blocks.
+    // Make the file a named pipe, so that the launcher blocks when it opens it.
     rustix::fs::mkfifoat(rustix::fs::CWD, cluster.path("a.toml"), rustix::fs::Mode::RUSR).unwrap();
     let (mut launcher, socket) = ask_launcher_to_read(&cluster);
     drop(socket);

@@ -14,7 +14,8 @@ use support::node::{Cluster, Node, Successor, http_get, run};
 use support::recorder::Recorder;
 use support::{Site, eventually, promise, require, until_within};
 
-/// Answers with the variable `NAME`, at `/slow` only when the file `go` exists. At SIGTERM it writes the file `NAME.stopped`.
+/// A server that responds with the variable `NAME`, at `/slow` only once the file `go` exists. On SIGTERM it writes the
+/// file `NAME.stopped`.
 const SERVER: &str = "const fs = require('fs'), name = process.env.NAME;
 const answer = (request, response) => request.url == '/slow' && !fs.existsSync('go')
     ? (fs.writeFileSync('slow', ''), setTimeout(answer, 50, request, response)) : response.end(name);
@@ -59,7 +60,7 @@ fn get(site: &Site, name: &str, path: &str) -> Option<(u16, String)> {
 }
 
 fn wait_until_served(site: &Site, name: &str) {
-    // The start of npm needs over a second of processor time.
+    // Allow extra time: starting npm takes over a second of CPU time.
     until_within(&format!("{name} is served"), 3 * support::PATIENCE, || {
         get(site, name, "/") == Some((200, name.to_owned()))
     });
@@ -126,7 +127,7 @@ fn each_process_gets_term_and_its_time_whatever_its_wrapper_does() {
             scope.spawn(move || {
                 wait_until_served(site, name);
                 backend.expect("restart", 0, &[]);
-                // Each of the two runs writes the file.
+                // Both runs write the file on SIGTERM. Remove that of the first run, to check the second.
                 fs::remove_file(site.cluster.path(&format!("work/{name}.stopped"))).expect(name);
                 backend.end();
                 assert!(exists(site, &format!("{name}.stopped")), "{name}");
@@ -255,7 +256,7 @@ fn port_of_a_crashed_program_gets_no_request() {
     fs::write(site.cluster.path("work/crashed"), "").unwrap();
     let pid = i32::try_from(program(&backend, "shop")["pid"].as_i64().unwrap()).unwrap();
     rustix::process::kill_process(rustix::process::Pid::from_raw(pid).unwrap(), Signal::KILL).unwrap();
-    // No health check is due, and no request has failed.
+    // No health check is due and no request has failed, so only the backend can have reported the crash.
     site.lb.wait_json("/v1/apps", "the backend says so", |apps| apps["apps"][0]["backends"][0]["state"] == "starting");
 }
 
@@ -359,7 +360,7 @@ fn watch_is_the_length_of_a_workers_trial() {
     backend.wait_ready().expect("restart --watch 1m", 1, &["exited with status 3"]);
 }
 
-/// Returns the number in a file of the programs, as soon as it is written.
+/// Waits until a program has written `file`, and returns the number in it.
 fn number_in(site: &Site, file: &str) -> i32 {
     support::until_ok(file, || {
         fs::read_to_string(site.cluster.path("work").join(file)).unwrap_or_default().trim().parse()
@@ -447,7 +448,7 @@ fn port_of_a_use_outlives_the_programs_of_a_dead_node_or_launcher() {
         assert!(files(survivor).contains(&format!("socket:[{listener}]").into()));
         kill(victim);
         eventually("the port is free", is_free);
-        // A process that was killed runs no more code, but may wait for a processor to exit.
+        // A killed process runs no more code, but may still wait for a CPU before it exits.
         eventually("the program has ended", || !runs());
     }
 }

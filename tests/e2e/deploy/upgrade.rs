@@ -1,6 +1,6 @@
 //! Balancers that are stopped, restarted, reloaded and replaced by a new program while clients use them.
 //!
-//! The tests play systemd: they open the sockets of a `.socket` unit, and read what the balancer tells its manager.
+//! The tests act as systemd: they open the sockets of a `.socket` unit, and read the balancer's notifications.
 
 use std::fs;
 use std::io::{Read as _, Write as _};
@@ -28,9 +28,10 @@ struct Sockets(Vec<OwnedFd>);
 impl Sockets {
     /// Keeps copies of these sockets, which all later children of this process inherit.
     fn keep(sockets: &[&dyn AsFd]) -> Self {
-        // `sh` cannot move descriptors above 9.
+        // Use bash, because `sh` cannot redirect file descriptors above 9.
         require::program("bash");
-        // The shell below overwrites the first descriptors.
+        // Put the copies at 100 and above, because the shell overwrites the low file descriptors when it passes them
+        // on.
         let copies = sockets.iter().map(|socket| fcntl_dupfd_cloexec(socket, 100).unwrap());
         let copies: Vec<OwnedFd> = copies.collect();
         copies.iter().for_each(|copy| fcntl_setfd(copy, FdFlags::empty()).unwrap());
@@ -78,9 +79,9 @@ impl TwoBackends {
         site
     }
 
-    /// Sends requests while `change` runs. Fails unless each gets its answer.
+    /// Sends requests while `change` runs. Fails unless each gets its response.
     fn use_during(&self, change: impl FnOnce()) {
-        // In the short tests, each slow request would take as long as everything else.
+        // Send no slow requests in a short run: each would take as long as the rest of the test.
         let traffic = Traffic::start(&[self.listen], Load { slow_every: short_or_full(0, 500), ..Load::light() });
         traffic.wait_for(100);
         change();
@@ -107,7 +108,7 @@ impl TwoBackends {
 struct Service {
     node: Node,
     notices: UnixDatagram,
-    /// The process that is the service.
+    /// The main process of the service.
     process: Pid,
     /// A symbolic link to the program.
     program: PathBuf,
@@ -118,7 +119,8 @@ impl Service {
         let cluster = &mut site.cluster;
         let (program, socket) = (cluster.path("scrimp"), cluster.path("notify"));
         symlink(support::program(), &program).unwrap();
-        // A file that is open for writing cannot be started. With `fs::copy`, a child of another test could hold it open.
+        // Copy with `cp`: a file that is open for writing cannot be executed, and with `fs::copy` a child of another
+        // test could inherit it.
         assert!(Command::new("cp").arg(&program).arg(cluster.path("scrimp-2")).status().unwrap().success());
         let notices = UnixDatagram::bind(&socket).unwrap();
         notices.set_read_timeout(Some(PATIENCE)).unwrap();
@@ -133,7 +135,7 @@ impl Service {
         service
     }
 
-    /// Waits for a message with a line that has this start, and returns the whole message.
+    /// Waits for a notification with a line that begins with `start`, and returns the whole notification.
     fn wait_notice(&self, start: &str) -> String {
         loop {
             let mut bytes = [0; 1000];
@@ -158,7 +160,7 @@ impl Service {
         (status.success(), text)
     }
 
-    /// Waits until a new process is the service.
+    /// Waits until a new process has become the main process of the service.
     fn wait_upgraded(&mut self) {
         let notice = self.wait_notice("MAINPID=");
         assert!(notice.contains("WATCHDOG=1"), "upgrades in quick succession would starve the watchdog: {notice}");
@@ -173,7 +175,8 @@ impl Service {
 impl Drop for Service {
     fn drop(&mut self) {
         let _ = self.node.child.kill();
-        // Its successors are children of other processes. They have the directory of this test in their command line.
+        // Kill the processes from upgrades too. They are not children of this test, so find them by the test's
+        // directory in their command line.
         let directory = self.program.parent().unwrap().display().to_string();
         for process in fs::read_dir("/proc").unwrap().flatten() {
             let line = fs::read(process.path().join("cmdline")).unwrap_or_default();
@@ -187,9 +190,9 @@ impl Drop for Service {
 
 /// The size of a download.
 const DOWNLOAD_BYTES: usize = 100_000_000;
-/// Its content repeats after this many bytes.
+/// The content of a download repeats after this many bytes.
 const PERIOD: usize = 251 * 1000;
-/// The longest part of it that is sent or received at once.
+/// The most bytes of a download that are sent or received at once.
 const PART_BYTES: usize = 50_000;
 
 /// Returns a buffer in which each part of a download starts at its position modulo [`PERIOD`].
@@ -197,7 +200,7 @@ fn content() -> Vec<u8> {
     (0..PERIOD + PART_BYTES).map(|at| (at / 1000 % 251) as u8).collect()
 }
 
-/// A WebSocket and a download that go on until `finish`.
+/// A WebSocket and a download that stay open until `finish`.
 struct LongConnections {
     tunnel: TcpStream,
     download: Option<JoinHandle<usize>>,
@@ -241,7 +244,7 @@ impl LongConnections {
         Self { tunnel, download: Some(download), may_end, backend, _origin: origin }
     }
 
-    /// Drains their backend, and returns whether no balancer uses it any more, and the output.
+    /// Drains the backend of these connections. Returns whether no balancer uses it any more, and the output.
     fn drain(&self, limit: &str) -> (bool, String) {
         let admin = format!("unix:{}", self.backend.socket.display());
         let (status, text) = node::run(&["drain", "--deadline", limit, "--admin", &admin]);
@@ -265,7 +268,7 @@ impl LongConnections {
     }
 }
 
-/// Reads the head of a message, and no byte behind it. Returns an incomplete one if the connection ends.
+/// Reads the head of a message, and no byte after it. Returns an incomplete head if the connection closes.
 fn read_head(stream: &mut TcpStream) -> String {
     let (mut head, mut byte) = (Vec::new(), [0]);
     while !head.ends_with(b"\r\n\r\n") && stream.read_exact(&mut byte).is_ok() {
@@ -283,7 +286,7 @@ fn answer_at_length(mut stream: TcpStream, is_last: &AtomicBool) {
         let _ = std::io::copy(&mut stream.try_clone().unwrap(), &mut stream);
         return;
     }
-    // Health checks connect and send nothing.
+    // Ignore a failed write: health checks connect and close without a request.
     let _ = write!(stream, "HTTP/1.1 200 OK\r\ncontent-length: {DOWNLOAD_BYTES}\r\n\r\n");
     let (mut sent, content) = (0, content());
     while sent < DOWNLOAD_BYTES {
@@ -337,12 +340,12 @@ fn reload_and_upgrade(via: Via) {
             println!("upgrade {round} took {:?}", began.elapsed());
         }
     });
-    // The first process has these connections. The last one must know that when their backend drains.
+    // The first process still holds the long connections. The newest process must count them when their backend drains.
     long.use_tunnel();
     eventually("the last process counts connections of the first", || {
         let (is_drained, text) = long.drain("1s");
         assert!(!is_drained, "{text}");
-        // The drain ends the WebSocket, and waits for the download.
+        // The drain closes the WebSocket, and waits for the download.
         text.contains("balancer lb still has 1 open")
     });
     long.finish();
@@ -373,7 +376,7 @@ fn upgrades_fail_no_request_through_the_tunnel() {
             lb.wait_upgraded();
         }
     });
-    // Only now does the first process need a connection. The last one has the tunnels.
+    // The first process needs a backend connection only now, when the newest process already owns the tunnels.
     upload.write_all(b"b").unwrap();
     assert_eq!(Wire::new(upload).response().text(), "uploaded");
     long.use_tunnel();
@@ -383,7 +386,7 @@ fn upgrades_fail_no_request_through_the_tunnel() {
 
 #[test]
 fn upgrade_keeps_applications_of_the_machine_in_use() {
-    // The application listens there, and the gossip of `Service` elsewhere.
+    // Advertise 127.0.0.1, where the application listens. `Service` binds the gossip to another address.
     const NODE: &str = "[node]\nadvertise = \"127.0.0.1\"\n";
     let mut site = TwoBackends::without_nodes();
     let (port, listen) = (site.applications[0].port, site.listen.port());
@@ -447,14 +450,14 @@ fn program_that_does_not_get_ready_changes_nothing() {
 #[test]
 fn watchdog_of_the_service_manager_hears_from_the_newest_process() {
     let mut site = TwoBackends::start();
-    // A message every 6 s. The socket holds 10 unread ones, and then blocks the balancer.
+    // This yields a watchdog notification every 6 s. The socket holds 10 unread ones, and then blocks the balancer.
     site.cluster.env.push(("WATCHDOG_USEC".to_owned(), "24000000".to_owned()));
     let mut lb = Service::start(&mut site, "");
     lb.wait_notice("WATCHDOG=1");
     lb.install("scrimp-2");
     assert!(lb.reload().0);
     lb.wait_upgraded();
-    // Notices do not name their sender, so discard all that the old process may have sent.
+    // Notifications do not identify their sender, so discard all that the old process may have sent.
     assert!(lb.node.wait_end().success());
     lb.notices.set_nonblocking(true).unwrap();
     while lb.notices.recv(&mut [0; 1000]).is_ok() {}
@@ -551,7 +554,7 @@ fn check_udp(listen: SocketAddr) {
     }
 }
 
-/// Two ports in one unit, IPv6, UDP and unix sockets are where others have failed.
+/// Covers the cases in which other proxies have had bugs: two ports in one unit, IPv6, UDP and unix sockets.
 #[test]
 #[ignore = "needs bash, and namespaces for IPv6"]
 fn traefik_9891_sockets_from_systemd_are_known_by_their_address() {
@@ -569,7 +572,7 @@ fn traefik_9891_sockets_from_systemd_are_known_by_their_address() {
     let sockets = Sockets::keep(&[&gossip, &admin, &v4, &gossip_udp, &udp, &unused, &v6]);
     cluster.under = sockets.under();
     let bind = [listen.ip().to_string(), "::1".to_owned()];
-    // This test has all of these ports, so the balancer cannot open them itself.
+    // This test holds all of these ports, so the balancer cannot open them itself.
     let mut lb = cluster.start("lb", "lb", &format!("[lb]\nbind = {bind:?}"), &["--bind", &gossip_at.to_string()]);
     lb.wait_ready();
     let unused = unused.local_addr().unwrap();

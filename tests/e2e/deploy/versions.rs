@@ -15,7 +15,7 @@ use support::tls::read_head;
 use support::traffic::{Load, Traffic};
 use support::{Origin, eventually, program};
 
-/// Upgrades the only balancer or the only backend to a program whose datagrams no other node can open.
+/// Upgrades the only balancer or the only backend to a program whose datagrams no other node can decrypt.
 fn upgrade_to_a_deaf_process(is_balancer: bool, via: Via, message: &str) {
     let mut cluster = Cluster::new();
     let (listen, manager) = (cluster.listen(), cluster.path("notify"));
@@ -25,7 +25,7 @@ fn upgrade_to_a_deaf_process(is_balancer: bool, via: Via, message: &str) {
     symlink(program(), &cluster.program).unwrap();
     let mut application = Application::new(cluster.directory.path());
     application.start();
-    // This one closes each connection, so each request needs a new one in the tunnel.
+    // This server closes each connection, so each request needs a new tunnel connection.
     let (closing, other) = (
         Origin::start(|mut stream| {
             let _ = std::io::Read::read(&mut stream, &mut [0; 4096]);

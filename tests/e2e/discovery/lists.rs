@@ -23,12 +23,12 @@ fn balancer(cluster: &Cluster, listen: SocketAddr, lists: &str) -> Node {
     cluster.balancer("lb", &format!("hold = \"0s\"\n{app}"))
 }
 
-/// Returns the backend's name, which is the last word of its answers.
+/// Returns the backend's name, which is the last word of its responses.
 fn name_in(text: &str) -> String {
     text.split_whitespace().last().unwrap_or_default().to_owned()
 }
 
-/// Returns the answers to 12 requests, without repetitions: the names of the backends, or the status.
+/// Sends 12 requests and returns the distinct results: the names of the backends, or the status.
 fn answers(listen: SocketAddr) -> BTreeSet<String> {
     let answer = |answer: std::io::Result<(u16, String)>| match answer {
         Ok((200, text)) => name_in(&text),
@@ -81,7 +81,7 @@ fn srv(name: &str, target: &str, port: u16, priority: u16, weight: u16) -> [Stri
     ]
 }
 
-/// Returns how many of nine requests each backend answers. No request may fail.
+/// Returns how many of nine requests each backend serves. No request may fail.
 fn counts(listen: SocketAddr, names: [&str; 3]) -> [usize; 3] {
     let answer = || match http_get(listen, "x", "/").unwrap() {
         (200, text) => name_in(&text),
@@ -163,7 +163,7 @@ fn srv_records_are_followed_and_kept_while_the_server_is_down() {
     let dns = Dns::start(dns_port, &records);
     await_answers(&lb, listen, &["a"]);
     lb.wait_no_problem();
-    // A server without the records may have lost them.
+    // An empty answer must not remove a working backend: the DNS server may have lost its records.
     drop(dns);
     let dns = Dns::start(dns_port, &[]);
     lb.wait_problem(&["the list is empty"]);
@@ -178,12 +178,12 @@ fn srv_records_are_followed_and_kept_while_the_server_is_down() {
         thread::sleep(Duration::from_millis(20));
     }
     println!("{requests} requests without a failure while the server is down");
-    // The next process does not need the server either.
+    // A restarted balancer also serves the last good list while the DNS server is down.
     lb.kill();
     lb = balancer(&cluster, listen, &list);
     await_answers(&lb, listen, &["a"]);
     lb.wait_problem(&["the last good list stays in use"]);
-    // The root as the only target means that the service is not available.
+    // An SRV record whose only target is the root (`.`) means that the service is not available.
     let _dns = Dns::start(dns_port, &["--srv-host=_web._tcp.x.test".to_owned()]);
     let back = Instant::now();
     await_answers(&lb, listen, &["503"]);
@@ -199,7 +199,7 @@ fn srv_name_is_completed_by_the_search_domains() {
     fs::write(&resolv_conf, "nameserver 127.0.0.1\nsearch none.x.test x.test\n").unwrap();
     let mount = require::command("mount").arg("--bind").arg(resolv_conf).arg("/etc/resolv.conf").status();
     assert!(mount.unwrap().success());
-    // The system's DNS server may not name the balancer's machine.
+    // Put the backend on another host: a list from the system's DNS server may not point to the balancer's machine.
     let _a = lab.inside("web", || Origin::http_at(&web.to_string(), |_| Some(support::ok("a"))));
     let records =
         srv("_web._tcp", "a", web.port(), 1, 1).map(|record| record.replace("127.0.0.1", &web.ip().to_string()));
@@ -267,7 +267,7 @@ fn fixed_addresses_are_served_without_any_other_node() {
     println!("served {} ms after the start", began.elapsed().as_millis());
     let apps = lb.json("/v1/apps");
     assert_eq!(apps["apps"][0]["backends"].as_array().map(Vec::len), Some(2), "{apps:#}");
-    // No request fails while a backend ends. Connections that are open to it still answer.
+    // No request fails while a backend stops listening. Its open connections still work.
     a.stop_listening();
     for _ in 0..100 {
         assert_eq!(http_get(listen, "x", "/").unwrap().0, 200);
@@ -287,7 +287,7 @@ fn file_is_followed_and_an_empty_one_removes_only_what_is_dead() {
         fs::rename(next, &file).unwrap();
     };
     let lb = balancer(&cluster, listen, &format!("\"file://{}\"", file.display()));
-    // The file does not exist yet. The route stands, so the answer is not 404.
+    // The file does not exist yet. The route does, so the response is 503 and not 404.
     await_answers(&lb, listen, &["503"]);
     lb.wait_problem(&["web: ", "web.list", "No such file"]);
     write(&format!("{}\n10.0.0.300\n", a.address));

@@ -12,7 +12,7 @@ use support::hosts::Lab;
 use support::node::{Cluster, Node, http_get};
 use support::{Origin, Running, Wire, eventually, ok, require};
 
-/// The backend on the host `other`, which each list may name.
+/// The backend on the host `other`, which any list may contain.
 const GOOD: &str = "10.77.0.2:8000";
 /// The port of a service on all addresses of the balancer's machine.
 const PRIVATE_PORT: &str = "6379";
@@ -172,7 +172,7 @@ fn container(name: &str, port: u16) -> Value {
     })
 }
 
-/// Starts a backend for a stub of Docker. `details` has the answers about single containers and images, by path.
+/// Starts a backend for a stub of Docker. `details` has the responses about single containers and images, by path.
 fn backend_for(cluster: &Cluster, containers: Value, details: Value) -> Node {
     let socket = cluster.path("docker.sock");
     let listener = UnixListener::bind(&socket).unwrap();

@@ -46,7 +46,7 @@ fn five_nodes_find_each_other_in_two_seconds() {
     promise::time("two balancers and three backends find each other", began.elapsed(), DISCOVERY_LIMIT);
 
     let objects = ["lb-1.json", "lb-2.json"].map(|name| format!("p/{FOLDER}{name}"));
-    // A balancer can find the other one before its own write has ended.
+    // Poll, because a balancer can find the other one before its own write has finished.
     eventually("the bucket has the objects of both balancers, and no others", || bucket.keys("p") == objects);
     let listed = seeds(&cluster, &[]);
     for balancer in &balancers {
@@ -86,7 +86,7 @@ fn killed_balancers_object_does_not_prevent_joining() {
     assert_eq!(bucket.keys("p"), [dead], "a balancer that ends normally removes its own object and no other");
 }
 
-/// Counts on the wire, so that the listings of all collections count.
+/// Counts the list requests in a TCP relay, so that those for every kind of object are included.
 #[test]
 #[ignore = "benchmark: needs SeaweedFS, and waits for 15 minutes"]
 fn idle_balancers_rarely_list_their_bucket() {
@@ -134,7 +134,8 @@ fn running_cluster_survives_s3_outage() {
     let spec = format!("db:{}/tcp,listen={}", origin.port(), listen.port());
     let (first, second) = (cluster.balancer("lb-1", ""), second_balancer(&cluster));
     let staying = cluster.backend("web-1", &[&spec]);
-    // With the origin of web-1, which stays in use, the drain would last until its timeout of 30 s.
+    // Give web-2 its own origin. If it shared that of web-1, which stays in use, its drain would run into the 30 s
+    // timeout.
     let own_origin = Origin::line("hello");
     let mut leaving = cluster.backend("web-2", &[&format!("db:{}/tcp,listen={}", own_origin.port(), listen.port())]);
     for balancer in [&first, &second] {
@@ -179,7 +180,7 @@ fn running_cluster_survives_s3_outage() {
     });
     first.wait_ready_backends("db", 3);
     wait_status(&first, "no problems", NEXT_WRITE);
-    // This takes one more read if the second balancer had not written its seed before the last one.
+    // Allow one more read: the second balancer may have written its seed only after the first one's last read.
     wait_status(&first, "2 seeds", NEXT_READ);
     client.stop_without_a_failure();
 }
@@ -252,7 +253,7 @@ fn refused_access_is_logged_once_and_fixed_without_restart() {
         });
         assert!(balancer.end().success());
     };
-    // Both cases mostly wait for the backoff of their balancer.
+    // Run both cases in parallel, because they mostly wait for the backoff of their balancer.
     thread::scope(|scope| {
         scope.spawn(|| check("wrong", "w", "refused the credentials in"));
         check("reader", "r", "refused to write: AccessDenied");
@@ -265,7 +266,8 @@ fn refused_access_is_logged_once_and_fixed_without_restart() {
 #[ignore = "interop: needs SeaweedFS and namespaces"]
 fn nothing_leaves_loopback() {
     require::sandbox();
-    // Nothing is behind the sandbox's interface. With this route, it counts every packet for another machine.
+    // Nothing is behind the sandbox's interface. With this default route, its counter sees every packet for another
+    // machine.
     let route = require::command("ip").args(["route", "add", "default", "via", "10.99.0.2"]).status();
     assert!(route.unwrap().success());
     let before = packets_out();
@@ -278,7 +280,7 @@ fn nothing_leaves_loopback() {
     let _backend = cluster.backend("web-1", &[&spec]);
     balancer.wait_ready_backends("db", 1);
     assert_eq!(receive(listen).unwrap(), "hello\n");
-    // Without credentials, a node would ask the EC2 metadata service, which is disabled above.
+    // Without credentials, a node would query the EC2 metadata service, which is disabled above.
     cluster.seed = format!("s3://{BUCKET}/p?endpoint={}", server.endpoint());
     let without_credentials = cluster.backend("web-2", &[&spec]);
     let status = wait_status(&without_credentials, "no credentials were found", NEXT_READ);

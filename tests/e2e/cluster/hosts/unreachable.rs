@@ -1,4 +1,4 @@
-//! Applications to which balancers cannot connect. Each is named within 10 s, with the remedy, and no request waits for it.
+//! Applications to which balancers cannot connect. Each is reported within 10 s with a fix, and delays no request.
 
 use std::net::TcpListener;
 use std::process::ExitStatus;
@@ -34,7 +34,7 @@ fn firewalled_application_delays_no_request() {
     let lab = cluster("");
     wait_answers(&lab, &["web1", "web2"]);
     lab.filter("web1", &[format!("tcp dport {APP_PORT} drop")]);
-    // Even the first requests are answered, also those on connections to web1 that were open.
+    // Even the first requests succeed, including those sent on connections to web1 that were already open.
     let began = Instant::now();
     for _ in 0..4 {
         assert_eq!(ask(&lab).as_deref(), Some("web2"));
@@ -50,7 +50,7 @@ fn firewalled_application_delays_no_request() {
     lab.filter("web1", &[]);
     wait_well(&lab, "lb");
     wait_answers(&lab, &["web1", "web2"]);
-    // The beginning and the end are logged once.
+    // The start and the end of the problem are each logged once.
     let log = || lab.node("lb").log();
     let ended = format!("can connect to web at {address} again, after ");
     eventually("the log says that the problem has ended", || log().contains(&ended));

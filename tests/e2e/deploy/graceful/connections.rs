@@ -1,4 +1,4 @@
-//! How a drain ends each kind of connection, and for which ones it waits.
+//! How a drain closes each kind of connection, and for which ones it waits.
 
 use std::io::{Read as _, Write as _};
 use std::net::UdpSocket;
@@ -68,7 +68,7 @@ fn streams_end_while_a_download_and_a_slow_request_go_on() {
 #[test]
 #[ignore = "interop: needs python3 and grpcio"]
 fn grpc_streams_end_with_status_unavailable() {
-    /// A server stream, and a call in both directions in which nothing is said.
+    /// A gRPC client with a server-streaming call, and a bidirectional call on which no message is sent.
     const CLIENT: &str = r#"
 import grpc, sys, threading
 channel = grpc.insecure_channel(sys.argv[1], options=[("grpc.enable_http_proxy", 0)])
@@ -95,7 +95,7 @@ for call in endless, silent:
 
 #[test]
 fn streams_of_grpc_web_and_connect_end_with_status_unavailable() {
-    /// Each content type with a message and the last frame.
+    /// For each content type: a message, and the frame with which the stream must end.
     const CALLS: [(&str, &str, &[u8]); 3] = [
         ("grpc-web+proto", "\0\0\0\0\x02ab", b"\x80\0\0\0\x11grpc-status: 14\r\n"),
         ("grpc-web-text", "AAAAAAJhYg==", b"gAAAABFncnBjLXN0YXR1czogMTQNCg=="),
@@ -188,7 +188,7 @@ fn applications_are_drained_and_offered_again_by_name() {
 #[test]
 fn slow_tcp_query_is_answered_before_the_connection_ends() {
     let cluster = Cluster::new();
-    // It answers only after the drain has taken the connection for idle.
+    // This server replies only after the drain has classified the connection as idle.
     let origin = Origin::start(|mut stream| {
         let _ = stream.write_all(b"hello");
         if stream.read_to_end(&mut Vec::new()).is_ok_and(|count| count > 0) {
@@ -216,7 +216,7 @@ fn deadline_ends_tcp_connections_and_runs_the_command() {
     assert!(status == Some(0) && ran.exists() && text.contains("not drained within 1s: balancer lb"), "{text}");
     app.release();
     assert_eq!(slow.response().status(), 200);
-    // On a busy machine, the balancer may confirm only after the deadline.
+    // Ignore the exit status: on a busy machine, the balancer may confirm only after the deadline.
     command(&a, &["drain", "--deadline", "2s", "db"]);
     assert_eq!(read_all(&client).unwrap(), b"");
 }

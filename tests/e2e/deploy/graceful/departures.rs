@@ -1,4 +1,4 @@
-//! Other ways in which a backend or a balancer leaves. Each ends a WebSocket as `scrimp drain` does.
+//! Other ways in which a backend or a balancer leaves. Each closes a WebSocket as `scrimp drain` does.
 
 use rustix::process::Signal;
 use support::node::Successor;
@@ -15,7 +15,8 @@ struct Open {
 }
 
 impl Open {
-    /// The first backend has its application in its file, and gets a stop notice from the file `notice`.
+    /// The first backend has its application in its configuration file, and gets a termination notice from the file
+    /// `notice`.
     fn new() -> Self {
         let (mut cluster, apps) = (Cluster::new(), [StreamingApp::new("a"), StreamingApp::new("b")]);
         cluster.env = vec![("SCRIMP_NOTICES".to_owned(), "off".to_owned())];

@@ -16,7 +16,8 @@ fn no_request_fails_while_a_websocket_reconnects() {
     let client = Script::realtime(&cluster, &["ws", &listen.to_string()]);
     client.lines(1);
     let visitor = Visitor::start(listen);
-    // The command may start the application, so it must not inherit that scrimp does without huge pages.
+    // scrimp turns off transparent huge pages for itself. The command must not inherit that, because it may start the
+    // application.
     succeed(&a, &["drain", "--", "grep", "THP_enabled:.1", "/proc/self/status"]);
     visitor.assert_none_failed();
     assert_eq!(client.lines(3), ["open a", "close 1012", "open a"]);

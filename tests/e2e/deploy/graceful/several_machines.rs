@@ -12,7 +12,7 @@ fn rolling_deploy_overloads_no_machine() {
     let apps = ["a", "b", "c"].map(|name| (name, StreamingApp::new(name)));
     let [a, mut b, _c] = apps.each_ref().map(|(name, app)| cluster.backend(name, &[&app.spec(listen)]));
     lb.wait_ready_backends("web", 3);
-    // Slow start applies to backends that are this much younger than the oldest one.
+    // Wait 10 s, because slow start applies only to backends that are this much younger than the oldest one.
     thread::sleep(Duration::from_secs(10));
     let assert_even = |what: &str| {
         lb.wait_ready_backends("web", 2);
@@ -27,7 +27,7 @@ fn rolling_deploy_overloads_no_machine() {
     assert_even("while the second one is gone");
 }
 
-/// Starts two balancers that get a stop notice from the file with their name.
+/// Starts two balancers that get a termination notice from the file with their name.
 fn two_balancers(cluster: &Cluster) -> [Node; 2] {
     let start = |name: &str, ip: &str| {
         let config = format!("[node]\nnotices = \"file:{}\"\n[lb]\nbind = [\"{ip}\"]\n", cluster.path(name).display());

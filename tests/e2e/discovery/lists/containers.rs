@@ -1,4 +1,4 @@
-//! Containers of Podman, whose labels name their applications. A backend offers them.
+//! Podman containers whose labels specify their applications. A backend offers them.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -8,7 +8,7 @@ use support::hosts::Lab;
 use support::node::{self, Cluster, Node};
 use support::{Running, require};
 
-/// The web server in the containers, which answers with the name of its container.
+/// The web server in the containers, which responds with the name of its container.
 ///
 /// It sends each response in one write. A server that is killed between head and body fails a request behind any proxy.
 const SERVER: &str = r#"
@@ -62,7 +62,7 @@ impl<'a> Podman<'a> {
     /// Like [`Podman::start_server`], with another option for its network.
     fn start_server_with(&self, name: &str, label: &str, network: &str) {
         let label = format!("scrimp.app={label}");
-        // The runtime may not raise limits.
+        // Set low limits, because the container runtime may lack the permission to raise them.
         let limits = ["--ulimit", "nofile=1024:1024", "--ulimit", "nproc=1024:1024"];
         let options = ["run", "--detach", "--name", name, network, "--label", &label];
         let output =
@@ -133,7 +133,7 @@ fn containers_with_a_label_are_offered() {
     await_answers(lab, backend, &["one"]);
     backend.wait_no_problem();
 
-    // Podman lists no networks for both of these.
+    // Podman lists no networks for either `--network=none` or `--network=host`, so the backend must tell them apart.
     podman.start_server_with("none", "web:8080,domain=shop.example,health=/", "--network=none");
     backend.wait_problem(&["container none: port 8080 is not published"]);
     podman.start_server_with("host", "web:8080,domain=shop.example,health=/", "--network=host");
@@ -142,7 +142,7 @@ fn containers_with_a_label_are_offered() {
     backend.wait_no_problem();
     await_answers(lab, backend, &["one"]);
 
-    // An application of the configuration may not be that of a container, with another check.
+    // A reload must reject an application that has the name and port of a container's, but another health check.
     let port = backend.json("/v1/status")["local_apps"][0]["port"].as_u64().unwrap();
     let app = format!("\n[[app]]\nname = \"web\"\nport = {port}\nhealth = \"/other\"\n");
     fs::write(&backend.config, fs::read_to_string(&backend.config).unwrap() + &app).unwrap();

@@ -23,7 +23,7 @@ trait Registry {
     /// Returns the url of the list, for `backends`.
     fn url(&self) -> String;
     fn start(&mut self);
-    /// Ends the registry without a warning.
+    /// Kills the registry without a graceful shutdown.
     fn kill(&mut self);
     fn add(&self, line: &str);
     fn remove(&self, line: &str);
@@ -152,7 +152,7 @@ fn follow(name: &str, mut registry: impl Registry) {
     registry.add(&second);
     registry.add(&first);
     let (back, both) = (Instant::now(), BTreeSet::from(["a".to_owned(), "b".to_owned()]));
-    // After a long failure, the balancer tries again every 30 s.
+    // After a long outage, the balancer retries only every 30 s.
     let is_back = || (answers(listen) == both).then_some(());
     poll_slowly(Duration::from_secs(30) + PATIENCE, "the registry is in use again", || lb.problems(), is_back);
     println!("{name}: {requests} requests while it was down; back in use after {:?}", back.elapsed());
@@ -225,7 +225,7 @@ impl Drop for Server {
 struct Etcd(Server);
 
 impl Etcd {
-    /// Returns the command that starts etcd. Each of `more_urls` to listen at begins with a comma.
+    /// Returns the command that starts etcd. `more_urls` are further URLs to listen at, each preceded by a comma.
     fn command(&self, more_urls: &str) -> Command {
         let (client, peer) = (format!("http://127.0.0.1:{}", self.0.port), format!("http://127.0.0.1:{}", free_port()));
         let mut command = require::command("etcd");
@@ -332,7 +332,7 @@ impl Registry for Redis {
     }
 
     fn remove(&self, line: &str) {
-        // Nothing reports this change, so the balancer finds it after 2 s.
+        // Redis sends no notification of this change, so the balancer finds it by polling after 2 s.
         self.send(&format!("SREM web {line}\r\n"));
     }
 }
@@ -340,10 +340,10 @@ impl Registry for Redis {
 struct ZooKeeper(Server);
 
 impl ZooKeeper {
-    /// Sends a request on a session of its own, and returns the error in the answer.
+    /// Sends a request in a new session, and returns the error code of the reply.
     fn ask(&self, kind: i32, request: &[u8]) -> io::Result<i32> {
         let mut stream = self.0.connect();
-        // A server that is just starting does not answer.
+        // Use a timeout: a server that is still starting does not reply.
         stream.set_read_timeout(Some(Duration::from_secs(1)))?;
         let mut exchange = |frame: &[u8]| -> io::Result<Vec<u8>> {
             stream.write_all(&[&(frame.len() as i32).to_be_bytes(), frame].concat())?;
@@ -353,17 +353,17 @@ impl ZooKeeper {
             stream.read_exact(&mut answer)?;
             Ok(answer)
         };
-        // Version, last change, timeout, session, and an empty password.
+        // The connect request: protocol version, last change seen, timeout, session id, and an empty password.
         exchange(&[&[0; 12][..], &5000_i32.to_be_bytes(), &[0; 8], &[0; 4]].concat())?;
         let answer = exchange(&[&1_i32.to_be_bytes(), &kind.to_be_bytes(), request].concat())?;
         Ok(i32::from_be_bytes(answer[12..16].try_into().unwrap()))
     }
 
     fn create(&self, path: &str, data: &str) {
-        // All clients have all rights, and the node stays after the session.
+        // Give all clients all permissions, and make the node persistent.
         let rights = [&[0, 0, 0, 1, 0, 0, 0, 31][..], &text("world"), &text("anyone"), &[0; 4]].concat();
         let request = [text(path), text(data), rights].concat();
-        // It refuses sessions until it is ready. The node may exist already.
+        // Retry, because ZooKeeper refuses sessions until it is ready. Error -110 means that the node exists already.
         until_ok("ZooKeeper takes a change", || match self.ask(1, &request) {
             Ok(0 | -110) => Ok(()),
             other => Err(other),
@@ -371,7 +371,7 @@ impl ZooKeeper {
     }
 }
 
-/// Returns a text after its length.
+/// Encodes a string with a length prefix.
 fn text(text: &str) -> Vec<u8> {
     [&(text.len() as i32).to_be_bytes(), text.as_bytes()].concat()
 }
@@ -403,7 +403,7 @@ impl Registry for ZooKeeper {
 
     fn add(&self, line: &str) {
         self.create("/web", "");
-        // One backend is in the data, the other is the name.
+        // Cover both formats: the address is the node's name if its port is even, and otherwise the node's data.
         let (name, data) =
             if line.ends_with(['0', '2', '4', '6', '8']) { (line, "") } else { (&*line.replace(':', "-"), line) };
         self.create(&format!("/web/{name}"), data);
@@ -417,7 +417,7 @@ impl Registry for ZooKeeper {
     }
 }
 
-/// The content of a double.
+/// The state of a fake registry.
 #[derive(Default)]
 struct Content {
     /// Grows with each change, and begins again when the double is started.
@@ -426,16 +426,16 @@ struct Content {
     is_down: bool,
 }
 
-/// An HTTP server that answers like a registry.
+/// An HTTP server that imitates a registry.
 struct Double {
     content: Arc<(Mutex<Content>, Condvar)>,
     _origin: Origin,
-    /// The url without the token's file at its end.
+    /// The URL, without the path of the token file at its end.
     url: String,
     directory: tempfile::TempDir,
 }
 
-/// Answers a request. The request may first wait for a change.
+/// Responds to a request, possibly after waiting for a change.
 type Answer = fn(&str, &(Mutex<Content>, Condvar), &mut Wire);
 
 impl Double {
