@@ -32,8 +32,8 @@ use services::Bucket;
 use support::promise;
 use world::World;
 
-/// Number of histories that run at once for each core. Three keep a Xeon with 2 GHz up to 98 % busy. Nodes can then wait
-/// for a processor for seconds, and miss their deadlines.
+/// Number of histories that run at once for each core. Three keep a 2 GHz Xeon up to 98 % busy. Nodes can then wait
+/// seconds for a CPU, and miss their deadlines.
 const HISTORIES_PER_CORE: usize = 2;
 
 /// The result of one history.
@@ -83,7 +83,7 @@ fn run(history: &History, bucket: &Bucket, tamper: impl FnOnce(&World)) -> Outco
     Outcome { exchanges, violations }
 }
 
-/// Runs histories side by side, and returns their outcomes in the same order.
+/// Runs histories in parallel, and returns their outcomes in the same order.
 fn run_all(histories: &[History], bucket: &Bucket) -> Vec<Outcome> {
     let (open, outcomes) = (Mutex::new(histories.iter().enumerate()), Mutex::new(BTreeMap::new()));
     let next = || open.lock().unwrap().next();
@@ -100,7 +100,7 @@ fn run_all(histories: &[History], bucket: &Bucket) -> Vec<Outcome> {
     thread::scope(|scope| {
         for _ in 0..histories.len().min(HISTORIES_PER_CORE * thread::available_parallelism().unwrap().get()) {
             scope.spawn(work);
-            // The start of a cluster takes the most processor time.
+            // Stagger the threads, because the start of a cluster takes the most CPU time.
             thread::sleep(Duration::from_secs(2));
         }
     });
@@ -176,7 +176,8 @@ fn sabotage_breaks_each_invariant() {
     assert_eq!(run(&history, &Bucket::start(), nemesis::sabotage).broken(), Invariant::ALL.into());
 }
 
-/// A response that has begun cannot be repeated, and waits for the retransmissions of TCP. The client gives it up after 5 s.
+/// A GET whose response has begun cannot be retried, and waits for TCP retransmissions. The client gives up on it after
+/// 5 s.
 #[test]
 #[ignore = "benchmark: only its figure differs from the campaign"]
 fn no_get_hangs_beside_a_healthy_backend() {

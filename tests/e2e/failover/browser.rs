@@ -1,4 +1,4 @@
-//! A real browser goes on after the holder of the floating address is cut off.
+//! A real browser keeps working after the holder of the floating address is cut off.
 
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::process::Stdio;
@@ -48,7 +48,7 @@ fn open_connections_go_on_within_5_s() {
     let cut = site.vanish(&holder);
     fetch("2");
     promise::time("from the cut to the responses in both tabs", cut.elapsed(), Duration::from_secs(5));
-    // The end of its input closes the browser.
+    // The browser exits when its input is closed.
     drop(input);
     browser.0.wait().unwrap();
 }

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 use support::node::{Via, http_get};
 use support::{Origin, PATIENCE, Site, eventually, ok, until_within};
 
-/// Starts a site whose application answers nothing while the returned lock is held.
+/// Starts a site whose application does not respond while the returned lock is held.
 fn one_worker(via: Via) -> (Site, Origin, Arc<Mutex<()>>) {
     let (worker, probes) = (Arc::new(Mutex::new(())), Arc::new(AtomicUsize::new(0)));
     let (needed, counted) = (Arc::clone(&worker), Arc::clone(&probes));

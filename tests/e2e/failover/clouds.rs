@@ -1,4 +1,4 @@
-//! The properties of single clouds: an Elastic IP at AWS, and a floating address on an interface, as at Hetzner.
+//! Behaviour specific to one cloud: an Elastic IP at AWS, and a floating address on an interface, as at Hetzner.
 
 use std::fs;
 use std::net::IpAddr;
@@ -63,7 +63,7 @@ fn elastic_ip_moves_to_the_surviving_balancer() {
 #[test]
 #[ignore = "needs namespaces"]
 fn floating_address_on_an_interface_is_not_advertised() {
-    // The lowest address of an interface is the first choice.
+    // Use a low address, because a node prefers the lowest address of an interface.
     const FLOATING: &str = "10.1.1.1";
     let settings = format!("[lb.floating-ip]\nprovider = \"exec:/bin/true\"\naddress = \"{FLOATING}\"\n");
     for advertise in ["auto", "interface:eth0"] {

@@ -42,7 +42,7 @@ fn watch_virtual(lab: &Lab, host: &str, is_wanted: bool) -> JoinHandle<Instant> 
     })
 }
 
-/// Lets the holder vanish, and returns the time until the provider was asked.
+/// Cuts off the holder of the floating address, and returns the time until the move was requested from the provider.
 fn lose_holder(site: &mut FailoverSite, what: &str, holder: &str) -> Duration {
     let cut = site.vanish(holder);
     let took = site.wait_leads_to(&[other_than(holder)]) - cut;
@@ -75,7 +75,7 @@ fn address_leaves_a_dead_holder_and_never_moves_back() {
     site.start_balancer(&first);
     site.wait_settled(&PAIR);
     PAIR.iter().for_each(|host| site.lab.node(host).wait_ready_backends("web", 3));
-    // A balancer waits at most 2 s for one with a lower name.
+    // Leave time for an unwanted move: a balancer waits at most 2 s for one with a lower name.
     thread::sleep(Duration::from_secs(3));
     site.promise_changes("a balancer returns", before, 0);
 
@@ -109,7 +109,7 @@ fn record_of_a_useless_balancer_is_removed() {
     wait_only_mark(&site, "lb4");
 }
 
-/// Waits until the only mark is that of `host`.
+/// Waits until the only ownership mark (a TXT record at `_scrimp`) is that of `host`.
 fn wait_only_mark(site: &FailoverSite, host: &str) {
     let (marks, end) =
         (|| site.knot.records(&format!("_scrimp.{NAME}"), "TXT"), format!(" {}", site.lab.address(host)));
@@ -117,8 +117,8 @@ fn wait_only_mark(site: &FailoverSite, host: &str) {
     support::poll_slowly(DEADLINE, "the marks of removed records are gone", || format!("{:?}", marks()), is_alone);
 }
 
-/// Lets both balancers vanish at once, and starts a new one that has never known them. It must wait 10 s for their addresses
-/// to answer.
+/// Lets both balancers vanish at once, and starts a new one that has never known them. It must wait 10 s for their
+/// addresses to respond.
 fn replace_all(way: Way, limit: Duration) -> FailoverSite {
     let mut site = FailoverSite::start(way, &PAIR);
     for host in PAIR {
@@ -127,7 +127,8 @@ fn replace_all(way: Way, limit: Duration) -> FailoverSite {
     let began = Instant::now();
     site.start_balancer("lb3");
     let took = site.wait_leads_to(&["lb3"]) - began;
-    // A busy machine needs long to start the process, so the test itself has only the deadline of the wait.
+    // A busy machine is slow to start the process, so this limit is only a promise. The test itself fails only at the
+    // deadline of the wait.
     let what = "from the start of the new balancer until the site leads only to it";
     promise::at_most(what, took.as_secs_f64(), limit.as_secs_f64(), "s");
     site.wait_served();

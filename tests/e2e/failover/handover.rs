@@ -48,7 +48,7 @@ fn leave(site: &mut FailoverSite, host: &str, cause: Cause) -> Instant {
     withdrawn
 }
 
-/// Lets a machine vanish as soon as its record has been gone for [`LINGER`], and it has no client any more.
+/// Lets a machine vanish as soon as its record has been gone for [`LINGER`] and it has no clients left.
 fn switch_off(site: &mut FailoverSite, host: &str, withdrawn: Instant) {
     sleep(LINGER.saturating_sub(withdrawn.elapsed()));
     let is_idle = || (site.client_connections(host) == 0).then_some(());
@@ -77,12 +77,12 @@ fn withdrawal_of_a_record_fails_no_request() {
 #[ignore = "needs namespaces, Knot and unbound"]
 fn move_of_the_address_fails_only_requests_in_progress() {
     const MOVE: Duration = Duration::from_secs(1);
-    /// The time that the fake may need for the route.
+    /// The time that the fake cloud may need to change the route.
     const ROUTING: Duration = Duration::from_millis(250);
     let mut site = FailoverSite::start(Way::Hetzner, &PAIR);
     site.cloud.set_action_time(MOVE);
-    // No request is slow. Unlike a cloud, the lab would deliver its response from the former holder, and the next
-    // request on that connection would fail in its place.
+    // Send no slow requests. Unlike a cloud, the lab would deliver a late response from the former holder, and the next
+    // request on that connection would fail instead.
     let (traffic, began) = (site.start_traffic(Load { slow_every: 0, ..load() }), Instant::now());
     let mut moves = Vec::new();
     for cause in [Cause::Drain, Cause::Notice, Cause::Term] {
@@ -132,7 +132,7 @@ fn replacing_both_spot_balancers_fails_no_request() {
         let withdrawn = site.wait_withdrawn(old);
         site.start_balancer(new);
         switch_off(&mut site, old, withdrawn);
-        // Google Cloud and Azure give 30 s.
+        // Google Cloud and Azure give 30 s of notice.
         promise::time("from a spot notice until the machine has no client", noticed.elapsed(), Duration::from_secs(30));
         site.wait_settled(&after);
     }

@@ -1,4 +1,4 @@
-//! A planned leave: what `scrimp drain`, `undrain`, a stop signal and a notice do to a balancer, and what they answer.
+//! A planned leave: what `scrimp drain`, `undrain`, a stop signal and a notice do to a balancer, and what they report.
 
 use std::net::TcpStream;
 use std::os::unix::net::UnixDatagram;
@@ -12,7 +12,7 @@ use support::{PATIENCE, Wire, eventually, frames};
 use super::site::{FailoverSite, NAME, TTL, Way};
 
 const BOTH: [&str; 2] = ["lb1", "lb2"];
-/// Time after the TTL for which a balancer serves on.
+/// How long a balancer keeps serving after the TTL has passed.
 const MARGIN: Duration = Duration::from_secs(5);
 
 /// Runs a command with arguments for the balancer on `host`. Returns its exit status and its output.
@@ -22,7 +22,7 @@ fn run(site: &FailoverSite, host: &str, command: &str, arguments: &[&str]) -> (O
     (status.code(), text)
 }
 
-/// Gives both balancers a TTL that outlasts the test, so that a wait for it does not end by itself.
+/// Gives both balancers a TTL longer than the test, so that a wait for the TTL never finishes by itself.
 fn raise_ttl(site: &FailoverSite) {
     for host in BOTH {
         let path = &site.lab.node(host).config;
@@ -38,7 +38,7 @@ fn connect(site: &FailoverSite, host: &str) -> TcpStream {
     site.lab.inside("client", || TcpStream::connect(address)).unwrap()
 }
 
-/// Sends a request, and returns whether its response ends the connection.
+/// Sends a request, and returns whether its response closes the connection.
 fn is_closing(wire: &mut Wire) -> bool {
     wire.send(format!("GET /0/0 HTTP/1.1\r\nhost: {NAME}\r\n\r\n"));
     let response = wire.response();
@@ -84,7 +84,7 @@ fn connections_end_between_requests_until_undrain() {
         let drain = scope.spawn(|| run(&site, "lb1", "drain", &[]));
         http2.until("GOAWAY", |client| !client.goaways.is_empty());
         assert_eq!(http2.goaways[0].1, 0, "no error");
-        // This client needs longer for its first request than an idle connection stays open.
+        // This client sends its first request only after idle connections have been closed, and must still be served.
         let mut late = Wire::new(connect(&site, "lb1"));
         assert_eq!(idle.rest().unwrap(), b"");
         busy.send(format!("host: {NAME}\r\n\r\n"));
@@ -149,7 +149,7 @@ fn of_two_balancers_that_are_drained_at_once_one_stays() {
     println!("{results:#?}");
     let refused = results.iter().filter(|(_, (status, _))| *status != Some(0));
     let stayed: Vec<&str> = refused.map(|(host, _)| *host).collect();
-    // On a slow machine, both may take their leave back.
+    // On a slow machine, both balancers may cancel their leave.
     assert!(!stayed.is_empty(), "both have left");
     site.wait_settled(&stayed);
 }

@@ -13,7 +13,7 @@ use super::site::{FailoverSite, PAIR, Way, other_than};
 /// Longer than a balancer waits before it replaces one that is silent or not ready.
 const REACTION: Duration = Duration::from_secs(4);
 
-/// Drops the packets between the balancers that match `which`, for `time`. Clients must be served all the same.
+/// Drops the packets between the balancers that match `which`, for `time`. Clients must still be served.
 fn partition(site: &FailoverSite, which: &str, time: Duration) {
     for host in PAIR {
         site.lab.filter(host, &[format!("ip saddr {} {which} counter drop", site.lab.address(other_than(host)))]);
@@ -27,7 +27,7 @@ fn partition(site: &FailoverSite, which: &str, time: Duration) {
     site.wait_settled(&PAIR);
 }
 
-/// Without the gossip, one late answer to a probe is a death. So these tests run alone.
+/// Without the gossip, one late response to a probe makes a balancer count as dead. These tests therefore run alone.
 fn cut_the_gossip(way: Way) {
     let site = FailoverSite::start(way, &PAIR);
     let began = Instant::now();
@@ -85,6 +85,6 @@ fn records_do_not_flap() {
 #[test]
 #[ignore = "long: takes 2 minutes"]
 fn records_do_not_flap_without_conditional_writes() {
-    // Only a pause of 5 s between a balancer's read and its write can empty the set.
+    // The record set could only become empty if a balancer stalled for 5 s between its read and its write.
     suffer_common_faults(Way::DnsProgram);
 }

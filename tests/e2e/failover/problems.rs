@@ -1,4 +1,4 @@
-//! Bad tokens and providers, records and machines of strangers, reloads and upgrades: what the user sees of them.
+//! Bad tokens and providers, foreign records and machines, reloads and upgrades: what the user sees of them.
 
 use std::fs;
 use std::net::TcpListener;
@@ -21,7 +21,7 @@ use support::{Origin, PATIENCE, eventually, eventually_within, ok, promise};
 
 use super::site::{DEADLINE, FLOATING, FailoverSite, NAME, PAIR, Way};
 
-/// The time within which the status names a bad token or provider.
+/// The time within which the status reports a bad token or provider.
 const NAMED_WITHIN: Duration = Duration::from_secs(10);
 const WRONG_TOKEN: &str = "s3cr3tT0kenThatHasExpired";
 
@@ -218,7 +218,7 @@ fn domain_of_a_backend_gets_no_record() {
     site.start_balancer("lb1");
     site.wait_settled(&["lb1"]);
     site.lab.node("lb1").wait_ready_backends("mail", 1);
-    // This change of the records comes after the offer.
+    // Start a second balancer to force an update of the records after the offer has arrived.
     site.start_balancer("lb2");
     site.wait_settled(&PAIR);
     assert!(site.lab.inside("provider", || site.knot.records(name, "A")).is_empty());
@@ -300,7 +300,8 @@ fn reload_and_upgrade_move_nothing(way: Way) {
         eventually("the new process answers", || id().is_some_and(|new| Some(new) != old));
         site.wait_settled(&PAIR);
     }
-    // A balancer removes an assignment that it takes for unknown after 10 s, and reads again within 5 s.
+    // A balancer would remove an assignment that it does not recognize after 10 s. So wait for one more call to the
+    // provider after that time, which comes within 5 s.
     let calls = |lb: &Node| lb.metric("scrimp_failover_provider_calls_total{result=\"succeeded\"}");
     let (upgraded, mut before) = (Instant::now(), None);
     let has_read_late = || {

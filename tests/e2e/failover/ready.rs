@@ -18,11 +18,11 @@ use support::{Origin, PATIENCE, SAFE_TIMEOUT, eventually, eventually_within, req
 const PATH: &str = "/.well-known/scrimp-ready";
 const LOOPBACK: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(std::net::Ipv4Addr::LOCALHOST), 80);
 
-/// Sends a request to port 80 on a new connection. Returns the response in lower case, or an empty text.
+/// Sends a request to port 80 on a new connection. Returns the response in lower case, or an empty string on failure.
 fn request(method: &str, host: &str, path: &str) -> String {
     let exchange = || {
         let mut stream = TcpStream::connect_timeout(&LOOPBACK, PATIENCE)?;
-        // A TCP application that still has the port leaves the connection open.
+        // Use a timeout: a TCP application that still has the port leaves the connection open.
         stream.set_read_timeout(Some(SAFE_TIMEOUT))?;
         stream
             .write_all(format!("{method} {path} HTTP/1.1\r\nhost: {host}\r\nconnection: close\r\n\r\n").as_bytes())?;
@@ -36,7 +36,7 @@ fn is_response(response: &str, status: u16, body: &str) -> bool {
     response.starts_with(&format!("http/1.1 {status} ")) && response.ends_with(&format!("\r\n\r\n{body}"))
 }
 
-/// Waits for this answer of the ready path. Then checks it for several hosts, with a query, and with HEAD.
+/// Waits for this response at the ready path. Then checks it for several hosts, with a query, and with HEAD.
 #[track_caller]
 fn wait_answer(lb: &Node, status: u16, body: &str) {
     let context = || format!("{}\n{}", request("GET", "any", PATH), lb.log());
@@ -50,7 +50,7 @@ fn wait_answer(lb: &Node, status: u16, body: &str) {
             let is_right =
                 |response: String| is_response(&response, status, body) && response.contains("cache-control: no-store");
             let context = || request(method, host, path);
-            // A reload of nginx or HAProxy may close a new connection.
+            // Retry, because a reload of nginx or HAProxy may close a new connection.
             eventually_within(PATIENCE, &format!("{method} {host}{path}"), context, || {
                 is_right(context()).then_some(())
             });
@@ -58,7 +58,7 @@ fn wait_answer(lb: &Node, status: u16, body: &str) {
     }
 }
 
-/// Returns `[lb.floating-ip]` with a program that always names the holder `a`, so that nothing moves.
+/// Returns `[lb.floating-ip]` with a program that always reports `a` as the holder, so that nothing moves.
 fn floating(cluster: &Cluster) -> String {
     let program = cluster.path("floating");
     if !program.exists() {
@@ -128,7 +128,7 @@ fn proxy_answers_the_ready_path_and_records_nothing() {
     assert!(!fs::read_to_string(&log).unwrap().contains(PATH));
 }
 
-/// Checks that an upgrade keeps the answer, and that a crash of scrimp ends the readiness.
+/// Checks that the ready path keeps its response through an upgrade, and stops reporting ready after a crash of scrimp.
 fn survives_upgrade_but_not_crash(mut lb: Node) {
     let successor = Successor::of(&mut lb);
     wait_answer(&lb, 200, "ready default lb");
@@ -208,7 +208,7 @@ fn start(lab: &mut Lab, host: &str, settings: &str) {
     lab.start_with(host, "lb", &config, &[]);
 }
 
-/// Returns why a balancer is not ready, or `ready`. The text is empty if it does not answer.
+/// Returns why a balancer is not ready, or `ready`. The string is empty if the balancer does not respond.
 fn readiness(lb: &Node) -> String {
     let own = &lb.json("/v1/status")["balancers"][0];
     if own["ready"] == true { "ready" } else { own["not_ready_reason"].as_str().unwrap_or_default() }.to_owned()
@@ -231,7 +231,7 @@ fn balancer_with_closed_port_80_is_not_ready() {
     start(&mut lab, "a", "");
     wait_readiness(lab.node("a"), "ready");
     close_port_80(&lab, "b");
-    // The floating address is on an interface, and is still not taken for the balancer's own.
+    // Even on an interface of the balancer, the floating address must not be mistaken for its own.
     lab.ip("b", "address add 203.0.113.100/32 dev lo\n");
     start(&mut lab, "b", "");
     let (a, b) = (lab.node("a"), lab.node("b"));
@@ -261,7 +261,8 @@ fn balancers_that_do_not_reach_each_other_stay_ready() {
     eventually_within(2 * PATIENCE, "both report the other", String::new, || {
         (reports("a") && reports("b")).then_some(())
     });
-    // Each has had the other's result for a while when `a` notices that only its own port is still closed.
+    // Reopen the port of `b`. By the time `a` notices that only its own port is closed, each balancer has had the
+    // other's probe result for a while.
     lab.filter("b", &[]);
     wait_readiness(lab.node("a"), "the other balancers cannot reach it. What to do: open TCP port 80 of 203.0.113.1");
     assert_eq!(readiness(lab.node("b")), "ready");
@@ -301,7 +302,8 @@ fn public_address_comes_from_the_interfaces_or_the_cloud() {
     ];
     lab.cluster.env = variables.map(|(name, value)| (name.to_owned(), value)).into();
     start(&mut lab, "b", "");
-    // No address leads to `b`, so it names the first one that `a` has not reached.
+    // None of the addresses below reaches `b`, so its readiness shows which one it has chosen: it reports the first
+    // address at which the probes of `a` fail.
     let b = lab.node("b");
     b.wait_problem(&["finds no public address"]);
     wait_readiness(b, "it has no public address. What to do: set lb.public-addresses");

@@ -9,9 +9,9 @@ use support::promise;
 
 use super::site::{FailoverSite, PAIR, Way};
 
-/// Balancers read more often for a minute after a change.
+/// Time to wait before measuring: balancers read from the provider more often for a minute after a change.
 const CALMING: Duration = Duration::from_secs(65);
-/// At 120 reads an hour, this time has room for 3.
+/// The length of the measurement. At 120 reads an hour, it has room for 3 reads.
 const WINDOW: Duration = Duration::from_secs(89);
 
 #[test]
@@ -45,7 +45,8 @@ fn balancer_at_rest_reads_little_and_needs_little_memory() {
     for site in [hetzner, rfc2136, program] {
         let (way, more) = (&site.way, mean(site, Node::anonymous_kib) - mean(plain, Node::anonymous_kib));
         promise::at_most(&format!("more data with {way:?}"), more, 1e6 / 1024.0, "KiB");
-        // This misses the 24 MB of other idle nodes: it takes up to 27 MB, because a provider's client maps more code.
+        // The limit is above the 24 MB of other idle nodes: a provider's client maps more code, which makes up to 27
+        // MB.
         promise::at_most(&format!("all memory with {way:?}"), mean(site, Node::resident_kib), 28e6 / 1024.0, "KiB");
     }
 }

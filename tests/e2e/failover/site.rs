@@ -41,12 +41,12 @@ pub(super) fn other_than(host: &str) -> &'static str {
     if host == PAIR[0] { PAIR[1] } else { PAIR[0] }
 }
 
-/// How clients are led to the balancers.
+/// The failover mechanism that directs clients to the balancers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Way {
     /// The balancers have no settings for a failover.
     None,
-    /// A floating address at the fake of Hetzner.
+    /// A floating address at the fake Hetzner API.
     Hetzner,
     /// A floating address that a program moves, with `exec:`.
     FloatingProgram,
@@ -62,11 +62,12 @@ impl Way {
     }
 }
 
-/// From `at` on, the site has led to these balancers. For a move, `at` is the time at which the provider was asked.
+/// From `at` on, clients are directed to these balancers. For a move of the floating address, `at` is the time of the
+/// request to the provider.
 #[derive(Debug, Clone)]
 pub(super) struct Change {
     pub(super) at: Instant,
-    /// Sorted names. An address that belongs to no balancer stands for itself.
+    /// Sorted names. An address that belongs to no balancer is listed as the address.
     pub(super) balancers: Vec<String>,
 }
 
@@ -82,9 +83,9 @@ pub(super) struct FailoverSite {
     pub(super) cloud: Cloud,
     pub(super) backends: Vec<Backend>,
     unbound: Unbound,
-    /// The record sets of [`NAME`] that Knot has served. A thread asks every 20 ms.
+    /// The record sets of [`NAME`] that Knot has served. A thread polls every 20 ms.
     record_sets: Arc<Mutex<Vec<Change>>>,
-    /// The end of each pause of this machine.
+    /// The time at which each stall of the test machine ended.
     pauses: Arc<Mutex<Vec<Instant>>>,
     /// The table `[lb.dns]` or `[lb.floating-ip]`.
     settings: String,
@@ -132,7 +133,7 @@ impl FailoverSite {
         site
     }
 
-    /// Starts one more backend on any host. `options` end its spec, such as `,listen=443`.
+    /// Starts one more backend on any host. `options` are appended to its spec, such as `,listen=443`.
     pub(super) fn start_backend(&mut self, host: &str, app: &str, options: &str) {
         let number = u16::try_from(self.backends.len()).unwrap();
         let (name, bind) = (format!("{app}-{number}-on-{host}"), self.lab.any(GOSSIP_PORT + 1 + number).to_string());
@@ -151,7 +152,8 @@ impl FailoverSite {
         self.start_balancer_with(host, "");
     }
 
-    /// Like [`FailoverSite::start_balancer`]. `more` is TOML that follows `[lb]`. If it has `[node]`, it chooses the notices.
+    /// Like [`FailoverSite::start_balancer`]. `more` is TOML that follows `[lb]`. If it has `[node]`, it must configure
+    /// the notices itself.
     pub(super) fn start_balancer_with(&mut self, host: &str, more: &str) {
         self.lab.plug(host, "up");
         let file = format!("file:{}", self.notice_file(host).display());
@@ -173,7 +175,8 @@ impl FailoverSite {
         node::run(&[command, "--admin", &format!("unix:{}", self.lab.node(host).socket.display())])
     }
 
-    /// Cuts the host's cable and kills its nodes, so that no packet says farewell. Returns the time before the cut.
+    /// Cuts the host's cable and kills its nodes, so that peers get no packet about it. Returns the time before the
+    /// cut.
     pub(super) fn vanish(&mut self, host: &str) -> Instant {
         let before = Instant::now();
         self.lab.plug(host, "down");
@@ -224,7 +227,7 @@ impl FailoverSite {
     }
 
     /// Asserts at most `limit` changes after `since`, and that no record set was ever empty. A balancer looks dead
-    /// after a pause, so each pause of the whole machine excuses one false death.
+    /// after a stall, so each stall of the test machine excuses one false failover.
     pub(super) fn promise_changes(&self, what: &str, since: Instant, limit: usize) {
         self.assert_never_empty();
         let count = self.changes_since(since);
@@ -292,7 +295,7 @@ impl FailoverSite {
     /// Starts clients that resolve [`NAME`] through unbound and respect the TTL.
     pub(super) fn start_traffic(&self, load: Load) -> Traffic {
         let resolver = self.unbound.address;
-        // unbound may still have an older answer.
+        // Wait until unbound has the current answer: it may still have an older one in its cache.
         let served = || look_up(self.knot.address(), NAME).ok().map(|found| found.all);
         let is_current = || look_up(resolver, NAME).ok().filter(|found| Some(&found.all) == served().as_ref());
         self.lab.inside("client", || {
@@ -322,7 +325,7 @@ fn start_cloud(lab: &Lab, way: Way) -> (Cloud, [String; 4]) {
     let provider = if way == Way::Hetzner { Provider::Hetzner } else { Provider::DigitalOcean };
     let cloud = lab.inside("provider", || {
         fs::write("/proc/sys/net/ipv4/ip_forward", "1").unwrap();
-        // After an ICMP redirect, a client would send past the router, and miss the next move.
+        // Turn off ICMP redirects. After one, a client would bypass the router and miss the next move.
         for interface in ["all", "eth0"] {
             fs::write(format!("/proc/sys/net/ipv4/conf/{interface}/send_redirects"), "0").unwrap();
         }
@@ -334,7 +337,7 @@ fn start_cloud(lab: &Lab, way: Way) -> (Cloud, [String; 4]) {
         BALANCERS.iter().for_each(|host| lab.ip(host, &format!("address add {FLOATING}/32 dev lo\n")));
     }
     let addresses = BTreeMap::from(BALANCERS.map(|host| (host.to_owned(), lab.address(host).to_string())));
-    // The API's threads are on its host, and so is this command.
+    // The callback runs on a thread of the API, so its command changes the routes of the API's host.
     cloud.on_assign(move |holder| {
         let route = ["route", "replace", &FLOATING.to_string(), "via", &addresses[holder]];
         assert!(require::command("ip").args(route).status().unwrap().success());
@@ -342,7 +345,7 @@ fn start_cloud(lab: &Lab, way: Way) -> (Cloud, [String; 4]) {
     (cloud, ids)
 }
 
-/// Writes a program for `exec:`, which calls the fake of DigitalOcean with curl. It fails on a host that is cut off.
+/// Writes a program for `exec:`, which calls the fake DigitalOcean API with curl. It fails on a host that is cut off.
 fn write_floating_program(lab: &Lab, cloud: &Cloud, ids: &[String]) -> PathBuf {
     let (curl, ip) = (require::program("curl"), require::program("ip"));
     let (curl, ip, endpoint) = (curl.display(), ip.display(), cloud.endpoint());
@@ -367,7 +370,8 @@ until [ "$(holder)" = "$name" ]; do sleep 0.1; done
     path
 }
 
-/// Notes each time that a thread has overslept by half the timeout of a probe, until the result is dropped.
+/// Records each stall of the test machine until the result is dropped. A stall is a sleep that overruns by half the
+/// timeout of a probe.
 fn watch_pauses() -> Arc<Mutex<Vec<Instant>>> {
     let pauses = Arc::<Mutex<Vec<Instant>>>::default();
     let weak = Arc::downgrade(&pauses);
@@ -384,7 +388,7 @@ fn watch_pauses() -> Arc<Mutex<Vec<Instant>>> {
     pauses
 }
 
-/// Notes each new record set of [`NAME`] in `changes`, until the site is dropped.
+/// Records each new record set of [`NAME`] in `changes`, until the site is dropped.
 fn watch_records(lab: &Lab, knot: &Knot, changes: &Arc<Mutex<Vec<Change>>>) {
     let hosts: BTreeMap<IpAddr, &str> = BALANCERS.map(|host| (lab.address(host), host)).into();
     let name = move |ip: &Ipv4Addr| hosts.get(&IpAddr::V4(*ip)).map_or_else(|| ip.to_string(), |&host| host.to_owned());

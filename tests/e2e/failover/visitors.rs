@@ -62,7 +62,8 @@ fn holder_that_is_cut_off_from_one_site_gives_way() {
 
 const ADDRESSES: [&str; 2] = ["203.0.113.100", "2001:db8::100"];
 
-/// Starts a balancer whose provider is a program. It keeps the holder of each address in a file, and routes nothing.
+/// Starts a balancer whose provider is a program. That program keeps the holder of each address in a file, and routes
+/// nothing.
 fn start_balancer(lab: &mut Lab, host: &str, settings: &str) {
     let (program, directory) = (lab.cluster.path(&format!("{host}.sh")), lab.cluster.directory.path().display());
     let text =

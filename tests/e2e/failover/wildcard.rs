@@ -15,7 +15,7 @@ use support::pebble::{Pebble, use_dns_server, write_hosts};
 use support::{Origin, poll_slowly, require};
 
 const CHALLENGES: &str = "_acme-challenge.example.com";
-/// A value of another ACME client. It looks like one of scrimp.
+/// A challenge value of another ACME client. It looks like one from scrimp, but must be left alone.
 const FOREIGN: &str = "LoqXcYV8q5ONbJQxbmR7SCTNo3tiAXDfowyjxAjEuX0";
 /// Limit for an order on a busy machine.
 const LIMIT: Duration = Duration::from_secs(60);
@@ -119,7 +119,7 @@ fn two_balancers_get_one_wildcard_and_remove_only_their_value() {
 #[ignore = "needs pebble and knot"]
 fn name_that_port_80_cannot_validate_uses_dns_01() {
     let world = World::start();
-    // No server listens there.
+    // Resolve the name to an address at which no server listens, so that validation over port 80 fails.
     write_hosts(&["a.example.com"], &["127.0.1.9"]);
     let config = format!("[lb]\nbind = [\"127.0.1.1\"]\n{}", world.settings(Key::Writer));
     let lb = world.cluster.start("lb", "lb", &config, &[]);
@@ -184,7 +184,7 @@ fn reload_with_a_program_brings_the_wildcard_without_known_name_servers() {
 #[ignore = "needs pebble and knot"]
 fn order_waits_for_a_lagging_name_server_and_leaves_no_value_after_stop_or_kill() {
     let world = World::start();
-    // It gets only the values that this test copies.
+    // The secondary name server lags: it gets only the values that this test copies to it.
     let secondary = Knot::start_at(([127, 0, 0, 1], 53).into());
     let start = || world.cluster.balancer("lb", &world.settings(Key::Writer));
     let mut lb = start();
@@ -198,13 +198,13 @@ fn order_waits_for_a_lagging_name_server_and_leaves_no_value_after_stop_or_kill(
     lb.kill();
     backend.kill();
     assert!(world.values().contains(&left));
-    // No backend offers the wildcard now.
+    // The new process must remove the leftover value, although no backend offers the wildcard now.
     lb = start();
     wait_clean(&world.knot, &lb);
 
     let _backend = world.offer();
     let value = world.wait_value(&lb, &[FOREIGN]);
-    // A server that does not answer would be given up after 3 s.
+    // Wait longer than the 3 s after which the balancer would give up on a name server that does not answer.
     std::thread::sleep(Duration::from_secs(4));
     assert!(!world.pebble.log().contains("Pulled a task"), "the CA was asked too early: {}", world.pebble.log());
     secondary.add(CHALLENGES, "TXT", &value);
@@ -216,7 +216,7 @@ fn order_waits_for_a_lagging_name_server_and_leaves_no_value_after_stop_or_kill(
 #[ignore = "needs pebble and knot"]
 fn value_is_removed_after_the_authority_has_refused_it() {
     let mut world = World::start();
-    // This CA asks its own DNS server, which never has the value.
+    // This CA queries its own DNS server, which never has the value.
     world.pebble = Pebble::start(Ipv4Addr::new(127, 0, 1, 1), &[]);
     world.cluster.env = vec![("SSL_CERT_FILE".to_owned(), world.pebble.trusted().display().to_string())];
     let lb = world.cluster.balancer("lb", &world.settings(Key::Writer));

@@ -1,4 +1,4 @@
-//! The invariants.
+//! The invariants that the fault campaign checks.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::net::IpAddr;
@@ -14,9 +14,10 @@ use super::world::{Machine, World};
 
 /// Time in which a new cluster must serve, with its certificates.
 pub(super) const START_TIME: Duration = Duration::from_secs(40);
-/// Time after the last step in which the cluster must be whole again.
+/// Time after the last step within which the cluster must have recovered.
 pub(super) const HEALING_TIME: Duration = Duration::from_secs(20);
-/// Further time for recoveries. By alerts.md, one takes `after`, and a restart adds `after` and 11 s.
+/// Extra time for the recovery messages of alerts. According to alerts.md, one takes the time `after`, and a restart
+/// adds `after` plus 11 s.
 const RECOVERY_TIME: Duration = Duration::from_secs(20);
 /// Maximum number of requests that a report lists for one invariant.
 const EXAMPLES_MAX: usize = 3;
@@ -25,9 +26,9 @@ const EXAMPLES_MAX: usize = 3;
 pub(super) enum Invariant {
     /// No POST runs twice.
     PostRunsOnce,
-    /// The line of a client that closes at once arrives, unless a fault cuts a machine or a line.
+    /// A line that a client writes just before it closes arrives, unless a fault cuts off a machine or a link.
     WritesArrive,
-    /// No answer comes from another application.
+    /// No response comes from another application.
     RightApplication,
     /// A site that any balancer has known gets no 404.
     KnownSiteIsFound,
@@ -41,7 +42,7 @@ pub(super) enum Invariant {
     DnsIsRight,
     /// After the last step, each node sees all members and no problem, and each balancer is ready.
     StatusIsTrue,
-    /// Each alert gets its recovery.
+    /// Each alert is followed by its recovery message.
     AlertsRecover,
     /// Without a fault, slow requests leave each balancer ready and in the DNS.
     LoadMovesNoAddress,
@@ -97,10 +98,10 @@ fn wait(limit: Duration, check: impl Fn() -> Vec<Violation>) -> Vec<Violation> {
     retry(limit, || Some(check()).filter(|found| !found.is_empty()).map_or(Ok(()), Err)).err().unwrap_or_default()
 }
 
-/// Waits until the cluster is whole. Returns what is still wrong after `limit`.
+/// Waits until the cluster has recovered. Returns what is still wrong after `limit`.
 pub(super) fn wait_healed(world: &World, clients: &Clients, limit: Duration) -> Vec<Violation> {
     let since = Instant::now();
-    // The traffic shows this without further work, so it comes first.
+    // Check first that all backends serve, because the running traffic shows that at no extra cost.
     let mut violations = wait(limit, || check_served(world, &clients.exchanges.lock().unwrap(), since));
     violations.extend(wait(limit.saturating_sub(since.elapsed()), || {
         let statuses: Vec<_> =
@@ -139,11 +140,12 @@ fn check_served(world: &World, exchanges: &[Exchange], since: Instant) -> Vec<Vi
 
 fn check_status(world: &World, machine: &Machine, status: &Value) -> Vec<Violation> {
     let problems = status["problems"].as_array().into_iter().flatten().filter_map(Value::as_str);
-    // A program may have written during an outage. The status truly says so for some minutes.
+    // Ignore reports of dropped writes: a program may have written during an outage, and the status rightly reports
+    // that for some minutes.
     let problems =
         problems.filter(|problem| world.history.is_planned() || !problem.contains("after their programs had closed"));
     let problems = problems.filter(|problem| !is_about_cut_state(world, problem));
-    // Backends do not learn of a removal. They truly say that the old node is gone.
+    // Backends do not learn of a removal, so they rightly report that the removed node is gone.
     let is_about_removed = |problem: &&str| {
         let name = problem.strip_prefix("backend ").and_then(|rest| rest.split(' ').next());
         !machine.host.is_balancer() && name.is_some_and(|name| world.machines.iter().all(|one| one.name() != name))
@@ -156,7 +158,8 @@ fn check_status(world: &World, machine: &Machine, status: &Value) -> Vec<Violati
     }
     for balancer in status["balancers"].as_array().into_iter().flatten() {
         let reason = balancer["not_ready_reason"].as_str().unwrap_or_default();
-        // By how-failover-works.md, a balancer waits 20 s or longer after it has lost its record twice.
+        // Tolerate a long wait for readiness: a balancer waits 20 s or longer after it has lost its record twice. See
+        // how-failover-works.md.
         let wait = reason.strip_prefix("it has been able to serve for less than ");
         if balancer["ready"] != true && wait.is_none_or(|wait| ["3 s", "10 s"].contains(&wait)) {
             untrue.push(format!("{} is not ready: {reason}", balancer["name"]));
@@ -165,7 +168,8 @@ fn check_status(world: &World, machine: &Machine, status: &Value) -> Vec<Violati
     untrue.iter().map(|text| Invariant::StatusIsTrue.broken(format!("{} says: {text}", machine.host))).collect()
 }
 
-/// A damaged file is truly a problem, until a person has deleted its copy. A long alert is cut before the name of that copy.
+/// Whether `text` is about a state file that a fault has truncated. That rightly stays a problem until a person deletes
+/// the saved copy. Several patterns are needed, because a long alert is cut off before the name of that copy.
 fn is_about_cut_state(world: &World, text: &str) -> bool {
     world.history.has(Action::Fault(Fault::RebootWithCutState))
         && [".unreadable", "/unreadable-", " was unreadable: "].iter().any(|mark| text.contains(mark))
@@ -180,7 +184,8 @@ fn check_dns(world: &World, statuses: &[(&Machine, Value)]) -> Option<Violation>
     (records != right || records.is_empty()).then(|| Invariant::DnsIsRight.broken(evidence()))
 }
 
-/// Checks until `is_over` that all balancers keep their records. The last record stays also if no balancer is ready.
+/// Checks until `is_over` that all balancers keep their records. It checks their readiness too, because the last record
+/// stays even if no balancer is ready.
 pub(super) fn watch_records(world: &World, is_over: impl Fn() -> bool) -> Option<Violation> {
     loop {
         let statuses: Vec<_> = world.balancers().map(|one| (one, one.node().json("/v1/status"))).collect();
@@ -193,11 +198,12 @@ pub(super) fn watch_records(world: &World, is_over: impl Fn() -> bool) -> Option
     }
 }
 
-/// Waits until each alert has its recovery. Returns those that get none.
+/// Waits until each alert has its recovery message. Returns a violation for alerts that get none.
 pub(super) fn wait_recoveries(world: &World) -> Vec<Violation> {
     wait(RECOVERY_TIME, || {
         let (messages, mut open) = (world.services.messages.lock().unwrap(), BTreeSet::new());
-        // The rest must wait. No message says so if two sides of a partition have reached the limit together.
+        // At the hourly limit, further messages are held back. Count the messages here, because none announces the
+        // limit if two sides of a partition have reached it together.
         if messages.len() >= scrimp_model::alert::MESSAGES_PER_HOUR {
             println!(
                 "seed {}: recoveries are not checked, because the limit of messages is reached",
@@ -216,7 +222,7 @@ pub(super) fn wait_recoveries(world: &World) -> Vec<Violation> {
     })
 }
 
-/// Checks all answers, and the POSTs that the programs have run. The first step could begin at `began`.
+/// Checks all responses, and the POSTs that the programs have run. `began` is the earliest time of the first step.
 pub(super) fn check_traffic(world: &World, exchanges: &[Exchange], began: Instant) -> Vec<Violation> {
     let mut examples = BTreeMap::<_, Vec<String>>::new();
     let is_harmless = |step: &Step| match step.action {
@@ -239,10 +245,10 @@ pub(super) fn check_traffic(world: &World, exchanges: &[Exchange], began: Instan
                 Invariant::WritesArrive
             }
             Answer::Written(_) => continue,
-            // A balancer that knows no site yet asks all clients to try again.
+            // A balancer that knows no site yet responds to all clients with 503.
             Answer::Status(503) if *app == App::Unknown && !is_known() => continue,
             Answer::From { .. } | Answer::Status(_) if *app == App::Unknown => Invariant::UnknownHostIsNotFound,
-            // The path of an application that the balancer has never heard of belongs to the shop.
+            // The shop may serve the API's path as long as the balancer has never known the API.
             Answer::From { app: other, .. } if (*app, &**other) != (App::Api, "shop") || is_known() => {
                 Invariant::RightApplication
             }
@@ -264,8 +270,8 @@ pub(super) fn check_traffic(world: &World, exchanges: &[Exchange], began: Instan
     examples.iter().map(|(invariant, all)| invariant.broken(describe(all))).collect()
 }
 
-/// Whether the balancer had served the application before this exchange. A lost state excuses nothing, because the store and
-/// the other balancers know the route. Only `scrimp remove` ends it, and an unknown host has none.
+/// Whether the balancer had served the application before this exchange. Lost state is no excuse, because the store and
+/// the other balancers know the route. Only `scrimp remove` deletes a route, and an unknown host has none.
 fn was_known(world: &World, exchange: &Exchange, all: &[Exchange]) -> bool {
     let amnesias = world.machine(exchange.balancer).amnesias.lock().unwrap();
     let amnesia = amnesias.iter().copied().filter(|at| *at <= exchange.ended).max();

@@ -33,7 +33,7 @@ const UDP_PORT: u16 = 5353;
 const INTERVAL: Duration = Duration::from_millis(100);
 /// Time after which a client gives up.
 const TIMEOUT: Duration = Duration::from_secs(15);
-/// Number of messages on a WebSocket or a TCP connection. They end within the grace period of a drain.
+/// Number of messages on a WebSocket or a TCP connection: few enough to finish within the grace period of a drain.
 const MESSAGES: usize = 3;
 const MESSAGE_PAUSE: Duration = Duration::from_millis(300);
 /// How often a client sends a datagram, or a request that HTTP/2 has refused.
@@ -42,7 +42,7 @@ const ATTEMPTS: usize = 3;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum App {
     Shop,
-    /// Has a path of the shop's domain, so the shop would answer if a balancer forgot it.
+    /// Has a path of the shop's domain, so the shop would respond if a balancer forgot this application.
     Api,
     Blog,
     /// Another site whose application has the name `blog`.
@@ -51,7 +51,7 @@ pub(super) enum App {
     Datagram,
     /// An internal application.
     Database,
-    /// Another one, on the same machines.
+    /// A second internal application, on the same machines as the database.
     Cache,
     /// A host that no backend offers.
     Unknown,
@@ -63,7 +63,7 @@ impl App {
     /// The internal applications, with their ports on [`USER`].
     pub(super) const INTERNAL: [(Self, u16); 2] = [(Self::Database, 3306), (Self::Cache, 6379)];
 
-    /// Returns its port on [`USER`], or `None` if it is public.
+    /// Returns the application's port on [`USER`], or `None` if it is public.
     pub(super) fn use_port(self) -> Option<u16> {
         Self::INTERNAL.into_iter().find(|(app, _)| *app == self).map(|(_, port)| port)
     }
@@ -76,7 +76,7 @@ impl App {
         if self == Self::Staging { Self::Blog.name() } else { self.name() }
     }
 
-    /// Returns the machines that run it.
+    /// Returns the machines that run the application.
     pub(super) fn hosts(self, has_nginx: bool) -> &'static [Host] {
         match self {
             Self::Api | Self::Staging => &[Host::Firewall],
@@ -154,14 +154,14 @@ const ROUND: [(Protocol, App); 15] = [
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Answer {
-    /// The program on `host` has answered as `app`.
+    /// The program on `host` has responded as `app`.
     From {
         app: String,
         host: String,
     },
-    /// The balancer has answered itself.
+    /// The balancer itself has responded with this status.
     Status(u16),
-    /// The client takes this line for delivered.
+    /// The client considers this line delivered.
     Written(String),
     Failed(String),
 }
@@ -191,7 +191,7 @@ pub(super) struct Exchange {
 }
 
 impl Exchange {
-    /// Whether it has got the right answer.
+    /// Whether the exchange has got the right response.
     pub(super) fn is_served(&self) -> bool {
         match &self.answer {
             Answer::From { app, .. } => app == self.app.name(),
@@ -201,7 +201,7 @@ impl Exchange {
 }
 
 pub(super) struct Clients {
-    /// The exchanges that have ended.
+    /// The exchanges that have finished.
     pub(super) exchanges: Arc<Mutex<Vec<Exchange>>>,
     running: DropGuard,
     threads: [JoinHandle<()>; 2],
@@ -315,7 +315,8 @@ impl Client {
         Ok(stream)
     }
 
-    /// Sends a request whose head goes on with `rest`. Returns the status, and the connection after the response's head.
+    /// Sends a request whose head continues with `rest`. Returns the status, and the connection after the response's
+    /// head.
     async fn send(&self, method: &str, rest: &str) -> Result<(u16, BufReader<TcpStream>)> {
         let mut stream = BufReader::new(self.connect(80).await?);
         let request = format!("{method} {} HTTP/1.1\r\nhost: {}\r\n{rest}", self.target, self.app.domain());

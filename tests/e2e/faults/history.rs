@@ -1,4 +1,4 @@
-//! The steps that a seed stands for. This module does no I/O.
+//! Generates the steps of a history from a random seed. This module does no I/O.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -31,7 +31,7 @@ impl Host {
         ["lb1", "lb2", "lb3", "direct", "firewall", "home"][self as usize]
     }
 
-    /// Returns the host that has its public address, and its cable to the switch.
+    /// Returns the host that has this machine's public address and its cable to the switch.
     pub(super) fn edge(self) -> &'static str {
         if self == Self::Home { "router" } else { self.name() }
     }
@@ -49,11 +49,11 @@ impl fmt::Display for Host {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Fault {
-    /// scrimp gets KILL, and starts again at the end.
+    /// scrimp gets SIGKILL, and starts again when the fault is over.
     Kill,
-    /// All processes of the machine stop. Its kernel still answers.
+    /// All processes of the machine are suspended. Its kernel still responds.
     Freeze,
-    /// The power fails, so no packet says farewell.
+    /// The power fails, so no connection is closed and no peer is notified.
     Reboot,
     RebootWithoutState,
     /// Each state file loses its second half in the power failure.
@@ -84,7 +84,7 @@ pub(super) enum Fault {
     FullDisk,
     /// The S3 server refuses all machines.
     StoreDown,
-    /// Requests through this balancer take the only worker of the program `sites`, on all backends.
+    /// Requests through this balancer occupy the only worker of the program `sites`, on all backends.
     SlowRequests,
 }
 
@@ -95,7 +95,7 @@ pub(super) enum Work {
     Deploy,
     Reload,
     Upgrade,
-    /// The backend is drained and removed, and a new one takes its machine.
+    /// The backend is drained and removed, and a new backend starts on its machine.
     Removal,
     NewClusterKey,
 }
@@ -147,8 +147,8 @@ pub(super) struct History {
 }
 
 impl History {
-    /// Each third seed has nginx, and each fifth only planned work. Each tenth has only slow requests, and some others
-    /// have them beside their faults.
+    /// Every third seed has nginx, and every fifth only planned work. Every tenth has only slow requests, and some
+    /// others have slow requests in addition to their faults.
     pub(super) fn random(seed: u64) -> Self {
         let mut rng = Rng::with_seed(seed);
         let mut history = Self { seed, balancers: rng.usize(2..=3), has_nginx: seed % 3 == 2, steps: Vec::new() };
@@ -159,7 +159,7 @@ impl History {
         };
         for number in 0..faults + planned {
             let (host, action) = if number < faults { history.fault(&mut rng) } else { history.work(&mut rng) };
-            // The gossip needs up to 20 s to mark a member as down.
+            // Let some faults last longer than the 20 s that the gossip may need to mark a member as down.
             let longest = if rng.u8(..10) == 0 { 25_000 } else { 10_000 };
             let [at, lasts] = [rng.u64(..SPAN), rng.u64(500..longest)].map(Duration::from_millis);
             history.steps.push(Step { at, lasts, host, action });
@@ -183,7 +183,7 @@ impl History {
 
     fn fault(&self, rng: &mut Rng) -> (Host, Action) {
         let host = rng.choice(self.hosts()).unwrap();
-        // Backends have little to say to each other.
+        // Always involve a balancer, because backends exchange little traffic with each other.
         let peers = self.hosts().into_iter().filter(|peer| *peer != host && (host.is_balancer() || peer.is_balancer()));
         let peer = rng.choice(Vec::from_iter(peers)).unwrap();
         let faults = [
@@ -214,7 +214,7 @@ impl History {
             0 | 1 => (any, Work::Drain),
             2 | 3 => (rng.choice(Host::BACKENDS).unwrap(), Work::Deploy),
             4 => (any, Work::Reload),
-            // The other backends are the only ones of an application.
+            // Remove only this backend: each of the others is the only backend of some application.
             5 => (Host::Direct, Work::Removal),
             6 if !self.has(Action::Planned(Work::NewClusterKey)) => (balancer, Work::NewClusterKey),
             _ => (balancer, Work::Upgrade),

@@ -1,4 +1,4 @@
-//! Takes the steps of a history. Each fault has a thread of its own, and the operator has one for all planned work.
+//! Executes the steps of a history. Each fault has a thread of its own, and the operator has one for all planned work.
 
 use std::fs::{self, File};
 use std::io::Write as _;
@@ -18,10 +18,10 @@ use super::program::HOLD;
 use super::services::{self, S3_PORT};
 use super::world::{ADDRESS_STEP, Machine, World, next_address};
 
-/// Time for which the operator repeats a command that a fault lets fail. All faults end sooner.
+/// How long the operator retries a command that fails because of a fault. All faults are over sooner.
 const PERSISTENCE: Duration = Duration::from_secs(70);
 
-/// Takes all steps, and returns when the last one has ended. Returns the planned work that has failed.
+/// Executes all steps, and returns when the last one has finished. Returns the planned work that has failed.
 pub(super) fn run(world: &World, began: Instant) -> Vec<Violation> {
     let take = |step: &Step| {
         sleep((began + step.at).saturating_duration_since(Instant::now()));
@@ -141,7 +141,7 @@ fn cause(world: &World, machine: &Machine, fault: Fault, wait: &dyn Fn()) {
     }
 }
 
-/// Runs a command on the edge of a host.
+/// Runs a command on the host that connects `host` to the switch: see [`Host::edge`].
 fn configure(world: &World, host: Host, line: &str) {
     let (program, arguments) = line.split_once(' ').unwrap();
     let mut command = require::command(program);
@@ -165,10 +165,11 @@ fn with_chain(world: &World, host: &str, family: &str, chain: &str, wait: &dyn F
 
 fn kill(world: &World, machine: &Machine, chosen: fn(&str) -> bool) {
     eventually("the processes have ended", || world.signal(machine, Signal::KILL, chosen) == 0);
-    // A process leaves the list before its last thread has closed the sockets.
+    // Also wait for the port: a process leaves the process list before its last thread has closed the sockets.
     let is_free = || world.lab.inside(machine.host.name(), || UdpSocket::bind("0.0.0.0:7377").is_ok());
     eventually("the gossip port is free", is_free);
-    // A full disk has not taken what the node has learned since it lost its state.
+    // With a full disk, the node may not have saved what it has learned since it lost its state. So this kill counts as
+    // another loss of state.
     let mut amnesias = machine.amnesias.lock().unwrap();
     if !amnesias.is_empty() && world.history.has(Action::Fault(Fault::FullDisk)) {
         amnesias.push(Instant::now());
@@ -176,10 +177,10 @@ fn kill(world: &World, machine: &Machine, chosen: fn(&str) -> bool) {
 }
 
 fn cut_power(world: &World, machine: &Machine, fault: Fault) {
-    // The tools of other faults go on.
+    // Spare `ip` and `tc`, which other faults are running.
     kill(world, machine, |name| !["ip", "tc"].contains(&name));
     machine.nginx.iter().for_each(|nginx| nginx.lock().unwrap().stop());
-    // The kernel would close the connections when the cable is back.
+    // Destroy the TCP sockets, or the kernel would close them properly once the cable is back.
     world.lab.inside(machine.host.name(), || {
         require::command("ss").args(["--kill", "--tcp", "--numeric"]).output().unwrap()
     });
@@ -220,14 +221,15 @@ fn perform(world: &World, machine: &Machine, work: Work) -> Result<(), String> {
         Work::Reload => attempt(world, || world.command(machine, "reload")),
         Work::Upgrade => {
             attempt(world, || upgrade(machine))?;
-            // A fault can fail the new process's check. That stays a problem until the operator reloads.
+            // A fault can make the new process fail its check. That stays a problem until the operator reloads.
             if machine.node().log().contains("could not replace this process") {
                 insist(world, || world.command(machine, "reload"))?;
             }
             attempt(world, || retry(Duration::from_secs(5), || is_in_use(world, machine)))
         }
         Work::Drain => {
-            // The only backend of an application stays in use.
+            // Drain only applications that have another backend, because the only backend of an application stays in
+            // use.
             let shared = world.apps(machine.host).filter(|app| app.hosts(world.history.has_nginx).len() > 1);
             let apps = Vec::from_iter(shared.map(App::name)).join(" ");
             attempt(world, || world.command(machine, &format!("drain --deadline 10s {apps}")))?;
@@ -251,7 +253,8 @@ fn perform(world: &World, machine: &Machine, work: Work) -> Result<(), String> {
 /// Checks that a node is ready, as an operator does before the next step.
 fn is_in_use(world: &World, machine: &Machine) -> Result<String, String> {
     let is_ready = if machine.host.is_balancer() {
-        // The balancer that drains next must know it too. With faults, the others may be down.
+        // The balancer that drains next must also know that this one is ready. With faults, skip the others: they may
+        // be down.
         let is_asked =
             |one: &&Machine| one.host == machine.host || world.history.is_planned() && one.host.is_balancer();
         world.machines.iter().filter(is_asked).all(|one| {
@@ -306,7 +309,7 @@ fn rotate_key(world: &World, inviter: &Machine) -> Result<(), String> {
         let (old, none) = (&status["keys"][1], serde_json::json!([]));
         old["used_by"] == none && old["certificates"] == 0 && !status["problems"].to_string().contains("not revoked")
     };
-    // A failed order is repeated only after minutes. The old key stays then, as the status demands.
+    // A failed certificate order is retried only after minutes. In that case keep the old key, as the status demands.
     match retry(PATIENCE, || world.balancers().all(is_unused).then_some(()).ok_or("the old key is still needed")) {
         Ok(()) => set_keys(&new),
         Err(error) => attempt(world, || Err(error.to_owned())),
@@ -333,10 +336,10 @@ pub(super) fn sabotage(world: &World) {
     world.start_node(lb2);
     for machine in [firewall, home] {
         eventually("the route is known", || lb2.node().problems().contains(&format!("--force {}", machine.name())));
-        // The operator ends the routes behind the back of the checks.
+        // Delete the routes without the knowledge of the checks, which must then report the 404s.
         let _ = world.command(lb2, &format!("remove --force {}", machine.name()));
     }
-    // The other balancer keeps them for a minute, and may share them again.
+    // The other balancer keeps the routes for a minute, and may share them again.
     let problems = || lb2.node().problems();
     eventually_within(Duration::from_secs(60) + PATIENCE, "the routes end", problems, || {
         (!problems().contains(App::Blog.domain())).then_some(())

@@ -1,4 +1,4 @@
-//! The user's program. Each answer begins with the names of its application and its machine, as in `shop home`.
+//! The user's program. Each response begins with the names of its application and its machine, as in `shop home`.
 
 use std::fs::{self, File};
 use std::io::{self, Write as _};
@@ -15,19 +15,19 @@ use super::history::Host;
 
 /// The length of a page. It needs several packets.
 pub(super) const PAGE_BYTES: usize = 3000;
-/// The file to which each POST appends its target.
+/// The environment variable with the path of the file to which each POST appends its target.
 const POSTS: &str = "TEST_POSTS";
-/// A request for `/slow` lasts while this file exists beside that one.
+/// A request for `/slow` stays open while a file with this name exists next to the file of POSTs.
 pub(super) const HOLD: &str = "hold";
-/// The only worker for HTTP. As in Node.js, a request that computes stops all others, and the health checks too.
+/// The only worker for HTTP. As in Node.js, a CPU-bound request blocks all others, including the health checks.
 static WORKER: Mutex<()> = Mutex::new(());
 const HOST: &str = "TEST_HOST";
 
-/// A path of this test's binary that each user can follow. The sandbox has its own `/run`.
+/// A path to this test's binary that every user can access. The sandbox has its own `/run`.
 const BINARY: &str = "/run/fault-program";
 
-/// Returns the configuration of the two programs of a backend: `sites` for HTTP and internal applications, and `streams` for the rest. Beside nginx,
-/// `streams` is a worker.
+/// Returns the configuration of the two programs of a backend: `sites` for HTTP and internal applications, and
+/// `streams` for the rest. In a cluster with nginx, `streams` is a worker.
 pub(super) fn config(host: Host, posts: &Path) -> String {
     static MOUNT: Once = Once::new();
     MOUNT.call_once(|| {
@@ -124,7 +124,7 @@ fn answer_all(stream: TcpStream, name: &str) -> io::Result<()> {
         }
         if request.line.starts_with("POST ") {
             store(format!("{}\n", request.line.split(' ').nth(1).unwrap()).as_bytes())?;
-            // A fault should often find a POST that has run but is not answered yet.
+            // Delay the response, so that faults often hit a POST that has run but has no response yet.
             thread::sleep(std::time::Duration::from_millis(300));
         }
         wire.stream.write_all(&ok(&format!("{name:PAGE_BYTES$}")))?;

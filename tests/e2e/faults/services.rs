@@ -25,7 +25,7 @@ pub(super) const S3_PORT: u16 = 9000;
 pub(super) struct Bucket(S3);
 
 impl Bucket {
-    /// Starts it, and prepares this process for histories.
+    /// Starts the server, and prepares this process for running histories.
     pub(super) fn start() -> Self {
         require::root();
         require::descriptors(4096);
@@ -39,7 +39,7 @@ pub(super) struct Services {
     pub(super) pebble: Pebble,
     /// The URL of the seed store.
     pub(super) seed: String,
-    /// The JSON messages that the webhook has got.
+    /// The JSON messages that the webhook has received.
     pub(super) messages: Arc<Mutex<Vec<Value>>>,
     pub(super) webhook: Origin,
     _relays: DropGuard,
@@ -53,7 +53,7 @@ impl Services {
         }
         let pebble = lab.inside(HOST, || Pebble::start_asking(Ipv4Addr::LOCALHOST, knot.address()));
         let end = CancellationToken::new();
-        // The certificate of pebble is for 127.0.0.1.
+        // The certificate of pebble is for 127.0.0.1, so each balancer reaches it through a relay on loopback.
         for host in balancers {
             let listener = lab.inside(host.name(), || TcpListener::bind(pebble.address()).unwrap());
             lab.inside(HOST, || relay(listener, pebble.address(), end.clone()));
@@ -74,7 +74,7 @@ impl Services {
         Self { knot, pebble, seed, messages, webhook, _relays: end.drop_guard() }
     }
 
-    /// Returns the tables of a balancer's configuration that name these services.
+    /// Returns the tables of a balancer's configuration that point to these services.
     pub(super) fn settings(&self) -> String {
         let (authority, provider) = (self.pebble.directory(), self.knot.settings(Key::Writer));
         format!(

@@ -20,7 +20,7 @@ use super::history::{History, Host};
 use super::program;
 use super::services::{self, Bucket, Services};
 
-/// The distance between the addresses that a host gets one after the other. So the low bits always name the host.
+/// The distance between the successive addresses of one host, so that the low bits always identify the host.
 pub(super) const ADDRESS_STEP: u32 = 32;
 /// The variable with the log level of all nodes.
 pub(super) const LOG_LEVEL: &str = "SCRIMP_TEST_LOG";
@@ -38,19 +38,19 @@ fn pressure(resource: &str) -> Option<String> {
 
 pub(super) struct Machine {
     pub(super) host: Host,
-    /// Its public address.
+    /// The machine's public address.
     pub(super) address: Arc<Mutex<IpAddr>>,
-    /// Counts the backends that were removed from it.
+    /// The number of backends that were removed from the machine.
     pub(super) removals: AtomicU32,
-    /// The times at which it may have lost its state.
+    /// The times at which the machine may have lost its state.
     pub(super) amnesias: Mutex<Vec<Instant>>,
-    /// Held by a step that stops or starts its processes.
+    /// Held by a step that stops or starts the machine's processes.
     pub(super) power: Mutex<()>,
-    /// Held by a step that changes its address or its queue.
+    /// Held by a step that changes the machine's address or its network queue.
     pub(super) interface: Mutex<()>,
     pub(super) nginx: Option<Mutex<Nginx>>,
     node: Mutex<Option<Arc<Node>>>,
-    /// Its files. A backend's copy of the cluster key serves only to invite it.
+    /// The machine's files. A backend's copy of the cluster key serves only to invite it.
     pub(super) files: Cluster,
 }
 
@@ -90,7 +90,7 @@ impl Machine {
         self.node.lock().unwrap().clone().unwrap()
     }
 
-    /// Returns the name of its node.
+    /// Returns the name of the machine's current node.
     pub(super) fn name(&self) -> String {
         match self.removals.load(Ordering::Relaxed) {
             0 => self.host.to_string(),
@@ -106,7 +106,7 @@ impl Machine {
         self.files.path(&format!("{}.key", self.name()))
     }
 
-    /// Returns the logs of all its nodes.
+    /// Returns the logs of all nodes that have run on the machine.
     pub(super) fn log(&self) -> String {
         let files = fs::read_dir(self.files.directory.path()).unwrap().map(|entry| entry.unwrap().path());
         let logs = files.filter(|path| path.extension().is_some_and(|end| end == "log"));
@@ -124,7 +124,7 @@ pub(super) struct World {
     pub(super) history: History,
     pub(super) machines: Vec<Machine>,
     pub(super) services: Services,
-    /// Held by the step that delays a cable.
+    /// Held by the step that adds latency to a link.
     pub(super) delay: Mutex<()>,
     /// The steps and commands, with the same timestamps as the logs.
     journal: Mutex<String>,
@@ -140,7 +140,7 @@ impl World {
         let mut lab = Lab::public(&edges);
         lab.add_home(Host::Home.edge(), Host::Home.name(), 60);
         lab.filter(Host::Firewall.name(), &["ct state != { established, related } drop".to_owned()]);
-        // Otherwise the kernel passes several segments as one packet.
+        // Turn off segmentation offload, or the kernel would pass several segments as one large packet.
         edges.iter().for_each(|host| lab.ip(host, "link set eth0 gso_max_segs 1\n"));
         let services = Services::start(&lab, bucket, history.balancer_hosts());
         let machine = |host| Machine::new(host, &lab, &services, history.has_nginx && host == Host::Lb1);
@@ -168,7 +168,7 @@ impl World {
         self.lab.cluster.path("posts")
     }
 
-    /// Starts scrimp, and waits until it answers commands.
+    /// Starts scrimp, and waits until it responds to commands.
     pub(super) fn start_node(&self, machine: &Machine) {
         let (role, config, more) = if machine.host.is_balancer() {
             ("lb", self.balancer_config(machine), Vec::new())
@@ -251,7 +251,7 @@ impl Drop for World {
         for machine in &self.machines {
             self.signal(machine, Signal::KILL, |_| true);
         }
-        // Its thread would keep the network alive.
+        // Stop the webhook, whose thread would keep the network namespace alive.
         self.lab.inside(services::HOST, || self.services.webhook.stop_listening());
     }
 }
