@@ -51,7 +51,7 @@ impl Place {
 
     /// Creates a place without starting nginx. It has a file from an earlier run, so that balancers wait for backends.
     fn prepare() -> Self {
-        // A balancer without backends lets nginx open port 80.
+        // Use the sandbox, because a balancer without backends makes nginx open port 80.
         require::sandbox();
         require::program("nginx");
         let place = Self { cluster: Cluster::new(), nginx: Nginx::prepare(), listen: free_port() };
@@ -93,8 +93,8 @@ impl Place {
         settings("nginx", target, &nothing, &nothing)
     }
 
-    /// Starts a backend with an application `web` for these domains. The application ends with it, even if it is
-    /// killed.
+    /// Starts a backend with an application `web` for these domains. The application exits with the backend, even if
+    /// the backend is killed.
     fn backend(&self, name: &str, domains: &[&str]) -> Web {
         self.backend_at(name, free_port(), &format!("domains = {domains:?}\n"))
     }
@@ -106,7 +106,7 @@ impl Place {
         Web { node: self.cluster.start("backend", name, &config, &command), port }
     }
 
-    /// Waits until exactly these backends answer requests for a host.
+    /// Waits until exactly these backends serve the requests for a host.
     fn await_served(&self, lb: &Node, host: &str, expected: &[&str]) {
         let seen = || self.served(host);
         let context = || format!("seen: {:?}\n{}\n{}\n{}", seen(), self.text(), lb.log(), self.nginx.error_log());
@@ -127,7 +127,7 @@ impl Place {
     }
 }
 
-/// Sends a request. Returns the name of the backend that answered, or else the status or error.
+/// Sends a request. Returns the name of the backend that served it, or else the status or error.
 fn answer(port: u16, host: &str, path: &str) -> String {
     match get(port, host, path) {
         Ok(response) => served_by(&response).unwrap_or_else(|| response.status.to_string()),
@@ -159,7 +159,7 @@ struct Web {
 
 // ---- load -----------------------------------------------------------------------------------------------------------
 
-/// Clients that send requests to one host all the time, on new and on kept connections. Records failures.
+/// Clients that continuously send requests to one host, on new and on keep-alive connections. Records failures.
 struct Load {
     shared: Arc<Shared>,
     threads: Vec<JoinHandle<()>>,
@@ -183,7 +183,7 @@ impl Load {
         Self { shared, threads }
     }
 
-    /// Waits until `more` further requests were answered.
+    /// Waits until `more` further requests have been served.
     fn await_more(&self, more: u64) {
         let wanted = self.shared.answered.load(Ordering::Relaxed) + more;
         let context = || format!("{:?}", self.shared.failures.lock().unwrap());
@@ -226,7 +226,7 @@ impl Shared {
     }
 }
 
-/// Sends a request on the kept connection. nginx closes idle connections when it reloads; then opens a new one, as all
+/// Sends a request on the keep-alive connection. If nginx has closed it during a reload, opens a new one, as all
 /// clients do.
 fn get_on_kept(kept: &mut Option<Client>, port: u16, host: &str) -> std::io::Result<nginx::Response> {
     const ENDED: [ErrorKind; 3] = [ErrorKind::UnexpectedEof, ErrorKind::ConnectionReset, ErrorKind::BrokenPipe];
@@ -269,7 +269,7 @@ fn leaving_backend_causes_no_failed_request() {
     place.await_served(&lb, "site.example", &["a", "b", "c"]);
     let load = Load::start(place.port(), "site.example");
     load.await_more(50);
-    // The application ends with its backend. Requests would fail if nginx still used it.
+    // The application exits with its backend. Requests would fail if nginx still used it.
     backends[1].node.end();
     place.await_served(&lb, "site.example", &["a", "c"]);
     backends[0].node.end();
@@ -314,7 +314,7 @@ fn killed_backend_causes_no_failed_request() {
     place.await_text(&lb, "the backend is removed", |text| !text.contains(&gone));
     place.await_served(&lb, "site.example", &["a", "c"]);
     assert_eq!(load.end(), [""; 0]);
-    // The addresses of nodes that are down may soon be those of strangers.
+    // nginx must stop using the addresses of nodes that are down: they may soon belong to somebody else's machines.
     backends[0].node.kill();
     backends[2].node.kill();
     await_problem(&lb, &["a, b, c are down, so site.example"]);
@@ -340,11 +340,12 @@ fn stopped_application_is_out_of_use_within_3_s() {
     };
     let (a, _b) = (start("a"), start("b"));
     place.await_served(&lb, "site.example", &["a", "b"]);
-    // After two reloads, the next one has to wait for 2 s.
+    // Wait out the rate limit: after two reloads, the next one is delayed by 2 s.
     std::thread::sleep(Duration::from_secs(2));
     a.0.signal(Signal::STOP);
     let (address, stopped) = (std::net::SocketAddr::from(([127, 0, 0, 1], place.port())), Instant::now());
-    // nginx leaves the first requests at the stopped application, so these clients give up after 1 s.
+    // The first requests hang at the stopped application, because nginx does not move them. So these clients time out
+    // after 1 s.
     let last_unanswered = || {
         let mut last = Duration::ZERO;
         while stopped.elapsed() < SILENCE_MAX * 2 {
@@ -383,7 +384,7 @@ fn post_never_meets_a_closing_idle_connection() {
         let (open, longest_idle) = (Arc::clone(&open), Arc::clone(&longest_idle));
         move |stream| {
             open.fetch_add(1, Ordering::Relaxed);
-            // Only nginx may end the connection.
+            // Turn off the read timeout, so that only nginx closes the connection.
             let mut wire = Wire::new(stream);
             wire.stream.set_read_timeout(None).unwrap();
             let mut answered = None;
@@ -415,7 +416,7 @@ fn post_never_meets_a_closing_idle_connection() {
     for _ in 0..4 {
         let clients = [(); 50].map(|()| std::thread::spawn(move || (0..5).filter(|_| !post()).count()));
         failed += clients.into_iter().map(|client| client.join().unwrap()).sum::<usize>();
-        // By default, nginx would keep them for 60 s.
+        // By default, nginx would keep idle backend connections for 60 s.
         eventually("nginx closes its idle connections", || open.load(Ordering::Relaxed) == 0);
     }
     assert_eq!(failed, 0, "of 1,000");
@@ -488,7 +489,7 @@ fn backends_of_one_application_can_have_different_settings() {
     assert_eq!(get(place.port(), "other.example", "/api").unwrap().status, 404);
     let text = place.text();
     assert!(text.contains("least_conn;") && text.contains("weight=3 ") && !text.contains("hash $remote"), "{text}");
-    // The balancer may be about to write one more change.
+    // Poll, because the balancer may be about to write one more change.
     lb.wait_json("/v1/status", "no problems", |status| status["problems"] == serde_json::json!([]));
 }
 
@@ -516,7 +517,7 @@ fn nginx_forwards_tcp_connections() {
     expect(&["one\n", "two\n"]);
     backends[1].end();
     expect(&["one\n"]);
-    // The application has ended, but its node is there: connections are closed immediately.
+    // The application has stopped, but its node still runs: connections are closed immediately.
     drop(one);
     poll_slowly(
         LIMIT,
@@ -750,7 +751,7 @@ fn stopped_nginx_is_reported_and_starts_with_the_newest_file() {
     let _a = place.backend("a", &["site.example"]);
     await_problem(&lb, &["nginx is not running. What to do: start it (systemctl start nginx)"]);
     place.await_text(&lb, "the newest file is in place", |text| text.contains("# a\n"));
-    // A reload of the balancer does not hide the problem.
+    // Reloading the balancer must not clear the problem.
     let renders = lb.metric("scrimp_generate_renders_total");
     lb.signal(Signal::HUP);
     poll_slowly(
@@ -800,7 +801,7 @@ fn nginx_gets_a_renewed_certificate_without_a_reload() {
 #[ignore = "needs nginx and setpriv"]
 fn unwritable_folder_is_reported() {
     let mut place = Place::new();
-    // Root can write everywhere, except without this capability. The systemd unit drops it too.
+    // Drop the capability with which root can write everywhere. The systemd unit drops it too.
     place.cluster.under =
         vec![require::program("setpriv").display().to_string(), "--bounding-set=-dac_override".into()];
     let lb = place.balancer("lb");
@@ -982,8 +983,8 @@ fn check_finds_errors_before_the_first_write() {
     let (status, said) = check(&certificate(&wrong), None);
     assert!(status != 0 && said.contains("does not begin with a certificate"), "{status} {said}");
 
-    // Errors that normally show only after the file is in place: a second default server, as Debian has one, a folder
-    // that nginx does not load, and the wrong block.
+    // Errors that normally show only after the file is in place: a second default server (Debian ships one), a
+    // directory that nginx does not load, and the wrong block.
     let other = place.target().with_file_name("other.conf");
     fs::write(&other, "server { listen 80 default_server; }\n").unwrap();
     let (status, said) = check(&right, None);

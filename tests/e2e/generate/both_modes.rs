@@ -51,12 +51,12 @@ impl BothModes {
     }
 }
 
-/// Request fields that the balancers may send differently. nginx sends the length of a chunked body that has arrived as
-/// a whole.
+/// Request headers that the balancers may send differently. nginx sends the length of a chunked body that has arrived
+/// as a whole.
 const PRIVATE_FIELDS: [&str; 4] = ["cdn-loop", "connection", "content-length", "transfer-encoding"];
 
-/// Answers with the request: its first line, its fields in alphabetical order, and the length of its body. Some paths get
-/// further fields. Long values are replaced by their length.
+/// Responds with the request: its first line, its headers in alphabetical order, and the length of its body. Some paths
+/// get further headers. Long values are replaced by their length.
 fn answer(line: &str, fields: &[(String, String)], body: &[u8]) -> Vec<u8> {
     let mut lines: Vec<String> = fields
         .iter()
@@ -109,7 +109,7 @@ fn proxy_and_nginx_forward_the_same_message() {
     for (request, expected) in cases {
         let [proxy, nginx] = [both.proxy, both.nginx].map(|address| {
             let response = Client::at(address).and_then(|mut client| client.send(&request)).unwrap();
-            // The ids of nginx are longer.
+            // Skip the headers that may differ. That includes the length, because the request ids of nginx are longer.
             let is_private =
                 |name: &str| ["connection", "content-length"].contains(&name) || name.starts_with("x-accel");
             let fields = response.headers.iter().filter(|(name, _)| !is_private(name));
@@ -133,7 +133,8 @@ fn proxy_and_nginx_forward_the_same_message() {
 #[ignore = "needs nginx"]
 fn proxy_and_nginx_forward_streams_at_once() {
     let (arrived, arrivals) = mpsc::channel();
-    // Reports each piece that arrives, and answers the first one with a body that ends with the connection.
+    // Reports each piece that arrives. After the first one, it starts a response whose body lasts until the connection
+    // closes.
     let origin = Origin::start(move |mut stream| {
         let mut piece = [0; 4096];
         let mut is_first = true;

@@ -26,7 +26,7 @@ fn browser(arguments: &[&str]) -> Command {
     command
 }
 
-/// The application answers 413 and closes its connection while the upload still arrives.
+/// The application responds with 413 and closes its connection while the upload still arrives.
 const REFUSED_AND_CLOSED: &str = "30 MB upload, refused and closed";
 
 /// The parts of the page, and what the browser must see.
@@ -58,8 +58,8 @@ fn browser_sees_the_same_site_through_proxy_and_nginx() {
         println!("{part:<36}  {proxy:<40}  {nginx}");
     }
     let mut expected = BTreeMap::from(PARTS.map(|(part, result)| (part.to_owned(), [result; 2].map(str::to_owned))));
-    // nginx answers 502 if a write of the upload fails before it has read the response. No setting changes that. The
-    // proxy reads the response after a failed write, so it must always pass on the 413.
+    // nginx responds with 502 if a write of the upload fails before it has read the response. No setting changes that.
+    // The proxy reads the response after a failed write, so it must always pass on the 413.
     let [_, through_nginx] = &seen[REFUSED_AND_CLOSED];
     if through_nginx.starts_with("502 ") {
         expected.get_mut(REFUSED_AND_CLOSED).unwrap()[1].clone_from(through_nginx);

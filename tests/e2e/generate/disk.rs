@@ -21,7 +21,7 @@ fn full_or_read_only_disk_leaves_the_last_good_file() {
     fs::write(place.target(), BEFORE).unwrap();
     let lb = place.balancer("lb");
     let _a = place.backend("a", &["site.example"]);
-    // The files beside the new one are gone then.
+    // Once the file is in use, the temporary files next to it are gone.
     await_problem(&lb, &["in use, checked", "no problems"]);
 
     let check_kept = |text: &str, reason: &str, remedy: &str| {

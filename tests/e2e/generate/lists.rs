@@ -32,17 +32,17 @@ fn many_lists_cause_few_reloads_and_the_last_one_is_served() {
         writeln!(lists, "127.0.0.1:{}\n", 1000 + i).unwrap();
         std::thread::sleep((began + PAUSE * i).saturating_duration_since(Instant::now()));
     }
-    // Only the last list has a spare.
+    // Only the last list has a backup backend.
     writeln!(lists, "127.0.0.1:{}\n127.0.0.1:{},priority=1\n", ports[0], ports[1]).unwrap();
     let backup = format!("127.0.0.1:{} weight=1 max_fails=2 fail_timeout=5s backup", ports[1]);
     place.await_text(&lb, "the last list is in the file", |text| text.contains(&backup));
     place.await_served(&lb, "a", &["a"]);
     let (took, reloads) = (began.elapsed(), reloads() - before);
     println!("{count} lists in {took:?}: {reloads} reloads");
-    // One at the beginning, and one every two seconds.
+    // Allow one reload at the beginning, and one every two seconds.
     assert!(reloads <= 1.0 + (took.as_secs_f64() / 2.0).ceil(), "{reloads} reloads in {took:?}");
 
-    // nginx itself uses the spare.
+    // nginx fails over to the backup by itself.
     drop(a);
     place.await_served(&lb, "a", &["b"]);
     drop(b);

@@ -1,4 +1,4 @@
-//! Settings in generate mode: each one works, or `scrimp check` names it.
+//! Settings in generate mode: each one works, or `scrimp check` reports that it has no effect.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -12,7 +12,7 @@ use support::{Origin, Wire, eventually, ok, tls};
 
 const TRUSTED: &str = "trusted-proxies = [\"10.0.0.0/8\"]";
 
-/// Starts an application that answers with the headers `X-Real-IP`, `X-Forwarded-Proto` and `X-Forwarded-For`.
+/// Starts an application that responds with the headers `X-Real-IP`, `X-Forwarded-Proto` and `X-Forwarded-For`.
 fn forwarded_headers() -> Origin {
     Origin::http(|request| {
         let value = |name| request.field(name).unwrap_or_default();
@@ -49,7 +49,7 @@ fn headers_of_trusted_proxies_count(mode: Mode) {
 fn hash_and_timeouts_work_behind_a_proxy(mode: Mode) {
     let origins = ["a", "b", "c"].map(Origin::named);
     let (mirror, deletes) = (forwarded_headers(), Arc::new(AtomicUsize::new(0)));
-    // These backends never answer a DELETE.
+    // These backends never respond to a DELETE.
     let silent = ["d", "e"].map(|name| {
         let deletes = Arc::clone(&deletes);
         Origin::http(move |request| {

@@ -1,5 +1,5 @@
-//! Balancers that get certificates by themselves, from an authority on this machine. The tests need the sandbox, for the
-//! ports 80 and 443 and for names of their own.
+//! Balancers that get certificates automatically, from a CA on this machine. The tests need the sandbox, for the ports
+//! 80 and 443 and for host names of their own.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -25,7 +25,7 @@ use support::tls::{Authority, any_client, connect, get, leaf, read_head};
 use support::traffic::{Load, Traffic};
 use support::{Origin, eventually, eventually_within, poll_slowly, promise, short_or_full};
 
-/// Makes a cluster whose nodes find `names` at the balancer, and trust the authority.
+/// Makes a cluster in which `names` resolve to the balancer, and whose nodes trust the CA.
 fn cluster(names: &[String], faults: &[(&str, &str)]) -> (Cluster, Pebble) {
     let mut cluster = Cluster::new();
     let pebble = Pebble::start(cluster.ip, faults);
@@ -43,7 +43,7 @@ fn held(status: &Value) -> usize {
     names_held(status).len()
 }
 
-/// Returns a time in which that many certificates arrive on a busy machine.
+/// Returns a timeout within which `count` certificates arrive, even on a busy machine.
 fn limit(count: usize) -> Duration {
     Duration::from_secs(60 + count as u64)
 }
@@ -68,7 +68,7 @@ fn first_backend_with_a_domain_brings_a_certificate() {
     println!("first answer over HTTPS after {times:.2?}, median {:.2?}", times[times.len() / 2]);
 }
 
-/// Returns the time from the start of a backend to the first answer over HTTPS with a certificate from the authority.
+/// Returns the time from the start of a backend to the first HTTPS response with a certificate from the CA.
 fn time_to_first_answer() -> Duration {
     let (cluster, pebble) = cluster(&["shop.test".to_owned()], &[]);
     let lb = cluster.balancer("lb", &settings(&pebble));
@@ -95,7 +95,7 @@ fn time_to_first_answer() -> Duration {
 #[ignore = "needs pebble"]
 fn upgrades_with_a_frozen_backend_change_no_answer() {
     let (cluster, pebble) = cluster(&["shop.test".to_owned()], &[]);
-    // The new process finds neither routes nor certificates on a disk.
+    // Make sure that the new process finds neither routes nor certificates on disk.
     for path in [
         "default.balancer.lb.routes",
         "clusters/default/certificates/lb.json",
@@ -113,7 +113,8 @@ fn upgrades_with_a_frozen_backend_change_no_answer() {
     let _healthy = [cluster.backend("a", &[&web(0)]), cluster.backend("b", &[&web(1)])];
     let frozen = cluster.backend("c", &[&web(2), &format!("shop:{},domain=shop.test", origin.port())]);
     lb.wait_ready_backends("web", 3);
-    // Until the CA has answered, port 443 serves a self-signed certificate, which the client below accepts too.
+    // Wait for the real certificate. Until it is issued, port 443 serves a self-signed one, which the client below
+    // accepts too.
     lb.wait_json("/v1/status", "the certificate is issued", |status| status["certificates"][0]["expires"].is_string());
     let (http, https) = (SocketAddr::from((cluster.ip, 80)), SocketAddr::from((cluster.ip, 443)));
     let ask_http = || http_get(http, "shop.test", "/");
@@ -149,7 +150,8 @@ fn upgrades_with_a_frozen_backend_change_no_answer() {
     account.check_all_answered();
 }
 
-/// Three balancers at their own addresses. The DNS of each name lists all of them, and begins with another one.
+/// Three balancers at their own addresses. The DNS records of each name list all three, each name in a different
+/// rotation.
 struct Trio {
     cluster: Cluster,
     pebble: Pebble,
@@ -163,7 +165,7 @@ impl Trio {
         Self::start_with(count, "")
     }
 
-    /// Starts them with more lines for `[lb.https]`.
+    /// Starts the balancers, with more lines for `[lb.https]`.
     fn start_with(count: usize, https: &str) -> Self {
         let names: Vec<String> = (0..count).map(|number| format!("site{number}.test")).collect();
         let (cluster, pebble) = cluster(&[], &[]);
@@ -244,7 +246,7 @@ fn application_gets_only_foreign_challenges_of_listed_domains() {
     let _backend = trio.offer(&origin);
     trio.balancers.iter().for_each(|lb| wait_held(lb, 4));
     assert_eq!(trio.pebble.log().matches("Added order").count(), 4, "a challenge of scrimp was passed on");
-    // Port 80 redirects a challenge that is passed on, and a CA follows that.
+    // Use HTTPS: port 80 redirects a challenge that is meant for the application, and a CA follows that redirect.
     let body = |name: &str| {
         let mut stream = connect((trio.addresses[0], 443).into(), &any_client(), Some(name)).ok()?;
         Some(get(&mut stream, name, CHALLENGE).ok()?.1)
@@ -268,7 +270,8 @@ fn another_balancer_finishes_after_the_owner_was_killed() {
     });
     trio.balancers.remove(owner.unwrap()).kill();
     let start = Instant::now();
-    // The authority asks one of the others. A dead address in the DNS delays the certificate, see the limits of the core.
+    // Remove the dead balancer from the DNS, so that the CA validates at another one. A dead address would delay the
+    // certificate.
     trio.addresses.remove(owner.unwrap());
     for name in &trio.names {
         trio.pebble.resolve(name, &trio.addresses);
@@ -277,7 +280,7 @@ fn another_balancer_finishes_after_the_owner_was_killed() {
     let has_all = || trio.balancers.iter().all(|lb| held(&lb.json("/v1/status")) == count);
     let log = || trio.balancers.iter().map(Node::log).collect::<String>();
     eventually_within(limit(count), "the others have the certificates", log, || has_all().then_some(()));
-    // Finding the death takes 2 to 3 s. The orders then fill both cores of a slow machine, for about 30 ms each.
+    // Detecting the death takes 2 to 3 s. The orders then fill both cores of a slow machine, for about 30 ms each.
     let longest = Duration::from_secs(4) + Duration::from_millis(30) * u32::try_from(count).unwrap();
     promise::time("from the death of a balancer to the last certificate", start.elapsed(), longest);
 }
@@ -315,7 +318,7 @@ fn certificates_survive_a_wrong_clock_and_restarts_without_the_authority() {
     lb.end();
     cluster.env.extend(node::wrong_clock(46 * 86_400));
     let lb = cluster.balancer("lb", &settings);
-    // The reason behind these words changes while the balancer starts.
+    // Match only these fragments: the reason that follows them changes while the balancer starts.
     lb.wait_problem(&["the certificate of shop.test expired on", "and could not be renewed"]);
     eventually("the log has the problem", || lb.log().contains("WARN the certificate of shop.test expired on"));
     eventually("an expired certificate is better than none", || shown().as_ref() == Some(&first));
@@ -404,7 +407,7 @@ fn record_in_the_dns_brings_a_certificate_for_a_wildcard() {
     lb.wait_no_problem();
 }
 
-/// Starts a server that answers each request. It runs until the test program ends.
+/// Starts a server that responds to each request. It runs until the test program exits.
 fn web_server(ip: Ipv4Addr, port: u16, answer: impl Fn(&str) -> String + Send + 'static) {
     let listener = TcpListener::bind((ip, port)).unwrap();
     thread::spawn(move || {
@@ -444,7 +447,7 @@ fn wait_reason(lb: &Node, sentence: &str) {
     });
 }
 
-/// Passes on connections until the test program ends.
+/// Forwards connections until the test program exits.
 fn forward(from: SocketAddr, to: SocketAddr) {
     let listener = TcpListener::bind(from).unwrap();
     thread::spawn(move || {
@@ -466,7 +469,7 @@ fn name_is_checked_over_tls_if_port_80_is_closed() {
     let names = ["shop.test".to_owned()];
     let (cluster, pebble) = cluster(&names, &[]);
     let [a, b, c, _] = cluster.ip.octets();
-    // The router in front passes on nothing at first, and later only port 443.
+    // The router in front forwards nothing at first, and later only port 443.
     let front = Ipv4Addr::new(a, b, c, 255);
     write_hosts(&names, &[front]);
     pebble.resolve("shop.test", &[front]);
@@ -484,7 +487,7 @@ fn port_80_redirects_only_while_port_443_is_open() {
     let names = ["shop.test".to_owned()];
     let (cluster, pebble) = cluster(&names, &[]);
     let [a, b, c, _] = cluster.ip.octets();
-    // The router in front passes on port 80 only.
+    // The router in front forwards only port 80.
     let front = Ipv4Addr::new(a, b, c, 255);
     forward((front, 80).into(), (cluster.ip, 80).into());
     write_hosts(&names, &[front]);
@@ -553,7 +556,7 @@ fn check_taken_port_443(cluster: &Cluster, settings: &str, ip: Ipv4Addr, free: i
 
 /// Listens on port 443 and closes each connection. The returned function frees the port.
 fn take_port_443(ip: Ipv4Addr) -> impl FnOnce(&Node) {
-    // The balancer's `nginx -t` opens the port for a moment.
+    // Retry, because the balancer's `nginx -t` opens the port for a moment.
     let bind = || TcpListener::bind((ip, 443)).ok();
     let listener = eventually_within(Duration::from_secs(10), "port 443 is free", String::new, bind);
     let copy = listener.try_clone().unwrap();
@@ -709,7 +712,7 @@ fn certificates_take_little_memory() {
         if mode == "on" {
             wait_held(&lb, count);
         }
-        // Threads that have looked up names end after 10 s.
+        // Wait for the threads that have resolved names: they exit after 10 s.
         thread::sleep(Duration::from_secs(short_or_full(0, 15)));
         lb.resident_kib()
     });
@@ -746,7 +749,7 @@ fn private_cluster_contacts_nobody() {
 #[test]
 #[ignore = "needs pebble"]
 fn new_cluster_key_moves_the_account_and_replaces_the_certificates() {
-    // The authority serves only its customers.
+    // This CA requires an external account binding.
     let (mut cluster, key) = (Cluster::new(), "c2NyaW1wIHNjcmltcCBzY3JpbXAgc2NyaW1w");
     let binding = serde_json::json!({
         "externalAccountBindingRequired": true, "externalAccountMACKeys": { "customer-1": key },

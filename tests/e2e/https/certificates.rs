@@ -1,4 +1,5 @@
-//! Certificates, TLS clients and domain names that are unusual but valid, and rivals for the ports of HTTPS.
+//! Certificates, TLS clients and domain names that are unusual but valid, and applications that compete for the ports
+//! of HTTPS.
 
 mod ports;
 
@@ -130,7 +131,7 @@ fn http_1_0_is_served_over_tls() {
     let (authority, origin) = (Authority::new(), Origin::named("web"));
     let site = Site::new(&setting(&authority.site("site", &["a.example"]).files)).with_backend("one", origin.port());
     assert_eq!(curl(site.listen, &["--http1.0"]), "web");
-    // Newer versions of curl offer HTTP/1.1 too.
+    // Newer versions of curl offer HTTP/1.1 too, so also test a client whose ALPN has only HTTP/1.0.
     let mut config = tls::client(&[&TLS12]);
     config.alpn_protocols = vec![b"http/1.0".to_vec()];
     let mut client = tls::connect(site.listen, &Arc::new(config), Some("a.example")).unwrap();

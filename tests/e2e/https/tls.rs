@@ -14,7 +14,7 @@ use support::{Origin, Site, eventually, promise, require};
 /// Time limit for sslyze and testssl.sh, in seconds. On an idle machine they take 30 s.
 const CHECKER_SECONDS: &str = "300";
 
-/// Starts a balancer with TLS, and a backend that answers "origin".
+/// Starts a balancer with TLS, and a backend that responds with "origin".
 fn serving(certificate: &TestCertificate, lb: &str) -> Site {
     let (origin, lb) = (Origin::http_line("origin"), format!("{lb}\n{}", setting(&certificate.files)));
     let mut site = Site::new(&lb).with_backend("one", format!("{},domain=a.example", origin.port()));
@@ -105,7 +105,7 @@ fn status_names_certificate_problems_until_the_files_are_renewed() {
     let (_, text) = run(&["status", "--admin", &format!("unix:{}", serving.lb.socket.display())]);
     assert!(text.contains("certificates a.example, expired on 20"), "{text}");
 
-    // A renewal needs no reload. Half of it changes nothing.
+    // Renewed files are picked up without a reload. While only the chain is new, the old certificate stays in use.
     let renewed = authority.site("renewed", &["a.example", "b.example"]);
     std::fs::copy(&renewed.files.chain, &expired.files.chain).unwrap();
     serving.lb.wait_problem(&["the old ones stay in use", "expired.key is not the key of"]);
@@ -159,7 +159,7 @@ fn application_of_port_80_is_served_on_port_443_too() {
     let [clear, sealed] = [80, 443].map(|port| SocketAddr::from((cluster.ip, port)));
     let ask = |host: &str| get(&mut connect(sealed, &any_client(), Some("a.example")).ok()?, host, "/").ok();
     eventually("port 443 answers", || ask("a.example").is_some_and(|(head, _)| head.starts_with("http/1.1 200")));
-    // Another balancer may lack the file, so nothing redirects.
+    // Port 80 does not redirect, because another balancer may lack the certificate file.
     assert_eq!(http_get(clear, "a.example", "/").unwrap(), (200, "origin\n".to_owned()));
 }
 
@@ -221,7 +221,7 @@ fn idle_tls_connections_take_little_memory() {
     assert_eq!(all.len() as u64, COUNT);
 }
 
-/// Makes a certificate like those of public authorities, so that sslyze and testssl.sh do not complain about it.
+/// Makes a certificate like those of public CAs, so that sslyze and testssl.sh do not complain about it.
 fn realistic_site(authority: &Authority) -> TestCertificate {
     authority.site_with("site", &["a.example"], |params| {
         params.crl_distribution_points =

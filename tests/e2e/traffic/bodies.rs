@@ -26,7 +26,8 @@ fn serve(app: impl std::fmt::Display) -> Site {
     Site::new("").with_backend("web", app)
 }
 
-/// Starts an application that answers with the declared and the received length of the body, such as `5 5` or `none 5`.
+/// Starts an application that responds with the declared and the received length of the body, such as `5 5` or `none
+/// 5`.
 fn measuring_origin() -> Origin {
     Origin::http(|request| {
         Some(ok(&format!("{} {}", request.field("content-length").unwrap_or("none"), request.body.len())))
@@ -66,7 +67,7 @@ fn paused_body_and_body_with_trailers_arrive_with_their_length() {
     let origin = measuring_origin();
     let site = serve(origin.port());
     let mut paused = site.send(format!("{PUT}{CHUNKED}\r\n{}", chunk(5)));
-    // The pause is the input of this test.
+    // This sleep waits for nothing: the client's pause is what the test is about.
     thread::sleep(Duration::from_millis(5500));
     paused.send("0\r\n\r\n");
     assert_eq!(paused.response().text(), "5 5");
@@ -149,7 +150,7 @@ fn application_gets_the_whole_body_of_a_client_that_has_left() {
     let stream = wire.stream.try_clone().unwrap();
     drop(wire);
     support::reset(stream);
-    // The balancer looks for a reset twice per second.
+    // Give the balancer time to notice the reset: it checks twice per second.
     thread::sleep(Duration::from_secs(1));
     read.open();
     eventually("the application has the body", || uploads(&origin)[0].is_complete);

@@ -119,7 +119,7 @@ fn routes_by_host_and_path_follow_the_backends() {
     eventually("the killed backend's route has no backend", || body("shop.example.com", "/").0 == 503);
     assert_eq!(body("any.example.com", "/").0, 200);
     assert!(two.end().success());
-    // Its route stays for a minute, because the backend may only restart.
+    // The route stays for a minute, because the backend may only be restarting.
     eventually("the stopped backend's route has no backend", || {
         http_get(listen, "any.example.com", "/").is_ok_and(|(status, _)| status == 503)
     });
@@ -140,7 +140,7 @@ fn stopping_backend_fails_no_request() {
     let mut answers_of_b = 0;
     first.signal(Signal::TERM);
     let began = Instant::now();
-    // The balancer has stopped using `a` when 50 answers in a row come from `b`.
+    // The balancer has stopped using `a` when 50 responses in a row come from `b`.
     while answers_of_b < 50 {
         let (status, body) = ask(&stream, &mut reader, "x", "/").unwrap();
         assert_eq!(status, 200);
@@ -150,7 +150,7 @@ fn stopping_backend_fails_no_request() {
     assert!(first.wait_end().success());
 }
 
-/// Sets a flag on drop, so that the threads of a scope also end when the test fails.
+/// Sets a flag on drop, so that the threads of a scope stop even if the test fails.
 struct SetOnDrop<'a>(&'a AtomicBool);
 
 impl Drop for SetOnDrop<'_> {
@@ -159,8 +159,8 @@ impl Drop for SetOnDrop<'_> {
     }
 }
 
-/// Sends requests over kept connections until `is_over`, and adds their number to `total`. Opens a new connection after a
-/// response with `Connection: close`, at the next balancer if one refuses. Each request must succeed.
+/// Sends requests over keep-alive connections until `is_over`, and adds their number to `total`. Opens a new connection
+/// after a response with `Connection: close`, at the next balancer if one refuses. Each request must succeed.
 fn browse(balancers: [SocketAddr; 2], is_over: &AtomicBool, total: &AtomicUsize) {
     /// A draining balancer closes a connection that is idle for this time. A stall of the machine can cause that.
     const DRAIN_IDLE: Duration = Duration::from_secs(1);
@@ -237,7 +237,7 @@ fn restarts_of_balancers_fail_no_request() {
     println!("{total:?} requests");
 }
 
-/// Promise: an application that answers nothing is out of use after this time.
+/// Promise: an application that stops responding is out of use after this time.
 const SILENCE_MAX: Duration = Duration::from_secs(3);
 
 #[test]
@@ -302,7 +302,7 @@ fn stopped_application_is_out_of_use_within_3_s() {
         eventually("requests go on for 6 s", || {
             times.lock().unwrap().iter().any(|(began, _)| *began >= SILENCE_MAX * 2)
         });
-        // For `path`, the backend's own health check gives the reason.
+        // Leave out `path`: for that application, the backend's own health check gives the reason.
         until_out("port");
         until_out("plain");
     });
@@ -324,7 +324,7 @@ fn stopped_application_is_out_of_use_within_3_s() {
 fn slow_application_stays_in_use() {
     let cluster = Cluster::new();
     let lb = cluster.balancer("lb", "");
-    // Everything that `slow` answers takes 5 s. `mixed` answers quickly, but its report takes 12 s.
+    // Every response of `slow` takes 5 s. `mixed` responds quickly, except for its report, which takes 12 s.
     let (slow_listen, mixed_listen) = (cluster.listen(), cluster.listen());
     let counts = [(); 2].map(|()| Arc::new(AtomicUsize::new(0)));
     let origin = |name: &'static str, count: &Arc<AtomicUsize>| {
@@ -383,7 +383,7 @@ fn slow_application_stays_in_use() {
 fn application_that_never_answers_tests_stays_in_use() {
     let cluster = Cluster::new();
     let (lb, listen) = (cluster.balancer("lb", ""), cluster.listen());
-    // As a server of WebSockets alone: nothing answers `OPTIONS *`.
+    // Like a server that only speaks WebSocket, this one never responds to `OPTIONS *`.
     let origin = Origin::http(|request| {
         if request.line.starts_with("OPTIONS") {
             thread::sleep(PATIENCE);
@@ -425,7 +425,7 @@ fn slow_request_to_applications_with_one_worker_is_answered() {
     let _backends = [0, 1, 2].map(|at| cluster.backend(&format!("b{at}"), &[&spec(&origins[at])]));
     lb.wait_ready_backends("web", 3);
     (0..6).for_each(|_| assert_eq!(http_get(listen, "x", "/").unwrap().0, 200));
-    // The first worker seems to be stuck, and then the second one too.
+    // The slow request makes the first worker look stuck, and after its retry the second one too.
     assert_eq!(http_get(listen, "x", "/report").unwrap().0, 200);
     assert_eq!(reports.load(Ordering::SeqCst), 2, "the request has moved once");
 }
@@ -511,7 +511,7 @@ fn rate(address: SocketAddr, arguments: &[&str]) -> f64 {
     text.split(' ').map(|rate| rate.parse::<f64>().unwrap()).fold(0.0, f64::max) / 1e6
 }
 
-/// A process that gets SIGTERM on drop, so that it can end its own children.
+/// A process that gets SIGTERM on drop, so that it can stop its own children.
 struct Terminated(Child);
 
 impl Drop for Terminated {

@@ -26,8 +26,8 @@ fn packaged_limit() -> u64 {
     unit.lines().find_map(|line| line.strip_prefix("LimitNOFILE=")).unwrap().parse().unwrap()
 }
 
-/// Starts a server that accepts connections and never answers. It stops accepting when this process has no descriptors
-/// left.
+/// Starts a server that accepts connections and never responds. It stops accepting when this process has no file
+/// descriptors left.
 fn silent_origin() -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();
@@ -45,7 +45,7 @@ fn get(stream: u32, host: &str) -> Vec<u8> {
     Frame::new(HEADERS, END_HEADERS | END_STREAM, stream, block(&fields)).bytes()
 }
 
-/// Starts a balancer, and a backend with two applications: `fine.example` answers, `silent.example` does not.
+/// Starts a balancer, and a backend with two applications: `fine.example` responds, `silent.example` does not.
 fn with_silent_app(cluster: &mut Cluster) -> (Node, SocketAddr, (Node, Origin)) {
     let (listen, silent, origin) = (cluster.listen(), silent_origin(), Origin::http_line("fine"));
     let lb = cluster.balancer("lb", "");
@@ -74,7 +74,7 @@ fn http2_crowd_leaves_descriptors_for_others() {
     (0..REQUESTS).for_each(|number| requests.extend(get(2 * number + 1, "silent.example")));
     let (reads, mut slowest) = (count("seed_reads"), Duration::ZERO);
     let mut crowd = Vec::new();
-    // The seed store is read every 12 to 18 s.
+    // Keep the crowd until the balancer has also read the seed store, which it does every 12 to 18 s.
     while crowd.len() < clients || count("seed_reads") == reads {
         for _ in crowd.len()..clients.min(crowd.len() + 100) {
             let mut client = TcpStream::connect(listen).unwrap();
@@ -101,7 +101,7 @@ fn http2_crowd_leaves_descriptors_for_others() {
     let admin = format!("unix:{}", lb.socket.display());
     for command in ["status", "healthcheck"] {
         let (status, text) = run(&[command, "--admin", &admin]);
-        // The status may name the crowd as a problem.
+        // Accept exit status 3: the status may report the crowd as a problem.
         assert!(status.success() || (command, status.code()) == ("status", Some(3)), "{command}: {text}");
     }
     assert_eq!(count("seed_read_failures"), 0.0);
@@ -121,7 +121,7 @@ fn http2_client_with_many_requests_has_some_refused() {
         client.answers.values().filter(|answer| is_refused(answer)).count() >= REQUESTS as usize / 2
     });
     assert!(greedy.answers.values().all(is_refused), "{:?}", greedy.answers);
-    // All 10 concurrent requests of another client are answered.
+    // All 10 concurrent requests of another client are served.
     let mut client = frames::Client::new(TcpStream::connect(listen).unwrap());
     let streams: Vec<u32> = (1..20).step_by(2).collect();
     streams.iter().for_each(|stream| client.send_bytes(get(*stream, "fine.example")));
@@ -193,7 +193,7 @@ struct Received {
     settled: usize,
 }
 
-/// Lets clients receive side by side, for one second and `time`.
+/// Lets clients receive in parallel, for one second of warm-up and then for `time`.
 fn receive(clients: &[SocketAddr], time: Duration) -> Vec<Received> {
     let begin = Instant::now() + Duration::from_secs(1);
     let receive = |listen: SocketAddr| {

@@ -58,7 +58,7 @@ fn lower_budget_applies_to_open_connections() {
 fn crowd_of_visitors_replaces_idle_connections_only() {
     let site = AttackedSite::start(false, "workers = 1", "");
     site.set_budget(16 * MIB);
-    // Each of them takes less than the busy client. Together they take three quarters of the budget.
+    // Each idle visitor takes less memory than the busy client. Together they take three quarters of the budget.
     let visit = |number: u32| Client::new(connect_from(Ipv4Addr::from(0x7f01_0001 + number), site.web).unwrap());
     let mut busy = visit(0);
     (1..40).step_by(2).for_each(|stream| busy.post(stream, "/hang", &[("content-length", "1")]));
@@ -90,7 +90,7 @@ fn default_budget_is_a_quarter_of_the_machine() {
 /// Opens `count` connections to a TLS port that send `bytes` and nothing more. Checks that a visitor is served, whose own
 /// handshake began first if `is_early`.
 fn stall_handshakes(count: u32, source: impl Fn(u32) -> [u8; 4], bytes: &[u8], is_early: bool) {
-    // With several workers, handshakes do not begin in the order of their connections.
+    // Use one worker: with several, handshakes do not begin in the order of their connections.
     let site = AttackedSite::start(true, "workers = 1", "connections = 100");
     let early = is_early.then(|| connect_from(VISITOR, site.web).unwrap());
     let stall = |number| {
@@ -122,7 +122,7 @@ fn slow_handshake_outlasts_newer_ones_of_a_busy_address() {
     stall_handshakes(90, |_| ATTACKER.octets(), b"", true);
 }
 
-/// Opens `connections` HTTP/2 connections with a window of 0, and asks for 100 compressed pages on each. Checks that
+/// Opens `connections` HTTP/2 connections with a window of 0, and requests 100 compressed pages on each. Checks that
 /// `visitor` gets a compressed page.
 fn hold_encoders(coding: &str, connections: usize, budget: u64, visitor: Ipv4Addr) {
     let site = AttackedSite::start(false, "workers = 1", "");
@@ -155,7 +155,7 @@ fn addresses_take_turns_in_the_queue_of_an_application() {
     const QUEUED: usize = 200;
     let served = Arc::new(AtomicUsize::new(0));
     let count = Arc::clone(&served);
-    // Answers with the number of earlier requests.
+    // Responds with the number of earlier requests.
     let origin = Origin::http(move |_| {
         thread::sleep(Duration::from_millis(30));
         Some(ok(&count.fetch_add(1, Ordering::SeqCst).to_string()))

@@ -74,7 +74,7 @@ fn get_http2(client: &mut frames::Client, stream: u32, path: &str, headers: &[(&
     client.answer(stream)
 }
 
-/// Returns the values of a header in the answer of `Origin::mirror`.
+/// Returns the values of a header in the response of `Origin::mirror`.
 fn mirrored<'t>(text: &'t str, name: &str) -> Vec<&'t str> {
     text.lines().filter_map(|line| line.strip_prefix(name)?.strip_prefix(": ")).collect()
 }

@@ -1,4 +1,4 @@
-//! A crawler with many addresses asks for more than the application can answer.
+//! A crawler with many addresses sends more requests than the application can serve.
 
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
@@ -81,8 +81,8 @@ fn flood<T>(http: Http, balancers: &[SocketAddr], factor: u32, work: impl FnOnce
     })
 }
 
-/// Comes 3 s after a flood has begun. Gets a cookie, and then asks for four pages a second, at each balancer in turn.
-/// Returns the percentage of the `count` requests that is served, and their median time.
+/// Acts as a visitor that arrives 3 s after a flood has begun. Gets a cookie, and then requests four pages a second, at
+/// each balancer in turn. Returns the percentage of the `count` requests that is served, and their median time.
 fn visit(http: Http, balancers: &[SocketAddr], count: usize) -> (usize, Duration) {
     let cookie = Mutex::new("a=b".to_owned());
     let ask = |to: SocketAddr| {
@@ -92,7 +92,8 @@ fn visit(http: Http, balancers: &[SocketAddr], count: usize) -> (usize, Duration
         (status == 200).then(|| began.elapsed())
     };
     thread::sleep(Duration::from_secs(3));
-    // A request that finds a free connection by chance gets no cookie. Other proxies never set one.
+    // Try up to five times for a cookie: a request that finds a free connection by chance gets none. Other proxies
+    // never set one.
     let mut first = vec![ask(balancers[0])];
     while first.len() < 5 && first.iter().all(Option::is_some) && *cookie.lock().unwrap() == "a=b" {
         first.push(ask(balancers[0]));
@@ -250,7 +251,8 @@ fn flood_behind_a_limit_keeps_a_good_release_and_hides_none_that_hangs() {
     });
 }
 
-/// Starts a site with room for one request. Its application answers `/hold` when the gate opens, and `/public` for all caches.
+/// Starts a site with room for one request. Its application responds to `/hold` when the gate opens, and to `/public`
+/// with a page that any cache may store.
 fn one_room(hold: &str, rules: &str) -> (Site, Recorder, Gate) {
     let (recorder, gate) = Recorder::gated(|request, wait| match request.target() {
         "/hold" => vec![Step::Body, wait, Step::send(ok("held"))],
@@ -295,7 +297,7 @@ fn fill(site: &Site, recorder: &Recorder) -> Wire {
 /// Lets one request time out at a full site whose `hold` is 1 minute. Returns a POST that waits, so that the overload lasts.
 fn overload(site: &Site) -> Wire {
     let waiting = send(site, 9, "POST /form", "");
-    // The only worker reads that request before it refuses this malformed one.
+    // Send a malformed request as a barrier: the only worker reads the POST before it rejects this one.
     send(site, 9, "GET /", "host: twice.example\r\n").response();
     let config = fs::read_to_string(&site.lb.config).unwrap();
     let set_hold = |hold: &str| {
@@ -420,7 +422,7 @@ fn pipelined_requests_do_not_pass_a_visitor() {
     let _waiting = overload(&site);
     let cookie = cookie_of(&send(&site, 3, "GET /", "").response());
     let mut visitor = send(&site, 3, "GET /visitor", &cookie);
-    // This takes a second, in which the visitor has begun to wait.
+    // This request takes a second to fail. By then the visitor is in the queue.
     assert_eq!(send(&site, 4, "GET /", "").response().status(), 503);
     gate.open();
     assert_eq!(visitor.response().status(), 200);
@@ -442,13 +444,13 @@ fn waiting_page_passes_in_chromium_without_scripts() {
         command.env("CHROMIUM", require::program("chromium")).env("TOOLS", require::tool("browser")).spawn().unwrap(),
     );
     let mut lines = BufReader::new(browser.0.stdout.take().unwrap()).lines().map(Result::unwrap);
-    // The start of a browser can take longer than a gate stays closed.
+    // Wait for the browser first: its start can take longer than a gate stays closed.
     assert_eq!(lines.next().as_deref(), Some("ready"));
     let _held = fill(&site, &recorder);
     let _waiting = overload(&site);
     drop(browser.0.stdin.take());
     assert_eq!(lines.next().as_deref(), Some("503"));
-    // Without its cookie, the browser would get the page again within the time of these three.
+    // Without its cookie, the browser would get the waiting page again while these three requests run.
     (0..3).for_each(|_| assert_eq!(send(&site, 3, "GET /", "").response().status(), 503));
     gate.open();
     assert_eq!(Vec::from_iter(lines), ["200".to_owned(), format!("{url} page")]);
@@ -472,7 +474,7 @@ fn fail2ban_of_the_guide_bans_only_the_loud_address() {
     let server =
         format!("[DEFAULT]\nlogtarget = STDERR\ndbfile = None\nsocket = {root}/socket\npidfile = {root}/pid\n");
     fs::write(directory.path("fail2ban/fail2ban.local"), server).unwrap();
-    // The clients' addresses are those of this machine.
+    // Turn off `ignoreself`, because the clients' addresses belong to this machine.
     fs::write(directory.path("fail2ban/jail.d/z.local"), "[DEFAULT]\nignoreself = false\n[sshd]\nenabled = false\n")
         .unwrap();
     let _site = Site::start(Mode::Proxy, &block("scrimp/"), &app("web", "http", origin.port(), 80, "rate = '5/m'"));
@@ -482,7 +484,7 @@ fn fail2ban_of_the_guide_bans_only_the_loud_address() {
 
     let forged = format!("user-agent: {OFFICE} - - [] \"GET /\" 429 0\r\n");
     let mut wire = Wire::new(site::connect(STRANGER, 80).unwrap());
-    // Fewer than a ban needs, so that none comes before the last request.
+    // Send fewer requests than a ban needs, so that the ban cannot come before the last batch.
     (0..100).for_each(|_| drop(site::ask(&mut wire, "/", &forged)));
     wire.send("GET / HTTP/1.1\r\nhost: a.example\r\n\r\n".repeat(10));
     eventually("the address is banned", || site::connect(STRANGER, 80).is_err());
@@ -522,7 +524,7 @@ fn start_peer(shop: &Shop, name: &str, http: Http) -> (Running, SocketAddr) {
 #[ignore = "benchmark: needs gunicorn, nginx and HAProxy"]
 fn overload_beside_nginx_and_haproxy() {
     for (http, factor) in [Http::One, Http::Two].into_iter().flat_map(|http| [1, 3, 10].map(|factor| (http, factor))) {
-        // The three run side by side, each with an application of its own. They mostly wait.
+        // The three proxies run in parallel, each with an application of its own. They mostly wait.
         let measure = |name: &str| {
             let shop = Shop::start(",connections=4,challenge=true");
             let peer = (name != "scrimp").then(|| start_peer(&shop, name, http));

@@ -110,7 +110,7 @@ fn tls_handshake_waits_for_a_busy_application() {
     lb.wait_json("/v1/apps", "it is busy", |apps| apps.to_string().contains("last resort"));
     eventually("the port is open", || TcpStream::connect(listen).is_ok());
     let mut post = send(listen, "POST", "/", "");
-    // Several connect timeouts pass.
+    // Keep the application busy for longer than several connect timeouts.
     thread::sleep(Duration::from_secs(1));
     gate.open();
     assert_eq!(post.response().text(), "done");
@@ -220,7 +220,7 @@ fn delete_stays_with_a_backend_whose_node_is_silent() {
     eventually("the request runs", || runs.load(Ordering::SeqCst) == 1);
     let _second = start("second");
     lb.wait_ready_backends("web", 2);
-    // The application goes on without its node.
+    // The application keeps running without its node.
     first.kill();
     lb.wait_alive(&["lb", "second"]);
     lb.wait_ready_backends("web", 1);

@@ -16,7 +16,7 @@ fn serve(cluster: &Cluster, name: &str, origin: SocketAddr, listen: SocketAddr) 
     cluster.backend(name, &[&spec(origin, listen)])
 }
 
-/// Opens connections one after another and counts which origins answer.
+/// Opens connections one after another, and counts how many each origin serves.
 fn counts(listen: SocketAddr, connections: usize) -> BTreeMap<String, usize> {
     let mut counts = BTreeMap::new();
     for _ in 0..connections {
@@ -215,7 +215,7 @@ fn minimize_accept_queue(listener: &TcpListener) {
 #[test]
 fn half_closed_client_still_gets_its_answer() {
     let cluster = Cluster::new();
-    // The origin answers when the client has closed its sending side.
+    // The origin replies only after the client has closed its sending side.
     let origin = Origin::start(|mut stream| {
         let mut question = String::new();
         if stream.read_to_string(&mut question).is_ok() {
@@ -292,7 +292,7 @@ fn full_balancer_keeps_descriptors_for_gossip_and_admin() {
     drop(clients);
 }
 
-/// Returns the processor time of a node so far, in ticks of 10 ms.
+/// Returns the CPU time of a node so far, in ticks of 10 ms.
 fn cpu_ticks(node: &Node) -> u64 {
     let stat = std::fs::read_to_string(format!("/proc/{}/stat", node.child.id())).unwrap();
     let fields: Vec<&str> = stat.rsplit(')').next().unwrap().split_whitespace().collect();

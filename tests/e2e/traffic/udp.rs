@@ -22,7 +22,7 @@ struct Dns {
 impl Dns {
     /// Starts dnsmasq and waits until it answers.
     fn start(name: &str) -> Self {
-        // The kernel gives this port to no client, so a test can open it again after the end of dnsmasq.
+        // The kernel gives this port to no client, so a test can open it again after dnsmasq has exited.
         let port = free_port();
         let child = require::command("dnsmasq")
             .args(["--no-daemon", "--no-resolv", "--no-hosts", "--conf-file=/dev/null", "--pid-file=", "--user=root"])
@@ -135,8 +135,8 @@ fn each_udp_client_keeps_its_server() {
     println!("{} KiB resident with {clients} flows", lb.resident_kib());
 }
 
-/// Asks for the server's name from a port that no other query had, as resolvers do. Returns `None` if the balancer counts
-/// the query as lost. `losses` is its count before this query, and is updated.
+/// Queries the server's name from a port that no other query had, as resolvers do. Returns `None` if the balancer
+/// counts the query as lost. `losses` is its count before this query, and is updated.
 fn ask_once(lb: &Node, listen: SocketAddr, losses: &mut f64) -> Option<char> {
     // With port 0, the kernel could repeat a port whose flow still leads to the dead server.
     let client = UdpSocket::bind(("127.0.0.1", free_port())).unwrap();
@@ -170,7 +170,7 @@ fn dead_server_costs_one_query() {
     let began = Instant::now();
     let answers: Vec<Option<char>> = (0..40).map(|_| ask()).collect();
     let lost = answers.iter().filter(|answer| answer.is_none()).count();
-    // One more query tries the dead server after each pause: after 1 s, 3 s, 7 s and so on.
+    // One more query tries the dead server after each backoff: after 1 s, 3 s, 7 s and so on.
     let pauses = (began.elapsed().as_secs() + 1).ilog2() as usize;
     assert!(lost <= 1 + pauses, "{lost} queries lost: {answers:?}");
     // If all servers are dead, queries still reach the first that comes back.
@@ -206,7 +206,7 @@ fn health_check_takes_out_silent_and_missing_servers() {
     lb.wait_ready_backends("dns", 1);
 }
 
-/// Starts a server that answers each datagram with its name and the datagram. Returns its port.
+/// Starts a server that replies to each datagram with its name and the datagram. Returns its port.
 fn echo_server(name: u8) -> u16 {
     let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
     let port = socket.local_addr().unwrap().port();
@@ -219,7 +219,7 @@ fn echo_server(name: u8) -> u16 {
     port
 }
 
-/// Sends a datagram from each client and returns the names of the servers that answered.
+/// Sends a datagram from each client and returns the names of the servers that replied.
 fn ask_echo(crowd: &mut UdpClients, clients: Range<u32>) -> HashMap<u32, u8> {
     let round = new_round();
     let question = |client: u32| [&round.to_be_bytes()[..], &client.to_be_bytes()].concat();
@@ -234,7 +234,7 @@ fn flood_of_new_sources_keeps_known_flows() {
     const FLOWS: u32 = 1000;
     /// Time limit for the flood. On two idle cores the full size takes 3 s.
     const FLOOD_MAX: Duration = Duration::from_secs(60);
-    /// Promise for 100 questions of known clients. A lost question is repeated after 300 ms.
+    /// Promised time for 100 queries of known clients. A lost query is resent after 300 ms.
     const ROUND_MAX: Duration = Duration::from_secs(5);
     let sources: u32 = short_or_full(100_000, 1_000_000);
     let cluster = Cluster::new();
@@ -248,8 +248,8 @@ fn flood_of_new_sources_keeps_known_flows() {
     let flows = || metric("scrimp_udp_flows_total");
     let full = || metric(r#"scrimp_udp_dropped_total{reason="full"}"#);
 
-    // A client is known once it has sent a second datagram after an answer. Half of the known clients stay silent
-    // during the flood.
+    // A client is known once it has sent a second datagram after a reply. Half of the known clients stay silent during
+    // the flood.
     let mut known = [UdpClients::new(listen), UdpClients::new(listen)];
     let first: Vec<HashMap<u32, u8>> = known.iter_mut().map(|crowd| ask_echo(crowd, 0..100)).collect();
     for (crowd, first) in known.iter_mut().zip(&first) {

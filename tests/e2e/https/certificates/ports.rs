@@ -1,4 +1,4 @@
-//! Newcomers that want port 443 or port 80 of a site with HTTPS.
+//! New applications that claim port 443 or port 80 of a site with HTTPS.
 
 use std::net::{Ipv4Addr, SocketAddr};
 
@@ -13,7 +13,7 @@ use crate::traffic::retries::generating;
 
 const HOST: &str = "shop.test";
 
-/// Waits until HTTPS clients get the answer of the site.
+/// Waits until HTTPS clients get the response of the site.
 fn wait_for_https(ip: Ipv4Addr) {
     eventually("the site answers over HTTPS", || {
         let client = tls::connect((ip, 443).into(), &tls::any_client(), Some(HOST));
@@ -115,7 +115,7 @@ fn application_at_port_443_of_the_balancers_machine_does_not_end_https() {
     wait_for_https(cluster.ip);
 }
 
-/// Checks that an application for any host on port 80 leaves the redirect of a site that is only on port 443.
+/// Checks that a site that is only on port 443 keeps its redirect when an application for any host appears on port 80.
 fn redirect_survives_an_application_for_any_host(cluster: &Cluster, ip: Ipv4Addr) {
     let apps = Apps::new();
     let _nodes = [apps.site(cluster, 443), apps.newcomer(cluster, "")];

@@ -17,7 +17,7 @@ use super::{CHUNKED, EXPECT, PUT, Site, UPGRADE, chunk, uploads};
 /// Starts a site whose balancer writes the configuration of another program. `app` is as for [`Site::web`].
 fn generated_site(template: &str, config: &Config, app: &str) -> Site {
     let (cluster, address) = (Cluster::new(), SocketAddr::from(([127, 0, 0, 1], free_port())));
-    // The first configuration has the backend, so that no reload closes a connection of the test.
+    // Start the backend first, so that the first configuration has it and no reload closes a connection of the test.
     let backend = cluster.backend("web", &[&format!("web:{app},listen={}", address.port())]);
     backend.wait_ready();
     let balancer = cluster.start("lb", "lb", &format!("[lb]\n{}", generate_mode(template, config, "")), &[]);

@@ -32,7 +32,7 @@ fn begin_upload(site: &Site, host: u8, fields: &str, length: usize) -> Wire {
     site.send_from([127, 0, 0, host], format!("{PUT}{fields}{CHUNKED}\r\n{}", chunk(length)))
 }
 
-/// Ends an upload, and returns the status and the text of its response.
+/// Completes an upload, and returns the status and the body of its response.
 fn end_upload(mut wire: Wire) -> (u16, String) {
     wire.send("0\r\n\r\n");
     let response = wire.response();
@@ -61,7 +61,7 @@ fn paused_uploads_change_no_other_body() {
     let head = format!("{PUT}Content-Length: 8000000\r\n\r\n");
     let _paused: Vec<Wire> =
         (0..7).map(|_| site.send_from([127, 0, 0, 2], [head.as_bytes(), &vec![0; 7_150_000]].concat())).collect();
-    // The pause is the input of this test.
+    // This sleep waits for nothing: the pause of the uploads is what the test is about.
     std::thread::sleep(std::time::Duration::from_millis(500));
     assert_eq!(end_upload(begin_upload(&site, 3, "", 500_000)), (200, "500000 500000".to_owned()));
 }
@@ -89,7 +89,7 @@ fn address_with_most_files_makes_way() {
     let mut cluster = Cluster::new();
     cluster.under = ["prlimit", "--nofile=256"].map(str::to_owned).to_vec();
     let site = site_with_files(cluster, origin.port(), "workers = 1", "1GiB");
-    // Uploads of one address, until it gets no more files.
+    // Begin uploads from one address until the balancer gives it no more temporary files.
     let mut begun = Vec::new();
     while !begun.iter().any(Wire::is_readable) {
         begun.push(begin_upload(&site, 2, "", 70_000));

@@ -1,4 +1,4 @@
-//! The bodies that are streams, and upgrades.
+//! Streamed request bodies, and protocol upgrades.
 
 use std::net::{Ipv4Addr, Shutdown, SocketAddr, TcpStream};
 use std::{io, thread};
@@ -63,12 +63,12 @@ fn upgrade_reaches_an_h2c_application_over_http1() {
     let origin = switching_origin(false);
     let site = serve(format!("{}/h2c", origin.port()));
     check_upgrade(&site, &format!("GET / HTTP/1.1\r\nHost: a\r\n{UPGRADE}\r\n"), 0);
-    // With this content type, the body must still be buffered.
+    // The body of an upgrade must be buffered even with the content type of gRPC, which is otherwise streamed.
     let head = format!("POST / HTTP/1.1\r\nHost: a\r\nContent-Type: application/grpc\r\n{UPGRADE}{CHUNKED}");
     check_upgrade(&site, &format!("{head}\r\n{}0\r\n\r\n", chunk(5)), 5);
 }
 
-/// Starts a TCP relay to `address`. An application must listen at the address of its node.
+/// Starts a TCP relay to `address`. It is needed because an application must listen at the address of its node.
 fn relay_to(address: SocketAddr) -> Origin {
     Origin::start(move |client| {
         let Ok(server) = TcpStream::connect(address) else { return };
@@ -110,9 +110,9 @@ fn unbuffered_application_may_refuse_before_the_body() {
     });
     let site = serve(format!("{},buffer-requests=false", origin.address.port()));
     let mut refused = site.send(format!("PUT /refused HTTP/1.1\r\nHost: a\r\n{EXPECT}Content-Length: 5\r\n\r\n"));
-    // On a busy machine, the balancer's 100 may come first.
+    // Skip interim responses: on a busy machine, the balancer's 100 may come first.
     assert_eq!(std::iter::repeat_with(|| refused.response().status()).find(|status| *status != 100), Some(413));
-    // The application ignores `Expect`.
+    // The application ignores `Expect`, so the balancer must send the 100 itself.
     let mut wire = site.send(format!("{PUT}{EXPECT}Content-Length: 5\r\n\r\n"));
     assert_eq!(wire.response().status(), 100);
     wire.send("hello");

@@ -50,7 +50,7 @@ fn idle_h2c_connections_count_and_are_closed_when_memory_is_short() {
     eventually("the connections are closed", || used() < MIB);
 }
 
-/// Leaves a connection with credentials to each of six applications.
+/// Sends credentials to six applications, which leaves an authenticated backend connection to each.
 fn authenticate(listen: SocketAddr) -> Client {
     let mut client = Client::new(connect_from(ATTACKER, listen).unwrap());
     for number in 0..6 {

@@ -45,7 +45,7 @@ enum Tls {
     Raw,
     /// The bytes are sent through TLS.
     Inside,
-    /// The bytes are sent past TLS, after the handshake.
+    /// The bytes are written to the raw socket, after a TLS handshake.
     AfterHandshake,
 }
 
@@ -66,7 +66,7 @@ fn budget() -> u64 {
     short_or_full(16, 128) * MIB
 }
 
-/// Runs `attack` and keeps what it returns. Checks the peak of the resident memory, and that `visit` succeeds.
+/// Runs `attack` and keeps its result alive. Checks the peak of the resident memory, and that `visit` succeeds.
 fn withstand<T>(site: &AttackedSite, attack: impl FnOnce() -> T, visit: impl Fn() -> std::io::Result<()>) {
     let visit = || {
         let began = Instant::now();
@@ -79,8 +79,8 @@ fn withstand<T>(site: &AttackedSite, attack: impl FnOnce() -> T, visit: impl Fn(
     let during = visit();
     let (peak, after) = (site.final_peak_bytes(), visit());
     println!("resident: {before} bytes at first, {peak} at most; {}", site.lb.json("/v1/status")["memory"]);
-    // The allocator has an overhead, and workers keep some buffers. With 128 MiB and the 17 MB of an idle release
-    // build, this is 195 MB.
+    // Allow a margin: the allocator has an overhead, and workers keep some buffers. With a budget of 128 MiB and the 17
+    // MB of an idle release build, the limit is 195 MB.
     assert!(peak - before <= budget() / 4 * 5 + 10 * MIB, "the attack has taken {} MiB", (peak - before) / MIB);
     promise::at_most("resident memory at its peak", peak as f64 / 1e6, 200.0, "MB");
     println!("while the attack arrives, a visitor is served in {:?}", during.unwrap());
@@ -125,7 +125,7 @@ impl Attack {
         withstand(&site, || self.send(site.web), || self.visit(site.web));
     }
 
-    /// Runs the attack against an h2c application, which the visitor asks too.
+    /// Runs the attack against an h2c application, which the visitor uses too.
     fn run_against_h2c(&self, origin: &Origin) {
         let site = AttackedSite::start(false, "workers = 2", "");
         let (listen, _node) = site.add("h2c", origin.port(), "h2c");
@@ -138,7 +138,7 @@ impl Attack {
         let count = short_or_full(self.connections.0, self.connections.1);
         let mut all: Vec<_> = (0..count).filter_map(|number| self.connect(target, number)).collect();
         for stream in &mut all {
-            // An error means that the balancer has closed the connection, or reads no more.
+            // Ignore errors: they mean that the balancer has closed the connection, or has stopped reading.
             let _ = stream.write_all(&self.bytes).and_then(|()| stream.flush());
             if self.is_paced {
                 let _ = stream.read(&mut [0]);
@@ -150,7 +150,7 @@ impl Attack {
     /// Opens connection `number`. Returns `None` if the balancer has closed it during the handshake.
     fn connect(&self, target: SocketAddr, number: u32) -> Option<Box<dyn Stream>> {
         let socket = Socket::new(Domain::IPV4, Type::STREAM, None).unwrap();
-        // With these, the kernel buffers only kilobytes of a response.
+        // With a small receive buffer and MSS, the kernel buffers only kilobytes of a response.
         socket.set_recv_buffer_size(4096).and_then(|()| socket.set_tcp_mss(1000)).unwrap();
         socket.bind(&SocketAddr::from((self.source.address(number), 0)).into()).unwrap();
         socket.connect(&target.into()).unwrap();
@@ -167,7 +167,7 @@ impl Attack {
     /// Gets a page as a visitor.
     fn visit(&self, target: SocketAddr) -> std::io::Result<()> {
         let stream = connect_from(VISITOR, target)?;
-        // A debug build on a busy machine needs long for an attack.
+        // Use a long timeout: a debug build on a busy machine is slow to process an attack.
         stream.set_read_timeout(Some(6 * PATIENCE))?;
         let mut stream: Box<dyn Stream> = match self.tls {
             Tls::Off => Box::new(stream),
@@ -296,8 +296,8 @@ fn unread_http2_responses_are_bounded() {
     Attack::new((100, 600), [http2_start(1 << 20), heads.collect()].concat()).run();
 }
 
-/// Asks 100 times on each HTTP/2 connection for a page that the balancer writes itself, with this status. The client's window
-/// admits no body, and HPACK sends the headers once.
+/// Sends 100 requests on each HTTP/2 connection for a page that the balancer generates itself, with this status. The
+/// client's window admits no body, and HPACK sends the headers once.
 fn leave_pages_unread(host: &str, path: &str, status: u16) {
     let error_page = tempfile::NamedTempFile::new().unwrap();
     fs::write(&error_page, "x".repeat(60_000) + "{status} {message} {request-id}.").unwrap();
@@ -412,7 +412,7 @@ fn burst_of_unread_websockets_in_the_tunnel_is_bounded() {
 #[ignore = "needs namespaces"]
 fn uploads_that_stall_in_the_tunnel_are_bounded() {
     require::sandbox();
-    // The kernel would take megabytes for each connection.
+    // Limit the TCP buffers, or the kernel would take megabytes for each connection.
     fs::write("/proc/sys/net/ipv4/tcp_wmem", "4096 65536 65536").unwrap();
     fs::write("/proc/sys/net/ipv4/tcp_rmem", "4096 524288 524288").unwrap();
     let site = tunnelled_site(false);
@@ -457,7 +457,8 @@ fn unfinished_hellos_for_passthrough_are_bounded() {
 #[test]
 fn unfinished_proxy_headers_are_bounded() {
     let bytes = [&b"\r\n\r\n\0\r\nQUIT\n\x21\x11\x0f\xf0"[..], &[0; 4000]].concat();
-    // More would exceed 20,000 descriptors, and a trusted proxy's connections are not evicted for those.
+    // More connections would exceed 20,000 file descriptors, and those of a trusted proxy are not evicted to free
+    // descriptors.
     Attack { source: Source::Proxy, ..Attack::new((2000, 6000), bytes) }.run();
 }
 
@@ -492,7 +493,7 @@ fn flood(site: &AttackedSite, target: SocketAddr, source: Source) {
     until_within("the flows are at their limit", 6 * PATIENCE, || {
         for number in numbers.by_ref().take(500) {
             UdpSocket::bind((source.address(number), 0)).unwrap().send_to(&datagram, target).unwrap();
-            // The balancer's socket has room for only a few of these.
+            // Pace the flood: the balancer's socket buffer holds only a few of these datagrams.
             thread::sleep(Duration::from_micros(50));
         }
         let clients = metric("scrimp_udp_flows_total") + metric(r#"scrimp_udp_dropped_total{reason="full"}"#);
@@ -502,7 +503,7 @@ fn flood(site: &AttackedSite, target: SocketAddr, source: Source) {
     assert!((MIB..budget() / 4 + MIB).contains(&used), "flows count, up to a quarter of the budget: {used} bytes");
 }
 
-/// Asks a UDP application as a new visitor, who repeats a question that gets no answer.
+/// Queries a UDP application as a new visitor, and resends the datagram if it gets no reply.
 fn visit_over_udp(target: SocketAddr) -> std::io::Result<()> {
     let (socket, mut answer) = (UdpSocket::bind((VISITOR, 0))?, [0; 7]);
     socket.set_read_timeout(Some(Duration::from_millis(100)))?;
@@ -513,7 +514,7 @@ fn visit_over_udp(target: SocketAddr) -> std::io::Result<()> {
     Ok(())
 }
 
-/// Floods a UDP application that never answers. The visitor asks another one, which shares the limit of flows.
+/// Floods a UDP application that never replies. The visitor uses another one, which shares the limit of flows.
 fn run_udp_flood(source: Source) {
     let (site, silent) = (AttackedSite::start(false, "workers = 2", ""), UdpSocket::bind("127.0.0.1:0").unwrap());
     let (attacked, _node) = site.add("silent", silent.local_addr().unwrap().port(), "udp");

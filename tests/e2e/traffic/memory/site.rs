@@ -41,7 +41,8 @@ pub(super) struct AttackedSite {
 }
 
 impl AttackedSite {
-    /// Starts the nodes. No timeout ends a stalled client. `lb` and `limits` are keys of `[lb]` and `[lb.limits]`.
+    /// Starts the nodes, with timeouts so long that none closes a stalled client. `lb` and `limits` are keys of `[lb]`
+    /// and `[lb.limits]`.
     pub(super) fn start(is_tls: bool, lb: &str, limits: &str) -> Self {
         let (cluster, authority, origin) = (Cluster::new(), Authority::new(), Origin::start(serve));
         let [web, narrow, tcp, by_name] = [(); 4].map(|()| cluster.listen());
@@ -80,8 +81,8 @@ impl AttackedSite {
         self.add("streamed", self.origin.port(), "http,buffer-requests=false")
     }
 
-    /// Adds an application on a node of its own, with paths that the balancer answers itself: `/moved`, `/private`,
-    /// `/limited` and `/down`. Returns its listen address and that node.
+    /// Adds an application on a node of its own, with paths to which the balancer itself responds: `/moved`,
+    /// `/private`, `/limited` and `/down`. Returns its listen address and that node.
     pub(super) fn add_pages(&self) -> (SocketAddr, Node) {
         let (listen, users) = (self.cluster.listen(), self.cluster.path("users"));
         fs::write(&users, format!("ann:$2b$04${}\n", ".".repeat(53))).unwrap();
@@ -109,8 +110,8 @@ impl AttackedSite {
         1024 * line.trim_end_matches("kB").trim().parse::<u64>().unwrap()
     }
 
-    /// Waits until the balancer has worked off an attack, and returns the peak of its memory. The memory alone does not show
-    /// that: it stops growing at the budget.
+    /// Waits until the balancer has processed an attack, and returns the peak of its memory. Stable memory alone does
+    /// not show that it has finished, because memory stops growing at the budget.
     pub(super) fn final_peak_bytes(&self) -> u64 {
         poll_slowly(6 * PATIENCE, "the balancer is at rest", String::new, || {
             let (before, cpu_before) = (self.peak_bytes(), self.lb.cpu_time());
@@ -123,7 +124,7 @@ impl AttackedSite {
 
 /// Serves one connection of the balancer.
 fn serve(mut stream: TcpStream) {
-    // The kernel would take megabytes for each stalled client.
+    // Limit the send buffer, or the kernel would take megabytes for each stalled client.
     SockRef::from(&stream).set_send_buffer_size(16 * 1024).unwrap();
     let Some(request) = stream.try_clone().ok().and_then(|copy| Wire::new(copy).head()) else { return };
     let head = match request.line.split(' ').nth(1).unwrap_or_default() {
@@ -170,7 +171,7 @@ pub(super) fn serve_h2c(mut stream: TcpStream, streams: u32, answer: impl Fn(&mu
     }
 }
 
-/// Starts an h2c application that allows `streams` requests on a connection, and welcomes those without a body. An upload
+/// Starts an h2c application that allows `streams` requests on a connection, and serves those without a body. An upload
 /// gets no more than its first window, and a response that stalls after `pieces` frames of 16,000 bytes.
 pub(super) fn h2c_origin(streams: u32, pieces: usize) -> Origin {
     let answer = move |peer: &mut Client, head: &Frame| {
@@ -185,7 +186,7 @@ pub(super) fn h2c_origin(streams: u32, pieces: usize) -> Origin {
     Origin::start(move |stream| serve_h2c(stream, streams, answer))
 }
 
-/// Starts a UDP application that welcomes each datagram, and returns its port.
+/// Starts a UDP application that replies to each datagram, and returns its port.
 pub(super) fn udp_origin() -> u16 {
     let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
     let port = socket.local_addr().unwrap().port();

@@ -99,7 +99,8 @@ fn websocket_over_tls_is_not_redirected_back_to_its_proxy() {
     assert_eq!(site.get(PROXY, "X-Forwarded-Proto: wss\r\n").text(), "served");
     assert_eq!(site.get(PROXY, "X-Forwarded-Proto: ws\r\n").status(), 301);
 
-    // A visitor cannot skip the redirect. Its location is text, whatever bytes the target has.
+    // A visitor cannot skip the redirect with a forged header. Raw bytes in the target are percent-encoded in the
+    // location.
     let mut wire = site.connect(VISITOR);
     wire.send(b"GET /?q=\xe4 HTTP/1.1\r\nHost: example.com\r\nX-Forwarded-Proto: wss\r\n\r\n");
     assert_eq!(wire.response().field("location"), Some("https://example.com/?q=%E4"));

@@ -10,7 +10,7 @@ use super::{Express, PROXY, TRUSTING, VISITOR, get, get_http2, serve};
 #[test]
 #[ignore = "interop: needs curl and express-ntlm"]
 fn next_client_is_not_the_ntlm_user() {
-    // With two backends, the handshake also needs the same one for each of its steps.
+    // With two backends, all steps of the handshake must also reach the same backend.
     let servers = [Express::start("ntlm"), Express::start("ntlm")];
     for ports in [&[servers[0].port][..], &[servers[0].port, servers[1].port]] {
         let site = serve("", ports, "");
@@ -23,7 +23,7 @@ fn next_client_is_not_the_ntlm_user() {
     }
 }
 
-/// An application that remembers the credentials of each connection, and answers with them. It sends no challenge.
+/// An application that remembers the credentials of each connection, and responds with them. It sends no challenge.
 /// `open` counts the connections that have credentials.
 pub(super) fn remembering(open: &Arc<AtomicUsize>) -> Origin {
     let open = Arc::clone(open);

@@ -1,4 +1,4 @@
-//! Responses with many headers, interim responses, late heads and spare white space.
+//! Responses with many headers, interim responses, late heads and extra white space.
 
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::process::Stdio;

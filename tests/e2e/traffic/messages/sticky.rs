@@ -32,7 +32,7 @@ fn socket_io_clients_connect_with_hash() {
     assert_eq!(ports, servers.iter().map(|server| server.port.to_string()).collect(), "{output:?}");
 }
 
-/// Returns the machine of each of 120 clients: the header `X-Served-By`, or else the first line of its answer.
+/// Returns the machine of each of 120 clients: the header `X-Served-By`, or else the first line of its response.
 fn machines(listen: SocketAddr) -> Vec<String> {
     let machine = |client| {
         let mut wire = Wire::new(connect_from([127, 0, 8, client], listen).unwrap());

@@ -6,7 +6,7 @@ use support::{Origin, eventually, ok};
 
 use super::{Site, VISITOR, over_both_versions, serve};
 
-/// An application that answers with the first line of each request, in which `\xe4` stands for a raw byte.
+/// An application that responds with the first line of each request, in which `\xe4` stands for a raw byte.
 fn first_lines() -> Origin {
     Origin::start(|stream| {
         let mut lines = BufReader::new(&stream).split(b'\n').map_while(Result::ok);

@@ -65,7 +65,7 @@ fn check_credentials(template: &str, config: &Config) {
         let mut alice = site.connect(VISITOR);
         assert_eq!(super::get(&mut alice, "/", "Authorization: Negotiate YIalice\r\n").text(), "Negotiate YIalice");
         let mut other = site.connect(VISITOR);
-        // HAProxy gives shared connections only to later requests of a client.
+        // Send several requests: HAProxy reuses a shared backend connection only after a client's first request.
         for _ in 0..3 {
             assert_eq!(super::get(&mut other, "/", "").text(), "anonymous");
         }
