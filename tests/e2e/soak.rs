@@ -4,7 +4,7 @@
 //! backend leaves. An upgrade makes a new process and would hide a leak. So the other balancer and two backends keep
 //! their processes from start to end. The upgraded balancer shows what one process passes on to the next.
 //!
-//! Two machines take turns as the passing backend.
+//! Two machines take turns as the backend that joins and leaves.
 //!
 //! `SCRIMP_TEST_SOAK_MINUTES` sets another length for the full size. `SCRIMP_TEST_SEED` repeats the choice of requests.
 
@@ -56,12 +56,12 @@ impl SoakCluster {
     /// Returns the configuration of a balancer that listens at `ip`, with a new certificate.
     fn config(&self, ip: Ipv4Addr, round: u32) -> String {
         let certificate = tls::setting(&self.authority.site(&format!("{ip}-{round}"), &[DOMAIN]).files);
-        // Each idle flow holds a descriptor. Many of them would hide a leak.
+        // Use a short `udp-idle`: each idle flow holds a file descriptor, and many of them would hide a leak.
         format!("[lb]\nbind = [\"{ip}\"]\nworkers = 2\n[lb.timeouts]\nudp-idle = \"10s\"\n{certificate}")
     }
 
     fn balancer(&self, name: &str, ip: Ipv4Addr) -> Node {
-        // With port 0, each upgrade would make a new member.
+        // Use a fixed gossip port. With port 0, each upgrade would create a new member.
         let gossip = SocketAddr::from((Ipv4Addr::LOCALHOST, free_port())).to_string();
         self.cluster.start("lb", name, &self.config(ip, 0), &["--bind", &gossip])
     }
@@ -71,11 +71,11 @@ impl SoakCluster {
         lb.expect("reload", 0, &[]);
     }
 
-    /// Starts a backend. Only one that `stays` offers `chat`, whose WebSocket a drain would end.
+    /// Starts a backend. Only one that `stays` offers `chat`, whose WebSocket a drain would close.
     fn backend(&self, name: &str, gossip_port: u16, via: Via, stays: bool) -> Backend {
         let (site, echo, ping) = (origin::web(), Origin::echo(), UdpEcho::start());
         let Ports { web, chat, tcp, udp } = self.ports;
-        // The grace period outlasts each short session, also on a busy machine.
+        // The grace period is longer than each short session, even on a busy machine.
         let mut apps = vec![
             format!("web:{},listen={web},drain-grace=20s", site.port()),
             format!("echo:{}/tcp,listen={tcp},drain-grace=20s", echo.port()),
@@ -129,7 +129,8 @@ fn mixed_traffic_and_changes_fail_no_request_and_leak_nothing() {
 
     let mut clients = Clients::new(seed);
     balancers.into_iter().for_each(|(lb, ip)| clients.add_visitors(&lb.name, ip, site.ports));
-    // An upgrade starts UDP flows again, and keeps the old process for as long as a WebSocket is open.
+    // Long-lived clients use only the steady balancer: an upgrade restarts UDP flows, and keeps the old process for as
+    // long as a WebSocket is open.
     clients.add_residents(&steady.name, steady_ip, site.ports);
     let names = ["steady balancer", "upgraded balancer", "direct backend", "tunnel backend"];
     let mut windows = names.map(|name| Windows::new(name, length));

@@ -19,7 +19,7 @@ const SECRET: &str = "s3cr3t-topic";
 /// A webhook that records its requests.
 struct Hook {
     recorder: Recorder,
-    /// The status of its responses. With 0, it waits for `gate` and then answers with 200.
+    /// The status of its responses. With 0, it waits for `gate` and then responds with 200.
     status: Arc<AtomicU16>,
     gate: Gate,
 }
@@ -71,7 +71,7 @@ impl Hook {
     fn expect(&self, subject: &str, expected: &[&str]) {
         let told = || Some(self.told(subject)).filter(|told| told.len() >= expected.len());
         let all = || format!("{:#?}", self.messages());
-        // A new process holds old alerts back for 11 s.
+        // Allow extra time: a new process holds old alerts back for 11 s.
         assert_eq!(eventually_within(PATIENCE * 2, subject, all, told), expected, "{}", all());
     }
 }
@@ -96,7 +96,7 @@ impl AlertingCluster {
         self.balancer_with(name, &self.hook.settings())
     }
 
-    /// Starts a balancer at an address of its own. That of `lb1` is `listen`.
+    /// Starts a balancer at an address of its own. `lb1` gets the address of `listen`.
     fn balancer_with(&self, name: &str, settings: &str) -> Node {
         let ip = if name == "lb1" { self.cluster.ip } else { Cluster::new().ip };
         let node = self.cluster.balancer_at(ip, name, settings, &[]);
@@ -251,7 +251,8 @@ fn drain_leave_and_dead_backend_with_a_substitute_send_nothing() {
     dead.kill();
     lb1.end();
     lb2.wait_alive(&["lb2", "web1", "web2"]);
-    // An alert for one of these would arrive before the one for this outage, or in the same message.
+    // Cause a real outage as a marker: an alert for one of the earlier events would arrive before it, or in the same
+    // message.
     last.kill();
     site.hook.expect(WEB, &["lb2 problem"]);
     let messages = site.hook.messages();
@@ -278,7 +279,8 @@ fn failing_webhook_is_a_problem_and_its_url_stays_secret() {
         let pages = ["/v1/status", "/v1/overview", "/v1/events", "/metrics"].map(|path| node.get(path).unwrap().1);
         assert!(!(pages.concat() + &node.log()).contains(SECRET));
     }
-    // The message that hangs counts as delivered. A reload gives the recovery to the new webhook.
+    // Let the hanging message complete, so that it counts as delivered. After a reload, the new webhook gets the
+    // recovery.
     site.hook.gate.open();
     site.wait_noted(&lb1);
     fs::write(&lb1.config, fs::read_to_string(&lb1.config).unwrap().replace(&site.hook.url(), &right.url())).unwrap();
@@ -400,7 +402,7 @@ fn real_ntfy_server_shows_the_alert() {
     let address = site.cluster.listen();
     let mut ntfy = Command::new(require::tool("ntfy/bin/ntfy"));
     ntfy.args(["serve", "--listen-http", &address.to_string()]).stderr(Stdio::null());
-    // The polls of this test would exceed the default of 60 requests.
+    // Raise the rate limit: the polls of this test would exceed the default of 60 requests.
     ntfy.args(["--visitor-request-limit-burst", "100000"]);
     let _ntfy = Running(ntfy.spawn().unwrap());
     let poll = || http_get(address, "localhost", &format!("/{SECRET}/json?poll=1")).map(|(_, body)| body);

@@ -59,8 +59,8 @@ fn start_balancer(site: &mut Site) {
     site.lb.wait_ready();
 }
 
-/// Starts an application that answers `/fail` with 500, and `/N` after N microseconds. With `/N?hints`, it sends an interim
-/// response after half of that time.
+/// Starts an application that responds to `/fail` with 500, and to `/N` after N microseconds. With `/N?hints`, it sends
+/// an interim response after half of that time.
 fn origin() -> Origin {
     Origin::start(|stream| {
         stream.set_nodelay(true).unwrap();
@@ -106,7 +106,8 @@ fn client_times(listen: SocketAddr, clients: usize, paths: &[String]) -> [f64; 2
     [0.5, 0.99].map(|share| times[(share * times.len() as f64).ceil() as usize - 1])
 }
 
-/// Compares p50 and p99 with those of the clients. `least` are the times that the application surely has taken.
+/// Compares the balancer's p50 and p99 with those that the clients have `measured`. `least` are lower bounds: the times
+/// that the application has certainly taken.
 fn compare(site: &Site, requests: u64, measured: [f64; 2], least: [f64; 2]) {
     for (place, shown) in ["the JSON", "top"].into_iter().zip(shown_times(site, requests)) {
         for (at, name) in ["p50", "p99"].into_iter().enumerate() {
@@ -177,7 +178,7 @@ fn history_and_events_survive_an_upgrade() {
     let mut site = start("", "");
     let before = wait_event(&site, "is served");
     site.ask(1, "/fail", 500);
-    // No regular sample has to see these requests.
+    // Upgrade right after these requests. They must be counted even if no regular sample has seen them.
     site.ask(9, "/50000", 200);
     let _successor = Successor::of(&mut site.lb);
     assert!(wait_sums(&site, 10, 1)["p50_ms"].as_f64().unwrap() > 45.0);
@@ -205,7 +206,7 @@ fn history_and_events_survive_a_restart() {
 fn damaged_or_foreign_file_changes_nothing() {
     let mut site = start("", "");
     site.ask(4, "/", 200);
-    // The history does not count a backend that comes and goes between two samples.
+    // Wait for a sample before the backend stops: the history misses a backend that comes and goes between two samples.
     wait_sums(&site, 4, 0);
     site.backends[0].end();
     wait_event(&site, ") left");

@@ -1,5 +1,5 @@
-//! Outlier detection: backends and applications that pass their health checks, but answer with errors. `quiet` has
-//! the smoke tests.
+//! Outlier detection: backends and applications that pass their health checks, but respond with errors. The module
+//! `quiet` has the smoke tests.
 
 use std::io::{Read as _, Write as _};
 use std::sync::Arc;
@@ -13,10 +13,10 @@ use support::node::Node;
 use support::{Origin, PATIENCE, Site, Wire, eventually, ok, promise};
 
 const ERROR: &[u8] = b"HTTP/1.1 500 Oops\r\ncontent-length: 0\r\n\r\n";
-/// The pause between requests, which bounds the load.
+/// The delay between requests, which bounds the load.
 const PAUSE: Duration = Duration::from_millis(5);
 
-/// An application that answers `/broken` with 500. While `is_broken` is set, it does so for every page but `/up`.
+/// An application that responds to `/broken` with 500. While `is_broken` is set, it does so for every page but `/up`.
 struct Program {
     origin: Origin,
     is_broken: Arc<AtomicBool>,
@@ -63,7 +63,7 @@ fn ask(client: &mut Wire, path: &str) -> Option<String> {
 /// Calls `request` until `condition` holds for the balancer's problems. Returns them.
 #[track_caller]
 fn load_until(lb: &Node, condition: impl Fn(&str) -> bool, mut request: impl FnMut()) -> String {
-    // An ejection lasts for 30 s.
+    // Use a long deadline, because an ejection lasts for 30 s.
     let deadline = Instant::now() + PATIENCE * 3;
     loop {
         (0..20).for_each(|_| request());
@@ -195,7 +195,7 @@ fn backend_that_causes_502_is_ejected() {
 fn grpc_server(status: &'static str, has_trailers: bool) -> Origin {
     Origin::start(move |stream| {
         stream.set_nodelay(true).unwrap();
-        // Health checks reset their connections.
+        // Ignore failed writes: health checks reset their connections.
         let send = |bytes: Vec<u8>| drop((&stream).write_all(&bytes));
         let (mut input, mut buffer, mut at) = (Vec::new(), [0; 4096], frames::PREFACE.len());
         send(Frame::new(frames::SETTINGS, 0, 0, []).bytes());

@@ -227,7 +227,7 @@ fn page_is_not_green_while_some_requests_fail() {
     let site = Site::with_page("");
     let requests = AtomicUsize::new(0);
     let origin = Origin::http(move |request| {
-        // Health checks and page checks must not get one of the failures. Only they send a user agent.
+        // Fail only the requests of visitors. Health checks and page checks are recognized by their user agent.
         let is_visitor = request.field("user-agent").is_none();
         let fails = is_visitor && requests.fetch_add(1, Ordering::Relaxed) % 25 == 24;
         Some(if fails { FAILURE.to_vec() } else { ok("web") })
@@ -297,7 +297,7 @@ fn chart_shows_values_and_deploys_by_mouse_and_keyboard() {
         fs::write(&broken, "").unwrap();
         assert!(!restart());
         eventually("the chart marks the failed deploy", || page.has_mark("#app-web", "bad"));
-        // The updates have kept the focus on the chart.
+        // The chart must have kept the keyboard focus through the page's updates.
         page.press(None, "End");
         eventually("the tooltip names the deploy", || {
             let is_named = page.text(".tooltip p").contains("web-1");

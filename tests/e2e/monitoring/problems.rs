@@ -1,4 +1,4 @@
-//! The status names each problem by its cause.
+//! The status reports each problem with its cause.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -31,7 +31,7 @@ fn slow_health_check_is_named() {
     });
     let site = Site::new("").with_backend("a", format!("{},health=/up", origin.port()));
     is_slow.store(true, Ordering::SeqCst);
-    // A busy application is no problem in its first half minute.
+    // Wait long: a busy application is not reported during its first 30 s.
     support::until_within("a problem", 5 * support::PATIENCE, || site.lb.problems().contains("the health check of"));
     site.ask(1, "/", 200);
 }

@@ -125,7 +125,8 @@ fn busy_site_takes_a_bad_release_back_and_repeats_no_post() {
     let is_over = AtomicBool::new(false);
     // Each of the two clients sends 100 GETs a second, from before the deploy until after it.
     let client = |number: u8| {
-        // Failed GETs can end the release within a moment, so they wait until a POST has reached it.
+        // Failing GETs can trigger the rollback within a moment, so send them only after a POST has reached the bad
+        // release.
         let mut page = "/";
         for count in (0..6000).take_while(|_| !is_over.load(Ordering::Relaxed)) {
             assert_eq!(ask(&site, number, "GET", ["/", page][count % 2]).status(), 200);
@@ -177,7 +178,7 @@ fn release_that_lets_patient_visitors_wait_is_taken_back() {
     let mut visitors = Vec::new();
     let (status, text) = machine.watch(&site, "6s", || {
         if visitors.is_empty() {
-            // The balancer lists the drain a moment before it sends requests to the new program.
+            // Wait until r2 serves: the balancer lists the drain a moment before it sends requests to the new program.
             assert_serves(&site, "r2");
             machine.install("r2", "hang");
             let head = format!("GET /cart HTTP/1.1\r\nhost: {HOST}\r\n\r\n");
@@ -281,7 +282,8 @@ fn page_that_fails_in_both_releases_undoes_no_deploy_and_ejects_nothing() {
     });
     assert!(status == 0 && text.contains("not judged") && text.contains("GET /broken: "), "{text}");
     assert!(!site.lb.log().contains("is ejected"), "{}", site.lb.log());
-    // Each of the three programs is checked at most every 5 s. Outside the watch, `web-2` is the others' reference.
+    // Each of the three programs is checked at most every 5 s. Outside the watch, `web-2` is the reference for the
+    // others.
     let (tests, most) = (machines[1].smoke_tests(), 3 * (began.elapsed().as_secs() as usize / 5 + 1));
     assert!((1..=most).contains(&tests), "{tests} smoke tests for {count} requests in {:?}", began.elapsed());
 }
@@ -293,7 +295,8 @@ fn one_visitor_reveals_that_the_database_is_down() {
     let site = Site::new(&format!("[lb.alerts]\nwebhook = 'http://{}/'\nafter = '2s'", hook.address));
     let machines = shop(&site, [Framework::Flask; 2], "");
     assert_serves(&site, "r1");
-    // The absence of requests has no condition to wait for. This is more than the pause between two smoke tests.
+    // Sleep, because the absence of requests is no event to wait for. This is longer than the interval between two
+    // smoke tests.
     thread::sleep(Duration::from_secs(short_or_full(6, 70)));
     assert_eq!(machines.iter().map(|machine| machine.requests().len()).sum::<usize>(), 1);
 
@@ -302,7 +305,7 @@ fn one_visitor_reveals_that_the_database_is_down() {
     site.lb.wait_problem(&["shop.example", "is failing: GET / answers 500"]);
     promise::time("from one failed request to a problem", began.elapsed(), Duration::from_secs(15));
     assert!(!site.lb.log().contains("is ejected"), "{}", site.lb.log());
-    // A slow start of gunicorn has its own alert.
+    // Count only the alerts about failing requests: a slow start of gunicorn has its own alert.
     let alerts = || hook.requests().iter().filter(|alert| alert.message.text().contains("is failing")).count();
     eventually("an alert", || alerts() > 0);
 
@@ -362,7 +365,8 @@ fn maintenance_lasts_until_undrain() {
     let app = format!("{},domain={HOST}", origin.port());
     let mut backend = site.backend("web-1", &app);
     assert_serves(&site, "web");
-    // With this `hold`, a request that waits for a backend would time out.
+    // The maintenance page must come immediately. With a `hold` of 1 minute, a request that waited for a backend would
+    // time out.
     let assert_maintenance = |site: &Site| {
         let response = ask(site, 1, "GET", "/");
         assert_eq!((response.status(), response.field("retry-after")), (503, Some("60")), "{}", response.text());
@@ -406,7 +410,8 @@ fn held_requests_are_listed_if_they_leave_and_get_the_maintenance_page() {
     let backend = site.backend("web-1", format!("{},domain={HOST}", origin.port()));
     assert_serves(&site, "web");
     drop(origin);
-    // A backend that only refuses connections is still tried, and the origin would answer on an idle connection.
+    // Wait until the backend is out of the route. While it only refuses connections it is still tried, and the origin
+    // would respond on an idle connection.
     eventually("the route has no backend", || site.lb.log().contains("has no backend any more"));
     let visit = |path| site.send_from([127, 0, 0, 1], format!("GET {path} HTTP/1.1\r\nhost: {HOST}\r\n\r\n"));
     let [leaves, mut stays] = ["/leaves", "/stays"].map(visit);

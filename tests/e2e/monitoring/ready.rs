@@ -138,7 +138,7 @@ fn killed_balancer_is_a_problem_until_it_is_ready_again() {
     assert!(!a.problems().contains("silent"), "{}", a.problems());
 }
 
-/// The gossip needs 20 s to declare two of four members down.
+/// The gossip needs 20 s to declare two of four members down. A silent balancer must be reported sooner.
 #[test]
 fn silence_is_found_before_the_gossip_and_ends_with_a_new_balancer() {
     let site = ListCluster::new();
@@ -167,7 +167,7 @@ fn stop_restart_and_upgrade_raise_no_silence() {
     restarted.end();
     let _restarted = site.balancer("restarted", "");
     let _successor = Successor::of(&mut upgraded);
-    // A silence that began earlier would be reported before this one.
+    // Cause a real silence as a marker: a false one from the earlier steps would be reported before it.
     killed.kill();
     wait_log(&a, "is silent and has not left");
     let log = a.log();

@@ -13,7 +13,7 @@ pub(super) const SMOKE_TEST: &str = "scrimp-smoke-test";
 #[derive(Clone, Copy)]
 pub(super) enum Framework {
     Flask,
-    /// As in the guides, it has no health path.
+    /// Django, without a health path, as in the guides.
     Django,
     Express,
 }
@@ -53,7 +53,7 @@ impl Machine {
         install(&self.directory, release, fault);
     }
 
-    /// Returns the requests that the shop has got, without its health checks.
+    /// Returns the requests that the shop has received, without its health checks.
     pub(super) fn requests(&self) -> Vec<String> {
         fs::read_to_string(self.directory.join("requests")).unwrap_or_default().lines().map(str::to_owned).collect()
     }
@@ -77,14 +77,14 @@ impl Machine {
 }
 
 fn gunicorn() -> PathBuf {
-    // Debian's Flask is for Debian's Python.
+    // Use Debian's gunicorn, because Debian's Flask is installed only for Debian's Python.
     require::file("/usr/bin/gunicorn", "gunicorn")
 }
 
 /// Makes `release` the current one of a machine. `fault` is as in `quiet_pages.py`.
 fn install(directory: &std::path::Path, release: &str, fault: &str) {
     fs::create_dir_all(directory.join(release)).unwrap();
-    // The shop must never read half a file.
+    // Write and rename, so that the shop never reads a partial file.
     fs::write(directory.join("fault"), fault).unwrap();
     fs::rename(directory.join("fault"), directory.join(release).join("fault")).unwrap();
     let _ = fs::remove_file(directory.join("current"));

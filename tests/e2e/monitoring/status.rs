@@ -1,5 +1,5 @@
-//! `scrimp status` and its neighbours tell what is wrong: vanished machines, balancers that disagree, exit statuses and
-//! colours.
+//! `scrimp status` and related commands report what is wrong: vanished machines, balancers that disagree, exit statuses
+//! and colours.
 
 use std::fs;
 use std::io::Read as _;
@@ -14,7 +14,7 @@ use support::node::{Cluster, Node, Successor, http_get, run};
 use support::pebble::{Pebble, write_hosts};
 use support::{Origin, PATIENCE, Site, eventually, eventually_within, poll_slowly, promise, require};
 
-/// Runs a command that asks a running node. Returns its exit status and its output.
+/// Runs a command against a running node. Returns its exit status and its output.
 fn ask(node: &Node, command: &str) -> (i32, String) {
     let admin = format!("unix:{}", node.socket.display());
     let (status, text) = run(&command.split(' ').chain(["--admin", &admin]).collect::<Vec<_>>());
@@ -78,7 +78,7 @@ fn vanished_backend_is_named_until_it_returns() {
     assert_eq!(rows(&site.lb), ["a ready", "c down"]);
     assert_eq!([ask(&site.lb, "apps").0, ask(&site.lb, "healthcheck").0], [0, 0]);
 
-    // It returns with another id, at another address.
+    // The backend returns with another id, at another address.
     let mut returned = start_backend(&site, "c");
     site.lb.wait_no_problem();
     stays.wait_no_problem();
@@ -96,7 +96,7 @@ fn vanished_backend_is_still_named_after_an_upgrade() {
     let before = site.lb.wait_problem(&["backend b", "has vanished"]);
     let _successor = Successor::of(&mut site.lb);
     assert_eq!(site.lb.wait_problem(&["has vanished"]), before);
-    // The same run returns.
+    // The paused process continues, so the backend returns with the same id.
     paused.signal(Signal::CONT);
     eventually("b is ready", || rows(&site.lb) == ["a ready", "b ready"]);
     site.lb.wait_no_problem();
@@ -151,7 +151,7 @@ fn dead_backends_fail_the_healthcheck_and_hold_a_request_only_once() {
     let limit = HOLD + Duration::from_millis(500);
     promise::time("until the 503", began.elapsed(), limit);
     promise::time("until the TCP connection ends", tcp.join().unwrap(), limit);
-    // The connects take 2 s and 1 s. A slow machine can only make fewer of them.
+    // The connection attempts take 2 s and 1 s. A slow machine can only make fewer of them.
     let connects = lb.metric("scrimp_connect_failures_total").unwrap();
     assert!(connects <= 4.0, "{connects} connects for two clients");
 
@@ -180,7 +180,7 @@ fn balancers_name_the_settings_in_which_they_differ() {
         assert!(status == 3 && !text.contains(SECRET) && !lb.log().contains(SECRET), "{text}");
     }
 
-    // Spelling and order do not count. `[lb.https]` is not in use before a restart.
+    // Spelling and order make no difference. A change of `[lb.https]` takes effect only after a restart.
     let same = format!("hsts = 'max-age=60'\nallow = [{{ ports = [443, 80] }}]\nhold = '1s'\n{secrets}");
     fs::write(&second.config, format!("[lb]\n{same}")).unwrap();
     assert_eq!(ask(&second, "reload").0, 0);

@@ -1,4 +1,5 @@
-//! The verdicts of deploys, with real programs and a real browser. The simulation of `scrimp-judge` has their rates.
+//! The verdicts of deploys, with real programs and a real browser. The simulation of `scrimp-judge` measures how often
+//! they are right.
 
 use std::io::{BufRead as _, BufReader, Lines, Write as _};
 use std::process::{ChildStdout, Stdio};
@@ -39,9 +40,9 @@ impl Visitor {
     }
 }
 
-/// One page view of `/cart` undoes a bad release. A slow start and a flood undo no good one.
+/// One page view of `/cart` rolls back a bad release. Neither a slow start nor a flood rolls back a good one.
 fn deploy_with_a_visitor(framework: Framework) {
-    // The quiet site and the busy one share the browser, and their watches run side by side.
+    // The quiet site and the busy one share the browser, and their watches run in parallel.
     let sites = [(); 2].map(|()| Site::new(""));
     let machines = sites.each_ref().map(|site| shop(site, [framework], ""));
     let visitor = Mutex::new(Visitor::start(&sites));
@@ -71,7 +72,7 @@ fn deploy_with_a_visitor(framework: Framework) {
 
     let (site, [machine]) = (&sites[0], &machines[0]);
     machine.install("good", "starting");
-    // Three times the capacity for 5 s.
+    // Send three times the application's capacity for 5 s.
     let mut crawlers = Vec::new();
     let (status, text) = machine.watch(site, "8s", || {
         sleep(Duration::from_millis(16));
@@ -143,7 +144,7 @@ fn one_visitor_reveals_a_broken_page_and_a_crawler_raises_no_alarm() {
 fn slow_images_load_in_chromium_without_the_waiting_page() {
     let authority = Authority::new();
     let files = authority.site("shop", &[HOST]).files;
-    // With HTTP/2, the browser asks for all images at once.
+    // Use TLS, so that the browser speaks HTTP/2 and requests all images at once.
     let site = Site::new(&format!("[[lb.certificate]]\nchain = {:?}\nkey = {:?}", files.chain, files.key));
     let _machines = shop(&site, [Framework::Flask], ",connections=8,challenge=true");
     assert_eq!(

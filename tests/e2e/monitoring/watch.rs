@@ -1,4 +1,4 @@
-//! `scrimp restart --watch`, which takes a bad version back, and the progress, output and events of each deploy.
+//! `scrimp restart --watch`, which rolls back a bad version, and the progress, output and events of each deploy.
 
 use std::fs::{self, File};
 use std::process::Stdio;
@@ -13,9 +13,9 @@ use support::{PATIENCE, Running, eventually, eventually_within, promise};
 
 use crate::program_site::ProgramSite;
 
-/// A watch that only a failure ends, in the time of a test.
+/// A watch so long that, within a test, only a failure ends it.
 const LONG: &[&str] = &["--watch", "50s"];
-/// A page that fails with each [`FAIL_EVERY`].
+/// A page that fails for any value of [`FAIL_EVERY`].
 const BROKEN_PAGE: &str = "/0/0";
 
 /// The steps of the tests in this file.
@@ -30,7 +30,7 @@ impl ProgramSite {
         traffic
     }
 
-    /// Runs `scrimp restart`, which must end with `status` and print all `fragments`. Returns its output.
+    /// Runs `scrimp restart`, which must exit with `status` and print all `fragments`. Returns its output.
     #[track_caller]
     fn restart(&self, arguments: &[&str], status: i32, fragments: &[&str]) -> String {
         let (ended, text) = self.run(&[&["restart"], arguments].concat());
@@ -61,8 +61,8 @@ impl ProgramSite {
         Pid::from_raw(status["programs"][0]["pid"].as_i64().unwrap().try_into().unwrap()).unwrap()
     }
 
-    /// Asks the balancer `at` for [`BROKEN_PAGE`] until it has answered `count` times with this status. A request right
-    /// after a takeover may still reach the other program.
+    /// Requests [`BROKEN_PAGE`] from the balancer `at` until it has responded `count` times with this status. A request
+    /// right after a takeover may still reach the other program.
     fn ask(&self, at: usize, count: usize, status: u16) {
         let has_status = || http_get(self.listen[at], "x", BROKEN_PAGE).unwrap().0 == status;
         (0..count).for_each(|_| eventually(&format!("a response with status {status}"), has_status));
@@ -84,7 +84,7 @@ fn wait_deploys(node: &Node, outcomes: &[&str]) {
     });
 }
 
-/// Returns a version that answers one of `every` requests with 500.
+/// Returns a version that fails one of `every` requests with 500.
 fn failing(every: u64) -> String {
     format!("export {FAIL_EVERY}={every}")
 }
@@ -152,7 +152,7 @@ fn closed_connections_and_a_crash_cause_a_rollback() {
     site.install("");
     site.balancers[0].wait_json("/v1/apps", "the bad port is gone", |apps| !apps.to_string().contains("\"draining\""));
     let mut client = site.begin_watch();
-    // A trial without --watch would have ended by then.
+    // Wait for progress output, by which time a trial without --watch would be over.
     site.wait_printed("s of 50s: 0 of 0 requests failed");
     kill_process(site.pid(), Signal::KILL).unwrap();
     site.wait_printed("serves again: the new sh exited with status 137");
@@ -207,7 +207,7 @@ fn bad_version_stays_if_the_old_program_has_died() {
     site.balancers[0].wait_problem(&["is failing: GET /0/0 answers 500"]);
     kill_process(site.pid(), Signal::KILL).unwrap();
     site.wait_printed("There is no rollback: the old program does not run");
-    // The backend ends with its program.
+    // Check only the balancer's events, because the backend exits with its program.
     wait_deploys(&site.balancers[0], &["failed"]);
 }
 
@@ -273,7 +273,7 @@ fn failed_restart_shows_the_last_output_safely() {
     site.install(r"seq 100000; printf 'a secret \033[2J\n' >&2; exit 3");
     let text = site.restart(&[], 1, &["nothing has changed", "| 100000\n", r"| a secret \u{1b}[2J"]);
     assert!(text.lines().count() < 30 && !text.contains('\x1b'), "{text}");
-    // A line of scrimp's own log can come between the two.
+    // Look for each line separately: a line of scrimp's own log can come between the two.
     for line in ["100000\n", "a secret \x1b[2J\n"] {
         eventually("the log has all of the output", || site.backend.log().contains(line));
     }

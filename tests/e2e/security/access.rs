@@ -22,7 +22,7 @@ use support::{Origin, PATIENCE, Running, Wire, echo, eventually, is_ended, requi
 
 const OFFICE_ONLY: &str = "clients = [\"198.51.100.0/24\", \"2001:db8:1::/48\"]";
 
-/// Whether an echo server answers a client that begins with `first`.
+/// Whether an echo server replies to a client that begins with `first`.
 fn echoes_after(source: &str, port: u16, first: &str) -> bool {
     connect(source, port).is_ok_and(|mut stream| stream.write_all(first.as_bytes()).is_ok() && is_echoed(&stream))
 }
@@ -68,7 +68,7 @@ fn database_serves_members_and_refuses_the_internet() {
     assert!(lab.node("lb").metric("scrimp_forbidden_total") >= Some(1.0));
     assert_eq!(lab.node("lb").json("/v1/apps")["apps"][0]["clients"], serde_json::json!(["private", "members"]));
 
-    // The stranger joins, and leaves again.
+    // The outside host joins the cluster and is served. Then it leaves again.
     let is_in_file = || fs::read_to_string(&file).unwrap_or_default().contains("203.0.113.4/32");
     lab.start_backend("stranger", &["web"], &[]);
     eventually("a new member is served", || is_served(&lab, "stranger") && is_in_file());
@@ -117,9 +117,10 @@ fn tcp_ports_serve_only_their_clients(mode: Mode) {
         let served: Vec<&str> = sources.into_iter().filter(|source| echoes(source, port)).collect();
         assert_eq!(served, admitted, "port {port}\n{}", site.lb.log());
     }
-    // A name opens only its own application.
+    // A TLS server name gives access only to its own application.
     assert_eq!(["a.example", "b.example"].map(|name| greets(STRANGER, name)), [true, false]);
-    // The header of a trusted proxy counts, and not the proxy's private address. No other header counts.
+    // The client address in a trusted proxy's header counts, and not the proxy's private address. Headers from other
+    // sources are ignored.
     for (source, client, expected) in [
         (PROXY, STRANGER, false),
         (PROXY, STRANGER_V6, false),
@@ -163,7 +164,8 @@ fn receive_datagram(socket: &UdpSocket, limit: Duration) -> Option<(String, std:
     socket.recv_from(&mut bytes).ok().map(|(count, from)| (String::from_utf8_lossy(&bytes[..count]).into(), from))
 }
 
-/// Sends datagrams from a private address until `server` receives one. Returns the others that it has received before.
+/// Sends datagrams from a private address until `server` receives one. Returns the other datagrams that `server` has
+/// received until then.
 fn datagrams_until_neighbour(server: &UdpSocket, port: u16, mark: &str) -> Vec<String> {
     let mut others = Vec::new();
     eventually("a private client is served", || {
@@ -249,7 +251,7 @@ fn haproxy_checks_http_clients() {
 #[ignore = "needs nginx and haproxy"]
 fn stranger_cannot_pass_for_the_trusted_proxy() {
     let origin = Origin::named("web");
-    // Each mode has its own port, because the server of the last one may still be ending.
+    // Each mode has its own port, because the server of the previous mode may still be exiting.
     for (mode, port) in [(Mode::Proxy, 8001), (Mode::Nginx, 8002), (Mode::Haproxy, 8003)] {
         let apps = app("intranet", "http", origin.port(), port, "clients = \"private\"");
         let _site = Site::start(mode, &format!("trusted-proxies = [{PROXY:?}]"), &apps);

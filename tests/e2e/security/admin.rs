@@ -45,7 +45,7 @@ fn invite(lb: &Node) -> Invitation {
     text.split_whitespace().find_map(|word| word.parse().ok()).unwrap_or_else(|| panic!("{text}"))
 }
 
-/// Uses an invitation as `scrimp join` does, and returns whether that gives a key.
+/// Uses an invitation as `scrimp join` does, and returns whether that yields a key.
 fn gives_a_key(invitation: &Invitation) -> bool {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let InvitationKind::Once { addresses, .. } = invitation.kind() else { panic!("{invitation:?}") };
@@ -161,7 +161,7 @@ fn socket_for_a_tunnel_only_reads() {
 
 // === secrets in URLs ===
 
-/// Is in each user, password and query below.
+/// The marker in each user name, password and query of the test's URLs. No output may contain it.
 const SECRET: &str = "hush";
 
 #[test]

@@ -11,14 +11,14 @@ use support::{Message, Origin, PATIENCE, Wire, connect_from, eventually, ok};
 
 /// The cookie with which the login server admits a request.
 const SESSION: &str = "Cookie: session=ann\r\n";
-/// The password is `second`.
+/// The password hash of the user `ann`, whose password is `second`.
 const ANN: &str = "ann:$2b$04$zlU2f8s3A7mJZB172QzsW.MWei.AQlhaeFHZcDZO/LAi0Y5mDycuC";
 /// The client at 127.0.0.`PROXY` is a trusted proxy.
 const PROXY: u8 = 250;
 
 type Requests = Arc<Mutex<Vec<Message>>>;
 
-/// Starts a server that keeps all requests but smoke tests and probes.
+/// Starts a server that records all requests except smoke tests and probes.
 fn recording(answer: impl Fn(&Message) -> Option<Vec<u8>> + Send + Sync + 'static) -> (Origin, Requests) {
     let requests = Requests::default();
     let kept = Arc::clone(&requests);
@@ -32,7 +32,7 @@ fn recording(answer: impl Fn(&Message) -> Option<Vec<u8>> + Send + Sync + 'stati
     (origin, requests)
 }
 
-/// Answers like Authelia. The cookie `session` chooses how.
+/// Responds like Authelia. The cookie `session` selects the response.
 fn decide(request: &Message) -> Option<Vec<u8>> {
     let (status, fields, body) = match request.field("cookie").unwrap_or_default() {
         "session=ann" => (200, "remote-user: ann\r\nremote-groups: a,b\r\nx-other: 1\r\n", String::new()),
@@ -49,7 +49,7 @@ fn decide(request: &Message) -> Option<Vec<u8>> {
     Some(format!("HTTP/1.1 {status} X\r\n{fields}{length}\r\n{body}").into_bytes())
 }
 
-/// A balancer, a wiki that answers with a public page, and its login server.
+/// A balancer, a wiki that responds with a public page, and its login server.
 struct Site {
     cluster: Cluster,
     at: SocketAddr,
@@ -128,7 +128,7 @@ fn login_server_decides_and_only_it_names_the_user() {
     for client in [1, PROXY] {
         for (path, cookie, expected) in [
             ("/page", SESSION, &["remote-groups: a,b", "remote-user: ann"][..]),
-            // This answer of the login server has no identity.
+            // For this session, the login server's response has no identity.
             ("/page", "Cookie: session=old\r\n", &[]),
             ("/hook", "", &[]),
         ] {

@@ -1,6 +1,7 @@
 //! `scrimp migrate` never opens what the old server protected.
 //!
-//! Each test asks the real nginx or Caddy first, and then a balancer with the translated configuration.
+//! Each test sends its requests to the real nginx or Caddy first, and then to a balancer with the translated
+//! configuration.
 
 use std::fs;
 use std::io::Write as _;
@@ -14,9 +15,9 @@ use support::{Origin, Running, Wire, eventually, ok, require};
 
 /// The host of the old server, the balancer and the application.
 const LB: &str = "lb";
-/// The address of that host at which the clients ask. It is not in a private network.
+/// The address of [`LB`] to which the clients connect. It is not in a private network.
 const PUBLIC: [u8; 4] = [203, 0, 113, 1];
-/// The answer of the application at port 8000.
+/// The response of the application at port 8000.
 const SECRET: &str = "the application";
 /// A location of nginx with the application.
 const ROOT: &str = "location / { proxy_pass http://127.0.0.1:8000; }";
@@ -28,7 +29,7 @@ fn request(port: u16, host: &str, path: &'static str) -> Request {
     (port, host.to_owned(), path)
 }
 
-/// A machine with the application at port 8000, and a login service that refuses all at port 8001.
+/// A machine with the application at port 8000, and a login service that rejects every request at port 8001.
 struct Machine {
     lab: Lab,
     _origins: [Origin; 2],
@@ -58,7 +59,7 @@ impl Machine {
         let main = "daemon off; master_process off; user root; pid nginx.pid; error_log stderr; events {}";
         let blocks = format!("http {{ access_log off; proxy_http_version 1.1;\n{http}\n}}\nstream {{\n{stream}\n}}");
         self.write("nginx.conf", &format!("load_module {}; {main}\n{blocks}\n", module.display()));
-        // nginx changes the owner of the directories there.
+        // Mount an empty /var/lib/nginx, because nginx changes the owner of the directories there.
         assert!(require::command("mount").args(["-t", "tmpfs", "tmpfs", "/var/lib/nginx"]).status().unwrap().success());
         let mut command = require::command("nginx");
         command.arg("-c").arg(self.lab.cluster.path("nginx.conf")).arg("-p").arg(self.lab.cluster.directory.path());
@@ -80,7 +81,7 @@ impl Machine {
         caddy(["run", "--config", "caddy.json"])
     }
 
-    /// Returns the answer to a request, or `None` if the connection is refused or closed.
+    /// Returns the response to a request, or `None` if the connection is refused or closed.
     fn ask(&self, (port, host, path): &Request) -> Option<(u16, String)> {
         let mut stream = self.lab.inside(LB, || TcpStream::connect(SocketAddr::from((PUBLIC, *port)))).ok()?;
         stream.write_all(format!("GET {path} HTTP/1.1\r\nhost: {host}\r\n\r\n").as_bytes()).ok()?;
@@ -109,7 +110,7 @@ impl Machine {
         assert!(!config.is_empty(), "nothing was translated");
         self.lab.start_with(LB, "lb", &config, &[]);
         eventually("the balancer answers", || open.iter().all(|request| self.is_served(request)));
-        // A 503 shows too that the request was meant for a backend.
+        // A 5xx status counts as open too: it shows that the request was routed to a backend.
         let is_routed =
             |request: &&Request| self.ask(request).is_some_and(|(status, body)| status >= 500 || body == SECRET);
         let opened: Vec<&Request> = protected.iter().filter(is_routed).collect();
@@ -410,7 +411,7 @@ fn compare_random(kind: &str, server: &std::path::Path) {
     assert!(output.status.success(), "{failure}");
     println!("{counts}");
     let numbers: Vec<usize> = counts.split(' ').filter_map(|word| word.parse().ok()).collect();
-    // A small sample may have few by chance.
+    // Enough configurations must translate with status 0. The small sample of a short run may have few by chance.
     assert!(numbers[1] * support::short_or_full(30, 3) >= numbers[0], "{counts}");
 }
 
@@ -437,7 +438,7 @@ fn random_configurations_have_each_known_directive() {
     let used: Vec<&str> = used.split(|c: char| !c.is_ascii_alphanumeric() && c != '_').collect();
     let source = read("src/migrate/nginx/directives.rs");
     let part = |from: &str, to: &str| source.split_once(from).unwrap().1.split_once(to).unwrap().0;
-    // The list of names is the last text of each group.
+    // The list of names is the last string literal of each group.
     let in_tables = part("const UNNEEDED", "fn has(").split("),\n").filter_map(|group| group.rsplit('"').nth(1));
     let lists = in_tables.chain([part("const TRANSLATED: &str = \"", "\"")]);
     let known: Vec<&str> = lists.flat_map(str::split_whitespace).collect();

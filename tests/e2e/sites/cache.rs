@@ -25,7 +25,7 @@ struct App {
     count: AtomicUsize,
     /// The status and headers of the next responses.
     head: Mutex<String>,
-    /// The responses wait while a test writes to it.
+    /// Responses wait while a test holds the write lock.
     gate: RwLock<()>,
 }
 
@@ -271,7 +271,7 @@ fn stale_copy_answers_for_a_failing_or_slow_backend() {
     let mut client = blog.send("GET /", "");
     let late = client.response();
     assert!(is_stale(&late) && late.field("connection") == Some("close"));
-    // That request still has the only connection.
+    // The late request still holds the only backend connection, so the next one gets the stale response too.
     let full = blog.get("/", "");
     assert!(is_stale(&full) && full.field("connection").is_none());
     drop(gate);
@@ -290,7 +290,7 @@ fn copies_outlast_a_backend_that_leaves_but_not_a_maintenance() {
     blog.site.lb.wait_ready_backends("web", 1);
     blog.expect("/", "", "expired");
     blog.site.backends[0].end();
-    // A route without a cache ends after a minute.
+    // The full run waits for longer than the minute after which a route without a cache is removed.
     for _ in 0..support::short_or_full(1, 70) {
         std::thread::sleep(Duration::from_secs(1));
         assert!(is_stale(&blog.get("/", "")));

@@ -26,7 +26,7 @@ fn check(cluster: &Cluster, keys: &str) -> (i32, String) {
 /// Runs `scrimp password` with this input. Returns the exit status and the standard output.
 fn password(name: &str, input: &str) -> (i32, String) {
     let mut child = scrimp().args(["password", name]).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
-    // With a wrong name, the command does not read.
+    // Ignore a failed write: with an invalid name, the command exits without reading.
     let _ = child.stdin.take().unwrap().write_all(input.as_bytes());
     let output = child.wait_with_output().unwrap();
     (output.status.code().unwrap(), String::from_utf8(output.stdout).unwrap())

@@ -204,7 +204,7 @@ fn tag_depends_only_on_the_content() {
     let before = bytes_read();
     assert!([0; 8].map(|_| tag("/large.zip")).iter().all(Option::is_some) && bytes_read() - before < 9 << 20);
 
-    // A release with the same size and time.
+    // A new release whose file has the same size and modification time must still invalidate the browser's cache.
     let old = ask(at, "site", "GET /", "");
     let [tag, time] = ["etag", "last-modified"].map(|name| old.field(name).unwrap());
     ["a/index.html", "b/index.html"].iter().for_each(|name| put(name, b"new.js", 1000));
@@ -266,7 +266,7 @@ fn missing_file_is_sought_at_ten_backends_within_the_budget() {
     };
     let _backends: Vec<Node> = (0..10).map(start).collect();
     lb.wait_ready_backends("site", 10);
-    // One machine has the new release, and browsers ask for all of its scripts at once.
+    // One machine has the new release, and browsers request all of its scripts at once.
     let names: Vec<String> = (0..30).map(|number| format!("{number}.js")).collect();
     write(&cluster.path("web-7"), &names.iter().map(String::as_str).collect::<Vec<_>>());
     std::thread::scope(|scope| {
@@ -279,7 +279,7 @@ fn missing_file_is_sought_at_ten_backends_within_the_budget() {
     let before = retries();
     assert_eq!(get(at, "site", "/none.js"), "404");
     assert_eq!(retries() - before, 9.0);
-    // The budget refills with time. Misses side by side outrun that also on a busy machine.
+    // The retry budget refills over time. Concurrent misses use it up faster, even on a busy machine.
     support::until_within("misses use up the retry budget", 3 * PATIENCE, || {
         let before = retries();
         std::thread::scope(|scope| {
@@ -362,7 +362,7 @@ fn files_follow_the_directory_and_reloads_beside_a_program() {
     eventually("the port is closed", || TcpStream::connect(("127.0.0.1", port)).is_err());
 }
 
-/// Returns the processor time of the children of the process whose id is in `pid_file`.
+/// Returns the CPU time of the children of the process whose id is in `pid_file`.
 pub(super) fn cpu_time_of_workers(pid_file: &Path) -> Duration {
     let pid = fs::read_to_string(pid_file).unwrap().trim().to_owned();
     let children = fs::read_to_string(format!("/proc/{pid}/task/{pid}/children")).unwrap();
@@ -382,7 +382,7 @@ fn files_cost_a_few_times_the_processor_time_of_nginx() {
     let web = cluster.start("backend", "web", &app(&cluster, at, "site", "site", &format!("port = {}", ports[0])), &[]);
     let mut nginx = Nginx::prepare();
     let target = nginx.config(TemplateSource::Nginx).target;
-    // Debian's default configuration has both settings.
+    // Turn on `sendfile` and `tcp_nopush`, as Debian's default configuration does.
     let server = format!("server {{ listen 127.0.0.1:{}; root {root:?}; sendfile on; tcp_nopush on; }}", ports[1]);
     fs::write(&target, server).unwrap();
     nginx.launch();
@@ -390,7 +390,7 @@ fn files_cost_a_few_times_the_processor_time_of_nginx() {
     for port in ports {
         eventually("the port is open", || TcpStream::connect(("127.0.0.1", port)).is_ok());
     }
-    // The limits are 1.5 times the ratios of a static build. nginx uses sendfile, and the library copies.
+    // The limits are 1.5 times the ratios of a static build. nginx uses sendfile, while scrimp's file server copies.
     for (kib, requests, limit) in [(1, 10_000, 3.0), (100, 2000, 6.0), (10_000, 50, 18.0)] {
         fs::write(root.join("file.bin"), vec![b'x'; kib * 1024]).unwrap();
         let requests = short_or_full(requests, 5 * requests).to_string();

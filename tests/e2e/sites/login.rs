@@ -1,4 +1,4 @@
-//! Forward authentication with the real oauth2-proxy, and its cost beside nginx's `auth_request`.
+//! Forward authentication with the real oauth2-proxy, and its cost compared with nginx's `auth_request`.
 
 use std::fs;
 use std::net::TcpStream;
@@ -34,7 +34,8 @@ fn login_of_the_guide_works_in_chromium_at_both_balancers() {
     ]);
     let _provider = lab.inside("visitor", || Running(mock.stdout(Stdio::null()).spawn().unwrap()));
     eventually("the provider listens", || lab.inside("sso", || TcpStream::connect(provider).is_ok()));
-    // The reader replaces the provider and the secrets. This cluster has no certificates.
+    // Replace the provider and the secrets, as a reader of the guide does. Also adapt to this cluster, which has no
+    // certificates.
     let settings = block("# /etc/oauth2-proxy.cfg")
         .replace("https://accounts.google.com", &format!("http://{provider}"))
         .replace("COOKIE-SECRET", &"s".repeat(32))

@@ -117,7 +117,7 @@ impl Php {
         io::read_to_string(self.open(head)).unwrap()
     }
 
-    /// Returns the variables of the script that has answered, with its path in `ran`.
+    /// Returns the variables of the script that has responded, with its path in `ran`.
     fn report(&self, response: &str) -> Option<Value> {
         let mut report: Value = serde_json::from_str(response.split_once("\r\n\r\n")?.1).ok()?;
         report["ran"] = report["ran"].as_str()?.replace(&format!("{}/v1/", self.directory.path().display()), "").into();
@@ -129,7 +129,7 @@ impl Php {
 #[ignore = "interop: needs PHP-FPM"]
 fn each_path_gets_the_file_of_the_reference() {
     let php = Php::start("");
-    // The link is followed only at the start.
+    // Remove the `current` link, to show that it is resolved only at startup.
     fs::remove_file(php.directory.path().join("current")).unwrap();
     for (expected, paths) in [
         ("index.php", "/ /index.php /post/1 /up/ /missing.php /a.jpg/x.php /dir.php /out/"),
@@ -207,7 +207,7 @@ fn fuzzed_paths_and_headers_run_only_allowed_scripts() {
             }
             let header =
                 random.choice(headers).unwrap().replace('-', random.choice(["_", ".", "~", "+", "-"]).unwrap());
-            // A balancer replaces its own two headers.
+            // Do not forge the exact names of the two headers that a balancer always replaces.
             let header = if headers[..2].contains(&&*header) { "other".to_owned() } else { header.to_uppercase() };
             let head =
                 format!("GET {path} HTTP/1.0\r\nx-real-ip: 192.0.2.1\r\nx-forwarded-proto: http\r\n{header}: forged");
@@ -278,7 +278,7 @@ fn program_and_fpm_end_together() {
 fn large_bodies_are_streamed() {
     const BYTES: u64 = 200_000_000;
     let php = Php::start("");
-    // This script answers before it reads.
+    // This script writes its response before it reads the body.
     php.add("put.php", "echo str_repeat(' ', 1000000); echo stream_copy_to_stream(fopen('php://input', 'r'), fopen('/dev/null', 'w'));");
     let stream = php.open(&format!("PUT /put.php HTTP/1.0\r\ncontent-length: {BYTES}"));
     thread::scope(|scope| {

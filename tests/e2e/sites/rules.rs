@@ -100,7 +100,7 @@ fn most_specific_rule_answers() {
         (403, "GET /api/x|options /api/x|OPTIONS /api/x?_method=GET|GET /metrics|GET /METRICS/"),
         (403, "GET /lan|GET /lan/hook/|GET /lan/HOOK|GET /lan/hook/x|GET /lan/open"),
         (400, "GET /a%3b.php;b|GET /metrics;%2fx|GET /old/.|GET /metrics/."),
-        // A regular expression can end at a line feed, and can take a long s for `s`.
+        // A regular expression can stop at a line feed, and can match a long s (U+017F) as `s`.
         (400, "GET /a.sql%0a/x|GET /a.sql%0ax;b|GET /a.%C5%BFql|GET /a%0a.%C5%BFql/|GET /a%3b.%C5%BFql;b"),
         (400, "GET /metrics%0ax|GET /metrics/%0a|GET /metric%C5%BF"),
         (400, "GET /login/%0a|GET /dl/a.i%C5%BFo|GET /dl/a.iso%0ax"),

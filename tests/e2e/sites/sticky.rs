@@ -99,7 +99,7 @@ fn socket_io_clients_keep_their_machine() {
     let mut moved_kinds = BTreeSet::new();
     for (old, new) in moved.iter().zip(&again) {
         assert_ne!(old.session, new.session);
-        // In Node.js a new session has no cookie, and follows the address.
+        // In Node.js a new session has no cookie, so the client's address selects its machine.
         let may_move = match old.kind.as_str() {
             "browser" => false,
             "node" => ["c", "d"].contains(&new.machine.as_str()),

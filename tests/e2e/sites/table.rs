@@ -1,4 +1,4 @@
-//! One table of requests and expected answers for all keys of a site. It runs against the proxy, nginx and HAProxy.
+//! One table of requests and expected responses for all keys of a site. It runs against the proxy, nginx and HAProxy.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
@@ -45,14 +45,14 @@ path = ["/static", "/media/img"]
 strip-path = true
 rule = [{ path = "/static/private", clients = "none" }, { path = "/media/img/private", clients = "none" }]
 "#;
-/// No backend of it is ready.
+/// An application without a ready backend.
 const DOWN: &str = "domains = [\"down.example\"]\nrule = [{ path = \"/admin\", clients = \"none\" }]";
 const PLAIN: &str = "domains = [\"shop.example\"]\npath = \"/admin/plain\"";
 
-/// The client, the request, and the answer.
+/// The client, the request, and the expected response.
 ///
-/// A request is `METHOD TARGET` with headers. An answer is a status with headers of the response, and with lines that the
-/// backend has received, behind `>`. `!` means that no line begins so.
+/// A request is `METHOD TARGET` with headers. The expectation is a status, headers of the response, and lines that the
+/// backend has received, which are prefixed with `>`. The prefix `!` means that no line may begin with that text.
 type Case = (&'static str, &'static [&'static str], u16, &'static [&'static str]);
 
 const WWW: &str = "Host: www.shop.example";
@@ -142,7 +142,7 @@ const CASES: &[Case] = &[
     (STRANGER, &["GET /static/../static/x"], 400, &[]),
 ];
 
-/// Paths that some server reads as a protected one, with the status that a stranger gets.
+/// Paths that some server reads as a protected one, with the status that an unauthorized client gets.
 const EVASIONS: [(u16, &str); 2] = [
     (403, "/ADMIN /Admin/ //admin /admin//x /admin/./x /admin?/open /admin/openx /admin/x%0a /api/V1/keys//"),
     (
@@ -155,7 +155,7 @@ const EVASIONS: [(u16, &str); 2] = [
     ),
 ];
 
-/// Starts an application that answers with the request. It never answers `/slow`.
+/// Starts an application that responds with the request. It never responds to `/slow`.
 fn mirror(name: &'static str) -> Origin {
     Origin::http(move |request| {
         let fields: String = request.fields.iter().map(|(name, value)| format!("> {name}: {value}\n")).collect();
@@ -194,7 +194,7 @@ fn status(client: &str, request: &[&str]) -> u16 {
     ask(client, request).map_or(0, |response| response.status())
 }
 
-/// Returns what is wrong with the answer to a request.
+/// Returns what is wrong with the response to a request, or `None` if it is as expected.
 fn mistake(client: &str, request: &[&str], status: u16, expected: &[&str]) -> Option<String> {
     let Some(response) = ask(client, request) else { return Some(format!("{request:?}: no answer")) };
     let headers = response.fields.iter().map(|(name, value)| format!("{name}: {value}"));
@@ -244,7 +244,7 @@ fn answers_follow_the_table(mode: Mode) {
 
     eventually("a fast client is refused", || status(OFFICE, &["GET /feed"]) == 429);
     eventually("its allowance returns", || status(OFFICE, &["GET /feed"]) == 200);
-    // `scrimp check` says that nginx has no such limit.
+    // Skip nginx, which has no limit for wrong passwords. `scrimp check` reports that.
     if mode != Mode::Nginx {
         eventually("wrong passwords are limited", || status(NEIGHBOUR, &["GET /team", WRONG_LOGIN]) == 429);
     }
@@ -273,7 +273,7 @@ fn answers_follow_the_table(mode: Mode) {
     if let Some(target) = &site.target {
         eventually("one backend is left out", || fs::read_to_string(target).unwrap().contains("another strip-path"));
     }
-    // A reload can close a new connection.
+    // Skip failed requests: a reload can close a new connection.
     for response in (0..20).filter_map(|_| ask(OFFICE, &["GET /static/a"])) {
         let is_right = |start: &&str| response.text().starts_with(start);
         assert!(["first\n> GET /a ", "second\n> GET /static/a "].iter().any(is_right), "{}", response.text());

@@ -6,10 +6,10 @@ use std::time::{Duration, Instant};
 
 use support::SOON;
 
-/// A new cgroup, of version 1 or 2. Its drop removes it.
+/// A new cgroup, of version 1 or 2. It is removed on drop.
 pub(super) struct Cgroup {
     path: PathBuf,
-    /// The name of the file that tells the used memory.
+    /// The name of the file that reports the used memory.
     used: &'static str,
 }
 
@@ -22,7 +22,8 @@ impl Cgroup {
             let parent = Path::new("/sys/fs/cgroup/memory").join(own);
             (parent, "memory.usage_in_bytes", "memory.limit_in_bytes", ("memory.memsw.limit_in_bytes", bytes))
         } else {
-            // In version 2, a cgroup with processes cannot limit its children. So this one becomes a sibling.
+            // In version 2, a cgroup with processes cannot limit its children. So create the new cgroup as a sibling of
+            // the test's own.
             let own = Path::new("/sys/fs/cgroup").join(own("0::/").unwrap_or_default());
             let limits_children = |group: &&Path| {
                 fs::read_to_string(group.join("cgroup.subtree_control")).is_ok_and(|names| names.contains("memory"))
@@ -56,7 +57,7 @@ impl Cgroup {
 
 impl Drop for Cgroup {
     fn drop(&mut self) {
-        // Killed processes leave it a moment later.
+        // Retry: killed processes leave the cgroup only a moment later.
         let start = Instant::now();
         while fs::remove_dir(&self.path).is_err() && start.elapsed() < SOON {
             std::thread::sleep(Duration::from_millis(20));

@@ -77,7 +77,7 @@ impl Clients {
         });
         let returning = tls::any_client();
         self.add(lb, "a new TLS visitor", 500, move |random| {
-            // A new configuration has no session to resume.
+            // Half of the visitors get a new TLS configuration, which has no session to resume.
             let config = if random.bool() { Arc::clone(&returning) } else { tls::any_client() };
             ask_http1(&mut visit(random, web, &config)?, page_or_form(random)).map(drop)
         });
@@ -177,7 +177,7 @@ impl Drop for Clients {
     }
 }
 
-/// Picks a client's address. It is nearly always new, so a table that keeps addresses grows.
+/// Picks a client's address. It is nearly always new, so that a table that never forgets addresses shows up as a leak.
 fn source(random: &mut Rng) -> Ipv4Addr {
     Ipv4Addr::new(127, random.u8(1..255), random.u8(..), random.u8(1..255))
 }
@@ -318,7 +318,8 @@ impl Http2 {
         let mut builder = h2::client::Builder::new();
         builder.initial_window_size(1 << 20).initial_connection_window_size(16 << 20);
         let (sender, connection) = builder.handshake::<_, Bytes>(stream).await?;
-        // The connection answers PING and GOAWAY also between two turns. Its errors reach the requests.
+        // Drive the connection on a thread, so that it handles PING and GOAWAY between turns too. Its errors reach the
+        // requests.
         let runtime = Arc::clone(&self.runtime);
         thread::spawn(move || drop(runtime.block_on(connection)));
         Ok(sender)
@@ -330,7 +331,7 @@ impl Http2 {
         std::future::poll_fn(|context| sender.poll_ready(context)).await?;
         let (response, mut stream) = sender.send_request(request, body.is_empty())?;
         if !body.is_empty() {
-            // If the stream has ended, the response tells why.
+            // Ignore a failed send: if the stream has been closed, the response reports why.
             let _ = stream.send_data(Bytes::from_static(body), true);
         }
         Ok(response)

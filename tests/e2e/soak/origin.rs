@@ -64,7 +64,7 @@ impl Transfer {
     }
 }
 
-/// Starts the application that answers each [`Transfer`], and echoes the messages of WebSockets.
+/// Starts the application that serves each [`Transfer`], and echoes the messages of WebSockets.
 pub(super) fn web() -> Origin {
     Origin::start(|stream| drop(serve(stream)))
 }
@@ -106,7 +106,7 @@ fn echo_messages(mut wire: Wire) -> io::Result<()> {
     Ok(())
 }
 
-/// The application that echoes datagrams. It ends on drop.
+/// The application that echoes datagrams. It stops on drop.
 pub(super) struct UdpEcho {
     pub(super) port: u16,
 }

@@ -8,9 +8,10 @@ use support::node::Node;
 pub(super) const GROWTH_MAX_PERCENT: f64 = 10.0;
 /// The figures of a [`Usage`]. Anonymous memory leaves out the pages of the binary, which would hide a small leak.
 const NAMES: [&str; 5] = ["KiB resident", "KiB anonymous", "descriptors", "threads", "tasks"];
-/// The least growth of each figure that counts. A backend has 2 MiB of anonymous memory. It keeps about 3 KiB for an hour
-/// of each node that has left, and the test ends 100 between its windows. The threads for disk operations come and go with the
-/// speed of the disk. A thread that leaks with each change of the cluster would add 100.
+/// The smallest growth of each figure that counts as a leak. A backend has 2 MiB of anonymous memory. For each node
+/// that has left, it keeps about 3 KiB for an hour, and the test stops 100 nodes between its windows. The threads for
+/// disk operations come and go with the speed of the disk. A thread that leaks with each change of the cluster would
+/// add 100.
 const GROWTH_MIN: [f64; NAMES.len()] = [1.0, 384.0, 1.0, 8.0, 1.0];
 /// The window with which each figure of the last window is compared: minutes 5 to 10, or for anonymous memory 15 to 20.
 /// The free pages that the allocator keeps are about half of that memory, and grow for a quarter of an hour.
@@ -22,7 +23,7 @@ const WINDOWS: usize = 6;
 pub(super) struct Usage([f64; NAMES.len()]);
 
 impl Usage {
-    /// Measures the current `process` of a node. Fails if it has ended.
+    /// Measures the current `process` of a node. Fails if it has exited.
     pub(super) fn of((node, process): (&Node, u32)) -> Self {
         let status = fs::read_to_string(format!("/proc/{process}/status")).unwrap_or_default();
         let field = |name: &str| -> f64 {

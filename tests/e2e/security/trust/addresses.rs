@@ -1,4 +1,4 @@
-//! A stranger gets the address of a backend that has died.
+//! An attacker takes over the address of a backend that has died.
 
 use support::node::{Cluster, Via, http_get};
 use support::{Origin, eventually, ok};
@@ -10,7 +10,7 @@ fn stranger_at_the_address_of_a_dead_backend_gets_no_request() {
     let mut web = cluster.invited_backend("web", &[], &[&format!("shop:{},listen={}", shop.port(), at.port())]);
     lb.wait_ready_via("shop", 1, Via::Direct);
     web.kill();
-    // Answers that go on without a pause must not keep the address in use.
+    // Keep sending requests: continuous responses from the address must not keep it in use.
     eventually("the node is down", || {
         let _ = http_get(at, "example.com", "/");
         lb.json("/v1/members").to_string().contains("\"down\"")

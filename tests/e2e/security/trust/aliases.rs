@@ -98,7 +98,7 @@ fn flood_of_resets_at_an_alias_stalls_no_site() {
     assert!(reads() - before < 1000, "the balancer reads a table of sockets for each connection");
 }
 
-/// Without the capability, the aliases would be at a port that each user can open.
+/// Without the capability to bind low ports, the aliases would be at a port that any user can open.
 #[test]
 fn each_service_of_a_balancer_may_open_low_ports() {
     for name in ["scrimp-lb.service", "scrimp-lb-nginx.conf", "scrimp-lb-haproxy.conf"] {
@@ -108,7 +108,7 @@ fn each_service_of_a_balancer_may_open_low_ports() {
     }
 }
 
-/// The kernel names root as the user of a socket that is closed.
+/// The kernel reports root as the owner of a closed socket. Another user must not pass for root by closing early.
 #[test]
 #[ignore = "needs root for other users"]
 fn other_user_gains_nothing_by_closing_first() {
@@ -141,7 +141,7 @@ fn client_of_nginx_that_only_sends_loses_nothing() {
     lb.signal(rustix::process::Signal::STOP);
     send(b"line").unwrap();
     eventually("nginx has closed its socket", || {
-        // The 4 bytes and the FIN wait.
+        // The receive queue has length 5: the 4 bytes and the FIN.
         sockets_in("close-wait").lines().any(|line| line.starts_with("5 ") && line.contains("127.77."))
     });
     lb.signal(rustix::process::Signal::CONT);
@@ -224,7 +224,7 @@ fn udp_alias_of_nginx_needs_clients_that_admit_this_machine() {
     let file = || fs::read_to_string(&target).unwrap();
     eventually("the other application is served", || file().contains(&format!("listen {} udp", open.port())));
     assert!(!file().contains(&format!("listen {} udp", closed.port())));
-    // The narrowest list protects the route, whichever backend has it.
+    // The most restrictive `clients` list protects the route, whichever backend has it.
     let shared = cluster.listen();
     let _any = cluster.start("backend", "any", &app("shared", shared, "['any']"), &[]);
     eventually("all may use it", || file().contains(&format!("listen {} udp", shared.port())));

@@ -1,4 +1,4 @@
-//! A backend cannot answer a CA while automatic HTTPS is on.
+//! A backend cannot respond to the challenges of a CA while automatic HTTPS is on.
 
 use support::nginx::wait_for_old_workers;
 use support::node::http_get;
@@ -13,7 +13,7 @@ fn backend_answers_no_ca(mode: Mode) {
     write_hosts(&["shop.test"], &["127.0.0.1"]);
     let origin = Origin::named("backend");
     let https = format!("[lb.https]\nmode = 'on'\nauthority = 'https://127.0.0.1:{}/directory'", free_port());
-    // nginx prefers the location for an exact path to all others.
+    // Claim the exact paths too, because nginx prefers the location for an exact path to all others.
     let routes = format!("domains = ['shop.test', 'nowhere.test']\npath = ['/', '{TOKEN}', '{FILE}']");
     let _site = Site::start(mode, &https, &app("web", "http", origin.port(), 80, &routes));
     let get = |host, path| http_get(([127, 0, 0, 1], 80).into(), host, path).unwrap_or_default();
@@ -27,7 +27,7 @@ fn backend_answers_no_ca(mode: Mode) {
     }
     wait_for_old_workers();
     assert!(get("shop.test", "/.well-known/security.txt").1.contains("backend"));
-    // This domain gets no automatic certificate.
+    // The paths are also protected for a domain that gets no automatic certificate.
     eventually("the other domain is protected", || get("nowhere.test", FILE).0 == 404);
     eventually("its challenge is answered", || get("nowhere.test", TOKEN).1.starts_with("token."));
 }

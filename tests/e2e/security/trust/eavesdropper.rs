@@ -1,4 +1,4 @@
-//! A stranger records all packets between a balancer and a backend.
+//! An attacker records all packets between a balancer and a backend.
 
 use std::io::Read as _;
 
@@ -6,7 +6,7 @@ use socket2::{Domain, Protocol, Socket, Type};
 use support::node::{Cluster, Via, http_get};
 use support::{Origin, free_port, require};
 
-/// `ETH_P_IP` of `linux/if_ether.h`, in the byte order of the network.
+/// `ETH_P_IP` of `linux/if_ether.h`, in network byte order.
 const IPV4: u16 = 0x0800_u16.to_be();
 
 #[test]

@@ -58,7 +58,7 @@ fn socket_of_an_application_never_leads_to_scrimp() {
     let cluster = Cluster::new();
     let (at, socket) = (cluster.listen(), cluster.path("app.sock"));
     let _application = UnixListener::bind(&socket).unwrap();
-    // Between two health checks, only the relay stands in the way.
+    // Use a long health interval, so that only the relay can reject the link.
     let app = format!("name = 'web'\nsocket = {socket:?}\nlisten = {}\nhealth.interval = '10m'", at.port());
     let checked = cluster.path("checked.sock");
     let app = format!("{app}\n[[app]]\nname = 'checked'\nsocket = {checked:?}\nlisten = {}", cluster.listen().port());
@@ -74,7 +74,7 @@ fn socket_of_an_application_never_leads_to_scrimp() {
         String::from_utf8(read_all(&stream).ok()?).ok()
     };
     assert!(invite().unwrap().starts_with("HTTP/1.1 50"), "{:?}", invite());
-    // The new process has got the admin socket from the old one.
+    // Repeat the attack after an upgrade, in which the new process inherits the admin socket from the old one.
     fs::remove_file(&socket).unwrap();
     let _application = UnixListener::bind(&socket).unwrap();
     let _successor = Successor::of(&mut lb);

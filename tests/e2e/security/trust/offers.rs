@@ -98,14 +98,14 @@ fn offer_that_nginx_rejects_is_left_out() {
             numbers.map(|bits| format!("{}{}.{name}.test", label(bits), "x".repeat(25))).collect();
         (site(&cluster, name, &origin, at, &format!("domains = {domains:?}")), domains[0].clone())
     };
-    // The large offer is there first, and its name is the later one. It gets the blame all the same.
+    // The larger offer must be the one that is left out, although it arrives first and its name sorts last.
     let (mut evil, host) = colliding("c0il", 0..800);
     wait_status(at, &host, 200);
     let (_shop, shop) = colliding("anil", 0..300);
     lb.wait_problem(&["the applications of c0il are not served", "server_names_hash"]);
     let _blog = start("blog");
     wait_status(at, "www.blog.test", 200);
-    // Its routes stay in the pools while it is down.
+    // The routes of the attacking backend stay in the pools while it is down.
     evil.kill();
     lb.wait_problem(&["c0il is down, so "]);
     lb.expect("remove blog", 0, &[]);
@@ -118,7 +118,7 @@ fn offer_that_fails_only_with_a_certificate_is_left_out() {
     write_hosts(&["other.test"], &["127.0.0.1"]);
     let (cluster, nginx, origin) = (Cluster::new(), Nginx::start(), Origin::named("page"));
     let (at, Config { target, check, reload, .. }) = (([127, 0, 0, 1], 80).into(), nginx.config(TemplateSource::Nginx));
-    // This stands for a limit of nginx that only the servers for HTTPS exceed.
+    // This check imitates a limit of nginx that only the HTTPS servers exceed.
     let fails = format!("grep -q evil.test {0} && grep -q ssl_certificate {0}", target.display());
     let check = ["sh", "-c", &format!("! {{ {fails}; }} && {}", check.unwrap().join(" "))];
     let config = format!(
@@ -154,7 +154,7 @@ fn check_taken_port_is_left_out(take: impl FnOnce(SocketAddr) -> TcpListener) {
     let other_program = take(taken);
     let allow = format!("allow = [{{ ports = [{}, {}] }}]", at.port(), taken.port());
     let lb = cluster.start("lb", "lb", &format!("[lb]\nmode = \"generate\"\n{allow}\n{}", nginx.section("nginx")), &[]);
-    // The same number for UDP is another port.
+    // A UDP application with the same port number does not conflict with the taken TCP port.
     let socket = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
     let vpn = support::site::app("vpn", "udp", socket.local_addr().unwrap().port(), taken.port(), "");
     let _vpn = cluster.start("backend", "vpn", &vpn, &[]);

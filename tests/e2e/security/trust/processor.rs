@@ -1,4 +1,4 @@
-//! One key cannot spend a balancer's processor, neither with its offers nor with the requests for them.
+//! The holder of one key cannot exhaust a balancer's CPU, either with its offers or with the requests for them.
 
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
@@ -12,7 +12,7 @@ use support::{Origin, Site, eventually, free_port, promise, test_seed};
 const LENGTH: Duration = Duration::from_secs(40);
 /// Number of clients that send the worst paths.
 const ATTACKERS: usize = 32;
-/// No name leads to the balancer, so it never asks this CA.
+/// The balancer's settings. No domain resolves to the balancer, so it never contacts this CA.
 const LB: &str = "allow = [{ ports = [80, {port}] }]\n[lb.https]\nmode = 'on'\nauthority = 'https://127.0.0.1:1/'\n";
 
 /// Returns rules that tell 484 kinds of requests apart.
@@ -52,7 +52,7 @@ fn many_names(at: usize, origin: &Origin, rng: &mut Rng) -> String {
     support::site::app(&format!("a{at}"), "http", origin.port(), 80, &format!("domains = {names:?}\n"))
 }
 
-/// Returns the 99th percentile of `ask`. A call begins every 20 ms, also if earlier ones still wait.
+/// Returns the 99th percentile of the duration of `ask`. A call begins every 20 ms, even if earlier ones still wait.
 fn p99(ask: impl Fn() + Sync) -> Duration {
     let (began, ask) = (Instant::now(), &ask);
     let mut times: Vec<Duration> = thread::scope(|scope| {
@@ -103,7 +103,8 @@ fn worst_offers_and_paths_of_one_key_delay_no_other_site() {
         &["--key", &site.cluster.invited_key("evil", &["*.evil.test"])],
     );
     evil.wait_ready();
-    // The budget could refuse the application of the worst paths beside these, so it gets a key of its own.
+    // The application with the worst paths gets a key of its own: alongside the other offers, it could exceed the key's
+    // budget.
     let rules = format!("domains = ['paths.test']\n{}", many_cases());
     let paths = support::site::app("paths", "http", origins[0].port(), site.listen.port(), &rules);
     let _paths =
@@ -115,7 +116,7 @@ fn worst_offers_and_paths_of_one_key_delay_no_other_site() {
     let stream = TcpStream::connect(("127.0.0.1", port)).unwrap();
     stream.set_read_timeout(Some(2 * LENGTH)).unwrap();
     let query = || (&stream).write_all(b"?").and_then(|()| (&stream).read_exact(&mut [0])).unwrap();
-    // A balancer chooses no machine for a database in its first 3 s. That wait is not the attacker's work.
+    // Keep the first query out of the measurement: a balancer chooses no machine for a database in its first 3 s.
     let asked = Instant::now();
     query();
     println!("the first query took {:?}", asked.elapsed());
@@ -130,7 +131,7 @@ fn worst_offers_and_paths_of_one_key_delay_no_other_site() {
             };
             println!("{} new offers", rounds().map(reload).count());
         });
-        // A change of state costs its sender much less than a new offer.
+        // Attack with drains too: a change of state costs its sender much less than a new offer.
         scope.spawn(|| {
             println!(
                 "{} drains and undrains",

@@ -1,4 +1,4 @@
-//! `scrimp remove` ends with status 0 only if the backend gets no more requests.
+//! `scrimp remove` exits with status 0 only if the backend gets no more requests.
 
 use std::fs;
 use std::io::Write as _;
@@ -30,7 +30,7 @@ impl MixedBalancers {
         let at = cluster.listen();
         let generator =
             cluster.start("lb", "lb-1", &format!("[lb]\nmode = \"generate\"\n{}", nginx.section("nginx")), &[]);
-        // nginx has the listen port at all addresses.
+        // Keep the second balancer from opening the listen port, which nginx holds at all addresses.
         let proxy = cluster.balancer("lb-2", "allow = [{ ports = [1] }]");
         let bad = cluster.invited_backend("bad", &[], &[&format!("web:{},listen={}", origin.port(), at.port())]);
         let site = Self { at, generator, proxy, nginx, _parts: (bad, origin, cluster) };
@@ -73,7 +73,7 @@ fn remove_waits_for_the_old_workers_of_nginx() {
         let remove = scope.spawn(|| site.generator.expect("remove bad", 0, &[]));
         eventually("new requests do not reach the backend", || !site.reaches_bad());
         site.proxy.wait_alive(&["lb-1", "lb-2"]);
-        // The check for old workers repeats every 50 ms.
+        // Wait for several of the checks for old workers, which repeat every 50 ms.
         std::thread::sleep(std::time::Duration::from_millis(500));
         assert!(!remove.is_finished());
         drop(download);
@@ -98,7 +98,8 @@ fn removals_of_a_stolen_balancer_end_with_its_key() {
     thief.wait_ready();
     thief.expect("remove n0 --force", 0, &[]);
     thief.kill();
-    // Either the number of names or the generation of one ends all removals.
+    // Forge a list that blocks further removals in two ways: with the maximum number of names, and with the maximum
+    // generation for one name.
     let (state, count) = (cluster.path("default.balancer.thief.removals"), short_or_full(2, Removals::NAMES_MAX));
     let names = (2..count).map(|number| format!("\"n{number}\":1,")).collect::<Vec<_>>().concat();
     let names = format!("\"n0\":1,{names}\"web-2\":{}", u32::MAX);

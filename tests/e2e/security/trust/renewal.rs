@@ -32,7 +32,7 @@ fn invite(site: &Site, flags: &str) -> String {
     text.split_whitespace().find(|word| word.starts_with("scrimp1-")).unwrap_or_else(|| panic!("{text}")).to_owned()
 }
 
-/// Renews the backend, which must end with this status. Returns the output.
+/// Runs the backend's renewal, which must exit with the status `code`. Returns the output.
 #[track_caller]
 fn renew(site: &Site, line: &str, code: i32) -> String {
     let (status, text) = site.backends[0].renew(site.cluster.path("web.key").to_str().unwrap(), line);
@@ -40,7 +40,8 @@ fn renew(site: &Site, line: &str, code: i32) -> String {
     text
 }
 
-/// Uses a line for a renewal of this key, as a program does that has read it. Returns whether that gives a key.
+/// Uses an invitation to renew the key `old`, as a program that has read the invitation could. Returns whether that
+/// yields a key.
 fn steal(site: &Site, line: &str, old: &Credentials) -> bool {
     let (key, config) = (write_key(site.cluster.directory.path(), "thief.key"), site.cluster.path("thief.toml"));
     fs::write(&key, scrimp_config::backend_key_text(old)).unwrap();
@@ -64,7 +65,7 @@ fn credentials(site: &Site) -> Credentials {
     credentials
 }
 
-/// Uses a line as a new machine does. Returns whether that gives a key.
+/// Uses an invitation as a new machine does. Returns whether that yields a key.
 fn join(line: &str) -> bool {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let (invitation, applicant) = (line.parse::<Invitation>().unwrap(), Applicant::Backend("x0".parse().unwrap()));
@@ -124,7 +125,7 @@ fn renewal_that_would_lose_a_domain_changes_nothing() {
         |site: &Site| renew(site, &line, 1).contains("offers shop.example, which the invitation does not allow");
     assert!(is_refused(&site));
     wait_served(&site);
-    // Without a running backend, the configuration says what is in use.
+    // Without a running backend, the configuration file determines which domains are in use.
     site.backends[0].kill();
     fs::write(&site.backends[0].config, "[[app]]\nname = 'shop'\nport = 8080\ndomains = ['shop.example']").unwrap();
     assert!(is_refused(&site));

@@ -1,4 +1,4 @@
-//! Recorded gossip has no effect, also on a balancer that has restarted since.
+//! Replayed gossip has no effect, even on a balancer that has restarted since it was recorded.
 
 use std::net::UdpSocket;
 use std::time::Duration;
@@ -41,7 +41,7 @@ fn replayed_runs_do_not_evict_the_running_backend() {
     let (to, attacker) = (lb.gossip_address(), UdpSocket::bind("127.0.0.1:0").unwrap());
     let _backend = cluster.start("backend", "web", "", &["--key", &key, "--app", "web:1", "--seed", &to.to_string()]);
     let before = eventually_within(PATIENCE, "the backend has joined", || lb.log(), || web(&lb));
-    // An entry that is made again must have another time, which is in seconds.
+    // Wait for the next second, so that a recreated entry would show a different `since`.
     let since = humantime::parse_rfc3339(before["since"].as_str().unwrap()).unwrap();
     eventually("the next second", || since.elapsed().is_ok_and(|age| age.as_secs() > 0));
     for datagram in &recorded {

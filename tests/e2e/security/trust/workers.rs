@@ -13,7 +13,7 @@ use support::{Origin, Running, eventually, require};
 
 const NOBODY: u32 = 65_534;
 
-/// Starts a shell whose script prints a line when its children run. They end with its input.
+/// Starts a shell whose script prints a line when its children run. They exit when its input closes.
 fn imitate(command: &mut Command) -> Running {
     let mut shell = Running(command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap());
     assert!(BufReader::new(shell.0.stdout.as_mut().unwrap()).read_line(&mut String::new()).unwrap() > 0);
@@ -43,7 +43,7 @@ fn other_nginx_delays_no_drain() {
     require::root();
     let (cluster, nginx) = (Cluster::new(), Nginx::start());
     let _others = [0, NOBODY].map(imitate_nginx);
-    // The default commands have no option that tells which nginx they are for.
+    // Use the default configuration path: the default commands have no option that identifies their nginx.
     let mut mount = require::command("mount");
     mount.arg("--bind").arg(nginx.directory.path().join("nginx.conf")).arg("/etc/nginx/nginx.conf");
     assert!(mount.status().unwrap().success());

@@ -1,4 +1,4 @@
-//! The memory and the processor time of the cache.
+//! The memory and the CPU time of the cache.
 
 use std::net::TcpStream;
 use std::time::Duration;
@@ -19,7 +19,7 @@ fn crawler_and_slow_clients_neither_evict_the_front_page_nor_pass_the_budget() {
     blog.get("/", "");
     blog.expect("/", "", "hit");
     let (idle, mut peak) = (lb.anonymous_kib(), 0);
-    // Each holds a copy of its own, and takes no byte of it.
+    // Each stalled client holds a cached response of its own, and reads no byte of it.
     let stall = |at: u32| {
         let stream = support::connect_from([127, 0, 1, (at % 250) as u8], blog.site.listen).unwrap();
         let mut client = frames::Client::with(stream, &[(4, 0)]);
@@ -46,7 +46,7 @@ fn crawler_and_slow_clients_neither_evict_the_front_page_nor_pass_the_budget() {
     assert!(lb.metric("scrimp_client_memory_bytes").unwrap() <= (BUDGET_KIB << 10) as f64);
     let grown = peaks.into_iter().fold(peak, u64::max) - idle;
     println!("the balancer has grown by {grown} KiB");
-    // The allocator has an overhead, as in the other tests of the budget.
+    // Allow a margin for the allocator's overhead, as in the other tests of the budget.
     assert!(grown <= BUDGET_KIB / 4 * 5 + (10 << 10));
 }
 

@@ -36,7 +36,7 @@ const REQUEST_HEADERS: [(&str, &str); 23] = [
     ("if-none-match", "USER"),
 ];
 const PATHS: [&str; 8] = ["/", "/me", "/me/a.css", "/me;.css", "/me%2fa.css", "/USER/../a.css", "/?USER", "/login"];
-/// With each of these, a page may also depend on the browser.
+/// With each of these response headers, a page may also depend on the browser.
 const PRIVATE: [&str; 5] =
     ["set-cookie: a=b", "Cache-Control: Private", "cdn-cache-control: no-store", "vary: *", "Vary: dnt, User-Agent"];
 
