@@ -29,7 +29,7 @@ pub(super) struct Issued {
     name: CertificateName,
     /// The CA that has issued it: see [`Keys::authority`].
     authority: String,
-    /// The URL of the order, from which the key is derived.
+    /// The URL of the ACME order. The certificate's private key is derived from this URL and the cluster key.
     order: String,
     /// The chain as PEM, the leaf first.
     chain: String,
@@ -38,14 +38,15 @@ pub(super) struct Issued {
 }
 
 impl Issued {
-    /// Wraps a certificate from the CA and computes its proof.
+    /// Wraps a certificate from the CA, and computes the MAC which proves that a balancer of this cluster has obtained
+    /// it.
     pub(super) fn new(keys: &Keys, name: CertificateName, order: String, chain: String) -> Self {
         let authority = keys.authority().to_owned();
         let proof = keys.proof([&name.to_string(), &authority, &order, &chain]);
         Self { name, authority, order, chain, proof }
     }
 
-    /// Whether the proof was made with these keys.
+    /// Whether the certificate's MAC (`proof`) was computed with these keys.
     fn is_from(&self, keys: &Keys) -> bool {
         keys.is_proof(&self.proof, [&self.name.to_string(), &self.authority, &self.order, &self.chain])
     }
@@ -70,7 +71,8 @@ pub enum ChainError {
     /// The certificate is for other names.
     #[error("the certificate is for another name")]
     OtherName,
-    /// The key of the certificate is not the derived one, so this cluster cannot use it.
+    /// The certificate's key is not the one that this cluster derives for its ACME order, so no balancer has the
+    /// private key.
     #[error("the certificate has another key than the one that this cluster derives")]
     OtherKey,
 }
@@ -79,11 +81,12 @@ pub enum ChainError {
 /// its replacement arrives.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Fit {
-    /// The certificate's key is derived from the first cluster key, and it comes from the configured CA.
+    /// The certificate comes from the configured CA, and its key is derived from the current cluster key.
     Current,
     /// The certificate's key is derived from a cluster key that is no longer the first in the key file.
     OldKey,
-    /// The certificate's key is derived from the first cluster key, but it does not come from the configured CA.
+    /// The certificate's key is derived from the current cluster key, but the certificate does not come from the
+    /// configured CA.
     OtherCa,
 }
 
@@ -98,7 +101,8 @@ pub(super) struct Chains {
     /// certificates.
     deleted_keys: Vec<Arc<Keys>>,
     current: BTreeMap<CertificateName, Held>,
-    /// The certificates that a newer one has replaced, and that may still be valid. A change of the key revokes them.
+    /// The certificates that a newer one has replaced, and that may still be valid. They are kept so that they can be
+    /// revoked when the cluster key is rotated.
     replaced: BTreeMap<DocumentDigest, Held>,
     /// The certificates that this process has revoked. They are remembered because a store may deliver them again.
     revoked: BTreeSet<DocumentDigest>,
@@ -130,8 +134,9 @@ impl Held {
     ///
     /// 1. Between two CAs, a valid certificate beats an expired one. Only this rule reads the clock, which may be
     ///    wrong.
-    /// 2. Between the configured CA and another one, with overlapping lifetimes, the current key and then the
-    ///    configured CA win. The dates cannot be compared, because CAs backdate by different times.
+    /// 2. If only one is from the configured CA and their lifetimes overlap, prefer the one whose key is derived from
+    ///    the current cluster key, and then the one from the configured CA. Their dates cannot be compared, because CAs
+    ///    backdate by different amounts.
     /// 3. The newer certificate wins.
     fn is_better_than(&self, other: &Self, now: SystemTime) -> bool {
         let mine = &self.managed;
@@ -164,7 +169,7 @@ impl Chains {
         Self { keys, ..Self::default() }
     }
 
-    /// Replaces the keys. Existing certificates stay in use.
+    /// Replaces the keys that are derived from the cluster keys. Existing certificates stay in use.
     pub(super) fn set_keys(&mut self, keys: Vec<Arc<Keys>>) {
         for held in self.current.values_mut().chain(self.replaced.values_mut()) {
             let issued: Option<Issued> = wire::decode(&held.document);
@@ -246,8 +251,8 @@ impl Chains {
         }
     }
 
-    /// Returns the certificates to revoke: those from an old cluster key whose name now has a certificate from the new
-    /// key.
+    /// Returns the certificates to revoke after a rotation of the cluster key: those with an old key that have been
+    /// replaced by one with the new key.
     pub(super) fn to_revoke(&self) -> impl Iterator<Item = (DocumentDigest, &Arc<ManagedCertificate>)> {
         let is_due = |old: &&Held| old.is_old && self.current.get(&old.managed.name).is_some_and(|new| !new.is_old);
         self.replaced.values().filter(is_due).map(|old| (old.digest, &old.managed))
@@ -259,7 +264,7 @@ impl Chains {
         self.revoked.insert(digest);
     }
 
-    /// Whether the certificate in use for a name comes from an old key.
+    /// Whether the certificate in use for `name` has a key that is derived from an old cluster key.
     pub(super) fn has_old_key(&self, name: &CertificateName) -> bool {
         self.current.get(name).is_some_and(|held| held.is_old)
     }
@@ -269,12 +274,14 @@ impl Chains {
         self.current.get(name).is_some_and(|held| held.other_ca.is_some())
     }
 
-    /// Returns the directory of the CA that has issued a replaced certificate. `None` if it is the configured one.
+    /// Returns the ACME directory URL of the CA that has issued a replaced certificate. `None` if that is the
+    /// configured CA.
     pub(super) fn former_ca(&self, digest: DocumentDigest) -> Option<String> {
         self.replaced.get(&digest)?.other_ca.clone()
     }
 
-    /// Returns the keys for new certificates and for the account.
+    /// Returns the keys derived from the current cluster key, which are used for new certificates and for the ACME
+    /// account.
     pub(super) fn keys(&self) -> Option<&Arc<Keys>> {
         self.keys.first()
     }
@@ -284,7 +291,7 @@ impl Chains {
         self.keys.iter().map(|keys| keys.tag()).collect()
     }
 
-    /// Returns the old and the deleted keys. The ACME account may still use one of them.
+    /// Returns the keys derived from old and from deleted cluster keys. The ACME account may still use one of them.
     pub(super) fn old_keys(&self) -> Vec<Arc<Keys>> {
         self.keys.iter().skip(1).chain(&self.deleted_keys).cloned().collect()
     }
@@ -294,7 +301,8 @@ impl Chains {
         self.current.values().map(|held| Arc::clone(&held.managed)).collect()
     }
 
-    /// Returns each name with `notBefore`, `notAfter`, and whether it fits the configuration.
+    /// Returns for each certificate in use its name, `notBefore`, `notAfter`, and whether it matches the current
+    /// cluster key and CA.
     pub(super) fn dates(&self) -> impl Iterator<Item = (&CertificateName, SystemTime, SystemTime, Fit)> {
         self.current.iter().map(|(name, held)| (name, held.managed.not_before, held.managed.not_after, held.fit()))
     }

@@ -27,7 +27,8 @@ pub struct Settings {
 /// When a balancer gets certificates automatically.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Mode {
-    /// Only if the cluster may be reachable from the internet, and the template of generate mode is known to serve HTTPS.
+    /// Get certificates only if the cluster may be reachable from the internet. In generate mode, also require the
+    /// built-in nginx or HAProxy template, because a custom one may not serve HTTPS.
     Auto,
     /// Always.
     On,

@@ -37,7 +37,8 @@ const FAILS_CHECK: &str = "its application fails its health check: `scrimp statu
 /// The reason shown for an application that uses the tunnel although it is on a private network.
 const BLOCKED: &str = "this balancer cannot connect to its port, so requests use the tunnel";
 
-/// The reason shown for an offer of a database that gets no connections.
+/// The reason shown for a backend that offers a database but gets no connections, because another machine was chosen
+/// for it.
 const ONE_MACHINE: &str = "a database has one machine, and the balancers have not chosen this one";
 
 /// Maximum number of refused offers in a status.
@@ -276,7 +277,7 @@ struct Context<'a> {
     vanished: HashSet<NodeId>,
     /// The requests of each application, for each `CacheResult`. `None` unless this node is a proxy.
     cache_counts: Option<[BTreeMap<AppName, u64>; 4]>,
-    /// Whether this node forwards requests, and so counts them.
+    /// Whether this node runs the built-in proxy, and so has request counters.
     is_counting: bool,
 }
 
@@ -313,8 +314,8 @@ impl<'a> Context<'a> {
         entries
     }
 
-    /// Adds the routes that this balancer remembers although it has no offer from one of their machines. Their machines
-    /// are shown as down.
+    /// Adds the routes that this balancer only remembers, because it has received no offer from one of the machines
+    /// that served them. These machines are shown as down.
     fn add_orphaned_routes(&self, entries: &mut BTreeMap<AppKey<'a>, AppEntry>) {
         let is_unheard = |node: &NodeName| {
             let mut runs = self.roster.members.iter().filter(|member| member.name.as_ref() == Some(node));
@@ -401,7 +402,8 @@ impl<'a> Context<'a> {
         (view != CacheView::default()).then_some(view)
     }
 
-    /// Describes one backend. Returns `None` if it gets no requests and another run of its node has replaced it.
+    /// Describes one backend. Returns `None` if it is down, gets no requests, and its node has since restarted as a new
+    /// member.
     fn backend(&self, member: &Member, app: &App, state: AppState) -> Option<BackendView> {
         let offered = SocketAddr::new(member.address.ip(), app.port.get());
         let address = self.pools.map_or(offered, |pools| pools.address_of(member, app));
@@ -411,8 +413,8 @@ impl<'a> Context<'a> {
             return None;
         }
 
-        // A newer run of the node can have the same address. The endpoint's condition then describes the newer run,
-        // so it must not be shown for this member.
+        // After a restart, the node is a new member that can have the same address. The endpoint at that address then
+        // belongs to the new member, so do not show its health for the old one.
         let key = (app.name.clone(), address);
         let endpoint = self.pools.and_then(|pools| pools.endpoints.get(&key));
         let own_endpoint = endpoint.filter(|endpoint| endpoint.node == member.id);
@@ -597,7 +599,7 @@ pub(super) fn keys(sources: &Sources) -> Vec<KeyView> {
         }
     }
 
-    // Every key after the first one is old, and certificates may still depend on it.
+    // All cluster keys after the first are old ones. Show for each how many certificates still need an old key.
     let certificates = sources.https.iter().flat_map(|reports| reports.get().to_vec());
     let certificates = certificates.filter(|report| report.needs_old_key).count();
     for view in views.iter_mut().skip(1) {

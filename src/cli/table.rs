@@ -93,7 +93,8 @@ fn add_cluster_facts(facts: &mut Facts, view: &StatusView, now: SystemTime) {
     }
     facts.add_list("seeds", view.seeds.iter().map(|store| store_line(store, now)));
 
-    // Print one line per application. The lists of backends of one application are adjacent in the view.
+    // Print one line per application. `chunk_by` works because the view keeps the service discovery lists of one
+    // application adjacent.
     let lists = view.lists.chunk_by(|list, next| list.subject() == next.subject());
     facts.add_list("lists", lists.map(|lists| lists_line(lists, now, width)));
 }
@@ -276,7 +277,8 @@ fn keys_in_use(view: &MembersView, width: usize) -> String {
     users.into_iter().map(line).collect()
 }
 
-/// Describes the lists of one application: `web: 3 backends from 10.0.0.5, 10.0.0.6, file:///web.list, read 2 s ago`.
+/// Summarizes the service discovery sources of one application: `web: 3 backends from 10.0.0.5, 10.0.0.6,
+/// file:///web.list, read 2 s ago`.
 fn lists_line(lists: &[ListReport], now: SystemTime, width: usize) -> String {
     let subject = lists.first().map_or("", ListReport::subject);
     let backends = number(lists.iter().map(|list| list.backends).sum(), "backend");

@@ -183,7 +183,8 @@ pub fn load(sources: &Sources<'_>, purpose: Purpose) -> Result<Config, ConfigErr
 
     // Look at the top-level keys now, because reading a table removes it from `root`.
     let has_lb = root.has("lb");
-    // An empty `sites.d` counts too: a machine that has just joined may be waiting for its first deploy.
+    // An empty `sites.d` directory also shows that this machine is meant to run sites: it may have just joined, and be
+    // waiting for its first deploy.
     let takes_sites = !sites.is_empty() || files.directory.join(SITES_D).is_dir();
     let has_tables = |key| root.has(key) && !root.has_empty_list(key);
     let has_apps =
@@ -204,8 +205,8 @@ pub fn load(sources: &Sources<'_>, purpose: Purpose) -> Result<Config, ConfigErr
     };
     let is_backend = role == Some(Role::Backend);
 
-    // A program with an invalid command still counts as a program. Otherwise each setting that needs a program would
-    // report a follow-up error.
+    // Assume that there is a program even if its command is invalid or a file has a syntax error. Otherwise each
+    // setting that needs a program would report a follow-up error.
     let has_program = sources.has_program || !program_tables.is_empty() || !is_fully_parsed;
     let sources = &Sources { has_program, ..*sources };
 
@@ -237,7 +238,8 @@ pub fn load(sources: &Sources<'_>, purpose: Purpose) -> Result<Config, ConfigErr
     let log = log::read(root.section("log"), sources.flags, env);
     root.finish();
 
-    // Applications with `backends` do not count as an offer, because only balancers serve them.
+    // An application with the setting `backends` (service discovery) gives a backend nothing to offer, because only
+    // balancers use it.
     let has_only_lists =
         engine.is_none() && uses.is_empty() && !apps.is_empty() && apps.iter().all(|(_, app)| !app.backends.is_empty());
     let has_work = (has_apps && !has_only_lists) || program_tables.has_named() || takes_sites;
@@ -252,7 +254,7 @@ pub fn load(sources: &Sources<'_>, purpose: Purpose) -> Result<Config, ConfigErr
     let programs = program_tables.assign(&mut apps, &sites, &config_errors);
     let files = files_read(files.main, &sites, &apps);
 
-    // A backend leaves out the applications with `backends`: balancers serve these directly.
+    // On a backend, drop the applications with the setting `backends` (service discovery): only balancers use them.
     let is_used = |app: &AppConfig| !is_backend || app.backends.is_empty();
     let apps = apps.into_iter().map(|(_, app)| app).filter(is_used).collect();
     let state = state::choose(&cluster.name, role, &node.name, env);
@@ -378,7 +380,7 @@ impl Config {
     }
 }
 
-/// Takes the tables `[[key]]` of the main file and of all sites.
+/// Removes and returns the TOML tables `[[key]]` from the main file and from all site files.
 fn take_tables<'n>(key: &'static str, root: &mut Section<'n>, sites: &mut [Site<'n>]) -> Vec<Section<'n>> {
     root.sections(key).into_iter().chain(sites.iter_mut().flat_map(|site| site.root.sections(key))).collect()
 }
@@ -416,7 +418,7 @@ fn read_apps(
         }
     }
 
-    // A node has only one engine, but it may be listed several times.
+    // A node can use only one container engine. Listing the same one several times is no error.
     engines.dedup_by(|(_, one), (_, other)| one == other);
     if let [_, (position, second), ..] = engines.as_slice() {
         config_errors.add(position.clone(), format!("{second} is the second source of containers: remove one"));

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
-/// Time beyond the TTL for which a removed record may still bring clients.
+/// Safety margin after the TTL, during which clients may still arrive through a removed DNS record.
 pub(crate) const CACHE_MARGIN: Duration = Duration::from_secs(5);
 
 /// Whether new clients are led to this balancer. The variants are ordered: with several DNS names or floating

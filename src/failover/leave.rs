@@ -1,4 +1,5 @@
-//! A planned leave: decides when a balancer gives up its assignment, and how long it keeps serving.
+//! A balancer's planned *leave*, for a drain or a shutdown: decides when it gives up its *assignment* (its floating IP
+//! or DNS records), and how long it keeps serving.
 //!
 //! This module does no I/O.
 //!
@@ -19,19 +20,21 @@ use scrimp_report::balancers::OtherBalancer;
 
 use crate::assignment::{Assignment, CACHE_MARGIN};
 
-/// Timeout for the release of the assignment. With DNS records the TTL is added, because some providers confirm a
-/// change only after a minute.
+/// How long a leaving balancer waits until its floating IP has moved or its DNS records are removed. With DNS records
+/// the TTL is added, because some providers confirm a change only after a minute.
 const MOVE_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Minimum duration of a leave. The other balancers need time to hear of it, and the failover may be in the middle of
-/// taking an assignment.
+/// Minimum time that a balancer keeps serving after it begins to drain or stop. The other balancers need time to hear
+/// of it, and its own failover may be in the middle of taking the floating IP or adding a DNS record.
 const SETTLE_TIME: Duration = Duration::from_millis(500);
 
-/// How long a leaving balancer waits for another one to become ready after cancelling its own leave, or to be heard
-/// again after an upgrade. Becoming ready takes 3 s.
+/// How long a draining or stopping balancer waits for a substitute when no other balancer is ready. One that has
+/// cancelled its own drain needs 3 s to become ready. After an upgrade, the new process must first hear from the
+/// others.
 const RETURN_TIMEOUT: Duration = Duration::from_secs(8);
 
-/// The facts on which a leave depends.
+/// The inputs that decide whether and when a draining or stopping balancer can hand its clients over to other
+/// balancers.
 #[derive(Debug, Clone, Copy)]
 pub struct Facts {
     /// Whether new clients are led to this balancer.
@@ -42,7 +45,8 @@ pub struct Facts {
     pub has_notice: bool,
     /// Whether another balancer is ready and is not leaving.
     pub has_substitute: bool,
-    /// Whether a live balancer has a name that sorts before this balancer's.
+    /// Whether another live balancer has a name that sorts before this one's. This breaks the tie if two drain at once:
+    /// the lower name cancels its drain.
     pub has_lower_name: bool,
 }
 
@@ -62,28 +66,28 @@ impl Facts {
     }
 }
 
-/// The progress of a leave.
+/// How far a draining or stopping balancer has come in handing its clients over to other balancers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Stage {
     /// The balancer has no reason to leave.
     Staying,
-    /// The balancer should leave, but the failover is off, so there is no assignment to release.
+    /// The balancer should leave, but the failover is off, so it has no floating IP or DNS record to give up.
     Unmanaged,
-    /// The balancer should leave, but keeps its assignment, because no other balancer is ready.
+    /// The balancer should leave, but keeps its floating IP or DNS records, because no other balancer is ready.
     Last,
-    /// The balancer waits until its assignment is released, at most until this time.
+    /// The balancer waits for its floating IP to move or its DNS records to be removed, at most until this time.
     Moving(Instant),
     /// The balancer's DNS records are removed. Resolvers may cache them until this time.
     Cached(Instant),
-    /// The assignment was not released in time. The balancer is still leaving.
+    /// The floating IP was not moved, or the DNS records were not removed, in time. The balancer is still leaving.
     Stuck,
     /// No new clients are led to the balancer any more.
     Gone,
 }
 
 impl Stage {
-    /// Returns whether the balancer announces its leave to the other balancers, and closes connections between
-    /// requests.
+    /// Returns whether the balancer is handing its clients over. If so, it tells the other balancers, and closes client
+    /// connections between requests.
     #[must_use]
     pub fn is_leaving(self) -> bool {
         !matches!(self, Self::Staying | Self::Unmanaged | Self::Last)
@@ -110,7 +114,7 @@ pub enum Drain {
     Finished,
 }
 
-/// The leave of this balancer.
+/// The state machine with which this balancer hands its clients over to other balancers, when it drains or stops.
 #[derive(Debug, Default)]
 pub struct Leave {
     drain: Option<Drain>,
@@ -119,16 +123,16 @@ pub struct Leave {
     since: Option<Instant>,
     /// The time since which no other balancer has been ready.
     last_since: Option<Instant>,
-    /// Until when the facts may be incomplete after an upgrade, because the new process has not heard the other
-    /// balancers yet.
+    /// The end of the grace period after an upgrade. Until then, the new process may wrongly see no other balancer as
+    /// ready, because it has not heard from them yet.
     grace_ends: Option<Instant>,
     /// Until when resolvers may cache a removed DNS record of this balancer.
     cached_until: Option<Instant>,
 }
 
 impl Leave {
-    /// Continues the leave of the old process after an upgrade. The time at which that process removed its DNS records
-    /// is unknown, so the TTL counts from `now`.
+    /// Restores the state after an upgrade, continuing the old process's `drain` if it had one. The time at which that
+    /// process removed its DNS records is unknown, so the TTL counts from `now`.
     #[must_use]
     pub fn resume(drain: Option<Drain>, ttl: Option<Duration>, now: Instant) -> Self {
         let is_finished = drain == Some(Drain::Finished);
@@ -172,7 +176,7 @@ impl Leave {
         }
     }
 
-    /// Advances the leave, and returns its stage. Call it after each change of the facts, and at
+    /// Advances the state machine, and returns its stage. Call it whenever `facts` change, and at
     /// [`Stage::waits_until`]. If it returns [`Stage::Last`] or [`Stage::Unmanaged`], any drain has been cancelled.
     pub fn update(&mut self, facts: &Facts, now: Instant) -> Stage {
         let stage = self.decide(facts, now);
@@ -199,8 +203,9 @@ impl Leave {
             Assignment::Held => false,
             Assignment::Released { cached_until } => {
                 self.cached_until = self.cached_until.max(cached_until);
-                // A stopping balancer keeps waiting for the DNS caches, even without a substitute. Cancelling its leave
-                // would only make it exit sooner, while clients still arrive.
+                // The DNS records are already removed. If the process is stopping, keep waiting for DNS caches to
+                // expire even if no other balancer is ready: giving up would only make it exit sooner, while clients
+                // still arrive.
                 !facts.has_substitute && !self.is_stopping
             }
         };
@@ -224,13 +229,15 @@ impl Leave {
         }
     }
 
-    /// Returns until when this balancer keeps leaving although no other balancer is ready, in the hope that one soon
-    /// will be. `None` if it must cancel its leave now.
+    /// Returns the deadline until which this draining or stopping balancer waits for another balancer to become ready.
+    /// `None` if it must give up the handover now.
     fn wait_for_return(&mut self, facts: &Facts, now: Instant) -> Option<Instant> {
-        // A leave that has not begun yet is refused at once.
+        // Wait only if the handover was already under way. A new drain is refused at once if no other balancer is
+        // ready.
         self.since?;
 
-        // A balancer with a lower name cancels its own leave, and should be ready again soon.
+        // If two balancers drain at once, the one with the lower name cancels its drain. If there is such a balancer,
+        // wait for it to be ready again.
         let timeout_at = *self.last_since.get_or_insert(now) + RETURN_TIMEOUT;
         let lower_returns_by = facts.has_lower_name.then_some(timeout_at);
 
@@ -265,7 +272,8 @@ mod tests {
         Facts { assignment: Assignment::Released { cached_until: Some(at(until)) }, ttl: TTL, ..HELD }
     }
 
-    /// Returns a leave that `begin` has started at time 0, with another balancer ready.
+    /// Returns the state of a balancer for which `begin` has started a drain or stop at time 0, while another balancer
+    /// is ready.
     fn leaving(begin: fn(&mut Leave, Instant)) -> Leave {
         let mut leave = Leave::default();
         assert_eq!(leave.update(&HELD, at(0)), Staying);

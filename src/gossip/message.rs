@@ -13,11 +13,12 @@ use super::codec::{get_address, put_address};
 pub(crate) struct Stamp {
     /// The id of the sender.
     pub(crate) node: NodeId,
-    /// The run of the node that the message is for.
+    /// Identifies the intended receiver. It changes with each restart of that node.
     pub(crate) to: Tag,
     /// The address that the sender advertises.
     pub(crate) addr: SocketAddr,
-    /// The version of the sender's record. A receiver that missed a change notices it here in any later message.
+    /// The version of the sender's member record (its description of itself). From this, a receiver notices that it has
+    /// missed an update.
     pub(crate) version: u32,
 }
 
@@ -59,18 +60,19 @@ pub(crate) fn split_hop(mut bytes: &[u8]) -> Option<(Hop, &[u8])> {
     Some((hop(NodeId(bytes.try_get_u64().ok()?)), bytes))
 }
 
-/// Identifies one run of a node by half of its random [`NodeId`]. A node only handles messages with its own tag, so
-/// messages that were recorded before its start have no effect.
+/// Identifies the receiver of a message by half of its [`NodeId`], which is random and new at each start. A node only
+/// handles messages with its own tag, so replaying messages from before its start has no effect.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Tag(u32);
 
 impl Tag {
-    /// Addresses any run of any node. Only join requests use it, and the pass that precedes a first one.
+    /// The wildcard tag, which every node accepts. It is used only for join requests, and for the credential that a
+    /// backend sends before its first join request.
     pub(crate) const ANY: Self = Self(0);
 
     pub(crate) fn of(node: NodeId) -> Self {
         let half = (node.0 & u64::from(u32::MAX)) as u32;
-        // Tag 0 means any run, so an id whose lower half is 0 gets tag 1.
+        // Tag 0 is reserved as the wildcard, so a real id whose lower half is 0 gets tag 1.
         Self(if node == NodeId(0) { 0 } else { half.max(1) })
     }
 }
@@ -82,11 +84,11 @@ pub(crate) enum Message<'a> {
     Swim(&'a [u8]),
     /// A packet of foca with a shortened header: see [`super::codec::shorten`].
     ShortSwim(&'a [u8]),
-    /// Requests the receiver's record.
+    /// Requests the receiver's member record (its description of itself).
     RecordRequest,
-    /// Contains the sender's record. The receiver acknowledges it.
+    /// Contains the sender's member record (its description of itself). The receiver acknowledges it.
     Record(&'a [u8]),
-    /// Acknowledges the receiver's record of this version.
+    /// Acknowledges that this version of the receiver's member record has arrived.
     RecordAck(u32),
     /// Tests whether the receiver is reachable. The reply repeats the number.
     EchoRequest(u32),
@@ -100,13 +102,13 @@ pub(crate) enum Message<'a> {
     AddressRequest(NodeId),
     /// Replies to an address request with one address of the balancer with this id.
     OtherAddress(NodeId, SocketAddr),
-    /// Notifies the receiver that a run with this newer epoch is known at its address: its clock went back, or another
-    /// node uses the same address.
+    /// Tells the receiver that a node with a later start (this epoch) is known at its address. Either the receiver's
+    /// clock went back, or another node uses the same address.
     NewerEpoch(u64),
     /// Reports to a backend which problems the sender, a balancer, has with its applications.
     Feedback(&'a [u8]),
-    /// Requests that the receiver send its applications over TCP to the sender, a balancer, because they did not fit
-    /// into the record.
+    /// Sent by a balancer to request the receiver's list of applications over TCP, because the list did not fit into
+    /// the receiver's member record.
     AppsRequest,
     /// Requests more tunnel connections from a backend. The number says how many clients wait for one.
     SpareRequest(u16),
@@ -114,16 +116,18 @@ pub(crate) enum Message<'a> {
     TimeRequest,
     /// The time of the sender's clock in Unix seconds.
     Time(u64),
-    /// Announces to a balancer the digest of the sender's newest index of documents about a topic.
+    /// Tells a balancer the digest of the sender's current list of shared documents on one topic, such as certificates
+    /// or routes.
     Index(Topic, DocumentDigest),
-    /// Shows a balancer the secret of the sender's run and the sender's pass.
+    /// Sends a balancer a backend's pass (credential), and the secret which proves that the backend owns its node id.
     Pass(&'a [u8]),
-    /// Requests the pass of an invited backend. The header gives the backend the id of the balancer's run, to which it
-    /// must address the pass.
+    /// Requests the pass (credential) of an invited backend. The header gives the backend the balancer's current node
+    /// id, which it needs to address its reply.
     PassRequest,
     /// Notifies an invited backend that the sender, a balancer, does not accept its key.
     Refused(Refusal),
-    /// Gives a backend the mesh key and the list of the other balancers.
+    /// Gives a backend the mesh key, with which invited backends encrypt messages to each other, and the list of the
+    /// other balancers.
     Mesh(&'a [u8]),
     /// Acknowledges this version of a balancer's [`Message::Mesh`].
     MeshAck(u32),

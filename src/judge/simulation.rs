@@ -22,14 +22,15 @@ const ALWAYS: Range<f64> = -WARM_UP..f64::MAX;
 /// The number of pages that a program with four threads serves per second.
 const CAPACITY: f64 = 20.0;
 
-/// A request as a program sees it.
+/// A simulated HTTP request, as the backend program that handles it sees it.
 #[derive(Debug, Clone, Default)]
 struct Visit {
     /// The method and the target, such as `GET /cart`.
     line: String,
     has_cookies: bool,
     is_first_try: bool,
-    /// Program 0 is the new release, or the backend with the fault.
+    /// The index of the program that handles the request. Program 0 is the one under test: the new release, or the
+    /// faulty backend.
     program: usize,
     time: f64,
 }
@@ -43,7 +44,8 @@ impl Visit {
         self.program == 0 && self.is(start)
     }
 
-    /// Returns `true` for a random `share` of the suspect's requests, but never for the page of the smoke test.
+    /// Returns `true` for a random `share` of the requests to the program under test, but never for `GET /`, which is
+    /// the smoke test.
     fn is_unlucky(&self, share: f64) -> bool {
         self.program == 0 && self.line != "GET /" && fastrand::f64() < share
     }
@@ -77,14 +79,15 @@ struct Stream {
     assets: usize,
 }
 
-/// Returns a program's reply to a visit from time 0 on, or `None` for the usual reply.
+/// Injects a fault from simulated time 0 on: returns a program's reply to a request, or `None` for the normal reply.
 type Fault = fn(&Visit) -> Option<Reply>;
 
 struct Scenario {
     name: &'static str,
     fault: Fault,
     is_deploy: bool,
-    /// The duration of the watch in a deploy scenario, and otherwise that of the whole run.
+    /// In a deploy scenario, how long the new release is monitored and can be rolled back. Otherwise the duration of
+    /// the whole simulation.
     seconds: f64,
     deadline: u16,
     programs: usize,
@@ -157,7 +160,7 @@ impl Scenario {
         })
     }
 
-    /// Adds requests before the fault, so that the path has worked at each balancer.
+    /// Adds the request `line` once a second before the fault begins, so that each balancer has seen its path succeed.
     fn has_worked(self, line: &'static str) -> Self {
         self.during(-WARM_UP..-5.0, line, 1.0)
     }
@@ -166,7 +169,7 @@ impl Scenario {
         self.during(3.0..3.001, line, 1e-3).browsers()
     }
 
-    /// A busy site, on which `/cart` is one page view in 10.
+    /// Adds the traffic of a busy site: 5 page views a second, of which one in 10 is for `/cart`.
     fn busy(self) -> Self {
         self.steady("GET /", 2.0).steady("GET /product/N", 2.5).steady("GET /cart", 0.5).browsers()
     }
@@ -175,7 +178,7 @@ impl Scenario {
         self.during(start..f64::MAX, "GET /search/N", factor * CAPACITY)
     }
 
-    /// Limits `connections`, as `guides/flood.md` recommends.
+    /// Sets the application's limit `connections` to 8. `guides/flood.md` recommends such a limit against floods.
     fn limited(self) -> Self {
         Self { settings: |settings, _| settings.limits.connections = NonZeroU32::new(8), ..self }
     }
@@ -189,8 +192,9 @@ impl Scenario {
     }
 }
 
-/// Runs the scenarios, and asserts that at least `percent` of the seeds give the right result. `verdict` gets the
-/// record and the number of balancers, and returns the time of the right result, or `None` for a wrong one.
+/// Runs each scenario with several random seeds, and asserts that at least `percent` of the runs have the expected
+/// outcome. `verdict` gets the results of a run and the number of balancers. It returns when the expected outcome
+/// occurred, or `None` if it did not.
 fn expect(percent: usize, verdict: impl Fn(&Record, usize) -> Option<f64>, scenarios: &[Scenario]) {
     let seeds = short_or_full(quick_or_usual(1, 5), 100);
     let mut wrong = Vec::new();
@@ -292,7 +296,7 @@ fn release_without_enough_evidence_is_not_judged() {
         deploy("a random half fails at 0.3/s", HALF_FAILS).during(2.0..99.0, "GET /product/N", 0.3),
         deploy("all POSTs fail at 0.1/s", POSTS_FAIL).during(2.0..99.0, "POST /cart", 0.1),
         deploy("a page is removed", |visit| visit.at_suspect("GET /cart").then_some(status(404))).busy(),
-        // The flood stalls the old program too, so there is no reference.
+        // The flood stalls the old release too, so there is no working baseline to compare the new one with.
         deploy("500 on one page in a flood without `connections`", CART_FAILS).busy().flood(-5.0, 3.0),
         deploy("a page hangs in a flood without `connections`", CART_HANGS).busy().flood(-5.0, 3.0),
     ];
@@ -347,8 +351,8 @@ fn good_release_stays() {
     expect(100, |record, _| matches!(record.watch, Some(WatchState::Kept(_))).then_some(record.ended), &scenarios);
 }
 
-/// scrimp cannot distinguish a good release that an attacker has stalled from one that hangs. The deploy guide
-/// documents this.
+/// A good release is rolled back if an attacker stalls it, because scrimp cannot distinguish it from one that hangs.
+/// The deploy guide documents this limitation.
 #[test]
 fn good_release_that_answers_nothing_for_the_deadline_is_undone() {
     let stalls = deploy("an attacker takes all threads for 60 s", |visit| visit.is("POST").then_some(slow(60.0)));
@@ -393,8 +397,8 @@ fn broken_backend_is_ejected() {
         &scenarios,
     );
 
-    // An attacker's errors can keep a split from reaching a verdict. The failing path must then be reported as a
-    // problem instead.
+    // An attacker who causes errors on both backends can keep their comparison from showing which is broken. If no
+    // backend is ejected, the status must at least report the failing path.
     expect(
         100,
         |record, balancers| ejection(record, balancers).or_else(|| Some(record.first_symptom.as_ref()?.0)),

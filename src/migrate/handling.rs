@@ -128,7 +128,8 @@ impl Handling {
     /// Whether `new` lets a request through that this handling kept from the backend. A request that goes to a
     /// different backend than before counts too, because the old backend may have checked a login.
     pub(super) fn is_exposed_by(&self, new: &Self, probe: &Probe) -> bool {
-        /// A fixed response for one of these well-known paths is not meant to hide a part of the application.
+        /// Well-known public paths. If the old server has a fixed response for one of them, that is not access control,
+        /// so passing a longer path such as `/health.json` to the backend exposes nothing.
         const PUBLIC: [&str; 6] = ["/favicon.ico", "/robots.txt", "/health", "/healthz", "/ping", "/.well-known"];
 
         let is_suffixed = probe.shape == Shape::Suffixed;
@@ -161,7 +162,7 @@ impl Handling {
         is_other_spelling && (is_refused || self.with_guards_of(new).is_same(new))
     }
 
-    /// Returns a copy that takes `clients`, `users` and `rate` from `other` wherever this handling sets none.
+    /// Returns a copy in which the unset access controls (`clients`, `users` and `rate`) are filled in from `other`.
     pub(super) fn with_guards_of(&self, other: &Self) -> Self {
         let mut guarded = self.clone();
         guarded.keys.clients = guarded.keys.clients.or_else(|| other.keys.clients.clone());
@@ -170,8 +171,9 @@ impl Handling {
         guarded
     }
 
-    /// Accounts for `other`, which the old server does instead under a condition that scrimp cannot evaluate. If this
-    /// handling would expose what `other` protects, it becomes unknown, with `reason`. Returns whether the two differ.
+    /// Merges in `other`: how the old server handles the same request under a condition that scrimp cannot evaluate. If
+    /// `self` would let through a request that `other` blocks, marks `self` as unknown, with `reason`. Returns whether
+    /// the two differ.
     pub(super) fn account_for(&mut self, other: &Self, probe: &Probe, reason: &'static str) -> bool {
         let differs = !other.is_same(self);
         if differs && other.is_exposed_by(self, probe) && !matches!(self.action, Action::Unknown(_)) {

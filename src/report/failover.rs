@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{Counter, Remark};
 
-/// The part of a balancer's shared state that belongs to the failover. It holds no secret.
+/// The failover state that a balancer shares with the other balancers. It holds no secret.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct FailoverState {
@@ -17,8 +17,8 @@ pub struct FailoverState {
     pub public_addresses: Vec<IpAddr>,
     /// Whether the balancer serves a site with a certificate at port 443.
     pub serves_https: bool,
-    /// A digest for each application of which the balancer reaches a ready backend. `None` without a floating address,
-    /// or if there are more than 512.
+    /// A hash for each application for which the balancer can reach a ready backend. `None` if no floating IP is
+    /// configured, or if there are more than 512 such applications.
     pub apps: Option<BTreeSet<u32>>,
     /// The results of the balancer's probes of the other balancers and the floating addresses. A port is missing until
     /// it has a result.
@@ -58,7 +58,8 @@ pub struct FailoverReport {
     pub ok: bool,
     /// When `destinations` were read. `None` before the first successful read.
     pub read_at: Option<Time>,
-    /// Whether this balancer is among `destinations`.
+    /// Whether the floating IP or the DNS name currently points to this balancer, that is, whether it is among
+    /// `destinations`.
     pub leads_here: bool,
     /// The holder of the floating address, or the A and AAAA records of the name.
     pub destinations: Vec<Destination>,
@@ -67,9 +68,10 @@ pub struct FailoverReport {
 /// A machine to which clients are sent: the holder of the floating address, or the target of one DNS record.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Destination {
-    /// The address in the DNS record, or the holder's own address if the provider reports it.
+    /// The address in the DNS record. For a floating IP, the own address of the machine that has it, if the provider
+    /// reports that.
     pub address: Option<IpAddr>,
-    /// The provider's id of the holder. `None` for a record.
+    /// The cloud provider's id of the machine that has the floating IP. `None` for a DNS record.
     pub machine: Option<Remark>,
     /// The name of the balancer at this destination. `None` if no known balancer has this address or machine id.
     pub balancer: Option<String>,
@@ -80,9 +82,9 @@ pub struct Destination {
 /// Counters of the failover.
 #[derive(Debug, Default)]
 pub struct FailoverCounters {
-    /// Calls of a provider that succeeded.
+    /// Successful calls to the API of a DNS or floating IP provider.
     pub calls_succeeded: Counter,
-    /// Calls of a provider that failed.
+    /// Failed calls to the API of a DNS or floating IP provider.
     pub calls_failed: Counter,
     /// Moves of the floating address to this balancer.
     pub moves: Counter,

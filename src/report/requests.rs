@@ -5,7 +5,7 @@ use std::time::Duration;
 use scrimp_model::name::{AppName, NodeName, ProgramName, SiteName};
 use tokio::sync::oneshot;
 
-/// A request that only a backend can fulfil.
+/// A request from the admin API to drain, undrain or restart what this node serves.
 #[derive(Debug)]
 pub struct BackendRequest {
     /// The requested change.
@@ -18,7 +18,7 @@ pub struct BackendRequest {
     pub program: Option<ProgramName>,
     /// How long to wait for the balancers or the applications.
     pub limit: Duration,
-    /// For a restart: how long to judge the responses of the new program.
+    /// For a restart: how long to monitor the responses of the new program, and roll it back if it is broken.
     pub watch: Option<Duration>,
     /// For an undrain: whether this node's database may take over from one on a machine that is down.
     pub is_forced: bool,
@@ -51,7 +51,7 @@ pub enum BackendError {
     Deadline(String),
 }
 
-/// A change of a backend that balancers must confirm.
+/// The operation that a `BackendRequest` asks for. Balancers must confirm the resulting change of the backend.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum BackendAction {
     /// `POST /v1/drain`: take the applications out of use until [`BackendAction::Undrain`].
@@ -73,15 +73,15 @@ pub enum RemovalAction {
     Remove {
         /// The name of the backends or of the invitation.
         name: NodeName,
-        /// Whether to accept a name that the balancer has not seen.
+        /// Whether to remove the name even if the balancer has never seen a backend or invitation with it.
         is_forced: bool,
     },
-    /// `POST /v1/admit`: remove the backends with these names, and use all other invited backends even though the list
-    /// of removals could not be loaded.
+    /// `POST /v1/admit`: recover when the list of removed backends could not be loaded. Removes the backends with these
+    /// names, and uses all other invited backends.
     Admit(Vec<NodeName>),
 }
 
-/// A request that only a balancer can fulfil.
+/// A request from the admin API to change the list of removed backends. Only a balancer can fulfil it.
 #[derive(Debug)]
 pub struct RemovalRequest {
     /// The requested change.
@@ -93,13 +93,13 @@ pub struct RemovalRequest {
 /// A request to take one step of a deploy. Only a backend can fulfil it.
 #[derive(Debug)]
 pub struct DeployRequest {
-    /// The site.
+    /// The site to deploy.
     pub site: SiteName,
-    /// The step.
+    /// The step of the deploy to take.
     pub step: DeployStep,
     /// See [`BackendRequest::limit`].
     pub limit: Duration,
-    /// See [`BackendRequest::watch`].
+    /// How long to monitor the new version, and roll it back if it is broken: see [`BackendRequest::watch`].
     pub watch: Option<Duration>,
     /// Receives the message for the user.
     pub answer: oneshot::Sender<Result<String, String>>,
@@ -111,11 +111,13 @@ pub const UNCHANGED: &str = "unchanged";
 /// A step of `POST /v1/deploy`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DeployStep {
-    /// Checks the candidate (the new version of the site), and opens its `[[use]]` ports.
+    /// Checks the new version of the site, and opens the local ports through which it reaches internal applications
+    /// (`[[use]]`).
     Prepare,
     /// Runs the candidate (the new version of the site).
     Apply,
-    /// Runs the site as it is saved on disk.
+    /// Runs the version of the site that is saved on disk. That completes the deploy if the new version was saved, and
+    /// otherwise rolls it back.
     Finish,
 }
 

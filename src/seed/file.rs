@@ -272,7 +272,8 @@ fn explain(operation: Operation, path: &Path, error: &io::Error) -> SeedError {
         _ => (SeedErrorKind::Failing, RETRY_HINT),
     };
 
-    // Use only the description. The error for a refused path has a hint of its own, which does not fit a seed store.
+    // Use only the error's description, without its suggested fix: the fix for a path that was refused as unsafe does
+    // not apply to a seed store.
     let error = Failure::of(error).description();
     SeedError::new(kind, Failure::new(format!("cannot {} {}: {error}", operation.verb(), path.display()), hint))
 }

@@ -13,7 +13,8 @@ use scrimp_model::pool::Endpoint;
 use super::*;
 use crate::view::TrafficView;
 
-/// A time, in seconds since 1970, at which a step begins in every range.
+/// The Unix time at which the tests start. It falls on a boundary between two time buckets in each range (5 minutes,
+/// hour, day).
 const START: u64 = 1_800_000_000;
 
 struct Balancer {
@@ -44,7 +45,7 @@ impl Balancer {
         self.pools.endpoints.retain(|(_, address), _| address.port() != port);
     }
 
-    /// Advances the clock by `time`, and takes one sample.
+    /// Advances the clock by `time`, and lets the history read the request counters once.
     fn wait(&mut self, time: Duration) {
         self.now += time;
         self.history.sample(
@@ -123,8 +124,8 @@ fn quantiles_are_right_in_each_range() {
         let quick = lb.add("web", "a", 1);
         let slow = lb.add("web", "b", 2);
 
-        // All slow responses fall into the first step of 2 s. In the longer steps they are 2 % of the responses, and so
-        // determine p99.
+        // All slow responses fall into the first time bucket of 2 s. In the longer buckets of the other ranges they are
+        // 2 % of the responses, and so determine p99.
         serve(&slow, 4, 200, millis * 5);
         for _ in 0..4 {
             serve(&quick, 49, 200, millis);
@@ -159,7 +160,8 @@ fn application_counts_the_errors_that_clients_get() {
     lb.wait(STEP);
     assert_eq!(last(&lb.traffic(Range::Recent, Some(2)).errors, 1), [4]);
 
-    // Both backends leave the pools while `bad` still has an open request, whose response must be counted.
+    // Remove both backends from the pools while `bad` still has an open request. Its response must still be counted
+    // when it arrives.
     serve(&good, 2, 200, 1);
     bad.active.store(1, Ordering::Relaxed);
     lb.pools = Pools::default();

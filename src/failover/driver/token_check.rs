@@ -1,5 +1,5 @@
-//! Checks the token of a `[lb.dns]` without names, which is only used for ACME `dns-01` challenges. With names, the
-//! failover's own calls reveal a bad token.
+//! Checks the DNS provider's API token if `[lb.dns]` lists no DNS names, and so is only used for ACME `dns-01`
+//! challenges. If it lists names, the DNS failover calls the API anyway, which reveals a bad token.
 
 use std::collections::BTreeSet;
 use std::future::pending;
@@ -61,7 +61,8 @@ pub async fn run(mut settings: watch::Receiver<Settings>, pools: watch::Receiver
     }
 }
 
-/// Checks the token of one provider periodically, and reports failures as a problem. Never returns.
+/// Checks the API token of one DNS provider periodically, and reports a failure as a problem in the status. Never
+/// returns.
 async fn follow(settings: &DnsSettings, mut pools: watch::Receiver<Arc<Pools>>, node: &NodeName) {
     let dns = Dns::new(settings.clone());
     let mut retries = 0_u32;
@@ -79,7 +80,8 @@ async fn follow(settings: &DnsSettings, mut pools: watch::Receiver<Arc<Pools>>, 
 
         match outcome.map_err(|error| error.kind) {
             Ok(true) => sleep(INTERVAL).await,
-            // There was no zone to write to. Try again when the wildcard domains change, or after a day.
+            // No wildcard domain has a DNS zone in which to test a write. Try again when these domains change, or after
+            // a day.
             Ok(false) => {
                 sleep(backoff).await;
                 let changed = async { pools.wait_for(|pools| wildcards(pools) != domains).await.is_ok() };

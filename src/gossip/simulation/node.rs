@@ -101,7 +101,8 @@ pub(super) enum Pace {
     Runs,
     /// The host is stopped; datagrams wait in its socket.
     Paused,
-    /// The host runs for 10 ms in every 200 ms. The duration shifts this period, so that hosts do not run in step.
+    /// The host runs for 10 ms in every 200 ms. The duration is a phase offset, so that throttled hosts do not all run
+    /// at the same time.
     Throttled(Duration),
 }
 
@@ -166,7 +167,7 @@ pub(super) struct Counters {
     /// Received messages that were malformed or introduced too many members. Correct nodes never send any, so tests
     /// expect 0.
     pub(super) invalid: u64,
-    /// Received messages that were addressed to another run of the node.
+    /// Received messages that were addressed to another node id, such as the one that the node had before a restart.
     pub(super) misaddressed: u64,
     /// Received datagrams that could not be decrypted.
     pub(super) refused: u64,
@@ -185,7 +186,7 @@ impl Counters {
         }
     }
 
-    /// Counts the reason for which the core has dropped a message, if it has.
+    /// Counts a received message as misaddressed or invalid if the gossip logic has dropped it.
     pub(super) fn count_outcome(&mut self, outcome: Result<(), Dropped>) {
         match outcome {
             Ok(()) => {}
@@ -202,7 +203,8 @@ pub(super) struct PeerView {
     pub(super) state: Option<MemberState>,
     /// Whether a balancer with this view would take the peer out of rotation.
     pub(super) is_removed: bool,
-    /// Identifies the peer's offer by the weight of its first application; 0 without an offer.
+    /// The version of the peer's offer, which the simulation encodes as the weight of its first application. 0 without
+    /// an offer.
     pub(super) offer: u16,
     pub(super) is_draining: bool,
 }
@@ -227,7 +229,7 @@ impl PeerView {
     }
 }
 
-/// Returns whether a balancer's pools leave out a member, judged by the roster alone and without evidence from
+/// Returns whether a balancer would take a member out of rotation, judging only by the roster and not by the results of
 /// requests.
 fn is_out(member: &Member) -> bool {
     member.state == MemberState::Left || HealthReason::of(member).health() != BackendHealth::Healthy
@@ -240,7 +242,7 @@ pub(super) fn is_echo(message: &[u8]) -> bool {
 
 /// A host with a node.
 pub(super) struct Host {
-    /// The number of this run among all runs of the simulation.
+    /// A number that is unique to this start of the node, among all starts of all nodes in the simulation.
     pub(super) run: u32,
     pub(super) core: NodeCore,
     pub(super) role: Role,
@@ -269,9 +271,10 @@ pub(super) struct Host {
     pub(super) roster: Option<Arc<Roster>>,
     pub(super) indexes: Arc<BTreeMap<Topic, Indexes>>,
     pub(super) join: Option<Arc<JoinReport>>,
-    /// How often the node has reported that its record was delivered.
+    /// How often the node has reported that it has finished sending an update of its member record to all members.
     pub(super) times_heard: u32,
-    /// The number of reads of the seed store while alone. `None` if the node does not use the store.
+    /// How often the node has read the seed store since it last lost contact with all members. `None` if it does not
+    /// use the store.
     pub(super) store_reads: Option<u32>,
     pub(super) pools: Option<Pools>,
     /// How often a route disappeared from the pools, so that its clients got 404 instead of 503.

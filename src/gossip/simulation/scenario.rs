@@ -28,7 +28,7 @@ const INTERVAL: Duration = Duration::from_millis(200);
 /// If something takes longer than this, the benchmark reports that it never happens.
 const NEVER: Duration = Duration::from_secs(600);
 
-/// The parameters of one run.
+/// The parameters of one run of a gossip simulation.
 #[derive(Debug, Clone, Copy)]
 pub struct Setup {
     /// The seed for everything random.
@@ -73,13 +73,13 @@ impl Setup {
 /// The limits for a measure. A measure without any limit is only shown.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub struct Goal {
-    /// The limit for 50 % of the values.
+    /// The upper limit for the median of the measured values.
     pub p50: Option<f64>,
-    /// The limit for 99 % of the values.
+    /// The upper limit for the 99th percentile of the measured values.
     pub p99: Option<f64>,
-    /// The limit for 99.9 % of the values.
+    /// The upper limit for the 99.9th percentile of the measured values.
     pub p999: Option<f64>,
-    /// The limit for all values.
+    /// The upper limit for the largest measured value.
     pub max: Option<f64>,
 }
 
@@ -101,7 +101,7 @@ pub struct Measure {
     pub unit: &'static str,
     /// The limits for its values.
     pub goal: Goal,
-    /// The values. Infinity stands for something that never happened.
+    /// The measured values. Infinity stands for an event that never happened.
     pub values: Vec<f64>,
 }
 
@@ -131,7 +131,7 @@ type Run = Box<dyn Fn(&Setup) -> Vec<Measure> + Send + Sync>;
 pub struct Case {
     /// The name that selects the case on the command line.
     pub name: String,
-    /// The default number of seeds.
+    /// How many random seeds the case is run with by default.
     pub seeds: u64,
     /// Whether plain foca can run it for comparison.
     pub has_baseline: bool,
@@ -242,7 +242,7 @@ impl Case {
 /// for.
 #[derive(Debug)]
 pub struct Ablation {
-    /// The name of the extension.
+    /// The name of the gossip protocol extension that the study turns off.
     pub name: String,
     /// The case to run.
     pub case: Case,
@@ -285,7 +285,7 @@ pub fn ablations() -> Vec<Ablation> {
     effects.into_iter().map(ablation).collect()
 }
 
-// === helpers ===
+// === helpers that build simulated clusters and collect measurements ===
 
 /// Creates an offer. The first application has the weight `tag`, which identifies the version of the offer.
 pub(crate) fn offer(apps: usize, domains: usize, tag: u16) -> Offer {
@@ -428,7 +428,7 @@ fn removals(sim: &Simulation) -> Vec<Measure> {
     ]
 }
 
-// === cases ===
+// === benchmark cases: one function for each simulated scenario ===
 
 pub(super) fn stop_using_dead(setup: &Setup, size: u32) -> Vec<Measure> {
     let mut sim = converged_cluster(setup, size, BALANCERS, ordinary(0.05));
@@ -548,7 +548,8 @@ pub(super) fn restart_storm(setup: &Setup, size: u32, time: Duration) -> Vec<Mea
     sim.run(MINUTE);
 
     vec![
-        // These counts include the restarted nodes, which are healthy as soon as they run again.
+        // The first two counts include false verdicts about restarted nodes: a node counts as healthy as soon as it
+        // runs again.
         count("healthy backends removed", Goal::ZERO, sim.false_removals),
         count("healthy members marked as down", Goal::SHOWN, sim.false_downs),
         count("identity changes of other members", Goal::ZERO, sim.identity_changes_of(|host| staying.contains(&host))),
@@ -677,7 +678,8 @@ fn measure_impaired(mut sim: Simulation, victim: u32) -> Vec<Measure> {
     let converged = sim.converge(NEVER);
     sim.run(MINUTE);
 
-    // Do not count verdicts about the victim: messages from before the repair may still mark it as down.
+    // Do not count how often the impaired host itself is marked as down: messages from before its connection was
+    // restored may still cause that.
     let down_later = sim.false_downs - sim.false_downs_of.get(&victim).copied().unwrap_or_default();
     vec![
         count("others removed by healthy balancers", Goal::ZERO, removed),

@@ -21,7 +21,8 @@ const TRIAL: Duration = Duration::from_secs(1);
 pub struct Refusals {
     /// Number of backoffs so far; 0 while the backend works.
     backoffs: AtomicU32,
-    /// End of the current backoff or trial, as counted by [`clock_ms`].
+    /// When the current backoff ends, or the trial period after it in which a single flow tests the backend. Measured
+    /// by [`clock_ms`].
     until_ms: AtomicU64,
     /// Whether a single flow is currently trying the backend after a backoff.
     is_trial: AtomicBool,
@@ -69,14 +70,15 @@ impl Refusals {
             return false;
         }
 
-        // The trial has passed without a refusal.
+        // The one flow that tested the backend after the backoff was not refused, so all flows may use it again.
         if self.is_trial.load(Ordering::Relaxed) {
             self.clear();
             return true;
         }
 
         self.wait(now, TRIAL);
-        // If two threads start the trial at the same moment, the swap lets only one of them through.
+        // Only one flow may test the backend after a backoff. If two threads get here at once, the swap lets only one
+        // of them through.
         !self.is_trial.swap(true, Ordering::Relaxed)
     }
 }

@@ -27,7 +27,8 @@ impl Pools {
     pub fn note_plain_tcp(&self, pool: &Pool, backend: &Backend, client: IpAddr, now: fn() -> Instant) {
         let Some(member) = self.remote_members.get(&client.to_canonical()) else { return };
 
-        // Behind NAT, the client of a public port may be a person who only shares the member's address.
+        // If the member is behind NAT and the port is open to all clients, the connection may come from someone else
+        // behind the same router. Do not attribute it to the member.
         let is_public = pool.settings.root.clients.as_ref().is_none_or(Clients::is_any);
         let may_be_visitor = member.is_behind_nat && is_public;
         if !backend.has_domains && !may_be_visitor {
@@ -35,8 +36,9 @@ impl Pools {
         }
     }
 
-    /// Returns the backends of the login server with this domain: an application that has `auth-path`, and exactly that
-    /// domain. Normal routing would fall back to a wildcard or a shorter path, whose 200 would admit all clients.
+    /// Returns the pool of the login server (for forward authentication) at `domain`: an application with `auth-path`
+    /// and exactly that domain. Normal routing is not used, because it could fall back to another application, whose
+    /// 200 would admit all clients.
     #[must_use]
     pub fn login_server(&self, domain: &Hostname) -> Option<&Arc<Pool>> {
         let hosts = self.ports.values().filter_map(|routes| match routes {
@@ -48,8 +50,8 @@ impl Pools {
         servers.filter(|pool| pool.settings.auth_path.is_some()).min_by_key(|pool| pool.backends.is_empty())
     }
 
-    /// Whether a program that serves `host` may trust identity headers, because its machine has an application with
-    /// `auth`.
+    /// Whether a program that serves `host` might rely on the headers that identify a logged-in user. That is assumed
+    /// if any application on its node uses a login server (`auth`).
     #[must_use]
     pub fn has_auth(&self, host: &str) -> bool {
         let has_auth = |pool: &Pool| pool.rules.as_ref().is_some_and(|rules| rules.has_auth);
@@ -93,18 +95,20 @@ impl Pools {
         })
     }
 
-    /// Whether `rules` admit a client whose request for `path` is already open. With `None`, any path counts.
+    /// Whether the per-path `rules` still allow `client` to continue its open request for `path`. If `path` is `None`,
+    /// it is enough that any rule allows the client.
     fn rules_admit(&self, rules: &RuleTable, path: Option<&RequestPath<'_>>, client: IpAddr) -> bool {
         let admits = |values: &PathValues| values.clients.as_ref().is_none_or(|list| self.is_listed(list, client));
         let Some(path) = path else { return rules.entries().any(admits) };
 
-        // The request may be older than the rules, so an ambiguous path was not rejected. Any rule could apply to it, so
-        // all of them must admit the client.
+        // The rules may have been added after the request began, so its path may be ambiguous without having been
+        // rejected. Any rule could apply to such a path, so all of them must allow the client.
         if path.is_unclear(rules.depth) || rules.is_unclear(path) {
             return rules.entries().all(admits);
         }
 
-        // The request's method is no longer known. So try the methods that have rules, and "" for all other methods.
+        // The method of the open request is not stored, so allow the client if any method would. Try each method that
+        // has a rule, and "" for all others.
         let methods = rules.entries().filter_map(|values| values.case.methods.first());
         methods.map(String::as_str).chain([""]).any(|method| admits(rules.find(method, path, false).guard))
     }
@@ -116,7 +120,7 @@ impl Pools {
 /// - one that is down or has left, because its address may soon belong to someone else;
 /// - one behind NAT, because others may share the router's address;
 /// - one without a role, because it is known only from other members, so its address is not verified;
-/// - a limited backend, because only its own site trusts it.
+/// - a backend that is restricted to certain domains, because only its own site trusts it.
 pub(super) fn member_addresses(roster: &Roster) -> BTreeSet<IpAddr> {
     let is_trusted = |member: &&Member| {
         member.role.is_some()

@@ -7,20 +7,22 @@ use ipnet::IpNet;
 use super::destination::Refusal;
 use crate::name::{DomainPattern, Port};
 
-/// The claims that backends may make on this balancer.
+/// The allowlist of listen ports and domains that backends may claim for their applications on this balancer.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Allow {
-    /// The rules. A claim needs one rule that covers all of it.
+    /// The rules. A backend's claim on a route is allowed only if a single rule matches its address, the port and the
+    /// domain.
     pub rules: Vec<AllowRule>,
 }
 
 /// One rule of [`Allow`].
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct AllowRule {
-    /// Domains that may be claimed. If empty: all domains, and applications for any host too.
+    /// The domains that a backend may claim for its applications. If empty, it may claim any domain, and also offer
+    /// catch-all applications without a domain.
     pub domains: Vec<DomainPattern>,
-    /// Listen ports that may be claimed. If empty: 80 and 443, and for backends whose pass is not limited to domains,
-    /// also all ports from 1024 on.
+    /// The listen ports that a backend may claim. If empty: 80 and 443, and also all ports from 1024 on unless the
+    /// backend's credential restricts it to certain domains.
     pub ports: Vec<Port>,
     /// Networks of the backends that the rule applies to. If empty: all backends.
     pub networks: Vec<IpNet>,

@@ -18,8 +18,8 @@ use crate::tunnel::TunnelTarget;
 /// For how long data from a backend proves that it is alive, even if gossip or probes say otherwise.
 pub const EVIDENCE: Duration = Duration::from_secs(1);
 
-/// Minimum delay until the pools are recomputed because [`EVIDENCE`] expires. With many backends, it expires for one
-/// after another, and each expiry would otherwise cause a computation of its own.
+/// Minimum delay before the pools are recomputed because a backend has sent no data for [`EVIDENCE`]. It batches these
+/// timeouts: with many backends, each would otherwise cause a computation of its own.
 pub(super) const RECHECK_MIN: Duration = Duration::from_millis(20);
 
 /// An application and the address at which it runs.
@@ -35,9 +35,10 @@ pub struct Endpoint {
     pub node: NodeId,
     /// The node's name.
     pub node_name: NodeName,
-    /// The application that the tunnel leads to, if the endpoint's address is an alias. `None` on the direct path.
+    /// The tunnel's destination, if the endpoint is reached through the tunnel. Its address is then a loopback alias.
+    /// `None` if the balancer connects directly.
     pub tunnel: Option<Arc<TunnelTarget>>,
-    /// The kind of path on which this balancer reaches the endpoint.
+    /// How this balancer reaches the endpoint: directly or through the tunnel, and why.
     pub path: Path,
     /// The protocol that the application speaks.
     pub protocol: Protocol,
@@ -57,16 +58,18 @@ pub struct Endpoint {
     is_load_renewed: bool,
     /// The value of [`Load::failures`] when `condition` began.
     former_failures: u64,
-    /// The sites that the application serves here. They decide with which endpoints it shares its limits: see
-    /// [`sites`].
+    /// The domains that the application serves at this endpoint. Endpoints of the same application share their limits
+    /// if they have a domain in common: see [`sites`].
     sites: Vec<Site>,
 }
 
-/// A site: a domain, or `None` for all unlimited backends without a domain.
+/// A domain that an application serves. `None` stands for a catch-all application without a domain, on a backend that
+/// is not restricted to certain domains.
 type Site = Option<DomainPattern>;
 
-/// Returns the sites of an application. A new endpoint shares the [`AppLoad`] of one with the same name and a common site.
-/// The name alone is not enough: a staging copy, or a backend that was broken into, could use up the limits of another site.
+/// Returns the domains by which endpoints of an application are grouped: those with the same application name and a
+/// common domain share one [`AppLoad`], and so their limits. The name alone is not enough: a staging copy or a
+/// compromised backend could use up the limits of another site.
 fn sites(member: &Member, app: &App) -> Vec<Site> {
     if app.domains.is_empty() && !member.is_limited() {
         return vec![None];
@@ -75,13 +78,14 @@ fn sites(member: &Member, app: &App) -> Vec<Site> {
 }
 
 impl Endpoint {
-    /// Whether both endpoints serve a common domain, or are both unlimited and have no domain.
+    /// Whether both endpoints serve a common domain, or both are catch-alls without a domain on backends that may serve
+    /// any domain.
     pub(super) fn shares_site(&self, other: &Self) -> bool {
         self.sites.iter().any(|site| other.sites.contains(site))
     }
 
-    /// Returns the address to show to users. `address` is the one in the endpoint's key; if that is an alias, the
-    /// node's address is returned instead.
+    /// Returns the address to show to users: `address`, or the node's real address if `address` is the loopback alias
+    /// of a tunnel.
     #[must_use]
     pub fn shown_address(&self, address: SocketAddr) -> SocketAddr {
         self.tunnel.as_ref().map_or(address, |target| target.node_address)
@@ -118,9 +122,9 @@ impl Endpoint {
 pub struct Unreachable {
     /// The application.
     pub app: AppName,
-    /// The application's real address, never an alias.
+    /// The application's real address, never the loopback alias of a tunnel.
     pub address: SocketAddr,
-    /// Whether the connect through the tunnel fails.
+    /// Whether the failed connection attempts go through the tunnel, rather than directly to the application.
     pub is_tunnelled: bool,
     /// The node that offers the application.
     pub node: NodeId,
@@ -158,7 +162,7 @@ impl From<&Unreachable> for Failure {
     }
 }
 
-/// Creates the endpoints of the next pools from the last ones.
+/// Builds the endpoints for a new snapshot of the pools, carrying over their state from the previous snapshot.
 pub(super) struct Endpoints<'a> {
     last: &'a HashMap<EndpointKey, Endpoint>,
     connect_failures: &'a ConnectFailures,
@@ -217,8 +221,9 @@ impl<'a> Endpoints<'a> {
         }
     }
 
-    /// Returns whether the endpoint has sent data within the last [`EVIDENCE`]. If so, schedules a new judgement for
-    /// the time when that evidence expires. `age` returns the age of the kind of data that counts.
+    /// Returns whether the endpoint has sent data within the last [`EVIDENCE`], which proves that it is alive. If so,
+    /// schedules a recheck of its health for when that period ends. `age` selects the kind of data, and returns the
+    /// time since it last arrived.
     fn is_serving(&mut self, key: &EndpointKey, age: fn(&Load, Instant) -> Option<Duration>) -> bool {
         let load = self.last.get(key).map(|last| &last.load).filter(|load| !load.is_removed());
         let remaining = load.and_then(|load| EVIDENCE.checked_sub(age(load, self.now)?));
@@ -231,8 +236,9 @@ impl<'a> Endpoints<'a> {
         true
     }
 
-    /// Adds an endpoint that `member` offers. Returns its load, and since when it has its condition. Two runs of a node
-    /// can have the same address: returns `None` if a healthier one was added before.
+    /// Adds an endpoint that `member` offers. Returns its load counters, and since when it has had its current state. A
+    /// restarted node can appear as two members with the same address: returns `None` if the healthier one was added
+    /// before.
     pub(super) fn add(
         &mut self,
         way: &Way,
@@ -245,14 +251,15 @@ impl<'a> Endpoints<'a> {
         let key = (app.name.clone(), way.address);
         let last = self.last.get(&key);
 
-        // Another run of the node has already added this address.
+        // The endpoint already exists if a restarted node appears as two members, the old and the new, with the same
+        // address.
         if let Some(Endpoint { condition, load, .. }) = self.next.get_mut(&key) {
             if condition.health() != reason.health() {
                 return None;
             }
 
-            // A run that was just killed still counts as healthy, so it is unclear which run has the address. Send
-            // requests there while either run is ready.
+            // Both members are equally healthy: a process that was just killed still looks healthy, so it is unclear
+            // which one owns the address. Send requests there if either reports the application as ready.
             if app_state == AppState::Ready {
                 condition.app_state = app_state;
                 condition.since = since(last, condition, self.now);
@@ -262,7 +269,8 @@ impl<'a> Endpoints<'a> {
 
         let is_renewed =
             last.is_some_and(|last| last.is_load_renewed) && HealthReason::of(member).health() == BackendHealth::Down;
-        // Replace the load once, when the node goes down. That cuts the open requests, which will get no response.
+        // When the node goes down, replace its load counters, but only once. That aborts its open requests, which would
+        // never get a response.
         let goes_down = !is_renewed && reason.health() == BackendHealth::Down;
 
         let sites = sites(member, app);
@@ -305,13 +313,14 @@ impl<'a> Endpoints<'a> {
         Some((load, condition.since))
     }
 
-    /// Returns all endpoints, and the time at which they must be judged again even if nothing changes.
+    /// Returns all endpoints, and the time at which their health must be re-evaluated even if no input changes.
     pub(super) fn finish(self) -> (HashMap<EndpointKey, Endpoint>, Option<Instant>) {
         (self.next, self.recheck_at)
     }
 }
 
-/// Returns since when an endpoint has its condition. `last` is the endpoint in the last pools.
+/// Returns since when an endpoint has had the health and application state in `condition`, or `now` if they have just
+/// changed. `last` is the endpoint in the previous snapshot of the pools.
 fn since(last: Option<&Endpoint>, condition: &Condition, now: Instant) -> Instant {
     let is_same =
         |last: &Condition| last.app_state.shown() == condition.app_state.shown() && last.health() == condition.health();

@@ -14,12 +14,13 @@ use crate::app::{IpProtocol, Transport};
 use crate::certificate::CertificateName;
 use crate::name::{AppName, DomainPattern, HTTP_PORT, HTTPS_PORT, PathPrefix, Port};
 
-/// An HTTP route on port 80 or 443 that is claimed or kept, and its application.
+/// An HTTP route on port 80 or 443, and its application. The route is either offered now, or remembered from an earlier
+/// offer.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct Site {
     key: RouteKey,
     app: AppName,
-    /// Whether only limited backends offer the route.
+    /// Whether all backends that offer the route are restricted to certain domains, and so are less trusted.
     is_limited: bool,
 }
 
@@ -78,8 +79,8 @@ pub enum AutoHttps {
 }
 
 impl SecureHosts {
-    /// Removes and refuses the claims and local applications that would take HTTPS from a site. `last` are the current
-    /// pools.
+    /// Refuses the applications, offered or on the balancer's own machine, that would take a port or route that a site
+    /// needs for HTTPS. Removes them from `claims` and `local_ports`. `last` is the previous snapshot of the pools.
     pub(super) fn refuse_rivals(
         &self,
         last: &Pools,
@@ -95,7 +96,8 @@ impl SecureHosts {
             let is_rival = |key: &RouteKey| (key.0, key.1) == (port, Transport::Tcp);
             let mut users = sites.iter().filter(|site| self.uses_port(&site.key, port, may_redirect));
 
-            // Any site beats the TCP applications of limited backends.
+            // If only backends that are restricted to certain domains want the port for TCP, any site that needs it for
+            // HTTP wins.
             let mut rivals = claims.iter().filter(|(key, _)| is_rival(key)).flat_map(|(_, claims)| claims.values());
             let rivals_are_limited = rivals.all(|claim| !claim.has_unlimited);
             let wins = |site: &&Site| rivals_are_limited || self.beats_unlimited(site, port, last);
@@ -106,8 +108,8 @@ impl SecureHosts {
                 }
             }
 
-            // A TCP route that no member offers may be stale. So it loses the port to any site that has a certificate,
-            // even to a limited one.
+            // A remembered TCP route that no member offers now may be stale. So it loses the port to any site with a
+            // certificate, even one whose backends are restricted to certain domains.
             let orphans_are_limited = orphans.iter().all(|route| route.is_limited || !is_rival(&route.key()));
             if users.any(|site| orphans_are_limited || self.is_issued(site.domain())) {
                 assignment.http_ports.push(port);
@@ -118,7 +120,8 @@ impl SecureHosts {
         self.defend_copies(&sites, last, assignment, claims);
     }
 
-    /// Returns the claimed and the kept HTTP routes on ports 80 and 443 whose hosts have a certificate, or will get one.
+    /// Returns the HTTP routes on ports 80 and 443 whose hosts have a certificate, or will get one. Includes `orphans`:
+    /// remembered routes that no member offers now.
     fn sites(&self, claims: &BTreeMap<RouteKey, Claims>, orphans: &[&Route]) -> BTreeSet<Site> {
         let claimed = claims.iter().flat_map(|(key, claims)| {
             claims.iter().map(move |(app, claim)| Site {
@@ -140,7 +143,8 @@ impl SecureHosts {
         claimed.chain(orphaned).filter(is_site).collect()
     }
 
-    /// Takes port 443 from an application on the balancer's own machine, if an unlimited site on port 80 has a certificate.
+    /// Refuses an application that uses port 443 on the balancer's own machine, if a site on port 80 has a certificate
+    /// and so needs that port. Ignores sites whose backends are all restricted to certain domains.
     fn refuse_local_rival(
         &self,
         sites: &BTreeSet<Site>,
@@ -156,7 +160,8 @@ impl SecureHosts {
         }
     }
 
-    /// Refuses the claims of other applications for a route on port 443 that `last` serves as the copy of one of the `sites`.
+    /// Protects the routes that automatic HTTPS has copied from port 80 to port 443 in the previous pools (`last`).
+    /// Refuses other applications that claim such a route, as long as its original is among `sites`.
     fn defend_copies(
         &self,
         sites: &BTreeSet<Site>,
@@ -185,24 +190,26 @@ impl SecureHosts {
         port == self.tls_port || port == *listen || may_redirect || !self.is_in_file(domain)
     }
 
-    /// Whether a site wins `port` against the TCP applications of unlimited backends. A site with a certificate wins in
-    /// any order of arrival, because a restarted balancer does not know that order. A site that waits for its first
-    /// certificate wins only if the port does not serve TCP yet.
+    /// Whether `site` gets `port` although a backend without domain restrictions wants it for TCP. A site of restricted
+    /// backends never does. Any other site does if it has a certificate, no matter which came first, because a
+    /// restarted balancer does not know that order. Before its first certificate, it does only if the port does not
+    /// serve TCP yet.
     fn beats_unlimited(&self, site: &Site, port: Port, last: &Pools) -> bool {
         let serves_tcp = matches!(last.stream(port), Some(PortRoutes::Tcp(_)));
         !site.is_limited && (self.is_issued(site.domain()) || !serves_tcp)
     }
 
-    /// Copies the routes of the secure hosts from port 80 to port 443. Never replaces a route that an application
-    /// claims on port 443. Copies nothing if a TCP application or a local application has that port.
+    /// Copies the routes of hosts with automatic HTTPS from port 80 to port 443. Never replaces a route that an
+    /// application claims on port 443. Copies nothing if that port belongs to a TCP application, or to an application
+    /// on the balancer's own machine.
     pub(super) fn add_copies(&self, routes: &mut Vec<Route>, local_ports: &LocalPorts) {
         let is_tcp = |route: &Route| route.listen == self.tls_port && route.transport == Transport::Tcp;
         if local_ports.contains_key(&(self.tls_port, IpProtocol::Tcp)) || routes.iter().any(is_tcp) {
             return;
         }
 
-        // If an application has moved from port 443 to port 80, drop its old route that is kept for a maintenance. That
-        // route would block the copy until it expires.
+        // If an application has moved from port 443 to port 80, its old route may linger in maintenance mode. Drop that
+        // route, or it would block the HTTPS copy of the new one until it expires.
         let offered: HashMap<RouteKey, AppName> = http_routes(routes, self.clear_port)
             .filter(|route| route.ends_at.is_none() && self.has(&route.domain))
             .map(|route| (with_port(route, self.tls_port), route.pool.app.clone()))
@@ -243,8 +250,8 @@ impl SecureHosts {
                 && !clear_hosts.contains(&route.domain)
                 && self.is_whole_secure_host(route)
             {
-                // The host has no route on port 80. Redirect its clients anyway, even if an application for a wildcard
-                // or for any host could serve them there.
+                // The host has a route only on port 443. Redirect its port 80 clients to HTTPS anyway, even if a
+                // wildcard or catch-all application could serve them on port 80.
                 route.https = AutoHttps::Redirect;
             }
         }

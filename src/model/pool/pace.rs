@@ -14,26 +14,26 @@ use crate::member::{NodeId, Owner, Roster};
 /// The capacity of a key's token bucket. It must allow for a deploy, which makes about ten changes.
 const BURST: Duration = Duration::from_secs(10);
 
-/// The least that one change takes from a bucket.
+/// The minimum cost of one change of an offer. The token buckets of this rate limit are measured in time.
 const CHANGE_MIN: Duration = Duration::from_millis(200);
 
-/// The factor by which CPU time is multiplied before it is taken from a bucket. So one key gets at most a twentieth of
-/// a CPU.
+/// The cost of a changed offer is its CPU time multiplied by this factor. So the backends with one key can use at most
+/// a twentieth of a CPU.
 const COST_FACTOR: u32 = 20;
 
 /// The rate limiter for changes of offers: the offers in use, and a token bucket for each backend key.
 #[derive(Debug, Default)]
 pub struct OfferPace {
     in_use: HashMap<NodeId, Arc<Offer>>,
-    /// When the bucket of each key is full again.
+    /// For each backend key, the time at which its token bucket is full again.
     full_at: HashMap<Owner, Instant>,
-    /// The keys whose changes have passed since the last charge.
+    /// The backend keys whose changed offers were let through, but not yet charged to their token buckets.
     changed: HashSet<Owner>,
 }
 
 impl OfferPace {
-    /// Replaces each changed offer in `roster` with the member's earlier one if the bucket of its key is empty. Returns
-    /// when the first delayed offer may pass, or `None` if none is delayed.
+    /// Rate-limits changes of offers: if the token bucket of a member's key is empty, puts its previous offer back into
+    /// `roster`. Returns when the first delayed offer will be allowed, or `None` if none is delayed.
     pub fn admit(&mut self, roster: &mut Arc<Roster>, now: Instant) -> Option<Instant> {
         self.full_at.retain(|_, full_at| *full_at > now);
 
@@ -44,7 +44,7 @@ impl OfferPace {
                 continue;
             }
 
-            // A bucket is empty if it needs more than its capacity to refill.
+            // The token bucket is empty if the time until it is full again exceeds its capacity, `BURST`.
             match self.full_at.get(&member.owner()).filter(|full_at| **full_at > now + BURST) {
                 Some(full_at) => delayed.push((*full_at - BURST, index, last.cloned())),
                 None => {
@@ -62,8 +62,9 @@ impl OfferPace {
         due
     }
 
-    /// Charges the keys whose changes have caused new pools. Only the key with the emptiest bucket pays for the CPU
-    /// time `cost`, so that a small change during another key's attack stays cheap.
+    /// Takes tokens from the bucket of each backend key whose changed offer has caused the pools to be recomputed. Only
+    /// the emptiest bucket pays for the CPU time `cost`, and the others pay the minimum. So a backend is not penalized
+    /// for another one's flood of changes.
     pub fn charge(&mut self, cost: Duration, now: Instant) {
         let payer = self.changed.iter().max_by_key(|key| self.full_at.get(*key)).copied();
         for key in self.changed.drain() {

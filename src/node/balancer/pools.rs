@@ -37,15 +37,15 @@ use crate::Node;
 /// How long a new balancer delays its first pools to get the routes of the other balancers and of the seed stores.
 const ROUTES_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// How long a new balancer keeps waiting for those routes after [`ROUTES_TIMEOUT`]. Meanwhile it responds to a request
-/// without a route with 503 instead of 404, because the site may exist.
+/// How much longer than [`ROUTES_TIMEOUT`] a new balancer waits for the routes that other balancers and the seed stores
+/// know. Meanwhile it responds to a request without a route with 503 instead of 404, because the site may exist.
 const ROUTES_DOUBT_MAX: Duration = Duration::from_secs(60);
 
-/// The longest delay between two updates that limits their share of the CPU.
+/// Upper limit for the sleep between two updates of the pools, which throttles their CPU usage.
 const REST_MAX: Duration = Duration::from_millis(500);
 
-/// Describes the machine of `node`, without its addresses. The secret of the aliases is derived from the node's key, so
-/// that it survives a restart even without a state directory.
+/// Describes the machine of `node`, without its addresses. The secret for generating the tunnels' loopback aliases is
+/// derived from the node's key, so that it survives a restart even without a state directory.
 pub(super) fn machine(node: &Node) -> Machine {
     let bytes = derive(&node.gossip.credentials.get().key.0, "alias secret", &[]);
     let alias_secret = u128::from_be_bytes(std::array::from_fn(|at| bytes[at]));
@@ -60,9 +60,10 @@ pub(super) struct Updater {
     /// This machine, without its addresses. Each update reads those again, because they can change.
     pub(super) machine: Machine,
     pub(super) publisher: Publisher,
-    /// Computes the feedback for the backends.
+    /// Computes the feedback to each backend: which of its applications are refused, and how many requests are open
+    /// during a drain.
     pub(super) feedback: Feedback,
-    /// Takes the feedback about the applications that this balancer offers itself.
+    /// Delivers this balancer's feedback, such as refusals, about the applications that it offers itself.
     pub(super) own_feedback: watch::Sender<OwnFeedback>,
     pub(super) closed: CancellationToken,
 }
@@ -77,9 +78,11 @@ struct Round {
     computed_at: Instant,
     /// When the rate limit admits a changed offer that this update had to postpone.
     admit_at: Option<Instant>,
-    /// When this balancer may begin to elect the machines of databases. `None` if it already could in this update.
+    /// When this balancer's startup delay ends, after which it may choose the one machine that serves each database.
+    /// `None` if the delay was already over in this update.
     elects_at: Option<Instant>,
-    /// Whether the routes in the seed stores had been read, or had failed to be, before this update.
+    /// Whether the attempt to read the routes from the seed stores had finished, successfully or not, before this
+    /// update.
     has_tried_stores: bool,
 }
 
@@ -96,8 +99,9 @@ impl Updater {
         let mut roster = self.gossip.roster.clone();
         let mut pace = OfferPace::default();
 
-        // A balancer without saved routes would respond with 404 for the sites that only its peers know. It can get their
-        // routes once it knows the removals. Without a cluster key, there are no peers on other machines to wait for.
+        // A balancer without saved routes would respond with 404 for the sites that only its peers know, so it waits
+        // for their routes. It must load the list of removed backends first. Without a cluster key, there are no peers
+        // on other machines to wait for.
         self.publisher.has_routes |= self.inputs.credentials.get().cluster_keys.is_empty();
         if !self.publisher.has_routes {
             self.closed.run_until_cancelled(self.inputs.trust.wait_until_known()).await;
@@ -121,8 +125,8 @@ impl Updater {
                 }
             }
 
-            // `pace` limits only changed offers. A member can also cause updates in other ways, such as by reconnecting its
-            // tunnel, so limit the CPU time of the whole loop too.
+            // The rate limiter `pace` covers only changed offers. A member can also cause updates in other ways, such
+            // as by reconnecting its tunnel, so limit the CPU time of the whole loop too.
             rest(round.cost, round.computed_at, REST_MAX).await;
         }
     }
@@ -155,8 +159,9 @@ impl Updater {
         Some(Round { members, pools, cost, computed_at, admit_at, elects_at, has_tried_stores })
     }
 
-    /// Reports the problems of the offers, and sends each backend its feedback. If a draining backend still has open
-    /// requests, returns the time at which to count them again.
+    /// Shows problems with offers in the status, and tells each backend which of its applications are refused and how
+    /// many requests are open. If a draining backend still has open requests, returns the time at which to count them
+    /// again.
     async fn send_feedback(&mut self, round: &Round) -> Option<Instant> {
         let Round { members, pools, .. } = round;
         scrimp_admin::problems::set_offers(problem::board(), members, pools);
@@ -171,8 +176,8 @@ impl Updater {
             by_node.entry(witness.id).or_default().floating = self.inputs.witnessed.get();
         }
 
-        // While an upgrade withholds the pools, the old process still sends the requests. Feedback from this process could
-        // tell a draining backend that none are open.
+        // Send no feedback during an upgrade until this process has published its pools. The old process still forwards
+        // the requests, so this one could wrongly tell a draining backend that none are open.
         if !self.publisher.is_withholding() {
             self.gossip.offer_feedback(Arc::clone(members), by_node).await;
         }
@@ -180,8 +185,8 @@ impl Updater {
         has_open_requests.then(|| Instant::now() + COUNT_INTERVAL)
     }
 
-    /// Waits until the pools or the feedback of `round` are out of date. At `routes_deadline`, a new balancer stops waiting
-    /// for the routes of its peers.
+    /// Waits until the pools must be recomputed or the feedback to the backends must be sent again, and returns which.
+    /// `round` is the last update. At `routes_deadline`, a new balancer stops waiting for the routes of its peers.
     async fn wait(
         &mut self,
         roster: &mut watch::Receiver<Arc<Roster>>,
@@ -301,11 +306,13 @@ mod tests {
         rosters.send_replace(roster(Reach::Silent));
         pools.changed().await.unwrap();
         let is_postponed = pools.get_and_update().unhealthy() == 0;
-        // On a busy machine, the success may already be too old to postpone the suspicion.
+        // A recent successful request keeps the silent backend healthy. On a busy test machine, that success may
+        // already be too old.
         let is_old = load.since_success(Instant::now()).unwrap() >= scrimp_model::pool::EVIDENCE;
         assert!(is_postponed || is_old, "the recent success postpones the suspicion");
 
-        // The suspicion must take effect although no further roster arrives.
+        // Once the successful request is too old, the silent backend must become unhealthy, although no further roster
+        // arrives.
         let soon = timeout(Duration::from_secs(20), pools.wait_for(|pools| pools.unhealthy() > 0));
         assert!(soon.await.is_ok_and(|pools| pools.is_ok()));
         assert!(load.since_success(Instant::now()).unwrap() >= scrimp_model::pool::EVIDENCE);

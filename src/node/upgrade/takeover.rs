@@ -25,13 +25,14 @@ use tokio::sync::watch;
 use super::link::{Link, VARIABLE};
 use super::{OldNode, drains};
 
-/// The value of [`VARIABLE`] that the old process sets. It tells the new one to detach: see [`detach`].
+/// The value of the environment variable [`VARIABLE`] with which the old process starts the new one in an upgrade. It
+/// tells the new one to restart itself as a child of systemd: see [`detach`].
 pub(crate) const ATTACHED: &str = "attached";
 
 /// The value of [`VARIABLE`] in the new process once it has detached.
 const DETACHED: &str = "detached";
 
-/// Timeout for each step of the old process.
+/// During an upgrade, how long the new process waits for each step that the old process must take.
 const STEP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The connection to the old process, for reporting a failure. `None` without an upgrade, and after the takeover.
@@ -91,7 +92,7 @@ pub(crate) fn is_successor() -> bool {
     env::var(VARIABLE).as_deref() == Ok(DETACHED)
 }
 
-/// The new process's end of the link, during an upgrade.
+/// The new process's end of its connection to the old process, during a binary upgrade.
 pub(crate) struct Takeover(Link);
 
 impl Takeover {

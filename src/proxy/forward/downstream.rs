@@ -26,9 +26,11 @@ const CONTINUE: ResponseHead<'static, 'static> = ResponseHead {
     added: &[],
 };
 
-/// A [`Downstream`] that a server implements itself, without body filters around it.
+/// A [`Downstream`] that is the client's HTTP/1 connection or HTTP/2 stream itself, rather than a body filter that
+/// wraps one.
 pub(crate) trait Server: Downstream {
-    /// Whether one connection can have many requests in progress. Each then keeps only the memory that its head needs.
+    /// Whether one connection can have many requests in progress, as in HTTP/2. If so, each request's buffer is shrunk
+    /// to fit its head, to save memory.
     const IS_MULTIPLEXED: bool;
 
     /// Prepares `request` for its body. HTTP/1 appends the part that arrived with the head, unless the body is

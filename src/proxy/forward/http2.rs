@@ -65,8 +65,8 @@ pub(crate) async fn run<F: Downstream + ?Sized>(
         };
         permit.connection.wire.with_meter(|meter| meter.count_sent(0));
 
-        // Charge the copies to the memory budget: `h2` has one of the head, and `up` one of the body. Each of them can
-        // also hold one further piece of the body.
+        // Charge the copies of the request to the memory budget: `h2` holds a copy of the head, and `up` a copy of the
+        // buffered body. If more body follows, each of them can also hold one further piece of it.
         let pieces = if up.is_done { 0 } else { 2 * PIECE_BYTES };
         let copies = attempt.client.account.charge(STATE_BYTES + attempt.request.bytes().len() + pieces);
         if !downstream.head_sent() {
@@ -115,7 +115,7 @@ struct Exchange<'x, 'a, F: ?Sized> {
     progress: Progress,
     began: Instant,
     is_grpc: bool,
-    /// Whether a gRPC response has begun whose outcome follows in its trailers.
+    /// Whether a gRPC response has begun, and its `grpc-status` is still to come in the trailers.
     awaits_status: bool,
     /// Whether the whole connection, not only this stream, failed or closed before a response began.
     connection_ended: bool,

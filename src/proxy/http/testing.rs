@@ -101,7 +101,7 @@ pub fn check_response(bytes: &[u8]) -> Result<Option<Response>, &'static str> {
 pub struct Dechunked {
     /// The body, with new framing or without any.
     pub bytes: Vec<u8>,
-    /// The trailers as lines, if the body has no framing.
+    /// The trailers as HTTP/1 header lines, if the body was decoded without chunk framing.
     pub trailers: Vec<u8>,
     /// Number of input bytes that were processed.
     pub consumed: usize,

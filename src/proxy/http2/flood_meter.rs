@@ -46,7 +46,8 @@ pub(crate) struct FloodMeter {
     is_client: bool,
     /// Transferred bytes that do not add up to a whole credit yet.
     leftover_bytes: u32,
-    /// Credit that long header blocks have recently cost. It is refunded if they turn out to be valid requests.
+    /// How much of the peer's flood protection credit was recently spent on long header blocks. It is refunded if they
+    /// turn out to be valid requests.
     header_cost: u32,
     /// Whether the next PING costs nothing. Each frame that the proxy sends allows one, because peers that measure the
     /// bandwidth, as gRPC does, send a PING in every round trip in which data arrived.
@@ -54,7 +55,8 @@ pub(crate) struct FloodMeter {
     /// Whether the next window update for the connection costs nothing. Each frame that the proxy sends allows one,
     /// because peers that measure the bandwidth send one in every round trip in which data arrived.
     has_free_window: bool,
-    /// How many window updates of streams cost nothing. Some clients send one for each DATA frame.
+    /// How many more stream-level `WINDOW_UPDATE` frames the peer may send without spending credit. Some clients send
+    /// one for each DATA frame.
     free_updates: u32,
     refilled: Instant,
 }
@@ -128,8 +130,8 @@ impl FloodMeter {
         self.earn(earned);
     }
 
-    /// Counts a request that got its response. `header_bytes` is the length of the headers that the peer has sent for
-    /// it.
+    /// Rewards the peer for a request that got its response: adds credit, and allows one more cancellation.
+    /// `header_bytes` is the length of the headers that the peer has sent for it.
     pub(crate) fn count_answered(&mut self, header_bytes: usize) {
         self.resets = (self.resets + 1).min(RESETS_MAX);
         self.earn(8 + u32::try_from(header_bytes / 128).unwrap_or(CREDIT_MAX));

@@ -100,7 +100,8 @@ struct RightPassword {
 }
 
 impl Allowance for RightPassword {
-    /// 4,096 entries take 0.2 MiB. For comparison, an application has at most 64 users.
+    /// The capacity of the cache of correct passwords, which takes 0.2 MiB. For comparison, an application has at most
+    /// 64 users.
     const ENTRIES: usize = 4096;
 
     fn used(&self, now: Duration) -> f64 {
@@ -157,7 +158,8 @@ impl Logins {
         let (slot, turns) = QueueSlot::take(self, network(client));
         let deadline = tokio::time::Instant::now() + WAIT_MAX;
         let turn = timeout_at(deadline, turns.lock_owned()).await.map_err(|_| LoginError::Busy)?;
-        // Past the deadline no time is left for bcrypt, so going on would only count the password as wrong.
+        // Give up if the wait for the lock has used up the deadline. No time would be left for bcrypt, and an
+        // unverified password is counted as a wrong guess.
         if tokio::time::Instant::now() >= deadline {
             return Err(LoginError::Busy);
         }
@@ -234,7 +236,7 @@ impl Logins {
     }
 }
 
-/// Counts a request in [`Logins::clients`].
+/// A guard that counts a login request in its client's queue, in [`Logins::clients`], until it is dropped.
 struct QueueSlot {
     logins: Arc<Logins>,
     client: IpAddr,

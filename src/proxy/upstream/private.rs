@@ -16,8 +16,8 @@ use crate::limit::admission::{Admission, BackendSlot};
 use crate::limit::memory::{Account, Charge};
 use crate::upstream::http1_pool::Upstream;
 
-/// Maximum number of idle private connections for one client connection. Browsers also open at most 6 connections to a
-/// host.
+/// Maximum number of idle backend connections that are reserved for one client connection, because of NTLM or
+/// Negotiate. Browsers also open at most 6 connections to a host.
 const IDLE_MAX: usize = 6;
 
 /// Memory of an idle connection without TLS.
@@ -79,7 +79,8 @@ impl PrivateConnections {
         backend: &Arc<Backend>,
         mut upstream: Box<Upstream>,
     ) {
-        // Release the old slot first, so that it counts as free when the new one is taken.
+        // Release the connection's slot in the limit of backend connections first, so that it is available when a slot
+        // is requested again at the lowest priority.
         upstream.slot = None;
         upstream.slot = BackendSlot::take_spare(admission);
         if upstream.slot.is_none() {

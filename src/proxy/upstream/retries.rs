@@ -30,7 +30,8 @@ pub(crate) struct Attempts {
     addresses: Vec<SocketAddr>,
     /// How many of the failed backends had received the request.
     received: usize,
-    /// The time from which the failures count as slow: one connect timeout after the first failure.
+    /// One connect timeout after the first failure. If a backend fails after this time, the failures count as slow, and
+    /// fewer backends are tried.
     slow_at: Option<Instant>,
     is_slow: bool,
     /// When to stop trying backends that seem to be gone. `None` until such a backend is tried.
@@ -102,8 +103,8 @@ impl Attempts {
         let slow_at = *self.slow_at.get_or_insert(now + connect);
         self.is_slow = now >= slow_at;
 
-        // A backend that has received the request was not gone after all, so the deadline for such backends no longer
-        // applies.
+        // The deadline limits attempts on backends that seem to be down. This backend has received the request, so it
+        // was reachable, and the deadline no longer applies.
         if was_received {
             self.deadline = None;
         }

@@ -32,13 +32,15 @@ const OOM_SCORE_MAX: i32 = 1000;
 pub(super) struct Family {
     /// The id of the main process, which is also the id of its process group.
     pub(super) first: u32,
-    /// The value of `RLIMIT_LOCKS` that all processes of the run inherit.
+    /// A random value of the resource limit `RLIMIT_LOCKS`. All descendants of the main process inherit it, which
+    /// identifies them.
     mark: u64,
 }
 
 impl Family {
-    /// Marks the process that `spawn` starts. No other thread may start a process meanwhile, or it would get the mark
-    /// too. If a hard limit prevents the mark, the family consists of the main process group only.
+    /// Calls `spawn` with a random soft `RLIMIT_LOCKS`, which marks the new process and its descendants. No other
+    /// thread may start a process meanwhile, or it would inherit the mark too. If the hard limit prevents the mark,
+    /// only the main process group is tracked.
     pub(super) fn begin<E>(spawn: impl FnOnce() -> Result<Child, E>) -> Result<Self, E> {
         let before = getrlimit(Resource::Locks);
         let mark = fastrand::u64(1 << 32..1 << 62);
@@ -55,8 +57,9 @@ impl Family {
         Self { first, mark: u64::MAX }
     }
 
-    /// Sends SIGTERM to the process groups that are not yet in `terminated`. With `spares_jobs`, skips groups whose
-    /// parent still runs. Returns the remaining groups that have received SIGTERM, and what is left of the family.
+    /// Sends SIGTERM to the program's process groups that are not yet in `terminated`. With `spares_jobs`, skips a
+    /// group while its parent process runs in another of these groups. Returns the signalled groups that still exist,
+    /// and which processes are left.
     pub(super) fn terminate(self, mut terminated: BTreeSet<u32>, spares_jobs: bool) -> (BTreeSet<u32>, Remaining) {
         let groups = self.groups();
         for (&group, &is_job) in &groups {
@@ -77,7 +80,7 @@ impl Family {
         (terminated, remaining)
     }
 
-    /// Sends SIGKILL to all processes, and returns whether there were any.
+    /// Sends SIGKILL to the program's main process and all its descendants, and returns whether there were any.
     pub(super) fn kill(self) -> bool {
         send_signal(self.first, Signal::KILL);
 
@@ -88,20 +91,21 @@ impl Family {
         !groups.is_empty()
     }
 
-    /// Returns the running processes of the family. Call this with the permissions of the program's user.
+    /// Returns the program's running processes: the main process and its descendants. Call this with the permissions of
+    /// the program's user.
     fn members(self) -> impl Iterator<Item = (Process, Stat)> {
         let processes = procfs::processes().filter_map(|process| process.stat().map(|stat| (process, stat)));
         let related = processes
             .filter(move |(process, stat)| stat.group == self.first || process.lock_limit() == Some(self.mark));
 
-        // Ignore processes of other users, which could have copied the mark. The exception is a program that runs as
-        // root, because it can start processes as any user.
+        // Ignore processes of other users, which could have set the same `RLIMIT_LOCKS` to pose as part of the program.
+        // The exception is a program that runs as root, because it can start processes as any user.
         let user = geteuid();
         related.filter(move |(process, _)| user.is_root() || process.user() == Some(user.as_raw()))
     }
 
-    /// Returns the family's process groups, each with whether it is a job. A group is a job if the parent of one of its
-    /// processes is in another group of the family.
+    /// Returns the program's process groups, each with whether it is a job: a group in which some process has its
+    /// parent in another group of the program.
     fn groups(self) -> BTreeMap<u32, bool> {
         let members: BTreeMap<u32, Stat> = self.members().map(|(process, stat)| (process.id(), stat)).collect();
 
@@ -113,7 +117,7 @@ impl Family {
         groups
     }
 
-    /// Returns whether a process of the family has a socket at `port`.
+    /// Returns whether the program's main process or one of its descendants has a socket at `port`.
     pub(super) fn has_socket(self, port: Port) -> bool {
         let sockets = procfs::sockets_at(port.get()).unwrap_or_default();
         self.members().any(|(process, _)| process.has_any(&sockets))
@@ -127,8 +131,8 @@ fn send_signal(group: u32, signal: Signal) {
     }
 }
 
-/// Kills the process groups of programs whose launcher is lost. Returns whether a process is left, for example because
-/// this process lacks the permission to kill it.
+/// Kills the process groups of programs whose parent, the launcher process, is gone. Returns whether a process is left,
+/// for example because this process lacks the permission to kill it.
 pub(crate) fn kill_orphans(groups: &[u32]) -> bool {
     for group in groups {
         send_signal(*group, Signal::KILL);
@@ -193,7 +197,8 @@ mod tests {
         let listener = TcpListener::bind((address, 0)).unwrap();
         let port = Port::new(listener.local_addr().unwrap().port()).unwrap();
 
-        // The orphan holds the listener as its standard error, and exits when its standard input closes.
+        // `setsid` leaves an orphaned `cat` behind. It keeps the listening socket open as its standard error, and exits
+        // when its standard input closes.
         let (input, writer) = std::io::pipe().unwrap();
         let mut command = Command::new("setsid");
         command.args(["env", "-i", "cat"]).process_group(0).stdout(Stdio::null());

@@ -11,7 +11,8 @@ use serde::{Deserialize, Serialize, Serializer};
 /// Maximum number of users in one file.
 const USERS_MAX: usize = 64;
 
-/// Maximum number of entries after the lists of backends that disagree are merged.
+/// Maximum number of entries in a merged list of users. Lists are merged when the backends of one application offer
+/// different ones.
 const MERGED_MAX: usize = 4 * USERS_MAX;
 
 /// Maximum number of hashes for one name in a merged list. A login may cost a bcrypt verification for each.
@@ -131,7 +132,8 @@ pub struct User {
     pub hash: PasswordHash,
 }
 
-/// The users who may log in: sorted, at least one. While backends disagree, a name can have up to 4 hashes.
+/// The users who may log in: sorted, at least one. If backends offer different passwords for a user, that name appears
+/// with up to 4 hashes.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "Vec<User>")]
 pub struct Users(Vec<User>);
@@ -152,7 +154,7 @@ impl Users {
         (!users.is_empty()).then_some(Self(users))
     }
 
-    /// Checks the limits for the list of one backend.
+    /// Checks that the list of users from a single backend, before any merging, is within the limits.
     pub(super) fn check(&self) -> Result<(), String> {
         if self.0.len() > USERS_MAX {
             return Err(format!("the file has {} users, more than {USERS_MAX}: remove some", self.0.len()));

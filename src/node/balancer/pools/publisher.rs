@@ -16,17 +16,20 @@ use tokio::sync::watch;
 
 use crate::upgrade::check::Reached;
 
-/// The last line of the routes file if it has all routes of the cluster. Without it, the next process asks its peers.
+/// The last line of the routes file if the file has all routes of the cluster. If the line is missing, the balancer
+/// asks its peers for their routes at its next start.
 const LAST_LINE: &str = "end\n";
 
-/// Time after its start in which a balancer elects no machine for a database, because it may not have met all members yet.
+/// How long a balancer waits after its start before it chooses the one machine that serves a database. Until then it
+/// may not have met all members.
 const ELECTION_DELAY: Duration = Duration::from_secs(3);
 
 /// Whether the pools of a new process reach all applications that the old process reached: see [`Reached::check`].
 /// `None` until the first pools are computed.
 pub(crate) type Verdict = Option<Result<(), String>>;
 
-/// Publishes the pools, and saves their aliases and routes for the next process.
+/// Publishes the pools, and saves their routes and the tunnels' loopback aliases to disk, so that they survive a
+/// restart.
 pub(crate) struct Publisher {
     pools: watch::Sender<Arc<Pools>>,
     aliases_file: StateFile,
@@ -37,16 +40,17 @@ pub(crate) struct Publisher {
     pub(super) known_routes: KnownRoutes,
     /// Whether this process knows all routes of the cluster: from the previous process, or from the other balancers.
     pub(super) has_routes: bool,
-    /// The nodes that were removed and have made no offer since. Their routes are ignored if they come from a balancer that
-    /// has missed the removal.
+    /// The nodes that were removed from the cluster and have made no offer since. A balancer that has missed the
+    /// removal may still send their routes, which are then ignored.
     removed: BTreeSet<NodeName>,
-    /// The start of this process on both clocks, to convert the times in saved routes.
+    /// The start of this process on the monotonic and on the wall clock, to convert the times in saved routes between
+    /// the two.
     start: (Instant, SystemTime),
     /// In an upgrade, the applications that the pools must reach before they are published, and the channel for the result.
     required: Option<(Reached, watch::Sender<Verdict>)>,
 }
 
-/// A snapshot that [`Publisher::update`] has computed.
+/// A new snapshot of the pools from [`Publisher::update`], and the CPU time that it took.
 pub(super) struct Update {
     pub(super) pools: Arc<Pools>,
     /// The CPU time that the computation took.
@@ -54,8 +58,9 @@ pub(super) struct Update {
 }
 
 impl Publisher {
-    /// Creates the channel of the pools. Its first value is provisional: it has only the saved aliases and this balancer's
-    /// `identity`. `inherited_routes` come from the process that this one replaces in an upgrade.
+    /// Creates the publisher and the channel on which it publishes the pools. The first value is a placeholder with
+    /// only the saved loopback aliases and this balancer's `identity`. `inherited_routes` come from the process that
+    /// this one replaces in an upgrade.
     pub(crate) fn new(
         state: &StateDirectory,
         identity: Identity,
@@ -68,10 +73,12 @@ impl Publisher {
         let routes_file = state.file("routes");
         let routes_in_file = routes_file.load_lines(is_routes_line);
 
-        // Prefer the file to an empty handover: the old process may have learned its routes after the upgrade began.
+        // If the old process has handed over no routes in an upgrade, use the routes file: that process may have
+        // learned and saved routes after the upgrade began.
         let inherited_routes = inherited_routes.filter(|text| !text.is_empty());
 
-        // Without a state directory there is no file, so the routes that the old process hands over count as complete.
+        // Without a state directory there is no routes file. In that case, assume that the old process has handed over
+        // all routes of the cluster.
         let has_only_handover = routes_in_file.is_empty() && inherited_routes.is_some();
         let has_routes = routes_in_file.ends_with(LAST_LINE) || has_only_handover;
 
@@ -98,8 +105,8 @@ impl Publisher {
         (publisher, receiver)
     }
 
-    /// Withholds all pools until they reach the applications in `reached`, so that a new process whose upgrade fails has
-    /// accepted no client. Returns the channel with the result of each check.
+    /// Delays publishing any pools until they can reach the applications that the old process `reached`. So if an
+    /// upgrade fails, the new process has not accepted any client yet. Returns a channel with the result of each check.
     pub(crate) fn require(&mut self, reached: Option<Reached>) -> watch::Receiver<Verdict> {
         let first_verdict = if reached.is_none() { Some(Ok(())) } else { None };
         let (verdict, receiver) = watch::channel(first_verdict);
@@ -117,13 +124,15 @@ impl Publisher {
         self.pools.get()
     }
 
-    /// Returns the time from which this balancer may elect the machine of a database.
+    /// Returns when this balancer's startup delay ends, after which it may choose the one machine that serves each
+    /// database.
     pub(super) fn elects_at(&self) -> Instant {
         self.start.0 + ELECTION_DELAY
     }
 
-    /// Computes the next pools from the usable members in `roster`, and publishes them unless they are withheld. `source` is
-    /// the roster before the offers of removed backends were taken out. Returns `None` if the computation panicked.
+    /// Computes the next pools from the usable members in `roster`, and publishes them unless an upgrade still holds
+    /// them back. `source` is the roster before the offers of removed backends were taken out. Returns `None` if the
+    /// computation panicked.
     pub(super) async fn update(
         &mut self,
         roster: Arc<Roster>,
@@ -177,10 +186,11 @@ impl Publisher {
         Some(update)
     }
 
-    /// Returns the lists of routes from which the pools after `last` learn: those that other balancers have sent since, and
-    /// at the start the saved one.
+    /// Returns the serialized route lists to merge into the next pools: those that other balancers have sent since the
+    /// last call, and in the first update also this balancer's saved list. `last` is the current snapshot.
     fn take_route_texts(&mut self, last: &Pools) -> Vec<String> {
-        // Load this balancer's own routes in an update of their own, so that those of others can be compared with them.
+        // Leave the routes from other balancers for a later update while this balancer loads its own saved routes. They
+        // can then be checked against its own.
         let is_loading_own_routes = (last.is_provisional && !last.may_lack_routes) || self.is_withholding();
         let mut texts = if is_loading_own_routes { Vec::new() } else { self.known_routes.take() };
 
@@ -190,7 +200,8 @@ impl Publisher {
         texts
     }
 
-    /// Forgets the removed nodes that make an offer again, and adds those that were removed since the last update.
+    /// Updates the set of nodes that were removed from the cluster: drops those that make an offer again, and adds the
+    /// newly removed ones.
     fn track_removed(&mut self, roster: &Roster, inputs: &PoolInputs) {
         let has_offer = |name: &NodeName| {
             roster.members.iter().any(|member| member.name.as_ref() == Some(name) && member.offer.is_some())
@@ -199,11 +210,13 @@ impl Publisher {
         self.removed.extend(inputs.removed.iter().cloned());
     }
 
-    /// Saves the aliases and `routes` of the `next` pools if they have changed, and then publishes the pools.
+    /// Saves the loopback aliases and the `routes` of the `next` pools to disk if they have changed, and then publishes
+    /// the pools.
     fn publish(&mut self, next: &Arc<Pools>, routes: String) {
         let last = self.pools.get();
 
-        // Save new aliases before a generated file can use them, so that the next process listens at all of them.
+        // Save new loopback aliases before a generated nginx or HAProxy configuration can refer to them, so that scrimp
+        // listens on all of them again after a restart.
         if !Arc::ptr_eq(&last.aliases, &next.aliases) {
             self.aliases_file.write(&next.aliases.to_string());
         }
@@ -220,8 +233,8 @@ impl Publisher {
         replaced.update_internal_loads(next);
     }
 
-    /// Writes the routes file. Only a new election is synced to disk: after a power failure, routes can be learned again,
-    /// but the choice of a database's machine cannot.
+    /// Writes the routes file, which also records the machine chosen for each database. Syncs it to disk only if such a
+    /// choice is new: after a power failure, routes can be learned again, but that choice cannot.
     fn save_routes(&self, routes: &str, has_new_election: bool) {
         let last_line = if self.has_routes { LAST_LINE } else { "" };
         let text = format!("{routes}{last_line}");
@@ -233,15 +246,16 @@ impl Publisher {
     }
 }
 
-/// Returns whether this version understands a line of the routes file: a route, which begins with its port, an election,
-/// or [`LAST_LINE`].
+/// Returns whether this version understands a line of the routes file: a route (which begins with its port), the
+/// machine chosen for a database (`primary`), or [`LAST_LINE`].
 fn is_routes_line(line: &str) -> bool {
     let first_word = line.split(' ').next().unwrap_or_default();
     ["end", "primary"].contains(&first_word) || first_word.parse::<u16>().is_ok()
 }
 
-/// Returns whether `route` is new, and would take requests from a broader route in `pools`. A balancer that knows all routes
-/// ignores such a route from a peer: it may come from an old file, and would leave a working path without backends.
+/// Returns whether `route` is new, and would take requests from a broader route in `pools`. A balancer that knows all
+/// routes ignores such a route if a peer sends it: the peer's saved routes may be stale, and the route would send
+/// requests that work today to a pool without backends.
 fn shadows_route(route: &Route, pools: &Pools) -> bool {
     let Some(PortRoutes::Http(routes)) = pools.stream(route.listen) else { return false };
 

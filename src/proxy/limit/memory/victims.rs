@@ -14,7 +14,7 @@ use std::net::IpAddr;
 /// The fair share of an address is 1/64 of the budget.
 const SHARE_PART: usize = 64;
 
-/// The connections that are spared hold at most a quarter of the budget.
+/// The connections that are exempt from eviction may hold at most a quarter of the memory budget.
 const SPARED_PART: usize = 4;
 
 /// A connection that can be evicted.
@@ -24,7 +24,8 @@ pub(crate) struct Candidate {
     pub(crate) at: usize,
     /// Later connections have higher numbers.
     pub(crate) number: u64,
-    /// `None` for a trusted proxy, each of whose connections counts as a separate address.
+    /// The client's IPv4 address or IPv6 /64 network. `None` for a trusted proxy, each of whose connections counts as a
+    /// separate client.
     pub(crate) network: Option<IpAddr>,
     pub(crate) bytes: usize,
 }
@@ -33,7 +34,7 @@ pub(crate) struct Candidate {
 #[derive(Default)]
 struct Holder {
     bytes: usize,
-    /// The connections that are not spared. The next victim is the last.
+    /// The connections that may be evicted. The last one goes first.
     connections: Vec<Candidate>,
 }
 
@@ -70,17 +71,18 @@ pub(crate) fn choose(candidates: Vec<Candidate>, wanted: usize, limit: usize) ->
     victims
 }
 
-/// Groups connections by address, without the spared ones.
+/// Groups the connections by client address. Those that are exempt from eviction only add to their address's memory
+/// total.
 fn holders(mut candidates: Vec<Candidate>, limit: usize) -> Vec<Holder> {
-    // A connection of a trusted proxy has no network, and forms a group of its own.
+    // A trusted proxy forwards many clients, so each of its connections (`network` is `None`) forms a group of its own.
     let key = |connection: &Candidate| connection.network.ok_or(connection.number);
     let mut holders: HashMap<_, Holder> = HashMap::new();
     for connection in &candidates {
         holders.entry(key(connection)).or_default().bytes += connection.bytes;
     }
 
-    // Go from the newest connection to the oldest, and spare those within their share until they fill their part of the
-    // budget.
+    // Exempt the newest connections from eviction if their address is within its fair share of memory, until they add
+    // up to a quarter of the budget.
     candidates.sort_unstable_by_key(|connection| Reverse(connection.number));
     let mut newer_bytes = 0;
     for connection in candidates {

@@ -1,4 +1,5 @@
-//! Decides how long a balancer that has started waits for the removals. This module does no I/O.
+//! Decides how long a newly started balancer waits to load the list of removed backends, before it uses invited
+//! backends. This module does no I/O.
 
 use std::time::Duration;
 
@@ -8,36 +9,40 @@ use crate::store::FirstRead;
 /// second.
 pub(super) const PEER_WAIT: Duration = Duration::from_secs(2);
 
-/// How long to wait for a read of a store or another balancer, if this balancer has a saved list of removals.
+/// How long a starting balancer that has a saved list of removed backends waits for a newer one from a seed store or
+/// another balancer.
 const READ_WAIT: Duration = Duration::from_secs(5);
 
-/// The facts that decide how long a balancer waits for the removals.
+/// The inputs that decide how long a starting balancer waits to load the list of removed backends.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Facts {
     pub(super) copy: OwnCopy,
-    /// The [combined](combine) first reads of the seed stores. `None` if no seed store keeps objects.
+    /// The [combined](combine) result of the first attempt to read the list of removed backends from each seed store.
+    /// `None` if no seed store can hold that list.
     pub(super) stores: Option<FirstRead>,
     pub(super) peers: Peers,
     pub(super) hint: Hint,
 }
 
-/// The copy of the removals in the state directory, at the start.
+/// The state of this balancer's saved list of removed backends, as found in the state directory at startup.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum OwnCopy {
     Missing,
     Saved,
-    /// The copy is unreadable, or it is missing and a seed store's copy is unreadable.
+    /// The saved list of removed backends is unreadable, or it is missing and the copy in a seed store is unreadable.
     Lost,
 }
 
-/// Whether the other running balancers can supply the removals. The first variant that applies counts.
+/// Whether the other running balancers can supply the list of removed backends. If several variants apply, the first is
+/// used.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Peers {
-    /// Another balancer has loaded the removals, and this one has read its list.
+    /// Another balancer has loaded the list of removed backends, and this one has read it from there.
     Loaded,
-    /// The list of another balancer was not read yet, or that balancer has lost its saved list.
+    /// Another balancer's list of removed backends was not read yet, or that balancer has lost its saved copy.
     Unread,
-    /// The lists of all other balancers were read, but they are all still waiting for the removals themselves.
+    /// This balancer has read every other balancer's list of removed backends, but all of them are still waiting to
+    /// load an up-to-date list themselves.
     Waiting,
     /// No other balancer is known to run.
     Absent,
@@ -46,9 +51,9 @@ pub(super) enum Peers {
 /// The strongest sign that the cluster has another balancer.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Hint {
-    /// A fixed seed is another node, or may be one.
+    /// The configured seed addresses include one that belongs, or may belong, to another node.
     FixedSeed,
-    /// The last run of this node knew another balancer.
+    /// This node knew another balancer before it was restarted.
     LastRun,
     Nothing,
 }
@@ -60,11 +65,12 @@ pub(super) fn combine(reads: &[FirstRead]) -> Option<FirstRead> {
 }
 
 impl Facts {
-    /// Returns the maximum wait, counted from the start. `None` means to keep waiting until the facts change.
+    /// Returns how long after its start the balancer waits at most for the list of removed backends. `None` means to
+    /// keep waiting until the facts change.
     pub(super) fn limit(self) -> Option<Duration> {
         match (self.copy, self.stores, self.peers, self.hint) {
             (_, Some(FirstRead::Done), _, _) | (_, _, Peers::Loaded, _) => Some(Duration::ZERO),
-            // All balancers are waiting and there is no seed store, so there is no other source to wait for.
+            // All other balancers are waiting for the list too, and there is no seed store, so nobody can supply it.
             (OwnCopy::Missing | OwnCopy::Saved, None, Peers::Waiting, _) => Some(Duration::ZERO),
             // Wait only briefly, because this may be the first balancer of a new cluster.
             (OwnCopy::Missing, None, Peers::Absent, Hint::LastRun | Hint::Nothing) => Some(PEER_WAIT),
