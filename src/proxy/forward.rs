@@ -72,13 +72,13 @@ use crate::forward::attempt::{AttemptError, OtherRequests};
 use crate::forward::client::Client;
 use crate::forward::downstream::Server;
 use crate::forward::route::Target;
-use crate::http::answer::Answer;
 use crate::http::head::RequestHead;
 use crate::http::headers::Header;
+use crate::http::own_response::OwnResponse;
 use crate::http::page::Page;
 use crate::http::request::Request;
 use crate::http::request_id::REQUEST_ID;
-use crate::log::requests::{Entry, RuleAnswer};
+use crate::log::requests::{Entry, RuleOutcome};
 use crate::rules::{self, AppRules, RequestContext, ResponseContext, Verdict};
 use crate::upstream::http1_pool::Upstream;
 
@@ -87,7 +87,7 @@ pub(super) enum Outcome {
     /// The client has the whole response.
     Complete,
     /// The proxy has produced its own response, which the server must send. It is already logged and counted.
-    Answer(Box<Answer>),
+    OwnResponse(Box<OwnResponse>),
     /// The response began, but is incomplete. The server must signal that, so that the client does not take it for
     /// complete.
     Interrupted(AttemptError),
@@ -175,7 +175,7 @@ pub(super) fn run_phases<S: Server>(
 
             // Buffer no more of a request that will not reach a backend.
             if let Break(response) = verdict {
-                break 'forward Ok(Outcome::Answer(response));
+                break 'forward Ok(Outcome::OwnResponse(response));
             }
             if request.passes() > PASSES_MAX {
                 client.log_page(request, Page::Loop, None);
@@ -203,8 +203,8 @@ pub(super) fn run_phases<S: Server>(
         };
 
         // 7. Finish the proxy's own response. A backend's response has already been relayed in phase 6.
-        let mut outcome = forwarded.unwrap_or_else(|page| Outcome::Answer(page_response(client, request, page)));
-        if let Outcome::Answer(response) = &mut outcome {
+        let mut outcome = forwarded.unwrap_or_else(|page| Outcome::OwnResponse(page_response(client, request, page)));
+        if let Outcome::OwnResponse(response) = &mut outcome {
             finish_own_response(client, request, response);
         }
 
@@ -215,8 +215,8 @@ pub(super) fn run_phases<S: Server>(
 }
 
 /// Returns the error response for a request whose head cannot be parsed. Set `is_head` if its method seems to be HEAD.
-pub(super) fn refuse(client: &Client, page: Page, is_head: bool) -> Box<Answer> {
-    let mut response = Answer::page(page);
+pub(super) fn refuse(client: &Client, page: Page, is_head: bool) -> Box<OwnResponse> {
+    let mut response = OwnResponse::page(page);
     apply_response_rules(client, None, is_head, &mut response);
     response
 }
@@ -240,7 +240,7 @@ fn begin_recording(client: &Client, head: &RequestHead<'_, '_>, verdict: &Verdic
 fn log_outcome(request: &mut Request, outcome: &mut Outcome) {
     match outcome {
         Outcome::Complete => request.log(Entry::complete),
-        Outcome::Answer(response) => request.log(|entry| entry.set_page(response.status, response.body.len())),
+        Outcome::OwnResponse(response) => request.log(|entry| entry.set_page(response.status, response.body.len())),
         Outcome::Upgraded(upgrade) => upgrade.log_entry = request.take_log_entry(),
         Outcome::Interrupted(_) | Outcome::ClientGone | Outcome::Refused => {}
     }
@@ -258,18 +258,18 @@ fn body_failure(error: AttemptError) -> Result<Outcome, Page> {
 
 /// Builds the response for an error page. If the application has failed, uses its custom error page if one is
 /// configured.
-fn page_response(client: &Client, request: &Request, page: Page) -> Box<Answer> {
+fn page_response(client: &Client, request: &Request, page: Page) -> Box<OwnResponse> {
     if !page.is_application_failure() {
-        return Answer::page(page);
+        return OwnResponse::page(page);
     }
 
     let pool = route::current_pool(client, request);
-    Answer::application_failure(page, request, client.config.error_page(pool.as_ref().map(|pool| &pool.app)))
+    OwnResponse::application_failure(page, request, client.config.error_page(pool.as_ref().map(|pool| &pool.app)))
 }
 
 /// Completes a response that the proxy itself has produced: adds the request id and applies the response rules. If one
 /// of the application's rules has produced the response, records that rule in the request log.
-fn finish_own_response(client: &Client, request: &mut Request, response: &mut Answer) {
+fn finish_own_response(client: &Client, request: &mut Request, response: &mut OwnResponse) {
     response.headers.set(REQUEST_ID, request.id().to_owned());
 
     let pool = if response.is_unrecorded { None } else { route::current_pool(client, request) };
@@ -282,7 +282,7 @@ fn finish_own_response(client: &Client, request: &mut Request, response: &mut An
     if let Some(step) = response.step {
         let app = pool.map(|pool| pool.app.clone());
         let rule = rules.as_ref().map_or_else(PathPrefix::root, |rules| rules.values().path.clone());
-        request.log(|entry| entry.set_rule(RuleAnswer { step, app, rule }));
+        request.log(|entry| entry.set_rule(RuleOutcome { step, app, rule }));
     }
 
     // Skip the application's headers for a response of the login server. Its `Cache-Control` would let browsers cache
@@ -292,7 +292,7 @@ fn finish_own_response(client: &Client, request: &mut Request, response: &mut An
 }
 
 /// Applies the response rules to one of the proxy's own responses, and counts it.
-fn apply_response_rules(client: &Client, rules: Option<&AppRules>, is_head: bool, response: &mut Answer) {
+fn apply_response_rules(client: &Client, rules: Option<&AppRules>, is_head: bool, response: &mut OwnResponse) {
     let context = ResponseContext { client, rules, status: response.status, fields: &[] };
     for header in rules::on_response(&context).as_slice() {
         // An empty value removes a header. `Date` is removed too, because the server adds its own.

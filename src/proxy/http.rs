@@ -2,7 +2,6 @@
 //!
 //! Both versions of HTTP use these modules. Connections are served in `server`.
 
-pub(super) mod answer;
 pub(super) mod body;
 pub(super) mod body_timeout;
 pub(super) mod chunked;
@@ -12,6 +11,7 @@ pub(super) mod head;
 pub(super) mod header_index;
 pub(super) mod headers;
 pub(super) mod names;
+pub(super) mod own_response;
 pub(super) mod page;
 pub(super) mod request;
 pub(super) mod request_id;

@@ -47,14 +47,14 @@ use crate::forward::attempt::OtherRequests;
 use crate::forward::cached::Forwarding;
 use crate::forward::client::Client;
 use crate::forward::route::Target;
-use crate::http::answer::Answer;
 use crate::http::head::{Field, RequestHead};
 use crate::http::headers::Headers;
+use crate::http::own_response::OwnResponse;
 use crate::http::page::Page;
 use crate::http::request::Request;
 
 /// The decision of a request rule: the request continues, or the client gets this response and no backend is contacted.
-pub(crate) type Verdict = ControlFlow<Box<Answer>>;
+pub(crate) type Verdict = ControlFlow<Box<OwnResponse>>;
 
 /// The method-override headers, with which a client makes an application treat a request as another method.
 const OVERRIDES: [&[u8]; 3] = [b"x-http-method-override", b"x-http-method", b"x-method-override"];
@@ -214,7 +214,7 @@ pub(crate) async fn on_route(
         request.rules = None;
         // Fail if the application has rules but the request's head was freed, because the rules cannot check it.
         return if pool.rules.is_some() {
-            Verdict::Break(Answer::page(Page::BadGateway))
+            Verdict::Break(OwnResponse::page(Page::BadGateway))
         } else {
             Verdict::Continue(())
         };

@@ -103,7 +103,7 @@ fn connect(
         let mut name = None;
         if is_by_name {
             let has_any = has_app_without_domain(&worker, port);
-            let Some(found) = Box::pin(tls::read_name(&client, since, &config.timeouts, has_any, &hello)).await else {
+            let Some(found) = Box::pin(tls::read_sni(&client, since, &config.timeouts, has_any, &hello)).await else {
                 // Log a timeout, because it may point to a wrong configuration. In some protocols, such as MySQL's, the
                 // server speaks first, and such a client needs an application without a domain.
                 if since.elapsed() >= config.timeouts.first_byte {

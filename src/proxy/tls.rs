@@ -140,8 +140,8 @@ impl Tls {
     }
 
     /// Whether any certificate covers `host`.
-    pub(super) fn has(&self, host: &str) -> bool {
-        self.server.table().has(host)
+    pub(super) fn has_certificate_for(&self, host: &str) -> bool {
+        self.server.table().has_certificate_for(host)
     }
 
     /// Whether clients may be redirected to HTTPS for `host`. That requires a certificate from a file, or one that
@@ -205,7 +205,7 @@ const GREETING_WAIT: Duration = Duration::from_secs(2);
 ///
 /// Returns `None` if the client has closed its connection or timed out, counted from `since`. With `may_be_silent`, a
 /// client that sends nothing for 2 s counts as having no SNI instead.
-pub(super) async fn read_name(
+pub(super) async fn read_sni(
     client: &TcpStream,
     since: Instant,
     timeouts: &Timeouts,

@@ -43,7 +43,7 @@ use crate::limit::admission::FlowSlot;
 use crate::shared::Shared;
 use crate::udp::flow::{Entry, Flow, Listener};
 use crate::upstream::connect::{is_local_error, is_own_listener};
-use crate::upstream::removal::{RemovalWatch, is_cut};
+use crate::upstream::removal::{RemovalWatch, must_abort};
 use crate::worker::{Worker, is_full};
 
 /// After reading this many datagrams, a task yields to other tasks.
@@ -422,7 +422,7 @@ impl ReadBatch<'_> {
 
     /// Whether the flow's backend was removed and its connections are cut.
     fn is_killed(&self, flow: &Flow) -> bool {
-        is_cut(&self.worker.shared, &flow.lease.backend().load)
+        must_abort(&self.worker.shared, &flow.lease.backend().load)
     }
 
     /// Opens a flow to a backend that is not in `tried`, and adds the backends that fail to `tried`. On `None`, the

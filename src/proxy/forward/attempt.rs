@@ -49,7 +49,7 @@ use crate::tls::BackendHello;
 use crate::upstream::connect;
 use crate::upstream::drain::DrainWatch;
 use crate::upstream::http1_pool::Upstream;
-use crate::upstream::removal::is_cut;
+use crate::upstream::removal::must_abort;
 
 /// Why an attempt failed, or why its response is incomplete.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -178,7 +178,7 @@ pub(crate) struct OtherRequests<'a> {
     /// How many requests were in progress on the connection when the current request arrived.
     pub(crate) count: usize,
     /// Guards the one backend connection that each client is guaranteed. One request at a time can use it.
-    pub(crate) turn: &'a Semaphore,
+    pub(crate) connect_permit: &'a Semaphore,
 }
 
 /// Permission to connect to a backend.
@@ -218,7 +218,7 @@ pub(crate) struct Attempt<'a> {
     /// How often the pools had changed at the last call of [`Self::check_backend`].
     changes_seen: u64,
     /// The permit for the client's one guaranteed backend connection, if this attempt uses it.
-    turn: Option<SemaphorePermit<'a>>,
+    client_permit: Option<SemaphorePermit<'a>>,
     /// Tracks the message boundaries of a streaming response, so that a drain can stop between two messages.
     pub(super) stream: Option<Box<Boundaries>>,
     pub(super) drain: DrainWatch,
@@ -263,7 +263,7 @@ impl<'a> Attempt<'a> {
             tried,
             notified: None,
             changes_seen,
-            turn: None,
+            client_permit: None,
             stream: None,
             drain: DrainWatch::default(),
             connect_timeout,
@@ -528,7 +528,7 @@ impl<'a> Attempt<'a> {
     pub(crate) fn free_backend(&mut self) {
         self.lease.end();
         self.drain = DrainWatch::default();
-        self.turn = None;
+        self.client_permit = None;
     }
 
     /// Waits until the request may connect to a backend. When backend connections are scarce, the requests of one
@@ -537,8 +537,8 @@ impl<'a> Attempt<'a> {
         let Some(others) = self.others else { return Ok(ConnectPermit::OfClient(None)) };
         let shared = &self.client.worker.shared;
 
-        if let Ok(turn) = others.turn.try_acquire() {
-            return Ok(ConnectPermit::OfClient(Some(turn)));
+        if let Ok(permit) = others.connect_permit.try_acquire() {
+            return Ok(ConnectPermit::OfClient(Some(permit)));
         }
 
         if let Some(slot) = BackendSlot::take(&shared.admission, others.count) {
@@ -546,9 +546,9 @@ impl<'a> Attempt<'a> {
         }
 
         if others.count <= WAITING_MAX
-            && let Ok(Ok(turn)) = timeout(WAIT_MAX, others.turn.acquire()).await
+            && let Ok(Ok(permit)) = timeout(WAIT_MAX, others.connect_permit.acquire()).await
         {
-            return Ok(ConnectPermit::OfClient(Some(turn)));
+            return Ok(ConnectPermit::OfClient(Some(permit)));
         }
 
         shared.counters.requests_refused.inc();
@@ -558,8 +558,8 @@ impl<'a> Attempt<'a> {
     /// Opens a backend connection that no concurrent request shares, as soon as the connection limits permit it.
     pub(crate) async fn connect_alone(&mut self) -> Result<Upstream, AttemptError> {
         let slot = match self.connect_permit().await? {
-            ConnectPermit::OfClient(turn) => {
-                self.turn = turn;
+            ConnectPermit::OfClient(permit) => {
+                self.client_permit = permit;
                 None
             }
             ConnectPermit::Additional(slot) => Some(slot),
@@ -626,7 +626,7 @@ impl<'a> Attempt<'a> {
             Some(_) => Poll::Ready(None),
             // A request normally fails over from a suspected backend only once. While connecting it may do so again,
             // because nothing was sent yet.
-            None if self.request.has_moved && self.has_better_backend() => Poll::Ready(None),
+            None if self.request.has_failed_over && self.has_better_backend() => Poll::Ready(None),
             None => connecting.as_mut().poll(cx).map(Some),
         })
         .await
@@ -683,7 +683,7 @@ impl<'a> Attempt<'a> {
         }
 
         let load = &self.lease.backend().load;
-        if is_cut(&self.client.worker.shared, load) {
+        if must_abort(&self.client.worker.shared, load) {
             // If the request can be retried on another backend, the client does not notice the removal.
             let is_harmless = can_retry && load.health() == BackendHealth::Down;
             return Some(if is_harmless { AttemptError::BackendSuspected } else { AttemptError::BackendRemoved });
@@ -691,7 +691,7 @@ impl<'a> Attempt<'a> {
 
         // A request fails over only once. If a second backend seems stuck too, the request itself is probably slow, and
         // would block each backend that it reaches. So it keeps waiting, unless the backend's node is down.
-        let may_move = !self.request.has_moved || load.health() == BackendHealth::Down;
+        let may_move = !self.request.has_failed_over || load.health() == BackendHealth::Down;
         if can_retry && may_move && self.has_better_backend() { Some(AttemptError::BackendSuspected) } else { None }
     }
 

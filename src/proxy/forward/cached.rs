@@ -105,7 +105,7 @@ pub(super) async fn respond<S: Server>(
 ) -> Result<Outcome, Page> {
     let pool = route.map_or_else(|| route::find_again(client, request), Ok)?.pool;
     if let Break(response) = rules::on_route(client, others, request, &pool).await {
-        return Ok(Outcome::Answer(response));
+        return Ok(Outcome::OwnResponse(response));
     }
 
     let headers: Vec<RequestHeader<'_>> = request.headers().collect();

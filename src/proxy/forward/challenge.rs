@@ -12,9 +12,9 @@ use scrimp_report::RuleStep;
 
 use crate::forward::client::Client;
 use crate::forward::stream::is_type;
-use crate::http::answer::Answer;
 use crate::http::head::ResponseHead;
 use crate::http::headers::Header;
+use crate::http::own_response::OwnResponse;
 use crate::http::request::Request;
 
 /// The waiting page for browsers. It has no script, and nothing from the request.
@@ -70,10 +70,10 @@ fn missing_cookie(client: &Client, request: &Request, pool: &Pool) -> Option<Box
 }
 
 /// Returns the waiting page. Its status is 503, because a feed reader would take a 200 for the feed.
-pub(super) fn waiting_page(request: &Request) -> Box<Answer> {
-    let mut response = Answer::message(503, "this site is busy: try again, with the cookie of this response");
+pub(super) fn waiting_page(request: &Request) -> Box<OwnResponse> {
+    let mut response = OwnResponse::message(503, "this site is busy: try again, with the cookie of this response");
     if request.accepts_html() {
-        response = Answer::new(503, "text/html; charset=utf-8", PAGE);
+        response = OwnResponse::new(503, "text/html; charset=utf-8", PAGE);
         response.headers.set("refresh", "1");
     }
 

@@ -71,7 +71,7 @@ pub(crate) trait Downstream {
     }
 
     /// Records that a backend has the request's head. Returns whether to keep the head for another attempt.
-    fn head_sent(&mut self) -> bool {
+    fn record_head_sent(&mut self) -> bool {
         true
     }
 
@@ -108,7 +108,7 @@ pub(crate) trait Downstream {
     fn poll_send(&mut self, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>>;
 
     /// Whether bytes were written to the client since the last call. That counts as progress for the timeouts.
-    fn has_written(&mut self) -> bool {
+    fn take_has_written(&mut self) -> bool {
         false
     }
 

@@ -98,8 +98,8 @@ impl<B: BodyFilter> Downstream for Filtered<'_, B> {
         self.next.awaits_continue()
     }
 
-    fn head_sent(&mut self) -> bool {
-        self.next.head_sent()
+    fn record_head_sent(&mut self) -> bool {
+        self.next.record_head_sent()
     }
 
     fn poll_client_gone(&mut self, cx: &mut Context<'_>) -> Poll<()> {
@@ -135,8 +135,8 @@ impl<B: BodyFilter> Downstream for Filtered<'_, B> {
         self.filter.poll_send(cx, self.next, bytes)
     }
 
-    fn has_written(&mut self) -> bool {
-        let has_written = self.next.has_written();
+    fn take_has_written(&mut self) -> bool {
+        let has_written = self.next.take_has_written();
         self.filter.has_delayed() || has_written
     }
 

@@ -421,7 +421,7 @@ impl<'x, 'a, F: Downstream + ?Sized> Exchange<'x, 'a, F> {
         self.progress.has_moved |= count < length;
 
         if self.sent == length {
-            if !self.downstream.head_sent() {
+            if !self.downstream.record_head_sent() {
                 request.release();
             } else if !request.is_repeatable {
                 request.release_upload();
@@ -510,7 +510,7 @@ impl<'x, 'a, F: Downstream + ?Sized> Exchange<'x, 'a, F> {
             return Poll::Ready(Ok(()));
         };
 
-        let is_long = |body: &Body| body.left().is_some_and(|remaining| remaining >= LONG_BYTES);
+        let is_long = |body: &Body| body.spliceable_bytes().is_some_and(|remaining| remaining >= LONG_BYTES);
         // Splice only when the input buffer is empty, because its bytes must be sent first.
         let can_splice = upstream.input.is_bulk() && upstream.input.is_empty() && !*has_no_pipe;
         if pipe.is_none() && !(can_splice && is_long(body)) {
@@ -524,7 +524,8 @@ impl<'x, 'a, F: Downstream + ?Sized> Exchange<'x, 'a, F> {
         };
 
         let mut turn_bytes = 0;
-        while let Some(remaining @ 1..) = body.left().map(|unread| unread + pipe.as_ref().map_or(0, Pipe::held) as u64)
+        while let Some(remaining @ 1..) =
+            body.spliceable_bytes().map(|unread| unread + pipe.as_ref().map_or(0, Pipe::held) as u64)
         {
             if pipe.is_none() {
                 *pipe = Pipe::take();

@@ -69,7 +69,7 @@ pub(crate) async fn run<F: Downstream + ?Sized>(
         // buffered body. If more body follows, each of them can also hold one further piece of it.
         let pieces = if up.is_done { 0 } else { 2 * PIECE_BYTES };
         let copies = attempt.client.account.charge(STATE_BYTES + attempt.request.bytes().len() + pieces);
-        if !downstream.head_sent() {
+        if !downstream.record_head_sent() {
             attempt.request.release();
         }
 
@@ -186,7 +186,7 @@ impl<F: Downstream + ?Sized> Exchange<'_, '_, F> {
         match polled {
             Poll::Ready(Ok(())) => {
                 let bytes = self.attempt.request.bytes().len() + self.response_bytes;
-                self.permit.connection.wire.with_meter(|meter| meter.count_answered(bytes));
+                self.permit.connection.wire.with_meter(|meter| meter.count_response(bytes));
                 Poll::Ready(Ok(AttemptResult::Complete))
             }
             Poll::Ready(Err(error)) if matches!(self.down, Down::Head(_)) => {
@@ -339,7 +339,7 @@ impl<F: Downstream + ?Sized> Exchange<'_, '_, F> {
                     }
 
                     // Wait until the client has room for more, unless only the end of the body is left.
-                    if !body.is_over() {
+                    if !body.is_data_done() {
                         ready!(self.downstream.poll_room(cx)).map_err(|_| AttemptError::ClientGone)?;
                     }
 

@@ -111,7 +111,7 @@ impl Progress {
     ) -> Poll<AttemptError> {
         // Bytes written to the client count as progress, because flushing the end of a response may take a while.
         // Interim responses do not count.
-        let has_written = downstream.has_written() && matches!(stage, Stage::Body { .. });
+        let has_written = downstream.take_has_written() && matches!(stage, Stage::Body { .. });
         if std::mem::take(&mut self.has_moved) || has_written {
             let now = Instant::now();
             self.body_timeout.begin_wait(now - self.since, self.waits_for_client);
@@ -149,7 +149,7 @@ impl Progress {
                 (wait, AttemptError::BackendTimeout)
             }
             Stage::Head { is_stream: true } => (timeouts.response_pause, AttemptError::ClientTimeout),
-            Stage::Head { is_stream: false } => (self.body_timeout.left(), AttemptError::ClientTimeout),
+            Stage::Head { is_stream: false } => (self.body_timeout.remaining(), AttemptError::ClientTimeout),
             // A stream's events may be rare, so the timeout for silence in a response applies. TCP keepalive detects a
             // dead peer meanwhile.
             Stage::Body { is_upload_open: false } if self.waits_for_backend => {

@@ -68,7 +68,7 @@ pub(super) async fn until_response<F: Downstream>(
                 && rules::are_needed(request, pool)
             {
                 if let Break(response) = Box::pin(rules::on_route(client, others, request, pool)).await {
-                    return Ok(Outcome::Answer(response));
+                    return Ok(Outcome::OwnResponse(response));
                 }
 
                 // Route again if the pools have changed while the rules waited for a password check or a login server.
@@ -93,7 +93,7 @@ pub(super) async fn until_response<F: Downstream>(
         let mut has_filters = lease.backend().settings.compress || lease.backend().limits.has_bandwidth();
         if request.rules.is_some() {
             if let Break(response) = rules::on_backend(request, lease.backend()) {
-                return Ok(Outcome::Answer(response));
+                return Ok(Outcome::OwnResponse(response));
             }
             has_filters |= request.is_streamed && BodyLimit::of(request).is_some();
             if cached::fetch_of(request).is_some() {
@@ -205,7 +205,7 @@ impl Retries {
                 self.attempts.begin_again();
                 Ok(Continue(()))
             }
-            HoldEnd::Challenged => Ok(Break(Outcome::Answer(challenge::waiting_page(request)))),
+            HoldEnd::Challenged => Ok(Break(Outcome::OwnResponse(challenge::waiting_page(request)))),
             HoldEnd::TimedOut => Err(self.give_up(client, request, Page::NoBackend)),
             HoldEnd::ClientGone => {
                 record_client_gone(client, request, None);
@@ -272,7 +272,7 @@ impl Retries {
         self.failed = Some(failed);
 
         self.lacks_file |= matches!(error, AttemptError::FileNotFound | AttemptError::PageNotFound);
-        request.has_moved |= error == AttemptError::BackendSuspected;
+        request.has_failed_over |= error == AttemptError::BackendSuspected;
 
         if self.fallback.is_none() {
             retry_or_fail(client, error, lease, request).map_err(|page| self.give_up(client, request, page))?;

@@ -115,7 +115,7 @@ fn awaits_https_routes(client: &Client, pools: &Pools, host: &str) -> bool {
     let https = &client.config.https;
     let has_host =
         |port| matches!(pools.stream(port), Some(PortRoutes::Http(routes)) if routes.exact.contains_key(host));
-    has_host(https.clear_port) && !has_host(https.tls_port) && client.worker.shared.tls.has(host)
+    has_host(https.clear_port) && !has_host(https.tls_port) && client.worker.shared.tls.has_certificate_for(host)
 }
 
 fn has_path_rules(client: &Client, host: &str) -> bool {

@@ -93,7 +93,7 @@ impl Attempt<'_> {
                 if !is_at_boundary && demand != Demand::EndNow {
                     return None;
                 }
-                FinalMessage { frame: stream.farewell(), trailers: stream.trailers() }
+                FinalMessage { frame: stream.closing_frame(), trailers: stream.trailers() }
             }
             None => FinalMessage { frame: &[], trailers: GRPC_UNAVAILABLE },
         };

@@ -98,12 +98,12 @@ pub(super) async fn receive<F: Downstream>(
     if rules::are_needed(request, &pool)
         && let Break(response) = Box::pin(rules::on_route(client, others, request, &pool)).await
     {
-        return Break(Ok(Outcome::Answer(response)));
+        return Break(Ok(Outcome::OwnResponse(response)));
     }
 
     // An HTTP/2 client is throttled while too many of its heads wait for a backend, which would stall this upload. So
     // count the head as sent. If it may not be kept in memory after that, refuse the request.
-    if !downstream.head_sent() {
+    if !downstream.record_head_sent() {
         client.worker.shared.counters.requests_refused.inc();
         return Break(Ok(Outcome::Refused));
     }
@@ -222,7 +222,7 @@ impl<'a> Upload<'a> {
             self.timeout.begin_wait(Duration::ZERO, true);
             Instant::now()
         });
-        self.downstream.poll_deadline(cx, since + self.timeout.left()).map(|()| AttemptError::ClientTimeout.into())
+        self.downstream.poll_deadline(cx, since + self.timeout.remaining()).map(|()| AttemptError::ClientTimeout.into())
     }
 
     /// Moves the bytes in memory to the file, and returns the file.

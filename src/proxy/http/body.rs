@@ -84,7 +84,7 @@ impl Body {
 
     /// Returns how many bytes of the body remain to be read, if they can bypass the buffer. `None` if the length is
     /// unknown, or if buffered bytes must be sent first.
-    pub(crate) fn left(&self) -> Option<u64> {
+    pub(crate) fn spliceable_bytes(&self) -> Option<u64> {
         match self.rest {
             Rest::Known(remaining) if self.ready == 0 => Some(remaining),
             _ => None,

@@ -47,7 +47,7 @@ impl BodyTimeout {
     }
 
     /// Returns how long the current wait for the client may take.
-    pub(crate) fn left(&self) -> Duration {
+    pub(crate) fn remaining(&self) -> Duration {
         self.remaining
     }
 }
@@ -64,14 +64,14 @@ mod tests {
         timeout.begin_wait(Duration::ZERO, true);
 
         for _ in 0..pieces {
-            if gap >= timeout.left() {
+            if gap >= timeout.remaining() {
                 return None;
             }
             timeout.add_bytes(bytes);
             timeout.begin_wait(gap, true);
         }
 
-        Some(timeout.left())
+        Some(timeout.remaining())
     }
 
     #[test]
@@ -97,9 +97,9 @@ mod tests {
             timeout.begin_wait(Duration::from_secs(20), false);
         }
         timeout.begin_wait(Duration::from_secs(20), true);
-        assert_eq!(timeout.left(), FULL);
+        assert_eq!(timeout.remaining(), FULL);
 
         timeout.begin_wait(Duration::from_secs(20), false);
-        assert_eq!(timeout.left(), FULL - Duration::from_secs(20));
+        assert_eq!(timeout.remaining(), FULL - Duration::from_secs(20));
     }
 }

@@ -4,7 +4,7 @@
 
 use scrimp_report::RuleStep;
 
-/// An error page. `Answer::page` turns it into a response.
+/// An error page. `OwnResponse::page` turns it into a response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Page {
     /// The request is malformed or ambiguous, for this reason.

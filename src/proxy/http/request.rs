@@ -58,7 +58,7 @@ pub(crate) struct Request {
     pub(crate) rules: Option<Box<AppRules>>,
     /// Whether the request was already counted against a `rate` limit, so that routing it again does not count it
     /// twice.
-    pub(crate) has_paid_rate: bool,
+    pub(crate) is_rate_counted: bool,
     /// Whether the method is HEAD. The response has no body then, even if it declares one.
     pub(crate) is_head: bool,
     /// The length of the body that the client has declared.
@@ -70,7 +70,7 @@ pub(crate) struct Request {
     pub(crate) is_repeatable: bool,
     /// Whether an attempt was already abandoned because its backend was suspected to be down after it had received the
     /// request.
-    pub(crate) has_moved: bool,
+    pub(crate) has_failed_over: bool,
     /// Whether the request has failed on the old or the new program during `scrimp restart --watch`, and was retried on
     /// the other of the two: see `forward::fallback`.
     pub(crate) has_fallen_back: bool,
@@ -129,13 +129,13 @@ impl Request {
             original: None,
             odd_path: None,
             rules: None,
-            has_paid_rate: false,
+            is_rate_counted: false,
             is_head: head.method == "HEAD",
             length: head.length,
             is_idempotent,
             is_safe,
             is_repeatable: is_idempotent && !head.length.has_body(),
-            has_moved: false,
+            has_failed_over: false,
             has_fallen_back: false,
             split: None,
             seeks_file: false,
@@ -476,7 +476,7 @@ mod tests {
         let mut room = [const { MaybeUninit::uninit() }; 100];
         let head = parse_request(text.as_bytes(), &mut room, &Limits::default(), false).unwrap();
         let client = ClientInfo { peer: "10.0.0.2", address: [10, 0, 0, 2].into(), is_trusted: false, is_tls: false };
-        Request::new(&head, &client, false, &Account::alone(1 << 30))
+        Request::new(&head, &client, false, &Account::standalone(1 << 30))
     }
 
     #[test]

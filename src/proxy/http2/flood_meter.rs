@@ -132,7 +132,7 @@ impl FloodMeter {
 
     /// Rewards the peer for a request that got its response: adds credit, and allows one more cancellation.
     /// `header_bytes` is the length of the headers that the peer has sent for it.
-    pub(crate) fn count_answered(&mut self, header_bytes: usize) {
+    pub(crate) fn count_response(&mut self, header_bytes: usize) {
         self.resets = (self.resets + 1).min(RESETS_MAX);
         self.earn(8 + u32::try_from(header_bytes / 128).unwrap_or(CREDIT_MAX));
     }
@@ -240,9 +240,9 @@ mod tests {
         assert_eq!(flood(1, DATA, 0, |_| {}), usize::MAX);
         assert_eq!(flood(0, DATA, 1, |_| {}), usize::MAX);
         assert_eq!(flood(4, WINDOW_UPDATE, 0, |meter| meter.count_sent(128)), usize::MAX);
-        assert_eq!(flood(8000, HEADERS, 4, |meter| meter.count_answered(8000)), usize::MAX);
+        assert_eq!(flood(8000, HEADERS, 4, |meter| meter.count_response(8000)), usize::MAX);
         assert!(flood(16_000, HEADERS, 4, |meter| meter.count_accepted(16_000)) > 1000, "unanswered requests");
-        assert_eq!(flood(4, RST_STREAM, 0, |meter| meter.count_answered(0)), usize::MAX);
+        assert_eq!(flood(4, RST_STREAM, 0, |meter| meter.count_response(0)), usize::MAX);
     }
 
     #[test]

@@ -61,7 +61,7 @@ impl IncomingBody {
     }
 
     /// Whether all data of the body was taken. Trailers may still be waiting.
-    pub(crate) fn is_over(&self) -> bool {
+    pub(crate) fn is_data_done(&self) -> bool {
         self.is_empty() && matches!(self.end, Some(Ok(())))
     }
 

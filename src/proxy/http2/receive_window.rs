@@ -192,7 +192,7 @@ mod tests {
 
     #[test]
     fn windows_grow_with_the_distance() {
-        let window = ReceiveWindow::new(&Account::alone(128 << 20), 1000, 1);
+        let window = ReceiveWindow::new(&Account::standalone(128 << 20), 1000, 1);
         let after = |millis| forward(&window, Duration::from_millis(millis));
         assert_eq!(window.better_size(Duration::from_micros(900)), STREAM_BYTES_MIN, "a local network");
         assert_eq!([50, 300, 50, 50, 50].map(after), [512, 512, 4096, 8192, 8192]);
@@ -212,7 +212,7 @@ mod tests {
 
     #[test]
     fn stream_windows_of_a_client_never_shrink() {
-        let memory = Account::alone(128 << 20);
+        let memory = Account::standalone(128 << 20);
         let window = ReceiveWindow::of_client(&memory, 1000);
         let next = || forward(&window, Duration::from_millis(50));
         assert_eq!([next(), next()], [512, 4096]);
@@ -230,7 +230,7 @@ mod tests {
 
     #[test]
     fn windows_share_the_memory() {
-        let memory = Account::alone(128 << 20);
+        let memory = Account::standalone(128 << 20);
         let spare = memory.spare();
         let windows: Vec<ReceiveWindow> = (0..100).map(|_| ReceiveWindow::new(&memory, 0, 1)).collect();
 

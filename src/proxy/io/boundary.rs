@@ -110,9 +110,9 @@ impl Boundaries {
 
     /// Returns the frame that notifies the client that a drain has closed the stream. Empty if the protocol has no such
     /// frame, the backend has sent its own, or a frame is incomplete.
-    pub(crate) fn farewell(&self) -> &'static [u8] {
+    pub(crate) fn closing_frame(&self) -> &'static [u8] {
         match &self.format {
-            Format::Call(call) => call.farewell(),
+            Format::Call(call) => call.closing_frame(),
             Format::WebSocket { frames, is_closed: false, .. } if frames.is_between() => WEBSOCKET_CLOSE,
             Format::WebSocket { .. } | Format::Events(_) | Format::Opaque => &[],
         }
@@ -215,7 +215,7 @@ impl Call {
         self.frames.is_between() && self.group_bytes == 0
     }
 
-    fn farewell(&self) -> &'static [u8] {
+    fn closing_frame(&self) -> &'static [u8] {
         match self.rpc {
             _ if self.has_status || !self.is_between() => &[],
             Rpc::Grpc => &[],
@@ -332,7 +332,7 @@ mod tests {
                 assert_eq!(stream.end(), at == boundary, "after {at} bytes");
                 assert_eq!(stream.passable(&all[at..]).len(), boundary - at);
                 assert_eq!(stream.pass(&all[at..]), boundary - at);
-                assert_eq!(stream.farewell(), start.farewell());
+                assert_eq!(stream.closing_frame(), start.closing_frame());
             }
         }
     }
@@ -368,11 +368,11 @@ mod tests {
 
         for rpc in [Rpc::GrpcWeb, Rpc::GrpcWebText, Rpc::Connect] {
             let mut ended = Boundaries::call(rpc);
-            ended.pass(ended.farewell());
+            ended.pass(ended.closing_frame());
             let mut cut = Boundaries::call(rpc);
             cut.pass(b"AA");
 
-            assert!(ended.end() && ended.farewell().is_empty() && cut.farewell().is_empty(), "{rpc:?}");
+            assert!(ended.end() && ended.closing_frame().is_empty() && cut.closing_frame().is_empty(), "{rpc:?}");
         }
     }
 
@@ -391,7 +391,7 @@ mod tests {
         for sent in [&b"\x88\x00"[..], b"\x81\x02h", b"\x81\xff\xff\xff\xff\xff\xff\xff\xff\xff"] {
             let mut stream = Boundaries::websocket();
             stream.pass(sent);
-            assert_eq!(stream.farewell(), b"");
+            assert_eq!(stream.closing_frame(), b"");
         }
     }
 }

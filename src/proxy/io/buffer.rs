@@ -359,7 +359,7 @@ impl WriteQueue {
     }
 
     /// Whether something was written since the last call.
-    pub(crate) fn has_written(&mut self) -> bool {
+    pub(crate) fn take_has_written(&mut self) -> bool {
         std::mem::take(&mut self.has_written)
     }
 

@@ -15,7 +15,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-pub(crate) use line::{Facts, RuleAnswer};
+pub(crate) use line::{Facts, RuleOutcome};
 use scrimp_model::backend::Backend;
 use scrimp_model::name::AppName;
 use scrimp_report::{CacheResult, Counter, ProxyCounters};
@@ -139,7 +139,7 @@ pub(crate) struct Entry {
     outcome_at: usize,
     backend: Option<Arc<Backend>>,
     attempts: u32,
-    rule: Option<Box<RuleAnswer>>,
+    rule: Option<Box<RuleOutcome>>,
     cache: Option<Box<(AppName, CacheResult)>>,
     /// The response's status code, or 0 until the response begins.
     status: u16,
@@ -213,7 +213,7 @@ impl Entry {
     }
 
     /// Records that a rule of the application has rejected or redirected the request.
-    pub(crate) fn set_rule(&mut self, rule: RuleAnswer) {
+    pub(crate) fn set_rule(&mut self, rule: RuleOutcome) {
         self.rule = Some(Box::new(rule));
     }
 

@@ -4,7 +4,7 @@
 //! could obtain a certificate of its own. The response needs no state, so it is correct even for a name that this
 //! balancer has not learned yet.
 
-use crate::http::answer::Answer;
+use crate::http::own_response::OwnResponse;
 use crate::rules::{RequestContext, Verdict};
 
 /// The directory of all challenges.
@@ -40,9 +40,9 @@ pub(super) fn apply(request: &RequestContext<'_>) -> Verdict {
     {
         return Verdict::Break(match token(path) {
             Some(token) if request.head.is_get_or_head() => {
-                Answer::new(200, "text/plain", format!("{token}.{thumbprint}"))
+                OwnResponse::new(200, "text/plain", format!("{token}.{thumbprint}"))
             }
-            _ => Answer::message(404, "this path is reserved for certificate authorities"),
+            _ => OwnResponse::message(404, "this path is reserved for certificate authorities"),
         });
     }
 

@@ -28,10 +28,10 @@ use crate::forward::attempt::{Attempt, AttemptError, AttemptResult, FailedAttemp
 use crate::forward::client::Client;
 use crate::forward::downstream::Downstream;
 use crate::forward::incidents;
-use crate::http::answer::Answer;
 use crate::http::head::{Field, Host, Length, RequestHead};
 use crate::http::headers::Headers;
 use crate::http::names::tokens;
+use crate::http::own_response::OwnResponse;
 use crate::http::page::Page;
 use crate::http::request::{HeadEdit, Request};
 use crate::http::request_id::REQUEST_ID;
@@ -84,7 +84,7 @@ pub(super) async fn apply(
         Some(login) => login,
         None => match ask(route, server, request).await {
             Ok(reply) if reply.status < 300 => Rc::new(Login { server: server.clone(), reply }),
-            Ok(reply) => return Verdict::Break(reply.into_answer().by_step(RuleStep::Auth)),
+            Ok(reply) => return Verdict::Break(reply.into_own_response().by_step(RuleStep::Auth)),
             Err(reason) => return unavailable(route, request, &format!("the login server {server} {reason}")),
         },
     };
@@ -109,7 +109,7 @@ fn unavailable(route: &RouteContext<'_>, request: &Request, reason: &str) -> Ver
     let app = &route.pool.app;
 
     client.log_failure(request, app, format_args!("503: {reason}"));
-    Verdict::Break(Answer::application_failure(Page::NoLogin, request, client.config.error_page(Some(app))))
+    Verdict::Break(OwnResponse::application_failure(Page::NoLogin, request, client.config.error_page(Some(app))))
 }
 
 /// Sends the check to the login server, and returns its response, whose status is below 500. The error message

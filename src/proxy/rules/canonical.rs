@@ -2,7 +2,7 @@
 
 use scrimp_report::RuleStep;
 
-use crate::http::answer::Answer;
+use crate::http::own_response::OwnResponse;
 use crate::http::request::Request;
 use crate::rules::{RouteContext, Verdict};
 
@@ -21,6 +21,6 @@ pub(super) fn apply(route: &RouteContext<'_>, request: &Request) -> Verdict {
     let scheme = if route.client.is_tls() || request.is_from_https { "https" } else { "http" };
     let port = request.port_suffix();
     let location = format!("{scheme}://{}{port}{target}", canonical.as_str());
-    let response = Answer::redirect(request.is_get_or_head(), "this site has another name", location);
+    let response = OwnResponse::redirect(request.is_get_or_head(), "this site has another name", location);
     Verdict::Break(response.by_step(RuleStep::Canonical))
 }

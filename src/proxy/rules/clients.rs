@@ -1,6 +1,6 @@
 //! The key `clients`: rejects a client that is not in the IP allowlist for the request's path.
 
-use crate::http::answer::Answer;
+use crate::http::own_response::OwnResponse;
 use crate::http::page::Page;
 use crate::http::request::Request;
 use crate::rules::{RouteContext, Verdict};
@@ -17,6 +17,6 @@ pub(super) fn apply(route: &RouteContext<'_>, request: &Request) -> Verdict {
 
     match client.worker.is_listed(&pool.app, clients, request.client, context) {
         true => Verdict::Continue(()),
-        false => Verdict::Break(Answer::page(Page::Forbidden)),
+        false => Verdict::Break(OwnResponse::page(Page::Forbidden)),
     }
 }

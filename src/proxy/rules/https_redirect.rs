@@ -3,7 +3,7 @@
 use scrimp_model::pool::PortRoutes;
 
 use crate::forward::route::Target;
-use crate::http::answer::Answer;
+use crate::http::own_response::OwnResponse;
 use crate::http::page::Page;
 use crate::rules::{RequestContext, Verdict};
 
@@ -22,8 +22,8 @@ pub(super) fn apply(request: &RequestContext<'_>) -> Verdict {
         return Verdict::Continue(());
     }
 
-    let Some(location) = location(request) else { return Verdict::Break(Answer::page(Page::NoRoute)) };
-    Verdict::Break(Answer::redirect(request.head.is_get_or_head(), "this host is served over HTTPS", location))
+    let Some(location) = location(request) else { return Verdict::Break(OwnResponse::page(Page::NoRoute)) };
+    Verdict::Break(OwnResponse::redirect(request.head.is_get_or_head(), "this host is served over HTTPS", location))
 }
 
 /// Whether the request is served on port 443, with a certificate that every balancer has.

@@ -7,8 +7,8 @@ use std::task::{Context, Poll};
 use crate::forward::attempt::AttemptError;
 use crate::forward::downstream::Downstream;
 use crate::forward::filter::BodyFilter;
-use crate::http::answer::Answer;
 use crate::http::head::Length;
+use crate::http::own_response::OwnResponse;
 use crate::http::page::Page;
 use crate::http::request::Request;
 use crate::rules::{RouteContext, Verdict};
@@ -17,7 +17,7 @@ use crate::rules::{RouteContext, Verdict};
 pub(super) fn apply(route: &RouteContext<'_>, request: &Request) -> Verdict {
     let bytes = if let Length::Known(length) = request.length { length } else { request.buffered_bytes() };
     match route.found.values.max_body {
-        Some(limit) if bytes > limit.get() => Verdict::Break(Answer::page(Page::OverMaxBody)),
+        Some(limit) if bytes > limit.get() => Verdict::Break(OwnResponse::page(Page::OverMaxBody)),
         _ => Verdict::Continue(()),
     }
 }

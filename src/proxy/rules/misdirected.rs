@@ -1,6 +1,6 @@
 //! Rejects a request for a host that the certificate of its TLS connection does not cover (RFC 9110, 15.5.20).
 
-use crate::http::answer::Answer;
+use crate::http::own_response::OwnResponse;
 use crate::http::page::Page;
 use crate::rules::{RequestContext, Verdict};
 
@@ -10,7 +10,7 @@ use crate::rules::{RequestContext, Verdict};
 pub(super) fn apply(request: &RequestContext<'_>) -> Verdict {
     let client = request.client;
     if client.is_tls() && !client.worker.shared.tls.covers(&client.encryption, &request.target.host) {
-        return Verdict::Break(Answer::page(Page::Misdirected));
+        return Verdict::Break(OwnResponse::page(Page::Misdirected));
     }
     Verdict::Continue(())
 }

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use scrimp_report::RuleStep;
 
-use crate::http::answer::Answer;
+use crate::http::own_response::OwnResponse;
 use crate::http::request::Request;
 use crate::rules::{RouteContext, Verdict};
 
@@ -12,10 +12,10 @@ use crate::rules::{RouteContext, Verdict};
 /// routed.
 pub(super) fn apply(route: &RouteContext<'_>, request: &mut Request) -> Verdict {
     let Some(limit) = &route.found.values.rate else { return Verdict::Continue(()) };
-    if request.has_paid_rate {
+    if request.is_rate_counted {
         return Verdict::Continue(());
     }
-    request.has_paid_rate = true;
+    request.is_rate_counted = true;
 
     match route.client.worker.shared.rates.take(route.pool.scope(), limit, request.client, Instant::now()) {
         Ok(()) => Verdict::Continue(()),
@@ -24,8 +24,8 @@ pub(super) fn apply(route: &RouteContext<'_>, request: &mut Request) -> Verdict 
 }
 
 /// Returns a 429 response whose `Retry-After` is `wait`, rounded up to whole seconds.
-pub(super) fn too_many(message: &str, wait: Duration) -> Box<Answer> {
-    let mut response = Answer::message(429, message);
+pub(super) fn too_many(message: &str, wait: Duration) -> Box<OwnResponse> {
+    let mut response = OwnResponse::message(429, message);
     response.headers.set("retry-after", wait.as_nanos().div_ceil(1_000_000_000).to_string());
     response
 }

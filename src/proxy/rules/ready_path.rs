@@ -3,7 +3,7 @@
 use scrimp_model::ready_path;
 use scrimp_sys::watch::Watched as _;
 
-use crate::http::answer::Answer;
+use crate::http::own_response::OwnResponse;
 use crate::rules::{RequestContext, Verdict};
 
 /// Responds to a request for the ready path with this balancer's readiness. The request is neither logged nor counted.
@@ -16,7 +16,7 @@ pub(super) fn apply(request: &RequestContext<'_>) -> Verdict {
 }
 
 #[cold]
-fn ready_response(RequestContext { client, head, .. }: &RequestContext<'_>) -> Option<Box<Answer>> {
+fn ready_response(RequestContext { client, head, .. }: &RequestContext<'_>) -> Option<Box<OwnResponse>> {
     if client.port != client.config.https.clear_port || !head.is_get_or_head() {
         return None;
     }
@@ -24,7 +24,7 @@ fn ready_response(RequestContext { client, head, .. }: &RequestContext<'_>) -> O
     let is_ready = client.worker.shared.state.get().readiness.is_ready();
     let (status, body) = client.worker.with_pools(|pools| Some(pools.identity.as_ref()?.response(is_ready)))?;
 
-    let mut response = Answer::new(status, "text/plain", body);
+    let mut response = OwnResponse::new(status, "text/plain", body);
     response.headers.set("cache-control", "no-store");
     response.is_unrecorded = true;
     Some(response)

@@ -2,7 +2,7 @@
 
 use scrimp_report::RuleStep;
 
-use crate::http::answer::Answer;
+use crate::http::own_response::OwnResponse;
 use crate::http::request::Request;
 use crate::rules::{RouteContext, Verdict};
 
@@ -13,6 +13,6 @@ pub(super) fn apply(route: &RouteContext<'_>, request: &Request) -> Verdict {
         return Verdict::Continue(());
     };
 
-    let response = Answer::redirect(request.is_get_or_head(), "this page has moved", location);
+    let response = OwnResponse::redirect(request.is_get_or_head(), "this page has moved", location);
     Verdict::Break(response.by_step(RuleStep::Redirect))
 }

@@ -4,9 +4,9 @@ use scrimp_model::name::PathPrefix;
 use scrimp_model::path::{RequestPath, UnclearPath};
 use scrimp_report::RuleStep;
 
-use crate::http::answer::Answer;
 use crate::http::head::{Field, raw_bytes};
 use crate::http::headers::Headers;
+use crate::http::own_response::OwnResponse;
 use crate::http::page::Page;
 use crate::http::request::{HeadEdit, Request};
 use crate::rules::{AppRules, Verdict};
@@ -25,16 +25,16 @@ fn prefix(rules: &AppRules) -> Option<&PathPrefix> {
 /// relative links would otherwise lead out of the application. WebSocket clients follow no redirect, so they get none.
 pub(super) fn apply(request: &mut Request) -> Verdict {
     let Some(prefix) = request.rules.as_deref().and_then(prefix).cloned() else { return Verdict::Continue(()) };
-    let Some(target) = request.read_path() else { return Verdict::Break(Answer::page(Page::BadGateway)) };
+    let Some(target) = request.read_path() else { return Verdict::Break(OwnResponse::page(Page::BadGateway)) };
 
     if request.is_get_or_head() && !request.is_upgrade() && target.rest(&prefix) == Some("") {
         let query = target.query().map(|query| format!("?{query}")).unwrap_or_default();
-        let response = Answer::redirect(true, "this path ends with a slash", format!("{prefix}/{query}"));
+        let response = OwnResponse::redirect(true, "this path ends with a slash", format!("{prefix}/{query}"));
         return Verdict::Break(response.by_step(RuleStep::StripPath));
     }
 
     let Ok(path) = strip(&target, &prefix) else {
-        return Verdict::Break(Answer::page(Page::BadRequest(UnclearPath::REASON)).by_step(RuleStep::StripPath));
+        return Verdict::Break(OwnResponse::page(Page::BadRequest(UnclearPath::REASON)).by_step(RuleStep::StripPath));
     };
     drop(target);
 

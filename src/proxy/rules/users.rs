@@ -4,7 +4,7 @@ use base64::prelude::{BASE64_STANDARD, Engine as _};
 use scrimp_model::app::User;
 use scrimp_report::RuleStep;
 
-use crate::http::answer::Answer;
+use crate::http::own_response::OwnResponse;
 use crate::http::request::{HeadEdit, Request};
 use crate::limit::logins::{Credentials, LoginError};
 use crate::rules::{RouteContext, Verdict, rate};
@@ -68,16 +68,16 @@ fn credentials(request: &Request) -> Option<Credentials> {
     Some(Credentials { name: String::from_utf8_lossy(parts.next()?).into_owned(), password: parts.next()?.to_vec() })
 }
 
-fn refusal(route: &RouteContext<'_>, error: LoginError) -> Box<Answer> {
+fn refusal(route: &RouteContext<'_>, error: LoginError) -> Box<OwnResponse> {
     match error {
         LoginError::Missing | LoginError::Wrong => {
-            let mut response = Answer::message(401, "this path needs a name and a password");
+            let mut response = OwnResponse::message(401, "this path needs a name and a password");
             response.headers.set("www-authenticate", format!("Basic realm=\"{}\", charset=\"UTF-8\"", route.pool.app));
             response
         }
         LoginError::Blocked(wait) => rate::too_many("too many wrong passwords from your address", wait),
         LoginError::Busy => {
-            let mut response = Answer::message(503, "too many passwords wait to be verified");
+            let mut response = OwnResponse::message(503, "too many passwords wait to be verified");
             response.headers.set("retry-after", "10");
             response
         }

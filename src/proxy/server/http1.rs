@@ -20,11 +20,11 @@ use crate::forward::attempt::AttemptError;
 use crate::forward::client::Client;
 use crate::forward::downstream::{Downstream, Server};
 use crate::forward::{self, LaterPhases, Outcome, Upgrade};
-use crate::http::answer::Answer;
 use crate::http::body::Body;
 use crate::http::chunked::{Output, put_chunk, put_end};
 use crate::http::date::put_date;
 use crate::http::head::{FIELDS_INLINE, Length, ResponseHead, Scan, parse_request, parse_request_with_raw_bytes};
+use crate::http::own_response::OwnResponse;
 use crate::http::page::Page;
 use crate::http::request::Request;
 use crate::http::write::{ConnectionField, put_field, write_response};
@@ -383,7 +383,7 @@ impl Connection {
             Outcome::Interrupted(_) | Outcome::ClientGone | Outcome::Refused => ConnectionAction::Close,
             Outcome::Upgraded(upgrade) => Box::pin(self.relay(upgrade)).await,
             // Box this future: it is large, and responses that the proxy generates itself are rare.
-            Outcome::Answer(answer) => Box::pin(self.send_answer(&answer)).await,
+            Outcome::OwnResponse(response) => Box::pin(self.send_own_response(&response)).await,
         }
     }
 
@@ -407,16 +407,16 @@ impl Connection {
     async fn refuse(&mut self, page: Page) -> ConnectionAction {
         self.keeps_alive = false;
         let is_head = self.input.filled().starts_with(b"HEAD ");
-        self.send_answer(&forward::refuse(&self.client, page, is_head)).await
+        self.send_own_response(&forward::refuse(&self.client, page, is_head)).await
     }
 
     /// Sends one of the proxy's own responses.
-    async fn send_answer(&mut self, answer: &Answer) -> ConnectionAction {
-        let must_close = answer.page.is_some_and(Page::closes_connection) || self.client.worker.is_draining();
+    async fn send_own_response(&mut self, response: &OwnResponse) -> ConnectionAction {
+        let must_close = response.page.is_some_and(Page::closes_connection) || self.client.worker.is_draining();
         self.keeps_alive &= self.body.is_done() && !must_close;
 
-        let _answer = self.client.account.charge(answer.memory());
-        write_answer(answer, self.connection_field(), self.output.bytes());
+        let _charge = self.client.account.charge(response.memory());
+        write_own_response(response, self.connection_field(), self.output.bytes());
 
         let deadline = Instant::now() + self.client.config.timeouts.body_progress;
         let flushed = poll_fn(|cx| match self.poll_flush(cx) {
@@ -628,8 +628,8 @@ impl Downstream for Connection {
         Poll::Ready(Ok(self.stream.plain()))
     }
 
-    fn has_written(&mut self) -> bool {
-        self.output.has_written()
+    fn take_has_written(&mut self) -> bool {
+        self.output.take_has_written()
     }
 
     fn poll_flush(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
@@ -658,13 +658,13 @@ impl Downstream for Connection {
 }
 
 /// Serializes one of the proxy's own responses into `out`.
-fn write_answer(answer: &Answer, connection: ConnectionField, out: &mut Vec<u8>) {
-    out.extend_from_slice(format!("HTTP/1.1 {} {}\r\n", answer.status, answer.reason()).as_bytes());
+fn write_own_response(response: &OwnResponse, connection: ConnectionField, out: &mut Vec<u8>) {
+    out.extend_from_slice(format!("HTTP/1.1 {} {}\r\n", response.status, response.reason()).as_bytes());
 
-    for header in answer.headers.as_slice() {
+    for header in response.headers.as_slice() {
         put_field(out, header.name.as_bytes(), &header.value);
     }
-    if let Some(length) = answer.length() {
+    if let Some(length) = response.length() {
         out.extend_from_slice(b"content-length: ");
         put_decimal(out, length as u64);
         out.extend_from_slice(b"\r\n");
@@ -677,7 +677,7 @@ fn write_answer(answer: &Answer, connection: ConnectionField, out: &mut Vec<u8>)
     }
 
     out.extend_from_slice(b"\r\n");
-    if !answer.omits_body {
-        out.extend_from_slice(&answer.body);
+    if !response.omits_body {
+        out.extend_from_slice(&response.body);
     }
 }

@@ -352,6 +352,6 @@ fn accept(session: &Rc<Session>, request: Request<RecvStream>, respond: SendResp
         }
         Err(Refusal::Malformed) => session.wire.count_cancelled(),
         // A request that gets an error page counts as completed for the flood meter, like one that a backend rejects.
-        Err(Refusal::Page(_)) => session.wire.with_meter(|meter| meter.count_answered(bytes)),
+        Err(Refusal::Page(_)) => session.wire.with_meter(|meter| meter.count_response(bytes)),
     }
 }

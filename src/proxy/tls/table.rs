@@ -224,7 +224,7 @@ impl Table {
     }
 
     /// Whether any certificate covers `host`.
-    pub(super) fn has(&self, host: &str) -> bool {
+    pub(super) fn has_certificate_for(&self, host: &str) -> bool {
         !self.names.find(host).is_empty()
     }
 

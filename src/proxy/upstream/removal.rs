@@ -12,7 +12,7 @@ use crate::settings::OnRemoval;
 use crate::shared::Shared;
 
 /// Whether the backend was removed and its connections must be aborted.
-pub(crate) fn is_cut(shared: &Shared, load: &Load) -> bool {
+pub(crate) fn must_abort(shared: &Shared, load: &Load) -> bool {
     load.is_removed() && (shared.config.load().on_removal == OnRemoval::Kill || load.expelled.is_cancelled())
 }
 
@@ -66,7 +66,7 @@ impl<'a, 'l> RemovalWatch<'a, 'l> {
         }
 
         ready!(self.poll_removed(cx));
-        if is_cut(self.shared, self.load) {
+        if must_abort(self.shared, self.load) {
             return Poll::Ready(());
         }
 

@@ -238,7 +238,7 @@ impl<'a> Recipient<'a> {
                 cx.waker().wake_by_ref();
             }
 
-            if client.has_written() || outbox.sent > before || polled.is_ready() {
+            if client.take_has_written() || outbox.sent > before || polled.is_ready() {
                 blocked_since = None;
             }
 

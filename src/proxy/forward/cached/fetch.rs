@@ -422,7 +422,7 @@ impl Downstream for Sink<'_> {
 
     /// Reports progress while the fetch waits for its client, so that the attempt does not time out. The delivery has
     /// its own timeout for a slow client.
-    fn has_written(&mut self) -> bool {
+    fn take_has_written(&mut self) -> bool {
         self.fetch.fill.borrow().is_none() && !self.fetch.outbox.borrow().unsent().is_empty()
     }
 

@@ -83,7 +83,7 @@ impl Account {
 
     /// Opens an account with a budget of its own, of `limit` bytes.
     #[cfg(test)]
-    pub(crate) fn alone(limit: usize) -> Rc<Self> {
+    pub(crate) fn standalone(limit: usize) -> Rc<Self> {
         Self::new(&Ledger::new(&Budget::new(limit, &Arc::default())), Arc::default(), None)
     }
 

@@ -35,7 +35,7 @@ pub(crate) struct Facts<'a> {
 }
 
 /// The rule of an application that has rejected or redirected a request.
-pub(crate) struct RuleAnswer {
+pub(crate) struct RuleOutcome {
     pub(crate) step: RuleStep,
     /// `None` if the request has no route any more.
     pub(crate) app: Option<AppName>,
@@ -54,7 +54,7 @@ pub(super) struct Outcome<'a> {
     /// The last backend that was tried.
     pub(super) backend: Option<&'a Backend>,
     pub(super) attempts: u32,
-    pub(super) rule: Option<&'a RuleAnswer>,
+    pub(super) rule: Option<&'a RuleOutcome>,
     pub(super) cache: Option<&'a (AppName, CacheResult)>,
     pub(super) is_incomplete: bool,
 }
@@ -150,7 +150,7 @@ pub(super) fn put_outcome(format: RequestLogFormat, outcome: &Outcome<'_>, out: 
     if let Some((_, result)) = outcome.cache {
         put_text(out, "cache", result.as_str().as_bytes());
     }
-    if let Some(RuleAnswer { step, rule, .. }) = outcome.rule {
+    if let Some(RuleOutcome { step, rule, .. }) = outcome.rule {
         put_text(out, "rule", rule.as_str().as_bytes());
         put_text(out, "step", step.key().as_bytes());
     }

@@ -8,9 +8,9 @@ use tokio::time::Instant;
 
 use crate::forward::attempt::AttemptError;
 use crate::forward::downstream::Downstream;
-use crate::http::answer::Answer;
 use crate::http::chunked::Output;
 use crate::http::head::{Length, ResponseHead};
+use crate::http::own_response::OwnResponse;
 use crate::http::write::put_response_fields;
 use crate::limit::memory::{Account, Charge};
 
@@ -55,8 +55,8 @@ impl Reply {
     }
 
     /// Converts the login server's response into the response for the client.
-    pub(super) fn into_answer(self) -> Box<Answer> {
-        let mut response = Answer::new(self.status, "", self.body);
+    pub(super) fn into_own_response(self) -> Box<OwnResponse> {
+        let mut response = OwnResponse::new(self.status, "", self.body);
         response.headers.remove("content-type");
 
         // Skip `Date`, because the proxy's HTTP server adds its own.

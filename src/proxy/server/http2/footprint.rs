@@ -125,7 +125,7 @@ mod tests {
 
     #[test]
     fn heads_count_while_they_wait_in_h2() {
-        let account = Account::alone(1 << 30);
+        let account = Account::standalone(1 << 30);
         let footprint = Footprint::new(&account, 1000);
         let after = |turn: Turn| {
             footprint.update(&turn);

@@ -183,7 +183,7 @@ mod tests {
 
     #[test]
     fn written_bytes_make_room() {
-        let memory = Account::alone(256 << 20);
+        let memory = Account::standalone(256 << 20);
         let budget = Rc::new(SendBudget::new(&memory));
         let mut cx = Context::from_waker(Waker::noop());
 
@@ -214,7 +214,7 @@ mod tests {
 
     #[test]
     fn connections_hold_less_while_memory_is_short() {
-        let memory = Account::alone(256 << 20);
+        let memory = Account::standalone(256 << 20);
         let mut cx = Context::from_waker(Waker::noop());
         let all_memory = memory.spare();
 

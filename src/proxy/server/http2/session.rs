@@ -43,7 +43,7 @@ pub(crate) struct Session {
     /// Wakes the task that reads from the client.
     reader: RefCell<Option<Waker>>,
     /// Lets only one request at a time connect to a backend while slots for backend connections are scarce.
-    pub(crate) turn: Semaphore,
+    pub(crate) connect_permit: Semaphore,
 }
 
 impl Session {
@@ -60,7 +60,7 @@ impl Session {
             waiting_bytes: Cell::new(0),
             kept_bytes: Cell::new(0),
             reader: RefCell::new(None),
-            turn: Semaphore::new(1),
+            connect_permit: Semaphore::new(1),
         }
     }
 
@@ -114,7 +114,7 @@ impl OpenRequest {
     }
 
     /// Records that the head was sent to a backend. Returns whether it may be kept for a retry.
-    pub(crate) fn head_sent(&mut self) -> bool {
+    pub(crate) fn record_head_sent(&mut self) -> bool {
         if self.head == Head::Waiting {
             self.head_freed();
 

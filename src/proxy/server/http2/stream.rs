@@ -18,10 +18,10 @@ use crate::forward::attempt::{AttemptError, OtherRequests};
 use crate::forward::downstream::{Downstream, Server};
 use crate::forward::http2::{put_lines, read_lines};
 use crate::forward::{self, LaterPhases, Outcome};
-use crate::http::answer::Answer;
 use crate::http::chunked::Output;
 use crate::http::date::put_date;
 use crate::http::head::{Field, Length, ResponseHead};
+use crate::http::own_response::OwnResponse;
 use crate::http::request::Request;
 use crate::http::write::put_response_fields;
 use crate::http2::frames::PIECE_BYTES;
@@ -54,7 +54,7 @@ pub(crate) async fn run(mut exchange: Exchange, phases: Box<impl LaterPhases<Exc
         return;
     }
 
-    let others = Some(OtherRequests { count: exchange.open.others, turn: &session.turn });
+    let others = Some(OtherRequests { count: exchange.open.others, connect_permit: &session.connect_permit });
     let body = if exchange.is_body_read { None } else { Some(Rc::clone(&exchange.body)) };
     let outcome = {
         let mut forwarding = pin!(phases(&mut exchange, others));
@@ -75,7 +75,7 @@ pub(crate) async fn run(mut exchange: Exchange, phases: Box<impl LaterPhases<Exc
 
     match outcome {
         Outcome::Complete => {}
-        Outcome::Answer(answer) => send_answer(&session, &mut exchange.respond, *answer),
+        Outcome::OwnResponse(own) => send_own_response(&session, &mut exchange.respond, *own),
         Outcome::Interrupted(AttemptError::InvalidRequestBody(_)) => return exchange.reset(Reason::PROTOCOL_ERROR),
         Outcome::Interrupted(AttemptError::ClientGone) | Outcome::ClientGone => return,
         Outcome::Refused => return exchange.reset(Reason::REFUSED_STREAM),
@@ -84,7 +84,7 @@ pub(crate) async fn run(mut exchange: Exchange, phases: Box<impl LaterPhases<Exc
     }
 
     let bytes = exchange.open.header_bytes;
-    session.wire.with_meter(|meter| meter.count_answered(bytes));
+    session.wire.with_meter(|meter| meter.count_response(bytes));
     exchange.discard_body().await;
 }
 
@@ -280,8 +280,8 @@ impl Downstream for Exchange {
         self.awaits_continue
     }
 
-    fn head_sent(&mut self) -> bool {
-        self.open.head_sent()
+    fn record_head_sent(&mut self) -> bool {
+        self.open.record_head_sent()
     }
 
     fn poll_client_gone(&mut self, cx: &mut Context<'_>) -> Poll<()> {
@@ -414,8 +414,8 @@ fn refuse(
     match refusal {
         Refusal::Malformed => respond.send_reset(Refusal::REASON),
         Refusal::Page(page) => {
-            let answer = forward::refuse(&session.client, page, parts.method == http::Method::HEAD);
-            send_answer(session, &mut respond, *answer);
+            let own = forward::refuse(&session.client, page, parts.method == http::Method::HEAD);
+            send_own_response(session, &mut respond, *own);
 
             let body = RefCell::new(IncomingBody::new(body, &session.window, &session.client.account));
             let task = session.client.account.charge(2 * TASK_BYTES);
@@ -453,25 +453,25 @@ fn poll_capacity(send: &mut SendStream<Piece>, wanted: usize, cx: &mut Context<'
 }
 
 /// Sends one of the proxy's own responses.
-fn send_answer(session: &Session, respond: &mut SendResponse<Piece>, answer: Answer) {
+fn send_own_response(session: &Session, respond: &mut SendResponse<Piece>, own: OwnResponse) {
     let mut response = Response::new(());
-    *response.status_mut() = StatusCode::from_u16(answer.status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
+    *response.status_mut() = StatusCode::from_u16(own.status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
 
     let fields = response.headers_mut();
-    for header in answer.headers.as_slice() {
+    for header in own.headers.as_slice() {
         append_field(fields, &header.as_field());
     }
-    if let Some(length) = answer.length() {
+    if let Some(length) = own.length() {
         fields.append(CONTENT_LENGTH, HeaderValue::from(length));
     }
     put_our_date(fields);
 
-    session.footprint.head_queued(answer.memory() - answer.body.capacity() + fields.len() * FIELD_BYTES);
+    session.footprint.head_queued(own.memory() - own.body.capacity() + fields.len() * FIELD_BYTES);
     // Ignore send errors: they mean that the client is gone.
-    if let Ok(mut send) = respond.send_response(response, answer.omits_body)
-        && !answer.omits_body
+    if let Ok(mut send) = respond.send_response(response, own.omits_body)
+        && !own.omits_body
     {
-        let _ = send.send_data(Piece::new(answer.body, &session.budget), true);
+        let _ = send.send_data(Piece::new(own.body, &session.budget), true);
     }
 }
 

@@ -143,7 +143,7 @@ pub(super) async fn close(relay: &mut Relay<'_>, lease: &Lease) {
     let Relay { up, down, client, backend, is_finished, .. } = relay;
     match down.boundaries.take() {
         // Send a close frame to the client only. It replies with its own close frame, which is relayed to the backend.
-        Some(boundaries) => down.end_with(boundaries.farewell()),
+        Some(boundaries) => down.end_with(boundaries.closing_frame()),
         None => {
             up.end_with(&[]);
             down.end_with(&[]);

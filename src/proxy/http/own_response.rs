@@ -23,7 +23,7 @@ small { opacity: .7 }
 ";
 
 /// A response of the proxy, for a client of either HTTP version.
-pub(crate) struct Answer {
+pub(crate) struct OwnResponse {
     /// The status code, from 200 to 599.
     pub(crate) status: u16,
     /// All headers except `Content-Length`, `Date` and `Connection`, which the server adds.
@@ -39,7 +39,7 @@ pub(crate) struct Answer {
     pub(crate) is_unrecorded: bool,
 }
 
-impl Answer {
+impl OwnResponse {
     /// Returns the memory of the headers and the body in bytes.
     pub(crate) fn memory(&self) -> usize {
         let headers = self.headers.as_slice().iter().map(|header| header.name.len() + header.value.len());
