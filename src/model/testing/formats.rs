@@ -134,11 +134,16 @@ pub fn check_json<T: Serialize + DeserializeOwned>(name: &str) -> T {
     value
 }
 
+/// Panics unless `new` has every field of `old` at the same path, with the same value.
 fn assert_contains(new: &Value, old: &Value, path: &str) {
     match old {
         Value::Object(fields) => {
             for (key, old) in fields {
-                assert_contains(&new[key], old, &format!("{path}.{key}"));
+                let path = format!("{path}.{key}");
+
+                // Indexing would return null for a missing field, and so miss the renaming of a field that is null.
+                let new = new.get(key).unwrap_or_else(|| panic!("{path} is lost"));
+                assert_contains(new, old, &path);
             }
         }
         Value::Array(list) => {

@@ -4,26 +4,32 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::process::Command;
 
-use scrimp_admin::view::{AppsView, ErrorsView, MembersView, StatusView};
+use scrimp_admin::view::{
+    AppsView, DoneView, ErrorView, ErrorsView, ExplainView, MembersView, RevisionView, StatusView,
+};
+use scrimp_config::container_app;
+use scrimp_generate::Model;
+use scrimp_generate::variables::Environment;
+use scrimp_model::app::App;
 use scrimp_model::testing::check_json;
+use scrimp_report::InvitationReport;
 use scrimp_report::events::EventsView;
+use serde_json::{Value, json};
+use support::nginx::{draining, member, pools};
 use support::repository;
 
 use super::{assert_none, reference};
 use crate::invariants::sources;
 
-/// The files whose serialized types users see, as JSON or in templates.
-const VIEWS: [&str; 10] = [
-    "admin/view.rs",
-    "admin/explain",
-    "report/lib.rs",
-    "report/events.rs",
-    "report/fail",
-    "report/internal.rs",
-    "report/problem.rs",
-    "model/app",
-    "generate/",
-    "cli/ask.rs",
+/// Applications, as values of `--app`, that together fill every list of the template variables. `USERS` stands for a file.
+const TEMPLATE_SAMPLE: [&str; 6] = [
+    "open:8080,listen=8000,domain=open.example,domain=*.open.example",
+    "api:8081,listen=8000,domain=open.example,path=/api",
+    "shop:8082,listen=8000,domain=shop.example,path=/a,strip-path=true,client=private,users=USERS,rate=5/m,header=A:b,\
+     rule=/a/old,redirect=/new",
+    "office:8083/tcp,listen=8001,client=private",
+    "mail:8084/tcp,listen=8002,domain=mail.example",
+    "dns:8085/udp,listen=8003",
 ];
 /// The files that write the names of JSON fields as literals.
 const WRITERS: [&str; 2] = ["proxy/log/requests/line.rs", "alert/message.rs"];
@@ -42,49 +48,63 @@ fn is_name(word: &str) -> bool {
     !word.is_empty() && word.chars().all(|c| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '_')
 }
 
-/// Returns `Type.field` for each field that serde writes. No sample has all of them, so they come from the source.
-fn serialized_fields(code: &str) -> Vec<String> {
-    let mut found = Vec::new();
-    for item in code.split("\n#[derive(").skip(1).filter(|item| item.lines().next().unwrap().contains("Serialize")) {
-        let Some((head, body)) =
-            item.split("\n}").next().unwrap().split_once(" {\n").filter(|(head, _)| !head.contains(';'))
-        else {
-            continue;
-        };
-        let name = head.lines().last().unwrap().split('<').next().unwrap().rsplit(' ').next().unwrap();
-        let mut attributes = String::new();
-        for line in body.lines().map(str::trim).filter(|line| !line.starts_with("//")) {
-            let Some(field) =
-                line.split_once(": ").and_then(|(field, _)| field.rsplit(' ').next()).filter(|field| is_name(field))
-            else {
-                attributes += line;
-                continue;
-            };
-            let field = attributes.split("rename = \"").nth(1).map_or(field, |rest| rest.split('"').next().unwrap());
-            found.extend((!attributes.contains("skip)")).then(|| format!("{name}.{field}")));
-            attributes.clear();
-        }
-    }
-    found
+/// Returns the path of each variable that a template gets for a cluster that uses every feature, such as
+/// `http[].servers[].names`.
+fn template_variables() -> Vec<String> {
+    let directory = tempfile::tempdir().unwrap();
+    let users = directory.path().join("users");
+    fs::write(&users, format!("ann:$2b$10${}\n", "x".repeat(53))).unwrap();
+
+    let parse = |spec: &&str| container_app(&spec.replace("USERS", users.to_str().unwrap())).unwrap().app;
+    let apps: Vec<App> = TEMPLATE_SAMPLE.iter().map(parse).collect();
+    let pools = pools(vec![member(1, "192.0.2.1", apps.clone()), draining(member(2, "192.0.2.2", apps))]);
+    let model = Model::new(&pools, &Environment::default()).unwrap();
+
+    let mut paths = Vec::new();
+    collect_paths(&json!(model), "", &mut paths);
+    paths
 }
 
+/// Adds the path of each field below `value`, whose own path is `parent`.
+fn collect_paths(value: &Value, parent: &str, paths: &mut Vec<String>) {
+    match value {
+        Value::Array(items) => {
+            for item in items {
+                collect_paths(item, &format!("{parent}[]"), paths);
+            }
+        }
+        Value::Object(fields) => {
+            for (name, field) in fields {
+                let path = if parent.is_empty() { name.clone() } else { format!("{parent}.{name}") };
+
+                // `settings` is the object that `/v1/apps` has too, so the fixtures of the admin API cover its fields.
+                if name != "settings" {
+                    collect_paths(field, &path, paths);
+                }
+                paths.push(path);
+            }
+        }
+        _ => {}
+    }
+}
+
+/// Returns the names that this build offers to users, each as `KIND NAME`.
 fn names() -> BTreeSet<String> {
     let mut all = BTreeSet::new();
     let mut add = |kind: &str, names: Vec<String>| all.extend(names.iter().map(|name| format!("{kind} {name}")));
+
     add("setting", Vec::from_iter(reference::parser_keys()));
     add("app-flag", reference::app_flag_keys());
     add("variable", Vec::from_iter(reference::variables()));
     add("command", Vec::from_iter(reference::commands(|name| name == "scrimp man-pages")));
     add("metric", Vec::from_iter(reference::metrics()));
+    add("template", template_variables());
+
     for (file, code) in sources() {
         let literals = || code.split('"').map(|text| text.trim_end_matches('\\'));
-        if VIEWS.iter().any(|start| file.starts_with(start)) {
-            add(if file.starts_with("generate/") { "template" } else { "json" }, serialized_fields(&code));
-        } else if WRITERS.contains(&&*file) {
-            add(
-                &format!("json {}", file.split('/').next().unwrap()),
-                literals().filter(|word| is_name(word)).map(str::to_owned).collect(),
-            );
+        if WRITERS.contains(&&*file) {
+            let kind = format!("json {}", file.split('/').next().unwrap());
+            add(&kind, literals().filter(|word| is_name(word)).map(str::to_owned).collect());
         } else if file == "admin/routes.rs" {
             add("path", literals().filter(|text| text.starts_with("/v1/")).map(str::to_owned).collect());
         }
@@ -143,4 +163,17 @@ fn format_of_the_admin_api() {
     check_json::<AppsView>("apps.json");
     check_json::<EventsView>("events.json");
     check_json::<ErrorsView>("errors.json");
+    check_json::<ExplainView>("explain.json");
+    check_json::<RevisionView>("revision.json");
+    check_json::<DoneView>("done.json");
+    check_json::<ErrorView>("error.json");
+    check_json::<Vec<InvitationReport>>("invitations.json");
+}
+
+/// A healthy node omits many fields, and its lists are empty. These fixtures have them all.
+#[test]
+fn format_of_the_admin_api_with_optional_fields() {
+    check_json::<StatusView>("status-optional.json");
+    check_json::<MembersView>("members-optional.json");
+    check_json::<AppsView>("apps-optional.json");
 }
