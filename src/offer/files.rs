@@ -22,6 +22,7 @@ impl FileServers {
     /// Returns the servers for `apps`, whose `auto` ports must already be chosen. Starts the servers at new addresses.
     /// Existing servers change only in [`Self::replace`], so dropping the result undoes everything.
     ///
+    /// # Errors
     /// If a port cannot be opened. The message reports the application, and suggests a fix.
     pub fn next(&self, apps: &[AppConfig]) -> Result<Self, String> {
         let mut servers = HashMap::new();
@@ -82,6 +83,7 @@ impl FileServers {
 /// Fails if an application would serve PHP scripts as static files. `scrimp check` and reloads call this. A starting
 /// node does not, so that it still serves its other applications.
 ///
+/// # Errors
 /// The message reports the application and the script, and suggests a fix.
 pub fn check_php(apps: &[AppConfig]) -> Result<(), String> {
     for AppConfig { app, files, .. } in apps {
@@ -102,6 +104,7 @@ pub(crate) fn address(config: &AppConfig) -> Option<SocketAddr> {
 /// Checks that this process can enter the directory of each application that serves a release of static files.
 /// Otherwise a deploy would replace working pages with errors.
 ///
+/// # Errors
 /// The message reports the first application whose directory is inaccessible, and suggests a fix.
 pub fn check_directories<'a>(apps: impl IntoIterator<Item = &'a AppConfig>) -> Result<(), String> {
     for AppConfig { app, files, .. } in apps {

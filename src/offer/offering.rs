@@ -332,6 +332,7 @@ impl Offering {
 
     /// Replaces the applications in containers. They are offered once their first health check has finished.
     ///
+    /// # Errors
     /// If the offer would be too large for the balancers. Nothing changes in that case.
     pub fn set_containers(&self, containers: Vec<AppConfig>) -> Result<(), String> {
         let last = self.apps.get();
@@ -344,6 +345,7 @@ impl Offering {
 
     /// Checks that the applications of a new configuration fit into one offer, together with those in containers.
     ///
+    /// # Errors
     /// If the offer would be too large for the balancers.
     pub fn check_apps(&self, apps: &[AppConfig]) -> Result<(), String> {
         Apps { running: apps.to_vec(), ..self.apps.get() }.check_size()
@@ -352,6 +354,7 @@ impl Offering {
     /// Starts health checks for the applications of a new program, without offering them. `apps` replaces the
     /// applications of an earlier call.
     ///
+    /// # Errors
     /// If an offer with both the old and the new program would be too large for the balancers.
     pub fn check_next(&self, apps: Vec<AppConfig>) -> Result<(), String> {
         Apps { next: apps.clone(), ..self.apps.get() }.check_size()?;
@@ -361,6 +364,7 @@ impl Offering {
 
     /// Waits until all applications of the new program pass their health checks.
     ///
+    /// # Errors
     /// If that takes longer than `limit`. The message reports one application that is not ready, and the reason.
     pub async fn wait_for_next(&self, limit: Duration) -> Result<(), String> {
         let next = self.apps.get().next;

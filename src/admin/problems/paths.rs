@@ -1,5 +1,5 @@
-//! Reports problems of the network paths to backends: a missing tunnel, an exposed port, and unencrypted traffic. This
-//! module does no I/O.
+//! Reports problems of the network paths to backends: a missing tunnel, an exposed port, and unencrypted traffic.
+//! This module does no I/O.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};

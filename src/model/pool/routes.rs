@@ -115,6 +115,7 @@ impl HttpRoutes {
 
     /// Finds the pool for a request by its host, as [`HttpRoutes::find`] does, and its target.
     ///
+    /// # Errors
     /// If the path is ambiguous: the host routes by path, and a backend could read the path as one that belongs to
     /// another application or rule.
     pub fn route(&self, host: &str, path: &RequestPath<'_>) -> Result<Option<&Arc<Pool>>, UnclearPath> {

@@ -140,6 +140,7 @@ impl Offering {
     /// Runs one health probe with the `new` settings of an application, before they replace settings that work. Skips
     /// applications that are not ready now, have no health check, or belong to a program that scrimp runs.
     ///
+    /// # Errors
     /// If the probe fails.
     pub async fn check_replacement(&self, new: &AppConfig) -> Result<(), String> {
         let name = &new.app.name;
@@ -298,6 +299,7 @@ impl Offering {
 
     /// Waits until no balancer uses `apps`, the applications of an old program.
     ///
+    /// # Errors
     /// If that takes longer than `limit`. The message lists the balancers that still use the applications.
     pub async fn drain_old(&self, apps: &[AppConfig], limit: Duration) -> Result<(), String> {
         let schedule = Schedule::within(limit);
@@ -361,6 +363,7 @@ impl Offering {
     /// Waits until the applications in `names`, or all if it is empty, are healthy, and offers them again. Applications
     /// with a persistent drain stay drained.
     ///
+    /// # Errors
     /// If an application is not healthy within `limit`. The other applications are offered anyway.
     pub async fn undrain(&self, names: &[AppName], limit: Duration) -> Result<String, String> {
         let deadline = Instant::now() + limit;
@@ -400,6 +403,7 @@ impl Offering {
 
     /// Waits until the applications that `is_named` selects pass their health checks.
     ///
+    /// # Errors
     /// If an application still fails at the `deadline`. The message reports which one, and why.
     pub async fn wait_until_healthy(
         &self,
