@@ -233,7 +233,7 @@ fn bypass_reason(client: &Client, request: &Request, pool: &Pool) -> Option<&'st
     let reasons = [
         ("method", !request.is_get_or_head()),
         ("body", request.length.has_body() || request.framing().expects_continue),
-        ("stream", request.is_upgrade() || request.awaits_stream()),
+        ("stream", request.is_upgrade() || request.expects_stream()),
         ("login", is_logged_in || request.rules.as_deref().is_some_and(AppRules::needs_login)),
         ("maintenance", pool.is_in_maintenance()),
     ];

@@ -110,7 +110,7 @@ fn report_page(backend: &Backend, kind: IncidentKind, request: &Request, is_exac
         let mut page = Page { host: Some(host), path, timeout, ..Page::default() };
 
         let may_repeat =
-            method == "GET" && request.is_safe_to_repeat() && !request.length.has_body() && !request.awaits_stream();
+            method == "GET" && request.is_safe_to_repeat() && !request.length.has_body() && !request.expects_stream();
         let target = if may_repeat { request.backend_path().unwrap_or_default() } else { Cow::default() };
         if is_exact && request.bytes().len() <= HEAD_BYTES_MAX {
             page.target = target.into_owned();

@@ -36,7 +36,7 @@ pub(crate) struct Progress {
     waits_for_client: bool,
     /// Whether the client expects a stream. The backend may then stay silent before the head as long as between
     /// messages.
-    awaits_stream: bool,
+    expects_stream: bool,
     body_timeout: BodyTimeout,
     /// Whether the response was already reported to the judge as late.
     is_late: bool,
@@ -46,13 +46,13 @@ impl Progress {
     /// Starts tracking the progress of an attempt's exchange at `now`.
     pub(crate) fn new(attempt: &Attempt<'_>, now: Instant) -> Self {
         let body_timeout = BodyTimeout::new(attempt.request.is_upload(), attempt.client.config.timeouts.body_progress);
-        let awaits_stream = attempt.request.awaits_stream();
+        let expects_stream = attempt.request.expects_stream();
         Self {
             since: now,
             has_moved: false,
             waits_for_backend: false,
             waits_for_client: false,
-            awaits_stream,
+            expects_stream,
             body_timeout,
             is_late: false,
         }
@@ -133,12 +133,12 @@ impl Progress {
         let (wait, error) = match stage {
             Stage::Head { .. } if !self.waits_for_client => {
                 let app_timeout = attempt.request.rules.as_ref().and_then(|rules| rules.response().timeout);
-                let wait = match self.awaits_stream {
+                let wait = match self.expects_stream {
                     true => timeouts.response_pause.max(app_timeout.unwrap_or_default()),
                     false => app_timeout.unwrap_or(timeouts.response),
                 };
 
-                if !self.is_late && !self.awaits_stream && wait > LATE {
+                if !self.is_late && !self.expects_stream && wait > LATE {
                     ready!(downstream.poll_deadline(cx, self.since + LATE));
                     self.is_late = true;
                     attempt.report_late();

@@ -351,7 +351,7 @@ fn pick(
 /// any.
 #[cold]
 fn record_client_gone(client: &Client, request: &Request, lease: Option<&Lease>) {
-    if request.waited() < LATE || request.is_streamed || request.awaits_stream() {
+    if request.waited() < LATE || request.is_streamed || request.expects_stream() {
         return;
     }
 

@@ -144,14 +144,14 @@ impl Decoder {
                         return Ok(at);
                     };
                     let line_length = line.len();
-                    self.decode_size_line(bytes, &mut at, line_length)?;
+                    self.read_size_line(bytes, &mut at, line_length)?;
                 }
                 State::Trailers => {
                     let Some(line) = whole_line(rest, TRAILER_BYTES_MAX, "trailers are too long")? else {
                         return Ok(at);
                     };
                     let line_length = line.len();
-                    self.decode_trailer_line(bytes, &mut at, line_length)?;
+                    self.read_trailer_line(bytes, &mut at, line_length)?;
                 }
             }
         }
@@ -159,7 +159,7 @@ impl Decoder {
 
     /// Decodes a chunk's size line, which starts at `at.consumed` and has `line_length` bytes before its CR LF.
     #[inline]
-    fn decode_size_line(&mut self, bytes: &mut [u8], at: &mut Step, line_length: usize) -> Result<(), &'static str> {
+    fn read_size_line(&mut self, bytes: &mut [u8], at: &mut Step, line_length: usize) -> Result<(), &'static str> {
         let line = &bytes[at.consumed..at.consumed + line_length];
         let blanks = if self.is_response { line.len() - skip_blanks(line).len() } else { 0 };
         let line_bytes = line.len() - blanks + 2;
@@ -182,7 +182,7 @@ impl Decoder {
     /// Decodes a trailer, or the empty line that ends the body. The line starts at `at.consumed` and has `line_length`
     /// bytes before its CR LF.
     #[inline]
-    fn decode_trailer_line(&mut self, bytes: &mut [u8], at: &mut Step, line_length: usize) -> Result<(), &'static str> {
+    fn read_trailer_line(&mut self, bytes: &mut [u8], at: &mut Step, line_length: usize) -> Result<(), &'static str> {
         let line = &bytes[at.consumed..at.consumed + line_length];
         let line_bytes = line.len() + 2;
         self.trailer_bytes += line_bytes;

@@ -368,8 +368,8 @@ impl Request {
 
     /// Whether the client expects a streaming response. A backend may delay the head of such a response until its first
     /// message.
-    pub(crate) fn awaits_stream(&self) -> bool {
-        self.written.awaits_stream
+    pub(crate) fn expects_stream(&self) -> bool {
+        self.written.expects_stream
     }
 
     /// Whether the client's `Upgrade` header lists all the `protocols` to which a backend wants to switch. False if

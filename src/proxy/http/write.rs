@@ -149,7 +149,7 @@ pub(crate) struct Written {
     /// Whether the credentials of the request authenticate its connection, as those of NTLM do.
     pub(crate) authenticates_connection: bool,
     /// Whether the client expects a streaming response: it makes a gRPC call, or accepts Server-Sent Events.
-    pub(crate) awaits_stream: bool,
+    pub(crate) expects_stream: bool,
     /// Whether a trusted proxy has sent an identity header.
     pub(crate) has_identity: bool,
 }
@@ -203,7 +203,7 @@ pub(crate) fn write_request(
         client: client_address,
         passes: seen.passes,
         authenticates_connection: seen.authenticates_connection,
-        awaits_stream: seen.awaits_stream,
+        expects_stream: seen.expects_stream,
         has_identity: seen.has_identity,
     }
 }
@@ -231,7 +231,7 @@ struct SeenFields {
     has_id: bool,
     passes: usize,
     authenticates_connection: bool,
-    awaits_stream: bool,
+    expects_stream: bool,
     has_identity: bool,
 }
 
@@ -252,7 +252,7 @@ fn put_client_fields(
     for field in head.fields {
         let is_forwarded = match field_kind(field.name) {
             FieldKind::Other => {
-                seen.awaits_stream |= field.value == b"text/event-stream" && field.name.eq_ignore_ascii_case("accept");
+                seen.expects_stream |= field.value == b"text/event-stream" && field.name.eq_ignore_ascii_case("accept");
                 !options.contains(field.name)
             }
             FieldKind::Authorization => {
@@ -260,7 +260,7 @@ fn put_client_fields(
                 true
             }
             FieldKind::ContentType => {
-                seen.awaits_stream |= is_streaming_call(field.value);
+                seen.expects_stream |= is_streaming_call(field.value);
                 true
             }
             FieldKind::Protected | FieldKind::Date => true,
