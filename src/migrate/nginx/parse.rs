@@ -203,7 +203,9 @@ impl Parser<'_> {
     /// Skips a block of Lua, which has its own grammar.
     fn skip_code(&mut self) {
         let mut depth = 1_usize;
-        while let (1.., Some(char)) = (depth, self.next()) {
+        while depth > 0
+            && let Some(char) = self.next()
+        {
             match char {
                 '{' => depth += 1,
                 '}' => depth -= 1,
@@ -234,6 +236,12 @@ mod tests {
         let text = "a 'b ;' \"c\\\"\" ${d}e # }\n;\nlocation ~ \\.php$ { f\\ g; }";
         assert_eq!(parsed(text).unwrap(), "f:1:a b ; c\" ${d}e; f:3:location ~ \\.php$ {f:3:f\\ g}");
         assert_eq!(parsed("content_by_lua_block { a({}) }\nb;").unwrap(), "f:1:content_by_lua_block; f:2:b");
+    }
+
+    #[test]
+    fn character_after_a_lua_block_is_kept() {
+        assert_eq!(parsed("server { content_by_lua_block { a() }}").unwrap(), "f:1:server {f:1:content_by_lua_block}");
+        assert_eq!(parsed("content_by_lua_block { a() }deny all;").unwrap(), "f:1:content_by_lua_block; f:1:deny all");
     }
 
     #[test]
