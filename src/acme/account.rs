@@ -99,7 +99,7 @@ pub(super) async fn revoke(client: Client, directory: &str, certificate: &Manage
         Some(refused) if refused.kind == "alreadyRevoked" => Ok(()),
         // `Remark` truncates and sanitizes the CA's message, which may be long or contain control characters.
         Some(refused) => Err(Remark::from(refused.to_string()).to_string()),
-        None => Err(format!("the CA does not answer: {error}")),
+        None => Err(format!("the CA does not respond: {error}")),
     }
 }
 

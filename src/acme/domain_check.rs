@@ -101,7 +101,7 @@ async fn probe_address(host: &str, address: IpAddr, thumbprint: &str, needs_publ
     }
 
     let over_http = timeout(RESPONSE_TIMEOUT, probe_over_http(host, address, thumbprint));
-    let timed_out = |_| Err(format!("no answer within {} s", RESPONSE_TIMEOUT.as_secs()));
+    let timed_out = |_| Err(format!("no response within {} s", RESPONSE_TIMEOUT.as_secs()));
     let (if_tls_works, otherwise) = match over_http.await.unwrap_or_else(timed_out) {
         // A proxy in front of the balancers may redirect to HTTPS. The CA follows the redirect, so HTTP-01 still works.
         Ok(ProbeResult::Other(status @ 300..400)) => (ProbeResult::Ours, ProbeResult::Other(status)),
@@ -193,13 +193,13 @@ async fn check_tls_at(
     }
 
     let leaf = timeout(RESPONSE_TIMEOUT, leaf_at(host, address)).await;
-    match leaf.unwrap_or_else(|_| Err("no answer".to_owned())) {
+    match leaf.unwrap_or_else(|_| Err("no response".to_owned())) {
         Ok(leaf) if leaf != *certificate => TlsCheck::Uncertain(format!(
             "{address} shows another certificate, perhaps that of a CDN, which can redirect by itself"
         )),
         Ok(_) => TlsCheck::Secure,
         Err(error) if is_port_80_open(address).await => {
-            let text = format!("{host} at {address} does not answer on port 443 ({error})");
+            let text = format!("{host} at {address} does not respond on port 443 ({error})");
             TlsCheck::Closed(Reason::new(text).with_remedy("open the port, or remove the address from the DNS"))
         }
         Err(_) => TlsCheck::Unreachable,

@@ -107,11 +107,11 @@ impl DomainCheck {
     fn unreachable(&self, name: &CertificateName, address: IpAddr, result: &ProbeResult) -> Option<Reason> {
         let ProbeResult::Unreachable(error) = result else { return None };
         Some(if self.reaches_us() {
-            Reason::new(format!("{address} is in the DNS of {name} but does not answer on port 80 ({error})"))
+            Reason::new(format!("{address} is in the DNS of {name} but does not respond on port 80 ({error})"))
                 .with_remedy("open the port, or remove the address from the DNS")
         } else {
             Reason::new(format!(
-                "{name} points to {address}, which answers neither on port 80 ({error}) nor on port 443"
+                "{name} points to {address}, which responds neither on port 80 ({error}) nor on port 443"
             ))
             .with_remedy("open both ports to the internet")
         })

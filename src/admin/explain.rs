@@ -266,9 +266,9 @@ fn next_backend(pool: &Pool) -> String {
 
     match names.as_slice() {
         [] => "no backend is ready: a request waits for one (lb.hold), then gets 503".to_owned(),
-        [only] if pool.is_last_resort => format!("a request goes to {only}, which may not answer: no other is left"),
+        [only] if pool.is_last_resort => format!("a request goes to {only}, which may not respond: no other is left"),
         some if pool.is_last_resort => {
-            format!("a request goes to one of {}, which may not answer: no others are left", some.join(", "))
+            format!("a request goes to one of {}, which may not respond: no others are left", some.join(", "))
         }
         [only] => format!("a request now goes to {only}"),
         some => format!("a request now goes to one of {} ({})", some.join(", "), pool.balancer.policy().as_str()),

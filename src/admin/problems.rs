@@ -251,7 +251,8 @@ fn set_stores(board: &Board, stores: &[StoreReport]) {
 
     let problem = |store: &StoreReport| {
         let error = store.error.as_ref()?;
-        let last = store.last_ok.map_or_else(|| "it has never answered".to_owned(), |at| format!("last answer {at}"));
+        let last =
+            store.last_ok.map_or_else(|| "it has never responded".to_owned(), |at| format!("last response {at}"));
         let text = error.context(format!("seed store {} fails ({last})", store.url));
         Some(Problem::new(&store.url, text).logged_again_with(store.error_code))
     };
@@ -416,7 +417,7 @@ fn set_local_apps(board: &Board, apps: &[LocalAppReport], is_drain_manual: bool)
     const DRAINED: Kind = Kind::new("app-drained", Alerting::Never).not_logged();
     const BUSY: Kind = Kind::new("app-busy", Alerting::Never).shown_after(DEADLINE).not_logged();
 
-    let kinds = [(NOT_READY, AppState::Starting, "is not ready"), (BUSY, AppState::Busy, "does not answer in time")];
+    let kinds = [(NOT_READY, AppState::Starting, "is not ready"), (BUSY, AppState::Busy, "does not respond in time")];
     for (kind, state, text) in kinds {
         let problem = |LocalAppReport { app, reason, .. }: &LocalAppReport| {
             // An application without a reason has not had its first health check, so it has no problem yet.
@@ -671,7 +672,7 @@ mod tests {
         let store = StoreReport { error: Some("503".into()), ..store() };
         assert!(
             only_problem(|board| set_stores(board, &[store]))
-                .contains("seed store file:///s fails (it has never answered): 503")
+                .contains("seed store file:///s fails (it has never responded): 503")
         );
 
         let transport = Transport::Http;

@@ -89,9 +89,9 @@ mod tests {
 
     #[test]
     fn fixed_address_counts_as_answering_only_if_a_node_has_answered() {
-        assert_eq!(contact("10.0.0.2:7377"), "has answered");
-        assert_eq!(contact("10.0.0.3:7377"), "has answered");
-        assert_eq!(["10.0.0.4:7377", "10.0.0.5:7377", "10.0.0.99:7377"].map(contact), ["no answer from there"; 3]);
+        assert_eq!(contact("10.0.0.2:7377"), "has responded");
+        assert_eq!(contact("10.0.0.3:7377"), "has responded");
+        assert_eq!(["10.0.0.4:7377", "10.0.0.5:7377", "10.0.0.99:7377"].map(contact), ["no response from there"; 3]);
         assert_eq!(contact("10.0.0.1:7377"), "this node itself");
         assert_eq!(contact("127.0.0.1:7377"), "this node itself");
     }

@@ -181,7 +181,7 @@ pub(super) async fn nodes(args: &args::Client) -> Result<Vec<Client>, End> {
     let sockets: Vec<String> = admin.listen.iter().map(ToString::to_string).collect();
     let sockets = sockets.join(" nor at ");
     Err(anyhow::anyhow!(
-        "no node runs on this machine: nothing answers at {sockets}. If it has another admin address, use --admin"
+        "no node runs on this machine: nothing responds at {sockets}. If it has another admin address, use --admin"
     )
     .into())
 }

@@ -40,7 +40,7 @@ pub struct Client {
 #[derive(Debug, thiserror::Error)]
 pub enum ClientError {
     /// No process listens at the address.
-    #[error("nothing answers at {0}: is scrimp running here? If it has another admin address, use --admin")]
+    #[error("nothing responds at {0}: is scrimp running here? If it has another admin address, use --admin")]
     NotRunning(AdminAddr),
     /// This user has no permission to use the socket.
     #[error("no permission to connect to {0}: run this as root, or as a member of the group scrimp")]

@@ -88,7 +88,7 @@ fn balancer_at(ip: IpAddr, members: &MembersView) -> Option<String> {
         ("left", _) => Some("has left the cluster"),
         (_, "answers") => None,
         ("down", _) => Some("is down"),
-        (_, "silent") => Some("does not answer"),
+        (_, "silent") => Some("does not respond"),
         _ => None,
     };
 

@@ -530,7 +530,7 @@ fn members_line(view: &StatusView) -> String {
     for (count, state) in [
         (counts.unknown, "with unknown role"),
         (counts.suspect, "suspected by other members"),
-        (counts.silent, "not answering this node"),
+        (counts.silent, "not responding to this node"),
         (counts.down, "down"),
         (counts.left, "left"),
     ] {
@@ -544,7 +544,7 @@ fn members_line(view: &StatusView) -> String {
 
 fn store_line(store: &StoreReport, now: SystemTime) -> String {
     let answered = || {
-        store.last_ok.map_or_else(|| "has not answered yet".to_owned(), |last| format!("answered {}", ago(last, now)))
+        store.last_ok.map_or_else(|| "has not responded yet".to_owned(), |last| format!("responded {}", ago(last, now)))
     };
     let last = store.contact.map_or_else(answered, |contact| contact.as_str().to_owned());
     let state = if store.error.is_some() { ", failing now" } else { "" };

@@ -104,7 +104,7 @@ fn unreachable(address: SocketAddr, error: &io::Error) -> JoinFailure {
     };
 
     JoinFailure::Unreachable(format!(
-        "does not answer: if the balancer there is up, allow TCP and UDP port {port} to it ({error}){private}"
+        "does not respond: if the balancer there is up, allow TCP and UDP port {port} to it ({error}){private}"
     ))
 }
 

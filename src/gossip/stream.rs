@@ -197,7 +197,7 @@ pub(super) async fn diagnose_seed(
 
     let failure = match response {
         Ok(_) => Failure::new(
-            "it answers over TCP but not over UDP",
+            "it responds over TCP but not over UDP",
             format!("allow UDP port {port} in both directions between the machines, and check node.advertise"),
         ),
         Err(StreamError::Unreachable(error)) if error.kind() == ErrorKind::ConnectionRefused => Failure::new(
@@ -205,7 +205,7 @@ pub(super) async fn diagnose_seed(
             format!("start a balancer there, or allow TCP and UDP port {port} to it"),
         ),
         Err(StreamError::Unreachable(error)) => Failure::new(
-            format!("it does not answer ({error})"),
+            format!("it does not respond ({error})"),
             format!("if it is up, allow UDP and TCP port {port} between the machines"),
         ),
         Err(StreamError::Timeout) => {

@@ -511,7 +511,7 @@ async fn find_and_check(
         let address = other_address.as_ref().or(found.as_ref()).map(|at| &at.address);
         let shown = address.map_or_else(|| format!("port {}", target.app.port), ToString::to_string);
         let query = if target.check == Check::Dns { " to a DNS query" } else { "" };
-        Err(ProbeError::TimedOut(format!("no answer{query} from {shown} within {} ms", limit.as_millis()).into()))
+        Err(ProbeError::TimedOut(format!("no response{query} from {shown} within {} ms", limit.as_millis()).into()))
     });
     (Search { location: found, listener }, result)
 }
@@ -910,7 +910,7 @@ mod tests {
 
         assert!(reason(target("a", closed, Check::Tcp)).await.contains("refused"));
         let late = probe(&target("a", silent_port, http("/")), None, Duration::from_millis(200)).await;
-        assert!(matches!(late, Err(ProbeError::TimedOut(text)) if text.to_string().contains("no answer")));
+        assert!(matches!(late, Err(ProbeError::TimedOut(text)) if text.to_string().contains("no response")));
         assert!(reason(target("a", silent_port, http("no path"))).await.contains("not valid"));
         assert_eq!(probe(&target("a", silent_port, Check::Tcp), None, limit).await, Ok(()));
     }

@@ -182,7 +182,7 @@ impl Check {
         let page = &self.plan.page;
         Some(Conclusion::Broken(match &self.worse.as_ref()?.last {
             Answer::Status(..500, _) => format!("GET {page} is over {SLOW_FACTOR} times slower"),
-            Answer::TimedOut(_) => format!("GET {page} gets no answer in time"),
+            Answer::TimedOut(_) => format!("GET {page} gets no response in time"),
             failure => format!("GET {page} {failure}"),
         }))
     }

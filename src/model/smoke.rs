@@ -82,7 +82,7 @@ impl fmt::Display for Answer {
         match self {
             Self::Status(status, _) => write!(f, "answers {status}"),
             Self::Broken(error) => write!(f, "fails: {error}"),
-            Self::TimedOut(limit) => write!(f, "gets no answer within {limit:.0?}"),
+            Self::TimedOut(limit) => write!(f, "gets no response within {limit:.0?}"),
             Self::NotSent(error) => write!(f, "cannot connect: {error}"),
         }
     }

@@ -78,13 +78,13 @@ impl Api {
             self.pace.read(hedged(|| self.pace.may_resend(), exchange)).await
         } else {
             let outcome = self.pace.write(1, Box::pin(exchange())).await;
-            outcome.map_err(|limit| self.unanswered(&format!("no answer within {} s", limit.as_secs())))?
+            outcome.map_err(|limit| self.unanswered(&format!("no response within {} s", limit.as_secs())))?
         };
         outcome.map_err(|error| self.unanswered(&error.to_string()))
     }
 
     fn unanswered(&self, reason: &str) -> ProviderError {
-        self.error(ErrorKind::Unavailable, &format!("does not answer: {reason}"))
+        self.error(ErrorKind::Unavailable, &format!("does not respond: {reason}"))
             .with_remedy("check this machine's network and the provider's status page")
     }
 

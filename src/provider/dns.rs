@@ -411,7 +411,7 @@ impl Dns {
         write: impl Future<Output = Result<(), ProviderError>>,
     ) -> Result<(), ProviderError> {
         let outcome = self.pace.write(1, Box::pin(write)).await;
-        outcome.map_err(|limit| server.unavailable(&format!("does not answer within {} s", limit.as_secs())))?
+        outcome.map_err(|limit| server.unavailable(&format!("does not respond within {} s", limit.as_secs())))?
     }
 
     async fn zone_of(&self, set: &RecordSet) -> Result<Zone, ProviderError> {

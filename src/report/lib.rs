@@ -400,8 +400,8 @@ impl Contact {
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Itself => "this node itself",
-            Self::Answered => "has answered",
-            Self::Silent => "no answer from there",
+            Self::Answered => "has responded",
+            Self::Silent => "no response from there",
         }
     }
 }
@@ -582,7 +582,7 @@ impl OfferProblem {
             Self::NotFetched(cause) => cause.context("cannot fetch the applications of this node"),
             Self::More(count) => format!("has {count} more problems with the applications of this node").into(),
             Self::Silent(app, address) => Failure::new(
-                format!("gets no answer from application {app} at {address}"),
+                format!("gets no response from application {app} at {address}"),
                 "check whether it is busy, stopped or stuck",
             ),
         }

@@ -83,7 +83,7 @@ pub enum ExchangeError {
     #[error("{0}")]
     Connection(String),
     /// The response was not complete within the client's timeout.
-    #[error("no answer within {} s", .0.as_secs())]
+    #[error("no response within {} s", .0.as_secs())]
     Timeout(Duration),
     /// A redirect was not followed.
     #[error("the server redirects {0}: use the final URL")]

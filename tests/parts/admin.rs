@@ -379,10 +379,10 @@ async fn apps_have_the_documented_json() {
     );
     assert_eq!(web["backends"][1]["state"], "suspected");
     let reason = web["backends"][1]["reason"].as_str().unwrap();
-    assert_eq!(reason, "it does not answer this balancer's probes");
+    assert_eq!(reason, "it does not respond to this balancer's probes");
     let text = table::apps(&server.client().apps().await.unwrap(), SystemTime::now(), 100);
     assert!(text.contains("web: http on port 80 for example.com, www.example.com"), "{text}");
-    assert!(text.contains(": it does not answer this balancer's probes"), "{text}");
+    assert!(text.contains(": it does not respond to this balancer's probes"), "{text}");
 }
 
 #[tokio::test]
@@ -427,21 +427,21 @@ async fn each_backend_state_has_its_reason() {
         [
             "node-2 ready: ",
             "node-3 ready: another member did not hear from its node; it still gets requests",
-            "node-4 ready: the gossip reports its node as down, but it answers: it still gets requests",
-            "node-5 suspected: it does not answer this balancer's probes",
+            "node-4 ready: the gossip reports its node as down, but it responds: it still gets requests",
+            "node-5 suspected: it does not respond to this balancer's probes",
             "node-6 down: its node is down",
         ]
     );
     let seen = show(&[(Alive, Reach::Silent), (Down, Reach::Silent)], false).await;
-    let last = "node-2 suspected: it does not answer this balancer's probes; last resort, no other is left";
+    let last = "node-2 suspected: it does not respond to this balancer's probes; last resort, no other is left";
     assert_eq!(seen, [last, "node-3 down: its node is down"]);
     assert_eq!(server.number("scrimp_last_resort_routes").await, Some(1.0));
     let problems = server.client().status().await.unwrap().problems;
-    assert!(problems.iter().any(|text| text.contains("web has no backend that answers")), "{problems:?}");
+    assert!(problems.iter().any(|text| text.contains("web has no backend that responds")), "{problems:?}");
     let seen = show(&[(Down, Reach::Silent)], false).await;
     assert_eq!(seen, ["node-2 down: its node is down"]);
     let seen = show(&[(Alive, Reach::Silent), (Down, Reach::Silent)], true).await;
-    let held = "it does not answer this balancer's probes, but has served within the last second";
+    let held = "it does not respond to this balancer's probes, but has served within the last second";
     assert_eq!(seen, [format!("node-2 ready: {held}"), "node-3 down: its node is down".to_owned()]);
     assert_eq!(server.number("scrimp_last_resort_routes").await, Some(0.0));
 }
@@ -469,7 +469,7 @@ async fn status_of_a_healthy_node_lists_only_missing_backends() {
     let counts = &status.members;
     assert_eq!((counts.balancers, counts.backends, counts.suspect, counts.down, counts.silent), (1, 2, 1, 1, 1));
     let unserved =
-        ["node-4 is down, so lost.example.com does not answer", "application new on port 80 has no ready backend"];
+        ["node-4 is down, so lost.example.com does not respond", "application new on port 80 has no ready backend"];
     assert_eq!([0, 1].map(|at| status.problem_details[at].text.clone()), unserved);
     assert_eq!(status.problem_count, 2);
     let text = table::status(&status, SystemTime::now(), 100);
@@ -518,7 +518,7 @@ async fn status_lists_all_problems() {
     let text = table::status(&status, SystemTime::now(), 100);
     for words in [
         "10.9.9.9:7377: it has another cluster key",
-        "s3://b/p fails (last answer 2027-01-15T08:00:00Z): 403 Forbidden",
+        "s3://b/p fails (last response 2027-01-15T08:00:00Z): 403 Forbidden",
         "in use",
         "the new configuration is not in use in /etc/nginx/x.conf",
         "application smtp of node-2 is not served in full: lb.allow",

@@ -204,7 +204,7 @@ async fn silent_api_is_given_up_after_30_s() {
     for provider in Provider::ALL {
         let account = Account::new(provider);
         account.cloud.set_fault(Some(Fault::Silent));
-        let text = format!("{} does not answer: no answer within", account.cloud.endpoint());
+        let text = format!("{} does not respond: no response within", account.cloud.endpoint());
         let error = account.all_calls_fail(&text).await;
         assert!(error.kind == ErrorKind::Unavailable && error.message.contains("within 30 s"), "{error:?}");
     }
@@ -217,7 +217,7 @@ async fn lost_write_is_given_up_soon_and_the_next_gets_more_time() {
     for (pause, seconds) in [(0, 4), (1, 8), (1, 16), (1, 30), (1, 30), (300, 4)] {
         tokio::time::sleep(Duration::from_secs(pause)).await;
         let error = client.take(&own).await.unwrap_err();
-        assert!(error.message.contains(&format!("no answer within {seconds} s")), "{seconds}: {error:?}");
+        assert!(error.message.contains(&format!("no response within {seconds} s")), "{seconds}: {error:?}");
     }
 }
 

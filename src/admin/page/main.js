@@ -45,7 +45,7 @@ async function fetchOverview(range) {
     if (!response.ok) return { error: `The request for the status failed with ${response.status}.` };
     return { overview: await response.json() };
   } catch {
-    return { error: `${latest?.overview.node.name ?? "The node"} does not answer.` };
+    return { error: `${latest?.overview.node.name ?? "The node"} does not respond.` };
   }
 }
 

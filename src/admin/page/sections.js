@@ -122,7 +122,7 @@ function appHead(app) {
 
 function cacheNote({ hit, stale, miss, bypass }) {
   const share = formatShare((hit + stale) / (hit + stale + miss + bypass));
-  return `Cache hits: ${share}${stale ? `, with ${plural(stale, "stale answer")}` : ""}`;
+  return `Cache hits: ${share}${stale ? `, with ${plural(stale, "stale response")}` : ""}`;
 }
 
 /** Returns the key figures of an application, which are shown in large type. Unknown figures are left out. */

@@ -127,7 +127,7 @@ fn dead_machine_problems(sites_by_dead_nodes: BTreeMap<Vec<&NodeName>, Vec<&Site
 fn outage(nodes: &[&NodeName], sites: &[&Site<'_>]) -> Failure {
     let are = if nodes.len() == 1 { "is" } else { "are" };
     let does = if sites.len() == 1 { "does" } else { "do" };
-    let text = format!("{} {are} down, so {} {does} not answer", list_names(nodes.iter()), list_names(sites.iter()));
+    let text = format!("{} {are} down, so {} {does} not respond", list_names(nodes.iter()), list_names(sites.iter()));
     Failure::new(text, "check the machine, and start scrimp there")
 }
 
@@ -187,7 +187,7 @@ impl Site<'_> {
     fn diagnose(&self, pools: &Pools, unreachable: &[Unreachable], now: Instant) -> Option<(Kind, Problem)> {
         let Route { pool, domain, .. } = self.route;
         let subject = match domain {
-            Some(_) => format!("{self} does not answer: application {}", pool.app),
+            Some(_) => format!("{self} does not respond: application {}", pool.app),
             None => self.to_string(),
         };
 
@@ -202,7 +202,7 @@ impl Site<'_> {
         }
 
         if self.is_down(pools) {
-            let text = format!("{subject} has no backend that answers this balancer");
+            let text = format!("{subject} has no backend that responds to this balancer");
             let problem = match self.cause(pools, unreachable) {
                 Some(cause) => self.problem(Failure::from(cause).context(text)),
                 None => self.problem(text),
@@ -235,12 +235,12 @@ impl Site<'_> {
 
         let nodes = list_names(backends.iter().map(|backend| &backend.node_name));
         if conditions().all(|condition| condition.reason == HealthReason::CheckTimesOut) {
-            let text = format!("the health check of {self} does not answer in time: its timeout is at most 2 s");
+            let text = format!("the health check of {self} does not respond in time: its timeout is at most 2 s");
             let remedy = format!("run `scrimp status` on {nodes}, and check what the page of `health` waits for");
             return Some(self.problem(text).with_remedy(remedy));
         }
 
-        let problem = self.problem(format!("{self} does not answer in time"));
+        let problem = self.problem(format!("{self} does not respond in time"));
         Some(problem.with_remedy(format!("check whether it is busy or stuck on {nodes}")))
     }
 
@@ -248,7 +248,7 @@ impl Site<'_> {
         let read_log = "read `scrimp errors` and its log, and check its last deploy and the services that it needs";
         let (kind, text, remedy) = match symptom {
             Symptom::SmokeTestFails(page) => (APP_ERRORS, format!("is failing: {page}"), read_log),
-            Symptom::SmokeTestHangs(page) => (APP_ERRORS, format!("does not answer in time: {page}"), read_log),
+            Symptom::SmokeTestHangs(page) => (APP_ERRORS, format!("does not respond in time: {page}"), read_log),
             Symptom::PageFails(page) => (PAGE_ERRORS, format!("is failing: {page}"), read_log),
             Symptom::Full { percent, has_challenge } => {
                 let remedy = match has_challenge {

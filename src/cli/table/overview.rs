@@ -219,7 +219,7 @@ mod tests {
             saved: Vec::new(),
             slow: Vec::new(),
             workers: Vec::new(),
-            problems: vec!["web-3 does not answer this balancer's probes".into()],
+            problems: vec!["web-3 does not respond to this balancer's probes".into()],
             problem_count: 1,
             problem_details: Vec::new(),
             certificates: Vec::new(),
@@ -241,7 +241,7 @@ mod tests {
         assert!(!text.ends_with('\n'), "{text}");
         insta::assert_snapshot!(text, @"
         shop  lb-1  0 machines  30 req/s  p99 4.0 s  1 problem  2027-01-15T08:00:00Z
-        ! web-3 does not answer this balancer's probes
+        ! web-3 does not respond to this balancer's probes
         APP  NODE   STATE  REQ/S  ACTIVE     P50    P99  5XX/MIN  FAIL/MIN  LAST MINUTE
         web  web-1  ready     30       2  3.2 ms  4.0 s        7         0  ▅▅▅▅▆▆▆▇▇▇▇████
              web-2  ready      -       2       -      -        7         0

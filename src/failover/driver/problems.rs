@@ -50,7 +50,7 @@ fn describe(warning: &Warning, settings: &Settings) -> (Kind, Problem) {
         }
         Warning::Slow { target } => {
             let name = provider_name(target, settings);
-            let problem = Problem::new(&name, format!("{}: the provider {name} does not answer", impact(target)));
+            let problem = Problem::new(&name, format!("{}: the provider {name} does not respond", impact(target)));
             (PROVIDER, problem.with_remedy("check the provider's state and this machine's network"))
         }
         Warning::ForeignRecord { name, address } => {

@@ -108,7 +108,7 @@ impl Peer {
         }
 
         let name = self.record.as_ref().map_or_else(|| "a member".to_owned(), |record| record.name.to_string());
-        let text = format!("{name} at {addr} does not answer this node, but other members hear it");
+        let text = format!("{name} at {addr} does not respond to this node, but other members hear it");
         let version = self.record.as_ref().and_then(|record| record.scrimp_version.as_ref());
         Some(Problem::new(addr, core.explain_silence(&name, addr.ip(), version, Failure::new(text, hint))))
     }

@@ -157,14 +157,14 @@ impl HealthReason {
         match self {
             Self::Alive => None,
             Self::SuspectedByMember => Some("another member did not hear from its node; it still gets requests"),
-            Self::AnswersProbes => Some("the gossip reports its node as down, but it answers: it still gets requests"),
+            Self::AnswersProbes => Some("the gossip reports its node as down, but it responds: it still gets requests"),
             Self::ServedRecently => {
-                Some("it does not answer this balancer's probes, but has served within the last second")
+                Some("it does not respond to this balancer's probes, but has served within the last second")
             }
             Self::CheckTimesOut => Some("its health check times out: it may be busy"),
-            Self::NoAnswer => Some("it does not answer this balancer's probes"),
+            Self::NoAnswer => Some("it does not respond to this balancer's probes"),
             Self::NodeDown => Some("its node is down"),
-            Self::CannotConnect { failure: ConnectFailure::Silent, .. } => Some("it does not answer this balancer"),
+            Self::CannotConnect { failure: ConnectFailure::Silent, .. } => Some("it does not respond to this balancer"),
             Self::CannotConnect { failure: ConnectFailure::NoTunnel, .. } => {
                 Some("its node has no tunnel to this balancer")
             }
@@ -203,7 +203,7 @@ impl ConnectFailure {
             Self::NoAnswer => {
                 let limit = CONNECT_PROBE_TIMEOUT.as_secs();
                 Failure::new(
-                    format!("no answer within {limit} s: a firewall drops the port"),
+                    format!("no response within {limit} s: a firewall drops the port"),
                     format!("allow TCP {port} from {from}"),
                 )
             }
@@ -217,7 +217,7 @@ impl ConnectFailure {
             Self::Blocked => Failure::new("a firewall blocks the port", format!("allow TCP {port} from {from}")),
             Self::NoTunnel => format!("its node has no tunnel to {from}").into(),
             Self::Silent => Failure::new(
-                "the connection opens, but the application answers nothing",
+                "the connection opens, but the application sends no response",
                 "check whether it is busy, stopped or stuck",
             ),
         }

@@ -156,7 +156,7 @@ impl From<&Unreachable> for Failure {
     fn from(unreachable: &Unreachable) -> Self {
         let Unreachable { app, address, node_name, failure, .. } = unreachable;
         unreachable.reason().context(match failure {
-            ConnectFailure::Silent => format!("{app} of {node_name} at {address} does not answer in time"),
+            ConnectFailure::Silent => format!("{app} of {node_name} at {address} does not respond in time"),
             _ => format!("cannot connect to {app} of {node_name} at {address}"),
         })
     }

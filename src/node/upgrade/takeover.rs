@@ -178,7 +178,7 @@ impl Takeover {
 
     async fn receive(&mut self) -> anyhow::Result<(String, String)> {
         let line =
-            tokio::time::timeout(STEP_TIMEOUT, self.0.receive()).await.context("the old process does not answer")?;
+            tokio::time::timeout(STEP_TIMEOUT, self.0.receive()).await.context("the old process does not respond")?;
         line.ok().flatten().context(GONE)
     }
 }

@@ -191,7 +191,7 @@ impl NameServer {
             ResponseCode::NoError => Ok(()),
             ResponseCode::NXRRSet => Err(conflict(set)),
             ResponseCode::YXRRSet => Err(cname_error(set)),
-            code => Err(self.unavailable(&format!("answers the update of the {set} with \"{code}\""))),
+            code => Err(self.unavailable(&format!("responds to the update of the {set} with \"{code}\""))),
         }
     }
 
@@ -204,8 +204,8 @@ impl NameServer {
         let (verifier, bytes) = encoded.map_err(|error| self.unavailable(&format!("cannot be asked: {error}")))?;
         let is_read = request.op_code == OpCode::Query;
         let sent = tokio::time::timeout(TIMEOUT, hedged(|| is_read, || send(&self.endpoint, &bytes))).await;
-        let sent = sent.map_err(|_| self.unavailable(&format!("does not answer within {} s", TIMEOUT.as_secs())))?;
-        let bytes = sent.map_err(|error| self.unavailable(&format!("does not answer: {error}")))?;
+        let sent = sent.map_err(|_| self.unavailable(&format!("does not respond within {} s", TIMEOUT.as_secs())))?;
+        let bytes = sent.map_err(|error| self.unavailable(&format!("does not respond: {error}")))?;
         let answer = Message::from_vec(&bytes).ok();
         let answer = answer.filter(|answer| answer.id == request.id && answer.message_type == MessageType::Response);
         let answer = answer.filter(|answer| !answer.truncation);

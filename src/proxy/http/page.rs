@@ -83,12 +83,12 @@ impl Page {
             Self::NotImplemented => "this method is not supported",
             Self::VersionNotSupported => "this HTTP version is not supported",
             Self::ExpectationFailed => "the only supported expectation is 100-continue",
-            Self::BadGateway => "The application behind this site could not answer.",
+            Self::BadGateway => "The application behind this site could not respond.",
             Self::NoBackend => "The application behind this site is not available at the moment.",
             Self::NoLogin => "The login for this site is not available at the moment.",
             Self::Maintenance => "This site is down for maintenance.",
             Self::Busy => "The application behind this site has too many requests at the moment.",
-            Self::GatewayTimeout => "The application behind this site took too long to answer.",
+            Self::GatewayTimeout => "The application behind this site took too long to respond.",
             Self::Loop => "the request runs in a loop: a backend of this application leads back to its balancer",
         }
     }

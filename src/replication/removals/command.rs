@@ -222,7 +222,7 @@ fn absent(others: &[OtherBalancer], roster: &Roster) -> BTreeMap<String, String>
             Some("scrimp is stopped there, but nginx or HAProxy still serves. Start scrimp, or stop that program")
         }
         MemberState::Left => None,
-        _ => Some("it does not answer. If its machine is on, run this command there too"),
+        _ => Some("it does not respond. If its machine is on, run this command there too"),
     };
 
     let since =
@@ -343,7 +343,7 @@ impl Reply {
     fn add_stores(&mut self, stores: &[StoreState<Arc<Removals>>], removal: &Removals) {
         let failure = |store: &StoreState<Arc<Removals>>| match store.has_tried(removal) {
             true => store.problem.as_ref().map(|problem| format!("Warning: {problem}.")),
-            false => Some(format!("Warning: {} does not answer, so it may lack the removal.", store.name)),
+            false => Some(format!("Warning: {} does not respond, so it may lack the removal.", store.name)),
         };
         let failures: Vec<String> = stores.iter().filter_map(failure).collect();
 

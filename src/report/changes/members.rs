@@ -88,15 +88,17 @@ fn update_members(log: &mut MemberLog, roster: &Roster, now: Instant) -> (Vec<Li
 fn member_line(member: &Member, last: Option<Status>, now: Status) -> Line {
     let change = match (last, now) {
         (None, Status::Alive) => "joined",
-        (Some(Status::Silent), Status::Alive) => "answers this node again",
+        (Some(Status::Silent), Status::Alive) => "responds to this node again",
         (Some(_), Status::Alive) => "is alive again",
-        (None, Status::Suspect) => "joined, but does not answer another member",
-        (Some(Status::Silent), Status::Suspect) => "answers this node again, but not another member",
-        (Some(_), Status::Suspect) => "does not answer another member",
-        (_, Status::Silent) if member.role == Some(Role::Balancer) => "does not answer this node's probes",
-        (_, Status::Silent) => "does not answer this node's probes: new requests go to other backends if there are any",
+        (None, Status::Suspect) => "joined, but does not respond to another member",
+        (Some(Status::Silent), Status::Suspect) => "responds to this node again, but not to another member",
+        (Some(_), Status::Suspect) => "does not respond to another member",
+        (_, Status::Silent) if member.role == Some(Role::Balancer) => "does not respond to this node's probes",
+        (_, Status::Silent) => {
+            "does not respond to this node's probes: new requests go to other backends if there are any"
+        }
         (_, Status::DownButAnswers) => {
-            "is down according to the gossip, but answers this node's probes: it stays in use"
+            "is down according to the gossip, but responds to this node's probes: it stays in use"
         }
         (_, Status::Down) => "is down",
         (_, Status::Left) => "left",
@@ -161,19 +163,19 @@ mod tests {
             assert_eq!(due, None);
         }
 
-        let silent = "does not answer this node's probes: new requests go to other backends if there are any";
+        let silent = "does not respond to this node's probes: new requests go to other backends if there are any";
         assert_eq!(
             logged,
             [
                 "joined",
-                "does not answer another member",
+                "does not respond to another member",
                 silent,
-                "answers this node again",
-                "is down according to the gossip, but answers this node's probes: it stays in use",
+                "responds to this node again",
+                "is down according to the gossip, but responds to this node's probes: it stays in use",
                 "is down",
                 "is alive again",
                 silent,
-                "answers this node again, but not another member",
+                "responds to this node again, but not to another member",
                 "left",
             ]
         );
@@ -209,7 +211,7 @@ mod tests {
             logged.extend(texts(&update_members(&mut known, &members, due).0));
         }
         let last_about_n1 = logged.iter().rfind(|text| !text.contains("n2")).unwrap();
-        assert!(last_about_n1.starts_with("does not answer this node"), "{last_about_n1}");
+        assert!(last_about_n1.starts_with("does not respond to this node"), "{last_about_n1}");
     }
 
     #[test]

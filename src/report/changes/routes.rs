@@ -117,7 +117,7 @@ fn update_routes(
         match (change.last, change.now) {
             (_, Some(Service::Served)) => Some(Line::good(format!("{name} is served{on_port} by {}", backends()?))),
             (_, Some(Service::LastResort)) => Some(Line::bad(format!(
-                "{name}{on_port} has no healthy backend: requests still go to {}, which may not answer",
+                "{name}{on_port} has no healthy backend: requests still go to {}, which may not respond",
                 backends()?
             ))),
             (_, Some(Service::Maintenance)) => Some(Line::good(format!("{name}{on_port} is in maintenance"))),

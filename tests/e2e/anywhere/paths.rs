@@ -102,7 +102,7 @@ fn stopped_application_is_found_through_the_tunnel() {
     assert_eq!(http_get(listen, "localhost", "/").unwrap().0, 200);
     let stopped = gate.lock().unwrap();
     let request = std::thread::spawn(move || http_get(listen, "localhost", "/"));
-    lb.wait_json("/v1/apps", "it is found", |apps| apps.to_string().contains("answers nothing"));
+    lb.wait_json("/v1/apps", "it is found", |apps| apps.to_string().contains("sends no response"));
     drop(stopped);
     assert_eq!(request.join().unwrap().unwrap().0, 200);
     wait_paths(&lb, &["a tunnel ready"]);

@@ -233,7 +233,7 @@ fn status_matches_its_snapshots() {
     for (name, node) in [("status_of_balancer", &setup.lb), ("status_of_backend", &setup.backend)] {
         let status = || answer(node, "status");
         let text = eventually_within(PATIENCE, "the node knows the balancer's seed", status, || {
-            Some(status()).filter(|text| text.contains(", 1 seed, answered "))
+            Some(status()).filter(|text| text.contains(", 1 seed, responded "))
         });
         insta::assert_snapshot!(name, text);
     }
@@ -249,9 +249,9 @@ fn status_names_a_seed_at_which_no_node_answers() {
     backend.wait_alive(&["a", "lb"]);
     let status = || status_text(&backend);
     let text = eventually_within(PATIENCE, "the right seed has answered", status, || {
-        Some(status()).filter(|text| text.contains(&format!("{right}, 1 seed, has answered")))
+        Some(status()).filter(|text| text.contains(&format!("{right}, 1 seed, has responded")))
     });
-    assert!(text.contains(&format!("{wrong}, 1 seed, no answer from there")), "{text}");
+    assert!(text.contains(&format!("{wrong}, 1 seed, no response from there")), "{text}");
     assert!(!backend.log().contains("seed store responds"), "{}", backend.log());
 }
 
@@ -262,12 +262,12 @@ fn commands_explain_that_no_node_answers() {
     for command in ["status", "status --json", "members", "apps", "reload", "healthcheck", "render"] {
         let (status, text) = run_scrimp(&format!("{command} --admin {nowhere}"));
         assert_eq!(status, 1, "scrimp {command}\n{text}");
-        let expected = format!("scrimp: nothing answers at {nowhere}: is scrimp running here?");
+        let expected = format!("scrimp: nothing responds at {nowhere}: is scrimp running here?");
         assert!(text.starts_with(&expected) && text.contains("use --admin"), "scrimp {command}\n{text}");
         assert_eq!(text.lines().count(), 1, "{text}");
     }
     let (status, text) = run_scrimp(&format!("status --admin 127.0.0.1:{}", free_port()));
-    assert!(status == 1 && text.contains("nothing answers at 127.0.0.1:"), "{status} {text}");
+    assert!(status == 1 && text.contains("nothing responds at 127.0.0.1:"), "{status} {text}");
     // The server at the address is not scrimp.
     let other = Origin::http_line("something else");
     let (status, text) = run_scrimp(&format!("status --admin 127.0.0.1:{}", other.port()));

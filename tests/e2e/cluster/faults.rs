@@ -400,7 +400,7 @@ fn gossip_loss_of_30_percent_removes_no_node() {
         let log = lab.node(host).log();
         // Parts of the log lines that report a lost member or the loss of all members (src/report/changes), or an
         // address used by two nodes (src/gossip/driver.rs).
-        let texts = [" is down", "does not answer this node", "is alone", "another node seems to use"];
+        let texts = [" is down", "does not respond to this node", "is alone", "another node seems to use"];
         for line in log.lines().filter(|line| texts.iter().any(|text| line.contains(text))) {
             found.note(format!("{host} has logged a lost member"), || line.to_owned());
         }

@@ -228,8 +228,8 @@ fn firewall_between_two_of_three_members_is_named() {
     lab.start("lb2", "lb", &[]);
     lab.start_backend("web", &["web"], &[]);
     wait_members(&lab, "lb2", "all three nodes", |members| members.iter().filter(|seen| seen.is_active()).count() == 3);
-    wait_named(&lab, "lb2", &[&lab.at("web", GOSSIP_PORT).to_string(), "does not answer this node", ALLOW_UDP]);
-    wait_named(&lab, "web", &[&lab.at("lb2", GOSSIP_PORT).to_string(), "does not answer this node", ALLOW_UDP]);
+    wait_named(&lab, "lb2", &[&lab.at("web", GOSSIP_PORT).to_string(), "does not respond to this node", ALLOW_UDP]);
+    wait_named(&lab, "web", &[&lab.at("lb2", GOSSIP_PORT).to_string(), "does not respond to this node", ALLOW_UDP]);
     lab.filter("lb2", &[]);
     wait_well(&lab, "lb2");
     wait_well(&lab, "web");

@@ -150,7 +150,7 @@ fn key_change_node_by_node_fails_no_request() {
     for node in nodes {
         assert_eq!(node.alive(), all, "{} sees", node.name);
         assert_eq!((dropped(node, "unknown-key"), dropped(node, "unauthenticated")), (0, 0), "{}", node.name);
-        assert!(!node.log().contains(" is down") && !node.log().contains("does not answer"), "{}", node.log());
+        assert!(!node.log().contains(" is down") && !node.log().contains("does not respond"), "{}", node.log());
     }
 
     // When the others remove the old key, the late node is lost.

@@ -146,7 +146,7 @@ fn running_cluster_survives_s3_outage() {
     server.stop();
     let client = Client::start(listen);
     let status = wait_status(&first, "fails (", NEXT_READ);
-    for words in [server.endpoint().as_str(), "cannot be reached", "last answer 20"] {
+    for words in [server.endpoint().as_str(), "cannot be reached", "last response 20"] {
         assert!(status.contains(words), "{words} is not in: {status}");
     }
     assert!(!status.contains("alone"), "{status}");
@@ -160,12 +160,12 @@ fn running_cluster_survives_s3_outage() {
     // A node that knows only the bucket cannot join, and its status says why.
     let newcomer = cluster.backend("web-4", &[&spec]);
     let status = wait_status(&newcomer, "this node is alone", NEXT_READ);
-    for words in ["fails (", &server.endpoint(), "cannot be reached", "it has never answered"] {
+    for words in ["fails (", &server.endpoint(), "cannot be reached", "it has never responded"] {
         assert!(status.contains(words), "{words} is not in: {status}");
     }
     for node in [&first, &second, &staying] {
         node.wait_alive(&["lb-1", "lb-2", "web-1", "web-3"]);
-        assert!(!node.log().contains("is down") && !node.log().contains("does not answer"), "{}", node.log());
+        assert!(!node.log().contains("is down") && !node.log().contains("does not respond"), "{}", node.log());
     }
     eventually("four failed reads", || {
         newcomer.metric("scrimp_seed_read_failures_total").is_some_and(|count| count >= 4.0)

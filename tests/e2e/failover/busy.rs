@@ -22,7 +22,7 @@ fn one_worker(via: Via) -> (Site, Origin, Arc<Mutex<()>>) {
 }
 
 fn wait_busy(site: &Site) {
-    site.lb.wait_json("/v1/apps", "the backend is busy", |apps| apps.to_string().contains("answers nothing"));
+    site.lb.wait_json("/v1/apps", "the backend is busy", |apps| apps.to_string().contains("sends no response"));
 }
 
 #[test]
@@ -31,7 +31,7 @@ fn program_that_stays_busy_is_one_problem() {
     let (site, _origin, worker) = one_worker(Via::Direct);
     let taken = worker.lock().unwrap();
     let _slow = site.send_from([127, 0, 0, 2], "GET /report HTTP/1.1\r\nhost: a.example\r\n\r\n");
-    until_within("a problem", PATIENCE * 4, || site.lb.problems().contains("does not answer in time"));
+    until_within("a problem", PATIENCE * 4, || site.lb.problems().contains("does not respond in time"));
     assert_eq!(site.lb.json("/v1/status")["problem_count"], 1, "{}", site.lb.problems());
     drop(taken);
     site.lb.wait_no_problem();

@@ -141,7 +141,7 @@ fn bad_dns_provider_is_named_and_changes_nothing() {
     heal();
     knot.pause();
     let endpoint = knot.address().to_string();
-    expect_problem(lb, "a silent name server", &[&endpoint, "does not answer"], || reload_with(lb, &good));
+    expect_problem(lb, "a silent name server", &[&endpoint, "does not respond"], || reload_with(lb, &good));
     knot.go_on();
     wait_provider_works(lb);
 
@@ -179,7 +179,7 @@ fn bad_cloud_provider_is_named_and_moves_nothing() {
     for (what, token, fault, fragments) in [
         ("a read-only token", READ_ONLY_TOKEN, None, [file.as_str(), "read-only"]),
         ("an expired token", WRONG_TOKEN, None, [file.as_str(), "expired"]),
-        ("a silent API", TOKEN, Some(Fault::Silent), ["the provider hetzner", "does not answer"]),
+        ("a silent API", TOKEN, Some(Fault::Silent), ["the provider hetzner", "does not respond"]),
         ("a failing API", TOKEN, Some(Fault::Down), [endpoint.as_str(), "503"]),
         ("a rate limit", TOKEN, Some(Fault::RetryAfter(2)), [endpoint.as_str(), "rate limit"]),
     ] {
@@ -269,7 +269,7 @@ fn hanging_name_blocks_no_other_and_one_process_calls() {
     let provider = format!("provider = \"exec:{}\"\n", program.display());
     site.start_balancer_with("lb1", &dns(&[SLOW, NAME], &provider));
     let (lb, own) = (site.lab.node("lb1").wait_ready(), site.lab.address("lb1"));
-    expect_problem(lb, "a hanging program", &[program.to_str().unwrap(), "does not answer"], || ());
+    expect_problem(lb, "a hanging program", &[program.to_str().unwrap(), "does not respond"], || ());
     wait_output(lb, "status", &format!("{NAME} has {own} (lb1)"));
     reload_with(lb, &dns(&[NAME], &provider));
     wait_provider_works(lb);

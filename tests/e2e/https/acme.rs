@@ -364,7 +364,7 @@ fn status_says_why_a_name_has_no_certificate() {
     assert!(!pebble.log().contains("POST"), "the CA was not contacted: {}", pebble.log());
     write_hosts(&names, &[cluster.ip.to_string().as_str(), dead]);
     wait_held(&lb, 1);
-    lb.wait_problem(&[&format!("{dead} is in the DNS of shop.test but does not answer on port 80")]);
+    lb.wait_problem(&[&format!("{dead} is in the DNS of shop.test but does not respond on port 80")]);
     let below = "scrimp-check.below.test".to_owned();
     write_hosts(&[names[0].clone(), below], &[cluster.ip]);
     let _other = cluster.backend("two", &[&format!("any:{},domain=*.below.test", origin.port())]);
@@ -476,7 +476,7 @@ fn name_is_checked_over_tls_if_port_80_is_closed() {
     let lb = cluster.balancer("lb", &settings(&pebble));
     let origin = Origin::http_line("origin");
     let _backend = cluster.backend("one", &[&format!("web:{},domain=shop.test", origin.port())]);
-    wait_reason(&lb, "which answers neither on port 80");
+    wait_reason(&lb, "which responds neither on port 80");
     forward((front, 443).into(), (cluster.ip, 443).into());
     wait_held(&lb, 1);
 }
@@ -496,7 +496,7 @@ fn port_80_redirects_only_while_port_443_is_open() {
     let origin = Origin::http_line("origin");
     let _backend = cluster.backend("one", &[&format!("web:{},domain=shop.test", origin.port())]);
     wait_held(&lb, 1);
-    lb.wait_problem(&[&format!("{front} does not answer on port 443"), "open the port, or remove the address"]);
+    lb.wait_problem(&[&format!("{front} does not respond on port 443"), "open the port, or remove the address"]);
     let status = || http_get((front, 80).into(), "shop.test", "/").map_or(0, |(status, _)| status);
     assert_eq!(status(), 200);
     let explain = || lb.json("/v1/explain?url=http://shop.test/")["answer"].to_string();

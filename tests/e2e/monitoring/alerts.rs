@@ -158,7 +158,7 @@ fn outage_of_staging_hides_none_of_production() {
         site.hook.expect(domain, &["lb1 problem"]);
     }
     for (name, domain, _) in sites {
-        lb.wait_problem(&[&format!("{name} is down, so {domain}:{port} does not answer")]);
+        lb.wait_problem(&[&format!("{name} is down, so {domain}:{port} does not respond")]);
     }
     assert!(!lb.problems().contains("vanished"), "{}", lb.problems());
 }

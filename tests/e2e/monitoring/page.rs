@@ -135,7 +135,7 @@ fn page_shows_a_small_business() {
 
     second.kill();
     page.wait_text("[aria-label=Workers]", "No machine runs it");
-    let problem = site.lb.wait_problem(&["web-2 is down, so metrics.example", "sso.example", "do not answer"]);
+    let problem = site.lb.wait_problem(&["web-2 is down, so metrics.example", "sso.example", "do not respond"]);
     assert!(!problem.contains("last resort"), "{problem}");
 }
 
@@ -320,7 +320,7 @@ fn page_says_when_its_node_does_not_answer() {
     let page = Browser::open(&site.lb.page_url());
     page.wait_text(GREEN, "All applications are served");
     site.lb.signal(Signal::STOP);
-    page.wait_text(".verdict.unknown", "Connection lost lb does not answer. The data below is from ");
+    page.wait_text(".verdict.unknown", "Connection lost lb does not respond. The data below is from ");
     assert!(page.tab().0.starts_with("? Connection lost"));
     assert!(page.text(MACHINES).contains("web-1"));
     site.lb.signal(Signal::CONT);

@@ -25,7 +25,7 @@ fn refuse_broken_releases(site: &Site, framework: Framework, keys: &str, timeout
     let asked = ["r2", "r2", "r1"].map(|release| format!("{release} GET / {HOST} {SMOKE_TEST}"));
     assert_eq!(machine.requests(), asked);
     machine.install("r3", "hang");
-    machine.node.expect("restart", 1, &[&format!("GET / gets no answer within {timeout}")]);
+    machine.node.expect("restart", 1, &[&format!("GET / gets no response within {timeout}")]);
     assert_serves(site, "r1");
     site.lb.expect("events", 0, &["the deploy of web (release r2) on web-1 failed"]);
     site.lb.expect("apps", 0, &["RELEASE", " r1"]);
@@ -186,7 +186,7 @@ fn release_that_lets_patient_visitors_wait_is_taken_back() {
         }
         thread::sleep(Duration::from_millis(50));
     });
-    assert!(status == 1 && text.contains("gets no answer"), "{text}");
+    assert!(status == 1 && text.contains("gets no response"), "{text}");
     machine.install("r2", "500");
     assert!(visitors.iter_mut().all(|visitor| visitor.response().text() == "r1"));
 }
@@ -331,7 +331,7 @@ fn backend_that_hangs_is_ejected_after_one_visitor_has_given_up() {
     eventually("the request hangs", || machines[1].requests().len() == 1);
     thread::sleep(Duration::from_secs(2));
     drop(visitors);
-    let (began, is_ejected) = (Instant::now(), || site.lb.problems().contains("is ejected: GET / gets no answer"));
+    let (began, is_ejected) = (Instant::now(), || site.lb.problems().contains("is ejected: GET / gets no response"));
     until_within("the ejection", PATIENCE * 4, is_ejected);
     promise::time("from a visitor who gives up to the ejection", began.elapsed(), Duration::from_secs(35));
     site.ask(20, "/cart", 200);

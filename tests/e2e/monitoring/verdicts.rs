@@ -49,7 +49,7 @@ fn deploy_with_a_visitor(framework: Framework) {
     let deploy_bad_releases = |at: usize, other_requests: usize| {
         let (site, [machine]) = (&sites[at], &machines[at]);
         for (fault, seconds, seen, proof) in
-            [("cart", 60, WHOLE_PAGE, "answers 500"), ("cart-hang", 8, "no answer", "gets no answer")]
+            [("cart", 60, WHOLE_PAGE, "answers 500"), ("cart-hang", 8, "no answer", "gets no response")]
         {
             machine.install(fault, fault);
             let mut rounds = 0..;

@@ -275,8 +275,9 @@ fn stopped_application_is_out_of_use_within_3_s() {
             let app = apps["apps"].as_array().into_iter().flatten().filter(|one| one["name"] == app);
             let mut backends = app.flat_map(|app| app["backends"].as_array().unwrap());
             let reason = backends.find(|backend| backend["node"] == "a").and_then(|backend| backend["reason"].as_str());
-            reason
-                .is_some_and(|reason| reason.starts_with("it does not answer this balancer: the connection opens, but"))
+            reason.is_some_and(|reason| {
+                reason.starts_with("it does not respond to this balancer: the connection opens, but")
+            })
         });
     };
     let is_over = AtomicBool::new(false);

@@ -247,7 +247,7 @@ fn flood_behind_a_limit_keeps_a_good_release_and_hides_none_that_hangs() {
     flood(Http::One, &[site.listen], 4, || {
         backend.expect("restart --watch 5s", 0, &[]);
         fs::write(&broken, "").unwrap();
-        backend.expect("restart --watch 30s", 1, &["gets no answer"]);
+        backend.expect("restart --watch 30s", 1, &["gets no response"]);
     });
 }
 

@@ -106,7 +106,7 @@ fn tls_handshake_waits_for_a_busy_application() {
     let (lb, listen) = (cluster.balancer("lb", settings), cluster.listen());
     let backend =
         cluster.backend("one", &[&format!("web:{}/https,listen={},health=/up", origin.port(), listen.port())]);
-    backend.wait_json("/v1/apps", "the check times out", |apps| apps.to_string().contains("no answer from"));
+    backend.wait_json("/v1/apps", "the check times out", |apps| apps.to_string().contains("no response from"));
     lb.wait_json("/v1/apps", "it is busy", |apps| apps.to_string().contains("last resort"));
     eventually("the port is open", || TcpStream::connect(listen).is_ok());
     let mut post = send(listen, "POST", "/", "");

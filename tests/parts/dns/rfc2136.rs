@@ -191,7 +191,7 @@ async fn silent_or_closed_server_is_named() {
         assert_error(
             &error,
             ErrorKind::Unavailable,
-            &format!("{address} does not answer{fault}"),
+            &format!("{address} does not respond{fault}"),
             Key::Writer.secret(),
         );
     }

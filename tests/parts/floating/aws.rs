@@ -146,7 +146,7 @@ fn errors_of_ec2_are_named_without_credentials() {
 fn missing_credentials_region_or_api_are_named() {
     let closed = format!("http://{}", closed_address());
     assert!(
-        call(&closed, "holder", &[])[0].starts_with(&format!("Unavailable: AWS's API at {closed} does not answer"))
+        call(&closed, "holder", &[])[0].starts_with(&format!("Unavailable: AWS's API at {closed} does not respond"))
     );
     assert_eq!(
         call(&closed, "holder", &[("AWS_ACCESS_KEY_ID", "")]),

@@ -173,11 +173,11 @@ fn browser_gets_a_page_for_people_if_an_application_fails() {
     let page = proxy.ask(accept("X-Request-Id: abc-1.2\r\n"));
     assert_eq!((page.status(), page.field("content-type")), (502, Some("text/html; charset=utf-8")));
     let text = page.text();
-    assert!(text.contains("<p>The application behind this site could not answer.\n"), "{text}");
+    assert!(text.contains("<p>The application behind this site could not respond.\n"), "{text}");
     assert!(text.contains("Error 502, request abc-1.2<"), "{text}");
     // A malformed request id could inject text into the error page or the log, so the proxy replaces it.
     let text = proxy.ask("GET / HTTP/1.1\r\nHost: a\r\nX-Request-Id: <b>\r\n\r\n");
-    let id = text.text().strip_prefix("502: The application behind this site could not answer. (request ").unwrap();
+    let id = text.text().strip_prefix("502: The application behind this site could not respond. (request ").unwrap();
     assert!(id.len() == 18 && id[..16].bytes().all(|byte| byte.is_ascii_hexdigit()), "{id}");
     // The operator's custom error page, over both versions of HTTP.
     let own = HttpProxy::with(&[closed_address()], |config| {
@@ -186,7 +186,7 @@ fn browser_gets_a_page_for_people_if_an_application_fails() {
         trusts_clients(config);
         config.error_pages = vec![page(None, "all others"), page(Some("web"), own), page(Some("other"), "other")];
     });
-    let expected = "<p>502: The application behind this site could not answer. Call us and say abc.";
+    let expected = "<p>502: The application behind this site could not respond. Call us and say abc.";
     assert_eq!(own.ask(accept("X-Request-Id: abc\r\n")).text(), expected);
     let mut http2 = own.http2_client();
     http2.send(

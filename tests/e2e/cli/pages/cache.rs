@@ -23,7 +23,7 @@ fn cached_django_keeps_logins_apart_and_outlasts_its_machines() {
     run(&lab, "laptop", &format!("{FUNCTIONS}; stop; diff /dev/null /tmp/failed; status /release | grep ttl=-"));
     // This page was cached only under the replaced release, so it must not be served.
     run(&lab, "laptop", "ends_with 22 'error: 50' get '/release?two'");
-    run(&lab, LB, "ends_with 3 'do not answer' scrimp status");
+    run(&lab, LB, "ends_with 3 'do not respond' scrimp status");
     let alerts = [LB, "lb-2"].map(|machine| run(&lab, machine, "cat /tmp/alerts")).concat();
     // The worker has a problem of its own, which may come in the same message.
     let topics = ["application shop ", "no machine runs the worker"];

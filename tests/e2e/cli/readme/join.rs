@@ -93,7 +93,7 @@ fn join_names_what_is_in_the_way() {
     refuse(&machines, WEB, &format!("{changed} {app}"), "copy all that");
     refuse(&machines, WEB, &format!("{line} --app web:8080,domian=example.com"), "domian");
     close(&machines, LB, "tcp");
-    let closed = "10.0.0.1:7377 does not answer: if the balancer there is up, allow TCP and UDP port 7377";
+    let closed = "10.0.0.1:7377 does not respond: if the balancer there is up, allow TCP and UDP port 7377";
     refuse(&machines, WEB, &format!("{line} {app}"), closed);
     close(&machines, LB, "udp");
     sleep(Duration::from_secs(1));
@@ -105,7 +105,7 @@ fn join_names_what_is_in_the_way() {
     machines.start(WEB, &format!("env {} {line} {app}", clock.join(" ")));
     let log = || fs::read_to_string(machines.log(WEB)).unwrap_or_default();
     eventually_within(PATIENCE, "the closed port is named", log, || {
-        log().contains("it answers over TCP but not over UDP. What to do: allow UDP port 7377").then_some(())
+        log().contains("it responds over TCP but not over UDP. What to do: allow UDP port 7377").then_some(())
     });
     assert!(log().contains("the clock of this machine is 60 min behind that of the balancer"));
     let configured = "/etc/scrimp/scrimp.toml exists, so this machine is configured already";

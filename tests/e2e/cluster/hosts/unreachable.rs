@@ -41,7 +41,8 @@ fn firewalled_application_delays_no_request() {
     }
     promise::time("the first four requests behind a firewall", began.elapsed(), Duration::from_secs(10));
     let (address, lb) = (lab.at("web1", APP_PORT), lab.address("lb"));
-    let cause = format!("no answer within 2 s: a firewall drops the port. What to do: allow TCP {APP_PORT} from {lb}");
+    let cause =
+        format!("no response within 2 s: a firewall drops the port. What to do: allow TCP {APP_PORT} from {lb}");
     wait_named(&lab, "lb", &[&format!("cannot connect to web of web1 at {address}: {cause}")]);
     wait_named(&lab, "web1", &[&format!("balancer lb cannot connect to application web at {address}: {cause}")]);
     let apps = lab.node("lb").json("/v1/apps").to_string();

@@ -128,7 +128,7 @@ fn remove_fails_while_a_balancer_is_silent_but_not_after_it_has_left() {
     let [first, mut second] = ["lb-1", "lb-2"].map(|name| cluster.balancer(name, ""));
     first.wait_alive(&["lb-1", "lb-2"]);
     second.signal(Signal::STOP);
-    first.expect("remove bad --force", 1, &["requests from lb-2", "does not answer"]);
+    first.expect("remove bad --force", 1, &["requests from lb-2", "does not respond"]);
     second.signal(Signal::CONT);
     first.wait_alive(&["lb-1", "lb-2"]);
     second.end();
