@@ -79,12 +79,12 @@ fn good_release_is_deployed_and_a_broken_one_refused() {
     let app = site.web("auto,health=/up");
     let mut backend = site.cluster.start("backend", "web-1", "", &[&["--app", &app, "--"][..], &command].concat());
     site.lb.wait_ready_backends("web", 1);
-    assert_eq!(bodies(site.listen, "shop.example", "/"), ["GET / answered by shop, version 1\n"]);
+    assert_eq!(bodies(site.listen, "shop.example", "/"), ["GET / served by shop, version 1\n"]);
 
     for (next, status) in [(r#"{"version": 2}"#, 0), (r#"{"version": 3, "fault": "Home"}"#, 1)] {
         fs::write(&release, next).unwrap();
         backend.expect("restart", status, &[]);
-        assert_eq!(bodies(site.listen, "shop.example", "/"), ["GET / answered by shop, version 2\n"]);
+        assert_eq!(bodies(site.listen, "shop.example", "/"), ["GET / served by shop, version 2\n"]);
     }
     backend.end();
 }

@@ -144,7 +144,7 @@ async fn start(args: &args::Demo, processes: &mut Processes, printer: &Printer) 
 
     load::wait_for_backends(target, 1).await.context("the balancer does not route to any backend")?;
     let first_request = began.elapsed();
-    printer.print(&format!("first request answered after {} ms", first_request.as_millis()))?;
+    printer.print(&format!("first request served after {} ms", first_request.as_millis()))?;
 
     load::wait_for_backends(target, backends.into()).await.context("not every backend serves")?;
     let all_backends = began.elapsed();
@@ -174,8 +174,8 @@ impl Tour<'_> {
         // detected.
         let fault = if has_nginx { Fault::PagesThenHealth } else { Fault::Pages };
         let how = match has_nginx {
-            true => "answers with 500, and then fails its health check",
-            false => "fails one page, so version 2 answers that",
+            true => "returns 500, and then fails its health check",
+            false => "fails one page, so version 2 serves it",
         };
         self.begin(&format!("3. Automatic rollback: version {BAD_VERSION} {how}")).await?;
         if has_nginx {
@@ -183,7 +183,7 @@ impl Tour<'_> {
         }
         self.deploy_bad(VICTIM, fault).await?;
 
-        self.begin("4. Smoke test: version 4 passes its health check, but its home page answers with 500").await?;
+        self.begin("4. Smoke test: version 4 passes its health check, but its home page returns 500").await?;
         self.deploy_broken(VICTIM).await?;
 
         self.begin("5. The balancer's own report").await?;
@@ -205,7 +205,7 @@ impl Tour<'_> {
     async fn kill_and_restart(&mut self, name: &str) -> anyhow::Result<()> {
         self.load.served_by(name, FIRST.version).await?;
         self.processes.kill_backend(name).await?;
-        self.printer.print(&format!("killed {name} without warning (kill -9), requests go on"))?;
+        self.printer.print(&format!("killed {name} without warning (kill -9), requests continue"))?;
 
         let is_reported = |status: &StatusView| status.problem_details.iter().any(|problem| problem.subject == name);
         self.wait_for_status(is_reported)

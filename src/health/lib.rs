@@ -871,7 +871,7 @@ mod tests {
             }
         };
 
-        until(&mut reports, "status 503 is the reason", has_reason("answers 503")).await;
+        until(&mut reports, "status 503 is the reason", has_reason("returns 503")).await;
 
         status.store(302, Ordering::SeqCst);
         until(&mut reports, "a redirect counts as up", |reports| reports[0].state == AppState::Ready).await;
@@ -885,7 +885,7 @@ mod tests {
         assert!(!reports.has_changed().unwrap(), "an unchanged report was published again");
 
         status.store(404, Ordering::SeqCst);
-        until(&mut reports, "status 404 is the reason", has_reason("answers 404")).await;
+        until(&mut reports, "status 404 is the reason", has_reason("returns 404")).await;
         assert_eq!(reports.get()[0].state, AppState::Starting);
 
         let request = requests.lock().unwrap()[0].to_ascii_lowercase();

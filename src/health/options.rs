@@ -19,16 +19,16 @@ pub struct CheckOptions {
 
 impl CheckOptions {
     /// Checks the status of a response. The error is the end of a message whose subject is the request, as in "GET /up
-    /// answers 500".
+    /// returns 500".
     pub(super) fn check_status(&self, status: StatusCode) -> Result<(), String> {
         let number = status.as_u16();
         match self.statuses.as_slice() {
             [] if status.is_success() || status.is_redirection() => Ok(()),
-            [] => Err(format!("answers {number}")),
+            [] => Err(format!("returns {number}")),
             ranges if ranges.iter().any(|range| (range.first..=range.last).contains(&number)) => Ok(()),
             ranges => {
                 let expected: Vec<String> = ranges.iter().map(ToString::to_string).collect();
-                Err(format!("answers {number}, expected {}", expected.join(" or ")))
+                Err(format!("returns {number}, expected {}", expected.join(" or ")))
             }
         }
     }

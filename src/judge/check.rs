@@ -34,7 +34,7 @@ pub(crate) struct Plan {
 #[derive(Debug)]
 pub(crate) enum Conclusion {
     Works,
-    /// The suspect is worse than the reference. The message says how, as in `GET /cart answers 500`.
+    /// The suspect is worse than the reference. The message says how, as in `GET /cart returns 500`.
     Broken(String),
     /// The suspect fails the page, and no reference has proved to be better.
     Fails(Answer),

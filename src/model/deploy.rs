@@ -165,7 +165,7 @@ pub enum CheckState {
     /// A page check has found the new program worse than the old one. The check continues while the old program gets
     /// the visitors.
     Avoided,
-    /// A page check has proved that the new program is broken. The string is like `GET /cart answers 500`.
+    /// A page check has proved that the new program is broken. The string is like `GET /cart returns 500`.
     Broken(Line<200>),
 }
 

@@ -30,7 +30,7 @@ pub struct Outlier {
     pub severity: Severity,
     /// When the backend was found to be an outlier.
     pub since: Instant,
-    /// The evidence as a clause, such as `GET /cart answers 500`.
+    /// The evidence as a clause, such as `GET /cart returns 500`.
     pub reason: String,
 }
 

@@ -76,11 +76,11 @@ pub enum Answer {
     NotSent(String),
 }
 
-/// Formats the result as the predicate of a sentence whose subject is the request, as in `GET /cart answers 500`.
+/// Formats the result as the predicate of a sentence whose subject is the request, as in `GET /cart returns 500`.
 impl fmt::Display for Answer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Status(status, _) => write!(f, "answers {status}"),
+            Self::Status(status, _) => write!(f, "returns {status}"),
             Self::Broken(error) => write!(f, "fails: {error}"),
             Self::TimedOut(limit) => write!(f, "gets no response within {limit:.0?}"),
             Self::NotSent(error) => write!(f, "cannot connect: {error}"),

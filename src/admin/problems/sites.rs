@@ -259,7 +259,7 @@ impl Site<'_> {
             }
             Symptom::PilingUp { percent } => (
                 OVERLOAD,
-                format!("is overloaded: {node} answers {percent} % of its requests in time, and the others pile up"),
+                format!("is overloaded: {node} serves {percent} % of its requests in time, and the others pile up"),
                 "set `connections` to about twice its threads and `challenge = true`, or add a backend",
             ),
         };

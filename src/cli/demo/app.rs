@@ -92,7 +92,7 @@ impl App {
         let name = &self.name;
         let path = request.uri().path();
         let version = self.release.map(|release| format!(", version {}", release.version)).unwrap_or_default();
-        let text = format!("{} {path} answered by {name}{version}\n", request.method());
+        let text = format!("{} {path} served by {name}{version}\n", request.method());
         let mut response = Response::new(Full::new(Bytes::from(text)));
 
         if let Ok(value) = name.parse() {

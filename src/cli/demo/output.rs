@@ -110,7 +110,7 @@ impl Outcome {
         let verdict = match &counts.first_failure {
             Some(failure) => format!("first failure: {failure}\nThe demo did not succeed."),
             None if counts.bad_version == 0 => "No request failed.".to_owned(),
-            None => format!("No request failed, apart from the {} that the bad version answered.", counts.bad_version),
+            None => format!("No request failed, apart from the {} that the bad version served.", counts.bad_version),
         };
 
         // A program cannot detect whether it is optimized, so use the target as a stand-in: only the optimized packages

@@ -202,7 +202,7 @@ mod tests {
 
     #[test]
     fn changed_reason_of_an_application_is_logged() {
-        let (refused, missing) = (Some("connection refused"), Some("GET /up answered 404"));
+        let (refused, missing) = (Some("connection refused"), Some("GET /up returns 404"));
         let steps = [(0, None), (60, refused), (70, missing), (75, missing), (80, missing), (90, missing), (120, None)];
 
         assert_eq!(
@@ -210,7 +210,7 @@ mod tests {
             [
                 "web on port 8080 is ready",
                 "web is not ready any more: connection refused",
-                "web is still not ready: GET /up answered 404",
+                "web is still not ready: GET /up returns 404",
                 "web responds on port 8080 after 60 s"
             ]
         );

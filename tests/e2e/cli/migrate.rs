@@ -84,7 +84,7 @@ fn answers(lab: &Lab, urls: &[&str]) -> Vec<String> {
         let text = String::from_utf8_lossy(&output.stdout).into_owned();
         // Ignore the expected differences: the error pages, and that Caddy redirects with status 308 and scrimp with
         // 301.
-        let is_known = |line: &&str| ["HTTP/1.", "answered by", "STATUS"].iter().any(|word| line.contains(word));
+        let is_known = |line: &&str| ["HTTP/1.", "served by", "STATUS"].iter().any(|word| line.contains(word));
         let mut lines: Vec<String> =
             text.lines().filter(is_known).map(|line| line.replace("STATUS 308", "STATUS 301")).collect();
         lines.sort_unstable();

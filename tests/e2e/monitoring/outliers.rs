@@ -174,7 +174,7 @@ fn application_is_named_if_all_backends_fail() {
         let visit = || clients.iter_mut().for_each(|client| drop(ask(client, "/")));
         let problems = load_until(&site.lb, |problems| problems.contains("is failing"), visit);
         promise::time("a broken application is named", start.elapsed(), Duration::from_secs(10));
-        assert!(problems.contains("is failing: GET / answers 500"), "{problems}");
+        assert!(problems.contains("is failing: GET / returns 500"), "{problems}");
         assert!(programs.iter().all(|program| backend(&site.lb, program.origin.port())["state"] == "ready"));
     }
 }

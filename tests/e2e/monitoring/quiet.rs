@@ -21,7 +21,7 @@ use crate::program_site::ProgramSite;
 fn refuse_broken_releases(site: &Site, framework: Framework, keys: &str, timeout: &str) {
     let [machine] = shop(site, [framework], keys);
     machine.install("r2", "500");
-    machine.node.expect("restart", 1, &["nothing has changed", "smoke test of web: GET / answers 500", "new program"]);
+    machine.node.expect("restart", 1, &["nothing has changed", "smoke test of web: GET / returns 500", "new program"]);
     let asked = ["r2", "r2", "r1"].map(|release| format!("{release} GET / {HOST} {SMOKE_TEST}"));
     assert_eq!(machine.requests(), asked);
     machine.install("r3", "hang");
@@ -85,7 +85,7 @@ fn repair_goes_on_but_a_page_that_worked_must_work() {
     let (status, text) = machine.node.command("restart");
     assert!(status == 1 && text.contains("GET /cart") && !text.contains("secret"), "{text}");
     machine.install("r3", "");
-    let fragments = ["GET /broken answers 500, but the old program fails too", "checked only by the health check"];
+    let fragments = ["GET /broken returns 500, but the old program fails too", "checked only by the health check"];
     machine.node.expect("restart --watch 1s", 0, &fragments);
     assert_serves(&site, "r3");
 }
@@ -218,9 +218,9 @@ fn fixed_port_is_tested_after_its_restart_also_in_maintenance() {
         site.application.port
     );
     site.install(&format!("exec python3 -c \"{server}\""));
-    site.backend.expect("restart", 1, &["GET / answers 500", "The new program serves"]);
+    site.backend.expect("restart", 1, &["GET / returns 500", "The new program serves"]);
     site.backend.expect("drain", 0, &[]);
-    site.backend.expect("restart", 1, &["GET / answers 500"]);
+    site.backend.expect("restart", 1, &["GET / returns 500"]);
     site.install("");
     site.backend.expect("restart", 0, &["drained until `scrimp undrain`"]);
 }
@@ -248,7 +248,7 @@ fn smoke_test_speaks_tls_and_http2() {
         let backend = cluster.start("backend", "a", "", &["--app", &app, "--", node.to_str().unwrap(), "-e", &script]);
         backend.wait_ready_backends("web", 1);
         fs::write(&status, "500").unwrap();
-        backend.expect("restart", 1, &["GET / answers 500. The old program passes"]);
+        backend.expect("restart", 1, &["GET / returns 500. The old program passes"]);
     }
 }
 
@@ -302,7 +302,7 @@ fn one_visitor_reveals_that_the_database_is_down() {
 
     machines.iter().for_each(|machine| machine.install("r1", "500"));
     let (began, response) = (Instant::now(), ask(&site, 1, "GET", "/cart?token=secret"));
-    site.lb.wait_problem(&["shop.example", "is failing: GET / answers 500"]);
+    site.lb.wait_problem(&["shop.example", "is failing: GET / returns 500"]);
     promise::time("from one failed request to a problem", began.elapsed(), Duration::from_secs(15));
     assert!(!site.lb.log().contains("is ejected"), "{}", site.lb.log());
     // Count only the alerts about failing requests: a slow start of gunicorn has its own alert.

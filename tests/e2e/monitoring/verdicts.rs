@@ -49,7 +49,7 @@ fn deploy_with_a_visitor(framework: Framework) {
     let deploy_bad_releases = |at: usize, other_requests: usize| {
         let (site, [machine]) = (&sites[at], &machines[at]);
         for (fault, seconds, seen, proof) in
-            [("cart", 60, WHOLE_PAGE, "answers 500"), ("cart-hang", 8, "no answer", "gets no response")]
+            [("cart", 60, WHOLE_PAGE, "returns 500"), ("cart-hang", 8, "no answer", "gets no response")]
         {
             machine.install(fault, fault);
             let mut rounds = 0..;
@@ -103,7 +103,7 @@ fn release_that_serves_no_visitor_is_refused() {
     let site = Site::new("");
     let [machine] = shop(&site, [Framework::Django], "");
     assert_serves(&site, "r1");
-    for (fault, proof) in [("hosts", "GET / answers 400"), ("redirect", "GET / answers 500")] {
+    for (fault, proof) in [("hosts", "GET / returns 400"), ("redirect", "GET / returns 500")] {
         machine.install(fault, fault);
         machine.node.expect("restart --watch 1s", 1, &["nothing has changed", proof]);
     }
@@ -120,7 +120,7 @@ fn check_repeats_the_cookie_and_the_query_of_a_regression() {
         let Some(request) = request.take() else { return sleep(Duration::from_millis(50)) };
         assert_eq!(site.send_from([127, 0, 0, 1], request).response().text(), "r1");
     });
-    assert!(status == 1 && text.contains("GET /cart answers 500") && !text.contains("secret"), "{text}");
+    assert!(status == 1 && text.contains("GET /cart returns 500") && !text.contains("secret"), "{text}");
     let runs = machine.requests().iter().filter(|line| line.contains("GET /cart?key=secret")).count();
     assert_eq!(runs, 1 + 17, "the deploy guide has this number");
 }
@@ -134,7 +134,7 @@ fn one_visitor_reveals_a_broken_page_and_a_crawler_raises_no_alarm() {
     (1..50).for_each(|client| drop(ask(&site, client, "GET", "/broken")));
     machine.install("r1", "cart");
     ask(&site, 1, "GET", "/cart");
-    site.lb.wait_problem(&[HOST, "is failing: GET /cart answers 500"]);
+    site.lb.wait_problem(&[HOST, "is failing: GET /cart returns 500"]);
     machine.install("r1", "");
     site.lb.wait_no_problem();
 }

@@ -204,7 +204,7 @@ fn bad_version_stays_if_the_old_program_has_died() {
     let _client = site.begin_watch();
     kill_process(old, Signal::KILL).unwrap();
     site.ask(0, 1, 500);
-    site.balancers[0].wait_problem(&["is failing: GET /0/0 answers 500"]);
+    site.balancers[0].wait_problem(&["is failing: GET /0/0 returns 500"]);
     kill_process(site.pid(), Signal::KILL).unwrap();
     site.wait_printed("There is no rollback: the old program does not run");
     // Check only the balancer's events, because the backend exits with its program.

@@ -271,7 +271,7 @@ fn backends_that_disagree_open_nothing() {
     assert_eq!(statuses(""), [302; 5]);
     nodes.push(site.offer_wiki("tie", 3, "auth=lax.example.com"));
     assert_eq!(statuses(SESSION), [503; 5]);
-    site.lb.wait_problem(&["wiki answers 503", "different login servers"]);
+    site.lb.wait_problem(&["wiki returns 503", "different login servers"]);
     nodes.push(site.offer_wiki("second", 4, AUTH));
     assert_eq!(statuses(""), [302; 5]);
     std::fs::write(site.cluster.path("users"), ANN).unwrap();

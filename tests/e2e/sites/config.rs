@@ -220,7 +220,7 @@ fn health_check_uses_its_port_and_status() {
     wait_ready(1);
     status.store(200, Ordering::SeqCst);
     wait_ready(0);
-    backend.wait_problem(&[&format!(":{other} answers 200, expected 401 or 202-204")]);
+    backend.wait_problem(&[&format!(":{other} returns 200, expected 401 or 202-204")]);
     status.store(203, Ordering::SeqCst);
     wait_ready(1);
     origin.stop_listening();
