@@ -19,7 +19,7 @@ main() {
     format=$(package_format)
     file=scrimp-$processor.$format
     checksum=$(printf '%s\n' "$checksums" | sed -n "s/^\([0-9a-f]\{64\}\)  $file\$/\1/p")
-    [ -n "$checksum" ] || fail "there is no package for the processor $processor"
+    [ -n "$checksum" ] || fail "there is no package for the architecture $processor"
     if [ "${1:-}" = --dry-run ]; then
         echo "would install $url/$file with SHA-256 $checksum"
         return

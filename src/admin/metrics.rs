@@ -600,9 +600,9 @@ fn proxy_failures(of: &ProxyCounters) -> Vec<Family> {
     vec![
         counter("scrimp_retries", "Attempts made again on another backend", &of.retries),
         counter("scrimp_connect_failures", "Connects to backends that failed", &of.connect_failures),
-        counter("scrimp_killed_connections", "Connections ended because their backend was gone", &of.killed),
+        counter("scrimp_killed_connections", "Connections closed because their backend was gone", &of.killed),
         counter("scrimp_broken_connections", "Connections and responses that a backend broke off", &of.broken),
-        counter("scrimp_panics", "Connections and requests ended by a defect of scrimp's own", &of.panics),
+        counter("scrimp_panics", "Connections and requests aborted by a bug in scrimp", &of.panics),
         counter(
             "scrimp_request_log_lines_lost",
             "Lines of the request log that could not be written",
@@ -643,7 +643,7 @@ fn generate(sources: &Sources, of: &GenerateCounters) -> Vec<Family> {
         let report = report.get();
         all.push(gauge("scrimp_generate_up_to_date", "1 if the newest state is in use", flag(report.ok)));
         if let Some(last) = report.last_ok {
-            let help = "When the file was last known to be right and in use";
+            let help = "When the file was last known to be correct and in use";
             all.push(gauge("scrimp_generate_last_success_timestamp_seconds", help, seconds(last.get())));
         }
     }

@@ -327,7 +327,9 @@ impl<'a> Context<'a> {
         let machine = |node: &NodeName| BackendView {
             node: node.to_string(),
             state: "down".to_owned(),
-            reason: Some(format!("this balancer has not heard from it: `scrimp remove --force {node}` ends the route")),
+            reason: Some(format!(
+                "this balancer has not heard from it: `scrimp remove --force {node}` removes the route"
+            )),
             ..BackendView::default()
         };
 

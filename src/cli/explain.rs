@@ -67,7 +67,9 @@ async fn resolve(view: &ExplainView, members: &MembersView, failover: &[Failover
         Some(balancer) => format!("{ip} ({balancer})"),
         None if own.contains(ip) => format!("{ip} (this machine)"),
         None => {
-            format!("{ip}, which no balancer has: that is right only if a router or a CDN in front passes on requests")
+            format!(
+                "{ip}, which no balancer has: that is correct only if a router or a CDN in front passes on requests"
+            )
         }
     };
 

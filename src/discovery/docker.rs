@@ -177,7 +177,7 @@ impl Provider for Docker {
             self.event_at = Some(Instant::now());
             match event {
                 Some(_) => Ok(()),
-                None => Err("the events have ended".into()),
+                None => Err("the event stream was closed".into()),
             }
         })
     }

@@ -73,7 +73,7 @@ impl Etcd {
                 is_confirmed |= byte == b'\n';
             }
         }
-        Err("the watch has ended".into())
+        Err("the watch was closed".into())
     }
 }
 

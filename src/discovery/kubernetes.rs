@@ -55,7 +55,7 @@ impl Provider for Kubernetes {
             let event = response.into_body().chunk().await.map_err(|error| error.to_string())?;
             match event {
                 Some(_) => Ok(()),
-                None => Err("the watch has ended".into()),
+                None => Err("the watch was closed".into()),
             }
         })
     }

@@ -77,7 +77,7 @@ impl Provider for ZooKeeper {
 
     fn changed(&mut self) -> Work<'_, ()> {
         Box::pin(async {
-            let session = self.session.as_mut().ok_or("the session has ended")?;
+            let session = self.session.as_mut().ok_or("the session was closed")?;
             let outcome = session.wait().await;
             if outcome.is_err() {
                 self.session = None;

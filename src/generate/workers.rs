@@ -174,7 +174,7 @@ impl Workers {
 
         Err(Failure::new(
             format!(
-                "{} received the reload signal but went on with its old configuration (no new worker process within {limit:.0?})",
+                "{} received the reload signal but kept its old configuration (no new worker process within {limit:.0?})",
                 self.program.name()
             ),
             "see its error log for the reason",

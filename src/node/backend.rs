@@ -471,7 +471,7 @@ impl Backend {
         let all_finished = async { tokio::join!(file_servers.finish(), relays_finished) };
 
         tokio::select! {
-        _ = all_finished => info!("all connections have ended, exiting"),
+        _ = all_finished => info!("all connections are closed, exiting"),
         () = node.wait_for_drain_deadline() => {}
         }
     }

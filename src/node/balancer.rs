@@ -229,7 +229,7 @@ impl Balancer {
         let all_finished = async { tokio::join!(output.finish(), older_finished, relays_finished) };
 
         tokio::select! {
-            _ = all_finished => info!("all connections have ended, exiting"),
+            _ = all_finished => info!("all connections are closed, exiting"),
             () = node.wait_for_drain_deadline() => {}
         }
         Ok(())

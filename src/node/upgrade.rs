@@ -83,7 +83,7 @@ impl Executable {
                 (Ok(format!("process {process} of {path} has replaced the old one")), Some(new))
             }
             Err(error) => {
-                let problem = format!("{path} could not replace this process, which goes on as before: {error:#}");
+                let problem = format!("{path} could not replace this process, which keeps running: {error:#}");
                 let remedy = format!(
                     "correct the cause and run `scrimp reload`, or install {VERSION} again, before a reboot starts that program"
                 );
@@ -193,7 +193,7 @@ impl Successor {
         anyhow::ensure!(
             std::process::id() != 1,
             Failure::new(
-                "this is the first process of a container, which ends with it",
+                "this is the first process of a container, which stops when it exits",
                 "start a new container instead"
             )
         );
@@ -244,7 +244,7 @@ impl Successor {
     /// # Errors
     /// If the new process has exited in the meantime.
     async fn finish(&mut self) -> anyhow::Result<()> {
-        self.link.send("finish", "").await.context("it has ended")?;
+        self.link.send("finish", "").await.context("it has exited")?;
 
         self.process = None;
         if let Some(pause) = self.pause.take() {
@@ -319,8 +319,8 @@ impl Successor {
             // The process has exited. Forget its ID, so that `drop` cannot kill another process that reuses it.
             self.process = None;
             match timeout(STATUS_TIMEOUT, self.child.wait()).await {
-                Ok(Ok(status)) if !status.success() => anyhow::bail!("it ended ({status})"),
-                _ => anyhow::bail!("it ended before it was ready"),
+                Ok(Ok(status)) if !status.success() => anyhow::bail!("it exited ({status})"),
+                _ => anyhow::bail!("it exited before it was ready"),
             }
         };
 

@@ -36,7 +36,7 @@ impl Program {
                 .with_remedy("check its path and its first line, and that scrimp's user may execute it")
         })?;
         let failure = |fault: String| self.failure(arguments, &fault);
-        let output = output.ok_or_else(|| failure(format!("did not end within {TIMEOUT:?} and was killed")))?;
+        let output = output.ok_or_else(|| failure(format!("did not exit within {TIMEOUT:?} and was killed")))?;
         if !output.status.success() {
             return Err(failure(format!("failed ({})", output.status)));
         }

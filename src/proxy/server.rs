@@ -84,7 +84,7 @@ pub(super) fn spawn(
     });
 
     let thread = thread.context("no thread can be started")?;
-    has_started.recv().context("a worker ended at its start")?.context("no event queue can be made")?;
+    has_started.recv().context("a worker exited at its start")?.context("no event queue can be made")?;
     Ok(thread)
 }
 

@@ -139,7 +139,7 @@ fn offer(state: &BalancerState, documents: &watch::Sender<Arc<Documents>>) -> Op
     let json = state.to_json();
     if json.len() > DOCUMENT_BYTES_MAX {
         let text = format!("this balancer cannot share its state, which exceeds {DOCUMENT_BYTES_MAX} bytes");
-        return Some(Problem::new("this balancer", text).with_remedy("please report this defect of scrimp"));
+        return Some(Problem::new("this balancer", text).with_remedy("please report this bug in scrimp"));
     }
 
     let mut next = Documents::default();

@@ -377,7 +377,7 @@ impl Programs {
     /// Describes why the launcher does not accept a program.
     fn describe_rejection(&self, name: &ProgramName, error: &CommandError) -> String {
         let hint = self.report.get().old_launcher.map(|version| {
-            format!(". The launcher of scrimp {version} has read the files: if they are right, restart the backend")
+            format!(". The launcher of scrimp {version} has read the files: if they are correct, restart the backend")
         });
         format!("program {name}: {error}{}", hint.unwrap_or_default())
     }

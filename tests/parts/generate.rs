@@ -1232,7 +1232,7 @@ fn reload_that_nginx_ignores_is_an_error() {
     let old = std::fs::read(&target).unwrap();
     // `nginx -t` accepts a port that is in use, and `nginx -s reload` only sends a signal.
     running.publish(offer(taken.local_addr().unwrap().port()));
-    running.await_error("went on with its old configuration");
+    running.await_error("kept its old configuration");
     // Stop the generator, because each retry puts the new file in place for some seconds.
     drop(running);
     assert_eq!(std::fs::read(&target).unwrap(), old);

@@ -230,7 +230,7 @@ fn refused_configuration_leaves_the_last_one_in_use() {
 
     // HAProxy's configuration check accepts a port that another program uses, so only the reload fails.
     running.publish(offer(taken.local_addr().unwrap().port()));
-    running.await_error("HAProxy received the reload signal but went on with its old configuration");
+    running.await_error("HAProxy received the reload signal but kept its old configuration");
     assert_unchanged();
 
     // HAProxy would accept two frontends with the same port, so the generator must detect the conflict itself.

@@ -48,7 +48,9 @@ impl SiteFiles {
             lock.try_lock()
         };
         match lock.try_lock().or_else(again) {
-            Err(TryLockError::WouldBlock) => bail!("another deploy is in progress here: try again when it has ended"),
+            Err(TryLockError::WouldBlock) => {
+                bail!("another deploy is in progress here: try again when it has finished")
+            }
             locked => locked.with_context(failed)?,
         }
 

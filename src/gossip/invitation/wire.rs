@@ -186,7 +186,7 @@ impl Refusal {
                 "run `scrimp invite --lb` to invite a balancer".into(),
             ),
             Self::Removed(name) => (
-                format!("the reusable invitation {name} was ended by `scrimp remove {name}`"),
+                format!("the reusable invitation {name} was revoked by `scrimp remove {name}`"),
                 "make a new one with `scrimp invite --reusable` on a running balancer, or with another name".into(),
             ),
             Self::NameTaken(name) => (

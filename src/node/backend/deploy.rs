@@ -34,9 +34,9 @@ use crate::reload::Refusal;
 /// Poll interval for the command's lock on the candidate, and for programs that are restarting or stopping.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-const IN_PROGRESS: &str = "a deploy is in progress: try again when it has ended";
+const IN_PROGRESS: &str = "a deploy is in progress: try again when it has finished";
 const STOPPING: &str = "the backend is shutting down";
-const INTERRUPTED: &str = "the command has ended";
+const INTERRUPTED: &str = "the command has exited";
 
 /// A deploy between its first step and its last.
 #[derive(Clone)]

@@ -205,11 +205,13 @@ impl Task {
         let problem = |text: &str| Problem::new(&self.name, text);
         let progress = match stage {
             Stage::Moving(_) => {
-                Some("this balancer is leaving: it serves on until another one has taken over".to_owned())
+                Some("this balancer is leaving: it keeps serving until another one has taken over".to_owned())
             }
             Stage::Cached(end) => {
                 let end = Time::from(SystemTime::now() + end.saturating_duration_since(Instant::now()));
-                Some(format!("this balancer is leaving: it serves on until {end}, while resolvers may have its record"))
+                Some(format!(
+                    "this balancer is leaving: it keeps serving until {end}, while resolvers may have its record"
+                ))
             }
             _ => None,
         };

@@ -129,7 +129,7 @@ impl Offering {
         }
 
         if saved != Overrides::default() {
-            info!("the last `scrimp drain` is still in effect: `scrimp undrain` ends it");
+            info!("the last `scrimp drain` is still in effect: `scrimp undrain` cancels it");
         }
         self.drains.persistent.send_replace(saved);
         self.drains.current.send_replace(self.drains.persistent.get());

@@ -487,7 +487,7 @@ impl ProgramSupervisor {
     ) -> Result<Option<WatchResult>, String> {
         let length = restart.trial();
         let is_deploy = restart.is_deploy();
-        let note = if is_deploy { "" } else { ". The trial goes on if this command is interrupted" };
+        let note = if is_deploy { "" } else { ". The trial continues if this command is interrupted" };
         show_progress(
             &self.report,
             &format!("the new program gets the requests, and is on trial for {length:?}{note}"),

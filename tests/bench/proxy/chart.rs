@@ -46,11 +46,11 @@ fn panel(comparison: &Comparison, ours: &str, x: usize, y: usize) -> String {
     values.sort_by(|(_, a), (_, b)| a.total_cmp(b));
     let largest = values.last().map_or(1.0, |(_, value)| *value);
     let note = match comparison.unit {
-        Unit::Time(one) => format!("µs of processor time per {one}; less is better"),
+        Unit::Time(one) => format!("µs of CPU time per {one}; less is better"),
         Unit::P99 => "99th percentile of the latency in µs; less is better".to_owned(),
         Unit::Bytes => {
             values.reverse();
-            "GB per second of processor time; more is better".to_owned()
+            "GB per second of CPU time; more is better".to_owned()
         }
     };
     let mut svg = text("title", x, y, comparison.title) + &text("note", x, y + LINE - 2, &note);

@@ -182,7 +182,7 @@ fn offline_line_waits_for_a_balancer_and_ends_with_its_removal() {
         "key was replaced",
     );
     succeed(&lb, "remove fleet");
-    late.is_refused(&arguments(&line), "was ended by `scrimp remove fleet`");
+    late.is_refused(&arguments(&line), "was revoked by `scrimp remove fleet`");
     // The seed store has recorded the removal, so a new offline invitation gets the next generation and is accepted.
     let _backend = late.start(&arguments(&offline(&cluster.key)));
     late.wait_log("This machine is the backend web,");

@@ -419,7 +419,7 @@ fn program_that_does_not_get_ready_changes_nothing() {
     }
     site.use_during(|| {
         for (program, config, reason) in [
-            ("ends", config.clone(), "it ended (exit status: 3)"),
+            ("ends", config.clone(), "it exited (exit status: 3)"),
             ("scrimp-2", format!("{config}colour = 1\n"), "colour"),
             ("missing", config.clone(), "it cannot be started"),
             ("hangs", config.clone(), "it was not ready within 10s"),

@@ -59,12 +59,12 @@ impl Requests {
                 leave.begin_drain(Instant::now());
 
                 let excess = (self.waiting.len() + 1).saturating_sub(WAITING_MAX);
-                self.fail(excess, "too many commands wait for this drain, which goes on");
+                self.fail(excess, "too many commands wait for this drain, which continues");
                 self.waiting.push_back(request);
             }
             BackendAction::Undrain if request.scope != Scope::Apps && leave.drain().is_some() => {
                 leave.end_drain();
-                self.fail(self.waiting.len(), "the drain was ended in the meantime (`scrimp undrain`)");
+                self.fail(self.waiting.len(), "the drain was cancelled in the meantime (`scrimp undrain`)");
 
                 if must_leave {
                     let text = "this balancer still leaves, because of a stop signal or a termination notice";
