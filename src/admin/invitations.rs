@@ -109,7 +109,7 @@ pub(super) async fn list(State(shared): Node) -> Response {
 /// its size limit.
 pub(super) async fn revoke(State(shared): Node, RawQuery(query): RawQuery, _: Bytes) -> Response {
     let Some(id) = parameter(query.as_deref(), "id") else {
-        return failure(StatusCode::BAD_REQUEST, "name the invitation with id=ID, or all with id=all");
+        return failure(StatusCode::BAD_REQUEST, "specify the invitation with id=ID, or all with id=all");
     };
     let selected = (id != "all").then(|| id.to_ascii_lowercase());
 

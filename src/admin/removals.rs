@@ -15,7 +15,7 @@ use super::view::DoneView;
 /// body is read only to enforce its size limit.
 pub(super) async fn remove(node: Node, RawQuery(query): RawQuery, _: Bytes) -> Response {
     let Some(Ok(name)) = parameter(query.as_deref(), "name").map(str::parse) else {
-        return failure(StatusCode::BAD_REQUEST, "name the backend or the reusable invitation with name=NAME");
+        return failure(StatusCode::BAD_REQUEST, "specify the backend or the reusable invitation with name=NAME");
     };
 
     let is_forced = parameter(query.as_deref(), "force") == Some("true");

@@ -49,11 +49,11 @@ pub(super) fn alone(role: Role, join: &JoinReport, stores: &[StoreReport]) -> Pr
         Problem::new("cluster", errors.reword(|reasons| format!("this node is alone: no seed let it in ({reasons})")))
             .with_remedy("check that a balancer runs there, and that its gossip port is open")
     } else if stores.is_empty() && role == Role::Backend {
-        problem(": it has no seed, so it finds no balancer").with_remedy("name a balancer or a store with --seed")
+        problem(": it has no seed, so it finds no balancer").with_remedy("specify a balancer or a store with --seed")
     } else if role == Role::Balancer && has_no_other_seed {
         problem(": no other has joined it").with_remedy("run `scrimp invite` to add a machine")
     } else if has_no_other_seed {
-        problem(": its only seed is its own address").with_remedy("name a balancer on another machine")
+        problem(": its only seed is its own address").with_remedy("specify a balancer on another machine")
     } else if stores.iter().all(|store| !store.ok) {
         problem(", and no seed store works").with_remedy("run `scrimp seeds` to see why")
     } else {

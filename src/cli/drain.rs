@@ -229,7 +229,7 @@ pub(super) async fn restart(args: args::Restart) -> Result<(), End> {
     if unknown.is_some() || is_ambiguous {
         let reason = unknown.map_or_else(|| "several programs".to_owned(), |name| format!("no program {name}"));
         log::complain(format_args!(
-            "scrimp: nothing has changed: this machine runs {reason}. Name one of: {}",
+            "scrimp: nothing has changed: this machine runs {reason}. Specify one of: {}",
             known.join(", ")
         ));
         return Err(End::Status(2));

@@ -130,7 +130,7 @@ pub(super) fn read(mut section: Section<'_>) -> Option<PositionedApp> {
     if has_no_fixed_port && !is_http && !is_internal && !section.was_given("listen") {
         let cause = if has_socket { "a socket" } else { "port auto" };
         let message =
-            format!("listen is missing: with {cause}, name the port at which balancers serve the application");
+            format!("listen is missing: with {cause}, specify the port at which balancers serve the application");
         section.add_error(section.own_position().clone(), message);
     }
 
@@ -414,7 +414,7 @@ pub(super) fn check_auto_ports(apps: &[PositionedApp], may_start: bool, config_e
         |app: &AppConfig| app.has_auto_port && app.files.is_none() && (!may_start || !app.backends.is_empty());
 
     for (position, _) in apps.iter().filter(|(_, app)| lacks_program(app)) {
-        let message = "scrimp starts no program here, so it cannot choose the port: write the port, or name the program \
+        let message = "scrimp starts no program here, so it cannot choose the port: write the port, or specify the program \
                        under [program] or after --, as in `-- ./server`";
         config_errors.add(position.key("port"), message);
     }

@@ -136,7 +136,7 @@ fn read_seed(node: &Node, read: fn(&str) -> Result<String, String>) -> Result<St
     let given = value::text(node, EXPECTED)?;
     if given.is_empty() || given.contains(|c: char| c.is_whitespace() || c.is_control()) {
         // Do not show the value: it may contain access keys.
-        let found = if given.is_empty() { "\"\"" } else { "a text with spaces in it" };
+        let found = if given.is_empty() { "\"\"" } else { "a string with spaces in it" };
         return Err(format!("expected {EXPECTED}, found {found}"));
     }
 

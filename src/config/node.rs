@@ -137,7 +137,7 @@ fn read_restart(
     };
 
     if policy != Never && role == Some(Role::Backend) && !sources.has_program {
-        let message = "scrimp starts no program here: name it under [program] or after --, or remove this setting";
+        let message = "scrimp starts no program here: specify it under [program] or after --, or remove this setting";
         section.add_error(section.position("restart"), message);
     }
     if programs.has_list() {

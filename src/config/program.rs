@@ -242,7 +242,7 @@ impl ProgramTables {
     /// run as the user that can read the cluster key.
     pub(super) fn require_users(&self, config_errors: &ErrorCollector) {
         let message = "this machine is a balancer and has the cluster key, so the program needs a user of its own: write \
-                       user = \"scrimp-program\" into its table, or name another one";
+                       user = \"scrimp-program\" into its table, or specify another one";
         for table in self.tables.iter().filter(|table| !table.has_user && !table.process.command.is_empty()) {
             config_errors.add(table.position.key("user"), message);
         }
@@ -371,7 +371,7 @@ impl ProgramTables {
             let message = if in_site.is_empty() {
                 "port auto needs a program in the same file: add [[program]], or write the port"
             } else {
-                "program is missing: this file has several programs, so name the program that gets the port"
+                "program is missing: this file has several programs, so specify the program that gets the port"
             };
             config_errors.add(position.clone(), message);
         }
@@ -401,7 +401,7 @@ impl ProgramTables {
             {
                 let message = format!(
                     "user is missing, as in another program ({}). Programs of one user can read each other's variables: \
-                     name a user for one of them",
+                     specify a user for one of them",
                     other.position
                 );
                 config_errors.add(table.position.clone(), message);

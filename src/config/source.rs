@@ -147,7 +147,7 @@ pub(super) fn unreadable_hint(path: &Path) -> &'static str {
         Err(ErrorKind::PermissionDenied) => {
             ": run scrimp as a user that may read it, or give that user read permission"
         }
-        Ok(_) if path.is_dir() => ": name a file in it",
+        Ok(_) if path.is_dir() => ": specify a file in it",
         _ => "",
     }
 }

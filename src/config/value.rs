@@ -24,7 +24,7 @@ pub(super) fn text<'n>(node: &'n Node, expected: &str) -> Result<&'n str, String
 
 /// Parses a string with the `FromStr` of `T`. The parser's error becomes the message for the user.
 pub(super) fn parse<T: FromStr<Err: std::fmt::Display>>(node: &Node) -> Result<T, String> {
-    text(node, "a text in quotes")?.parse().map_err(|error: T::Err| error.to_string())
+    text(node, "a string in quotes")?.parse().map_err(|error: T::Err| error.to_string())
 }
 
 /// Looks up a string in `choices`, and returns the value that is paired with it.

@@ -168,7 +168,7 @@ impl Server<'_, '_> {
         let hidden: Vec<Port> = listens.iter().filter(is_hidden).map(|listen| listen.port).collect();
         if !hidden.is_empty() {
             let message = "another server gets the unknown hosts of this port, so this is left out: it would serve all \
-                           of them. Name its hosts in `server_name` and run this again";
+                           of them. List its hosts in `server_name` and run this again";
             self.plan.notes.list(&server.position, &name(block), message);
             listens.retain(|listen| !hidden.contains(&listen.port));
         }

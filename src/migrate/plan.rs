@@ -34,7 +34,7 @@ const CONNECT_MAX: Duration = Duration::from_secs(10);
 
 /// The message for a port that the old server opened at some addresses only.
 pub(super) const ONE_ADDRESS: &str = "scrimp opens all ports at the same addresses, so this is left out: it would be open \
-                                      to other machines. Add an [[app]] that names its clients in `clients`, or use a \
+                                      to other machines. Add an [[app]] that lists its clients in `clients`, or use a \
                                       second balancer with lb.bind";
 
 /// The program whose configuration was read.
@@ -310,7 +310,7 @@ impl Plan {
         let setting = draft.line.setting.clone();
         if backends.len() > BACKENDS_MAX {
             let message =
-                format!("scrimp takes {BACKENDS_MAX} addresses in `backends`: put all into a file, and name that");
+                format!("scrimp takes {BACKENDS_MAX} addresses in `backends`: put all into a file, and specify that");
             self.notes.list(&position, &setting, message);
             backends.truncate(BACKENDS_MAX);
         }

@@ -70,7 +70,7 @@ fn node(node: &Json, has_apps: bool, plan: &mut Plan) {
                     && let Some(directory) = value.get("application-config-dir")
                     && !directory.is_unset()
                 {
-                    list(plan, directory, "name the files in this directory too: scrimp migrate FILE FOLDER/*");
+                    list(plan, directory, "specify the files in this directory too: scrimp migrate FILE FOLDER/*");
                 }
                 value.note_unknown_keys(&["applications", "application-config-dir"], &mut plan.notes);
             }

@@ -263,7 +263,7 @@ impl Site {
         let hint = match probe.shape {
             _ if !is_own => {
                 "Keep that line: it belongs to another site, whose requests this one could get. If you need \
-                             this site, name its hosts one by one"
+                             this site, list its hosts one by one"
                     .to_owned()
             }
             Shape::Suffixed => {

@@ -60,7 +60,7 @@ const FORMS: &str = "write s3://BUCKET/PREFIX, file:///DIR or HOST:PORT";
 
 /// The error for a URL that seems to contain a secret.
 const NO_KEYS: &str = "access keys must not be in the address, because logs show it; \
-                       put them into a file and name it: credentials=/etc/scrimp/s3.credentials";
+                       put them into a file and specify it: credentials=/etc/scrimp/s3.credentials";
 
 impl FromStr for SeedUrl {
     type Err = SeedUrlError;

@@ -462,7 +462,7 @@ impl Programs {
                 NO_PROGRAM.to_owned()
             } else {
                 let names: Vec<String> = active.iter().map(|handle| handle.name().to_string()).collect();
-                format!("nothing has changed: name one of this machine's programs: {}", names.join(", "))
+                format!("nothing has changed: specify one of this machine's programs: {}", names.join(", "))
             };
             let _ = reply.send(Err(BackendError::Failed(text)));
             return;

@@ -218,7 +218,7 @@ pub(crate) async fn connect(path: &Path) -> io::Result<UnixStream> {
                 real.display(),
                 users::name_of(peer.uid())
             ),
-            "if that is the application, name the socket without the link",
+            "if that is the application, specify the socket without the link",
         )));
     }
 
@@ -234,7 +234,7 @@ pub(crate) async fn connect(path: &Path) -> io::Result<UnixStream> {
     if socket.link.is_none() && !stays_in_directory {
         return Err(refuse(Failure::new(
             format!("the link {} leads to {}, outside of its directory", path.display(), real.display()),
-            "if that is the application, name the socket without the link",
+            "if that is the application, specify the socket without the link",
         )));
     }
 
@@ -512,7 +512,7 @@ impl Resolved {
         if self.purpose == Purpose::Publish && self.metadata().len() == 0 && self.is_in_proc()? {
             return Err(refuse(Failure::new(
                 format!("{} leads into /proc", path.display()),
-                "name a file of the site",
+                "specify a file of the site",
             )));
         }
 
@@ -553,7 +553,7 @@ impl Resolved {
         Err(refuse(match &self.link {
             Some(link) if !is_published => Failure::new(
                 format!("the link {} leads to {path}, which is closed to other users", link.path.display()),
-                "remove the link, or name the path without it",
+                "remove the link, or specify the path without it",
             ),
             _ => Failure::new(format!("{path} is closed to other users"), "if it is not secret, run `chmod o+rX`"),
         }))

@@ -708,7 +708,7 @@ fn automatic_port_and_restarts_need_a_program() {
     let seen: Vec<_> = auto.apps.iter().map(|app| (app.has_auto_port, app.app.listen)).collect();
     assert_eq!(seen, [(true, port(80)), (true, port(5432))]);
     let text = etc.mistakes(&Arguments::apps(&["db:auto/tcp"]));
-    assert!(text.contains("listen is missing: with port auto, name the port"), "{text}");
+    assert!(text.contains("listen is missing: with port auto, specify the port"), "{text}");
 
     let load = |restart, has_program| {
         Arguments::apps(&["web:auto"]).with(etc.0.path(), |sources| {

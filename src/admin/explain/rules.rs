@@ -137,7 +137,7 @@ fn conditions(Case { place, extensions, methods }: &Case) -> String {
 /// Describes the login server and its state.
 fn login(pools: &Pools, server: &LoginServer) -> String {
     let LoginServer::At(domain) = server else {
-        return "names different login servers on equally many backends, so all requests get 503".to_owned();
+        return "specifies different login servers on equally many backends, so all requests get 503".to_owned();
     };
 
     let state = match pools.login_server(domain) {

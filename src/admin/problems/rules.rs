@@ -72,7 +72,8 @@ fn missing_login_servers(pools: &Pools) -> Vec<Problem> {
 
     let problem = |(app, server): (&AppName, &LoginServer)| {
         let LoginServer::At(domain) = server else {
-            let text = format!("{app} returns 503, because equally many of its backends name different login servers");
+            let text =
+                format!("{app} returns 503, because equally many of its backends specify different login servers");
             return Some((app.clone(), Problem::new(app, text).with_remedy("give all of them the same `auth`")));
         };
 

@@ -23,8 +23,10 @@ pub(super) fn read(section: &mut Section<'_>) -> Option<FilesConfig> {
     let directory = section.take("files", directory);
     let fallback = section.take("fallback", fallback);
     if section.was_given("fallback") && !section.was_given("files") {
-        section
-            .add_error(section.position("fallback"), "fallback names a file in `files`: set files, or remove fallback");
+        section.add_error(
+            section.position("fallback"),
+            "fallback refers to a file in `files`: set files, or remove fallback",
+        );
     }
 
     Some(FilesConfig { directory: directory?, fallback, release: None })

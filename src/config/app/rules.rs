@@ -140,7 +140,7 @@ fn respond(section: &mut Section<'_>) -> Option<Switch<FixedResponse>> {
 
     let mut table = section.section("respond");
     let status = table.require("status", "for example status = 200", status);
-    let body = table.take("body", |node| value::text(node, "a text in quotes").map(str::to_owned));
+    let body = table.take("body", |node| value::text(node, "a string in quotes").map(str::to_owned));
     table.finish_keys();
 
     let response = FixedResponse::try_from((status?, body.unwrap_or_default()));
@@ -170,7 +170,7 @@ fn clients(section: &mut Section<'_>) -> Option<Clients> {
 
 fn headers(section: &mut Section<'_>, key: &'static str) -> FixedHeaders {
     let header = |name: &str, node: &Node| {
-        FixedHeader::new(name, value::text(node, "a text in quotes, or \"\" to remove the header")?)
+        FixedHeader::new(name, value::text(node, "a string in quotes, or \"\" to remove the header")?)
     };
     let headers = FixedHeaders::try_from(section.section(key).take_all(header));
     headers.map_err(|message| section.add_error(section.position(key), message)).unwrap_or_default()
@@ -181,7 +181,7 @@ fn read_users(file: &Path) -> Result<Users, String> {
     let shown = file.display();
     // Accept only a regular file, because opening a named pipe would block.
     if fs::metadata(file).is_ok_and(|metadata| !metadata.is_file()) {
-        return Err(format!("{shown} is not a regular file: name a file with lines from `scrimp password NAME`"));
+        return Err(format!("{shown} is not a regular file: specify a file with lines from `scrimp password NAME`"));
     }
 
     let text = source::read_text(file)

@@ -52,7 +52,7 @@ fn read_server(
     let clients = match clients(block, stream) {
         Ok(clients) => clients,
         Err(line) => {
-            let message = "this may refuse clients, so its server is left out: add an [[app]] that names them in \
+            let message = "this may refuse clients, so its server is left out: add an [[app]] that lists them in \
                            `clients`, or remove this line and run this again";
             return plan.notes.list(&line.position, &line.text(), message);
         }

@@ -53,7 +53,7 @@ impl Effect {
         let has_removed = |passes: &[Arc<Pass>]| passes.iter().any(|pass| removals.revokes(pass));
         let reason = if report.direct.in_file.as_deref().is_none_or(has_removed) {
             let cause = report.error.clone().unwrap_or_else(|| "the new file is not in use yet".into());
-            format!("its generated file may still name the backend: {cause}")
+            format!("its generated file may still list the backend: {cause}")
         } else if has_removed(&report.direct.in_old_workers) && count_old_workers() > 0 {
             "old workers of nginx or HAProxy still know the backend. Wait, or restart that program".to_owned()
         } else {

@@ -27,7 +27,7 @@ impl Account {
 
         if let Some(reason) = why_privileged(&user, &groups) {
             return Err(format!(
-                "the user {name} {reason}, so the program could read the key and use the admin socket: name a user of its \
+                "the user {name} {reason}, so the program could read the key and use the admin socket: specify a user of its \
                  own, such as {PROGRAM_USER}"
             ));
         }

@@ -149,7 +149,7 @@ fn unreadable_files_are_named_with_a_remedy() {
         78,
         &["--config: cannot read no.toml: No such file", "check the path"],
     );
-    expect_output(directory, "lb --config box", 78, &["--config: cannot read box", "name a file in it"]);
+    expect_output(directory, "lb --config box", 78, &["--config: cannot read box", "specify a file in it"]);
     expect_output(
         directory,
         "lb --key no.key",
@@ -159,7 +159,7 @@ fn unreadable_files_are_named_with_a_remedy() {
             ": scrimp keygen no.key on the first balancer; other machines get their key from `scrimp join`",
         ],
     );
-    expect_output(directory, "lb --key box", 78, &["--key: box is a directory", "name a file in it"]);
+    expect_output(directory, "lb --key box", 78, &["--key: box is a directory", "specify a file in it"]);
     let open = write_key(directory, "open.key");
     chmod(&open, 0o644);
     expect_output(

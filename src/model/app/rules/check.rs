@@ -216,7 +216,7 @@ impl App {
         settings.auth_path.as_ref()?;
 
         if !matches!(self.domains[..], [DomainPattern::Exact(_)]) {
-            Some("`auth` names a login server by its domain: give this application exactly one, without *")
+            Some("`auth` refers to a login server by its domain: give this application exactly one, without *")
         } else if self.protocol != Protocol::Http || settings.serves_files {
             Some(
                 "a login server is a program that speaks the protocol http: change the application, or remove auth-path",

@@ -80,7 +80,9 @@ impl FixedHeader {
             return Err(format!("the value of header {name} has a control character: write it as one line of text"));
         }
         if value.contains('$') {
-            return Err(format!("the value of header {name} has a $, but there are no variables: write a fixed text"));
+            return Err(format!(
+                "the value of header {name} has a $, but there are no variables: write a fixed string"
+            ));
         }
 
         Ok(Self { lower_name: lower_name.into(), name: name.into(), value: value.trim_matches(' ').into(), is_added })

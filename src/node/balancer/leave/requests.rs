@@ -96,7 +96,7 @@ impl Requests {
                     "not drained: {STUCK_TEXT}. It keeps leaving until `scrimp undrain`; `scrimp status` on the balancers says why"
                 )),
                 Stage::Last => BackendError::Failed(format!(
-                    "not drained: {LAST_TEXT}. Start another one, or name the applications to drain"
+                    "not drained: {LAST_TEXT}. Start another one, or specify the applications to drain"
                 )),
                 Stage::Unmanaged if has_nothing => BackendError::Failed(format!(
                     "this balancer offers no application of its own machine: there is nothing to drain\n{UNMANAGED_TEXT}"
