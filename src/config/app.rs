@@ -414,8 +414,8 @@ pub(super) fn check_auto_ports(apps: &[PositionedApp], may_start: bool, config_e
         |app: &AppConfig| app.has_auto_port && app.files.is_none() && (!may_start || !app.backends.is_empty());
 
     for (position, _) in apps.iter().filter(|(_, app)| lacks_program(app)) {
-        let message = "scrimp starts no program here, so it cannot choose the port: write the port, or specify the program \
-                       under [program] or after --, as in `-- ./server`";
+        let message = "scrimp starts no program here, so it cannot choose the port: write the port, or specify \
+                       the program under [program] or after --, as in `-- ./server`";
         config_errors.add(position.key("port"), message);
     }
 }

@@ -190,8 +190,8 @@ pub(crate) fn ignores_name_on(output: &str, port: Port) -> bool {
 const HINTS: [(&str, &str); 14] = [
     (
         "\"pid\" directive is duplicate",
-        "remove the line pid /run/nginx.pid; from nginx.conf, so that lb.generate.check can specify another file: nginx has \
-         that path built in",
+        "remove the line pid /run/nginx.pid; from nginx.conf, so that lb.generate.check can specify another file: \
+         nginx has that path built in",
     ),
     (
         "nginx.pid\" failed (30: Read-only file system)",

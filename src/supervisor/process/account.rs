@@ -27,8 +27,8 @@ impl Account {
 
         if let Some(reason) = why_privileged(&user, &groups) {
             return Err(format!(
-                "the user {name} {reason}, so the program could read the key and use the admin socket: specify a user of its \
-                 own, such as {PROGRAM_USER}"
+                "the user {name} {reason}, so the program could read the key and use the admin socket: specify a user \
+                 of its own, such as {PROGRAM_USER}"
             ));
         }
         if user.id == geteuid().as_raw() {
