@@ -144,7 +144,8 @@ impl Watcher {
         self.publish(&self.loaded);
     }
 
-    /// Records that the files could not be loaded. This is a problem until an attempt succeeds.
+    /// Records that the changed certificate files could not be loaded. The status shows a problem until a later attempt
+    /// succeeds.
     pub fn set_refused(&mut self, files: Snapshot, error: &Failure) {
         self.refused = Some((files, Instant::now() + RETRY));
 
@@ -162,8 +163,9 @@ impl Watcher {
         let pairs = self.loaded.chains.iter().zip(&current.chains);
         let reports = pairs.map(|((file, loaded), (_, on_disk))| {
             if self.is_generating {
-                // Report the chain on disk, because nginx may load it at any time. An unreadable file is no problem:
-                // nginx reads it as root, while this process may lack the permission.
+                // Report the certificate chain that is on disk now, because nginx may load it at any time. Do not
+                // report an unreadable file as an error: nginx reads it as root, while this process may lack the
+                // permission.
                 let on_disk = on_disk.as_ref().unwrap_or(&unknown);
                 report(file, on_disk, Ok(on_disk), now)
             } else {

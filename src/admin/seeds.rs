@@ -38,7 +38,7 @@ pub(super) fn seed_stores(report: &SeedReport, join: &JoinReport, roster: &Roste
     stores
 }
 
-/// Returns the problem of a node that knows no other member.
+/// Returns the problem that the status shows when this node knows no other member, with its likely cause and fix.
 pub(super) fn alone(role: Role, join: &JoinReport, stores: &[StoreReport]) -> Problem {
     let problem = |reason: &str| Problem::new("cluster", format!("this node is alone{reason}"));
     let contacts = join.contacts.iter().take(CONTACTS_SHOWN_MAX);

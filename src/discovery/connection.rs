@@ -10,8 +10,8 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use super::TOO_LONG;
 use super::provider::BYTES_MAX;
 
-/// Maximum size of a registry's response. It is larger than the limit for a list, because some registries describe each
-/// backend with 2 KiB.
+/// Maximum size of a service registry's response. It exceeds the general limit for a list of backends, because some
+/// registries use 2 KiB to describe each backend.
 pub(super) const RESPONSE_BYTES_MAX: usize = 4 * BYTES_MAX;
 
 /// Maximum size of the body of an error response.

@@ -247,9 +247,11 @@ impl TcpRequests {
 struct Waiters {
     /// The caller of [`super::Gossip::leave`].
     leave: Option<oneshot::Sender<()>>,
-    /// The callers of [`super::Gossip::wait_for_delivery`].
+    /// The callers of [`super::Gossip::wait_for_delivery`], which wait until the members have acknowledged this node's
+    /// newest offer.
     delivery: Vec<oneshot::Sender<()>>,
-    /// The callers of [`super::Gossip::wait_for_feedback`].
+    /// The callers of [`super::Gossip::wait_for_feedback`], which wait until the balancers have evaluated this node's
+    /// newest offer.
     feedback: Vec<oneshot::Sender<JoinReport>>,
 }
 
@@ -461,8 +463,8 @@ impl EventLoop {
         }
     }
 
-    /// Sends the join report to the callers that wait for feedback, once all balancers have evaluated this node's
-    /// newest offer.
+    /// Sends the report with the balancers' findings about this node's newest offer to the waiting callers, once all
+    /// balancers have evaluated that offer.
     fn report_feedback(&mut self) {
         self.waiters.feedback.retain(|waiter| !waiter.is_closed());
 

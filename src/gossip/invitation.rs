@@ -51,8 +51,8 @@ pub struct Invitation {
 /// The public part of an invitation.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum InvitationKind {
-    /// An invitation that one machine can use, at one balancer. These terms only inform the machine: the balancer
-    /// enforces its own copy.
+    /// An invitation that one machine can use, at one balancer. The fields only inform the joining machine: the
+    /// balancer enforces its own copy of them.
     Once {
         /// The addresses of the balancer, at most one of each IP version.
         addresses: Vec<SocketAddr>,

@@ -34,8 +34,9 @@ use scrimp_report::{CertificateReport, GenerateReport, ListenReport};
 /// Time for which all conditions must hold.
 const WAIT: Duration = Duration::from_secs(3);
 
-/// Replaces [`WAIT`] after the balancer has lost its floating IP or DNS record. The backoff doubles with each loss
-/// within [`LOSS_MEMORY`]. It applies only while another balancer may serve.
+/// How long a balancer must be able to serve before it is ready again after losing its floating IP or DNS record. It
+/// replaces [`WAIT`], doubles with each loss within [`LOSS_MEMORY`], and applies only while another balancer may serve
+/// instead.
 const WAIT_AFTER_LOSS: Backoff = Backoff::new(Duration::from_secs(10), Duration::from_secs(600));
 
 /// Time for which the loss of a floating IP or DNS record lengthens the backoff.
@@ -48,8 +49,9 @@ const LOSSES_MAX: usize = 7;
 /// covers the up to 3 s that it waits for offers.
 const UPGRADE_GRACE: Duration = Duration::from_secs(5);
 
-/// Delay before a new certificate is announced to the other balancers. It is shorter than [`WAIT`], so that a balancer
-/// that starts at the same time without the certificate never becomes ready.
+/// Delay before a new certificate is announced to the other balancers, which then need it to be ready. It is shorter
+/// than [`WAIT`], so that a balancer that starts at the same time without the certificate hears of it before becoming
+/// ready.
 const ANNOUNCE_DELAY: Duration = Duration::from_secs(2);
 
 /// Maximum length of the announced names in JSON. Further names are left out.
@@ -80,7 +82,8 @@ pub struct Facts<'a> {
 /// Returns whether a route has a backend that is ready and healthy or busy, or all routes are in maintenance.
 #[must_use]
 pub fn reaches_backend(pools: &Pools) -> bool {
-    // Internal applications count only without routes: a database must not hide that all sites are down.
+    // Consider internal applications only if there are no routes at all. Otherwise a healthy database would hide that
+    // every site is down.
     let mut relevant: Vec<_> = pools.routes.iter().map(|route| &route.pool).collect();
     if pools.routes.is_empty() {
         relevant.extend(pools.internal.values());
@@ -118,9 +121,9 @@ fn is_reached(pool: &Pool, pools: &Pools) -> bool {
 fn is_on_network(endpoint: &Endpoint, pools: &Pools) -> bool {
     let is_listed = || pools.listed.iter().flat_map(|app| &app.backends).any(|one| one.member.id == endpoint.node);
     match endpoint.condition.reason {
-        // A timed-out check usually means that the backend is busy. But a backend from service discovery has no node
-        // that confirms that it is reachable, and only HTTP gets regular probes. Without either, the network link may
-        // be down.
+        // A timed-out health check usually means that the backend is busy but reachable. For a non-HTTP backend from
+        // service discovery, nothing confirms that: it has no gossip node, and gets no regular probes. So its network
+        // link may be down.
         HealthReason::CheckTimesOut => endpoint.protocol.transport() == Transport::Http || !is_listed(),
         reason => reason.health() <= BackendHealth::Busy,
     }
@@ -155,8 +158,8 @@ impl Https {
             route.domain.as_ref().map_or(!certificates.names.is_empty(), |name| certificates.covers(name))
         };
 
-        // While a local application has port 443, the routes of port 80 are not copied to it. So look at port 80
-        // instead.
+        // Routes of port 80 are normally copied to port 443 for HTTPS, but not while a local application uses port 443.
+        // In that case, look at the routes of port 80.
         let is_reserved = pools.local_ports.contains_key(&(HTTPS_PORT, IpProtocol::Tcp));
         let listen = if is_reserved { HTTP_PORT } else { HTTPS_PORT };
         let mut routes =
@@ -184,8 +187,8 @@ pub struct ServedNames {
 }
 
 impl ServedNames {
-    /// Collects the names from ACME and from files. A certificate for an IP address does not count, because clients of
-    /// that address reach only one balancer.
+    /// Collects the names in the certificates from ACME and from files. Skips ACME certificates for IP addresses:
+    /// clients of an address reach only one balancer, so the other balancers do not need them.
     #[must_use]
     pub fn new(managed: &Managed, files: &[CertificateReport]) -> Self {
         let issued = managed.certificates.iter().filter_map(|certificate| match &certificate.name {
@@ -229,7 +232,8 @@ pub enum Obstacle {
     /// An interface has the floating address, but `lb.bind` leaves it out.
     #[error("the balancer does not listen at the floating address {0}")]
     NotBound(IpAddr),
-    /// The provider delivers packets for the floating address to an anchor address, and `lb.bind` leaves that out.
+    /// The provider (DigitalOcean) delivers the floating IP's packets to another address of the machine, its anchor
+    /// address, and `lb.bind` does not include that.
     #[error("the balancer does not listen at the anchor address of {0}")]
     NotAtAnchor(IpAddr),
     /// The balancer has not been ready yet, and has no address that another balancer could probe.
@@ -312,7 +316,8 @@ impl Facts<'_> {
 pub struct ReadinessCheck {
     /// The time since which all conditions of readiness have held, and how long they must hold. `None` while one fails.
     wait: Option<(Instant, Duration)>,
-    /// The end of [`UPGRADE_GRACE`]. `None` after that time, or once all conditions have held.
+    /// Until when a balancer that was just upgraded stays ready regardless of the conditions: see [`UPGRADE_GRACE`].
+    /// `None` after that time, or once all conditions have held.
     grace_ends: Option<Instant>,
     /// The times at which this balancer lost its floating IP or DNS record, the newest first.
     losses: Vec<Instant>,
@@ -320,7 +325,8 @@ pub struct ReadinessCheck {
     names: BTreeMap<DomainPattern, Instant>,
     /// When this balancer becomes ready if all conditions keep holding.
     ready_at: Option<Instant>,
-    /// Whether nothing but a certificate or the wait keeps this balancer from being ready.
+    /// Whether this balancer would be ready, apart from a missing certificate or the delay for which all conditions
+    /// must hold.
     can_serve: bool,
     /// Whether this balancer's last obstacle was only a missing certificate, and it has not been ready since.
     lacked_certificate: bool,

@@ -63,21 +63,23 @@ const OVERRIDES: [&[u8]; 3] = [b"x-http-method-override", b"x-http-method", b"x-
 #[derive(Clone)]
 pub(crate) struct AppRules {
     table: Arc<RuleTable>,
-    /// The position in [`RuleTable::entries`] of the values for `clients`, `users` and `auth`: see [`Found::guard`].
+    /// The index in [`RuleTable::entries`] of the access control settings (`clients`, `users` and `auth`) for this
+    /// request: see [`Found::guard`].
     guard: usize,
-    /// The position in [`RuleTable::entries`] of the values for all other keys: see [`Found::values`].
+    /// The index in [`RuleTable::entries`] of this request's settings other than access control: see [`Found::values`].
     entry: usize,
-    /// The position of the values that apply if `files` sends an HTML file. `None` if no rule can depend on the file
-    /// type.
+    /// The index in the rule table of the settings that apply if the response is a static HTML file. `None` if no rule
+    /// can depend on the file type.
     html_entry: Option<usize>,
     /// The settings of the chosen backend. `None` until there is one, and for the proxy's own responses.
     backend: Option<Arc<AppSettings>>,
-    /// The request's `Host`, kept for `strip-path` to rewrite `Location`. The request's head may be freed before the
-    /// response.
+    /// The request's `Host`, which the `strip-path` setting needs to rewrite the response's `Location`. It is copied
+    /// here because the request's head may be freed before the response arrives.
     authority: Option<Box<str>>,
     /// The user whose password was verified. If a later route has the same name and hash, it is not verified again.
     user: Option<User>,
-    /// The login server's approval of the request. If a later route has the same server, that is not contacted again.
+    /// The login server's approval of the request. It is reused if the request is routed again and the new route has
+    /// the same login server.
     login: Option<Rc<auth::Login>>,
     /// How the cache handles the response. It is kept when the request is routed again.
     pub(crate) forwarding: Option<Rc<Forwarding>>,
@@ -168,7 +170,8 @@ pub(crate) struct RouteContext<'a> {
     pub(crate) table: &'a RuleTable,
     /// The application's settings for the request's path and method.
     pub(crate) found: Found<'a>,
-    /// The other requests of an HTTP/2 connection. They share its limit of connections to backends.
+    /// On HTTP/2, the other requests on the same client connection. They all share one limit of connections to
+    /// backends.
     pub(crate) others: Option<OtherRequests<'a>>,
 }
 
@@ -191,8 +194,8 @@ pub(crate) fn on_request(request: &RequestContext<'_>) -> Verdict {
     https_redirect::apply(request)
 }
 
-/// Whether [`on_route`] has anything to do: the application has rules, an earlier route of the request had some, or the
-/// request has an identity header that may have to be removed.
+/// Whether [`on_route`] has anything to do: the application has rules, the request had rules when it was routed before,
+/// or it has a header with a user's identity that may be forged and need removing.
 #[inline]
 pub(crate) fn are_needed(request: &Request, pool: &Pool) -> bool {
     pool.rules.is_some() || request.rules.is_some() || request.has_identity()

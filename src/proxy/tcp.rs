@@ -120,7 +120,8 @@ fn connect(
             reset_on_close(&client);
             return None;
         };
-        // A newer pool may belong to another application, so each lookup checks the client's access again.
+        // The pool may be replaced while the client waits, even by that of another application. So check the IP
+        // allowlist again at each lookup.
         let current = || current_pool(&worker, port, name.as_ref()).filter(|pool| admits(&worker, pool, peer, port));
 
         let mut failed = None;

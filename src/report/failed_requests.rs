@@ -27,7 +27,8 @@ pub enum RequestOutcome {
     Incomplete,
     /// A later attempt got a good response, usually from another backend.
     SavedByRetry,
-    /// The old program gave a good response, during a watched deploy.
+    /// The request failed on the new program during a deploy with `--watch`, and its retry on the old program
+    /// succeeded.
     SavedByOldProgram,
     /// The response had no server error, but began after 1 s or more.
     Slow,
@@ -52,7 +53,7 @@ pub struct FailedRequest {
     pub backend: Option<NodeName>,
     /// How long the request waited for a backend and its response, in milliseconds.
     pub duration_ms: u64,
-    /// Whether the request failed for its client, or was saved.
+    /// Whether the client saw the failure, a retry hid it, or the request was only slow.
     #[serde(default)]
     pub outcome: RequestOutcome,
     /// The value of `X-Request-Id`.
@@ -99,8 +100,8 @@ impl FailedRequests {
 }
 
 impl Table {
-    /// Evicts the oldest request of the client with the most entries, in the application with the most entries. Ties
-    /// go against the one with the oldest request.
+    /// Evicts one request: the oldest one of the client with the most requests, within the application with the most
+    /// requests. In a tie, the client or application with the oldest request is chosen.
     fn make_room(&mut self) {
         let oldest = |requests: &OfClient| Reverse(requests.front().map(|(number, _)| *number));
         let largest_app = self.apps.values_mut().max_by_key(|clients| {

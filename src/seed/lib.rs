@@ -113,7 +113,7 @@ pub enum Collection {
     Seeds,
     /// The certificates from ACME, without private keys.
     Certificates,
-    /// The names that were removed from the cluster: see [`StoredRemovals`].
+    /// The list of names that were removed from the cluster: see [`StoredRemovals`].
     Removals,
     /// The routes that a balancer knows, authenticated with the cluster key.
     Routes,
@@ -233,7 +233,8 @@ impl SeedStore {
     /// # Errors
     /// If one of these steps fails.
     pub async fn test_access(&self, node: &NodeName) -> Result<Vec<NodeName>, SeedError> {
-        // Other nodes may read the test object. Its address makes them send only to their own machine's discard port.
+        // Other nodes may read the test object and contact its address. So use the discard port on loopback, where
+        // their packets do no harm.
         let addresses = vec![SocketAddr::from(([127, 0, 0, 1], 9))];
         let object = SeedObject { node: node.clone(), addresses, epoch: 0, written_at: SystemTime::now() };
         self.publish(&object).await?;

@@ -22,11 +22,12 @@ use crate::SpareRequest;
 pub struct Agent {
     /// The members of the cluster, among which the agent finds the balancers.
     pub roster: watch::Receiver<Arc<Roster>>,
-    /// The pass and the keys of this node. A change replaces all spares.
+    /// This node's credential (pass) and cryptographic keys. When they change, all idle tunnel connections are
+    /// replaced.
     pub credentials: watch::Receiver<Arc<Credentials>>,
     /// The applications of this node. The agent connects a balancer to no other address.
     pub apps: watch::Receiver<Arc<LocalApps>>,
-    /// The balancers' requests for more spares.
+    /// The balancers' requests for more idle tunnel connections (spares).
     pub requests: broadcast::Receiver<SpareRequest>,
     /// The address at which this node listens.
     pub bind: SocketAddr,
@@ -35,7 +36,7 @@ pub struct Agent {
 }
 
 impl Agent {
-    /// Runs until one of the agent's input channels is closed. Dropping the future closes the spares.
+    /// Runs until one of the agent's input channels is closed. Dropping the future closes the idle tunnel connections.
     pub async fn run(mut self) {
         let mut dialers = HashMap::new();
         let mut credentials = self.credentials.get_and_update();
@@ -52,7 +53,7 @@ impl Agent {
                         self.forward(&dialers, request);
                         continue;
                     }
-                    // Missed requests do no harm, because a balancer repeats its request.
+                    // Missing a request for more tunnel connections does no harm, because the balancer repeats it.
                     Err(broadcast::error::RecvError::Lagged(_)) => continue,
                     Err(broadcast::error::RecvError::Closed) => return,
                 },
@@ -61,7 +62,7 @@ impl Agent {
                 return;
             }
 
-            // New credentials replace all dialers, and with them all spares.
+            // When the credentials change, restart all dialer tasks, which replaces all idle tunnel connections.
             let newest = self.credentials.get_and_update();
             if newest != credentials {
                 credentials = newest;
@@ -71,13 +72,14 @@ impl Agent {
         }
     }
 
-    /// Starts and stops dialers, so that each balancer in the roster has one. A balancer that is reported as down keeps
-    /// its spares and may request more, because the report may be false.
+    /// Starts and stops dialer tasks, so that each balancer in the roster has one. A balancer that is reported as down
+    /// keeps its idle tunnel connections and may request more, because the report may be false.
     fn update(&self, dialers: &mut HashMap<SocketAddr, watch::Sender<Orders>>, credentials: &Arc<Credentials>) {
         let roster = self.roster.get();
         let has_apps = !self.apps.get().is_empty();
 
-        // Several runs of a balancer can share an address. The address is active if any of them is.
+        // A restarted balancer can appear in the roster several times with the same address. The address is active if
+        // any of these members is.
         let mut wanted: HashMap<SocketAddr, bool> = HashMap::new();
         for balancer in balancers(&roster) {
             *wanted.entry(self.address_of(balancer, &roster)).or_default() |= balancer.state.is_active();
@@ -103,8 +105,8 @@ impl Agent {
         }
     }
 
-    /// Passes a request for spares to the dialer for the balancer that sent it. Ignores the request if its sender is
-    /// not a balancer.
+    /// Passes a request for more idle tunnel connections to the task that dials the requesting balancer. Ignores the
+    /// request if its sender is not a balancer.
     fn forward(&self, dialers: &HashMap<SocketAddr, watch::Sender<Orders>>, request: SpareRequest) {
         let roster = self.roster.get();
         let sender = balancers(&roster).find(|balancer| balancer.id == request.node);

@@ -22,42 +22,44 @@ use crate::order::ORDER_TIMEOUT;
 /// Time after which another balancer's ownership mark on a TXT value is stale, because its order must have timed out.
 const MARK_LIFETIME: Duration = ORDER_TIMEOUT.saturating_add(Duration::from_secs(60));
 
-/// Time from the end of an order to a second sweep. A write that was cancelled or has timed out may take effect late.
+/// Time from the end of an ACME order to a second cleanup of its TXT records. That cleanup is needed because a DNS
+/// write that was cancelled or has timed out may take effect late.
 const SETTLE_TIME: Duration = Duration::from_secs(60);
 
-/// Backoff between failed sweeps.
+/// Backoff between failed attempts to remove stale ACME challenge TXT records.
 const SWEEP_BACKOFF: Backoff = Backoff::new(Duration::from_secs(2), Duration::from_secs(3600));
 
-/// Number of failed sweeps in a row after which a domain is forgotten: about 30 days.
+/// Number of consecutive failures after which the cleanup of a domain's TXT records is given up: about 30 days.
 const FAILURES_MAX: u32 = 730;
 
-/// Maximum number of domains in the ledger. For comparison, the order quota allows 270 new names in 3 hours.
+/// Maximum number of domains whose ACME challenge TXT records are tracked for cleanup. For comparison, the quota for
+/// certificate orders allows 270 new names in 3 hours.
 const DOMAINS_MAX: usize = 1024;
 
-/// Tracks the domains whose TXT records may still have challenge values of this cluster. `P` is a handle to a DNS
-/// provider.
+/// Tracks the domains that may still have ACME challenge TXT records of this cluster, so that they can be cleaned up.
+/// `P` is a handle to a DNS provider.
 #[derive(Debug)]
 pub(super) struct Ledger<P> {
     /// The prefix of this cluster's ownership marks: `scrimp:CLUSTER:`.
     prefix: String,
-    /// Identifies this balancer in its marks.
+    /// The ID that identifies this balancer in its ownership TXT records (marks).
     writer: u64,
     domains: BTreeMap<Hostname, Domain<P>>,
 }
 
 #[derive(Debug)]
 struct Domain<P> {
-    /// The provider at which the values were written, if that is known.
+    /// The DNS provider at which the domain's challenge TXT records were written, if that is known.
     provider: Option<P>,
-    /// When the next sweep is due. `None` while an order uses the record set.
+    /// When the next cleanup of stale TXT records is due. `None` while an ACME order uses the records.
     sweep_at: Option<Instant>,
-    /// Whether no sweep has succeeded since this balancer's last order.
+    /// Whether TXT records of this balancer's last ACME order may be left, because no cleanup has succeeded since.
     is_dirty: bool,
-    /// When all writes of this balancer's last order have certainly taken effect.
+    /// When all DNS writes of this balancer's last ACME order have certainly taken effect.
     settles_at: Instant,
-    /// Number of failed sweeps in a row.
+    /// Number of consecutive failed attempts to clean up the domain's TXT records.
     failures: u32,
-    /// The marks of other balancers, and when each becomes stale.
+    /// The ownership TXT records (marks) that other balancers have written, and when each becomes stale.
     others: BTreeMap<String, Instant>,
 }
 
@@ -82,16 +84,17 @@ fn parse_mark<'t>(prefix: &str, text: &'t str) -> Option<(u64, &'t str)> {
     Some((u64::from_str_radix(writer, 16).ok()?, value))
 }
 
-/// Parses a line of the state file ([`Ledger::text`]) into writer and domain. Ignores further words, which a later
-/// version may add.
+/// Parses a line of the state file ([`Ledger::text`]) into the ID of the balancer that wrote TXT records, and their
+/// domain. Ignores further words, which a later version may add.
 pub(super) fn parse_line(line: &str) -> Option<(u64, Hostname)> {
     let mut words = line.split(' ');
     Some((u64::from_str_radix(words.next()?, 16).ok()?, words.next()?.parse().ok()?))
 }
 
 impl<P: Clone> Ledger<P> {
-    /// Creates the ledger from the [state file](Ledger::text) of the previous process, and takes over its writer ID. If
-    /// the file lists no domain, the random number `writer` becomes the ID in this balancer's marks.
+    /// Restores the list of domains to clean up from the [state file](Ledger::text) of the previous process, along with
+    /// the ID in this balancer's ownership TXT records. If the file lists no domain, the random number `writer` becomes
+    /// that ID.
     pub(super) fn new(cluster: &ClusterName, saved: &str, writer: u64, now: Instant) -> Self {
         let mut ledger = Self { prefix: format!("scrimp:{cluster}:"), writer, domains: BTreeMap::new() };
         for (writer, domain) in saved.lines().filter_map(parse_line).take(DOMAINS_MAX) {
@@ -107,13 +110,14 @@ impl<P: Clone> Ledger<P> {
         self.domains.keys().map(|domain| format!("{:x} {domain}\n", self.writer)).collect()
     }
 
-    /// Returns the TXT value that marks `value` as written by this balancer. Each order needs a new `nonce`, so that
-    /// other balancers do not mistake its mark for an earlier, stale one.
+    /// Returns the ownership TXT value, which shows that this balancer wrote the ACME challenge `value`. Each order
+    /// needs a new `nonce`, so that other balancers do not mistake the result for a stale value of an earlier order.
     pub(super) fn mark(&self, nonce: u32, value: &str) -> String {
         format!("{}{:x}:{nonce:x}:{value}", self.prefix, self.writer)
     }
 
-    /// Records that an order begins to write at `provider`. If the ledger is full, evicts the domain that has failed most.
+    /// Records that an ACME order begins to write TXT records for `domain` at `provider`. If too many domains are
+    /// tracked, evicts the one whose cleanup has failed most often.
     pub(super) fn claim(&mut self, domain: &Hostname, provider: P, now: Instant) {
         let state = self.domains.entry(domain.clone()).or_insert_with(|| Domain::new(now));
         state.provider = Some(provider);
@@ -129,7 +133,7 @@ impl<P: Clone> Ledger<P> {
         }
     }
 
-    /// Records that the order for `domain` no longer needs its TXT values, which makes a sweep due.
+    /// Records that the ACME order for `domain` no longer needs its TXT values, so that their cleanup is due.
     pub(super) fn release(&mut self, domain: &Hostname, now: Instant) {
         if let Some(state) = self.domains.get_mut(domain) {
             state.sweep_at = Some(now);
@@ -137,21 +141,22 @@ impl<P: Clone> Ledger<P> {
         }
     }
 
-    /// Makes the sweeps that have failed due at once.
+    /// Schedules an immediate retry of each cleanup of TXT records that has failed.
     pub(super) fn recheck_now(&mut self, now: Instant) {
         for state in self.domains.values_mut().filter(|state| state.failures > 0) {
             state.sweep_at = state.sweep_at.map(|_| now);
         }
     }
 
-    /// Returns the next sweep: its time, its domain, and the provider at which the values were written.
+    /// Returns the time and domain of the next cleanup of TXT records, and the DNS provider at which they were written.
     pub(super) fn next_sweep(&self) -> Option<(Instant, Hostname, Option<P>)> {
         let idle = self.domains.iter().filter_map(|(domain, state)| Some((state.sweep_at?, domain, state)));
         let (at, domain, state) = idle.min_by_key(|(at, ..)| *at)?;
         Some((at, domain.clone(), state.provider.clone()))
     }
 
-    /// Returns the domains that may have values of this balancer, each with the provider at which they were written.
+    /// Returns the domains that may still have TXT records from this balancer, each with the DNS provider at which they
+    /// were written.
     pub(super) fn dirty(&self) -> Vec<(Hostname, Option<P>)> {
         let dirty = self.domains.iter().filter(|(_, state)| state.is_dirty);
         dirty.map(|(domain, state)| (domain.clone(), state.provider.clone())).collect()
@@ -177,8 +182,9 @@ impl<P: Clone> Ledger<P> {
             }
         }
 
-        // The balancers share an ACME account, so a CA may give two of them the same challenge value. Keep both marks
-        // while the value is needed: if each balancer removed its own mark, the unmarked value would never be removed.
+        // The balancers share an ACME account, so a CA may give two of them the same challenge value. Keep the
+        // ownership TXT records of both while either needs the value. Otherwise each might remove only its own
+        // ownership record, and a challenge value without one is never removed.
         stale.retain(|(_, value)| !needed.contains(value));
 
         let marked: BTreeSet<&str> = stale.iter().map(|(_, value)| *value).collect();
@@ -186,11 +192,12 @@ impl<P: Clone> Ledger<P> {
         stale_values.chain(stale.iter().map(|(mark, _)| *mark)).cloned().collect()
     }
 
-    /// Records that a sweep, which read the record set at `read_at`, has succeeded.
+    /// Records a successful cleanup of the TXT records of `domain`, which were read at `read_at`.
     pub(super) fn swept(&mut self, domain: &Hostname, read_at: Instant) {
         let Some(state) = self.domains.get_mut(domain) else { return };
 
-        // Sweep again when another balancer's mark becomes stale, or when late writes have taken effect.
+        // Clean up again when another balancer's ownership TXT record becomes stale, or when delayed DNS writes have
+        // taken effect.
         let next = state.others.values().copied().chain([state.settles_at]).filter(|at| *at > read_at).min();
         state.sweep_at = next;
         state.is_dirty = false;
@@ -241,7 +248,7 @@ mod tests {
         set.extend([ledger.mark(1, ""), ledger.mark(1, value), value.to_owned()]);
     }
 
-    /// Runs the sweeps that are due until `end`.
+    /// Simulates all cleanups of the TXT values in `set` that become due up to `end`.
     fn sweep(ledger: &mut Ledger<()>, set: &mut Values, end: Instant) {
         while let Some((at, domain, _)) = ledger.next_sweep().filter(|(at, ..)| *at <= end) {
             for value in ledger.stale(&domain, set, at) {

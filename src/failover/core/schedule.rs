@@ -16,39 +16,41 @@ use super::budget::Budget;
 use super::detector::{Detector, PeerChange};
 use super::{CallId, Change, Event, Reply, Request, Rules, Target, Warning};
 
-/// Time between two rounds while nothing changes. That makes 120 reads an hour, of the 3,600 calls that a Hetzner
-/// project may make.
+/// Interval at which the cloud or DNS provider is polled while nothing changes. That makes 120 reads an hour, of the
+/// 3,600 API calls that a Hetzner project may make.
 const IDLE_INTERVAL: Duration = Duration::from_secs(30);
 
-/// Time between two rounds during the [`BUSY_TIME`].
+/// Interval at which the cloud or DNS provider is polled during the [`BUSY_TIME`] after a change.
 const BUSY_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Time after a write or a change of the balancers in which the provider is polled more often.
 const BUSY_TIME: Duration = Duration::from_secs(60);
 
-/// Time between two rounds while this balancer is leaving, and waits for another one to take the floating address.
+/// Interval at which the cloud provider is polled while this balancer is leaving, and waits for another one to take the
+/// floating IP.
 const HANDOVER_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The backoff after failed rounds.
+/// The backoff after failed calls to the cloud or DNS provider.
 const RETRY: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(5));
 
 /// Time between retries once failures persist, while no repair is pending and nothing has changed recently.
 const IDLE_RETRY_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Number of consecutive failed rounds that are always retried quickly. Beyond it, the failure counts as persistent.
+/// Number of consecutive failures at the provider's API that are always retried quickly. Beyond it, the failure is
+/// treated as persistent.
 const QUICK_RETRIES: u32 = 3;
 
 /// Time without any write after which a harmless write checks that the token still works.
 const CHECK_INTERVAL: Duration = Duration::from_secs(24 * 3600);
 
-/// Longest time for which a write check in progress delays the next round.
+/// Longest time for which a running test of the API token's write permission delays other calls to the provider.
 const CHECK_WAIT: Duration = Duration::from_millis(500);
 
 /// Time after which a read or a write is reported as slow. Write checks are exempt, because they may take a minute at
 /// some providers.
 const SLOW: Duration = Duration::from_secs(5);
 
-/// A call that waits for its result.
+/// A call to the provider's API whose result has not arrived yet.
 #[derive(Debug)]
 struct Pending {
     id: CallId,
@@ -64,29 +66,30 @@ struct Written {
     is_confirmed: bool,
 }
 
-/// Schedules the provider calls for one target.
+/// Schedules the calls to the cloud or DNS provider's API for one floating IP or DNS name.
 #[derive(Debug)]
 pub(super) struct Schedule {
     pub(super) rules: Box<dyn Rules>,
     pending: Option<Pending>,
-    /// The reads that come next in this round. `None` between rounds.
+    /// The reads that remain in the current round of provider calls. `None` between rounds.
     round: Option<VecDeque<Request>>,
-    /// The previous call of this round, if it was a successful read. A write may only follow a read of what it changes.
+    /// The previous provider call of this polling round, if it was a successful read. A write may only follow a read of
+    /// the data that it changes.
     last_read: Option<Request>,
     /// The last write, kept until a read shows whether it has taken effect.
     written: Option<Written>,
-    /// When the last round ended. `None` if the next one is due at once.
+    /// When the last round of provider calls ended. `None` if the next one is due at once.
     ended_at: Option<Instant>,
-    /// How the balancers have changed since the last round began.
+    /// How the cluster's balancers have changed since the last round of provider calls began.
     peer_change: PeerChange,
     pub(super) budget: Budget,
-    /// Whether this round has tried to change something.
+    /// Whether the current round of provider calls has attempted a write.
     has_written: bool,
     /// The time until which the provider is polled more often, because something has changed.
     busy_until: Instant,
-    /// When the next write check is due.
+    /// When the next test of the API token's write permission is due.
     check_at: Instant,
-    /// The number of failed rounds in a row, and the last error.
+    /// The number of consecutive failed rounds of provider calls, and the last error.
     failures: Option<(u32, ProviderError)>,
     /// When [`Schedule::update`] must be called next.
     due: Option<Instant>,
@@ -111,18 +114,18 @@ impl Schedule {
         }
     }
 
-    /// Abandons the round, and begins a new one that also checks the token.
+    /// Abandons the current round of provider calls, and schedules a new one that also tests the API token.
     pub(super) fn restart(&mut self, now: Instant) {
         self.pending = None;
         self.round = None;
         self.ended_at = None;
         self.check_at = now;
 
-        // Restart the backoff, but keep reporting the error until a round has succeeded.
+        // Reset the backoff, but keep reporting the error until a round of provider calls has succeeded.
         self.failures = self.failures.take().map(|(_, error)| (0, error));
     }
 
-    /// Records how the balancers have changed. Any change brings the next round forward.
+    /// Records how the cluster's balancers have changed. After any change, the provider is polled sooner.
     pub(super) fn note_peer_change(&mut self, peer_change: PeerChange, now: Instant) {
         if peer_change != PeerChange::None {
             self.peer_change = self.peer_change.max(peer_change);
@@ -147,7 +150,7 @@ impl Schedule {
         limited_until: Option<Instant>,
         now: Instant,
     ) -> Option<Request> {
-        // Abandon a slow write check if a new round is waiting.
+        // Abandon a slow test of the API token's write permission if it delays the next round of provider calls.
         if self.pending.as_ref().is_some_and(|pending| pending.request.is_check()) {
             self.due = self.check_overtaken_at(detector, now);
             if self.due.is_some_and(|due| due <= now) {
@@ -161,7 +164,8 @@ impl Schedule {
             return None;
         }
 
-        // While rate-limited, abandon the round. It starts over as soon as the limit ends.
+        // While the provider rate-limits this balancer, abandon the current round of calls. It starts over as soon as
+        // the limit expires.
         if limited_until.is_some() {
             if self.round.take().is_some() {
                 self.ended_at = None;
@@ -177,8 +181,8 @@ impl Schedule {
         Some(request)
     }
 
-    /// Returns when the write check in progress must be abandoned for a new round. `None` if no round is waiting, or if
-    /// the check must finish first.
+    /// Returns when to abandon the running test of the API token's write permission, so that the next round of provider
+    /// calls can start. `None` if no round is waiting, or if the test must finish first.
     fn check_overtaken_at(&self, detector: &Detector, now: Instant) -> Option<Instant> {
         let since = self.pending.as_ref()?.since;
         if !self.rules.may_overtake_check(detector) {
@@ -190,12 +194,13 @@ impl Schedule {
         Some(wanted.max(since + CHECK_WAIT))
     }
 
-    /// Returns when the first write is due, or `None` if nothing needs repair.
+    /// Returns when the earliest write that corrects the floating IP or DNS records is due, or `None` if none is
+    /// needed.
     fn next_repair(&self, detector: &Detector, now: Instant) -> Option<Instant> {
         self.rules.changes(detector, now).iter().map(|change| change.due).min()
     }
 
-    /// Begins a round if one is due, and returns its first read.
+    /// Begins a round of provider calls if one is due, and returns its first read request.
     fn begin_round(&mut self, detector: &Detector, now: Instant) -> Option<Request> {
         self.due = self.next_round(detector, now).filter(|due| now < *due);
         if self.due.is_some() {
@@ -207,14 +212,15 @@ impl Schedule {
         self.round.insert(self.rules.reads().into()).pop_front()
     }
 
-    /// Returns when the next round begins, or `None` for at once.
+    /// Returns when the next round of provider calls begins, or `None` if it is due at once.
     fn next_round(&self, detector: &Detector, now: Instant) -> Option<Instant> {
         let ended_at = self.ended_at?;
         let failures = self.failure_count();
         let backoff = failures.checked_sub(1).map_or(Duration::ZERO, |retries| RETRY.delay(retries));
 
-        // Retry the first failures regardless of the budget. A ready balancer keeps doing so until it has read the
-        // target once, because it must assume that a repair is needed.
+        // Retry the first few failures regardless of the rate limit for provider calls. A ready balancer keeps retrying
+        // until it has read the floating IP or DNS records once, because until then it must assume that they need
+        // correcting.
         let may_need_repair = || detector.is_ready() && self.rules.observation(detector).is_none();
         if failures > 0 && (failures <= QUICK_RETRIES || may_need_repair()) {
             return Some(ended_at + backoff);
@@ -232,12 +238,13 @@ impl Schedule {
         let uses_reserve = self.peer_change == PeerChange::Membership;
         let regular = self.budget.earliest_round(ended_at + interval, uses_reserve);
 
-        // A known repair does not wait for the interval or the budget, only for the backoff.
+        // A pending correction of the floating IP or DNS records waits only for the backoff, not for the polling
+        // interval or the rate limit.
         let repair = self.next_repair(detector, now);
         Some(repair.map_or(regular, |due| due.clamp(ended_at + backoff, regular)))
     }
 
-    /// Returns the next request of this round, or ends the round.
+    /// Returns the next request in the current round of provider calls, or finishes the round if none is left.
     fn continue_round(&mut self, detector: &Detector, now: Instant) -> Option<Request> {
         if let Some(read) = self.round.as_mut()?.pop_front() {
             return Some(read);
@@ -271,7 +278,7 @@ impl Schedule {
         None
     }
 
-    /// Records the result of the pending call, and returns the events that it reveals.
+    /// Records the result of the pending provider call, and returns events for the changes that it reveals.
     pub(super) fn finish(
         &mut self,
         target: &Target,
@@ -340,7 +347,8 @@ impl Schedule {
                     self.busy_until = now + BUSY_TIME;
                 }
 
-                // Make the write check due, because successful reads cannot show that the token may write again.
+                // Schedule a test of the API token's write permission, because successful reads cannot show that writes
+                // work again.
                 if error.kind != ErrorKind::Conflict {
                     self.check_at = now;
                 }
@@ -372,7 +380,7 @@ impl Schedule {
     }
 
     pub(super) fn misses_provider(&self, now: Instant) -> bool {
-        // Count only slow reads: a reachable provider may still take long for a write.
+        // Treat the provider as unreachable only if a read is slow: a write may take long even at a reachable one.
         let has_slow_read = self.is_slow(now) && self.pending.as_ref().is_some_and(|pending| pending.request.is_read());
         has_slow_read || self.failures.as_ref().is_some_and(|(_, error)| error.kind == ErrorKind::Unavailable)
     }
@@ -380,8 +388,8 @@ impl Schedule {
     /// Returns the warning about a failing or slow provider, if there is one.
     pub(super) fn warning(&self, target: &Target, now: Instant) -> Option<Warning> {
         match &self.failures {
-            // A count of 0 means that the error is from before a reload, and may concern another provider. So prefer to
-            // report a call that is slow now.
+            // A failure count of 0 means that the error is from before a configuration reload, and may concern the
+            // previous provider. So prefer to report a call that is slow now.
             Some((0, _)) if self.is_slow(now) => Some(Warning::Slow { target: target.clone() }),
             Some((count, error)) if error.kind != ErrorKind::Conflict || *count > QUICK_RETRIES => {
                 Some(Warning::Failed { target: target.clone(), error: error.clone() })
@@ -391,7 +399,7 @@ impl Schedule {
     }
 }
 
-/// Returns the read that shows the effect of a write. `None` for a request that changes nothing.
+/// Returns the read request that shows whether `write` has taken effect. `None` if `write` changes nothing.
 fn read_of(write: &Request) -> Option<Request> {
     match write {
         Request::Add(set, _) | Request::Remove(set, ..) => Some(Request::List(set.clone())),

@@ -54,7 +54,8 @@ pub(super) struct Echo {
     /// When the current request was first sent.
     began: Instant,
     unanswered_since: Option<Instant>,
-    /// Whether the current request was sent only to the advertised address.
+    /// Whether the current echo request was sent only to the peer's advertised address, so that a reply verifies that
+    /// address.
     proves_address: bool,
 }
 

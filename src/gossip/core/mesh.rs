@@ -25,7 +25,8 @@ const BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_
 /// send each backend the new key.
 const PREVIOUS_ACCEPTED: Duration = Duration::from_secs(3);
 
-/// Maximum number of balancers in an announcement. With IPv6 addresses, this many still fit into a datagram.
+/// Maximum number of balancers that a balancer lists in its announcement to the backends. With IPv6 addresses, this
+/// many still fit into a datagram.
 const BALANCERS_MAX: usize = 32;
 
 /// Maximum number of balancers whose announcements a backend stores.
@@ -40,7 +41,8 @@ pub(super) struct Announcement {
     /// Grows by 1 with each change.
     version: u32,
     key: MeshKey,
-    /// The number of removals that the balancer knows.
+    /// The number of removals from the cluster that the balancer knows of. Backends use the key of the balancers with
+    /// the highest number.
     removals: u64,
     /// The other active balancers.
     balancers: Vec<(NodeId, SocketAddr)>,
@@ -49,26 +51,30 @@ pub(super) struct Announcement {
 /// The announcements and mesh keys that this node has.
 #[derive(Debug, Default)]
 pub(super) struct Mesh {
-    /// On a balancer: its announcement. `None` until it has admitted an invited backend.
+    /// On a balancer: the announcement that it sends to backends. `None` until it has admitted a backend that joined by
+    /// invitation.
     own: Option<Announcement>,
     /// On a backend: the last announcement of each balancer, and when it arrived.
     received: BTreeMap<NodeId, (Instant, Announcement)>,
-    /// On a backend: the keys that balancers hand out now, the one in use first.
+    /// On a backend: the keys for messages between backends that the balancers currently distribute. The one in use
+    /// comes first.
     current: Vec<MeshKey>,
     /// On a backend: the replaced keys, and until when they are accepted.
     previous: Vec<(MeshKey, Instant)>,
 }
 
 impl Core {
-    /// Whether the cluster has members without the cluster key.
+    /// Returns whether the cluster needs a mesh key (for messages between backends), because some members lack the
+    /// cluster key.
     pub(super) fn has_mesh(&self) -> bool {
         self.keyring.is_invited() || self.mesh.own.is_some() || !self.mesh.current.is_empty()
     }
 
-    // === balancers ===
+    // === on a balancer: distributing the key for messages between backends ===
 
-    /// Sends a backend the announcement, even if it has acknowledged it before, because it may have forgotten it. The
-    /// first invited backend causes the announcement to be created.
+    /// Sends a backend this balancer's announcement (the mesh key and the list of balancers), even if it has
+    /// acknowledged it before, because it may have lost it. Creates the announcement when the first backend joins by
+    /// invitation.
     pub(super) fn offer_mesh(&mut self, now: Instant, node: NodeId) {
         let Some(peer) = self.peers.get_mut(&node).filter(|peer| peer.needs_mesh()) else { return };
         peer.mesh_version = 0;
@@ -80,8 +86,9 @@ impl Core {
         }
     }
 
-    /// On a balancer with an announcement, sends it to all backends if it has changed. On other nodes, chooses the mesh
-    /// keys again.
+    /// Updates the mesh keys, which encrypt messages between backends. A balancer that distributes one sends its
+    /// announcement to all backends if that has changed. Other nodes choose their keys again from the announcements
+    /// that they have received.
     pub(super) fn update_mesh(&mut self, now: Instant) {
         let Some(last) = &self.mesh.own else { return self.choose_mesh_keys(now) };
 
@@ -135,7 +142,7 @@ impl Core {
         }
     }
 
-    // === backends ===
+    // === on a backend: receiving the balancers' announcements and choosing a key ===
 
     /// Acknowledges and stores the announcement of a balancer.
     pub(super) fn handle_mesh(
@@ -155,8 +162,9 @@ impl Core {
         self.send(stamp.addr, stamp.node, Message::MeshAck(announcement.version));
         self.note_acceptance(now, stamp.addr);
 
-        // If the balancer has admitted this backend but is not in foca's list, request to join again. The first join
-        // request may have been lost, or may have arrived before the pass.
+        // If the balancer has admitted this backend but is not in the member list of foca (the gossip library), request
+        // to join again. The first join request may have been lost, or may have arrived before this backend's
+        // credential (pass).
         if self.foca.iter_membership_state().all(|member| member.id().node != stamp.node) {
             if self.joining.has_joined {
                 self.announce(Identity::new(stamp.addr, 0, stamp.node));
@@ -192,13 +200,14 @@ impl Core {
         })
     }
 
-    /// Returns whether `node` may be a balancer. Announcements list all balancers, so any node may be one only while
-    /// this node has no announcement.
+    /// Returns whether `node` may be a balancer. Until this node has received a list of the balancers, any node may be
+    /// one. After that, only the listed ones are.
     pub(super) fn may_be_balancer(&self, node: NodeId) -> bool {
         self.valid_announcements().next().is_none() || self.is_known_balancer(node)
     }
 
-    /// Shows the pass to each balancer that has not admitted this backend or is not a member, and schedules a retry.
+    /// Sends this backend's credential (pass) to each balancer that has not admitted it or is not in its member list
+    /// yet, and schedules a retry.
     pub(super) fn greet_balancers(&mut self, now: Instant, attempts: u32) {
         let has_met = |node: &NodeId| {
             self.mesh.received.contains_key(node) && self.foca.iter_membership_state().any(|one| one.id().node == *node)
@@ -214,7 +223,8 @@ impl Core {
         }
     }
 
-    /// Chooses the mesh keys from the announcements of the balancers. Without a balancer, the last keys stay.
+    /// Chooses the mesh keys, which encrypt messages between backends, from those that the balancers have announced.
+    /// Keeps the current keys if no balancer is left.
     pub(super) fn choose_mesh_keys(&mut self, now: Instant) {
         let peers = &self.peers;
         self.mesh.received.retain(|node, (at, _)| match peers.get(node) {
@@ -241,8 +251,8 @@ impl Core {
         }
     }
 
-    /// Returns the mesh keys of the balancers that know the most removals. Each removal changes the key, so a removed
-    /// backend may still have the keys of the other balancers.
+    /// Returns the mesh keys of the balancers that know of the most removed backends. Each removal rotates the key, so
+    /// a balancer that has missed one may still announce a key that the removed backend has.
     fn newest_mesh_keys(&self) -> Vec<MeshKey> {
         let most_removals = self.valid_announcements().map(|announcement| announcement.removals).max();
         let mut keys: Vec<MeshKey> = self
@@ -259,7 +269,7 @@ impl Core {
 }
 
 impl Peer {
-    /// Returns whether the peer is a backend to which a balancer may give the mesh key.
+    /// Returns whether the peer is a backend that may get the mesh key, which encrypts messages between backends.
     fn needs_mesh(&self) -> bool {
         match self.trust.sender {
             Some(Sender::Invited(..)) => true,

@@ -29,23 +29,25 @@ const PROBES_IN_DOUBT: u32 = 2;
 /// A peer that has never replied at its advertised address counts as behind NAT after this many probes, which take 1 s.
 const PROBES_FIRST: u32 = 3;
 
-/// A peer that has replied at its advertised address before counts as behind NAT after this many unanswered probes,
-/// which take 8 s. At 30 % loss they all fail once in 50,000 times.
+/// Number of unanswered probes (8 s) after which a peer is considered behind NAT, although it has replied at its
+/// advertised address before. At 30 % packet loss, all of them fail by chance once in 50,000 times.
 const PROBES_MAX: u32 = 16;
 
-/// Probes beyond [`PROBES_MAX`], and keepalives to a balancer that is down, are sent only once in this many rounds:
-/// every 5 s.
+/// Probes beyond [`PROBES_MAX`], and keepalives to a balancer that is down, are sent only once in this many 500 ms
+/// ticks: every 5 s.
 const SLOW_ROUNDS: u32 = 10;
 
-/// A backend with applications sends a balancer a keepalive after this much silence. Echo requests come every 0.5 or 1
-/// s, and a balancer gives up at least 1.7 s after the last one that got a reply.
+/// A backend with applications sends a keepalive to a balancer that it has not heard for this long. That is longer than
+/// the interval of the balancer's pings (0.5 or 1 s), and shorter than the 1.7 s or more after which the balancer
+/// considers the backend unreachable.
 const KEEPALIVE_AFTER: Duration = Duration::from_millis(1100);
 
 /// A backend without applications, which gets no echo requests, sends a balancer a keepalive after this much silence.
 /// Some NAT routers forget a flow after 20 s.
 const IDLE_KEEPALIVE_AFTER: Duration = Duration::from_secs(8);
 
-/// If a balancer stays silent for this long after the first keepalive was due, the backend also searches for it.
+/// If a balancer stays silent for this long after the first keepalive was due, the backend sends it a join request and
+/// asks another balancer for its current addresses.
 const SEARCH_AFTER: Duration = Duration::from_millis(500);
 
 /// The state of routing and forwarding that does not belong to one peer.
@@ -53,7 +55,7 @@ const SEARCH_AFTER: Duration = Duration::from_millis(500);
 pub(super) struct Routing {
     /// The balancer that this node has heard last. It is the default choice for forwarding to another backend.
     pub(super) forwarder: Option<NodeId>,
-    /// The number of the last of foca's probes that this node has repeated through a balancer.
+    /// The sequence number of the last unanswered gossip probe that this node has resent through a balancer.
     pub(super) repeated_probe: Option<u8>,
     /// Counts the calls of [`Core::maintain_routes`].
     rounds: u32,
@@ -62,7 +64,7 @@ pub(super) struct Routing {
 /// How this node reaches a peer.
 #[derive(Debug, Default)]
 pub(super) struct Route {
-    /// The key of the peer's entry in foca's list, once foca knows it.
+    /// The key of the peer's entry in the member list of foca (the gossip library), once it has one.
     pub(super) member_key: Option<MemberKey>,
     /// The source of the peer's newest datagram. Forwarded datagrams do not count.
     pub(super) source: Option<Source>,
@@ -90,13 +92,15 @@ struct Probes {
     nonce: u32,
 }
 
-/// The message that is being handled. Replies take its route, even if its sender is not a peer yet.
+/// The sender and network path of the message that is being handled. Replies take the same path, even if the sender is
+/// not a known peer yet.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Arrival {
     /// The id of the sender, as the header claims it.
     pub(super) node: NodeId,
     pub(super) path: Path,
-    /// What the key of the message proves. `None` until the message is authorized, and for a forwarded message.
+    /// What the message's encryption key proves about its sender. `None` until the message is authorized, and for a
+    /// forwarded message.
     pub(super) sender: Option<Sender>,
 }
 
@@ -141,8 +145,9 @@ impl Peer {
         self.translated().unwrap_or(self.addr)
     }
 
-    /// Returns whether the peer's datagrams come from the address of a NAT router, or may do so. The address that a
-    /// balancer has in the other IP family does not count as one.
+    /// Returns whether the peer may be behind NAT: its datagrams come from another address than its advertised one,
+    /// which is not verified. A dual-stack balancer that sends from its address in the other IP family is not behind
+    /// NAT.
     pub(super) fn is_behind_nat(&self) -> bool {
         let own_address = match &self.record {
             Some(record) if self.is_balancer() => record.other_address,
@@ -226,8 +231,8 @@ impl Core {
         addr != me && (!is_private(addr.ip()) || is_inside())
     }
 
-    /// Returns whether this node tries a peer's advertised address `addr` although its datagrams come from `source`. A
-    /// backend never does that for another backend.
+    /// Returns whether this node probes a peer's advertised address `addr` although the peer's datagrams come from
+    /// `source`. A backend never probes another backend in this way.
     fn is_probed_at(&self, addr: SocketAddr, source: SocketAddr, peer: Option<&Peer>) -> bool {
         !is_hidden(addr, source)
             && addr != self.foca.identity().addr
@@ -238,7 +243,7 @@ impl Core {
         self.settings.role == Role::Backend && peer.is_backend()
     }
 
-    /// Remembers the route of the message that was just accepted.
+    /// Records how the message that was just accepted has arrived: from which source address, or through a balancer.
     pub(super) fn note_arrival(&mut self, now: Instant) {
         let Some(Arrival { node, path, .. }) = self.arrival else { return };
         let Some(peer) = self.peers.get_mut(&node) else { return };
@@ -301,7 +306,8 @@ impl Core {
         }
     }
 
-    /// Returns whether this is the one round in [`SLOW_ROUNDS`] in which the slow probes and keepalives are sent.
+    /// Returns whether the low-frequency probes and keepalives are due, which is the case once in [`SLOW_ROUNDS`]
+    /// ticks.
     fn is_slow_round(&self) -> bool {
         self.routing.rounds.is_multiple_of(SLOW_ROUNDS)
     }
@@ -349,7 +355,8 @@ impl Core {
         // The balancer may have restarted with a new id. Only a join request reaches it then.
         self.announce(Identity::unknown_at(addr));
 
-        // It may also have moved, or be reachable only in the other IP family. Another balancer knows its addresses.
+        // The balancer may also have a new address, or be reachable only in the other IP family. So ask another
+        // balancer for its addresses.
         if let Some(helper) = self.routing.forwarder
             && helper != node
             && let Some(peer) = self.peers.get(&helper)
@@ -385,8 +392,8 @@ impl Core {
         }
 
         self.send_at(addr, about, Message::EchoRequest(0));
-        // Another address in the same IP family means that the balancer has moved. It needs a new entry in foca's list,
-        // which only its own packet creates, so send it a join request.
+        // Another address in the same IP family means that the balancer has moved. The gossip library adds the new
+        // address to its member list only on a packet from the balancer itself, so send it a join request to get one.
         if addr.is_ipv4() == known.is_ipv4() {
             self.announce(Identity::unknown_at(addr));
         }

@@ -19,8 +19,8 @@ const SAME_HEADERS: [(&str, &str); 7] = [
     ("x-forwarded-host", "{http.request.hostport}"),
 ];
 
-/// Whether a string has a placeholder such as `{http.request.host}`. A brace counts only if it is escaped or followed
-/// by a letter, because other braces may be JSON.
+/// Whether a string has a Caddy placeholder such as `{http.request.host}`, or an escaped brace. Braces that no letter
+/// follows are ignored, because they may be JSON.
 pub(super) fn has_placeholder(text: &str) -> bool {
     text.split('{').skip(1).any(|rest| rest.starts_with(|first: char| first.is_ascii_alphabetic()))
         || text.contains("\\{")
@@ -33,8 +33,8 @@ fn headers_of(operation: &Json) -> impl Iterator<Item = (&str, &Json)> {
     with_values.chain(operation.elements().iter().map(|name| (name.text(), name)))
 }
 
-/// Applies a handler's changes of request headers to `keys`. Returns `false` if scrimp cannot change one of these
-/// headers, so that a client could supply a value that Caddy overwrote.
+/// Translates a Caddy handler's changes of request headers into the settings in `keys`. Returns `false` if scrimp
+/// cannot change one of these headers: a client could then supply a value that Caddy used to overwrite.
 pub(super) fn change_request(request: Option<&Json>, site: &Site, keys: &mut Keys, plan: &mut Plan) -> bool {
     for (operation, headers) in request.map(Json::entries).unwrap_or_default() {
         for (name, json) in headers_of(headers) {
@@ -76,9 +76,9 @@ pub(super) struct Changes<'j> {
 struct Header<'j> {
     /// The name as it is written.
     name: &'j str,
-    /// The first setting that changed the header, for notes.
+    /// The first Caddy setting that changed the header. Notes in the migration report refer to it.
     json: &'j Json,
-    /// The values. `None` stands for those that the backend sends.
+    /// The header's values. A `None` is a placeholder for the values that the backend sends.
     values: Vec<Option<&'j str>>,
 }
 
@@ -103,7 +103,7 @@ impl<'j> Changes<'j> {
             run(changes, &mut all, &[], plan);
         }
 
-        // Append the backend's values, as `header_down` has changed them.
+        // Append the header values that the backend sends, after applying Caddy's `header_down` to them.
         let mut of_backend = Headers::new();
         if let Some(changes) = self.of_backend {
             run(changes, &mut of_backend, &[None], plan);
@@ -131,7 +131,8 @@ impl<'j> Changes<'j> {
 }
 
 impl Header<'_> {
-    /// Writes this header into `keys`, as far as that is possible. The error is the message for a note.
+    /// Translates this header into the settings in `keys`, as far as possible. The error is a message for the migration
+    /// report.
     fn write(&self, keys: &mut Keys) -> Result<(), &'static str> {
         let keeps_backend_values = self.values.contains(&None);
         let removed =

@@ -5,7 +5,7 @@ use crate::tests::{APP, caddy_text, plan, reached, site, site_text, subroute, to
 /// The backend of the application at `/`.
 const MAIN: &str = "10.0.0.5";
 
-/// Fails if the request reaches the application at `/`.
+/// Asserts that `request` does not reach the application at `/` once the configuration `text` is translated.
 #[track_caller]
 fn assert_kept_away(text: &str, request: &str) {
     assert_ne!(reached(text, request).as_deref(), Some(MAIN), "{request}\n{text}\n{:#?}", translated(text));
@@ -69,7 +69,7 @@ fn request_that_nginx_may_refuse_reaches_no_application() {
         assert_kept_away(&site_text(&protection.replace("PASS", "proxy_pass http://10.0.0.5;")), request);
     }
 
-    // The protections of a server must also hold if it has no location `/`.
+    // The access restrictions of an nginx `server` block must survive the translation even if it has no `location /`.
     for protection in ["if ($remote_addr != 10.0.0.1) { return 403; }", "deny all;", "auth_basic x;"] {
         assert_kept_away(&format!("server {{ {protection} location /a/ {{ proxy_pass http://10.0.0.5; }} }}"), "/a/b");
     }

@@ -26,11 +26,11 @@ pub struct Condition {
 /// The drain of one application at one address, as this balancer carries it out.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Drain {
-    /// The step of the drain.
+    /// The stage that the drain has reached.
     pub state: AppState,
     /// Time at which this balancer learned of the drain. The grace period counts from here.
     pub since: Instant,
-    /// Whether the backend still gets new requests, because it is the last one of a route.
+    /// Whether the backend still gets new requests despite the drain, because it is the last backend of a route.
     pub is_last: bool,
 }
 
@@ -46,7 +46,8 @@ pub enum BackendHealth {
     /// The backend does not respond to this balancer's probes, but may come back. Open requests without side effects
     /// fail over to another backend, and all others wait.
     Suspected,
-    /// The backend's node is down. Open requests are moved or cut once, when the node goes down.
+    /// The backend's node is down. At the moment when it goes down, its open requests fail over to another backend or
+    /// are aborted.
     Down,
 }
 
@@ -118,8 +119,8 @@ impl Condition {
 }
 
 impl HealthReason {
-    /// Returns the reason for a member that has not left, from gossip and probes alone. Both must agree before a node
-    /// counts as down.
+    /// Returns the health reason of a member that has not left, from its gossip state and this balancer's probes alone.
+    /// The node is considered down only if gossip says so and it does not respond to probes.
     #[must_use]
     pub fn of(member: &Member) -> Self {
         match (member.state, member.reach) {

@@ -8,7 +8,7 @@ const UNSORTED_MAX: usize = 16;
 #[derive(Debug)]
 pub(super) struct TriedAddresses<'a> {
     given: &'a [SocketAddr],
-    /// A sorted copy of `given`; empty if `given` is short.
+    /// A sorted copy of `given` for binary search. Empty if `given` is short enough for a linear search.
     sorted: Vec<SocketAddr>,
 }
 

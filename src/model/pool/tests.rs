@@ -31,7 +31,7 @@ struct Node {
     distance: Option<Duration>,
     since: u64,
     is_behind_nat: bool,
-    /// The domains to which the node's pass is limited. `None` for an unlimited node.
+    /// The domains that the node's credential (pass) allows it to serve. `None` if it is unrestricted.
     domains: Option<&'static [&'static str]>,
     apps: Vec<(App, AppState)>,
 }
@@ -68,7 +68,8 @@ impl Node {
         }
     }
 
-    /// Returns a pass that depends on the node's name and address, so that two runs of one node have the same pass.
+    /// Returns a credential (pass) derived from the node's name and address, so that it stays the same when the node
+    /// restarts.
     fn pass(&self) -> Pass {
         Pass {
             id: crate::document::digest_of(self.ip.to_string().as_bytes()),

@@ -26,14 +26,15 @@ use tokio::net::UnixStream;
 /// parent.
 pub(crate) const VARIABLE: &str = "SCRIMP_REPLACES";
 
-/// Maximum length of a line. It is large, because the line `node` has all certificates, routes and removals.
+/// Maximum length of a line of the upgrade protocol. It is large, because the `node` message holds all certificates and
+/// routes, and the list of removed backends.
 const LINE_BYTES_MAX: u64 = 64 * 1024 * 1024;
 
-/// One end of the connection.
+/// One end of the connection between the old and the new process during a binary upgrade.
 #[derive(Debug)]
 pub(crate) struct Link {
     stream: BufReader<UnixStream>,
-    /// The beginning of the next line.
+    /// The bytes of the next line that have been received so far.
     line: Vec<u8>,
 }
 

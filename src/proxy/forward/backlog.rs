@@ -47,7 +47,8 @@ impl Backlog {
         size_of::<Self>() + self.held.capacity() + self.file.memory() + self.reader.memory()
     }
 
-    /// Receives the body from the backend. Ready when all of it was received. Also pending while the file has no room.
+    /// Receives the response body from the backend into the temporary file. Returns `Ready` once the body is complete,
+    /// and `Pending` while it waits for the backend or the file has no room.
     pub(crate) fn poll_receive(
         &mut self,
         cx: &mut Context<'_>,
@@ -116,7 +117,8 @@ impl Backlog {
         let gone = |_: io::Error| AttemptError::ClientGone;
 
         if self.file.poll_evicted(cx).is_ready() {
-            // The file was evicted: the client reads too slowly for the disk space that its address occupies.
+            // The temporary file was evicted to make room for others, and its contents are lost. Treat that as a
+            // timeout of the client, which has read too slowly.
             return Poll::Ready(Err(AttemptError::ClientTimeout));
         }
 

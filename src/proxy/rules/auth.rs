@@ -123,8 +123,8 @@ async fn ask(route: &RouteContext<'_>, server: &Hostname, request: &Request) -> 
         let Some((lease, server_route)) = queue::pick(route, server, request.client, &tried).await? else { break };
         let Some(mut check) = check_request(route, server, &lease, request) else { break };
 
-        // Disable the fallback of a watched deploy. It would drop a response, and this loop does not retry on the other
-        // program.
+        // Disable the fallback between the old and the new program during a deploy with `--watch`. It would discard a
+        // failed response in order to retry on the other program, and this loop does not make that retry.
         check.has_fallen_back = true;
 
         let mut reply = Reply::new(&client.account);
@@ -220,7 +220,8 @@ pub(super) fn add_cookies(login: &Login, fields: &[Field<'_>], headers: &mut Hea
     };
 
     let directives = controls.flat_map(|field| tokens(field.value)).filter_map(|token| str::from_utf8(token).ok());
-    // Drop directives with quotes too: splitting at commas has broken up any quoted list of header names.
+    // Also drop `Cache-Control` directives that contain a quote. They may be fragments, because splitting at commas
+    // breaks up a quoted list of header names.
     let kept = directives.filter(|directive| !is_about_sharing(directive) && !directive.contains('"'));
     let control = ["private"].into_iter().chain(kept).collect::<Vec<_>>().join(", ");
     headers.set("cache-control", control);

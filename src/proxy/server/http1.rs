@@ -270,7 +270,8 @@ impl Connection {
         };
         let deadline = self.since + timeout;
 
-        // A drain shortens the wait, unless a request has begun or the client has connected during the drain.
+        // While the proxy drains, it closes idle connections sooner. That does not apply if a request has begun, or if
+        // the client connected during the drain and has yet to send its first request.
         let expects_request = self.has_begun || (self.is_first && self.client.worker.is_late_client(self.since));
         let drain_deadline = if expects_request { None } else { self.client.worker.drain_deadline(self.since) };
         drain_deadline.map_or(deadline, |end| end.min(deadline))
@@ -344,7 +345,8 @@ impl Connection {
         let head = match parse_request(bytes, room, limits, is_tls) {
             Ok(head) => head,
             Err(page) => {
-                // The target may contain raw bytes that need escaping. If that is not the cause, keep the first error.
+                // Parsing may have failed because the request target has raw bytes, so retry with them escaped. If that
+                // is not the cause, keep the first error.
                 escaped = Vec::new();
                 let head = parse_request_with_raw_bytes(bytes, &mut escaped, room, limits, is_tls);
                 head.unwrap_or(Err(page)).inspect_err(|_| self.client.count_request())?

@@ -36,7 +36,8 @@ use crate::process::{CommandError, Program};
 /// Time from SIGTERM to SIGKILL for a new program that has failed its checks, and so has served no client.
 const UNUSED_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Number of progress messages during a watch. A short watch has fewer: at most one per second.
+/// Number of progress messages while `--watch` monitors a new program. A short period has fewer: at most one per
+/// second.
 const PROGRESS_STEPS: u32 = 10;
 
 const WATCH_NEEDS_AUTO: &str = "nothing has changed: --watch needs port auto for all ports of the program. With a \
@@ -65,7 +66,8 @@ struct Restart {
     strategy: Strategy,
     /// How long to wait for the new program to become healthy, and then for the old one to drain.
     deadline: Duration,
-    /// With `--watch`, the length of the trial, which then also judges the responses.
+    /// With `--watch`, how long the new program is monitored after it takes over. Bad responses in that time cause a
+    /// rollback.
     watch: Option<Duration>,
     reply: BackendAnswer,
     /// The settings of the new program.
@@ -78,7 +80,8 @@ struct Restart {
     release: Option<Release>,
     /// Messages about smoke tests that the new program fails, but that do not stop the deploy.
     remarks: Vec<String>,
-    /// The only check that the new program has passed, if its watch saw no requests. See [`Deploy::only_check`].
+    /// The only check (health check or smoke test) that the new program has passed, if it got no requests during
+    /// `--watch`. See [`Deploy::only_check`].
     only_check: Option<OnlyCheck>,
 }
 
@@ -97,7 +100,7 @@ impl Restart {
         self.target.as_ref().is_some_and(|target| target.is_rollback)
     }
 
-    /// Returns the length of the trial.
+    /// Returns the length of the trial period, in which a failure of the new program causes a rollback.
     fn trial(&self) -> Duration {
         if self.is_rollback() { Duration::ZERO } else { self.watch.unwrap_or(TRIAL) }
     }
@@ -106,7 +109,8 @@ impl Restart {
         format!("the new {} exited with {}", self.config.process.executable().display(), describe_status(status))
     }
 
-    /// Returns the message for a successful restart. Sets `only_check` if a watch has seen no requests.
+    /// Returns the message for a successful restart. If the new program got no requests during `--watch`, records in
+    /// `only_check` which check it has passed instead.
     fn success(&mut self, pid: u32, watched: Option<WatchResult>, apps: &[AppConfig]) -> String {
         let has_passed_smoke_test = self.remarks.is_empty() && apps.iter().any(|app| app.app.smoke_test().is_some());
         let check = if has_passed_smoke_test { OnlyCheck::SmokeTest } else { OnlyCheck::HealthCheck };
@@ -119,11 +123,11 @@ impl Restart {
     }
 }
 
-/// The result of a watch that the new program has passed.
+/// The result of monitoring a new program's responses with `--watch`, if the program has passed.
 struct WatchResult {
     /// A summary of the request statistics.
     text: String,
-    /// Whether the watch has seen any request.
+    /// Whether any request arrived during the `--watch` period.
     has_requests: bool,
     /// Whether a request has failed or was late.
     has_incidents: bool,
@@ -161,8 +165,8 @@ impl From<Result<String, String>> for RestartResult {
 impl ProgramSupervisor {
     /// Replaces the program with a new one, and replies to `request` once the old one has stopped.
     ///
-    /// Further `requests` normally wait in their queue. During a watch they are rejected: if it ends in a rollback,
-    /// they would deploy the same broken files again.
+    /// Further `requests` normally wait in their queue. While `--watch` monitors the new program, they are rejected:
+    /// after a rollback, they would deploy the same broken files again.
     pub(super) async fn restart(&mut self, request: RestartRequest, requests: &mut mpsc::Receiver<RestartRequest>) {
         let RestartRequest { target, deadline, watch, reply } = request;
         let is_deploy = target.is_some();
@@ -170,8 +174,8 @@ impl ProgramSupervisor {
         let strategy = self.choose_strategy(&new_apps);
         let replaced = self.replaced_names(strategy, new_apps);
 
-        // A deploy passes `--watch` to every program of its site, so skip the watch for a program that cannot have one.
-        // `scrimp restart` requests it for this program alone, so it gets an error for a fixed port instead.
+        // A deploy passes `--watch` to every program of its site, so ignore the flag for a program that does not
+        // support it. `scrimp restart --watch` targets this one program, so there a fixed port is an error instead.
         let can_watch = match strategy {
             Strategy::Overlap => self.program.is_some(),
             Strategy::InPlace => false,
@@ -190,7 +194,8 @@ impl ProgramSupervisor {
         let turn = if is_deploy { Ok(turn.lock_owned().await) } else { turn.try_lock_owned() };
         let Ok(turn) = turn else { return reject(reply, OTHER_IN_PROGRESS) };
 
-        // A worker gives up its turn at once: it may take long to exit, and never needs memory for two copies.
+        // A worker (a program without applications) releases the restart lock at once. It may take long to exit, and
+        // its old and new process never run together, so it needs no extra memory.
         let _turn = if strategy == Strategy::Worker {
             drop(turn);
             None
@@ -238,7 +243,8 @@ impl ProgramSupervisor {
         }
     }
 
-    /// Returns the names of the applications that a restart replaces. A worker has none, and is listed by its own name.
+    /// Returns the names of the applications that a restart replaces. For a worker, which is a program without
+    /// applications, returns the program's own name.
     fn replaced_names(&self, strategy: Strategy, new_apps: Vec<AppConfig>) -> Vec<AppName> {
         match strategy {
             Strategy::Overlap => new_apps.into_iter().filter(|app| app.has_auto_port).map(|app| app.app.name).collect(),
@@ -352,14 +358,15 @@ impl ProgramSupervisor {
         });
     }
 
-    /// Returns whether a new program with `new_apps` can run alongside the old one. It needs a port `auto`, and the old
-    /// program must be no running worker and listen at no fixed address.
+    /// Returns whether a new program with `new_apps` can run alongside the old one. That requires an application with
+    /// the port `auto`. Also, the old program must not listen at a fixed address, or be running as a worker (a program
+    /// without applications).
     fn can_overlap(&self, new_apps: &[AppConfig]) -> bool {
         let has_auto_port = new_apps.iter().any(|app| app.has_auto_port);
         let runs_as_worker = self.is_worker() && self.program.is_some();
 
-        // Another process may serve a fixed port, so check who has it. Always count a Unix socket as the program's own,
-        // because a second run would remove it.
+        // A fixed port prevents the overlap only if the old program itself listens on it, not another process. A Unix
+        // socket always prevents it, because a second instance of the program would remove the socket file.
         let mut fixed_apps = self.apps().into_iter().filter(|app| !app.has_auto_port);
         let is_held_by_program = |app: AppConfig| {
             app.socket.is_some() || self.program.as_ref().is_some_and(|program| program.has_port(app.app.port))
@@ -381,8 +388,8 @@ impl ProgramSupervisor {
         let new_pid = new.id().unwrap_or_default();
         let cut_off = self.shared.offering.cut_off();
 
-        // Announce the watch before the switch: the balancers must know which program to compare the new one with
-        // before it gets its first request.
+        // Tell the balancers about `--watch` before traffic is switched: they must know which old program to compare
+        // the new one with before it gets its first request.
         if restart.watch.is_some() {
             self.shared.offering.watch_traffic(takeovers(&self.apps(), &new_apps, restart.deadline)).await;
         }
@@ -394,7 +401,8 @@ impl ProgramSupervisor {
             info!("restart: process {new_pid} takes over from process {old_pid}");
         }
 
-        // Without an old process, only a deploy can roll back. If nothing can, run the trial only for `--watch`.
+        // Monitor the new program for a trial period only if a rollback is possible or `--watch` was given. A rollback
+        // needs a running old process, except in a deploy.
         let can_roll_back = !restart.is_rollback() && (self.previous.is_some() || restart.is_deploy());
         let verdict = if can_roll_back || restart.watch.is_some() {
             self.run_trial(restart, &new_apps, &cut_off).await
@@ -409,14 +417,15 @@ impl ProgramSupervisor {
             }
             (Ok(watched), _) => RestartResult::succeeded(restart.success(new_pid, watched, &new_apps)),
             (Err(reason), None) => return self.roll_back(&old_apps, restart, &reason).await,
-            // Do not report a missing rollback: a failed deploy restores the saved programs by itself.
+            // Do not report that a rollback is impossible: a failed deploy restores the previous programs by itself.
             (Err(reason), Some(_)) if restart.is_deploy() => RestartResult::failed(reason),
             (Err(reason), Some(obstacle)) => {
                 RestartResult::failed(format!("{reason}. There is no rollback: {obstacle}"))
             }
         };
 
-        // The new program stays, even if it has failed. Stop the watch, and retire the old program.
+        // There was no rollback, so the new program stays even if it has failed. Stop comparing the responses, and
+        // drain and stop the old program.
         self.shared.offering.let_old_serve(false).await;
         self.shared.offering.watch_traffic(Vec::new()).await;
         match self.previous.take() {
@@ -476,9 +485,9 @@ impl ProgramSupervisor {
         RestartResult::new(DeployOutcome::RolledBack, format!("process {old_pid} serves again: {reason}"))
     }
 
-    /// Runs the trial of the new program, which serves `new_apps`. Ignores connection failures of the balancers in
-    /// `cut_off`, which could not reach the old program either. Returns the result of the watch, or `None` without
-    /// `--watch`. An error says why the program has failed its trial.
+    /// Monitors the new program, which serves `new_apps`, during its trial period. Ignores connection failures of the
+    /// balancers in `cut_off`, which could not reach the old program either. Returns the request statistics with
+    /// `--watch`, and otherwise `None`. An error says why the program has failed.
     async fn run_trial(
         &mut self,
         restart: &mut Restart,
@@ -539,7 +548,7 @@ impl ProgramSupervisor {
             drop(program);
             offering.remove_old(&apps).await;
 
-            // Stop being busy before the reply, so that the client's next command is not rejected.
+            // Clear the busy state before replying, so that the client's next command is not rejected.
             drop(busy);
             let _ = done.send(suffix);
         });
@@ -579,8 +588,8 @@ impl ProgramSupervisor {
         let old_apps = if self.program.is_some() { self.apps() } else { Vec::new() };
         let tested = if restart.is_rollback() { &[][..] } else { &apps };
 
-        // A failed smoke test is tolerated if the old program fails it too. A deploy without an old program has no such
-        // comparison, so there only a 4xx status is tolerated.
+        // A failed smoke test is tolerated if the old program fails it too. A deploy without an old program has nothing
+        // to compare with, so it tolerates a failure only if its status is 4xx.
         let must_pass = restart.is_deploy() && old_apps.is_empty();
         let checked = async {
             self.shared.offering.wait_for_next(deadline).await?;
@@ -638,7 +647,8 @@ impl ProgramSupervisor {
         Ok(pid)
     }
 
-    /// Replaces a worker. A worker has no health check, so the new one fails only if it exits during its trial.
+    /// Replaces a worker (a program without applications). It has no health check, so the new one fails only if it
+    /// exits during the trial period after its start.
     async fn restart_worker(&mut self, restart: &mut Restart) -> Result<String, String> {
         let ProgramConfig { name, stop_timeout, .. } = restart.config.clone();
         let progress = format!("waiting up to {stop_timeout:?} for the worker {name} to finish its job and exit");
@@ -728,7 +738,7 @@ impl ProgramSupervisor {
     }
 }
 
-/// Checks that a restart with `strategy` can watch `apps`. The error is the message for the client.
+/// Checks that `--watch` is possible for a restart of `apps` with `strategy`. The error is the message for the client.
 fn check_watch(strategy: Strategy, apps: &[AppName]) -> Result<(), String> {
     if strategy == Strategy::InPlace {
         return Err(WATCH_NEEDS_AUTO.to_owned());
@@ -763,8 +773,8 @@ async fn check_in_place(
     Ok(remarks)
 }
 
-/// Judges the responses of `apps` for the duration `length`, from the balancers' feedback. Returns the statistics if
-/// the new program passes, and otherwise the reason for a rollback.
+/// Monitors the responses of `apps` for the duration `length`, using the request statistics that the balancers report.
+/// Returns the statistics if the new program passes, and otherwise the reason for a rollback.
 async fn watch_responses(
     offering: &Offering,
     report: &watch::Sender<ProgramReport>,
@@ -804,7 +814,8 @@ async fn watch_responses(
     }
 }
 
-/// Pairs the old and the new port of each public HTTP application. Balancers can compare the responses of only these.
+/// Pairs the old and the new port of each public HTTP application, so that balancers can compare the responses of the
+/// old and the new program. They cannot do that for other applications.
 fn takeovers(old_apps: &[AppConfig], new_apps: &[AppConfig], deadline: Duration) -> Vec<Takeover> {
     let deadline_seconds = deadline.as_secs().max(1).try_into().unwrap_or(u16::MAX);
     let takeover = |new: &AppConfig| {
@@ -831,7 +842,7 @@ fn reject(reply: BackendAnswer, text: &str) {
     let _ = reply.send(Err(BackendError::Failed(text.to_owned())));
 }
 
-/// Rejects every request because a watch is in progress. Never returns.
+/// Rejects every restart request, because `--watch` is still monitoring an earlier restart. Never returns.
 async fn reject_all(requests: &mut mpsc::Receiver<RestartRequest>) -> Infallible {
     while let Some(request) = requests.recv().await {
         reject(request.reply, WATCH_IN_PROGRESS);

@@ -22,7 +22,8 @@ pub(crate) struct HeadEdit<'a> {
     pub(crate) added: &'a [(&'a str, &'a [u8])],
 }
 
-/// The part of a request's bytes before its framing: the index, the request line and the other headers.
+/// The serialized head of a request up to its framing headers (such as `Content-Length`): an index of the header
+/// positions, the request line and the other headers.
 pub(super) struct Head {
     pub(super) bytes: Vec<u8>,
     pub(super) written: Written,
