@@ -186,15 +186,16 @@ pub(super) fn explain(sources: &Sources, method: &str, target: &Target) -> Optio
     Some(view)
 }
 
-/// If the target's port is not open at all addresses, makes that the main sentence of `view`. The previous main
-/// sentence becomes the first note.
+/// If this balancer could not open the target's port at some or all addresses, makes that error the main answer of the
+/// explanation `view`. The previous answer becomes the first note.
 fn add_port_problem(view: &mut ExplainView, listeners: &[ListenReport], target: &Target) {
     let is_port = |report: &&ListenReport| report.port == target.port && report.transport != Transport::Udp;
     let Some(report) = listeners.iter().find(is_port) else { return };
     let Some(error) = &report.error else { return };
 
     let problem = if report.addresses.is_empty() {
-        // Drop the notes about backends and rules: no request arrives, so none of them applies.
+        // The port is not open at any address, so no request arrives. Drop the explanation's notes about backends and
+        // rules, since none of them applies.
         view.notes.clear();
         format!("no request for {target} arrives here: {error}")
     } else {
@@ -393,7 +394,7 @@ fn covering<'a>(certificates: &'a [CertificateReport], host: &str) -> Option<&'a
     certificates.iter().find(|report| report.names.iter().any(|name| certificate::covers(name, host)))
 }
 
-/// Returns the sentence about the certificate for `host`.
+/// Returns a sentence for the user that describes the certificate for `host`, or says why there is none.
 fn certificate(certificates: &[CertificateReport], host: &str) -> String {
     let Some(report) = covering(certificates, host) else {
         return format!("no certificate covers {host}: browsers refuse the connection");

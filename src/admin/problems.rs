@@ -1,4 +1,5 @@
-//! Derives problems from the reports of the node's parts, and sets them on the board.
+//! Derives problems from the reports of the node's parts, and puts them on the board, the node's list of current
+//! problems.
 //!
 //! A part that detects a problem directly sets it on the board itself, in its own module. See
 //! [`scrimp_report::problem`].
@@ -56,7 +57,8 @@ const START_DELAY: Duration = Duration::from_secs(10);
 /// Maximum number of addresses that the problem of a duplicate node name lists.
 const DUPLICATES_SHOWN_MAX: usize = 5;
 
-/// Keeps the problems on the board up to date, and writes their delayed log lines. Never returns.
+/// Keeps the node's list of current problems up to date, and logs the problems whose logging delay has passed. Never
+/// returns.
 pub async fn follow(mut sources: Sources) {
     loop {
         update(&sources, SystemTime::now());
@@ -102,7 +104,8 @@ async fn changed<T>(report: Option<&mut watch::Receiver<T>>) {
     pending::<()>().await;
 }
 
-/// Returns the problems on the board. Updates the board first, so that a response is never older than the reports.
+/// Returns the node's current problems, for the status. Recomputes them first, so that they reflect the latest reports
+/// of the node's parts.
 pub(super) fn summary(sources: &Sources, now: SystemTime) -> Summary {
     /// The problem that the configuration files on disk are not in use. It is not logged: a rejected reload logs its
     /// own line, and it is normal for files to change before a reload.
@@ -171,8 +174,8 @@ fn update(sources: &Sources, now: SystemTime) {
     board.set(DUPLICATE_NAME, duplicate_names(&roster));
 }
 
-/// Sets the problems of a balancer's routes and backends. Returns the vanished machines that these problems already
-/// report as their cause.
+/// Updates the status problems about a balancer's routes and backends. Returns the machines whose disappearance these
+/// problems already give as their cause.
 fn set_routing<'a>(sources: &Sources, roster: &'a Roster, pools: &Pools) -> Vec<&'a NodeName> {
     const NO_CERTIFICATE: Kind = Kind::new("no-certificate", Alerting::Shared("certificate")).logged_after(START_DELAY);
     const FAILING_APP: Kind = Kind::new("failing-app", Alerting::Site(Harm::Errors));
@@ -320,17 +323,17 @@ fn set_generate(board: &Board, report: &GenerateReport) {
     board.set(WARNING, report.warnings.iter().map(|warning| Problem::new(warning.description(), warning.clone())));
 }
 
-/// Sets the problems that a balancer has with the offers in `pools`. Call this before sending feedback on an offer to
-/// its backend, because the feedback is read from the board.
+/// Updates the node's problem list (`board`) with the offers that this balancer has refused or cannot reach. Call this
+/// before telling a backend whether its offer is served, because that message is built from the list.
 pub fn set_offers(board: &Board, roster: &Roster, pools: &Pools) {
     set_refused(board, roster, pools);
     set_unreachable(board, pools);
 }
 
-/// Sets a problem for each offer that this balancer does not serve in full.
+/// Reports a problem in the status for each backend's offer that this balancer has refused, in whole or in part.
 fn set_refused(board: &Board, roster: &Roster, pools: &Pools) {
-    /// The problem of a refused offer. Logging is delayed, because two claims may conflict for a moment while an
-    /// application moves to another machine.
+    /// The kind of problem for an offer that this balancer has refused. Logging is delayed, because two backends may
+    /// claim the same route for a moment while an application moves to another machine.
     const REFUSED: Kind =
         Kind::new("refused-offer", Alerting::Shared("offer of application")).logged_after(Duration::from_secs(2));
 
@@ -395,8 +398,8 @@ fn is_healthy_and_ready(endpoint: &Endpoint) -> bool {
     endpoint.condition.health() == BackendHealth::Healthy && endpoint.condition.app_state == AppState::Ready
 }
 
-/// Whether a backend that does not respond needs a problem of its own: it has been silent for [`DEADLINE`], and no
-/// finding of `scrimp_judge` reports it already.
+/// Whether an unresponsive backend needs its own problem in the status: it has not responded for [`DEADLINE`], and
+/// outlier detection (`scrimp_judge`) does not report it already.
 fn is_stuck(pools: &Pools, Unreachable { node, node_name, app, address, .. }: &Unreachable) -> bool {
     let alias = Port::new(address.port()).and_then(|port| pools.addresses.get(&(*node, app.clone(), port)));
     let key = (app.clone(), *alias.unwrap_or(address));
@@ -420,7 +423,7 @@ fn set_local_apps(board: &Board, apps: &[LocalAppReport], is_drain_manual: bool)
     let kinds = [(NOT_READY, AppState::Starting, "is not ready"), (BUSY, AppState::Busy, "does not respond in time")];
     for (kind, state, text) in kinds {
         let problem = |LocalAppReport { app, reason, .. }: &LocalAppReport| {
-            // An application without a reason has not had its first health check, so it has no problem yet.
+            // `reason` is `None` until the application's first health check has finished. Report no problem until then.
             let problem = Problem::new(&app.name, reason.as_ref()?.context(format!("application {} {text}", app.name)));
             Some(problem.with_remedy("read the application's log, and check its port and `health`"))
         };
@@ -532,7 +535,8 @@ fn without_certificate(pools: &Pools, certificates: &[CertificateReport]) -> Vec
 fn is_covered(certificates: &[&CertificateReport], domain: &DomainPattern) -> bool {
     let domain = domain.to_string();
     certificates.iter().any(|report| {
-        // nginx may use a file that this process cannot read. Its names are unknown, so assume that they match.
+        // nginx may use a certificate file that this process cannot read. Its domains are then unknown, so assume that
+        // it covers this one.
         let is_unreadable = report.expires.is_none() && report.state == CertificateState::File;
         is_unreadable || (report.state.why_missing().is_none() && report.names.iter().any(|name| covers(name, &domain)))
     })
@@ -544,7 +548,8 @@ fn is_being_ordered(certificates: &[&CertificateReport], domain: &DomainPattern)
     let is_wildcard = matches!(domain, DomainPattern::Wildcard(_));
     let is_ordered = |report: &CertificateReport| match report.state {
         CertificateState::Failed { .. } => true,
-        // A waiting wildcard does not count: it may wait for a manual step, which only an HTTPS route makes necessary.
+        // A pending wildcard order may be waiting for a manual step. That is only a problem if an HTTPS route needs the
+        // certificate, so let the route report it as missing.
         CertificateState::Waiting { .. } => !is_wildcard,
         _ => false,
     };

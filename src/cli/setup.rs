@@ -23,7 +23,8 @@ use crate::client::Client;
 pub(super) struct Setup {
     /// The roles of the machine's nodes, in the order in which they start.
     pub(super) roles: Vec<Role>,
-    /// The first program, if any. The user is shown how to read its log.
+    /// The first program in the configuration, if any. The output of the command tells the user how to read this
+    /// program's log.
     pub(super) program: Option<ProgramName>,
     /// Whether the machine starts a new cluster. Its balancer then need not join another node.
     pub(super) is_first: bool,

@@ -55,7 +55,8 @@ pub(super) async fn deploy(args: &args::Deploy) -> Result<(), End> {
 
     let files = SiteFiles::lock(&name)?;
 
-    // Variables get a new id only if they differ from the saved ones.
+    // The id selects the file that stores the site's environment variables. Generate a new one only if the variables
+    // differ from the saved ones.
     let variables = given.filter(|new| files.variables().as_ref() != Some(new));
     let id = match variables {
         Some(_) => Some(format!("{:016x}", rand::random::<u64>())),
@@ -154,7 +155,8 @@ impl Change<'_> {
             Err(rejection) => return Err(rejection),
         };
 
-        // Finish even after an error: the backend then runs the saved files, which rolls back an unsaved change.
+        // Send `Finish` even after an error. It makes the backend run the site's saved configuration, which rolls back
+        // a change that was not saved.
         let finished = self.step(backend.as_ref(), DeployStep::Finish).await;
         let incomplete = || format!("{name} is saved, but may not be in use: run this command again");
         let result = saved.map_err(|error| match &finished {
@@ -190,7 +192,8 @@ impl Change<'_> {
         files.save(&self.site, self.variables.as_deref())
     }
 
-    /// Runs all checks that need no running node. Returns the new configuration, and the nodes that it needs.
+    /// Runs all checks that need no running node. Returns the new configuration, and which nodes (balancer, backend)
+    /// this machine must run for it.
     fn check(&self) -> Result<(Config, Setup), End> {
         let flags = args::Common::default();
         let site = &self.site;
@@ -200,7 +203,8 @@ impl Change<'_> {
 
         let mut nodes = Setup::new(role, &new);
 
-        // A release always needs a backend, because only a backend can try it out before it is saved.
+        // Deploying a release directory always needs a backend node on this machine, because only a backend can test
+        // the release before the change is saved.
         if self.release.is_some() && !nodes.roles.contains(&Role::Backend) {
             nodes.roles.push(Role::Backend);
         }
@@ -208,7 +212,8 @@ impl Change<'_> {
         for role in &nodes.roles {
             let mut config = load(Purpose::Check(Some(*role)))?;
 
-            // Skip the permissions of the site's own file, because the nodes read a copy of it.
+            // Check that the service can read all configured files, except for the site's own configuration file: the
+            // nodes read a copy of that.
             config.files.retain(|file| *file != site.path);
             if let Some(message) = Unit::of(*role).and_then(|unit| unit.inaccessible_files(&config, *role)) {
                 return Err(End::Invalid(message));

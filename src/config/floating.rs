@@ -12,7 +12,7 @@ use super::{key, source, value};
 
 const PROVIDERS: [&str; 4] = ["hetzner", "digitalocean", "aws", "exec:PROGRAM"];
 
-/// The value of `provider`.
+/// The provider of the floating IP address, as selected by the setting `provider`.
 enum Choice {
     Hetzner,
     DigitalOcean,

@@ -21,7 +21,8 @@ const RESTART_INTERVAL: Duration = Duration::from_secs(10);
 /// counts.
 const SETTLE: Duration = Duration::from_millis(10);
 
-/// Maximum number of lists in a row that are skipped for a newer one, so that an endless burst still yields a list.
+/// When backend lists arrive in a burst, only the newest is used. This is the most that are skipped in a row, so that
+/// an endless burst still yields a list.
 const SKIPPED_MAX: usize = 1000;
 
 /// Splits a stream of bytes into lists, at empty lines.
@@ -197,8 +198,8 @@ impl Program {
                 }
             }
 
-            // The output may end right after a list. That empty rest counts as a list only if the program has printed
-            // no other.
+            // If the output ends right after a list, the remaining text is empty. Treat that as an empty list of
+            // backends only if the program has printed no list before.
             if !text.is_empty() || !self.has_list {
                 self.has_list = true;
                 return Ok(text);

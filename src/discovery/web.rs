@@ -16,7 +16,7 @@ use super::registry_client::system_trust;
 /// Time between two reads.
 const INTERVAL: Duration = Duration::from_secs(5);
 
-/// The URL of a list: `http://[USER:PASSWORD@]HOST[:PORT]/PATH` or `https://…`.
+/// The URL from which a list of backends is fetched: `http://[USER:PASSWORD@]HOST[:PORT]/PATH` or `https://…`.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct HttpUrl(Url);
 

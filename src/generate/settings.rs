@@ -21,7 +21,7 @@ pub struct LbSettings {
     pub pass_challenges: Vec<DomainPattern>,
     /// Timeouts for clients and backends.
     pub timeouts: Timeouts,
-    /// Whether the template must have the ready path, because the failover is on.
+    /// Whether the template must serve the balancer's readiness check URL, which the failover between balancers needs.
     pub needs_ready_path: bool,
     /// The id of the user that runs the workers of nginx or HAProxy (`lb.generate.user`). With `None`, the user is read
     /// from that program's main configuration file.

@@ -31,9 +31,10 @@ const NGINX: &str = include_str!("../../templates/nginx.conf.tera");
 const NGINX_STREAM: &str = include_str!("../../templates/nginx-stream.conf.tera");
 const HAPROXY: &str = include_str!("../../templates/haproxy.cfg.tera");
 
-/// A compiled template.
+/// A compiled template for the configuration of nginx or HAProxy.
 ///
-/// Values are not escaped. Only the values of rules can have characters that need escaping: see [`Model`].
+/// Rendering does not escape values. In a [`Model`], only the values of an application's rules, such as header values,
+/// can contain characters that need escaping.
 #[derive(Debug, Clone)]
 pub struct Template {
     tera: Tera,
@@ -156,12 +157,12 @@ impl Template {
         ))
     }
 
-    /// Whether the template passes the ready path on to scrimp.
+    /// Whether the template declares that it forwards requests for the balancer's readiness check URL to scrimp.
     pub(crate) fn has_ready_path(&self) -> bool {
         self.declaration.has(READY_PATH)
     }
 
-    /// Checks that the template has the ready path if that `is_needed`.
+    /// Fails if `is_needed` is set and the template does not serve the balancer's readiness check URL.
     pub(crate) fn check_ready_path(&self, is_needed: bool) -> Result<(), TemplateError> {
         if !is_needed || self.has_ready_path() {
             return Ok(());
@@ -254,7 +255,7 @@ impl Model {
         }
     }
 
-    /// Returns a model with all kinds of entries, with and without backends.
+    /// Returns sample template variables with every kind of port, route and pool, both with and without backends.
     fn full_sample() -> Self {
         let stream = |listen, pool: &str| StreamPort {
             listen,

@@ -58,8 +58,9 @@ pub(super) async fn find(
         user,
     };
 
-    // A fixed port may belong to another service, such as a database. So require the program's user as the socket's
-    // owner only if scrimp has chosen the port, or that user has listened there before.
+    // A port from the configuration may belong to another user's service, such as a database. So require that the
+    // socket belongs to the user who runs the program only if scrimp has chosen the port, or if that user has listened
+    // there before.
     let program_user = target.user.filter(|user| *user != 0);
     let is_programs_port = target.has_auto_port || last.is_some_and(|last| last.user == program_user);
     let expected = if is_programs_port { program_user } else { None };
@@ -88,8 +89,9 @@ pub(super) async fn find(
     let user = if listener.user == program_user { program_user } else { listener.user.and(expected) };
     let found = location(listener.ip, user);
 
-    // Prefer the node's own address, so that the tunnel and direct connections reach the same socket. An internal
-    // application stays on loopback: only the tunnel reaches it, and it knows its clients by the address 127.0.0.2.
+    // Prefer the node's own address to loopback, so that the tunnel and direct connections reach the same socket. An
+    // internal application stays on loopback, because only the tunnel connects to it, and it expects these connections
+    // to come from 127.0.0.2.
     let is_preferred =
         |own: IpAddr| own != listener.ip && search.user(own) == listener.user && !target.app.is_internal();
     let Some(own) = own.filter(|own| is_preferred(*own)) else { return Ok(found) };
@@ -276,7 +278,8 @@ mod tests {
             (Some("::1"), vec![("::1", 1), ("127.0.0.1", 2)], Some("::1")),
             (Some("127.0.0.1"), vec![(OWN, 2)], None),
             (Some("127.0.0.1"), vec![("127.0.0.1", 2)], Some("127.0.0.1")),
-            // The node's address has changed.
+            // The application was last found at an address that the node no longer has, so it is found at the node's
+            // new one.
             (Some("10.0.0.3"), vec![(OWN, 1)], Some(OWN)),
         ] {
             let last = last.map(|ip| Listener { ip: ip.parse().unwrap(), user: Some(1) });

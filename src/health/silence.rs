@@ -13,8 +13,8 @@ use scrimp_model::name::NodeName;
 use scrimp_report::balancers::{OtherBalancer, SILENCE_KEPT, Silence, Silences};
 use scrimp_report::problem::Problem;
 
-/// Longest time from the death of a balancer until it counts as silent. A balancer that joined up to this long before a
-/// silence began still counts as a replacement.
+/// Longest time from the death of a balancer until it is detected as silent. A balancer that joined up to this long
+/// before that detection may have started after the death, so it still counts as a replacement.
 const DETECTION: Duration = Duration::from_millis(1700);
 
 /// Time for which a balancer must stay silent before it is reported. This gives the new process of a slow upgrade time
@@ -29,7 +29,7 @@ const NAMES_MAX: usize = 32;
 pub enum Ending {
     /// The balancer is ready again.
     Returned,
-    /// This new balancer is ready.
+    /// A new balancer with this name is ready, and counts as the replacement of the silent one.
     Replaced(NodeName),
     /// The user has deleted the cluster key that the silent balancer had, so it cannot return.
     Expelled,
@@ -37,7 +37,7 @@ pub enum Ending {
     Expired,
 }
 
-/// Follows the other balancers, and remembers those that fell silent.
+/// Monitors the other balancers, and remembers those that have stopped responding.
 #[derive(Debug)]
 pub struct SilenceCheck {
     silences: Silences,
@@ -127,7 +127,8 @@ impl SilenceCheck {
         }
     }
 
-    /// Records the silences that have lasted for [`CONFIRMATION`].
+    /// Adds each balancer that has not responded for [`CONFIRMATION`] to the silent ones, unless it has announced its
+    /// stop or was restarted.
     fn raise(&mut self, others: &[OtherBalancer], now: Instant, wall: SystemTime) {
         self.runs.retain(|id, _| others.iter().any(|other| other.id == *id && other.reach == Reach::Silent));
 
@@ -192,8 +193,8 @@ mod tests {
             bench
         }
 
-        /// Simulates `seconds` with these other balancers, updating the check only when it is due. Returns its
-        /// problems.
+        /// Advances the simulated time by `seconds`, during which the other balancers are in the states `others`. Calls
+        /// `SilenceCheck::update` whenever it is due. Returns the text of the problems that it reports at the end.
         fn see(&mut self, others: &[OtherBalancer], seconds: u64) -> String {
             let end = self.now + Duration::from_secs(seconds);
             loop {

@@ -15,7 +15,8 @@ pub(super) fn plan(text: &str) -> Plan {
     migrate(&[(Arc::from("f"), text.to_owned())], &BTreeMap::new()).unwrap()
 }
 
-/// Returns the configuration and the notes.
+/// Translates the web server configuration `text`. Returns the resulting scrimp configuration, and the notes for the
+/// user.
 pub(super) fn translated(text: &str) -> (String, String) {
     let plan = plan(text);
     let notes: Vec<String> = plan.notes.findings.iter().chain(&plan.notes.advice).map(ToString::to_string).collect();
@@ -32,8 +33,8 @@ pub(super) fn site(more: &str) -> (String, String) {
     translated(&site_text(more))
 }
 
-/// Translates `text`, and returns the backend that a request reaches without a password or an allowed address.
-/// `request` is like `POST a.b/x` or `/x`.
+/// Translates the web server configuration `text`, and returns the backend that `request` then reaches if its client
+/// has no password and is on no IP allowlist. `request` is like `POST a.b/x` or `/x`.
 pub(super) fn reached(text: &str, request: &str) -> Option<String> {
     let (method, target) = request.split_once(' ').unwrap_or(("GET", request));
     let (host, path) = target.split_at(target.find('/').unwrap());
@@ -280,7 +281,8 @@ fn no_key_of_caddy_is_passed_over_in_silence() {
         let (before, after) = text.split_at(at + 1);
         let comma = if after.starts_with('}') { "" } else { "," };
 
-        // Do not insert the unknown key into `servers`, where any key is valid as the name of a server.
+        // Insert an unknown key into each JSON object except `servers`, where Caddy accepts any key as the name of a
+        // server.
         if !before.ends_with("\"servers\": {") {
             let notes = translated(&format!("{before}\"strange\": [1]{comma}{after}")).1;
             assert_ne!(notes, usual.1, "{before}<strange>");

@@ -52,7 +52,8 @@ use crate::backend::Backend;
 /// tried. After that, the next untried backend in the list is taken.
 const DRAWS: usize = 4;
 
-/// The total weights to which [`weights`] scales the near and the far backends. The far ones get 2 % of the sum.
+/// The sums to which [`weights`] scales the weights of the nearby backends and of the far (high-latency) ones. The far
+/// ones thus get 2 % of the total.
 const NEAR_TOTAL: u64 = 49_000;
 const FAR_TOTAL: u64 = 1000;
 
@@ -146,7 +147,8 @@ impl Balancer {
             last = at;
         }
 
-        // The policy found no untried backend. Search the whole list, beginning at its last choice.
+        // The policy chose only backends that were already tried. Fall back to a linear search, starting at the
+        // policy's last choice.
         (last..backends.len()).chain(0..last).find(|at| !tried.contains(&backends[*at].address))
     }
 }
@@ -155,7 +157,8 @@ fn shares(backends: &[Arc<Backend>]) -> Vec<u16> {
     weights(backends, Backend::share)
 }
 
-/// Returns the `weight` of each backend. If some are far, all are scaled so that the far ones get 2 % together.
+/// Returns the `weight` of each backend. If some backends are far (have a high latency), all weights are scaled so that
+/// the far ones together get 2 % of the total.
 #[must_use]
 pub fn weights(backends: &[Arc<Backend>], weight: fn(&Backend) -> u16) -> Vec<u16> {
     let sum =

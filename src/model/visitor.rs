@@ -18,7 +18,8 @@ const LIFETIME: Duration = Duration::from_hours(24);
 /// How far the clocks of two balancers may differ.
 const CLOCK_SKEW_MAX: Duration = Duration::from_mins(5);
 
-/// A client of one host, at one time.
+/// The inputs for creating or verifying a visitor's challenge cookie: the key, the host, the client's address and the
+/// time.
 #[derive(Debug, Clone, Copy)]
 pub struct Visitor<'a> {
     /// The key of the cluster's cookies.

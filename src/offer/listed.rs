@@ -122,14 +122,15 @@ async fn follow(
     }
 }
 
-/// The newest lists and the health of all listed backends.
+/// The latest backend list from each discovery source, and the health check results of the backends in these lists.
 struct Lists {
     answers: Answers,
     checks: Arc<Vec<LocalAppReport>>,
 }
 
 impl Lists {
-    /// Returns an application with its current backends, and the health checks for these.
+    /// Returns the application of `config` with the backends that its discovery sources currently list, and a health
+    /// check target for each listed backend.
     fn app(&self, config: &AppConfig) -> (ListedApp, Vec<Target>) {
         let checks: HashMap<(&AppName, Port, Option<IpAddr>), &LocalAppReport> =
             self.checks.iter().map(|check| ((&check.app.name, check.app.port, check.address), check)).collect();
@@ -147,8 +148,8 @@ impl Lists {
                 let app = App { port, weight: line.weight.unwrap_or(config.app.weight), ..config.app.clone() };
                 let check = checks.get(&(&app.name, port, Some(line.host))).copied();
 
-                // While a source returns an empty list, `lines` still has its previous backends. Use only the healthy
-                // ones, but keep checking all of them.
+                // While a discovery source returns an empty list, `lines` keeps the backends of its previous list.
+                // Route only to the healthy ones among them, but keep health-checking all.
                 let is_healthy = check.is_some_and(|check| matches!(check.state, AppState::Ready | AppState::Busy));
                 if is_healthy || !answer.is_empty {
                     backends.push(ListedBackend { member: member(&app, line.host, check), priority: line.priority });

@@ -17,13 +17,13 @@ use scrimp_model::pool::Pool;
 use crate::io::notify::{LocalNotify, Notified};
 use crate::worker::Worker;
 
-/// Tracks changes of the `clients` allowlists. The pools change far more often, and those changes must not wake idle
-/// connections.
+/// Tracks changes of the IP allowlists (the setting `clients`), so that open connections are woken to recheck their
+/// client only then, and not at each of the far more frequent changes of the pools.
 #[derive(Default)]
 pub(crate) struct ListChanges {
     /// The last `Pools::clients_revision` that the worker has seen.
     revision: Cell<u64>,
-    /// The notification count of `Worker::changes` when an allowlist last changed.
+    /// The value of the change counter of `Worker::changes` at the time when an IP allowlist last changed.
     changed_at: Cell<u64>,
     notify: Rc<LocalNotify>,
 }

@@ -30,7 +30,7 @@ impl Availability {
         [Self::Ready, Self::Stopping, Self::Failing, Self::Full, Self::NotReady, Self::NotOffered, Self::NotAllowed];
 }
 
-/// One `[[use]]` of a node.
+/// Whether a node can reach one internal application that it is configured to use (a `[[use]]` table).
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct UseReport {
     /// The internal application.

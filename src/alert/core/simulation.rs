@@ -178,7 +178,7 @@ impl World {
             state: state.clone(),
         });
 
-        // A new process needs some time to find its problems.
+        // Simulate that a new process needs 2 s before it detects any problem.
         let uptime = self.time - process.started;
         let finding =
             |subject: &Subject| Finding { subject: subject.clone(), sentence: "x".into(), is_tentative: false };
@@ -556,7 +556,8 @@ fn silent_balancer_recovers_by_return_or_replacement_only() {
         world.problems.insert(silent.clone());
         world.run(MINUTE);
 
-        // The surviving balancer restarts, so it no longer knows the silent balancer and has no problem about it.
+        // The surviving balancer restarts. It then no longer knows the silent balancer, and so stops reporting it as a
+        // problem.
         world.upgrade(1);
         world.problems.clear();
         world.run(MINUTE);
@@ -583,7 +584,8 @@ fn cut_off_balancer_blames_no_other() {
         world.machines[healthy].problems.insert(Subject::Balancer(name(cut)));
         world.run(SECOND * 25);
 
-        // The webhook becomes reachable before the gossip has found the other balancer again.
+        // The cut-off balancer can reach the webhook again before its gossip has reconnected, so it still considers the
+        // healthy balancer silent.
         world.machines[cut].is_offline = false;
         world.run(SECOND * 4);
 
@@ -677,7 +679,7 @@ fn nothing_holds_back_the_first_message_about_an_outage() {
     let mut world = World::new(0, 2);
     world.problems.extend([app("staging"), Subject::Site("web".to_owned().into(), Harm::Pages)]);
 
-    // Raise enough lesser problems to use up the hourly limit of messages, and then the room in the ledger.
+    // Raise enough minor problems to use up the hourly limit of messages, and then to fill the list of active alerts.
     for number in 0..30 {
         world.problems.insert(Subject::Shared(number.to_string().into()));
         world.run(SECOND * 10);

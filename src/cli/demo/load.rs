@@ -111,7 +111,7 @@ impl Tally {
     }
 }
 
-/// The running clients.
+/// The demo's load generator: the running HTTP clients, and the results of their requests.
 pub(super) struct Load {
     tally: Arc<Mutex<Tally>>,
     stop: CancellationToken,

@@ -49,7 +49,7 @@ impl Sample {
 pub(super) struct Clocks {
     /// The latest reading of this machine's clocks.
     own: ClockReading,
-    /// The samples of the members that replied last, the oldest first.
+    /// The clock readings of the members that replied most recently, the oldest first.
     samples: VecDeque<Sample>,
 }
 

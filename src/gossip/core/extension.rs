@@ -15,17 +15,20 @@ pub(crate) enum Extension {
     TurnUndeadFilter,
     /// Each member passes an update on 30 times, even in a small cluster.
     Transmissions,
-    /// Announcements go to a random member and to a random dead member every 5 s.
+    /// A node announces itself to a random live member and to a random dead member every 5 s, so that a network
+    /// partition heals quickly.
     Announcements,
-    /// After a pause of this node, the pause does not count as silence of the others.
+    /// If this process was stalled, that time does not count toward the timeouts after which other members are
+    /// suspected or declared down.
     StallCorrection,
     /// A suspected member is marked as down only if this node hears from other members.
     DownConfirmation,
-    /// A node that has heard from too few members for 20 s joins again as a newcomer.
+    /// A node that has heard from too few members for 20 s joins the cluster again, as if it were a new node.
     Rejoin,
     /// A node that is not a member retries its join requests.
     JoinRetries,
-    /// A node that restarted with its clock set back is sent the epoch that it must exceed.
+    /// A node that restarted with its clock set back looks older than its previous process. Other members tell it that
+    /// process's epoch (the number that orders a node's starts), so that it can choose a higher one.
     NewerEpochNotice,
 }
 

@@ -20,15 +20,16 @@ use crate::keyring::Sender;
 use crate::message::Hop;
 
 /// Time without a reply after which the direct route to another backend counts as blocked. It is shorter than the 200
-/// ms after which foca has other members probe, and than the 150 ms after which a record is sent for the third time.
+/// ms after which the gossip library foca asks other members to probe, and than the 150 ms after which an
+/// unacknowledged member record is sent for the third time.
 const REPLY_TIMEOUT: Duration = Duration::from_millis(140);
 
 /// Outside a private network, a direct route counts as open for this long after the last datagram. Some NAT routers and
 /// stateful firewalls forget a flow after 20 s.
 const OPEN_FOR: Duration = Duration::from_secs(15);
 
-/// Messages to a backend go through the balancer that forwarded its last message, if that balancer was heard within
-/// this time.
+/// Gossip to a backend is relayed by the balancer that relayed the backend's last message, provided that this node has
+/// heard from that balancer within this time.
 const FORWARDER_HEARD: Duration = Duration::from_millis(700);
 
 /// A balancer forwards about this many datagrams per second at most. All members get an equal share.
@@ -39,10 +40,10 @@ const FORWARDS_MAX: usize = 32_768;
 const SHARE_MIN: usize = 32;
 
 /// Maximum number of datagrams per second that a balancer forwards for one backend. It allows for the burst after a
-/// change, when a backend sends its record to each member.
+/// backend's offer has changed, when the backend notifies each member.
 const SHARE_MAX: usize = 512;
 
-/// The state of forwarding for one backend.
+/// The state for relaying one backend's gossip through a balancer.
 #[derive(Debug, Default)]
 pub(super) struct Link {
     /// When this node sent the backend the first request since the last direct datagram from it.
@@ -73,7 +74,7 @@ impl Link {
 }
 
 impl Peer {
-    /// Returns whether all messages of this backend have come through a balancer.
+    /// Returns whether all gossip from this backend has been relayed by a balancer, and none has arrived directly.
     pub(super) fn is_forwarded(&self) -> bool {
         self.route.link.through.is_some() && self.route.source.is_none()
     }
@@ -135,9 +136,9 @@ impl Core {
         }
     }
 
-    /// Repeats an unanswered probe of another backend, so that it also goes through a balancer. Acts only if `header`
-    /// is foca's request for an indirect probe. That request is not enough, because the member that gets it may not
-    /// reach the target either.
+    /// Sends an unanswered ping to another backend again, so that a copy goes through a balancer. Acts only if `header`
+    /// is a `PingReq`, with which the gossip library foca asks a third member to ping the target. That alone is not
+    /// enough, because the third member may not reach the target either.
     pub(super) fn repeat_probe(&mut self, header: &foca::Header<Identity>) {
         let foca::Message::PingReq { target, probe_number } = header.message else { return };
 
@@ -158,7 +159,8 @@ impl Core {
             return Err(Dropped::Invalid);
         }
 
-        // A backend without the cluster key may only have messages forwarded that carry its own id.
+        // A backend without the cluster key is not fully trusted, so forward its message only if the sender id in it is
+        // the backend's own.
         let is_authentic = |peer: &Peer| peer.trust.sender == Some(from) && from != Sender::Mesh;
         if !from.is_trusted() && !self.peers.get(&stamp.node).is_some_and(is_authentic) {
             return Err(Dropped::Misaddressed);

@@ -18,7 +18,8 @@ struct Backend {
     /// The source address of the backend's datagrams.
     from: SocketAddr,
     sender: Sender,
-    /// The body of the backend's [`Message::Pass`]: the secret of its run, and its pass.
+    /// The body of the [`Message::Pass`] with which the backend proves its identity: the secret from which its node id
+    /// is derived, and its pass (credential).
     proof: Vec<u8>,
 }
 
@@ -108,7 +109,8 @@ fn false_members_of_one_pass_crowd_out_nobody() {
     flood(&mut core, &thief, 1000);
     assert_eq!(entries(&core), 1 + HINTS_PER_PASS_MAX);
 
-    // Another balancer repeats the forged members. They must still count as hints, and make no room for more.
+    // Another balancer repeats the forged members. They must stay unconfirmed and still count against the attacker's
+    // limit, so that it cannot add more.
     let repeated: Vec<Identity> = (1000..1020).map(|number| identity(number, 1)).collect();
     introduce(&mut core, now, identity(2, 1), &repeated).unwrap();
     flood(&mut core, &thief, 2000);
@@ -117,7 +119,8 @@ fn false_members_of_one_pass_crowd_out_nobody() {
     Backend::new(3).join(&mut core, now).tell(&mut core, now, State::Alive, &[identity(4, 1)]);
     assert!(core.listed_identity(identity(4, 1).member_key()).is_some(), "an honest backend cannot name a balancer");
 
-    // Honest backends pass forged members on too, so the total number of hints has its own limit.
+    // Honest backends relay forged members too, so a limit per backend is not enough. The total number of hints
+    // (members that only backends have reported) is limited as well.
     for number in 10..20 {
         let backend = Backend::new(number).join(&mut core, now);
         flood(&mut core, &backend, 1000 * u32::from(number));
@@ -170,7 +173,8 @@ fn backend_cannot_claim_the_address_of_its_router() {
     assert!(seen.name.is_some() && seen.address == router && seen.is_behind_nat, "{seen:?}");
 }
 
-/// A balancer that has just started gets a forged identity of the victim before it hears the victim itself.
+/// A balancer that has just started gets a forged identity for an honest backend, before it hears from that backend
+/// itself. The identity with the proven credential must win, although the forged one claims to be newer.
 #[test]
 fn identity_with_the_proved_pass_outranks_a_newer_one() {
     let now = Instant::now();

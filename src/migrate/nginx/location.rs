@@ -19,7 +19,8 @@ use crate::plan::{Plan, Setting};
 use crate::probe::Mentions;
 use crate::site::{Local, Site, Upstream};
 
-/// Directives of a `server` or `location` that `Scope` skips, since other code translates them.
+/// The nginx directives in a `server` or `location` block that `Scope` (the inherited settings) ignores, because they
+/// are translated separately.
 const OWN: &str = "break if limit_except listen location return rewrite server_name ssl ssl_certificate \
     ssl_certificate_key try_files";
 
@@ -61,7 +62,7 @@ enum Content<'d> {
 struct LimitExcept<'d> {
     /// The methods that it does not limit.
     exempt: Vec<&'d str>,
-    /// The values for all other methods.
+    /// The scrimp settings for the methods that `limit_except` restricts, or the line that cannot be translated.
     keys: Result<Keys, Unknown>,
 }
 
@@ -90,7 +91,8 @@ impl<'d> Locations<'d> {
         Self { server: Location::new(server, outer, upstreams, &mut mentions, plan), mentions }
     }
 
-    /// Returns `site` with a sample for each kind of request that these locations distinguish.
+    /// Returns `site` with a sample request for each kind of request that these locations distinguish, together with
+    /// how nginx handles it.
     pub(super) fn sample(&self, site: Site, plan: &mut Plan) -> Site {
         let server = self.server.directive;
         site.sampled(&server.line(), &self.mentions, |site, probe| {
@@ -109,7 +111,8 @@ impl<'d> Locations<'d> {
         let (location, _) = server.find(&visit.path, &mut maybe);
         let mut handling = self.enter(location, visit.clone(), plan);
 
-        // A location whose regular expression is not understood may get the request instead. Keep its protections.
+        // nginx might choose a location whose regular expression scrimp cannot evaluate. If that location would block
+        // the request, mark the result as unknown, so that the translation does not expose it.
         for other in maybe {
             let differs = handling.account_for(&self.enter(other, visit.clone(), plan), visit.probe, NO_PATTERN);
             if differs && !matches!(handling.action, Action::Unknown(_)) {
@@ -131,8 +134,8 @@ impl<'d> Locations<'d> {
             return Handling { line, action: Action::Redirect(301, location.text.to_owned()), keys };
         }
 
-        // Run `return`, `rewrite` and `if`. Those of the server have run already, and nginx skips those of a location
-        // for the methods that `limit_except` limits.
+        // Run the location's `return`, `rewrite` and `if` directives. Skip them if the location is the server itself,
+        // whose directives have run already, or if `limit_except` restricts the request's method, as nginx does.
         let is_server = std::ptr::eq(location, &raw const self.server);
         let is_limited = location.limit_for(&visit.probe.method).is_some();
         if !is_server
@@ -180,7 +183,7 @@ impl<'d> Locations<'d> {
     }
 
     /// Returns the handling of a request that the `try_files` of `location` passes to the named location `name`. `keys`
-    /// are the values that the request has in `location`.
+    /// are the scrimp settings, such as limits, that apply to the request in `location`.
     fn fall_back(
         &self,
         location: &Location<'_>,
@@ -200,7 +203,8 @@ impl<'d> Locations<'d> {
         };
         let mut next = self.enter(named, visit, plan);
 
-        // nginx has checked the request in both locations, so the limits and protections of the first one apply too.
+        // The request has passed nginx's checks in both `location` and the named location, so the limits and access
+        // restrictions of `location` apply too.
         next.keys.max_body = keys.max_body;
         next.keys.rate = keys.rate.or(next.keys.rate);
         let next = next.with_guards_of(&Handling { keys: keys.clone(), ..next.clone() });
@@ -230,7 +234,8 @@ impl<'d> LimitExcept<'d> {
 }
 
 impl<'d> Location<'d> {
-    /// Translates a `location` or `server` with all locations in it. Adds their paths and methods to `mentions`.
+    /// Translates an nginx `location` or `server` block with all locations in it. Collects the paths and methods that
+    /// they refer to in `mentions`, from which sample requests are built.
     fn new(
         directive: &'d Directive,
         outer: &Scope<'d>,
@@ -267,7 +272,8 @@ impl<'d> Location<'d> {
             plan.notes.list(&directive.position, &directive.text(), INTERNAL);
         }
 
-        // A location that `files` cannot express may still serve a single file.
+        // Even if scrimp's setting `files` cannot express the location as a directory, the location may be translatable
+        // as one that serves a single file.
         let mut content = content(directive, &scope, upstreams, plan);
         if matches!(content, Err((_, NO_FILES)))
             && !matches!(kind, Kind::Regex | Kind::Named)
@@ -354,8 +360,8 @@ impl<'d> Location<'d> {
         (best, false)
     }
 
-    /// Returns `handling`, or an unknown one if an untranslated directive of this location may refuse the request
-    /// first. Refusals and redirects stay as they are, because they reveal nothing.
+    /// Returns `handling`, but marks it as unknown if this location has an untranslated directive, which might make
+    /// nginx refuse the request. Refusals and redirects stay as they are, because they expose no protected content.
     fn guarded(&self, handling: Handling) -> Handling {
         let reveals_nothing =
             handling.refusal().is_some() || matches!(handling.action, Action::Redirect(..) | Action::Unknown(_));
@@ -410,8 +416,8 @@ fn content<'d>(
         (None, _) => {
             let Some((root, path)) = scope.root else { return Ok(Content::Nothing) };
 
-            // `files` has fixed media types, a fixed index file and no fallback to a backend, so these directives rule
-            // it out.
+            // scrimp's setting `files` has fixed media types, a fixed index file and no fallback to a backend. So it
+            // cannot replace a location whose nginx directives change one of these.
             let has_own_type = |line: &&Directive| !["application/octet-stream", "text/plain"].contains(&line.arg(0));
             let has_own_index = |line: &&Directive| line.arg(0) != "index.html";
             let unsupported = scope
@@ -449,9 +455,9 @@ fn files(root: &Directive, path: &str, tries: Option<&Directive>) -> Option<Targ
     Some(Target { upstream: Rc::new(upstream), stripped: stripped.to_owned() })
 }
 
-/// Returns the target for a location that serves one file, such as `/favicon.ico`. Returns `None` if the location may
-/// do more. That includes serving a file with another extension, such as `denied.html` for `/admin.php`, which may be
-/// meant to hide the application.
+/// Returns the scrimp target for an nginx location that serves exactly one file, such as `/favicon.ico`, or `None` if
+/// it may do more. Also returns `None` if the file's extension differs from the path's: serving `denied.html` for
+/// `/admin.php` may be meant to block access to the application.
 fn single_file(location: &Directive, path: &str, scope: &Scope<'_>) -> Option<Target> {
     if path.ends_with('/') || scope.named_error_page.is_some() {
         return None;

@@ -28,7 +28,7 @@ enum Rewrite {
     Unknown,
 }
 
-/// One request on its way through a server.
+/// The state of one sample request while nginx's handling of it in a `server` block is simulated.
 #[derive(Clone)]
 pub(super) struct Visit<'v> {
     pub(super) site: &'v Site,
@@ -173,8 +173,8 @@ impl Visit<'_> {
             "$ssl_protocol" if values == [""] => "TLSv1.3".to_owned(),
             "$server_port" => site.port.to_string(),
             "$request_method" => self.probe.method.clone(),
-            // The first host can represent the site, because `host_groups` has put only hosts with the same result
-            // together. That does not hold for a wildcard, which stands for many hosts.
+            // Evaluate the condition for the site's first host only: `host_groups` has grouped the hosts so that each
+            // `if` has the same result for all of them. That does not work for a wildcard, which stands for many hosts.
             "$host" | "$http_host" if site.domains.iter().all(|domain| matches!(domain, DomainPattern::Exact(_))) => {
                 site.domains.first()?.to_string()
             }
@@ -240,7 +240,8 @@ impl Visit<'_> {
             }
         }
 
-        // A body with variables is not fixed. An error response can do without it, but any other response cannot.
+        // scrimp can only send a fixed body, so it cannot translate one with nginx variables. Send an error response
+        // without its body, and treat any other response as untranslatable.
         let has_variable = text.contains('$');
         if has_variable && status < 400 {
             return Handling::unknown(step.line(), NO_FIXED_RESPONSE);
@@ -287,8 +288,8 @@ impl Visit<'_> {
     }
 }
 
-/// Returns the values for a response of `return` or `rewrite`, which nginx sends before it checks addresses and
-/// passwords.
+/// Returns the scrimp settings that apply to a response of `return` or `rewrite`. They have no IP allowlist and no
+/// passwords, because nginx sends such a response before its access checks.
 fn own_keys(scope: &Scope<'_>, plan: &mut Plan) -> Keys {
     scope.values.open_keys(plan).for_own_response()
 }

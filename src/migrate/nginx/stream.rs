@@ -11,7 +11,8 @@ use crate::layout::Draft;
 use crate::plan::{Plan, Setting};
 use crate::site::Site;
 
-/// Directives that this file translates.
+/// The nginx directives in a `stream` block that this module translates, and that are therefore not reported as
+/// unsupported.
 const OWN: [&str; 11] = [
     "server",
     "listen",
@@ -31,7 +32,8 @@ pub(super) fn read(block: &[Directive], addresses: &Addresses, plan: &mut Plan) 
     let upstreams = upstreams(block);
     settings(block, false, plan);
 
-    // Each server inherits the lines that `stream` has lost (`notes.weaker`), but not those of the previous server.
+    // `notes.weaker` lists the limits and checks that the translation loses. Reset it for each server, so that it keeps
+    // those of the `stream` block, but not those of the previous server.
     let inherited = plan.notes.weaker.len();
     for server in block.iter().filter(|directive| directive.name == "server") {
         plan.notes.weaker.truncate(inherited);
@@ -63,7 +65,7 @@ fn read_server(
         return plan.notes.list(&server.position, "server", "this server passes nothing on: it is left out");
     };
 
-    // A server inherits a switch from `stream` unless it has its own.
+    // An on/off directive in the `server` block overrides the same directive in the `stream` block.
     let is_on = |name: &str| {
         block
             .iter()
@@ -142,8 +144,8 @@ fn clients<'d>(server: &'d [Directive], stream: &'d [Directive]) -> Result<Clien
     Ok(clients)
 }
 
-/// Translates the directives of a block that become settings of the whole balancer, and reports the unsupported ones.
-/// `is_local` says whether the block is a server.
+/// Translates the directives of an nginx block that become balancer-wide settings, and reports the unsupported ones.
+/// `is_local` is true for a `server` block, and false for the `stream` block itself.
 fn settings(block: &[Directive], is_local: bool, plan: &mut Plan) {
     for directive in block {
         let position = &directive.position;

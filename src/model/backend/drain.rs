@@ -22,8 +22,8 @@ use crate::app::AppState;
 /// it may be a unary gRPC call whose status still has to follow its message.
 const YOUNG: Duration = Duration::from_secs(1);
 
-/// Connections that are open when a drain begins are notified within this time. One that notices it later must be
-/// newer.
+/// Time within which all open connections notice that a drain has begun. A connection that notices the drain later than
+/// this must have been opened during it.
 const NOTICE_DELAY: Duration = Duration::from_millis(250);
 
 /// Time that a connection gets to finish its current message once the deadline of a drain has passed.
@@ -36,7 +36,7 @@ pub enum Usage {
     Request,
     /// A stream that stays open indefinitely, such as a WebSocket.
     Stream,
-    /// A TCP connection, which may carry requests or a stream.
+    /// A raw TCP connection. The balancer cannot tell whether it carries short requests or an endless stream.
     Unknown {
         /// Since when the connection has been idle. `None` while it is busy.
         idle_since: Option<Instant>,
@@ -52,7 +52,7 @@ pub enum Demand {
     EndNow,
 }
 
-/// The state of one use of a backend during a drain.
+/// The drain state of one request or connection to a backend.
 #[derive(Default)]
 pub struct Draining {
     /// `None` outside of a drain.
@@ -72,8 +72,8 @@ impl Draining {
     ) -> (Option<Demand>, Option<Instant>) {
         let load = &backend.load;
 
-        // A backend that was removed because its node is down does not drain. The node has not asked to leave, and may
-        // only be cut off from the gossip.
+        // Do not close the connections to a backend that was removed because its node is down. The node has not asked
+        // to leave, and may only be cut off from the gossip.
         let is_leaving = is_stopping || (load.is_removed() && load.health() != BackendHealth::Down);
         let drain = load.drain().map(|drain| Drain { is_last: drain.is_last && !is_leaving, ..drain });
 
@@ -101,7 +101,7 @@ impl Draining {
     }
 }
 
-/// Counts in [`Load::lasting`] until it is dropped.
+/// A guard that counts one connection in [`Load::lasting`], the number of connections that a drain has to wait for.
 struct Lasting(Arc<Load>);
 
 impl Lasting {
@@ -127,11 +127,11 @@ struct Times {
     ending_since: Option<Instant>,
 }
 
-/// The decision for one connection.
+/// The decision whether a drain closes one connection, waits for it, or ignores it.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Plan {
     demand: Option<Demand>,
-    /// Whether the connection counts in [`Load::lasting`].
+    /// Whether the drain has to wait for this connection, which is then counted in [`Load::lasting`].
     is_lasting: bool,
     /// When to decide again.
     changes_at: Option<Instant>,
@@ -155,7 +155,8 @@ impl Times {
         };
         let is_due = ends_at.is_some_and(|at| at <= now);
 
-        // The last backend of a route keeps its connections. Only decide whether the drain has to wait for this one.
+        // The last backend of a route keeps its connections, because their clients have nowhere else to go. So never
+        // close this connection here, and only decide whether the drain has to wait for it.
         if self.ending_since.is_none() && drain.is_some_and(|drain| drain.is_last) {
             let is_new = self.noticed_at > began + NOTICE_DELAY && now < self.noticed_at + YOUNG;
             return if is_new {
@@ -186,8 +187,9 @@ impl Times {
 mod tests {
     use super::*;
 
-    /// Returns a letter for each of 8 s after a drain began, for a connection that exists from second `first`: `.` if
-    /// nothing happens, `l` if it is lasting, `e` for `End`, `n` for `EndNow`. The grace is 3 s.
+    /// Simulates the first 8 s of a drain with a grace period of 3 s, for a connection that is opened at second
+    /// `first`. Returns a letter for each second: `l` if the drain waits for the connection, `e` for `Demand::End`, `n`
+    /// for `Demand::EndNow`, and otherwise `.`.
     fn course(state: AppState, is_last: bool, first: u64, usage: impl Fn(Instant) -> Usage) -> String {
         let began = Instant::now();
         let drain = Some(Drain { state, since: began, is_last });

@@ -19,7 +19,8 @@ use crate::smoke::Page;
 /// of 2 s starts its clock a little earlier than the balancer.
 pub const LATE: Duration = Duration::from_millis(1900);
 
-/// Maximum number of paths for each [`IncidentKind`] that a backend records until the judge collects them.
+/// Maximum number of paths for which a backend buffers failed or slow requests, per [`IncidentKind`], until outlier
+/// detection collects them.
 const INCIDENTS_MAX: usize = 32;
 
 /// The number of slots in [`GoodPaths`].
@@ -64,9 +65,11 @@ pub enum IncidentKind {
     Late,
     /// The request has had no response until its timeout.
     TimedOut,
-    /// The request has failed, but the other program of `restart --watch` has then served it.
+    /// During `restart --watch`, which runs a program's old and new version side by side, the request failed at this
+    /// version, but then succeeded at the other.
     Regressed,
-    /// The request got 404, but the other program of `restart --watch` has then served it.
+    /// During `restart --watch`, which runs a program's old and new version side by side, the request got a 404 from
+    /// this version, but then succeeded at the other.
     Missing,
 }
 
@@ -75,15 +78,16 @@ pub enum IncidentKind {
 pub struct Incident {
     /// The way in which the requests went wrong.
     pub kind: IncidentKind,
-    /// The key in [`GoodPaths`].
+    /// The hash of the requests' method, host and path. It is their key in [`GoodPaths`], the cache of paths that have
+    /// worked.
     pub path: PathHash,
     /// The method.
     pub method: String,
-    /// The page that the first request asked for.
+    /// The first of the failed or slow requests, in a form in which scrimp can repeat it.
     pub page: Page,
     /// The number of requests.
     pub count: u32,
-    /// The client of the first request.
+    /// The IP address of the client that sent the first of the failed or slow requests.
     pub client: IpAddr,
 }
 
@@ -106,7 +110,7 @@ impl Load {
         }
     }
 
-    /// Returns the incidents since the last call.
+    /// Removes and returns the failed or slow requests that were recorded since the last call.
     #[must_use]
     pub fn take_incidents(&self) -> Vec<Incident> {
         std::mem::take(&mut self.incidents.lock())
@@ -142,8 +146,8 @@ impl GoodPaths {
         PathHash(hasher.finish())
     }
 
-    /// Counts a response with a status below 400. A path that is not in the cache yet is added only if the response
-    /// `is_quick`.
+    /// Counts a successful response (status below 400) for `path`. A path that is not in this cache yet is added only
+    /// if `is_quick` says that the response had a low latency.
     #[inline]
     pub fn record(&self, path: PathHash, is_quick: impl FnOnce() -> bool) {
         let (slot, tag) = self.slot(path);
@@ -159,7 +163,7 @@ impl GoodPaths {
         }
     }
 
-    /// Whether the path has worked.
+    /// Whether the path is in this cache, which means that a request for it has succeeded.
     #[must_use]
     pub fn contains(&self, path: PathHash) -> bool {
         let (slot, tag) = self.slot(path);

@@ -18,7 +18,8 @@ use super::drain::{CONFIRM_TIMEOUT, POLL_INTERVAL};
 /// balancer is down.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A database that is not drained on this machine, but gets no connections here.
+/// A database that this machine offers and has not drained, but that gets no connections here because this machine is
+/// not its elected primary.
 struct WaitingDatabase {
     name: AppName,
     /// The machine that gets the connections. `None` while the balancers have not elected one.
@@ -43,8 +44,8 @@ impl Offering {
         waiting.collect()
     }
 
-    /// Like [`Self::waiting_databases`], but first publishes the offer and waits for the feedback on it. Returns `None`
-    /// if a balancer has not responded in time.
+    /// Like [`Self::waiting_databases`], but up to date: first publishes this node's offer, and waits until the
+    /// balancers have evaluated it. Returns `None` if a balancer has not responded in time.
     async fn confirmed_waiting_databases(&self) -> Option<Vec<WaitingDatabase>> {
         self.publish().await;
         self.gossip.wait_for_feedback(CONFIRM_TIMEOUT).await?;
@@ -69,15 +70,16 @@ impl Offering {
         self.set(names, Some(AppState::Draining)).await;
     }
 
-    /// Marks the next drain of the databases in `names` as final, so that the balancers can elect another machine.
-    /// Returns a function that removes the mark. The mark is not saved, so a restart removes it too.
+    /// Marks the next drain of the databases in `names` as final, so that the balancers can elect another machine as
+    /// their primary. Returns a function that undoes this. The mark is not saved, so a restart undoes it too.
     pub fn give_up_databases(&self, names: &[AppName]) -> impl FnOnce() + use<> {
         let persistent = self.drains.persistent.clone();
         let databases = self.apps().into_iter().filter(|app| app.app.is_database()).map(|app| app.app.name);
         let in_use: Vec<AppName> =
             databases.filter(|name| names.contains(name) && persistent.get().of(name).is_none()).collect();
 
-        // Change one name at a time: if `in_use` is empty, passing it whole would change all applications.
+        // Call `change` with one name at a time. It treats an empty list as "all applications", and `in_use` may be
+        // empty.
         let set = move |state| {
             for name in &in_use {
                 persistent.send_modify(|drains| drains.change(std::slice::from_ref(name), |_| state));
@@ -96,7 +98,8 @@ impl Offering {
 
         loop {
             while self.waiting_databases().iter().any(needs_drain) {
-                // The feedback may refer to an older offer, so confirm it before the drain.
+                // The election result that the balancers have reported may be based on an older offer of this node, so
+                // have them confirm it before draining the database.
                 let guard = self.election_lock.lock().await;
                 let waiting = self.confirmed_waiting_databases().await.unwrap_or_default();
                 if let Some(WaitingDatabase { name, primary: Some(primary) }) = waiting.into_iter().find(needs_drain) {

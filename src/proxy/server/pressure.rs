@@ -29,8 +29,8 @@ pub(crate) async fn run(shared: Arc<Shared>) {
     let mut crowding = Crowding::default();
 
     while shared.stop.run_until_cancelled(sleep(CHECK_INTERVAL)).await.is_some() {
-        // Enforce the budget here too. Normally connections do that when polled, but the one that exceeded it may stay
-        // idle for a long time.
+        // Evict connections here too if the memory budget is exceeded. Normally connections do that when polled, but
+        // the one that exceeded the budget may stay idle for a long time.
         memory.make_room(&shared.admission.clients, None);
 
         let shortage = memory_problem(memory);
@@ -45,8 +45,8 @@ pub(crate) async fn run(shared: Arc<Shared>) {
     }
 }
 
-/// Returns a problem if connections were evicted for memory within [`PROBLEM_STAYS`], or earlier if the budget is still
-/// three quarters full.
+/// Returns a problem for the status if connections were evicted to free memory. It lasts for [`PROBLEM_STAYS`] after
+/// the last eviction, and beyond that while the memory budget is at least three quarters full.
 fn memory_problem(memory: &Budget) -> Option<Problem> {
     let eviction = memory.last_eviction()?;
     let limit = memory.limit();

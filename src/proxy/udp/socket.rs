@@ -22,8 +22,8 @@ pub(super) fn connect(backend: SocketAddr) -> io::Result<Socket> {
     Ok(socket)
 }
 
-/// Binds the socket of a flow that goes to a tunnel alias: to the alias's own `port`, at a random address in
-/// 127.128.0.0/9.
+/// Binds the socket of a UDP flow whose destination is a loopback alias, the local address of a tunnelled application.
+/// It binds to the alias's own `port`, at a random address in 127.128.0.0/9.
 ///
 /// An ephemeral port would not identify the flow, because any local user can send from any loopback address with
 /// `IP_PKTINFO`. But no other user can send from `port`, if it is below 1024.

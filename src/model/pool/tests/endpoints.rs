@@ -1,4 +1,4 @@
-//! Condition and load of endpoints.
+//! Tests of the health and the load counters of endpoints. An endpoint is one application at one address.
 
 use std::sync::atomic::Ordering;
 
@@ -30,8 +30,8 @@ fn node_is_down_only_if_gossip_and_probes_agree() {
         assert_eq!(of_one.map(|(_, endpoint)| endpoint.condition.health()).collect::<Vec<_>>(), [expected; 2]);
         assert_eq!(both.unhealthy(), if is_healthy { 0 } else { 2 });
 
-        // Without another backend, a suspected one serves as a last resort. One that is down serves only through the tunnel,
-        // because its address may belong to someone else by now.
+        // If there is no other backend, a suspected backend serves as a last resort. A backend that is down does so
+        // only if it is reached through the tunnel, because its IP address may belong to another machine by now.
         let alone = pools(std::slice::from_ref(&one));
         let octet = if expected == BackendHealth::Down { "" } else { " 1" };
         assert_eq!((served(&alone, "h.com", "/"), tcp(&alone, 5000)), (format!("a{octet}"), format!("t{octet}")));
@@ -139,7 +139,8 @@ fn recent_data_keeps_a_backend_healthy_for_a_second() {
         assert_eq!((served(&over, "h.com", "/"), over.recheck_at), ("a 2".to_owned(), None), "{state:?} {reach:?}");
     }
 
-    // Healthy backends need no recheck. A state that the backend reports itself counts in spite of recent data.
+    // If all backends are healthy, no recheck is scheduled. A backend that reports that it drains gets no requests,
+    // even if it has recently sent data.
     assert_eq!(next_at(&first, &nodes, &PoolInputs::default(), after(200)).recheck_at, None);
     let draining = [nodes[0].clone().with(AppState::Draining).reached(Reach::Silent), nodes[1].clone()];
     assert_eq!(served(&next_at(&first, &draining, &PoolInputs::default(), after(200)), "h.com", "/"), "a 2");
@@ -230,7 +231,8 @@ fn suspected_backend_keeps_its_load_and_turn() {
     assert_eq!([pick(&suspected), pick(&suspected)], [3, 1]);
     let since = suspected.endpoints[&key(2)].condition.since;
 
-    // While the suspicion continues, the condition keeps its start time. When it ends, the backend keeps its load.
+    // While the backend stays suspected, `condition.since` does not change. When it recovers, it keeps its `Load`
+    // counters.
     let still = next(&suspected, &with_second(MemberState::Suspect, Reach::Silent));
     assert_eq!(still.endpoints[&key(2)].condition.since, since);
     let back = next(&still, &nodes);
@@ -239,7 +241,8 @@ fn suspected_backend_keeps_its_load_and_turn() {
     assert_eq!(health(&back), BackendHealth::Healthy);
     assert_eq!([pick(&back), pick(&back), pick(&back)], [3, 1, 2]);
 
-    // When the node goes down, the load is cancelled and renewed once.
+    // When the node goes down, its `Load` is cancelled and replaced by a new one, which is then kept while the node
+    // stays down.
     let down = next(&back, &with_second(MemberState::Down, Reach::Silent));
     back.update_loads(&down);
     assert_eq!((load.health(), load.removed.is_cancelled()), (BackendHealth::Down, true));
@@ -251,7 +254,8 @@ fn suspected_backend_keeps_its_load_and_turn() {
     down.update_loads(&still);
     assert!(Arc::ptr_eq(&still.endpoints[&key(2)].load, &fresh) && !fresh.removed.is_cancelled());
 
-    // Requests that were sent there as a last resort continue when the node is back.
+    // Requests that were sent to the backend as a last resort while its node was down are not cancelled when the node
+    // recovers.
     let back = next(&still, &nodes);
     still.update_loads(&back);
     assert!(Arc::ptr_eq(&back.endpoints[&key(2)].load, &fresh) && !fresh.removed.is_cancelled());
@@ -272,12 +276,13 @@ fn load_is_renewed_once_when_a_node_goes_down() {
     assert!(pool.is_last_resort && !pool.backends[0].load.removed.is_cancelled());
     let lease = pool.pick(client(), &[]).unwrap();
 
-    // An unrelated change of the roster changes neither the pool nor the load.
+    // An unrelated change of the roster neither rebuilds the pool nor cancels the backend's open request.
     let third = next(&second, &[down.clone(), node(5, &[app("z", &["z.com"], "/")])]);
     second.update_loads(&third);
     assert!(Arc::ptr_eq(found(&third, "h.com", "/").unwrap(), pool) && !lease.backend().load.removed.is_cancelled());
 
-    // Each response makes the backend healthy for a second. Open requests are not cut when that second ends.
+    // Although its node is down, each successful response makes the backend count as healthy for a second. Open
+    // requests are not cancelled when that second ends.
     let mut last = third;
     for round in 0..3 {
         let now = Instant::now() + Duration::from_secs(round * 10);
@@ -293,7 +298,7 @@ fn load_is_renewed_once_when_a_node_goes_down() {
         }
     }
 
-    // The node comes back and goes down again: the load is renewed again.
+    // The node recovers and goes down a second time, which cancels its open requests again.
     let back = next(&last, std::slice::from_ref(&up));
     let dead = next_at(&back, &[down], &PoolInputs::default(), Instant::now() + Duration::from_secs(60));
     back.update_loads(&dead);
@@ -304,12 +309,13 @@ fn load_is_renewed_once_when_a_node_goes_down() {
 fn offer_of_a_node_that_is_down_ends_when_it_returns() {
     let down = Node { since: 10, ..node(1, &[app("a", &["h.com"], "/")]).is(MemberState::Down) };
 
-    // The node returns as a new run with another offer, which replaces the old offer.
+    // The node restarts with another offer, which replaces the offer of its old process.
     let back = Node { id: 7, ..node(1, &[app("a", &["other.com"], "/")]) };
     let after = pools(&[down.clone(), back]);
     assert_eq!((served(&after, "h.com", "/"), served(&after, "other.com", "/")), ("nobody".into(), "a 1".into()));
 
-    // A later run of the node has left the cluster, which ends the routes of the run that is down.
+    // A later process of the same node has left the cluster. That also removes the routes of the earlier process, which
+    // is down.
     let left = |since| Node { id: 7, since, ..node(1, &[app("a", &["h.com"], "/")]).is(MemberState::Left) };
     assert!(pools(&[down.clone(), left(20)]).routes.is_empty());
     assert_eq!(served(&pools(&[down.clone(), left(5)]), "h.com", "/"), "a", "an earlier run left");
@@ -337,7 +343,8 @@ fn healthier_of_two_runs_at_one_address_counts() {
             assert_eq!((pools.unhealthy(), pools.endpoints[&key(1)].load.health()), (0, BackendHealth::Healthy));
         }
 
-        // If the new run drains, the offer of the old one does not count.
+        // Two processes of a node share one address. If the new one drains, the old one's offer gets no requests
+        // either.
         let draining = new.clone().with(AppState::Draining);
         assert_eq!(served(&next(&first, &[old.clone().is(state).reached(reach), draining]), "h.com", "/"), "a");
     }
@@ -383,7 +390,8 @@ fn load_is_kept_until_its_endpoint_is_gone() {
     let leases: Vec<Lease> = (0..2).map(|_| found(&first, "h", "/").unwrap().pick(client(), &[]).unwrap()).collect();
     let is_removed = || leases.iter().map(|lease| lease.backend().load.removed.is_cancelled()).collect::<Vec<_>>();
 
-    // A new weight and a drain do not change the load.
+    // After a change of weight or the start of a drain, the backends keep their `Load` counters and their open
+    // requests.
     let mut heavy = nodes.clone();
     heavy[0].apps[0].0.weight = Weight::try_from(300).unwrap();
     let heavy = next(&first, &[heavy[0].clone(), heavy[1].clone().with(AppState::Draining)]);
@@ -404,7 +412,7 @@ fn load_is_kept_until_its_endpoint_is_gone() {
     assert_eq!(is_removed(), [true, true]);
     assert_eq!((lost(), none.endpoints.len()), (1, 0), "only one went down");
 
-    // Nodes that come back get new loads.
+    // Nodes that come back get new `Load` counters, which start at zero.
     let back = next(&none, &nodes);
     assert_eq!((back.endpoints.len(), open(&back)), (2, 0));
     let all = |pools: &Pools| pools.open().map(|(_, open)| open).sum::<u32>();
@@ -428,7 +436,8 @@ fn new_port_is_a_new_endpoint() {
 fn load_is_cancelled_after_an_unpublished_absence() {
     let nodes = [node(1, &[app("a", &[], "/")])];
     let first = pools(&nodes);
-    // Compute pools without the node, but never publish them with `update_loads`.
+    // The node disappears and returns, but the pools without it are never passed to `update_loads`. Its old `Load` must
+    // be cancelled all the same.
     let back = next(&next(&first, &[]), &nodes);
     first.update_loads(&back);
     assert!(first.loads().all(|load| load.removed.is_cancelled()));
@@ -446,7 +455,8 @@ fn traefik_4845_new_backend_gets_its_full_share_after_10_s() {
         found(pools, "h.com", "/").unwrap().backends.iter().map(|backend| backend.tenths).collect::<Vec<_>>()
     };
 
-    // Backends that all become ready within 10 s get their full shares, as when the cluster or this balancer starts.
+    // Backends that all become ready within 10 s, as when the cluster or this balancer starts, skip slow start and get
+    // their full weight.
     let mut pools = at(&at(&Pools::default(), &nodes[..1], 0), &nodes[..2], 9);
     assert_eq!((tenths(&pools), pools.recheck_at), (vec![10, 10], None));
 
@@ -467,7 +477,8 @@ fn traefik_4845_new_backend_gets_its_full_share_after_10_s() {
     let with_one_old = [nodes[0].clone(), nodes[1].clone().with(AppState::Finishing), nodes[2].clone()];
     assert_eq!(tenths(&at(&at(&pools, &nodes[1..], 100), &with_one_old, 101)), [7, 10], "none gets more than 60 %");
 
-    // A deployment restarts one backend after the other. The last old one must not do the work of all.
+    // A deployment restarts one backend after the other. Slow start must not hold the restarted ones back so much that
+    // the last old backend gets nearly all requests.
     pools = at(&at(&pools, &nodes[1..], 200), &nodes, 202);
     assert_eq!(tenths(&pools), [1, 10, 10]);
     pools = at(&at(&pools, &[nodes[0].clone(), nodes[2].clone()], 203), &nodes, 205);

@@ -13,11 +13,11 @@ use scrimp_model::backend::{AppLoad, Rank};
 use super::{Budget, Share, replace_part};
 use crate::limit::hosts::network;
 
-/// Changes of memory are reported to other threads in steps of this many bytes, so an ordinary request, which takes
-/// less, reports nothing. A power of 2.
+/// Granularity in bytes with which changes of memory usage are reported to other threads. An ordinary request uses
+/// less, and so causes no report. Must be a power of 2.
 const STEP_BYTES: usize = 64 * 1024;
 
-/// The memory of one worker's clients.
+/// Counts the memory that the client connections of one worker thread use, and reports it to the shared budget.
 #[derive(Debug)]
 pub(crate) struct Ledger {
     budget: Arc<Budget>,
@@ -53,21 +53,21 @@ impl Usage {
         self.bytes.load(Relaxed)
     }
 
-    /// Marks the connection as evicted. It counts in [`Budget::leaving`] until its account is dropped. Call this at
-    /// most once.
+    /// Marks the connection as evicted. Until it has freed its memory, it is counted in [`Budget::leaving`], the number
+    /// of evictions in progress. Call this at most once.
     pub(super) fn evict(&self, budget: &Budget) {
         budget.leaving.fetch_add(1, Relaxed);
         self.is_evicted.store(true, Relaxed);
     }
 }
 
-/// The memory of one client connection, with all its requests.
+/// Counts the memory that one client connection uses, including all its requests.
 #[derive(Debug)]
 pub(crate) struct Account {
     ledger: Rc<Ledger>,
     usage: Arc<Usage>,
-    /// `None` for a trusted proxy. A proxy forwards many clients, so each of its connections counts as a separate
-    /// address.
+    /// The client's network, by which memory usage is grouped. `None` for a trusted proxy: it forwards many clients, so
+    /// each of its connections counts as a separate client.
     network: Cell<Option<IpAddr>>,
     /// The state shared with other connections of the same address. Looked up on first use, since most connections
     /// never need it.
@@ -88,7 +88,7 @@ impl Account {
     }
 
     /// Attributes the connection to `address`, the client address from a trusted proxy's PROXY protocol header. Has no
-    /// effect once the account has joined a [`Share`].
+    /// effect once the connection's per-address state ([`Share`]) has been looked up.
     pub(crate) fn set_address(&self, address: IpAddr) {
         if self.share.get().is_none() {
             self.network.set(Some(network(address)));
@@ -119,7 +119,8 @@ impl Account {
         self.usage.is_evicted.load(Relaxed)
     }
 
-    /// Returns how many more bytes of optional memory the client's address may take.
+    /// Returns how many more bytes the connections from this client's IP address may allocate for memory that they
+    /// could do without.
     pub(crate) fn spare(&self) -> usize {
         let held = self.share().bytes.load(Relaxed);
         self.ledger.budget.allowance().saturating_sub(held)

@@ -1,4 +1,5 @@
-//! Collects the response of a login server in memory. An attempt writes to it as to a client.
+//! Buffers the response of a login (forward authentication) server in memory. The forwarding code writes to this buffer
+//! as it would to a client connection.
 
 use std::io;
 use std::rc::Rc;
