@@ -84,10 +84,10 @@ pub(super) struct Dns01 {
     provider: Mutex<Option<Arc<Provider>>>,
     pace: Mutex<Pace>,
     ledger: Mutex<Ledger<Arc<Provider>>>,
-    /// The state file that passes the ledger on to the next process.
+    /// The state file that tells the next process which domains still have TXT values to clean up.
     file: StateFile,
-    /// Held during a sweep, so that no order can claim a domain meanwhile. The sweep would mistake the order's new
-    /// values for stale ones.
+    /// Held while stale TXT values are being removed, so that no order starts using a domain meanwhile. The cleanup
+    /// would mistake the order's new values for stale ones.
     sweeping: tokio::sync::Mutex<()>,
     /// Wakes [`Dns01::sweep`] when a sweep may be due.
     wake: Notify,
@@ -188,8 +188,8 @@ impl Dns01 {
         sleep(wait).await;
     }
 
-    /// Claims the TXT records of `domain` for an order. Writes an empty ownership mark at once, so that a read-only API
-    /// token is detected before the order counts against the CA's rate limit.
+    /// Reserves the TXT records of `domain` for a certificate order. Writes an ownership TXT value without a challenge
+    /// at once, so that a read-only API token is detected before the order counts against the CA's rate limit.
     pub(super) async fn claim(
         self: Arc<Self>,
         provider: Arc<Provider>,
@@ -222,7 +222,7 @@ impl Dns01 {
         self.file.write(&text);
     }
 
-    /// Removes stale TXT values whenever the ledger says that a sweep is due. Never returns.
+    /// Removes stale TXT values from each domain whenever its cleanup is due. Never returns.
     pub(super) async fn sweep(&self) -> Infallible {
         loop {
             let sweeping = self.sweeping.lock().await;
@@ -288,7 +288,8 @@ impl Dns01 {
     }
 }
 
-/// An order's use of the TXT records of a domain. Its values are removed after it is dropped.
+/// A certificate order's reservation of the TXT records of a domain. The TXT values that the order has written are
+/// removed after this is dropped.
 #[derive(Debug)]
 pub(super) struct Claim {
     shared: Arc<Dns01>,

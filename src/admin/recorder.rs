@@ -30,7 +30,7 @@ const FORMAT: u64 = 1;
 #[derive(Serialize, Deserialize)]
 struct Saved {
     version: u64,
-    /// The [`StateDirectory::prefix`] of the node that has written the file.
+    /// Identifies the node that has written the file, by its [`StateDirectory::prefix`].
     owner: String,
     events: EventsView,
     history: Record,
@@ -61,7 +61,7 @@ impl Recorder {
 
         if let Some(Saved { history, mut events, failed_requests, .. }) = recorder.read() {
             if let Some(counters) = &recorder.sources.proxy_counters {
-                // The file has no client addresses, so use a placeholder.
+                // The state file does not store the client addresses of failed requests, so use a placeholder.
                 for request in failed_requests {
                     counters.failed_requests.add(Ipv4Addr::UNSPECIFIED.into(), request);
                 }
@@ -76,7 +76,8 @@ impl Recorder {
         recorder
     }
 
-    /// Takes a sample at the beginning of each step of the history, and writes the file regularly. Never returns.
+    /// Adds the traffic counters to the history at the start of each time step, and saves the state file regularly.
+    /// Never returns.
     pub async fn run(&self) {
         let mut checked_at = Instant::now();
         let mut saved_event = None;
@@ -97,7 +98,8 @@ impl Recorder {
         }
     }
 
-    /// Takes a last sample and writes the file. Ignores errors, and does not wait for the disk.
+    /// Adds the latest traffic counters to the history, and writes the state file. Ignores errors, and does not wait
+    /// for the disk.
     pub fn save(&self) {
         self.sample();
         self.write();

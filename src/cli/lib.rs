@@ -134,7 +134,8 @@ pub fn read_seed(url: &str) -> Result<String, String> {
     url.parse::<SeedUrl>().map(|url| url.to_string()).map_err(|error| error.to_string())
 }
 
-/// Reads the configuration for a command that uses some of its settings.
+/// Reads the configuration for a CLI command that needs only some settings. Key files are not read, and settings that
+/// only a running node needs may be missing.
 fn inspect(common: &args::Common) -> Result<Config, ConfigErrors> {
     let sources = Sources { read_seed, ..Sources::new(common, &environment) };
     scrimp_config::load(&sources, Purpose::Inspect)

@@ -1,4 +1,5 @@
-//! `scrimp run`, and the migration of a deploy: run a command with the user, the directory and the variables of a program.
+//! Runs a command with the user, working directory and environment of a program. This serves `scrimp run`, and the
+//! migration command of a deploy.
 //!
 //! A child process, `scrimp run --child`, replaces itself by the command. It has its own session and terminal.
 
@@ -61,9 +62,9 @@ pub(super) async fn run(args: &args::Run) -> Result<(), End> {
     Err(End::Status(status.map_or(1, process::exit_status)))
 }
 
-/// Runs the command of a migration like `program` in the site's candidate, the version that is being deployed. The
-/// command gets SIGTERM if the future is dropped or this process dies. It runs under `scrimp run`, which keeps `lock`
-/// open, so that no second migration can start alongside it.
+/// Runs a deploy's migration command with the user, directory and environment that `program` has in the version of
+/// `site` that is being deployed. The command gets SIGTERM if the future is dropped or this process dies. It runs under
+/// `scrimp run`, which keeps `lock` open, so that no second migration can start alongside it.
 pub(super) async fn migrate(
     site: &SiteName,
     program: &ProgramName,

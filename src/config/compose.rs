@@ -19,7 +19,7 @@ use super::{AppConfig, ProcessConfig, SiteFile, app, args, shared, uses};
 /// The settings that `scrimp init` and `scrimp join` write.
 #[derive(Clone, Copy)]
 pub struct Machine<'a> {
-    /// The role of the machine. A backend on a balancer's machine can use the balancer's file too.
+    /// The role for which the file is written. A balancer's file also works for a backend on the same machine.
     pub role: Role,
     /// The name of the cluster.
     pub cluster: &'a ClusterName,
@@ -141,7 +141,8 @@ pub fn compose_site(
     config_errors.into_result((!text.is_empty()).then_some(site))
 }
 
-/// Reads the table of a SPEC. Also writes it as TOML and reads that back, so that no broken file is ever saved.
+/// Reads an application from the parsed value of an `--app` flag. Also writes it as TOML and reads that back, so that
+/// no broken file is ever saved.
 fn read_as_written(table: Node, config_errors: &ErrorCollector) -> Option<app::PositionedApp> {
     let mut text = String::new();
     write_keys(&mut text, "rule", &table);
@@ -176,7 +177,8 @@ fn write_program(text: &mut String, program: &ProcessConfig, config_errors: &Err
     }
 }
 
-/// Appends the keys of a table, and then each of its rules under `[[rule_header]]`.
+/// Appends the entries of `table` as TOML. The elements of its `rule` list come last, each under the header
+/// `[[rule_header]]`.
 fn write_keys(text: &mut String, rule_header: &str, table: &Node) {
     let Value::Table(entries) = &table.value else { return };
 
@@ -197,7 +199,8 @@ fn write_keys(text: &mut String, rule_header: &str, table: &Node) {
     }
 }
 
-/// Formats the value of a SPEC as TOML. A SPEC has only untyped words, so `key` decides which ones need quotes.
+/// Formats a value from a flag such as `--app` as TOML. Values in flags have no types, so the setting's name `key`
+/// decides whether quotes are needed.
 fn value(key: &str, node: &Node) -> String {
     match &node.value {
         Value::List(nodes) if key == "path" && nodes.len() == 1 => value(key, &nodes[0]),
@@ -208,8 +211,8 @@ fn value(key: &str, node: &Node) -> String {
         Value::Table(entries) => {
             let pair = |entry: &Entry| match key {
                 "health" => format!("{} = {}", entry.key, value(&entry.key, &entry.node)),
-                // All other tables hold headers. The user chooses their names, so the names need quotes, and say
-                // nothing about the type of the value.
+                // Every table except `health` holds HTTP headers. The user chooses their names, so quote the names, and
+                // do not infer a value's type from them.
                 _ => format!("{} = {}", quote(&entry.key), value("", &entry.node)),
             };
             format!("{{ {} }}", entries.iter().map(pair).collect::<Vec<_>>().join(", "))

@@ -33,8 +33,8 @@ impl NameCache {
         self.known.is_empty()
     }
 
-    /// Replaces each host name in `list` by its addresses. A name that cannot be resolved keeps its last addresses.
-    /// Also leaves out the addresses that `admission` refuses, sorts the lines, and removes duplicates.
+    /// Replaces each host name in a list of backends by its addresses. A name that cannot be resolved keeps its last
+    /// addresses. Also leaves out the addresses that `admission` refuses, sorts the lines, and removes duplicates.
     pub(super) async fn resolve(&mut self, list: List<Host>, admission: &Admission) -> List {
         let name = |line: &Line<Host>| match &line.host {
             Host::Name(name) => Some(name.clone()),

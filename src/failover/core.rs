@@ -41,23 +41,24 @@ use crate::{Assignment, HeldBy, Holders};
 /// Maximum number of addresses in [`Core::suspects`].
 const SUSPECTS_MAX: usize = 64;
 
-/// Maximum number of warnings for one target.
+/// Maximum number of warnings for one floating address or DNS name.
 const WARNINGS_MAX: usize = 16;
 
 /// Maximum number of events that wait for [`Core::take_events`]. Older ones are dropped.
 const EVENTS_MAX: usize = 256;
 
-/// The rules for one [`Target`]. They remember the results of the last reads, and derive the necessary writes from
-/// them.
+/// The failover logic for one [`Target`], a floating address or a DNS name. It remembers the state that was last read
+/// from the provider, and derives the necessary writes from it.
 trait Rules: std::fmt::Debug + Send + Sync {
     /// Applies new settings.
     fn configure(&mut self, setup: &Setup);
 
-    /// Returns the reads with which each round begins.
+    /// Returns the requests that read the current state from the provider. Each cycle of reading and repairing begins
+    /// with them.
     fn reads(&self) -> Vec<Request>;
 
-    /// Records the reply to a read. Returns whether it shows that this balancer has lost its assignment without
-    /// planning to.
+    /// Records the provider's reply to a read. Returns whether it shows that this balancer has unexpectedly lost its
+    /// floating address or DNS record.
     fn note_read(&mut self, read: &Request, reply: Reply, detector: &mut Detector, now: Instant) -> bool;
 
     /// Records that a write is being sent. From now on it may take effect, even if the call times out.
@@ -73,17 +74,17 @@ trait Rules: std::fmt::Debug + Send + Sync {
     /// happen.
     fn changes(&self, detector: &Detector, now: Instant) -> Vec<Change>;
 
-    /// Returns a harmless write that tests the token's permissions. `None` until this balancer knows the address or
-    /// machine id that the write needs.
+    /// Returns a harmless write that tests the permissions of the provider's API token. `None` until this balancer
+    /// knows the address or machine id that the write needs.
     fn write_check(&self, detector: &Detector) -> Option<Request>;
 
-    /// Returns whether other calls may start while the write check is still in progress.
+    /// Returns whether other provider calls may start while the test write from `write_check` is still in progress.
     fn may_overtake_check(&self, _detector: &Detector) -> bool {
         true
     }
 
-    /// Returns the machines to which the target leads, for the failure detector to track. Each comes with the address
-    /// at which to probe it.
+    /// Returns the machines to which the floating address or DNS name points, for the failure detector to track. Each
+    /// comes with the address at which to probe it.
     fn owners(&self) -> Vec<(RecordOwner, IpAddr)>;
 
     /// Returns whether clients are led to this balancer: one result for a floating address, or one for each record set
@@ -93,7 +94,8 @@ trait Rules: std::fmt::Debug + Send + Sync {
     /// Returns the current and future warnings, each with the time at which it begins.
     fn warnings(&self, detector: &Detector, now: Instant) -> Vec<(Instant, Warning)>;
 
-    /// Returns what the last reads found, or `None` if the target has not been read yet.
+    /// Returns the state of the floating address or DNS name as last read from the provider, or `None` before the first
+    /// read.
     fn observation(&self, detector: &Detector) -> Option<Observation>;
 
     /// Returns whether this balancer is leaving, and waits for another balancer to take over the target.
@@ -149,8 +151,9 @@ impl Core {
         core
     }
 
-    /// Applies a reload. All targets are read again, and the tokens are checked. The results of earlier calls are
-    /// ignored. The records of a name that is no longer listed stay as they are.
+    /// Applies reloaded settings. All floating addresses and DNS names are read from their providers again, and the API
+    /// tokens are checked. The results of earlier calls are ignored. The DNS records of a name that is no longer
+    /// configured stay as they are.
     #[expect(clippy::needless_pass_by_value, reason = "the caller builds the setup for this call")]
     pub fn configure(&mut self, setup: Setup, now: Instant) {
         let floating = setup.floating.iter().map(|floating| Target::Floating(floating.address));
@@ -223,7 +226,7 @@ impl Core {
         self.targets.values().flat_map(deadlines).chain(self.detector.due()).filter(|due| *due > self.now).min()
     }
 
-    /// Returns whether clients are led to this balancer.
+    /// Returns whether a floating address or DNS record directs clients to this balancer.
     #[must_use]
     pub fn assignment(&self) -> Assignment {
         self.targets.values().flat_map(|schedule| schedule.rules.assignments(&self.detector)).max().unwrap_or_default()
@@ -260,7 +263,8 @@ impl Core {
         warnings
     }
 
-    /// Returns what the last reads found. A target is missing until it has been read.
+    /// Returns the state of each floating address and DNS name as last read from its provider. Those that have not been
+    /// read yet are left out.
     #[must_use]
     pub fn observations(&self) -> Vec<Observation> {
         self.targets.values().filter_map(|schedule| schedule.rules.observation(&self.detector)).collect()

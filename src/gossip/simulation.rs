@@ -59,7 +59,7 @@ const MINUTE: Duration = Duration::from_secs(60);
 /// The implementation that a simulation runs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Mode {
-    /// This project's core.
+    /// scrimp's own gossip implementation.
     Scrimp,
     /// foca alone, with its preset for local networks.
     PlainFoca,
@@ -86,7 +86,7 @@ impl Start {
 
 /// Where a node gets its seeds.
 enum Seeds {
-    /// From its configuration, which lists these hosts.
+    /// From the node's configuration, which lists these hosts as seeds.
     Fixed(Vec<u32>),
     /// From the seed store.
     Store,
@@ -165,7 +165,7 @@ fn host_of(addr: SocketAddr) -> u32 {
     }
 }
 
-/// Returns the secret of a run, from which its node id is derived.
+/// Returns the secret from which a node's id is derived. `run` numbers the node starts in the simulation.
 fn secret_of(run: u32) -> RunSecret {
     RunSecret(u128::from(run).to_be_bytes())
 }
@@ -209,7 +209,7 @@ impl Simulation {
         }
     }
 
-    // === hosts ===
+    // === starting, stopping and accessing the nodes of hosts ===
 
     /// Starts a new run of a node. It replaces any node that the host has.
     fn start(&mut self, start: Start) {
@@ -243,7 +243,8 @@ impl Simulation {
         self.act(host);
     }
 
-    /// Creates the keys, the identity and the core for a new run.
+    /// Creates the keys, the identity and the gossip state machine of a starting node. `run` numbers the node starts in
+    /// the simulation.
     fn new_host(&mut self, start: &Start, run: u32) -> Host {
         let machine = start.twin_of.unwrap_or(start.host);
         let name = format!("n{machine}");
@@ -304,7 +305,7 @@ impl Simulation {
         }
     }
 
-    /// Makes `node` the latest run of `host`.
+    /// Stores the newly started `node` as the current node of `host`.
     fn install(&mut self, host: u32, node: Host) {
         let index = host as usize;
         if self.hosts.len() <= index {
@@ -406,7 +407,7 @@ impl Simulation {
         self.false_downs_of.clear();
     }
 
-    // === time ===
+    // === advancing the virtual clock ===
 
     /// Advances the clock to the next event, and handles it. Returns `false` if there is none before `until`.
     fn step(&mut self, until: Instant) -> bool {
@@ -461,7 +462,7 @@ impl Simulation {
         }
     }
 
-    // === input of a host ===
+    // === delivering datagrams, timers and results to a host's node ===
 
     fn input(&mut self, host: u32, input: Input<'_>) {
         let now = self.now;
@@ -582,8 +583,8 @@ impl Simulation {
         }
     }
 
-    /// Delivers the result of an operation to one run of a host. It is dropped if that run has stopped, and deferred if
-    /// the host cannot run now.
+    /// Delivers the result of an asynchronous operation to the node that started it, which `run` identifies. The result
+    /// is dropped if that node has stopped, and deferred if the host is paused or throttled.
     fn complete(&mut self, host: u32, run: u32, completion: Completion) {
         if self.host(host).is_none_or(|node| node.run != run) {
             return;
@@ -605,7 +606,7 @@ impl Simulation {
         }
     }
 
-    // === output of a host ===
+    // === performing the actions that a host's node requests ===
 
     /// Performs all pending actions of a host's node, and schedules its next wake-up.
     fn act(&mut self, host: u32) {
@@ -625,7 +626,7 @@ impl Simulation {
 
         let identity = node.core.identity();
         if identity != node.identity {
-            // Do not count a change of the address, because the node chose that itself.
+            // Do not count an identity change that comes with a new address, because the node chose that itself.
             node.counters.identity_changes += u64::from(identity.addr == node.identity.addr);
             node.identity = identity;
         }
@@ -663,7 +664,8 @@ impl Simulation {
                 }
             }
             Action::Core(Effect::RecordDelivered) => node.times_heard += 1,
-            // Nothing to do: `act` counts identity changes by comparison, because plain foca does not report them.
+            // Nothing to do: `act` detects identity changes by comparing the old and the new identity. That also works
+            // for plain foca, which does not report them.
             Action::Core(Effect::Renewed) => {}
             Action::Core(Effect::NewSession) => node.envelope.begin_sessions(),
             Action::Core(Effect::AddressConflict(_)) => node.counters.times_contested += 1,
@@ -869,7 +871,7 @@ impl Simulation {
             return;
         }
 
-        // The verdict is correct if the subject is unhealthy or cannot be reached.
+        // Marking the subject as down or removing it is no false positive if it really is unhealthy or unreachable.
         if !self.is_healthy(subject) || !self.is_connected(observer, subject) {
             return;
         }

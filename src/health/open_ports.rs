@@ -21,10 +21,11 @@ use tokio_util::sync::CancellationToken;
 /// Interval between tests of a port that is open, or of a blocked port on a private network.
 const INTERVAL: Duration = Duration::from_secs(5);
 
-/// Interval between tests of a public port that is closed, as it should be.
+/// Interval between connect tests of a tunnelled application's port at a public address, while that port is closed as
+/// it should be.
 const INTERVAL_WHILE_SAFE: Duration = Duration::from_secs(30);
 
-/// Maximum number of concurrent tests.
+/// Maximum number of ports that are tested at the same time.
 const TESTS_MAX: usize = 4;
 
 /// Publishes the tunnelled endpoints of `pools` whose ports are open, until `closed`.
@@ -69,7 +70,7 @@ fn tested_address(endpoint: &Endpoint) -> Option<SocketAddr> {
     Some(endpoint.tunnel.as_ref()?.node_address)
 }
 
-/// The state of all tests. The caller passes the time.
+/// The state of the connect test of each tunnelled endpoint's port. The caller supplies the current time.
 #[derive(Default)]
 struct Ports(HashMap<EndpointKey, Port>);
 

@@ -30,7 +30,7 @@ pub(super) const OWN_HEADER: &str =
 /// Headers by their names in lower case.
 type Headers = BTreeMap<String, FixedHeader>;
 
-/// The effective values of scrimp's keys for one request. `None` means scrimp's default.
+/// The effective values of scrimp's settings for one request. `None` means scrimp's default.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Keys {
     /// The size limit of the request body, in bytes.
@@ -80,7 +80,7 @@ impl Keys {
     }
 
     /// Appends a value to a response header. The values that the application sends are kept, unless an earlier call of
-    /// `set_header` replaces them. The error is the message for a note.
+    /// `set_header` replaces them. The error is a message for the migration report.
     pub(super) fn add_header(&mut self, name: &str, value: &str) -> Result<(), &'static str> {
         let old = self.headers.get(&name.to_ascii_lowercase());
         let mark = if old.is_none_or(FixedHeader::is_added) { "+" } else { "" };
@@ -103,8 +103,8 @@ impl Keys {
         Ok(())
     }
 
-    /// Sets a request header. `value` is `None` if it is not fixed. The header is then removed, so that a client cannot
-    /// supply it, and the call fails. The error is the message for a note.
+    /// Sets a request header. `value` is `None` if it is not a constant. The header is then removed, so that a client
+    /// cannot supply it, and the call fails. The error is a message for the migration report.
     pub(super) fn set_request_header(&mut self, name: &str, value: Option<&str>) -> Result<(), &'static str> {
         let fixed = value.and_then(|value| FixedHeader::new(name, value).ok());
         let is_fixed = fixed.is_some();
@@ -132,7 +132,7 @@ impl Keys {
         self.headers.values().map(|one| (one.lower_name(), one.value())).filter(|(_, value)| !value.is_empty())
     }
 
-    /// Whether a refused client gets its 403 without being asked for a password first.
+    /// Whether these settings never ask for a password before a 403: they require none, or they refuse all clients.
     pub(super) fn refuses_at_once(&self) -> bool {
         self.users.is_none() || self.clients == Some(Clients::none())
     }
@@ -157,16 +157,17 @@ impl Keys {
         old.request_headers.iter().all(|(name, header)| self.request_headers.get(name) == Some(header))
     }
 
-    /// Whether a rule can turn the values `current` into these. A rule cannot change compression or buffering, and
-    /// cannot undo the change of a request header.
+    /// Whether an application rule can change the settings `current` into `self`. A rule cannot change compression or
+    /// buffering, and cannot undo the change of a request header.
     pub(super) fn can_follow(&self, current: &Self) -> bool {
         self.compress == current.compress
             && self.streams_requests == current.streams_requests
             && current.request_headers.keys().all(|name| self.request_headers.contains_key(name))
     }
 
-    /// Changes `rule` so that a request gets these values instead of `current`. `reaches_backend` says whether to also
-    /// write the values that matter only for requests that a backend serves: request headers, limits and timeout.
+    /// Changes `rule` so that a request gets the settings `self` instead of `current`. `reaches_backend` says whether
+    /// to also write the settings that matter only for requests that a backend serves: request headers, limits and
+    /// timeout.
     pub(super) fn write(&self, current: &Self, reaches_backend: bool, rule: &mut Rule) {
         fn switch<T: Clone + PartialEq>(own: Option<&T>, current: Option<&T>, key: &mut Option<Switch<T>>) {
             if own != current {
@@ -224,7 +225,8 @@ fn write_headers(
     *list = (0..=all.len()).rev().find_map(|count| all[..count].to_vec().try_into().ok()).unwrap_or_default();
 }
 
-/// Returns an entry for the key `headers`. An empty value removes the header. The error is the message for a note.
+/// Builds an entry for the setting `headers`. An empty value removes the header. The error is a message for the
+/// migration report.
 pub(super) fn header(name: &str, value: &str) -> Result<FixedHeader, &'static str> {
     FixedHeader::new(name, value).map_err(|_| NO_FIXED_HEADER)
 }

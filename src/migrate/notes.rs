@@ -57,7 +57,7 @@ impl fmt::Display for Finding {
     }
 }
 
-/// The notes of a migration.
+/// The report of `scrimp migrate`: what the user must know about the translated configuration.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Notes {
     /// The settings for which scrimp may respond differently, grouped by message, in the order in which they were
@@ -69,9 +69,11 @@ pub struct Notes {
     pub unneeded: BTreeMap<&'static str, BTreeSet<String>>,
     /// A message that lists where scrimp's defaults differ from those of the old server. `None` for scrimplb.
     pub defaults: Option<&'static str>,
-    /// The summary of each site: whether it works, and which of its settings have become weaker.
+    /// The summary of each site: whether it works, and which limits, checks and response headers it loses in the
+    /// translation.
     pub(super) verdicts: Vec<String>,
-    /// The lines that `weaken` has reported for the site that is being read.
+    /// The lines whose limit, check or response header is lost, for the site that is being translated. `weaken`
+    /// collects them.
     pub(super) weaker: Vec<Line>,
 }
 

@@ -28,7 +28,8 @@ pub(super) struct Health {
 /// A destination of requests that a balancer cannot list in `backends`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Local {
-    /// A directory of static files, which `scrimp backend` must serve. Its application is printed as a comment.
+    /// A directory of static files, which `scrimp backend` must serve. Its application is commented out in the
+    /// generated configuration.
     Files { directory: String, fallback: Option<String> },
     /// A single static file, given by the argument of its `alias` or `root`. It gets no application, because `files`
     /// serves only directories.
@@ -153,20 +154,20 @@ pub(super) struct Site {
     /// The sample requests of an HTTP site, in the order of `Mentions::probes`. Empty if the translator has made the
     /// applications itself.
     pub(super) samples: Vec<Sample>,
-    /// The applications. `layout.rs` makes them from the samples.
+    /// The site's applications. `layout.rs` builds them from the sample requests.
     pub(super) drafts: Vec<Draft>,
-    /// Whether scrimp does not serve this site. Its samples are still needed, so that no application of another site
-    /// exposes requests that this site protected.
+    /// Whether scrimp does not serve this site. Its sample requests are still needed, so that no application of another
+    /// site exposes requests that this site protected.
     pub(super) is_unserved: bool,
-    /// Whether this site also got the requests for the hosts of all other sites at its port. Their applications must
-    /// then respect its samples too.
+    /// Whether the old server let this site intercept the requests for the hosts of all other sites at its port. The
+    /// applications of those sites must then not expose what this site blocked.
     pub(super) hides_all_hosts: bool,
     /// The lines with limits, checks and response headers that this site loses in the translation.
     pub(super) weaker: Vec<Line>,
 }
 
 impl Site {
-    /// Creates a site without samples and applications.
+    /// Creates a site that has no sample requests or applications yet.
     pub(super) fn new(port: Port, is_tls: bool, domains: Vec<DomainPattern>) -> Self {
         let name = domains.first().map_or_else(|| "web".to_owned(), |domain| domain.to_string().replace("*.", ""));
         Self {
@@ -186,9 +187,9 @@ impl Site {
         if self.is_tls { "https" } else { "http" }
     }
 
-    /// Returns the site with a sample for each probe of `mentions`. `handle` says what the old server does with a
-    /// probe. If there are too many probes, all requests count as unknown, and `line`, the site's first line, is
-    /// reported.
+    /// Fills the site with sample requests for the paths and methods in `mentions`. `handle` says what the old server
+    /// does with each. If there would be too many, the handling of all requests is marked as unknown, and `line`, the
+    /// site's first line, is reported.
     pub(super) fn sampled(
         self,
         line: &Line,
@@ -208,8 +209,8 @@ impl Site {
         Self { samples, ..self }
     }
 
-    /// Returns the samples that show how this site handles `path`, which its configuration does not mention. These are
-    /// the samples of the longest mentioned path that `path` begins with.
+    /// Returns the sample requests that show how this site handles `path`, which its configuration does not mention.
+    /// These are the ones for the longest mentioned path that `path` begins with.
     pub(super) fn samples_for<'s>(&'s self, path: &str) -> impl Iterator<Item = &'s Sample> {
         let stands_for = move |Sample { probe, .. }: &&Sample| {
             let shape = |rest: &str| if rest.starts_with('/') { Shape::Below } else { Shape::Suffixed };
@@ -253,8 +254,8 @@ impl Site {
         format!("{}{}", if upstream.is_empty() { &self.name } else { upstream }, draft.path)
     }
 
-    /// Returns the message for an application that is left out because it would expose a sample of this site. `is_own`
-    /// says whether the application belongs to this site too.
+    /// Returns the message for an application that is left out because it would let through a sample request that this
+    /// site protected. `is_own` says whether the application belongs to this site too.
     pub(super) fn reason_for_leaving_out(&self, Sample { probe, old }: &Sample, is_own: bool) -> String {
         const REMOVE: &str =
             "If that line refuses requests, let the application refuse them. Then remove the line and run this again";

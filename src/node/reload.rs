@@ -42,7 +42,8 @@ impl From<String> for Refusal {
     }
 }
 
-/// Returns the report for a configuration that was just applied.
+/// Returns the status report for a configuration that was just applied: its files, and the parts that this role
+/// ignores.
 pub(super) fn files_in_use(config: &Config, role: Role) -> ConfigReport {
     let is_ignored = |app: &&AppConfig| role == Role::Balancer && app.needs_backend();
     let ignored = config.apps.iter().filter(is_ignored);
@@ -82,7 +83,8 @@ pub(super) fn read_again(
 }
 
 impl Node {
-    /// Applies the keys of a new configuration. Returns a note for the user, which is empty if they did not change.
+    /// Applies the cluster keys or the invited backend's credential of a new configuration. Returns a message for the
+    /// user, which is empty if nothing has changed.
     pub(super) async fn apply_keys(&mut self, new: &Config) -> Result<String, String> {
         let keys = &new.cluster.keys;
         if *keys == self.config.cluster.keys && new.cluster.invited == self.config.cluster.invited {
@@ -90,7 +92,8 @@ impl Node {
         }
 
         let ids: Vec<KeyId> = keys.iter().map(ClusterKey::id).collect();
-        // List the members that the new keys cut off now, because afterwards they are no longer in the roster.
+        // Find the members that have none of the new cluster keys before applying the keys, because afterwards those
+        // members are no longer in the roster.
         let lost = self.lost_without(&ids);
 
         // Keep the running name, because a new name in the configuration only takes effect at a restart.
@@ -149,7 +152,8 @@ impl Node {
         }
     }
 
-    /// Returns the names of active members that have none of these keys, at most 20.
+    /// Returns the names of up to 20 active members that have none of these cluster keys, and so would be cut off by a
+    /// switch to them.
     fn lost_without(&self, keys: &[KeyId]) -> Vec<String> {
         let roster = self.gossip.roster.get();
         let report = self.gossip.keys.get();

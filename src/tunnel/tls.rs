@@ -42,7 +42,7 @@ static PROVIDER: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| {
 pub enum Purpose {
     /// The connection waits until the balancer needs an application of the node.
     Spare = 0,
-    /// The node sends a request.
+    /// The node sends one request of the gossip protocol over TCP, and reads the response.
     Request = 1,
     /// A program of the node connects to an internal application.
     Use = 2,
@@ -55,7 +55,7 @@ pub enum Purpose {
 pub struct Accepted {
     /// The connection.
     pub stream: server::TlsStream<Socket>,
-    /// The node's pass. It was not revoked at the time of the handshake.
+    /// The node's credential. It was not revoked at the time of the handshake.
     pub pass: Arc<Pass>,
     /// Why the node has dialed.
     pub purpose: Purpose,
@@ -91,7 +91,7 @@ impl From<Refusal> for io::Error {
     }
 }
 
-/// Does the handshake with a balancer, and waits until it has accepted the pass. Has no timeout.
+/// Does the TLS handshake with a balancer, and waits until it has accepted this node's credential. Has no timeout.
 ///
 /// # Errors
 /// A [`Refusal`], or `InvalidData` if the other side is not a balancer of this cluster, or an error of the connection.
@@ -103,8 +103,8 @@ pub async fn connect(
     connect_for(tcp, credentials, purpose, None).await
 }
 
-/// Like [`connect`], but sends `names`, the internal applications that the node wants, right after the pass. That saves
-/// a round trip.
+/// Like [`connect`], but sends `names`, the internal applications that the node wants, right after the node's
+/// credential. That saves a round trip.
 pub(crate) async fn connect_for(
     tcp: TcpStream,
     credentials: &Credentials,
@@ -136,7 +136,8 @@ pub(crate) async fn connect_for(
     }
 }
 
-/// Turns the alert of a balancer that does not know the key into a [`Refusal`].
+/// Turns the TLS alert `access_denied` into a [`Refusal`]. A balancer sends that alert if it does not know this node's
+/// key.
 fn alert_to_refusal(error: io::Error) -> io::Error {
     match error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>()) {
         Some(rustls::Error::AlertReceived(AlertDescription::AccessDenied)) => Refusal::UnknownKey.into(),
@@ -144,8 +145,8 @@ fn alert_to_refusal(error: io::Error) -> io::Error {
     }
 }
 
-/// Does the handshake as a balancer, and checks the pass. Has no timeout. A client without a valid SNI is rejected
-/// before any costly public key operation.
+/// Does the TLS handshake as a balancer, and checks the node's credential. Has no timeout. A client without a valid SNI
+/// is rejected before any costly public key operation.
 ///
 /// # Errors
 /// A [`Refusal`], or `InvalidData` for a malformed or forged handshake, or an error of the connection.

@@ -10,7 +10,7 @@ use crate::finding::ProbeResult;
 
 const DAY: Duration = minutes(24 * 60);
 
-/// Returns an empty index for each of `balancers` except the first, which is this balancer.
+/// Returns an empty certificate list for each of `balancers` except the first, which is the balancer under test.
 fn others(balancers: &[u64]) -> Arc<Others> {
     Arc::new(balancers[1..].iter().map(|id| (NodeId(*id), Default::default())).collect())
 }
@@ -28,7 +28,7 @@ struct World {
     /// The renewal window that the CA suggests.
     window: Option<Window>,
     address: IpAddr,
-    /// A second address of each name, where no port is open.
+    /// A second IP address to which each domain resolves, and which refuses connections.
     closed_address: Option<IpAddr>,
     points_here: bool,
     is_authority_up: bool,
@@ -36,7 +36,7 @@ struct World {
     is_outage: bool,
     /// The step that the user must take before the CA issues a certificate.
     manual_step: Option<ManualStep>,
-    /// Whether `[lb.dns]` has the zones of all names.
+    /// Whether the DNS provider in `[lb.dns]` hosts the zones of all domains.
     has_zone: bool,
     /// The error of each order while the DNS provider fails.
     provider_error: Option<OrderError>,
@@ -534,7 +534,7 @@ fn only_so_many_orders_run_at_once() {
     assert_eq!(actions.iter().filter(|action| matches!(action, Action::Order(_))).count(), ORDERS_MAX);
 }
 
-/// Returns an index of balancer 2 that lists only `name`.
+/// Returns the certificate lists of the other balancers: only balancer 2 has one, and it contains only `name`.
 fn says(name: CertificateName, is_ordering: bool) -> Arc<Others> {
     let entry = Entry { name, certificate: None, challenge: None, is_ordering, is_public: true, problem: None };
     let index = Index { entries: vec![entry], ..Index::default() };

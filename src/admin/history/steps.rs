@@ -27,7 +27,7 @@ impl Axis {
         u32::try_from(seconds / u64::from(self.step_seconds)).unwrap_or(u32::MAX)
     }
 
-    /// Returns the numbers of all steps of this axis, placed so that its last step contains `end`.
+    /// Returns the numbers of the time steps that this axis covers when its last step contains `end`.
     pub(super) fn until(self, end: SystemTime) -> RangeInclusive<u32> {
         let last = self.step(end);
         last.saturating_sub(self.steps - 1)..=last

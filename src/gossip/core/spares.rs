@@ -6,7 +6,8 @@ use scrimp_tunnel::SpareRequest;
 use super::{Core, Effect, Message, NodeId, Peer};
 
 impl Core {
-    /// Sends each request to its backend. A balancer with applications of its own may also get a request for itself.
+    /// Sends each request for more idle tunnel connections to its backend. A request may be for this node itself, if it
+    /// is a balancer with applications of its own.
     pub(super) fn request_spares(&mut self, requests: Vec<SpareRequest>) {
         for request in requests {
             if request.node == self.settings.identity.node {

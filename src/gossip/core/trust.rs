@@ -1,9 +1,10 @@
-//! Decides what the key of a message proves, and chooses the key for each message that is sent.
+//! Authenticates the sender of each gossip message by its encryption key, and chooses the key for each outgoing
+//! message.
 //!
-//! An invited backend shows its pass to each balancer, together with the secret from which its node id is derived. The
-//! message must carry the balancer's random id, so it cannot be a recording from before the balancer's start. From then
-//! on the balancer accepts messages with the backend's id only under that backend's key. A message under the mesh key
-//! is never accepted for a node that has proved itself with a better key. This module does no I/O.
+//! An invited backend shows its pass (credential) to each balancer, together with the secret from which its node id is
+//! derived. The message must carry the balancer's random id, so it cannot be a replay from before the balancer's start.
+//! From then on the balancer accepts messages with the backend's id only under that backend's key. The mesh key, which
+//! all backends share, is never accepted for a node that has authenticated with another key. This module does no I/O.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -20,39 +21,42 @@ use crate::keyring::{Seal, Sender};
 use crate::message::{self, Refusal};
 use crate::record::{Apps, Record};
 
-/// Maximum number of runs with one pass that a balancer remembers.
+/// Maximum number of node ids that a balancer remembers for one backend credential. Each restart of the backend creates
+/// a new id.
 const RUNS_MAX: usize = 4;
 
-/// Minimum time between two join requests that unauthenticated datagrams cause.
+/// Minimum time between two join requests that this node sends in response to datagrams that it cannot decrypt.
 const UNDECRYPTABLE_INTERVAL: Duration = Duration::from_millis(50);
 
-/// The state of an invited backend's greetings. A greeting is its pass followed by a join request.
+/// An invited backend's state for greeting balancers, which means sending its credential followed by a join request.
 #[derive(Debug, Default)]
 pub(super) struct Greetings {
-    /// When this node last greeted a balancer because of a datagram that it could not decrypt.
+    /// When this node last sent its credential and a join request to a balancer because it could not decrypt that
+    /// balancer's datagram.
     last_undecryptable: Option<Instant>,
-    /// The address and the id of the balancer that has last requested this node's pass.
+    /// The address and the id of the balancer that has last requested this node's credential.
     pass_requester: Option<(SocketAddr, NodeId)>,
 }
 
-/// What another node has proved.
+/// What this node has verified about a peer's identity and address.
 #[derive(Debug, Default)]
 pub(super) struct PeerTrust {
-    /// What the key of the peer's last message proves. `None` if the peer is known only from other nodes, or is
-    /// expelled.
+    /// Who the peer is, according to the key that encrypted its last message. `None` if the peer is known only from
+    /// other nodes, or its key is no longer accepted.
     pub(super) sender: Option<Sender>,
-    /// The peer's pass, if a key has proved it.
+    /// The peer's credential, once it has been verified against the key of the peer's messages.
     pub(super) pass: Option<Arc<Pass>>,
-    /// When this balancer has accepted the pass of an invited backend.
+    /// When this balancer accepted the peer's credential, if the peer is an invited backend.
     pub(super) admitted: Option<Instant>,
     /// Whether this node no longer accepts the peer's key. The roster then omits the peer, whatever other members say.
     pub(super) is_expelled: bool,
-    /// The address that the peer advertised in its last message under a key that other backends do not have.
+    /// The address that the peer advertised in its last authenticated message. Messages under the key that all backends
+    /// share are ignored, because any backend can forge them.
     pub(super) advertised: Option<SocketAddr>,
 }
 
 impl PeerTrust {
-    /// Returns the digest of the peer's pass if it is an invited backend that this balancer has admitted.
+    /// Returns the digest of the peer's credential if it is an invited backend that this balancer has admitted.
     pub(super) fn invited(&self) -> Option<PassDigest> {
         match self.sender {
             Some(Sender::Invited(pass, _)) => Some(pass),
@@ -66,7 +70,7 @@ impl PeerTrust {
         if self.is_proved() { self.advertised } else { None }
     }
 
-    /// Returns whether the peer has used a key that other backends do not have.
+    /// Returns whether the peer has authenticated itself, by using a key other than the one that all backends share.
     pub(super) fn is_proved(&self) -> bool {
         self.sender.is_some_and(|sender| sender != Sender::Mesh)
     }
@@ -85,7 +89,7 @@ pub(super) fn allow_from_backend(message: Message<'_>) -> Result<(), Dropped> {
 }
 
 impl Core {
-    /// Checks that the key of a message allows its sender to send it under the id in `stamp`.
+    /// Checks that the key that encrypted a message entitles its sender to use the node id in `stamp`.
     pub(super) fn authorize(
         &mut self,
         now: Instant,
@@ -102,18 +106,18 @@ impl Core {
             Sender::Invited(..) if !is_balancer => return Err(Dropped::Misaddressed),
             Sender::Invited(..) if peer.is_some_and(|peer| peer.trust.sender == Some(sender)) => {}
             Sender::Invited(..) => {
-                // The key is valid, but this balancer has not admitted the run yet, so request its pass. Do not do that
-                // in response to a join request: a pass request triggers another join request, which could loop
-                // forever.
+                // The key is valid, but this balancer has not admitted this node id yet, so request the sender's
+                // credential. Do not do that in response to a join request: a credential request triggers another join
+                // request, which could loop forever.
                 if stamp.to != Tag::ANY {
                     self.send_sealed(plain(from), stamp.node, sender.reply_seal(), Message::PassRequest);
                 }
                 return Err(Dropped::Misaddressed);
             }
             Sender::Mesh => {
-                // The mesh key cannot speak for a peer that has used a better key. A backend is protected only while it
-                // is heard under that key, because a holder switches to the mesh key when it becomes an invited
-                // backend.
+                // All backends share the mesh key, so reject it for a peer that has authenticated with another key. For
+                // a backend, do so only if it has used that key recently: a backend legitimately switches to the mesh
+                // key when it gives up the cluster key and becomes an invited backend.
                 let is_proved =
                     |peer: &Peer| peer.trust.is_proved() && (peer.is_balancer() || peer.is_recently_verified(now));
                 if is_balancer || self.is_known_balancer(stamp.node) || peer.is_some_and(is_proved) {
@@ -125,13 +129,13 @@ impl Core {
         allow_from_backend(message)
     }
 
-    /// Records the key of a message from `node`. Call it only for messages that are addressed to this run, because
-    /// others may be replays.
+    /// Records which key encrypted a message from `node`. Call it only for messages that are addressed to this node's
+    /// current id, because others may be replays from before its start.
     pub(super) fn note_key(&mut self, now: Instant, node: NodeId, sender: Sender) {
         let Some(peer) = self.peers.get_mut(&node).filter(|peer| peer.trust.sender != Some(sender)) else { return };
 
-        // Any backend can forge messages under the mesh key. So never mix claims made under it with claims under
-        // another key.
+        // Any backend can forge messages under the shared mesh key. So when a peer switches to or from that key, forget
+        // what it has said about itself.
         let last = peer.trust.sender.replace(sender);
         if last.is_some_and(|last| last == Sender::Mesh || sender == Sender::Mesh) {
             peer.forget_claims();
@@ -142,8 +146,8 @@ impl Core {
         }
     }
 
-    /// Takes the address of a node from the message that is being handled, if the key proves the sender. Does nothing
-    /// if all members have the cluster key, because then foca's updates about the address can be trusted too.
+    /// Updates a peer's address from the current message, if the message's key authenticates that peer. Does nothing if
+    /// all members have the cluster key, because then the addresses that foca gossips can be trusted too.
     pub(super) fn note_address(&mut self, now: Instant, stamp: &Stamp) {
         let is_proof = self.has_mesh() && self.current_sender(stamp.node).is_some_and(|sender| sender != Sender::Mesh);
         if !is_proof {
@@ -158,7 +162,7 @@ impl Core {
         }
     }
 
-    /// Returns what the key of the message that is being handled proves, if that message came directly from `node`.
+    /// Returns who sent the current message according to its encryption key, if that message came directly from `node`.
     pub(super) fn current_sender(&self, node: NodeId) -> Option<Sender> {
         self.arrival.filter(|arrival| arrival.node == node)?.sender
     }
@@ -168,8 +172,9 @@ impl Core {
         self.current_sender(node).is_some_and(Sender::is_trusted)
     }
 
-    /// Replaces the claims in a received record by what the sender's key proves. Returns `None` if the key does not
-    /// allow such a record.
+    /// Corrects a received member record: a sender without the cluster key always gets the role of a backend, and the
+    /// name in its credential. Returns `None` if this node is a balancer and the record has only a summary of the
+    /// sender's applications.
     pub(super) fn verify_record(&self, mut record: Record) -> Option<Record> {
         if self.settings.role == Role::Balancer && matches!(record.apps, Apps::Outline(_)) {
             return None;
@@ -186,9 +191,10 @@ impl Core {
         Some(record)
     }
 
-    // === passes ===
+    // === admission of invited backends by their credentials ===
 
-    /// Admits an invited backend that shows its pass, or notifies it that it was removed.
+    /// Admits an invited backend that presents its pass (credential), or notifies it that it was removed from the
+    /// cluster.
     pub(super) fn handle_pass(
         &mut self,
         now: Instant,
@@ -209,8 +215,8 @@ impl Core {
             return Ok(());
         }
 
-        // A pass that is not addressed to this run may be a replay. Request it again: the request has the id of this
-        // run, and only a running backend can put that id into a new message.
+        // A credential that is not addressed to this balancer's current node id may be a replay. Request it again: the
+        // request contains that id, and only a live backend can put it into a new message.
         if stamp.to != Tag::of(self.settings.identity.node) {
             self.send_sealed(plain(from), stamp.node, sender.reply_seal(), Message::PassRequest);
             return Ok(());
@@ -218,8 +224,8 @@ impl Core {
 
         if self.removals.revokes(&pass) {
             self.send_sealed(plain(from), stamp.node, sender.reply_seal(), Message::Refused(Refusal::Removed));
-            // Do not expel a run that has proved another key. This datagram may be late, from before the run got a new
-            // pass.
+            // Do not expel a node that has authenticated with another key. This datagram may have been delayed, and
+            // date from before the node got a new credential.
             if self.peers.get(&stamp.node).is_some_and(|peer| peer.trust.sender.is_none()) {
                 self.expel(now, stamp.node);
             }
@@ -234,7 +240,7 @@ impl Core {
         Ok(())
     }
 
-    /// Accepts the sender of a message as the invited backend with this verified pass.
+    /// Accepts the sender of a message as an invited backend. Its credential `pass` must already be verified.
     fn admit(&mut self, now: Instant, from: SocketAddr, sender: Sender, stamp: &Stamp, pass: Pass) {
         let peer = self.peer_entry(now, stamp.node, stamp.addr);
         if let Some(record) = &mut peer.record {
@@ -254,8 +260,8 @@ impl Core {
         self.note_arrival(now);
         self.offer_mesh(now, stamp.node);
 
-        // If the backend is a member already, exchange the records again. Until now neither side could read the
-        // other's.
+        // If the backend is a member already, exchange member records with it again. Until now neither side could
+        // decrypt the other's.
         let member = self.foca.iter_members().map(|member| *member.id()).find(|id| id.node == stamp.node);
         if let Some(id) = member {
             self.member_up(now, id);
@@ -265,8 +271,9 @@ impl Core {
         self.schedule_publish(now);
     }
 
-    /// Makes room for another run with this pass, by forgetting the run that has been silent longest. Never forgets the
-    /// run in foca's list: late datagrams of dead runs can make them look more recent than that one.
+    /// Makes room for another node id with this credential (each restart creates one), by forgetting the id that has
+    /// been silent longest. Never forgets the id in foca's member list: delayed datagrams can make dead ids look more
+    /// recent than that one.
     fn limit_runs(&mut self, pass: PassDigest) {
         let runs = self.peers.iter().filter(|(_, peer)| peer.trust.invited() == Some(pass));
         let runs: Vec<_> = runs.map(|(node, peer)| (peer.last_heard, *node)).collect();
@@ -281,23 +288,24 @@ impl Core {
         }
     }
 
-    /// Sends this backend's pass and a join request to the balancer at an address. Does nothing unless this node is an
-    /// invited backend.
+    /// Sends this backend's credential and a join request to the balancer at `addr`. Does nothing unless this node is
+    /// an invited backend.
     pub(super) fn greet(&mut self, addr: SocketAddr) {
         if self.keyring.is_invited() && !self.is_leaving() {
             self.announce(Identity::unknown_at(addr));
         }
     }
 
-    /// Greets a balancer that has requested the pass. Remembers its id, so that retries are addressed to its run and
-    /// need no further pass request.
+    /// Sends the credential and a join request to a balancer that has requested the credential. Remembers the
+    /// balancer's node id, so that retries are addressed to that id and are accepted without another request.
     pub(super) fn handle_pass_request(&mut self, from: SocketAddr, balancer: NodeId) {
         self.greetings.pass_requester = Some((from, balancer));
         self.greet(from);
     }
 
-    /// Greets the balancer at `from`, which has sent a datagram under the cluster key and so seems to have restarted.
-    /// It does not know this backend's key until it sees the pass.
+    /// Sends the credential and a join request to the balancer at `from`, whose datagram this backend cannot decrypt.
+    /// The balancer has probably restarted: it then uses the cluster key until the credential lets it derive this
+    /// backend's key.
     pub(super) fn handle_undecryptable(&mut self, now: Instant, from: SocketAddr) {
         let addr = plain(from);
         let is_due = self.greetings.last_undecryptable.is_none_or(|last| now - last >= UNDECRYPTABLE_INTERVAL);
@@ -312,8 +320,8 @@ impl Core {
 
     // === sending ===
 
-    /// Sends one datagram, or one under each key that may be right. `node` is the node that opens it, or 0 if that is
-    /// unknown. The pass of an invited backend precedes each of its join requests.
+    /// Sends a message, once under each key that the receiver may have. `node` is the receiver, or 0 if that is
+    /// unknown. An invited backend sends its credential before each join request.
     pub(super) fn emit(&mut self, to: SocketAddr, node: NodeId, message: &[u8]) {
         let is_join_request = message::decode(message).is_some_and(|(stamp, _)| stamp.to == Tag::ANY);
         let seals = if is_join_request { self.seals_to_join(to) } else { self.seals(node) };
@@ -326,7 +334,7 @@ impl Core {
         }
     }
 
-    /// Sends this backend's pass and the secret of its run to the balancer at an address.
+    /// Sends this backend's credential, and the secret from which its node id is derived, to the balancer at `to`.
     fn send_pass(&mut self, to: SocketAddr) {
         let proof = [&self.settings.secret.0[..], &self.keyring.credentials.pass.encode()].concat();
         let balancer = match self.greetings.pass_requester {
@@ -340,8 +348,8 @@ impl Core {
         self.effects.push_back(Effect::Send { to, seal, message: self.encode(node, message) });
     }
 
-    /// Returns the keys with which to seal a message to `node`: one, or each cluster key if this node does not know the
-    /// receiver's. A reply is sealed with the key of its request.
+    /// Returns the keys with which to encrypt a message to `node`. That is one key, or every cluster key if this node
+    /// does not know which the receiver has. A reply uses the key of its request.
     fn seals(&self, node: NodeId) -> Vec<Seal> {
         let peer = self.peers.get(&node);
         let known = self.current_sender(node).map(Sender::reply_seal).or_else(|| self.seal_of(peer?));
@@ -359,8 +367,8 @@ impl Core {
         if self.keyring.is_invited() { vec![Seal::ToBalancer] } else { self.keyring.ids().map(Seal::Cluster).collect() }
     }
 
-    /// Returns the keys for a join request. It may reach an unknown node, or the peer that was last heard at the
-    /// address.
+    /// Returns the keys with which to encrypt a join request. They cover both possible receivers: an unknown node, and
+    /// the peer that was last heard at `to`.
     fn seals_to_join(&self, to: SocketAddr) -> Vec<Seal> {
         let mut seals = self.seals_for_unknown_node();
 
@@ -384,8 +392,8 @@ impl Core {
         !is_backend && !is_forwarded && self.seals(node).iter().all(is_secret)
     }
 
-    /// Returns the key for messages to a peer, or `None` if it has not used one yet. Between two holders, that is this
-    /// node's first cluster key that the peer has too.
+    /// Returns the key for messages to a peer, or `None` if the peer has not used one yet. If both nodes have cluster
+    /// keys, that is this node's first cluster key that the peer has too.
     fn seal_of(&self, peer: &Peer) -> Option<Seal> {
         let sender = peer.trust.sender?;
         let common = self.keyring.ids().find(|id| peer.claimed_keys().contains(id));

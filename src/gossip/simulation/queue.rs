@@ -17,7 +17,8 @@ pub(super) enum Event {
     Wake { host: u32 },
     /// A paused or throttled host may run again.
     Turn { host: u32, run: u32 },
-    /// An asynchronous operation for this run of the host finishes.
+    /// An asynchronous operation finishes. `run` identifies the node that started it, because the host may have
+    /// restarted since.
     Completion { host: u32, run: u32, completion: Completion },
     /// A host reads the seed store.
     Read { host: u32, run: u32 },

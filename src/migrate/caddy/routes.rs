@@ -19,7 +19,8 @@ use crate::plan::Plan;
 use crate::probe::{Mentions, Probe};
 use crate::site::{Site, Upstream};
 
-/// Maximum number of runs for one request. Each run tries another combination of guesses.
+/// Maximum number of times that the routes are evaluated for one request. Each evaluation assumes another combination
+/// of results for the matchers that cannot be decided.
 const RUNS_MAX: usize = 64;
 
 const NO_CONDITION: &str =
@@ -31,10 +32,11 @@ pub(super) type Upstreams = HashMap<*const Json, Option<Rc<Upstream>>>;
 /// The routes of a server, for one group of hosts.
 pub(super) struct Context<'j> {
     pub(super) routes: &'j [Json],
-    /// The `host` matchers that match the hosts of this group.
+    /// Caddy's `host` matchers that match the group of hosts that is being translated.
     pub(super) hosts: &'j [&'j Json],
     pub(super) disk: &'j dyn Disk,
-    /// The names of the matchers that see the same client address as scrimp will.
+    /// The names of the Caddy matchers, such as `remote_ip`, that determine a client's address the same way as scrimp
+    /// will.
     pub(super) address_matchers: &'j [&'j str],
 }
 
@@ -42,21 +44,22 @@ pub(super) struct Context<'j> {
 #[derive(Clone)]
 struct Guess<'j> {
     matcher: &'j Json,
-    /// The addresses of a `remote_ip` or `client_ip` matcher, or `None` for other matchers. The first run assumes that
-    /// the client has one of these addresses, and that other matchers do not match.
+    /// The addresses of a `remote_ip` or `client_ip` matcher, or `None` for other matchers. The first evaluation of the
+    /// routes assumes that the client has one of these addresses, and that other matchers do not match.
     clients: Option<Clients>,
     /// Whether this guess is the opposite of the one that is tried first.
     is_reversed: bool,
 }
 
-/// The result of one run, and the guesses that led to it.
+/// The result of evaluating Caddy's routes once for a request, and the matcher results that were assumed for it.
 struct Outcome<'j> {
     handling: Handling,
     guesses: Vec<Guess<'j>>,
 }
 
 impl Outcome<'_> {
-    /// Returns the list of addresses, if this run reversed only the guess for that list and then refused the request.
+    /// Returns the IP allowlist that this outcome reveals: the addresses of a matcher, if Caddy refused the request
+    /// when the only changed assumption was that the client is not among them.
     fn refuses_outside_of(&self) -> Option<Clients> {
         let reversed: Vec<_> = self.guesses.iter().filter(|guess| guess.is_reversed).collect();
         match reversed[..] {
@@ -77,7 +80,7 @@ pub(super) struct Run<'r, 'j> {
     /// The route groups in which a route has already run. Caddy runs at most one route of each group.
     groups: Vec<&'j str>,
     guesses: Vec<Guess<'j>>,
-    /// How many of the guesses this run has used.
+    /// How many of `guesses` this evaluation of the routes has used so far.
     used: usize,
 }
 
@@ -125,7 +128,8 @@ impl<'j> Context<'j> {
             }
         }
 
-        // If this route always responds, later routes never see a path that it has stripped.
+        // If this route always responds, later routes never see a path from which it has stripped a prefix. So forget
+        // its prefixes.
         if json.get("handle").is_some_and(always_responds) {
             stripped.truncate(before);
         }
@@ -179,22 +183,24 @@ impl<'j> Context<'j> {
     }
 }
 
-/// Combines the runs of a request into one handling that exposes nothing. `usual` is the result of the first run.
-/// Reports the matchers whose effect is lost.
+/// Merges the results of evaluating a request under different assumed matcher results, so that scrimp lets through
+/// nothing that Caddy might block. `usual` is the result of the first evaluation. Reports the matchers whose effect is
+/// lost.
 fn combine(mut usual: Handling, others: &[Outcome<'_>], probe: &Probe, plan: &mut Plan) -> Handling {
     // If Caddy refuses the clients outside of a list of addresses, that list becomes the key `clients`.
     let clients = others.iter().filter(|other| !other.handling.is_same(&usual)).find_map(Outcome::refuses_outside_of);
     usual.keys.clients = clients;
 
     for Outcome { handling, guesses } in others {
-        // Find out which clients this run stands for. If it never checks the list, it stands for those inside and
-        // outside of it.
+        // Find out whether this outcome applies to clients inside or outside the IP allowlist. If the allowlist was
+        // never checked on the way to it, it applies to both.
         let clients = usual.keys.clients.clone();
         let check = guesses.iter().find(|guess| clients.is_some() && guess.clients == clients);
         let has_outsiders = clients.is_some() && check.is_none_or(|guess| guess.is_reversed);
         let has_insiders = check.is_none_or(|guess| !guess.is_reversed);
 
-        // scrimp sends 403 to outsiders before it asks for a password. Any other behavior of Caddy is a difference.
+        // scrimp sends 403 to clients outside the allowlist before it asks for a password. If Caddy treats them in any
+        // other way, that is a difference to report.
         let mut differs = has_outsiders && (handling.refusal() != Some(403) || handling.keys.users.is_some());
         if has_insiders {
             let mut other = handling.clone();

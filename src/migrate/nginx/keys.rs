@@ -1,4 +1,5 @@
-//! Translates the directives that become keys of an application or rule: limits, headers, addresses and passwords.
+//! Translates the nginx directives that become settings of an application or rule: limits, headers, IP allowlists and
+//! passwords.
 
 use std::collections::HashMap;
 use std::num::{NonZeroU32, NonZeroU64};
@@ -23,7 +24,7 @@ const RATE: &str =
 const OTHER_ADDRESS: &str = "scrimp finds a client's address as `real_ip_header X-Forwarded-For` with `real_ip_recursive on` \
     in the block http does, and nginx may find another";
 
-/// The definitions of the `http` block that keys depend on.
+/// The definitions in nginx's `http` block that are needed to translate rate limits and access control.
 pub(super) struct Definitions<'a> {
     /// The rates of the `limit_req_zone` directives that count by client address, by zone name.
     rates: HashMap<String, Rate>,
@@ -64,10 +65,10 @@ fn option<'d>(directive: &'d Directive, name: &str) -> Option<&'d str> {
     directive.args.iter().find_map(|argument| argument.strip_prefix(name))
 }
 
-/// The values of a block, with those that it inherits.
+/// The translated settings of an nginx block, including those that it inherits.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Values {
-    /// All keys except the headers and the users, which `Self::keys` adds.
+    /// All translated settings except the headers and `users`, which `Self::keys` adds.
     pub(super) keys: Keys,
     /// The `add_header` directives.
     added: Vec<Directive>,
@@ -119,7 +120,8 @@ impl Values {
         }
     }
 
-    /// Translates a directive that becomes a key of an application or rule. Returns `false` for any other directive.
+    /// Translates a directive that becomes a setting of an application or rule. Returns `false` for any other
+    /// directive.
     pub(super) fn apply(&mut self, directive: &Directive, definitions: &Definitions<'_>, plan: &mut Plan) -> bool {
         let position = &directive.position;
         let text = directive.text();
@@ -160,7 +162,7 @@ impl Values {
         true
     }
 
-    /// Translates `expires`. The error is the message for a note.
+    /// Translates nginx's `expires`. The error is a message for the migration report.
     fn expire(&mut self, directive: &Directive) -> Result<(), &'static str> {
         // Clear the inherited value first, so that it is gone after an error too.
         self.expires = None;
@@ -176,7 +178,7 @@ impl Values {
         Ok(())
     }
 
-    /// Translates `limit_req`. The error is the message for a note.
+    /// Translates nginx's `limit_req`. The error is a message for the migration report.
     fn limit(&mut self, directive: &Directive, definitions: &Definitions<'_>) -> Result<(), &'static str> {
         let rate = option(directive, "zone=").and_then(|zone| definitions.rates.get(zone));
         let rate = *rate.ok_or("scrimp counts requests only for each client address, so this limit is left out")?;
@@ -194,8 +196,8 @@ impl Values {
         !self.hidden.is_empty()
     }
 
-    /// Returns the keys without `clients` and `users`. These apply to a `return`, which nginx runs before its access
-    /// checks.
+    /// Returns the settings without access control (`clients` and `users`). Use them for nginx's `return` directive,
+    /// which runs before the access checks.
     pub(super) fn open_keys(&self, plan: &mut Plan) -> Keys {
         let mut keys = self.keys.clone();
         keys.clients = None;
@@ -213,7 +215,8 @@ impl Values {
         keys
     }
 
-    /// Returns all keys. The error is a line of access control that no key can express, and the reason.
+    /// Returns all settings of the block. The error is an access control directive that scrimp cannot express, and the
+    /// reason.
     pub(super) fn keys(&self, definitions: &Definitions<'_>, plan: &mut Plan) -> Result<Keys, (Line, &'static str)> {
         let mut keys = self.open_keys(plan);
         if let Some(unsupported) = &self.deny {

@@ -1,4 +1,4 @@
-//! Tests of the keys that translations write, and of the indirect forms of configuration that they understand.
+//! Tests which scrimp settings `scrimp migrate` writes, and that it understands indirect forms of configuration.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -22,7 +22,8 @@ use crate::name::{AppName, NodeName};
 /// because applications that share a host name can run on different machines.
 const NAME_PREFIX: &str = "scrimp-";
 
-/// The value of a cookie: 16 hexadecimal digits for the machine, and 8 more for a backend that is not its first.
+/// The value of a sticky session cookie: 16 hexadecimal digits that identify the machine. Any backend other than the
+/// machine's first adds 8 more.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Cookie {
     machine: u64,
@@ -154,7 +155,8 @@ mod tests {
     #[test]
     fn value_depends_only_on_key_and_name() {
         let value = |key, machine, port| assigned(key, &[(machine, port)])[0].cookie.unwrap().to_string();
-        // Balancers of different versions must agree. Change this value only in a release that announces it.
+        // Balancers of different versions must compute the same cookie. Change this value only in a release that
+        // announces the change.
         assert_eq!(value(7, 1, 80), "e6262ecbef667286");
         assert_eq!(value(7, 1, 81), value(7, 1, 80));
         assert!(value(8, 1, 80) != value(7, 1, 80) && value(7, 2, 80) != value(7, 1, 80));

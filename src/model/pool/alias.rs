@@ -1,14 +1,14 @@
 //! Gives each tunnelled endpoint an alias: a loopback address that stands for it in pools and generated files.
 //!
-//! Two homes can have the same private address, and two machines the same router. So the node's address cannot identify
-//! such an endpoint.
+//! The node's own address cannot identify such an endpoint: machines in different private networks can have the same
+//! address, and machines behind one router share its address.
 //!
-//! nginx may still have an old file, so an alias must not pass to another endpoint. It stays reserved after its
-//! endpoint has gone, and the node saves the table for its next process.
+//! nginx may still use an old configuration, so an alias must not be reassigned to another endpoint. It stays reserved
+//! after its endpoint has gone, and the node saves the table for its next process.
 //!
-//! The search for a new alias starts at a hash of the endpoint's pass, application and port, keyed with a secret of the
-//! balancer. So a balancer that has lost the table gives the same aliases again unless two collide, and a backend
-//! cannot provoke a collision.
+//! The search for a new alias starts at a hash of the endpoint's credential, application and port, keyed with a secret
+//! of the balancer. So a balancer that has lost the table gives the same aliases again unless two collide, and a
+//! backend cannot provoke a collision.
 //!
 //! If another process listens at an alias, its endpoint gets the next one.
 
@@ -23,29 +23,30 @@ use crate::name::{AppName, Port};
 use crate::pass::PassDigest;
 use crate::tunnel::{ALIAS_PREFIX, TunnelTarget, alias_port};
 
-/// Maximum number of addresses that are tried for one endpoint, of 65,536.
+/// Maximum number of the 65,536 loopback aliases that are examined to find a free one for an endpoint.
 const CANDIDATES_MAX: usize = 1024;
 
-/// Maximum number of unassigned addresses that an endpoint tries while another process listens at each of them. The
-/// limit is needed because a process that listens at all addresses of the machine occupies every alias.
+/// Maximum number of unassigned loopback aliases that are tried for an endpoint if other processes turn out to listen
+/// at them. The limit is needed because a process that listens on the wildcard address occupies every alias.
 const ATTEMPTS_MAX: usize = 4;
 
 /// The number of aliases above which the table forgets those that have been unused for longest. The saved table then
 /// has about 400 KB.
 const RESERVED_MAX: usize = 8192;
 
-/// The identity of an alias's endpoint: a [`TunnelTarget`] without the node's address, which may change.
+/// Identifies the tunnelled endpoint that owns a loopback alias: a [`TunnelTarget`] without the node's address, which
+/// may change.
 type Holder = (PassDigest, AppName, Port);
 
 fn holder(target: &TunnelTarget) -> Holder {
     (target.node, target.app.clone(), target.port)
 }
 
-/// The aliases of current and former endpoints. As text, the table has one line for each: number, pass, application and
-/// port.
+/// The loopback aliases of current and former tunnelled endpoints. In text form, each line has an alias's last 16 bits,
+/// the digest of the node's credential, the application and the port.
 #[derive(Debug, Clone, Default)]
 pub struct Aliases {
-    /// The last 16 bits of each endpoint's alias.
+    /// The last 16 bits of the IP address of each endpoint's loopback alias.
     numbers: HashMap<Holder, u16>,
     /// All endpoints in the table, ordered so that the one that has been unused for longest comes first.
     holders: Vec<Holder>,
@@ -61,7 +62,8 @@ fn parse_line(line: &str) -> Option<(Holder, u16)> {
 }
 
 impl Aliases {
-    /// Reads the text of a table. Skips invalid lines, and those that repeat an alias or an endpoint.
+    /// Parses the text form of the table of loopback aliases. Skips invalid lines, and those that repeat an alias or an
+    /// endpoint.
     #[must_use]
     pub fn parse(text: &str) -> Self {
         let mut aliases = Self::default();
@@ -71,7 +73,7 @@ impl Aliases {
         aliases
     }
 
-    /// Whether this is a valid line of a table.
+    /// Whether `line` is valid in the text form of the table of loopback aliases.
     #[must_use]
     pub fn is_line(line: &str) -> bool {
         parse_line(line).is_some()
@@ -84,13 +86,13 @@ impl Aliases {
         }
     }
 
-    /// Returns the alias that `target` has already.
+    /// Returns the loopback alias of `target`, if one is assigned.
     pub(super) fn get(&self, machine: &Machine, target: &TunnelTarget) -> Option<SocketAddr> {
         self.numbers.get(&holder(target)).map(|number| numbered(machine, *number))
     }
 
-    /// Returns the alias of `target`, and assigns one if necessary. Returns `None` if none is free. A shared table is
-    /// copied only if an alias is assigned.
+    /// Returns the loopback alias of `target`, and assigns one if necessary. Returns `None` if none is free. The table
+    /// behind the `Arc` is cloned only if it is shared and an alias is assigned.
     pub(super) fn assign(self: &mut Arc<Self>, inputs: &PoolInputs, target: &TunnelTarget) -> Option<SocketAddr> {
         let machine = &inputs.machine;
         let holder = holder(target);
@@ -101,7 +103,7 @@ impl Aliases {
             return Some(numbered(machine, number));
         }
 
-        // Search for a free alias, starting at a keyed hash of the endpoint.
+        // Search for a free loopback alias, starting at a keyed hash of the endpoint.
         let names = format!("{} {} {}", target.node, target.app, target.port);
         let [high, low, ..] = derive(&machine.alias_secret.to_be_bytes(), "alias", &[names.as_bytes()]);
         let first = u16::from_be_bytes([high, low]);
@@ -140,7 +142,7 @@ impl fmt::Display for Aliases {
     }
 }
 
-/// Returns the alias whose last 16 bits are `number`.
+/// Returns the loopback alias whose IP address has `number` as its last 16 bits.
 fn numbered(machine: &Machine, number: u16) -> SocketAddr {
     let [a, b] = ALIAS_PREFIX;
     let [c, d] = number.to_be_bytes();

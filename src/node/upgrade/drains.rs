@@ -12,8 +12,8 @@ use scrimp_model::tunnel::is_internal;
 /// The first word of the line that lists the draining backends.
 pub(super) const WORD: &str = "drains";
 
-/// Lists the backends that drain, as in `web@10.0.0.11:8080`. A `!` follows if the drain has reached its deadline.
-/// An internal application whose machine is down has a `?`.
+/// Formats the draining backends as words like `web@10.0.0.11:8080`, with `!` appended if the drain has reached its
+/// deadline. Also lists each internal application whose machine is down, with `?` appended.
 pub(super) fn write(pools: &Pools) -> String {
     let words = pools.all_loads().filter_map(|((app, address), load)| {
         let mark = if load.drain()?.state == AppState::Closing { "!" } else { "" };

@@ -36,9 +36,10 @@ struct Retries {
     attempts: Attempts,
     /// The last attempt that failed.
     failed: Option<FailedAttempt>,
-    /// During a watched deploy: the program that gets the next attempt, in place of the backend in `failed`.
+    /// While a deploy runs the old and the new program side by side: the program on which to retry the request after it
+    /// has failed on the other.
     fallback: Option<Arc<Backend>>,
-    /// The last failure of a backend. It is listed as a saved request if a later attempt succeeds.
+    /// The last failure of a backend. If a later attempt succeeds, it is reported as a request that a retry has saved.
     unlisted: Option<Box<FailedRequest>>,
     hold: Option<Hold>,
     /// Whether a backend's 404 was dropped. If no other backend responds, the client gets the proxy's own 404.
@@ -233,17 +234,19 @@ impl Retries {
         attempt
     }
 
-    /// Records the result of an attempt in the judge's split, the retry budget, and the list of saved requests.
+    /// Records the result of an attempt in the A/B test of a suspected backend, if the request is part of one. After a
+    /// successful retry, also refunds the retry budget and reports the request as saved by a retry.
     #[inline]
     fn end_attempt(&self, attempt: &mut Attempt<'_>, result: &Result<AttemptResult, AttemptError>) {
         if attempt.request.split.is_some() {
             attempt.finish_split(result);
         }
 
-        // The rest applies only if a retry has brought a response.
+        // The rest of this function applies only if an earlier attempt failed and this one got a response.
         let (Some(_), Ok(end)) = (&self.failed, result) else { return };
 
-        // Refund nothing after another 404: requests for a file that no backend has must use up the retry budget.
+        // A successful retry is refunded to the retry budget, but not if it got another 404: requests for a file that
+        // no backend has must use up the budget.
         let retries = self.attempts.received() + usize::from(self.lacks_file);
         if retries > 0 && !attempt.lacks_file {
             attempt.lease.backend().load.app().refund_retries(retries);
@@ -278,8 +281,9 @@ impl Retries {
             retry_or_fail(client, error, lease, request).map_err(|page| self.give_up(client, request, page))?;
         }
 
-        // Two kinds of attempts do not count as received by a backend: one before a fallback, which takes nothing from
-        // the retry budget, and a 404 for a file, which does the backend no harm.
+        // Two kinds of failed attempts are not counted as having reached a backend. One is retried on the other program
+        // of a deploy, which takes nothing from the retry budget. The other is a 404 for a static file, which does the
+        // backend no harm.
         let was_received =
             self.fallback.is_none() && !matches!(error, AttemptError::NotSent | AttemptError::FileNotFound);
         self.attempts.record_failure(
@@ -346,9 +350,9 @@ fn pick(
     }
 }
 
-/// Lists a request as abandoned if its client disconnected after waiting at least [`LATE`] for the response. Streams
-/// are exempt, because they may be silent for long. `lease` is the backend that kept the request waiting that long, if
-/// any.
+/// Adds a request to the list of failed requests, as abandoned, if its client disconnected after waiting at least
+/// [`LATE`] for the response. Streams are exempt, because they may be silent for long. `lease` is the backend that kept
+/// the request waiting that long, if any.
 #[cold]
 fn record_client_gone(client: &Client, request: &Request, lease: Option<&Lease>) {
     if request.waited() < LATE || request.is_streamed || request.expects_stream() {

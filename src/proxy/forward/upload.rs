@@ -101,8 +101,9 @@ pub(super) async fn receive<F: Downstream>(
         return Break(Ok(Outcome::OwnResponse(response)));
     }
 
-    // An HTTP/2 client is throttled while too many of its heads wait for a backend, which would stall this upload. So
-    // count the head as sent. If it may not be kept in memory after that, refuse the request.
+    // An HTTP/2 connection is throttled while too many of its request heads wait to be sent to a backend, which would
+    // stall this upload. So count this head as sent, although it must stay in memory. Refuse the request if there is
+    // not enough memory for that.
     if !downstream.record_head_sent() {
         client.worker.shared.counters.requests_refused.inc();
         return Break(Ok(Outcome::Refused));
@@ -233,7 +234,8 @@ impl<'a> Upload<'a> {
             None => self.client.temporary_file(self.request, Purpose::Request)?,
         };
 
-        // Charge the bytes a second time, because the thread that writes the file gets a copy of them.
+        // Count the bytes against the memory budget a second time, because the thread that writes the file gets a copy
+        // of them.
         let _copy = self.client.account.charge(self.request.body().len());
         let file = self.file.insert(file);
         let mut rest = self.request.body();

@@ -38,8 +38,8 @@ pub(crate) struct TlsSocket {
     charge: Option<Charge>,
     /// Bytes that were read since the TLS layer last returned data.
     undelivered: usize,
-    /// Highest value of `undelivered` so far. The peak is charged, because a peer can keep the read buffer of rustls
-    /// from shrinking.
+    /// Highest value of `undelivered` so far. This peak counts against the memory budget, because a peer can keep the
+    /// read buffer of rustls from shrinking.
     undelivered_max: usize,
     /// Whether the socket has not accepted all of the last write.
     is_blocked: bool,

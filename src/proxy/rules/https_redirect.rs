@@ -43,7 +43,8 @@ fn location(request: &RequestContext<'_>) -> Option<String> {
     let port = client.config.https.tls_port;
 
     let has_route = client.worker.with_pools(|pools| match pools.stream(port) {
-        // A client with an ambiguous path is redirected too, and gets the error there.
+        // Also redirect a request whose path the router rejects as ambiguous. The client then gets that error over
+        // HTTPS.
         Some(PortRoutes::Http(routes)) => !matches!(routes.route(host, path), Ok(None)),
         _ => false,
     });

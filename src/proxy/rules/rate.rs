@@ -1,4 +1,5 @@
-//! The keys `rate` and `burst`: rejects a client that sends too many requests. No request is delayed.
+//! Rate limiting (the settings `rate` and `burst`): rejects a client that sends too many requests. No request is
+//! delayed.
 
 use std::time::{Duration, Instant};
 

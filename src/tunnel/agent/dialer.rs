@@ -27,18 +27,18 @@ use crate::relay::{self, Stream};
 use crate::tls::{self, Purpose};
 use crate::{DIALS_MAX, raise_descriptor_limit};
 
-/// Number of spares to keep once a balancer has used the tunnel. Before that, a single spare is enough to show that the
-/// tunnel works.
+/// Number of idle connections to keep once a balancer has used the tunnel. Before that, a single one is enough to show
+/// that the tunnel works.
 const SPARES: usize = 4;
 
-/// Age at which a spare is closed if there are more spares than needed.
+/// Age at which an idle tunnel connection is closed if there are more of them than needed.
 const SURPLUS_AGE_MAX: Duration = Duration::from_secs(60);
 
-/// An unused spare that is closed within this time counts as a failed dial. The backoff then keeps this node from
-/// dialing in a tight loop if the balancer closes every spare.
+/// An unused tunnel connection that is closed within this time counts as a failed dial. The backoff then keeps this
+/// node from dialing in a tight loop if the balancer closes every connection.
 const LIFE_MIN: Duration = Duration::from_millis(500);
 
-/// The backoff after failed dials. It does not apply when the balancer requests a spare.
+/// The backoff after failed dials. It does not apply when the balancer requests another tunnel connection.
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(10));
 
 /// Timeout of the TCP connect. It allows for one lost SYN. After that, a new connect is faster than waiting for the
@@ -54,23 +54,24 @@ pub(crate) const MANY_CONNECTIONS: usize = 128;
 /// The balancers that have accepted the last dial of this process.
 static ACCEPTING: Mutex<BTreeSet<SocketAddr>> = Mutex::new(BTreeSet::new());
 
-/// Whether any balancer has accepted the last dial of this process. During an upgrade, only the process itself knows
-/// this: the old and the new process have the same pass, so balancers cannot tell them apart.
+/// Whether any balancer has accepted the last tunnel connection that this process dialed. During an upgrade, only the
+/// process itself knows this: the old and the new process have the same credential, so balancers cannot tell them
+/// apart.
 #[must_use]
 pub fn has_tunnel() -> bool {
     !ACCEPTING.lock().is_empty()
 }
 
-/// The instructions of the agent for a dialer.
+/// The inputs with which the tunnel agent controls the task that dials one balancer.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Orders {
-    /// Whether to dial spares without a request.
+    /// Whether to keep idle tunnel connections open even if the balancer has not requested any.
     pub(super) keeps_spares: bool,
     /// Whether the gossip says that the balancer is dead.
     pub(super) is_down: bool,
-    /// How many requests for spares the balancer has sent. A change signals a new request.
+    /// How many times the balancer has requested more idle tunnel connections. A change signals a new request.
     pub(super) requests: u64,
-    /// The number of waiting clients in the balancer's latest request for spares.
+    /// The number of clients waiting at the balancer, according to its latest request for tunnel connections.
     pub(super) waiting: u16,
 }
 
@@ -78,8 +79,8 @@ pub(super) struct Orders {
 struct Spare {
     stream: Box<Stream>,
     dialed: Instant,
-    /// Whether the balancer has reported having no spare since this connection was dialed. If so, the connection is
-    /// either dead or about to be used, and no longer counts as a spare.
+    /// Whether the balancer has reported having no idle connection from this node since this one was dialed. If so,
+    /// this one is either dead or about to be used, and no longer counts as idle.
     is_doubted: bool,
 }
 
@@ -90,7 +91,7 @@ impl Spare {
     }
 }
 
-/// Keeps spares at one balancer.
+/// Keeps idle tunnel connections open to one balancer.
 pub(super) struct Dialer {
     balancer: SocketAddr,
     credentials: Arc<Credentials>,
@@ -100,11 +101,11 @@ pub(super) struct Dialer {
     /// The idle connections, oldest first.
     spares: VecDeque<Spare>,
     dials: JoinSet<io::Result<Box<Stream>>>,
-    /// The number of spares to keep.
+    /// The number of idle tunnel connections to keep.
     target: usize,
-    /// The number of failures since the last spare that worked.
+    /// The number of failed dials since the last tunnel connection that worked.
     failures: u32,
-    /// No spare is dialed before this time, unless the balancer requests one.
+    /// No tunnel connection is dialed before this time, unless the balancer requests one.
     backoff_until: Option<Instant>,
 }
 
@@ -129,13 +130,13 @@ impl Dialer {
         }
     }
 
-    /// Runs until the channel `orders` is closed, and then closes the spares.
+    /// Maintains the idle tunnel connections until the channel `orders` is closed, and then closes them.
     pub(super) async fn run(mut self, mut orders: watch::Receiver<Orders>) {
         loop {
             let due = self.adjust(Instant::now());
             tokio::select! {
-                // Check the orders first, so that no relay starts after the agent has stopped. The exiting process
-                // would not wait for such a relay.
+                // Poll `orders` first, so that no connection starts being relayed after the tunnel agent has stopped.
+                // The exiting process would not wait for such a connection.
                 biased;
                 changed = orders.changed() => match changed {
                     Ok(()) => self.apply_orders(orders.get_and_update()),
@@ -150,8 +151,8 @@ impl Dialer {
         }
     }
 
-    /// Closes the spares. Dials in progress are completed and then closed cleanly, because the balancer would take an
-    /// aborted dial for the exit of this process.
+    /// Closes the idle tunnel connections. Dials in progress are completed and then closed cleanly, because the
+    /// balancer would interpret an aborted dial as the exit of this process.
     async fn finish(mut self) {
         ACCEPTING.lock().remove(&self.balancer);
         self.spares.drain(..).for_each(Spare::close);
@@ -163,7 +164,7 @@ impl Dialer {
         }
     }
 
-    /// Dials missing spares, and closes surplus ones. Returns when to call this again.
+    /// Dials or closes idle tunnel connections to reach the target number. Returns when to call this again.
     fn adjust(&mut self, now: Instant) -> Option<Instant> {
         self.backoff_until.take_if(|until| *until <= now);
         if self.orders.keeps_spares && self.backoff_until.is_none() {
@@ -180,7 +181,7 @@ impl Dialer {
         self.surplus_deadline().into_iter().chain(self.backoff_until).min()
     }
 
-    /// Returns when the oldest spare must be closed, or `None` if it is needed.
+    /// Returns when the oldest idle connection must be closed as surplus, or `None` if there are no more than needed.
     fn surplus_deadline(&self) -> Option<Instant> {
         if self.spares.len() <= self.target {
             return None;
@@ -218,7 +219,8 @@ impl Dialer {
 
     fn finish_dial(&mut self, dialed: io::Result<Box<Stream>>) {
         match dialed {
-            // A successful dial does not reset the backoff yet, because the balancer may still close the spare at once.
+            // A successful dial does not reset the backoff yet, because the balancer may still close the new connection
+            // at once.
             Ok(stream) => {
                 ACCEPTING.lock().insert(self.balancer);
                 self.spares.push_back(Spare { stream, dialed: Instant::now(), is_doubted: false });
@@ -234,8 +236,8 @@ impl Dialer {
         }
     }
 
-    /// Handles a spare that is no longer idle: starts a relay if the balancer has used it, and backs off if the
-    /// balancer has closed it right after the dial.
+    /// Handles a tunnel connection that is no longer idle: starts relaying it if the balancer has used it, and backs
+    /// off if the balancer has closed it right after the dial.
     fn release(&mut self, spare: Spare, is_used: bool) {
         if !is_used && spare.dialed.elapsed() < LIFE_MIN {
             return self.back_off();

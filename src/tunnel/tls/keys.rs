@@ -41,7 +41,8 @@ impl Tag {
     }
 }
 
-/// The SNI of a node: `DIGEST.TAG.scrimp` in hexadecimal, with one tag for each of its keys.
+/// The SNI that a node sends: `DIGEST.TAG.scrimp`, in hexadecimal. `DIGEST` identifies the node's credential, and there
+/// is one `TAG` to identify each of its keys.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Name {
     pub(super) pass: PassDigest,

@@ -28,16 +28,17 @@ pub(super) const STRANGER: IpAddr = IpAddr::V4(Ipv4Addr::new(198, 51, 100, 1));
 
 pub(super) const TTL: Duration = Duration::from_secs(5);
 
-/// The provider of a world.
+/// The kind of DNS or floating address provider that is simulated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Kind {
     ConditionalDns,
     PlainDns,
-    /// A provider of a floating address that reports the holder's own address.
+    /// A floating address provider that identifies the machine with the floating address by that machine's own IP
+    /// address.
     Hetzner,
-    /// A provider whose floating address replaces the holder's own address.
+    /// A provider whose floating address replaces the public address of the machine to which it is assigned.
     Aws,
-    /// A provider of a floating address that reports only the holder's name.
+    /// A floating address provider that identifies the machine with the floating address only by name.
     Exec,
 }
 
@@ -64,7 +65,7 @@ pub(super) struct Machine {
     pub(super) run: Option<Run>,
 }
 
-/// One run of a balancer. An upgrade keeps its id and its state.
+/// A simulated balancer, from its start until it stops. Its node id and state survive an upgrade.
 #[derive(Debug)]
 pub(super) struct Run {
     id: NodeId,
@@ -84,7 +85,7 @@ pub(super) struct Run {
     probes: Probes,
     suspects: BTreeSet<IpAddr>,
     wakes_at: Option<u64>,
-    /// The values of each record set, as the balancer last read them.
+    /// The values of each DNS record set, as the balancer last read them from the provider.
     pub(super) seen: BTreeMap<RecordSet, Values>,
     pub(super) seen_holder: Option<MachineId>,
     /// The time until which a `Retry-After` forbids the balancer to call the provider.
@@ -103,7 +104,8 @@ pub(super) struct Link {
 #[derive(Debug)]
 enum Step {
     Wake,
-    /// The gossip delivers the state of the machine `about`. With `is_timeout`, echo requests to it time out instead.
+    /// The balancer learns the state of machine `about` by gossip. With `is_timeout`, the balancer's pings to that
+    /// machine time out instead.
     Hear {
         about: usize,
         is_timeout: bool,
@@ -112,7 +114,8 @@ enum Step {
     Probe {
         is_timeout: bool,
     },
-    /// A call reaches the provider. The real result follows after `reply_delay`, if that is set.
+    /// An API call takes effect at the provider. Its result reaches the balancer after `reply_delay`. That is `None` if
+    /// the balancer gets a faked result instead.
     Apply {
         call: Call,
         caller: Caller,
@@ -138,7 +141,8 @@ pub(super) struct World {
     pub(super) impostors: BTreeMap<IpAddr, NodeName>,
     /// All addresses that have ever belonged to a balancer.
     pub(super) balancer_addresses: BTreeSet<IpAddr>,
-    /// The sets that are empty although they had records, each with the time and the machine that has emptied it.
+    /// The DNS record sets that have lost all their records, each with the time and the machine that removed the last
+    /// one.
     pub(super) emptied: BTreeMap<RecordSet, (u64, usize)>,
     pub(super) emptied_count: usize,
     /// For each machine, the last time at which it was started, killed or reloaded, or a provider fault affected its
@@ -146,7 +150,8 @@ pub(super) struct World {
     pub(super) troubled_at: Vec<u64>,
     /// Each call with its time and machine.
     pub(super) calls: Vec<(u64, usize, Request)>,
-    /// The pending steps by time and sequence number, each with its machine and process.
+    /// The scheduled simulation events, ordered by time and sequence number. Each has the index of its machine and the
+    /// id of its process.
     queue: BTreeMap<(u64, u64), (usize, u64, Step)>,
     counter: u64,
     pub(super) is_traced: bool,
@@ -403,7 +408,8 @@ impl World {
         self.now = end;
     }
 
-    /// Returns the balancer on machine `about` as the gossip reports it to machine `index`. `None` if it is not heard.
+    /// Returns the balancer on machine `about` as the gossip reports it to machine `index`. `None` if no gossip from it
+    /// arrives there.
     fn gossiped(&self, index: usize, about: usize) -> Option<OtherBalancer> {
         if !self.links[index][about].gossip {
             return None;
@@ -431,7 +437,7 @@ impl World {
         let others = &mut self.machines[index].run.as_mut().unwrap().others;
         let last = others.clone();
 
-        // A run that is no longer heard becomes silent only after a timeout.
+        // A balancer whose gossip no longer arrives is marked as silent only after a timeout.
         let mut timeout_delay = None;
         for gone in others.iter_mut().filter(|other| usize::from(other.address.port()) == about && Some(other.id) != id)
         {
@@ -442,7 +448,7 @@ impl World {
             }
         }
 
-        // A new run appears without its state, which follows in a later step.
+        // A newly started balancer first appears without its state, which arrives after a further delay.
         let mut state_delay = None;
         match (others.iter_mut().find(|other| Some(other.id) == id), heard) {
             (Some(known), Some(heard)) => *known = heard,
@@ -481,7 +487,7 @@ impl World {
             return Answer::Ready(name.clone());
         }
 
-        // At AWS, the holder of the floating address no longer responds at its own IPv4 address.
+        // At AWS, the machine that has the floating address no longer responds at its own IPv4 address.
         let owner = self.machines.iter().position(|machine| machine.addresses.contains(&address));
         let owner = owner.filter(|owner| self.kind != Kind::Aws || address.is_ipv6() || self.holder() != Some(*owner));
         let target = if address == FLOATING { self.holder() } else { owner };
@@ -501,7 +507,7 @@ impl World {
         let floating = (self.kind == Kind::Aws).then_some(FLOATING);
         let wanted = wanted.chain(floating).filter(|address| address.is_ipv4() || has_ipv6);
 
-        // A missing response becomes known only at the timeout. Until then, the previous result stays.
+        // An unanswered probe is noticed only when it times out. Until then, keep the previous result for that address.
         let mut probes = Probes::new();
         let mut awaits_timeout = false;
         for address in wanted {
@@ -525,7 +531,8 @@ impl World {
         }
     }
 
-    /// Does what the driver and the other parts of a balancer do after a change.
+    /// Runs the failover logic of the balancer on machine `index` after an input has changed, standing in for the I/O
+    /// code of a real balancer.
     fn update(&mut self, index: usize) {
         let now = self.instant();
         let certificates = ServedNames::default();

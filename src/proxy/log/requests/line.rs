@@ -37,7 +37,7 @@ pub(crate) struct Facts<'a> {
 /// The rule of an application that has rejected or redirected a request.
 pub(crate) struct RuleOutcome {
     pub(crate) step: RuleStep,
-    /// `None` if the request has no route any more.
+    /// The application that the rule belongs to. `None` if the request no longer matches any route.
     pub(crate) app: Option<AppName>,
     /// The path of the longest rule that covers the request, or the path of the route if no rule does.
     pub(crate) rule: PathPrefix,

@@ -90,8 +90,8 @@ pub(crate) fn request<'h, 'b>(
     let is_bodiless = method == "GET" || method == "HEAD";
     let length = match (only(&parts.headers, &CONTENT_LENGTH)?, is_whole) {
         (None, true) => Length::None,
-        // For GET and HEAD, an empty frame with END_STREAM most likely follows. If a body comes instead, `begin_body`
-        // declares it.
+        // The stream is still open, but GET and HEAD rarely have a body: most likely an empty frame with END_STREAM
+        // follows. If a body comes instead, `begin_body` switches the request to chunked.
         (None, false) if is_bodiless => Length::None,
         (None, false) => Length::Chunked,
         (Some(length), _) => Length::Known(parse_decimal(length.as_bytes()).ok_or(Refusal::Malformed)?),
