@@ -34,16 +34,16 @@ use super::request_totals::RequestTotals;
 use super::view::{AppsView, BackendView, KeyView};
 use super::{Lifecycle, Sources, show};
 
-/// Maximum number of seed stores with their own label.
+/// Maximum number of seed stores that get their own label value in the metrics.
 const STORES_MAX: usize = 32;
 
-/// Maximum number of certificates with their own label.
+/// Maximum number of certificates that get their own label value in the metrics.
 const CERTIFICATES_MAX: usize = 100;
 
-/// Maximum number of backends with their own labels.
+/// Maximum number of backends that get their own label values in the metrics.
 const BACKENDS_MAX: usize = 1000;
 
-/// Maximum number of lists of backends with their own label.
+/// Maximum number of service discovery sources (lists of backends) that get their own label value in the metrics.
 const LISTS_MAX: usize = 100;
 
 /// The text format of the metrics.
@@ -358,7 +358,7 @@ fn seeds(sources: &Sources, of: &SeedCounters) -> Vec<Family> {
     ]
 }
 
-/// Returns the metrics of service discovery. They are omitted on a node without lists of backends.
+/// Returns the metrics of service discovery. They are omitted on a node that has no service discovery configured.
 fn lists(sources: &Sources) -> Vec<Family> {
     let lists = sources.lists.as_ref().map(|lists| lists.get().to_vec()).unwrap_or_default();
     if lists.is_empty() {
@@ -404,7 +404,8 @@ fn pools(sources: &Sources, pools: &Pools) -> Vec<Family> {
     all
 }
 
-/// Returns the metrics of internal applications and their users. They are omitted on a balancer that has neither.
+/// Returns the metrics of internal applications and of the nodes that use them. They are omitted on a balancer that has
+/// neither.
 fn internal(sources: &Sources, pools: &Pools) -> Vec<Family> {
     let uses = sources.uses.as_ref().map(Watched::get).unwrap_or_default();
     if pools.internal.is_empty() && uses.is_empty() {

@@ -27,7 +27,8 @@ const RESPONSE_MARGIN: Duration = Duration::from_secs(10);
 /// Timeout for a program to exit. It is above the longest `stop-timeout`.
 const EXIT_TIMEOUT: Duration = Duration::from_mins(61);
 
-/// Time for the smoke tests of a restart. With a long `response-timeout`, each of their three rounds may take minutes.
+/// Time that a restart is given for its smoke tests. It is long because they send three rounds of requests, and with a
+/// long `response-timeout` each round may take minutes.
 const SMOKE_TIMEOUT: Duration = Duration::from_mins(10);
 
 /// Time between two requests for the progress of a restart.
@@ -36,10 +37,11 @@ const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
 /// How long `undrain` waits for the applications.
 const UNDRAIN_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The action that drains applications only for the time of a restart.
+/// The start of the admin API path that drains applications only for the duration of a restart.
 const PAUSE: &str = "drain?for=restart&";
 
-/// The action that undoes [`PAUSE`]. It neither undrains a drained balancer nor ends a maintenance.
+/// The start of the admin API path that undoes [`PAUSE`]. A balancer or application that was drained with a plain
+/// `scrimp drain` stays drained.
 const RESUME: &str = "undrain?for=restart&";
 
 /// Overall timeout for a drain, even if the balancer still reports that it waits for its clients to move. It is longer
@@ -117,8 +119,8 @@ async fn post_drain(node: &Client, action: &str, apps: &[AppName], deadline: Dur
     }
 }
 
-/// Prints to standard error how a draining balancer moves its clients away. Returns when the node has not reported such
-/// a step for `limit`.
+/// Prints the progress of a draining balancer to standard error, while it moves its clients to other balancers. Returns
+/// once its status has shown no such step for `limit`.
 async fn show_leave(node: &Client, limit: Duration) {
     let mut shown = String::new();
     let mut seen_at = Instant::now();
@@ -153,7 +155,8 @@ pub(super) async fn while_paused<T>(node: &Client, work: impl Future<Output = T>
 
     match post(node, RESUME, &[], Duration::ZERO).await {
         Ok(_) => {}
-        // Only report an application that is not ready. Nothing here has stopped it, so it was already down.
+        // If an application does not become ready again, print a warning instead of failing. This function did not stop
+        // it, so it was already down.
         Err(ClientError::Refused { status: StatusCode::GATEWAY_TIMEOUT, message }) => log::complain(message),
         Err(error) => return Err(error.into()),
     }
@@ -197,8 +200,8 @@ pub(super) async fn undrain(args: &args::Undrain) -> Result<(), End> {
     let (balancer, node) = machine(&args.client).await?;
     let action = with_apps(&format!("undrain?force={}&", args.force), &args.apps);
 
-    // Wait twice as long as the deadline: once the applications are ready, the balancers may still need time to agree
-    // on the machine of a database.
+    // Wait for twice the deadline: once the applications are ready, the balancers may still need time to agree on which
+    // machine is a database's primary.
     let offered = post_within(&node, &action, UNDRAIN_TIMEOUT, 2 * UNDRAIN_TIMEOUT).await;
 
     // Undrain the balancer second, because its readiness may depend on the applications. Do so even if they have not
@@ -261,7 +264,8 @@ pub(super) async fn restart(args: args::Restart) -> Result<(), End> {
     Ok(())
 }
 
-/// Lists the other machines that have an application or a worker with this name. Returns `None` if `node` knows none.
+/// Lists the other machines that have an application or a worker (background program) with this name. Returns `None` if
+/// `node` knows none.
 async fn other_machines(node: &Client, name: &str) -> Option<String> {
     let view = node.apps().await.ok()?;
     let own_name = node.status().await.ok()?.node.name;

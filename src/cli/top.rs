@@ -27,7 +27,7 @@ use crate::table::Choice;
 /// The key help in the last line of the screen.
 const KEYS: &str = "q quit  / filter  Enter explain  d drain";
 
-/// Interval between updates.
+/// Interval at which `scrimp top` refreshes its view.
 const UPDATE_INTERVAL: Duration = Duration::from_secs(2);
 
 const CANNOT_WRITE: &str = "cannot write to the terminal";

@@ -19,7 +19,7 @@ const TTL: Duration = Duration::from_secs(60);
 /// The maximum of `ttl`. It is the longest TTL that Cloudflare allows.
 const TTL_MAX: Duration = Duration::from_hours(24);
 
-/// The value of `provider`.
+/// The DNS provider that the setting `provider` selects.
 enum Choice {
     Rfc2136,
     Route53,
@@ -27,8 +27,8 @@ enum Choice {
     Exec(Program),
 }
 
-/// Takes `provider`, `token`, `endpoint` and `ttl`. If `needs_files`, the token file or the program must exist. Returns
-/// `None` after an error, which is recorded.
+/// Reads the settings `provider`, `token`, `endpoint` and `ttl`. If `needs_files`, the token file or the provider's
+/// executable must exist. On an error, records it in `section` and returns `None`.
 pub(super) fn read(section: &mut Section<'_>, needs_files: bool) -> Option<DnsSettings> {
     let hint = format!("write one of {}", providers().join(", "));
     let choice = section.require("provider", &hint, |node| choice(node, needs_files));

@@ -33,7 +33,7 @@ const SECRET_LENGTH_MIN: usize = 32;
 pub enum KeyFile {
     /// The cluster keys, the one in use first.
     Cluster(Vec<ClusterKey>),
-    /// The pass and the key of an invited backend.
+    /// The credential (pass) and the secret key of a backend that has joined by invitation.
     Backend(Credentials),
 }
 
@@ -163,7 +163,8 @@ fn parse_key_file(text: &str) -> Result<KeyFile, Vec<String>> {
     };
     let error = |problem: &str| vec![format!(":{number}: {problem}")];
 
-    // A future format of the line would start with `backend2`, so a digit means that a newer version wrote it.
+    // A future format of this line would start with `backend2`. So a digit right after `backend` means that a newer
+    // version of scrimp wrote the file.
     if rest.starts_with(|first: char| first.is_ascii_digit()) {
         return Err(error(&format!("the backend key is {}: upgrade this machine", scrimp_model::version::NEWER)));
     }
@@ -176,7 +177,8 @@ fn parse_key_file(text: &str) -> Result<KeyFile, Vec<String>> {
     })
 }
 
-/// Parses the `PASS KEY` that follows the word `backend`. Returns `None` if it is damaged.
+/// Parses the rest of a key file's line `backend PASS KEY`: a backend's credential and its secret key, both in hex.
+/// Returns `None` if it is malformed.
 fn parse_backend_key(words: &str) -> Option<Credentials> {
     let (pass, key) = words.trim().split_once(' ')?;
     let pass = Pass::decode(&from_hex(pass)?).filter(|pass| pass.origin != Origin::ClusterKey)?;

@@ -135,8 +135,8 @@ const RETRY_MIN: Duration = Duration::from_millis(100);
 /// Maximum backoff between probes of an application that is down.
 const RETRY_MAX: Duration = Duration::from_secs(2);
 
-/// Minimum retry delay, to be multiplied by the number of applications that are down. This limits them to 50 probes per
-/// second in total: hundreds of them would otherwise use a whole CPU core.
+/// The minimum delay between probes of an application that is down is this value times the number of such applications.
+/// That limits them to 50 probes per second in total: hundreds of them would otherwise use a whole CPU core.
 const RETRY_SHARE: Duration = Duration::from_millis(20);
 
 /// Retry delay after the first failure of an application that is up. It gives the application time to recover from a
@@ -293,7 +293,7 @@ impl Key {
         }
     }
 
-    /// Returns whether both keys are equal, apart from the kind of health check.
+    /// Returns whether both keys identify the same application, even if the kind of its health check differs.
     fn is_same_app(&self, other: &Self) -> bool {
         self.name == other.name
             && self.port == other.port
@@ -315,8 +315,8 @@ struct Search {
 struct Watched {
     target: Target,
     health: Health,
-    /// Kept while the application is down, so that balancers do not switch between the direct path and the tunnel
-    /// during a restart.
+    /// Where the application was last found to listen. It is kept while the application is down, so that balancers do
+    /// not switch between a direct connection and the tunnel during a restart.
     search: Search,
     /// Whether a probe is in flight.
     is_probing: bool,
@@ -352,7 +352,8 @@ impl Prober {
     fn retarget(&mut self, targets: &[Target], now: Instant) {
         self.has_changes = true;
 
-        // Take out the exact matches first. The rest of `unmatched` was removed, or has a different check now.
+        // First remove the applications whose key is unchanged from `unmatched`. Those left in it are no longer
+        // configured, or have a different health check now.
         let mut unmatched = std::mem::take(&mut self.watched);
         let exact_matches: Vec<Option<Watched>> =
             targets.iter().map(|target| unmatched.remove(&Key::of(target))).collect();
@@ -420,8 +421,9 @@ impl Prober {
         let before = report(watched);
         watched.is_probing = false;
 
-        // Once the program's user has owned a socket at the port, the port is known not to be forwarded by a NAT rule.
-        // So keep requiring that user, even if this search has found no socket.
+        // Keep requiring that the program's user owns the listening socket, even if this search has found no socket.
+        // Once that user has owned one at the port, the socket cannot be missing merely because a NAT rule forwards the
+        // port.
         let last = watched.search.location.take();
         let user = last.as_ref().and_then(|last| last.user).and(watched.target.user);
         let location = search.location.map(|found| Location { user: found.user.or(user), ..found });
@@ -531,8 +533,8 @@ fn split(target: &Target, port: Port) -> (Target, Target) {
 /// # Errors
 /// If there is such a script. The message contains its name and a hint.
 pub fn check_php(directory: &Path, app: &App) -> Result<(), Failure> {
-    /// Maximum number of directory entries that one check reads. Missing a script is safe: the file server never sends
-    /// one.
+    /// Maximum number of directory entries to search for PHP scripts. Overlooking one is safe, because the file server
+    /// never sends a script's source.
     const NAMES_MAX: usize = 1000;
 
     let names =
@@ -542,7 +544,8 @@ pub fn check_php(directory: &Path, app: &App) -> Result<(), Failure> {
         PHP_EXTENSIONS.contains(&extension.as_str()).then_some((name, extension))
     });
 
-    // Without `strip-path`, an application for `/assets` serves nothing at the top of its directory.
+    // Consider only the path prefixes that map to the top of the directory. Without `strip-path`, an application for
+    // `/assets` serves only the subdirectory `assets`.
     let tops = app.paths.iter().filter(|path| path.is_root() || app.settings.strip_path);
     let lacks_rule = |top: &PathPrefix, extension: &str| {
         !app.settings.answers(&format!("{}/script.{extension}", top.as_str().trim_end_matches('/')))
@@ -958,8 +961,8 @@ mod tests {
             test_connect(listener.local_addr().unwrap()).await.unwrap();
         }
 
-        // Allow a few accepted connections: a busy machine may close one only after the kernel's delayed ACK has
-        // completed the handshake.
+        // Tolerate a few connections that reach the listener. On a busy machine, the kernel's delayed ACK may complete
+        // the handshake before `test_connect` resets the connection.
         let mut noticed = 0;
         while timeout(Duration::from_millis(100), listener.accept()).await.is_ok() {
             noticed += 1;

@@ -72,7 +72,8 @@ fn read_http(block: &[Directive], addresses: &Addresses, disk: &dyn Disk, plan: 
     let scope = Scope::new(&definitions).enter(block, "", plan, is_own);
     certificates(block, plan);
 
-    // Each server inherits the lines that `http` has lost (`notes.weaker`), but not those of the previous server.
+    // `notes.weaker` collects the limits, checks and headers that the translation loses. Each server inherits those
+    // lost in the `http` block, but not those of the previous server.
     let servers: Vec<&Directive> = block.iter().filter(|directive| directive.name == "server").collect();
     let defaults = Defaults::of(&servers);
     let inherited = plan.notes.weaker.len();
@@ -111,7 +112,8 @@ impl Server<'_, '_> {
 
         for &(port, is_tls) in &ports {
             for group in steps::host_groups(server, &domains) {
-                // Name the applications of all groups after the server's first host.
+                // The server's hosts may be split into several groups. Name the applications of all of them after the
+                // server's first host.
                 let name_prefix = Site::new(port, is_tls, domains.clone()).name;
                 let site = locations.sample(Site { name: name_prefix, ..Site::new(port, is_tls, group) }, self.plan);
 
@@ -125,13 +127,13 @@ impl Server<'_, '_> {
             }
         }
 
-        // Add unserved sites for the host patterns and addresses of this server that scrimp does not support. They keep
-        // the applications of other servers from exposing what this server protects there.
+        // scrimp does not support some host patterns and listen addresses. Add them as sites that are marked as
+        // unserved, so that the applications of other servers do not expose requests that this server protects there.
         for listen in listens(block).iter().filter(|listen| !listen.ip.is_some_and(|ip| ip.is_loopback())) {
             let is_left_out = listen.ip.is_some() && !ports.iter().any(|(port, _)| *port == listen.port);
 
-            // At a specific address, nginx ignores the servers that listen at the wildcard address. So a default server
-            // that serves nothing there hides the hosts of all other servers.
+            // If a server listens at a specific IP address, nginx ignores all wildcard listeners for connections to it.
+            // So a default server that serves nothing at that address blocks the hosts of all other servers there.
             let may_hide_hosts = is_left_out && (listen.is_default || domains.is_empty());
             if has_patterns {
                 self.add_unserved(&locations, listen, Vec::new(), may_hide_hosts);
@@ -142,8 +144,8 @@ impl Server<'_, '_> {
         }
     }
 
-    /// Adds a site that scrimp does not serve. With `may_hide_hosts`, it hides all hosts of its port if it has no
-    /// backends or files.
+    /// Adds a site that scrimp does not serve, so that other sites do not expose what it protects. If `may_hide_hosts`
+    /// and it has no backends or files, it is also taken to receive the requests for all other hosts at its port.
     fn add_unserved(
         &mut self,
         locations: &Locations<'_>,
@@ -162,8 +164,9 @@ impl Server<'_, '_> {
         let is_tls = block.iter().any(|directive| directive.name == "ssl" && directive.arg(0) == "on");
         let mut listens = self.addresses.ports(block, self.plan);
 
-        // Drop the ports at which this server has no hosts and is not the default. An application without domains would
-        // get all unknown hosts there, which nginx gave only to the default server.
+        // If this server has no hosts, drop the ports at which it is not the default server. It would become an
+        // application without domains, and so get all requests for unknown hosts, which nginx gave only to the default
+        // server.
         let is_hidden = |listen: &&Listen| domains.is_empty() && !self.defaults.is_default(self.index, listen);
         let hidden: Vec<Port> = listens.iter().filter(is_hidden).map(|listen| listen.port).collect();
         if !hidden.is_empty() {

@@ -41,7 +41,8 @@ use crate::tunnel::TunnelTarget;
 /// Interval between the connection attempts of queued requests while a backend refuses connections.
 const CONNECT_RETRY_MS: u64 = 100;
 
-/// The load counters of one application at one address, and the part of its [`Condition`] that open requests watch.
+/// The load counters of one backend (an application at one address), and the part of its [`Condition`] that requests in
+/// progress watch, such as its health.
 ///
 /// A `Load` is kept while a member offers the application at that address, even while the backend is suspected. When
 /// its node goes down, the address gets a new `Load`.
@@ -49,7 +50,8 @@ const CONNECT_RETRY_MS: u64 = 100;
 pub struct Load {
     /// Open requests and connections.
     pub active: AtomicU32,
-    /// The part of `active` that does not count for the connection limit: see [`Lease::begin_stream`].
+    /// The number of open event streams and WebSockets. They are included in `active`, but do not count toward the
+    /// connection limit: see [`Lease::begin_stream`].
     streams: AtomicU32,
     /// Requests and connections since the start.
     pub requests: AtomicU64,
@@ -70,7 +72,7 @@ pub struct Load {
     is_removed: AtomicBool,
     /// Cancelled by [`Load::expel`]: the node is no longer trusted, so its connections must be cut instead of drained.
     pub expelled: CancellationToken,
-    /// The pass of the last node that has offered the application.
+    /// The credential (pass) of the last node that has offered the application.
     pass: Mutex<Option<Arc<Pass>>>,
     /// Whether the application is starting or draining.
     is_unready: AtomicBool,
@@ -82,10 +84,10 @@ pub struct Load {
     remote_member: Mutex<Option<(NodeName, Instant)>>,
     /// Whether `drain` is `Some`. Requests check this first, so that they take the lock only during a drain.
     is_draining: AtomicBool,
-    /// The number of long-running requests and connections that a drain has to wait for. Counted only while the backend
-    /// drains but still serves, because it is the last one of a route.
+    /// The number of long-running requests and connections that a drain has to wait for. Counted only while a draining
+    /// backend still gets requests because its route has no other backend.
     pub lasting: AtomicU32,
-    /// The load of the application at all its addresses. Shared by all its `Load`s.
+    /// The load counters of the whole application, summed over all its backends, which share this value.
     app: Arc<AppLoad>,
     /// A [`BackendHealth`] as a number.
     health: AtomicU8,
@@ -114,19 +116,19 @@ pub const QUICK: Duration = Duration::from_secs(1);
 const EXPELLED: u8 = u8::MAX;
 
 impl Load {
-    /// Creates a load that also counts into `app`, the load of the whole application.
+    /// Creates the load counters of one backend. They also add to `app`, the counters of the whole application.
     #[must_use]
     pub fn for_app(app: Arc<AppLoad>) -> Self {
         Self { app, ..Self::default() }
     }
 
-    /// Returns the load of the whole application. It includes addresses that get no new requests.
+    /// Returns the load counters of the whole application. They include backends that get no new requests.
     #[must_use]
     pub fn app(&self) -> &Arc<AppLoad> {
         &self.app
     }
 
-    /// Publishes a new condition of the backend to its open requests.
+    /// Stores the backend's new health and readiness, where the requests in progress can see them.
     pub fn set_condition(&self, condition: &Condition) {
         let new = condition.health_for_open_requests() as u8;
         let _ = self.health.fetch_update(Ordering::SeqCst, Ordering::SeqCst, |old| (old != EXPELLED).then_some(new));
@@ -138,7 +140,7 @@ impl Load {
         self.health.fetch_max(BackendHealth::Suspected as u8, Ordering::SeqCst);
     }
 
-    /// Returns the health of the backend for open requests.
+    /// Returns the backend's health, by which requests in progress decide whether to fail over.
     #[must_use]
     pub fn health(&self) -> BackendHealth {
         match self.health.load(Ordering::SeqCst) {
@@ -187,7 +189,8 @@ impl Load {
     pub fn mark_removed(&self) {
         self.is_removed.store(true, Ordering::Release);
 
-        // Break the reference cycle: the old and the new program of a watch hold an `Arc` to each other.
+        // Break the reference cycle: during `scrimp restart --watch`, the backends of the old and the new program hold
+        // an `Arc` to each other.
         self.set_other_program(None);
 
         self.removed.cancel();
@@ -198,19 +201,20 @@ impl Load {
         *self.remote_member.lock() = Some((name.clone(), now));
     }
 
-    /// Returns the last member outside of `lb.direct` that has connected to this backend without TLS, and when it did.
+    /// Returns the last member that has connected to this backend over plain TCP from outside the trusted networks
+    /// (`lb.direct`), and when it did.
     #[must_use]
     pub fn remote_member(&self) -> Option<(NodeName, Instant)> {
         self.remote_member.lock().clone()
     }
 
-    /// Records which node offers the application.
+    /// Records the credential (pass) of the node that offers the application.
     pub(crate) fn set_pass(&self, pass: Option<Arc<Pass>>) {
         *self.pass.lock() = pass;
     }
 
-    /// Returns the pass of the last node that has offered the application. `None` for a backend that comes from service
-    /// discovery or a static list.
+    /// Returns the credential (pass) of the last node that has offered the application. `None` for a backend that comes
+    /// from service discovery or a static list.
     #[must_use]
     pub fn pass(&self) -> Option<Arc<Pass>> {
         self.pass.lock().clone()
@@ -250,7 +254,7 @@ impl Load {
             return true;
         }
 
-        // The caller that advances the timestamp gets the attempt.
+        // If several callers race, only the one whose compare-and-swap updates the timestamp may connect.
         let is_due = now_ms >= refused_ms + CONNECT_RETRY_MS;
         is_due && self.refused_ms.compare_exchange(refused_ms, now_ms, Ordering::Relaxed, Ordering::Relaxed).is_ok()
     }
@@ -268,7 +272,8 @@ impl Load {
         }
     }
 
-    /// During `scrimp restart --watch`, returns the old program for the new one, and the new program for the old one.
+    /// Returns this backend's counterpart while `scrimp restart --watch` runs the old and the new program side by side:
+    /// the old one for the new one, and vice versa.
     #[must_use]
     pub fn other_program(&self) -> Option<Arc<Backend>> {
         self.other_program.lock().clone()
@@ -308,7 +313,8 @@ impl Load {
         since(&self.succeeded_ms, now)
     }
 
-    /// Like [`Load::since_success`], but [`Load::record_upgraded_data`] counts too.
+    /// Returns the time since the backend last sent anything. Unlike [`Load::since_success`], this includes data on
+    /// upgraded connections ([`Load::record_upgraded_data`]).
     #[must_use]
     pub fn since_data(&self, now: Instant) -> Option<Duration> {
         self.since_success(now).into_iter().chain(since(&self.upgraded_ms, now)).min()
@@ -340,8 +346,8 @@ pub struct Backend {
     pub node_name: NodeName,
     /// The address to which the balancer connects.
     pub address: SocketAddr,
-    /// The application that `address` leads to, if `address` is an alias for the tunnel. `None` if the balancer
-    /// connects directly.
+    /// The application behind the tunnel, if `address` is only a loopback alias that leads into the tunnel. `None` if
+    /// the balancer connects directly.
     #[serde(skip)]
     pub tunnel: Option<Arc<TunnelTarget>>,
     /// The protocol that the application speaks.
@@ -353,7 +359,7 @@ pub struct Backend {
     /// The settings that this backend offers, unchanged. They apply to each request or connection that goes to it.
     #[serde(default, skip_serializing_if = "AppSettings::is_default")]
     pub settings: Arc<AppSettings>,
-    /// This balancer's part of the limits in `settings`: see [`AppLimits::share`].
+    /// This balancer's share of the cluster-wide limits in `settings`: see [`AppLimits::share`].
     #[serde(default, skip_serializing_if = "AppLimits::is_empty")]
     pub limits: AppLimits,
     /// The backend's full share of requests, relative to the other backends of the pool.
@@ -389,7 +395,7 @@ impl Backend {
     }
 
     /// Returns the address to show to users. For a backend behind the tunnel, this is its node's address instead of the
-    /// alias.
+    /// loopback alias to which the balancer connects.
     #[must_use]
     pub fn shown_address(&self) -> SocketAddr {
         self.tunnel.as_ref().map_or(self.address, |target| target.node_address)
@@ -431,7 +437,7 @@ impl PartialEq for Backend {
     }
 }
 
-/// One use of a backend by a request or connection. Counts as open until dropped.
+/// A guard that counts one request or connection as open at a backend, until it is dropped.
 #[derive(Debug)]
 pub struct Lease {
     backend: Arc<Backend>,
@@ -440,7 +446,7 @@ pub struct Lease {
 }
 
 impl Lease {
-    /// Starts a use of `backend` and counts it.
+    /// Counts a new request or connection as open at `backend`, until the lease is dropped.
     #[must_use]
     pub fn new(backend: Arc<Backend>) -> Self {
         backend.load.active.fetch_add(1, Ordering::Relaxed);

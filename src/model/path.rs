@@ -40,7 +40,8 @@ pub struct RequestPath<'t> {
     resolved: Option<Box<str>>,
     /// Whether a `..` segment was resolved.
     climbs: bool,
-    /// Computed at the first use. Most requests with a plain path never need them.
+    /// The ways in which other servers may interpret the path. Computed lazily, because most requests with a plain path
+    /// never need them.
     readings: OnceCell<Box<Readings>>,
 }
 
@@ -122,7 +123,8 @@ impl<'t> RequestPath<'t> {
             let segments = decoded.split(['/', '\\']).map(without_parameters);
             let loose = segments.filter(|name| !matches!(*name, "" | ".")).flat_map(|name| ["/", name]).collect();
 
-            // Each segment of a prefix takes at least two bytes, so no prefix reaches further segments.
+            // Record at most `PATH_BYTES_MAX / 2` segment starts. No path prefix has more segments, because each takes
+            // at least two bytes.
             let written = self.written().as_bytes();
             let segment_starts = (2..written.len())
                 .filter(|at| written[at - 1] == b'/' && written[*at] != b'/')

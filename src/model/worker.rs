@@ -11,7 +11,7 @@ use crate::pass::Origin;
 /// ones may all exist.
 pub const WORKERS_MAX: usize = 32;
 
-/// A worker, as its node offers it.
+/// A background program that serves no application, such as a queue consumer, as its node lists it in its offer.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Worker {
     /// The name of the program.
@@ -84,7 +84,8 @@ impl WorkerInstance<'_> {
 }
 
 impl Roster {
-    /// Returns the workers of the last run of each node, sorted by their names.
+    /// Returns the workers (background programs) of all nodes, sorted by name. If a node has restarted, only its
+    /// current or latest process is considered.
     #[must_use]
     pub fn workers(&self) -> Vec<WorkerInstance<'_>> {
         let mut workers = Vec::new();

@@ -1,4 +1,5 @@
-//! Connects the two sides of the tunnel to the gossip, the keys and the applications of a node.
+//! Starts the balancer's and the backend's side of the tunnel, and gives them the node's gossip state, credentials and
+//! applications.
 
 use std::sync::Arc;
 
@@ -18,14 +19,15 @@ impl Node {
         let gossip = Arc::clone(&self.gossip);
         self.spawn_relay(tunnels.run(gossip.roster.clone(), move |requests| gossip.request_spares(requests)));
 
-        // This task is not a part of the node, so that it keeps running after an upgrade: the replaced process still has open
-        // connections, and must close those of a removed backend.
+        // Spawn this task outside of the node's supervision, so that it keeps running after an upgrade: the replaced
+        // process still has open connections, and must close those of a removed backend.
         let credentials = self.gossip.credentials.subscribe();
         let removals = self.gossip.removals.subscribe();
         tokio::spawn(restrict(Arc::clone(&self.gossip.tunnels), credentials, removals));
     }
 
-    /// Starts the backend's side: dials the balancers, and connects them to the applications of `offering`.
+    /// Starts the backend's side of the tunnel, which dials the balancers and connects them to the applications of
+    /// `offering`.
     pub(super) fn start_agent(&mut self, offering: &Offering) {
         let agent = Agent {
             roster: self.gossip.roster.clone(),
@@ -39,8 +41,8 @@ impl Node {
     }
 }
 
-/// Passes each change of the keys and of the removals to `tunnels`, which closes the connections that they no longer
-/// allow.
+/// Passes each change of the node's credentials or of the list of removed backends to `tunnels`, which closes the
+/// connections that are no longer allowed.
 async fn restrict(
     tunnels: Arc<Tunnels>,
     mut credentials: watch::Receiver<Arc<Credentials>>,

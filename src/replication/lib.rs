@@ -1,4 +1,4 @@
-//! The documents that balancers share: their states, the certificates, the routes and the removals.
+//! The documents that balancers share: their states, the certificates, the routes and the list of removed backends.
 //!
 //! - [`exchange()`] replicates the documents of one topic between the running balancers. The gossip carries the bytes.
 //! - [`exchange_states`] uses that exchange for the state of each balancer.

@@ -21,7 +21,7 @@ pub struct SeedObject {
     pub node: NodeName,
     /// The balancer's gossip addresses (IP and port): at least one, at most [`ADDRESSES_MAX`].
     pub addresses: Vec<SocketAddr>,
-    /// Identifies the run of the balancer that wrote the object. It grows with each start.
+    /// Identifies the process of the balancer that wrote the object. It grows each time that balancer starts.
     pub epoch: u64,
     /// When the object was written, by the balancer's clock, in whole seconds.
     pub written_at: SystemTime,

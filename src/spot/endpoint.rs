@@ -18,7 +18,8 @@ const DEFAULT_ADDRESS: &str = "169.254.169.254";
 /// Maximum size of a response body. It is this large because Azure lists the events of a whole group of machines.
 const BODY_BYTES_MAX: usize = 256 * 1024;
 
-/// Maximum number of characters of a foreign text that an error message quotes.
+/// Maximum number of characters that an error message quotes from a metadata service's response or from an invalid
+/// address.
 pub(super) const QUOTE_CHARS_MAX: usize = 80;
 
 /// The address of a metadata service. It speaks HTTP without TLS.

@@ -1,4 +1,5 @@
-//! Explains the values of an application's keys for one URL, in the order in which the proxy applies them.
+//! Describes, for `scrimp explain`, how an application's settings affect a request for one URL, in the order in which
+//! the proxy applies them.
 
 use std::time::Duration;
 
@@ -8,7 +9,7 @@ use scrimp_model::pool::Pools;
 
 use super::Target;
 
-/// Returns a sentence for each key that applies to a request for `target`. `path` is the target's path as the proxy
+/// Returns a sentence for each setting that applies to a request for `target`. `path` is the target's path as the proxy
 /// routes it. The first sentence is `next_backend`, unless a rule responds before the request reaches a backend.
 pub(super) fn notes(
     pools: &Pools,
@@ -29,7 +30,8 @@ pub(super) fn notes(
         notes.push(format!("the rule for {}{} applies", values.path, conditions(&values.case)));
     }
 
-    // Follow the proxy's steps until one of them responds to the request. The result is that step's key and effect.
+    // Go through the settings in the proxy's order until one of them responds to the request itself, such as a
+    // redirect. `early_response` gets that setting's name and a description of its effect.
     let mut add = |key: &str, text: String| notes.push(format!("the setting `{key}` {text}"));
     let redirect = |key, location: &str| Some((key, format!("sends clients to {location}")));
     let early_response = 'steps: {

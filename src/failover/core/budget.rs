@@ -1,24 +1,29 @@
-//! Rate-limits the rounds of provider calls that repair nothing, so that the provider's quota is left for repairs.
-//! Hetzner allows 3,600 calls an hour for a project, and DigitalOcean 250 a minute. This module does no I/O.
+//! Rate-limits how often the failover polls the API of a DNS or cloud provider, so that the API quota is left for
+//! repairing DNS records and floating IPs. A *round* is one poll with the repairs that follow it, and is charged only
+//! if it repairs nothing. Hetzner allows 3,600 calls an hour for a project, and DigitalOcean 250 a minute.
+//! This module does no I/O.
 
 use std::time::{Duration, Instant};
 
-/// The sustained rate limit: a balancer earns one provider read every 4 s, which makes 900 an hour.
+/// The sustained rate limit for reads from the API of a DNS or cloud provider: one every 4 s for each balancer, which
+/// makes 900 an hour.
 const READ_COST: Duration = Duration::from_secs(4);
 
-/// How far a balancer may read ahead of its rate limit. This allows a burst of 96 reads.
+/// The burst size of the rate limit for a provider's API: 96 reads, expressed as the time that they take at the
+/// sustained rate.
 const DEBT_MAX: Duration = READ_COST.saturating_mul(96);
 
-/// Number of rounds beyond the burst limit that only a change of the membership may use. With them, a balancer that has
-/// exhausted its budget still sees the records of a balancer that joins or fails.
+/// Number of extra polls of the provider, beyond the burst limit, that are reserved for changes of the cluster's
+/// membership. With them, a balancer that has exhausted its rate limit still sees the DNS records of a balancer that
+/// joins or fails.
 const RESERVE: u32 = 4;
 
-/// One target's share of the rate limit for reads at its provider.
+/// A token bucket that limits how often one floating IP or DNS name is polled at its provider's API.
 #[derive(Debug)]
 pub(super) struct Budget {
-    /// The time in which the target earns one round of reads.
+    /// The time in which this token bucket refills by one poll of the provider.
     cost: Duration,
-    /// The time at which the target will have earned all rounds that it has spent so far.
+    /// The time at which this token bucket is full again.
     paid_at: Instant,
 }
 
@@ -27,27 +32,28 @@ impl Budget {
         Self { cost: READ_COST, paid_at: now }
     }
 
-    /// Divides the rate limit among the targets of one provider. `reads` is the total number of reads if each of them
-    /// makes one round.
+    /// Divides a provider's rate limit among all DNS names that it hosts. `reads` is the total number of API reads that
+    /// it takes to poll each of them once.
     pub(super) fn share(&mut self, reads: usize) {
         self.cost = READ_COST.saturating_mul(reads.try_into().unwrap_or(u32::MAX));
     }
 
-    /// Returns the shortest interval between rounds while nothing changes. It allows 720 reads an hour, which is below
-    /// the rate limit, so that the budget recovers after a burst.
+    /// Returns the shortest interval between polls of the provider while nothing changes. It allows 720 reads an hour,
+    /// which is below the rate limit, so that the token bucket refills after a burst.
     pub(super) fn idle_interval(&self) -> Duration {
         self.cost * 5 / 4
     }
 
-    /// Charges the budget for a round that has repaired nothing.
+    /// Takes one token from the bucket, for a poll of the provider that has led to no repair.
     pub(super) fn spend(&mut self, now: Instant) {
-        // Cap the debt. Retries and rounds for expected repairs run even if the budget is exhausted, and would
-        // otherwise block the reserve indefinitely.
+        // Cap how far the token bucket can be overdrawn. Retries and polls for known repairs run even if it is empty,
+        // and would otherwise block the `RESERVE` polls indefinitely.
         let paid_at_max = now + DEBT_MAX + self.cost * RESERVE;
         self.paid_at = (self.paid_at.max(now) + self.cost).min(paid_at_max);
     }
 
-    /// Returns the earliest time, not before `wanted`, for a round that may repair nothing.
+    /// Returns the earliest time, not before `wanted`, at which the rate limit allows another routine poll of the
+    /// provider. `uses_reserve` also allows the extra polls that are reserved for membership changes.
     pub(super) fn earliest_round(&self, wanted: Instant, uses_reserve: bool) -> Instant {
         let reserve = if uses_reserve { self.cost * RESERVE } else { Duration::ZERO };
         let credit = DEBT_MAX + reserve;

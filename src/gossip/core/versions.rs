@@ -31,7 +31,8 @@ pub(super) struct NewerEnvelopes(BTreeMap<IpAddr, Instant>);
 pub(super) struct Unreadable {
     pub(super) record: bool,
     pub(super) feedback: bool,
-    /// The first fields of the last record. They give its name and version even if the rest is unreadable.
+    /// The first fields of the last member record received. They give the member's name and scrimp version, even if the
+    /// rest is unreadable.
     pub(super) head: Option<Head>,
 }
 
@@ -52,13 +53,14 @@ impl Core {
         }
     }
 
-    /// Returns why a seed is not heard: a version mismatch if its datagrams are unreadable, or else `outcome`.
+    /// Explains why a seed node does not respond. Returns a version mismatch if it sends datagrams that this version
+    /// cannot read, or else the given failure `outcome`.
     pub(super) fn explain_seed(&self, seed: SocketAddr, outcome: Failure) -> Failure {
         self.explain_silence("that seed", seed.ip(), self.joining.version_of(seed), outcome)
     }
 
-    /// Returns why the node `name` at `ip` is not heard: a version mismatch if its datagrams are unreadable, or else
-    /// `firewall`.
+    /// Explains why no valid message arrives from the node `name` at `ip`. Returns a version mismatch if it sends
+    /// datagrams that this version cannot read, or else the given failure, which blames a firewall.
     pub(super) fn explain_silence(
         &self,
         name: &str,
@@ -74,7 +76,8 @@ impl Core {
     }
 }
 
-/// Adds a second possible cause to a failure that blames the firewall, if the node `name` has another version.
+/// Takes a failure that blames a firewall, and adds a version mismatch as a second possible cause if the node `name`
+/// runs another version of scrimp.
 fn or_mismatch(firewall: Failure, name: &str, version: Option<&Release>) -> Failure {
     if version.is_none_or(|version| version.as_str() == VERSION) {
         return firewall;
@@ -88,7 +91,8 @@ fn or_mismatch(firewall: Failure, name: &str, version: Option<&Release>) -> Fail
 }
 
 impl Peer {
-    /// Returns the problem of an active member whose record or feedback cannot be read.
+    /// Returns a version mismatch to show in the status, if this peer is active and its member record or its feedback
+    /// for backends cannot be decoded.
     pub(super) fn version_problem(&self) -> Option<Problem> {
         let Unreadable { record, feedback, head } = &self.unreadable;
         if !self.state.is_active() || !(*record || *feedback) {

@@ -25,7 +25,7 @@ const ANNOUNCE_DELAY: Duration = Duration::from_secs(1);
 /// Time for which a node keeps running after its goodbye, so that the other members receive it.
 const LEAVE_DELAY: Duration = Duration::from_millis(300);
 
-/// A node with plain foca.
+/// A simulated node that runs only the SWIM library foca, as a baseline for scrimp's own gossip.
 pub(super) struct Plain {
     foca: Foca<Identity, Codec, StdRng, NoCustomBroadcast>,
     runtime: AccumulatingRuntime<Identity>,
@@ -37,7 +37,7 @@ pub(super) struct Plain {
     actions: VecDeque<Action>,
 }
 
-/// A timer of foca.
+/// A timer that the SWIM library foca has requested, with its deadline.
 struct Due {
     at: Instant,
     timer: foca::Timer<Identity>,
@@ -83,7 +83,7 @@ impl Plain {
         self.drain(now);
     }
 
-    /// Adds members directly to foca's list, without gossiping about them.
+    /// Adds members directly to the member list of the SWIM library foca, without gossiping about them.
     pub(super) fn add_members(&mut self, now: Instant, others: &[Identity]) {
         let me = *self.foca.identity();
         let others = others.iter().filter(|other| **other != me).map(|other| foca::Member::alive(*other));

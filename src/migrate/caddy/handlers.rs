@@ -1,4 +1,5 @@
-//! Runs Caddy's handlers for one request. Any handler or key that is not known here may refuse the request.
+//! Simulates Caddy's handlers for one sample request, to translate a Caddy configuration. Any handler or JSON key that
+//! is not known here is assumed to be able to refuse the request.
 
 use std::num::NonZeroU64;
 use std::path::Path;
@@ -72,7 +73,8 @@ impl<'j> State<'j> {
 /// Returns the last file of a route that `caddy adapt` made from a directive like `try_files {path} /index.html`.
 /// `None` for any other route.
 fn fallback_file(route: &Json) -> Option<&str> {
-    // Such a route has one `file` matcher with only a list of files, and one handler with only its name and a `uri`.
+    // The JSON of a `try_files` route has one `file` matcher with only a list of files, and one handler with only its
+    // name and a `uri`.
     let ([set], [handler]) = (route.get("match")?.elements(), route.get("handle")?.elements()) else {
         return None;
     };
@@ -106,8 +108,8 @@ fn is_outside(file: &str, root: &str) -> bool {
         return false;
     }
     if !file.starts_with('/') {
-        // Accept a relative path only for the main Caddyfile, the one file that Caddy adds in this form. A name without
-        // a slash would match in every directory.
+        // Treat a relative path as outside of `root` only if it is the main Caddyfile, the one file that Caddy adds in
+        // this form. It must contain a slash, because a bare name would hide such files in every directory.
         return file.contains('/') && file.contains("Caddyfile");
     }
 
@@ -186,7 +188,8 @@ impl<'j> Run<'_, 'j> {
         None
     }
 
-    /// Returns a fixed response with the headers and protections of the earlier handlers.
+    /// Returns a fixed response, with the headers and access controls that earlier Caddy handlers have set for this
+    /// request.
     pub(super) fn respond(&mut self, line: &Json, status: u16, body: &str) -> Handling {
         let keys = self.state.changes.apply(self.state.keys.clone(), self.plan).for_own_response();
         Handling::respond(line.line(), status, body, keys)
@@ -278,7 +281,8 @@ impl<'j> Run<'_, 'j> {
             return Some(self.respond(handler, ABORT, ""));
         }
 
-        // A body with placeholders is not fixed. An error response can do without it, but any other response cannot.
+        // scrimp cannot reproduce a body with Caddy placeholders. Drop such a body from an error response, and give up
+        // on any other response.
         let status = handler.text_of("status_code").unwrap_or("200").parse().ok()?;
         let body = handler.text_of("body").unwrap_or_default();
         if has_placeholder(body) && status < 400 {
@@ -321,7 +325,8 @@ impl<'j> Run<'_, 'j> {
         let [(_, basic)] = handler.get("providers")?.entries() else { return None };
         let accounts = basic.get("accounts")?.elements();
 
-        // Name the file after the site and the path. The path is the last word of the handler's label.
+        // Name the password file after the site and the URL path that it protects. That path is the last word of
+        // `handler.path`, which holds a label for messages here.
         let path = handler.path.rsplit(' ').next().filter(|path| path.starts_with('/')).unwrap_or_default();
         let file = format!("/etc/scrimp/{}.users", app_name(&format!("{}{path}", self.site.name)));
 

@@ -28,8 +28,8 @@ const OTHERS: &str = "add_header_inherit aio_write brotli_ charset_map fastcgi_ 
     read_ahead scgi_ send_lowat sendfile_max_chunk slice source_charset ssl_handshake_timeout ssl_password_file \
     ssl_stapling_ sub_filter_ timer_resolution underscores_in_headers uwsgi_ worker_ zstd_";
 
-/// Directives that refuse no request, but set limits or headers. A site that loses one is listed as weaker in the
-/// summary.
+/// Directives that refuse no request, but set limits or headers. If one cannot be translated, the migration's summary
+/// lists the site as less protected than before.
 const SAFEGUARDS: &str = "limit_conn limit_rate more_clear_headers more_set_headers proxy_cookie_ proxy_download_rate \
     proxy_limit_rate proxy_ssl_crl proxy_upload_rate";
 
@@ -164,7 +164,8 @@ pub(super) fn report_untranslated(directive: &Directive, plan: &mut Plan) {
             return plan.notes.skip(&directive.text(), "scrimp does not do this either");
         }
         (_, Some(hint), _) => hint,
-        // Do not report access control and unreadable includes here: they get a note where they affect requests.
+        // Do not report access control directives and unreadable includes here. They are reported elsewhere, for the
+        // requests that they affect.
         (.., "allow" | "deny" | "include") => return,
         _ if has(SWITCHES, name) => return,
         _ => UNKNOWN,

@@ -21,7 +21,8 @@ pub(super) struct Scope<'a> {
     pub(super) values: Values,
     /// The directives that may refuse requests: all that are not known to be harmless.
     pub(super) unknown: Vec<&'a Directive>,
-    /// The `root` with an empty path, or the `alias` with the path of its location.
+    /// The `root` or `alias` directive in effect. An `alias` is paired with the path of its `location`, and a `root`
+    /// with an empty path.
     pub(super) root: Option<(&'a Directive, &'a str)>,
     /// The site's own `types` block. The standard one in `mime.types` does not count.
     pub(super) types: Option<&'a Directive>,
@@ -149,7 +150,8 @@ impl<'a> Scope<'a> {
         }
     }
 
-    /// Sets the request headers that the backends of `pass` get in a site. Notes those that scrimp cannot send.
+    /// Translates the request headers that nginx sets for `pass`, a `proxy_pass` or `grpc_pass` directive, into
+    /// settings in `keys`. Adds a note for each header that scrimp cannot send.
     pub(super) fn set_request_headers(&self, pass: &Directive, site: &Site, keys: &mut Keys, plan: &mut Plan) {
         // `proxy_set_header` applies only to `proxy_pass`, and `grpc_set_header` only to `grpc_pass`.
         let lines =
@@ -240,7 +242,8 @@ fn header_limits(directive: &Directive, is_local: bool, plan: &mut Plan) {
     const TARGET_BYTES_MIN: u64 = 256;
     const BYTES_MAX: u64 = 1 << 20;
 
-    // In nginx, the request line must fit into one buffer, and all headers into all buffers.
+    // nginx has NUMBER buffers of SIZE bytes. The request line must fit into one of them, and the whole request head
+    // into all of them together.
     let line_bytes = size(directive.arg(1)).unwrap_or(DEFAULT_BUFFER_BYTES);
     let total_bytes = line_bytes.saturating_mul(directive.arg(0).parse().unwrap_or(DEFAULT_BUFFERS));
 

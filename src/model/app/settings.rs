@@ -70,8 +70,8 @@ pub struct AppSettings {
     /// Whether balancers receive the whole body of a request before a backend gets it. With `None` they do, unless the
     /// proxy program in use cannot buffer. Only for HTTP.
     pub buffer_requests: Option<bool>,
-    /// The application's own values of the keys that rules can override. They are stored as a rule for `/` that has no
-    /// conditions, `redirect` or `respond`.
+    /// The application-wide values of the settings that rules can override for some paths. They are stored as a rule
+    /// for `/` that has no conditions, `redirect` or `respond`.
     ///
     /// Without `clients`, the default of [`App::clients`](super::App::clients) applies. In the settings of a pool, only
     /// `clients` can be set, and `None` means all clients.
@@ -109,14 +109,14 @@ pub struct AppSettings {
     /// The paths of the smoke test. With `None`, it requests the application's first path. An empty list turns it off.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub smoke_test: Option<Vec<SmokePath>>,
-    /// The first exact domain in the order of the configuration. Set only if sorting the domains has put another one
-    /// first: see [`App::check_host`](super::App::check_host).
+    /// The first configured domain that is not a wildcard, which health checks send as `Host` by default: see
+    /// [`App::check_host`](super::App::check_host). Set only if sorting the domains has put another one first.
     #[serde(skip)]
     pub first_domain: Option<Hostname>,
     /// The release that serves the application: the last component of `program.directory`, after symlinks are resolved.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub release: Option<Release>,
-    /// Whether the application is drained until `scrimp undrain`. The backend sets this; it is not a key.
+    /// Whether the application stays drained until `scrimp undrain`. The backend sets this; it cannot be configured.
     #[serde(skip)]
     pub stays_drained: bool,
     /// Whether the health check responds with an unexpected status, as it does on a database's former primary. The
@@ -193,27 +193,32 @@ impl AppSettings {
             Field::optional(7, "buffer-requests", buffer_requests, HTTP),
             Field::required(10, "local-only", is_local_only, &Protocol::ALL).not_for_templates(),
             Field::optional(12, "drain-grace", drain_grace_ms, &Protocol::ALL),
-            // The missing tags are taken: 8, 13 to 19, 29 to 34, 38 and 43 by `Rule::fields`, and 20 by `MORE_PATHS`.
+            // The tags that are skipped in this list are in use elsewhere: 8, 13 to 19, 29 to 34, 38 and 43 by
+            // `Rule::fields`, and 20 by `MORE_PATHS`.
             Field::optional(21, "canonical", canonical, HTTP),
             Field::required(22, "strip-path", strip_path, HTTP),
             Field::rules(23, "rule", rules, HTTP),
-            // Templates need no support for `files`: they only miss the retry after a 404, and still serve the files.
+            // The nginx and HAProxy templates need no support for `files`: they still serve the files, and only lack
+            // the retry at another backend after a 404.
             Field::optional(24, "files", serves_files, HTTP).not_for_templates(),
-            // Templates need no support for `smoke-test`: the backend tests a new program itself.
+            // The nginx and HAProxy templates need no support for `smoke-test`: the backend tests a new program itself.
             Field::optional(25, "smoke-test", smoke_test, HTTP).not_for_templates(),
             Field::optional(26, "first-domain", first_domain, HTTP).not_for_templates(),
             Field::optional(27, "release", release, &Protocol::ALL).not_for_templates(),
             Field::optional(28, "stays-drained", stays_drained, &Protocol::ALL).not_for_templates(),
             Field::required(35, "dotfiles", denies_dotfiles, HTTP),
             Field::required(36, "rewrite-location", keeps_location, HTTP),
-            // Templates need no support for `auth-path`: they serve the login server like any other application.
+            // The nginx and HAProxy templates need no support for `auth-path`: they serve a login server like any other
+            // application.
             Field::optional(37, "auth-path", auth_path, HTTP).not_for_templates(),
-            // Templates need no support for `priority`: they get only the serving backends and the next backups.
+            // The nginx and HAProxy templates need no support for `priority`: scrimp applies it first, and gives them
+            // only the serving backends and the next backups.
             Field::optional(39, "priority", priority, &Protocol::ALL).not_for_templates(),
             Field::optional(40, "wrong-status", has_wrong_status, &Protocol::ALL).not_for_templates(),
             Field::optional(41, "health-port", has_health_port, &[Tcp]).not_for_templates(),
             Field::optional(42, "promotion", promotion, &[Http, Tcp]).not_for_templates(),
-            // Templates need no support for `cache-ignore`: it has no effect without `cache`, which is reported itself.
+            // The nginx and HAProxy templates need no support for `cache-ignore`: it has no effect without `cache`,
+            // which is already reported if a template does not apply it.
             Field::optional(44, "cache-ignore", cache_ignore, HTTP).not_for_templates(),
         ];
 
@@ -257,7 +262,8 @@ impl AppSettings {
             proxy_protocol: None,
             drain_grace_ms: serving.iter().filter_map(|settings| settings.drain_grace_ms).max(),
             serves_files: serving.iter().any(|settings| settings.serves_files),
-            // This value only marks the pool as a login server. Each backend gets the checks at its own `auth-path`.
+            // In a pool's settings, `auth_path` only marks the pool as a login server, so any backend's value will do.
+            // Authentication requests go to each backend's own `auth-path`.
             auth_path: offered.iter().filter_map(|settings| settings.auth_path.clone()).min(),
             cache_ignore: offered
                 .iter()

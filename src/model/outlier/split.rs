@@ -18,18 +18,19 @@ use crate::backend::Section;
 /// Maximum number of entries in a table that is keyed by [`Section`].
 pub const SECTIONS_MAX: usize = 32;
 
-/// A failure adds 1 to the score of the backend that failed, and subtracts this amount from the score of the other
-/// backend.
+/// In the A/B test of two backends, a failed request adds 1 to the failure score of the backend that failed, and
+/// subtracts this amount from the score of the other.
 const EXCUSE: i32 = 3;
 
-/// A split stops when the reference has this score, so that a broken reference harms few visitors.
+/// The A/B test stops when the reference backend (the control) reaches this failure score, so that a broken reference
+/// harms few visitors.
 const REFERENCE_SCORE_MAX: i32 = 4;
 
-/// Maximum number of clients with sticky sessions that take part in one split.
+/// Maximum number of clients with sticky sessions that take part in the A/B test of one backend.
 const STICKY_CLIENTS_MAX: usize = 64;
 
-/// The A/B test of one suspected backend. The judge chooses the sections to test, and the pools toss a coin for each
-/// request in them.
+/// An A/B test that compares a backend suspected of failing with a reference backend. Outlier detection chooses which
+/// sections (method and first path segment) to test, and each request in them goes to one of the two at random.
 #[derive(Debug)]
 pub struct Split(Mutex<State>);
 
@@ -37,10 +38,10 @@ pub struct Split(Mutex<State>);
 struct State {
     secret: u64,
     tosses: u64,
-    /// The suspect's score in each section.
+    /// The failure score of the suspected backend for each section (method and first path segment) under test.
     scores: BTreeMap<Section, i32>,
     reference_score: i32,
-    /// The clients that have had an error. With sticky sessions, only these take part.
+    /// The clients that have had an error. With sticky sessions, only these take part in the A/B test.
     failed_clients: BTreeSet<IpAddr>,
 }
 
@@ -54,14 +55,15 @@ impl PartialEq for Split {
 impl Eq for Split {}
 
 impl Split {
-    /// Creates a split without sections. Clients must not be able to guess `secret`.
+    /// Creates an A/B test that covers no requests yet. `secret` seeds the random choice of a backend, so clients must
+    /// not be able to guess it.
     #[must_use]
     pub fn new(secret: u64) -> Self {
         Self(Mutex::new(State { secret, ..State::default() }))
     }
 
-    /// Starts testing a section in which a request of `client` has failed. If the section is new, its score begins at
-    /// `score`.
+    /// Extends the A/B test to a section (method and first path segment) in which a request of `client` has failed. If
+    /// the section is new, the suspected backend's failure score for it begins at `score`.
     pub fn open(&self, section: &Section, score: i32, client: Option<IpAddr>) {
         let mut state = self.0.lock();
         let section = section.or_rest(&state.scores);
@@ -72,14 +74,14 @@ impl Split {
         }
     }
 
-    /// Returns the suspect's score in each section.
+    /// Returns the failure score of the suspected backend for each section (method and first path segment) under test.
     #[must_use]
     pub fn scores(&self) -> BTreeMap<Section, i32> {
         self.0.lock().scores.clone()
     }
 
-    /// Tosses the coin for a request, or returns `None` if the request does not take part. A client with a sticky
-    /// session takes part only after it has had an error.
+    /// Assigns a request at random to the suspected backend or the reference backend. Returns `None` if the request
+    /// does not take part in the A/B test. A client with a sticky session takes part only after it has had an error.
     pub(crate) fn toss(self: &Arc<Self>, section: &Section, sticky_client: Option<IpAddr>) -> Option<SplitRequest> {
         let mut state = self.0.lock();
         let must_stay = sticky_client.is_some_and(|client| !state.failed_clients.contains(&client));
@@ -95,8 +97,8 @@ impl Split {
         let section = section.or_rest(&state.scores);
         let score = state.scores.get_mut(&section)?;
 
-        // Count a request at the reference as failed until it finishes. Otherwise a reference that takes longer to fail
-        // would look better than the suspect.
+        // Score a request to the reference backend as failed until it finishes. Otherwise a reference that takes longer
+        // to fail would look better than the suspected backend.
         if is_at_reference {
             *score = score.saturating_sub(EXCUSE);
         }
@@ -115,8 +117,8 @@ pub struct SplitRequest {
 }
 
 impl SplitRequest {
-    /// Records that the response is late. Until it arrives, that counts as a failure at the reference, but never at the
-    /// suspect.
+    /// Records that the response is late. If the request went to the reference backend of the A/B test, it is scored as
+    /// a failure until the response arrives. Lateness is never held against the suspected backend.
     pub fn record_late(&self) {
         if self.is_at_reference && !self.is_late.replace(true) {
             self.add(0, 1);
@@ -125,8 +127,9 @@ impl SplitRequest {
 
     /// Records a complete response, or a failure that the backend has caused.
     pub fn finish(self, has_failed: bool) {
-        // For a request at the reference, `toss` has already lowered the suspect's score, and `record_late` may have
-        // raised the reference's. A failure keeps these changes, and a success undoes them.
+        // A request to the reference backend was scored as a failure in advance: `toss` has lowered the suspected
+        // backend's score, and `record_late` may have raised the reference's. A real failure keeps these changes, and a
+        // success undoes them.
         let counted_as_late = i32::from(self.is_late.get());
         match (self.is_at_reference, has_failed) {
             (true, true) => self.add(0, 1 - counted_as_late),

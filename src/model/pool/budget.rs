@@ -1,4 +1,4 @@
-//! Limits the memory that one backend's key can take on a balancer.
+//! Limits the memory that the offers made with one backend's cryptographic key can take on a balancer.
 //!
 //! An offer has at most 64 KiB, but a balancer expands it. Each path of an application gets a table, and each entry of
 //! that table has all inherited headers. In generate mode, each group of hosts gets a copy of all its tables, and of
@@ -25,33 +25,34 @@ use crate::name::{AppName, DomainPattern, PathPrefix, Port};
 /// their other decoded parts do not.
 const BUDGET_BYTES: usize = 10 << 20;
 
-/// The size of the table in which the built-in proxy remembers the paths of one site that have worked.
+/// The size in bytes of the table in which the built-in proxy remembers which paths of one site have had successful
+/// responses.
 const SITE_TABLE_BYTES: usize = 16 * 1024;
 
 /// The bytes that each part of an offer takes on a balancer. They include the peak while the next pools or the next
 /// generated file are computed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Prices {
-    /// The price of an application at one port, with its counters.
+    /// The memory for an application at one port, with its counters, in bytes.
     endpoint: usize,
-    /// The price of one host and path of an application. It allows for a route of an earlier offer, which is kept for a
-    /// while.
+    /// The memory for one route (host and path) of an application, in bytes. It includes room for a route of an earlier
+    /// offer, which is kept for a while.
     route: usize,
-    /// The price of a pool, a `server` block or a `location` block, without its rules.
+    /// The memory for a pool, or for a generated `server` or `location` block, in bytes and without its rules.
     block: usize,
-    /// The price of one entry in a rule table.
+    /// The memory for one entry in a route's table of per-path settings (`RuleTable`), in bytes.
     rule: usize,
-    /// The price of a header, a user, an extension or a method in an entry of a rule table. Each further backend with
-    /// different settings costs the same.
+    /// The memory for one header, user, file extension or method in a `RuleTable` entry, in bytes. Each further backend
+    /// with different settings adds the same amount to the entry.
     item: usize,
-    /// The price of one network of `clients` in an entry of a rule table.
+    /// The memory for one network of the IP allowlist (`clients`) in a `RuleTable` entry, in bytes.
     network: usize,
-    /// The price of each byte of a name, a path or a header.
+    /// The bytes of memory that a balancer needs for each byte of a name, a path or a header in an offer.
     byte: usize,
-    /// The price of the counters for one `rate` in nginx or HAProxy. `None` for the built-in proxy, which has one table
-    /// for all rates, and does not copy pools for each host.
+    /// The memory for the counters of one rate limit in nginx or HAProxy, in bytes. `None` stands for the built-in
+    /// proxy, which has one table for all rate limits, and does not copy pools for each host.
     zone: Option<usize>,
-    /// The price of the CA bundle in a block that verifies its backends: see
+    /// The memory for the copy of the CA bundle in each nginx block that verifies its backends, in bytes: see
     /// [`PoolSettings::copies_ca_bundle`](super::PoolSettings::copies_ca_bundle).
     bundle: usize,
 }
@@ -81,12 +82,12 @@ impl Prices {
         bundle: 0,
     };
 
-    /// The prices for nginx, which loads the system's CA bundle (about 1 MiB) for each block. Each block is counted
-    /// twice, in its pool and in its server, so the price is only about half of that size.
+    /// The memory estimates for an nginx that loads the system's CA bundle (about 1 MiB) for each block. The estimate
+    /// counts each block twice, in its pool and in its server, so `bundle` is only about half of that size.
     pub(super) const GENERATE_WITH_BUNDLE: Self = Self { bundle: 400 << 10, ..Self::GENERATE };
 
-    /// Returns the applications of one backend key that do not fit into its budget. The most expensive ones are
-    /// excluded first.
+    /// Takes all applications that are offered with one backend key, and returns those that do not fit into its memory
+    /// budget. The largest are excluded first.
     ///
     /// Applications at one port are excluded together. They are one program, and one of them may protect a path of
     /// another.
@@ -101,7 +102,8 @@ impl Prices {
             return HashSet::new();
         }
 
-        // Group the applications into programs, the cheapest first.
+        // Group the applications into programs by their port, and sort the programs by estimated memory, the smallest
+        // first.
         let mut programs: BTreeMap<Port, Vec<Offered<'a>>> = BTreeMap::new();
         for offered in apps {
             programs.entry(offered.app.port).or_default().push(offered);
@@ -116,13 +118,14 @@ impl Prices {
             program_ends.push(apps.len());
         }
 
-        // Find by binary search how many of the cheapest programs fit together.
+        // Find by binary search how many of the smallest programs fit into the memory budget together.
         let fitting_programs = program_ends.partition_point(|end| self.of_apps(&apps[..*end]) <= room);
         let fitting = program_ends[..fitting_programs].last().copied().unwrap_or(0);
         apps[fitting..].iter().map(|Offered { node, app, .. }| (*node, &app.name, app.port)).collect()
     }
 
-    /// Whether these existing routes, with their pools, fit into the budget of one backend key.
+    /// Whether these existing routes, with their pools, fit into the memory budget that a balancer grants to one
+    /// backend's key.
     pub(super) fn allows(self, routes: &[&Route]) -> bool {
         let mut pools = HashMap::new();
         let placed = routes.iter().map(|route| {
@@ -135,7 +138,7 @@ impl Prices {
         routes + pools.values().map(|(price, rates)| price + self.of_rates(*rates)).sum::<usize>() <= BUDGET_BYTES
     }
 
-    /// Prices the parts of an application that do not depend on other applications.
+    /// Estimates the memory for those parts of an application that do not depend on other applications.
     fn offered(self, node: NodeId, app: &App) -> Offered<'_> {
         let own = &app.settings.root;
         let rules = || app.settings.rules.iter().take(RULES_MAX);
@@ -156,16 +159,17 @@ impl Prices {
         }
     }
 
-    /// Returns the price of an application's rules as they are decoded from an offer. They take this memory in every
-    /// mode, even if the application is refused.
+    /// Estimates the memory of an application's rules as they are decoded from an offer. They take this memory in both
+    /// proxy and generate mode, even if the application is refused.
     fn of_decoded(settings: &AppSettings) -> usize {
         let values: usize = settings.rules.iter().chain([&settings.root]).map(|rule| Self::PROXY.of_rule(rule)).sum();
-        // Count the list of rules twice, because the last pools still hold the rules of the previous offer.
+        // Count the list of rules twice, because the previously computed pools still hold the rules of the previous
+        // offer.
         values + 2 * size_of_val(settings.rules.as_slice())
     }
 
-    /// Returns the total price of `apps`. Counting stops at the budget, so a result above the budget is only a lower
-    /// bound.
+    /// Estimates the total memory for `apps`, in bytes. Counting stops at the budget, so a result above the budget is
+    /// only a lower bound.
     fn of_apps(self, apps: &[Offered<'_>]) -> usize {
         let mut claims: BTreeMap<_, Vec<usize>> = BTreeMap::new();
         for (at, Offered { app, routes, .. }) in apps.iter().enumerate() {
@@ -178,7 +182,7 @@ impl Prices {
         let site_tables = if self.zone.is_none() { sites.len() * SITE_TABLE_BYTES } else { 0 };
         let mut sum = apps.len() * self.endpoint + site_tables;
 
-        // Routes with the same path and the same applications share a pool, so price each pool only once.
+        // Routes with the same path and the same applications share a pool, so count the memory of each pool only once.
         let mut pools: HashMap<(&PathPrefix, &[usize]), (usize, usize)> = HashMap::new();
         let mut placed = Vec::new();
         let mut rates = HashMap::new();
@@ -192,7 +196,8 @@ impl Prices {
                 let is_tls = claimants.iter().any(|at| apps[*at].app.protocol.is_tls());
                 let price = self.of_merged(path, &variants, if is_tls { self.bundle * variants.len() } else { 0 });
 
-                // Count the balancer's schedule twice, because the last pool and the next one each have one.
+                // Count the memory of the weighted balancing schedule twice, because the old pool and its replacement
+                // each have one.
                 let weights: Vec<u16> = claimants.iter().map(|at| apps[*at].app.weight.get()).collect();
                 sum += price + 2 * schedule_bytes(&weights);
                 (next, price)
@@ -207,7 +212,8 @@ impl Prices {
         sum + self.of_routes(&placed) + self.of_rates(rates.values().sum())
     }
 
-    /// Returns the price of the pool that a route gets from applications with these settings. `extra` is added to each block.
+    /// Estimates the memory of the pool that a route gets from applications with these settings. `extra` bytes are
+    /// added for each entry of its `RuleTable`, or once if it has none.
     fn of_merged(self, path: &PathPrefix, variants: &BTreeMap<&AppSettings, &Offered<'_>>, extra: usize) -> usize {
         if !variants.keys().any(|settings| settings.needs_rule_table()) {
             return self.block + extra;
@@ -220,7 +226,7 @@ impl Prices {
             + count_cases(path, &rules, BUDGET_BYTES / per_entry).map_or(BUDGET_BYTES, |entries| entries * per_entry)
     }
 
-    /// Returns the price of an existing pool, and the number of its distinct rate limits.
+    /// Returns the estimated memory of an existing pool in bytes, and the number of its distinct rate limits.
     fn of_pool(self, pool: &Pool) -> (usize, usize) {
         let entries = || pool.rules.iter().flat_map(|table| table.entries());
         let prices = entries().map(|values| {
@@ -246,7 +252,8 @@ impl Prices {
 
     fn of_rule(self, rule: &Rule) -> usize {
         let words = rule.extensions.len() + rule.methods.len();
-        // `auth` holds the name of a login server, which has at most 253 bytes. Two items cover that.
+        // `auth` holds the name of a login server, which has at most 253 bytes. Twice the memory estimate of a list
+        // item covers that.
         let auth = if rule.auth.is_some() { 2 * self.item } else { 0 };
         self.of_headers(rule.headers.as_slice().iter().chain(rule.request_headers.as_slice()))
             + self.of_lists(rule.users.as_ref().and_then(Switch::on), rule.clients.as_ref(), words)
@@ -258,7 +265,8 @@ impl Prices {
         headers.map(|header| self.item + (header.name().len() + header.value().len()) * self.byte).sum()
     }
 
-    /// Returns the price of the lists in a rule: its users, its client networks, and `words` extensions and methods.
+    /// Estimates the memory of the lists in a rule: its users, its client networks, and its file extensions and
+    /// methods, of which there are `words` in total.
     fn of_lists(self, users: Option<&Users>, clients: Option<&Clients>, words: usize) -> usize {
         let users = users.map_or(0, |users| users.as_slice().len());
         (users + words) * self.item + clients.map_or(0, |clients| clients.ranges().len()) * self.network
@@ -273,8 +281,8 @@ impl Prices {
         count * self.zone.unwrap_or(0)
     }
 
-    /// Returns the price of `routes` without their pools. In generate mode, it includes the copies of the pools in each
-    /// `server` block.
+    /// Estimates the memory for `routes` without their pools. In generate mode, it includes the copies of the pools in
+    /// each `server` block.
     fn of_routes(self, routes: &[Placed<'_>]) -> usize {
         let bytes = |route: &Placed<'_>| route.host.map_or(0, |host| name(host).len()) + route.path.as_str().len();
         let own: usize = routes.iter().map(|route| self.route + bytes(route) * self.byte).sum();
@@ -299,8 +307,9 @@ impl Prices {
         // Hosts with the same locations share a server block.
         let mut servers = HashMap::new();
         for ((listen, host), Layer { locations, price }) in &hosts {
-            // A host inherits the locations of its wildcards. A route for `/` hides them, but it may be refused later
-            // while other paths stay. So skip the wildcards only if the host has no other path.
+            // The `server` block of a host also gets the locations of the wildcard domains that match it. Its own route
+            // for `/` overrides them, but that route may be refused later while its other paths stay. So leave out the
+            // wildcards only if `/` is the host's only path.
             let has_only_root = locations.iter().all(|(path, _)| path.is_root());
             let heir = if has_only_root { None } else { *host };
             let parents = std::iter::successors(heir.and_then(|host| name(host).split_once('.')), |(_, rest)| {
@@ -329,25 +338,25 @@ fn name(host: &DomainPattern) -> &str {
     name.as_str()
 }
 
-/// An application of a member, with the parts of its price that do not depend on other applications.
+/// An application of a member, with the parts of its memory estimate that do not depend on other applications.
 struct Offered<'a> {
     node: NodeId,
     app: &'a App,
     routes: Vec<(Option<DomainPattern>, PathPrefix)>,
-    /// The price of the values in the application's largest rule, including those that the rule inherits.
+    /// The estimated memory of the values in the application's largest rule, including those that the rule inherits.
     values: usize,
     /// The number of the application's rate limits.
     rates: usize,
 }
 
-/// A route with its pool.
+/// A route and its pool, reduced to what the memory estimate needs.
 struct Placed<'a> {
     listen: Port,
     host: Option<&'a DomainPattern>,
     path: &'a PathPrefix,
     /// A number that is equal for routes which share a pool.
     pool: usize,
-    /// The price of the pool.
+    /// The estimated memory of the pool, in bytes.
     price: usize,
 }
 

@@ -15,7 +15,8 @@ use crate::name::Weight;
 /// Time until a new backend gets its full share.
 const WARM_UP: Duration = Duration::from_secs(10);
 
-/// The largest part of all requests that slow start gives to one backend, in percent.
+/// Slow start diverts requests from new backends to old ones only until an old backend gets this percentage of all
+/// requests.
 const PERCENT_MAX: u64 = 60;
 
 /// Returns the smallest share for new backends, in tenths, at which no old backend gets more than [`PERCENT_MAX`] of

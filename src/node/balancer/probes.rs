@@ -26,8 +26,8 @@ use crate::Node;
 /// Interval at which the addresses of this machine are read again.
 const INTERVAL: Duration = Duration::from_secs(2);
 
-/// The balancer finds no public address. It is logged only after 10 s, because at AWS a machine has none for some
-/// seconds after it has lost the floating IP.
+/// The problem that the balancer finds no public address. It is logged only after 10 s, because at AWS a machine has
+/// none for some seconds after it has lost the floating IP.
 const NO_ADDRESS: Kind =
     Kind::new("no-public-address", Alerting::Local("public address")).logged_after(Duration::from_secs(10));
 
@@ -46,7 +46,8 @@ pub(super) struct Observations {
 }
 
 impl Observations {
-    /// Returns the newest facts, or `None` if the failover is off.
+    /// Returns the current state of the failover on which this balancer's readiness depends, or `None` if the failover
+    /// is off.
     pub(super) fn facts(&mut self) -> Option<FailoverFacts> {
         let holders = self.holders.get_and_update().into_iter();
         let facts = FailoverFacts {
@@ -63,7 +64,7 @@ impl Observations {
         !self.settings.get().floating.is_empty()
     }
 
-    /// Waits until the facts may have changed.
+    /// Waits until the result of `facts` may have changed.
     pub(super) async fn changed(&mut self) {
         tokio::select! {
             Ok(()) = self.settings.changed() => {}
@@ -136,16 +137,16 @@ struct Finder {
     anchor: Option<Ipv4Addr>,
     roster: watch::Receiver<Arc<Roster>>,
     holders: watch::Receiver<Holders>,
-    /// Takes the floating addresses that backends should probe: see [`witness::update`].
+    /// Publishes the floating IPs that backends should probe for this balancer: see [`witness::update`].
     witnessed: watch::Sender<WitnessedAddresses>,
     balancers: Balancers,
-    /// Takes the addresses at which clients reach this machine: see [`FailoverFacts::addresses`].
+    /// Publishes the addresses at which clients reach this machine: see [`FailoverFacts::addresses`].
     addresses: watch::Sender<Vec<IpAddr>>,
     obstacle: watch::Sender<Option<Obstacle>>,
 }
 
 impl Finder {
-    /// Publishes the addresses while the failover is on. Never returns.
+    /// Periodically finds and publishes this machine's public addresses while the failover is on. Never returns.
     async fn run(mut self, mut changes: watch::Receiver<Settings>) {
         loop {
             let settings = changes.get_and_update();
@@ -169,8 +170,8 @@ impl Finder {
         }
     }
 
-    /// Returns at most one IPv4 and one IPv6 address at which clients reach this machine, unless the user has
-    /// configured them. A floating IP counts only if it replaces the machine's own address. Returns `None` if the
+    /// Returns the addresses at which clients reach this machine: the configured ones, or else at most one IPv4 and one
+    /// IPv6 address. A floating IP is included only if it replaces the machine's own address. Returns `None` if the
     /// interfaces cannot be read.
     async fn find(&mut self, settings: &Settings) -> Option<Vec<IpAddr>> {
         if let Some(given) = &settings.public_addresses {
@@ -212,7 +213,7 @@ impl Finder {
         self.bind.as_ref().is_none_or(|all| all.iter().any(receives))
     }
 
-    /// Checks that this machine could serve at each floating address.
+    /// Checks that this machine could accept clients at each floating IP, and reports a problem in the status if not.
     fn check_floating(&self, settings: &Settings) {
         let found = settings.floating.iter().find_map(|floating| {
             let ip = floating.address;

@@ -34,7 +34,7 @@ impl Client {
         self.worker.shared.counters.failed_requests.add(request.client, entry(request, app, backend, status));
     }
 
-    /// Lists a request whose response began with `status`, and then broke off.
+    /// Records a request for `scrimp errors` whose response began with `status`, and then broke off.
     pub(super) fn list_incomplete(&self, request: &Request, backend: &Backend, status: u16) {
         // Skip a 5xx response: it was already listed when its head arrived.
         if status < 500 {
@@ -46,7 +46,8 @@ impl Client {
 }
 
 impl FailedAttempt {
-    /// Returns the entry to list if a later attempt saves the request. `None` if the backend is not to blame.
+    /// Returns the entry for `scrimp errors` to record if a retry of the request succeeds. `None` if the backend is not
+    /// to blame for this failed attempt.
     #[cold]
     pub(super) fn entry(&self, request: &Request) -> Option<Box<FailedRequest>> {
         Some(Box::new(entry(request, &self.backend.app, Some(&self.backend), self.status()?)))
@@ -54,7 +55,7 @@ impl FailedAttempt {
 }
 
 impl Attempt<'_> {
-    /// Lists a request whose response has begun late, with `status`.
+    /// Adds this request to the list of slow requests, because its response, with `status`, began late.
     #[cold]
     pub(super) fn list_slow(&self, status: u16) {
         let backend = self.lease.backend();
@@ -63,8 +64,8 @@ impl Attempt<'_> {
         self.client.worker.shared.counters.slow_requests.add(self.request.client, slow);
     }
 
-    /// Lists a request as saved: the attempt in `earlier` failed, but a retry has delivered the response. Does nothing
-    /// if that response is an error too.
+    /// Records for `scrimp errors` that a retry has saved the request, after the attempt in `earlier` failed. Does
+    /// nothing if the retry's response is an error too.
     #[cold]
     pub(super) fn list_saved(&self, mut earlier: FailedRequest) {
         if self.has_error_response.get() {

@@ -203,7 +203,8 @@ impl Request {
         self.entry.take()
     }
 
-    /// Declares a chunked body in a GET or HEAD request that was written without a body.
+    /// Changes the head for backends to declare a chunked body. This is for a GET or HEAD request that declared no
+    /// body, but turns out to have one.
     pub(crate) fn declare_chunks(&mut self) {
         self.set_framing(RequestFraming { length: Length::Chunked, ends_connection: true, ..self.framing() });
         self.length = Length::Chunked;

@@ -39,8 +39,8 @@ const STREAMS_MAX: usize = 100;
 /// clients do not read cannot use it up and block the other streams.
 const WINDOW_BYTES: u32 = STREAMS_MAX as u32 * STREAM_BYTES_MIN;
 
-/// How many requests may share a connection while its streams have large windows. With more, streams whose clients do
-/// not read could fill the connection's window and block the rest.
+/// Maximum number of requests that may share a connection while its streams have large flow-control windows. With more,
+/// streams whose clients do not read could fill the connection's window and block the rest.
 const LARGE_STREAMS_MAX: u32 = 2;
 
 /// Maximum number of bytes that wait to be sent on one stream.
@@ -62,7 +62,8 @@ const UNACKNOWLEDGED_MAX: Duration = Duration::from_secs(20);
 /// All connections of a worker, by backend.
 pub(crate) struct Connections {
     backends: RefCell<HashMap<SocketAddr, Rc<BackendConnections>>>,
-    /// The worker's memory account, which is charged for the connections and their large windows.
+    /// The worker thread's account in the memory budget. It is charged for the connections and their large flow-control
+    /// windows.
     account: Rc<Account>,
 }
 
@@ -90,8 +91,8 @@ pub(crate) struct Connection {
     load: Arc<Load>,
     /// The connection's memory in bytes, including its TLS layers but not its streams.
     bytes: usize,
-    /// The worker's charge for the connection's memory. It is 0 while the client that has opened the connection is
-    /// charged instead.
+    /// The connection's memory as charged to the worker thread's account in the memory budget. It is 0 while the client
+    /// whose request has opened the connection is charged instead.
     charge: Charge,
 }
 
@@ -120,7 +121,8 @@ pub(crate) struct StreamPermit {
     pub(crate) connection: Rc<Connection>,
     pub(crate) sender: SendRequest<Bytes>,
     pool: Rc<BackendConnections>,
-    /// The client's charge for the connection, if that was opened for this request.
+    /// The connection's memory as charged to the client's account in the memory budget, if the connection was opened
+    /// for this request.
     opener: Option<Charge>,
 }
 
@@ -303,8 +305,8 @@ async fn open(upstream: Upstream, load: &Arc<Load>, account: &Rc<Account>) -> Op
     })
 }
 
-/// Spawns the task that drives `connection` and announces its windows. The task sets `is_over` when the connection
-/// closes.
+/// Spawns the task that drives `connection` and sends the backend updates of its flow-control window sizes. The task
+/// sets `is_over` when the connection closes.
 fn spawn_driver(
     mut connection: h2::client::Connection<Wire, Bytes>,
     wire: Wire,

@@ -1,4 +1,4 @@
-//! The setting `clients`, and applications with a setting that this version does not know.
+//! Tests of the IP allowlist (`clients`), and of applications with a setting that this version does not know.
 
 use super::*;
 use crate::app::{ClientRange, Clients, RawField};
@@ -17,7 +17,7 @@ fn admits(pools: &Pools, client: &str) -> bool {
 fn ports_without_a_domain_are_internal_by_default() {
     for protocol in Protocol::ALL {
         for domains in [&[][..], &["h.com"]] {
-            // Do not normalize the offer, because a hostile member could send it like this.
+            // Build the offer without the usual normalization, because a hostile member could skip it too.
             let offer = App { protocol, ..app("a", domains, "/") };
             let is_public = offer.has_domains() && (protocol != Protocol::Tcp || !domains.is_empty());
 

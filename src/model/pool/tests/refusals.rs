@@ -1,4 +1,5 @@
-//! Refused offers: claims, destinations and local ports.
+//! Tests of the offers that a balancer refuses: for the hosts and ports that they claim, for their destination address,
+//! or for a conflict with a local port.
 
 use super::*;
 
@@ -68,7 +69,7 @@ fn loopback_backend_serves_only_loopback_balancers() {
         ("10.0.0.9", "127.0.0.1", false),
         ("10.0.0.9", "::1", false),
         ("10.0.0.9", "::ffff:127.0.0.1", false),
-        // At its real address, a backend on the balancer's own machine is like any other.
+        // A backend on the balancer's own machine is served normally if it advertises a non-loopback address.
         ("10.0.0.1", "10.0.0.1", true),
     ] {
         let pools = pools(&[balancer(0, lb), offer.clone().at(backend)]);
@@ -133,11 +134,11 @@ fn offer_of_a_scrimp_port_is_refused() {
         ("10.1.0.9", 7377, Protocol::Udp, false),
         ("10.1.0.9", 9377, Protocol::Udp, true),
         ("10.1.0.9", 9378, Protocol::Tcp, true),
-        // Of another member, only the gossip port is known, and so only that port is refused.
+        // The balancer knows only the gossip port of another member, so it refuses only offers that point to that port.
         ("10.0.0.8", 7377, Protocol::Tcp, false),
         ("10.0.0.8", 7377, Protocol::Udp, false),
         ("10.0.0.8", 9377, Protocol::Tcp, true),
-        // A backend gossips only over UDP, so the same TCP port is free.
+        // A backend gossips only over UDP, so an application may use the TCP port with the same number.
         ("10.0.0.1", 7377, Protocol::Udp, false),
         ("10.0.0.1", 7377, Protocol::Tcp, true),
     ] {
@@ -174,7 +175,8 @@ fn scrimp_port_is_refused_only_at_its_bound_address() {
         ("0.0.0.0", "10.0.0.1", true),
         ("::", "127.0.0.2", false),
         ("::", "fd00::9", false),
-        // No interface has the advertised address, so it is a router's. It may forward to any address except loopback.
+        // No interface has the balancer's advertised address, so it belongs to a NAT router. That router may forward to
+        // any local address except loopback.
         ("10.0.0.9", "203.0.113.9", false),
         ("127.0.0.1", "203.0.113.9", true),
     ] {
@@ -222,7 +224,8 @@ fn application_on_its_listen_port_is_refused_beside_a_balancer() {
         assert!(destinations.clone().any(|one| one == "db 10.0.0.2:5432"), "{:?}", destinations.collect::<Vec<_>>());
     }
 
-    // A balancer that is down still blocks the port, because it may come back at any time. One that has left does not.
+    // A balancer that is down still keeps applications on its machine from using its listen port, because it may come
+    // back at any time. One that has left the cluster does not.
     let with = |state| {
         let pools = pools(&[balancer(7, "10.0.0.1").is(state), node(1, std::slice::from_ref(&db))]);
         tcp(&pools, 5432)
@@ -266,7 +269,8 @@ fn port_of_a_local_application_stays_reserved_for_its_restart() {
         let over = at(&later, "10.0.0.1", &inputs, &nodes, Duration::from_secs(31));
         assert_eq!(tcp(&over, 8080), "other 2");
 
-        // Only the kept route of the application that has left may still need a recheck, when it expires.
+        // The port's reservation has expired. The only timer that may remain is for the route of the departed
+        // application, which is kept for a while.
         assert!(over.recheck_at.is_none_or(|at| at == start + Duration::from_secs(61)), "{:?}", over.recheck_at);
     }
 }
