@@ -104,8 +104,9 @@ pub(super) fn why_unwanted(name: &str, pools: &Pools, files: &[CertificateReport
     }
 }
 
-/// Returns one report for all domains that have no certificate because they are not public, or `None` without such domains.
-/// `reports` are those of the automatic certificates. The report has no problem, because HTTPS is optional for a private site.
+/// Returns one status report that lists all domains that get no certificate because they are not public, or `None` if
+/// there are none. Domains in `reports`, those of the automatic certificates, are omitted. The report flags no problem,
+/// because HTTPS is optional for a private site.
 pub(super) fn left_out(
     pools: &Pools,
     files: &[CertificateReport],

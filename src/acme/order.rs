@@ -90,7 +90,8 @@ struct Progress {
     /// Whether the CA has accepted the order or returned its state. From then on, a failure is not treated as an
     /// outage.
     is_accepted: bool,
-    /// The claim on the TXT records, while an order with `dns-01` needs them.
+    /// A guard for the TXT values of a `dns-01` challenge, held while the order needs them. They are removed from the
+    /// DNS after it is dropped.
     claim: Option<Claim>,
 }
 
@@ -133,7 +134,8 @@ pub(super) struct Session {
     pub(super) binding: Option<Binding>,
     /// Publishes this balancer's open challenges to the other balancers.
     pub(super) challenges: watch::Sender<Challenges>,
-    /// The indexes of the other balancers, in which they confirm the challenges that they have received.
+    /// What the other balancers have published about certificates. It shows which of this balancer's ACME challenges
+    /// they have received.
     pub(super) others: watch::Receiver<Arc<Others>>,
     /// The domains of `lb.https.pass-challenges`, whose applications may respond to ACME challenges themselves.
     pub(super) passed: Vec<DomainPattern>,
@@ -186,8 +188,8 @@ impl Session {
         let timed_out =
             || OrderError { is_outage: true, ..OrderError::new("the CA did not finish the order within 5 minutes") };
         result.unwrap_or_else(|_| Err(timed_out())).map_err(|error| OrderError {
-            // An order that the CA has accepted may count against its rate limits, so it gets the backoff of a failed
-            // order.
+            // Once the CA has accepted the order, it may count against the CA's rate limits. So treat the error as a
+            // failed order, which is retried with backoff, and not as an outage of the CA.
             is_outage: error.is_outage && !progress.is_accepted,
             unfinished: progress.order,
             ..error
@@ -264,8 +266,8 @@ impl Session {
                     order.refresh().await.map(drop)
                 }
                 OrderStatus::Ready => {
-                    // Release the TXT value before the certificate is issued. If this balancer dies and leaves the
-                    // value behind, the name still needs an order, and that order cleans it up.
+                    // Remove the challenge's TXT value before the certificate is issued. If this balancer dies before
+                    // the removal, the name still has no certificate, so another order follows and cleans up the value.
                     claim = None;
 
                     poll_interval = BACKOFF_INITIAL;
@@ -319,7 +321,8 @@ impl Session {
         })
     }
 
-    /// Whether the balancers forward HTTP-01 requests with unknown tokens to the application of this name.
+    /// Whether `name` is covered by `lb.https.pass-challenges`, so that the balancers forward HTTP-01 requests with
+    /// unknown tokens to its application.
     fn is_passed(&self, name: &CertificateName) -> bool {
         matches!(name, CertificateName::Host(host) if self.passed.iter().any(|domain| domain.covers(host)))
     }
@@ -482,8 +485,8 @@ fn may_be_caused_by_replaces(error: &Error) -> bool {
         Some(refused) => matches!(refused.status.as_u16(), 400 | 403 | 404 | 409),
         None => match error {
             Error::Unsupported(_) => true,
-            // instant-acme returns an untyped error if the CA does not echo `replaces`. So any untyped error counts,
-            // except a failed request.
+            // instant-acme returns an untyped error if the CA does not echo `replaces`. So attribute any untyped error
+            // to that field, unless the HTTP request itself has failed.
             Error::Other(cause) => !cause.is::<crate::client::RequestFailed>(),
             _ => false,
         },

@@ -26,8 +26,8 @@ const LABEL: &str = "scrimp.app";
 /// inherit all other labels of their service.
 const ONE_OFF: &str = "com.docker.compose.oneoff";
 
-/// The key that scrimp adds to each container in the engine's response. It holds the value of [`LABEL`] in the
-/// container's image.
+/// The JSON field that scrimp adds to each container in the response of Docker or Podman. It holds the value that the
+/// container's image has for the label [`LABEL`].
 const IMAGE_LABEL: &str = "scrimp.image-label";
 
 /// The key that scrimp adds to a container for which the engine lists no networks. It holds the network mode, such as
@@ -85,8 +85,9 @@ impl fmt::Display for Engine {
     }
 }
 
-/// Reads the containers of an engine. The text of its listing is not a list of backends, but the engine's JSON
-/// response, with the keys [`IMAGE_LABEL`] and [`NETWORK_MODE`] added. [`Container::read_all`] parses it.
+/// Reads the containers from Docker or Podman. Unlike other discovery providers, it does not return one backend per
+/// line, but the engine's JSON response with the fields [`IMAGE_LABEL`] and [`NETWORK_MODE`] added.
+/// [`Container::read_all`] parses that.
 pub(super) struct Docker {
     engine: Engine,
     client: Client,

@@ -1,4 +1,5 @@
-//! The interface of all kinds of sources.
+//! The trait that each service discovery source, such as Docker or DNS SRV records, implements to provide a list of
+//! backends.
 
 use std::pin::Pin;
 use std::time::Duration;
@@ -8,7 +9,7 @@ use scrimp_model::Failure;
 /// The future that a method of a [`Provider`] returns. Its error is a message for the user.
 pub(super) type Work<'a, T> = Pin<Box<dyn Future<Output = Result<T, Failure>> + Send + 'a>>;
 
-/// Time between two reads of a source that signals no change.
+/// Interval at which a service discovery source is read again, even if it signals no change.
 pub(super) const READ_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Maximum size of a list. Providers read no more than this into memory.
@@ -45,8 +46,8 @@ pub(super) struct Listing {
     /// Whether an empty list removes all backends at once, because the source knows that they are gone. Otherwise the
     /// backends that still respond stay in use, because a registry may merely have lost its data.
     pub(super) is_authoritative: bool,
-    /// Whether the list came from another machine, for example after an HTTP redirect. It then counts as a remote list,
-    /// even if the configured source is local.
+    /// Whether the list of backends came from another machine, for example after an HTTP redirect. The stricter address
+    /// checks for remote lists (against SSRF) then apply, even if the configured source is local.
     pub(super) is_from_elsewhere: bool,
 }
 

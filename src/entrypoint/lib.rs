@@ -106,7 +106,8 @@ async fn balancer(args: args::Balancer) -> ExitCode {
     };
 
     match scrimp_node::run_balancer(config, Arc::new(load)).await {
-        // Templates and certificates belong to the configuration, so their errors have its exit status.
+        // An invalid template or certificate is a configuration error, so exit with the status for an invalid
+        // configuration.
         Err(error) if error.is::<scrimp_generate::Error>() || error.is::<scrimp_proxy::tls::TlsError>() => {
             invalid(&format!("{error:#}"))
         }

@@ -111,7 +111,7 @@ enum Outcome {
 /// The response of port 80 to a request for the ready path.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Answer {
-    /// A balancer of this cluster has responded with this name, and is ready.
+    /// A balancer of this cluster has responded that it is ready. Holds the node name from its response.
     Ready(NodeName),
     /// A balancer of this cluster has responded with this name, and is not ready.
     NotReady(NodeName),
@@ -132,7 +132,7 @@ impl Answer {
     }
 }
 
-/// The inputs and the output of the probes.
+/// The task that probes the other balancers and the floating IPs for the failover, with its input and output channels.
 #[derive(Debug)]
 pub struct Prober {
     /// The name of our cluster.
@@ -141,12 +141,12 @@ pub struct Prober {
     pub balancers: Balancers,
     /// The settings. Nothing is probed while the failover is off.
     pub settings: watch::Receiver<Settings>,
-    /// Further addresses to probe.
+    /// Additional addresses to probe: those to which the DNS records and the floating IPs currently lead.
     pub suspects: watch::Receiver<BTreeSet<IpAddr>>,
     /// The addresses at which clients reach this balancer. They include the floating address while it replaces the
     /// balancer's own.
     pub own: watch::Receiver<Vec<IpAddr>>,
-    /// The holders of the floating addresses.
+    /// Which machine currently has each floating IP.
     pub holders: watch::Receiver<Holders>,
     /// Receives the newest result for each probed address.
     pub probes: watch::Sender<Arc<Probes>>,

@@ -1,4 +1,5 @@
-//! Reads what a template says that it applies, in comments such as `{# applies: http compress lb.timeouts.idle #}`.
+//! Parses the comments in which an nginx or HAProxy template declares the settings that it supports, such as
+//! `{# applies: http compress lb.timeouts.idle #}`.
 //!
 //! The templates are frozen. A new application key needs no change here: the model lists it, no template declares it,
 //! and so `scrimp status` reports it as not applied. This module does no I/O.
@@ -12,24 +13,28 @@ use scrimp_model::timeouts::Timeouts;
 
 use crate::rules;
 
-/// Declared by a template that applies the weights of backends.
+/// A template declares this name in its `applies:` comment if it supports the weights of backends.
 const WEIGHT: AppKey = AppKey { name: "weight", is_required: false };
 
-/// Declared by a template that sets the cookie of the policy `cookie`.
+/// A template declares this name in its `applies:` comment if it sets the sticky-session cookie of the balancing policy
+/// `cookie`.
 pub(crate) const COOKIE: AppKey = AppKey { name: "cookie", is_required: false };
 
-/// Declared by a template that uses the variables `guarded_pools` and `rules`: see [`rules::is_guarded`].
+/// A template declares this name in its `applies:` comment if it enforces per-path rules, with the variables
+/// `guarded_pools` and `rules`. See [`rules::is_guarded`].
 const RULE: AppKey = AppKey { name: "rule", is_required: true };
 
-/// Declared by a template that serves the ready path, with the variable `ready`.
+/// A template declares this name in its `applies:` comment if it serves the balancer's readiness URL, with the variable
+/// `ready`.
 pub(crate) const READY_PATH: &str = "ready-path";
 
-/// Declared by a template that uses the variables `backend_tls` and `certificate_name`.
+/// A template declares this name in its `applies:` comment if it supports TLS to backends, with the variables
+/// `backend_tls` and `certificate_name`.
 pub(crate) const BACKEND_TLS: &str = "lb.backend-tls";
 
 const TRANSPORTS: [Transport; 3] = [Transport::Http, Transport::Tcp, Transport::Udp];
 
-/// The keys of `[lb]` for which templates get variables.
+/// The `[lb]` settings that nginx and HAProxy templates receive as variables, and can declare support for.
 const LB_KEYS: [&str; 16] = [
     BACKEND_TLS,
     "lb.certificate",
@@ -49,7 +54,8 @@ const LB_KEYS: [&str; 16] = [
     "lb.timeouts.udp-idle",
 ];
 
-/// The names that a template declares. Without a declaration it applies nothing.
+/// The settings and features that an nginx or HAProxy template declares support for, in its `applies:` comments. Any
+/// other setting is assumed to have no effect.
 #[derive(Debug, Clone)]
 pub(crate) struct Declaration(BTreeSet<&'static str>);
 
@@ -72,7 +78,7 @@ impl Declaration {
         Ok(Self(names))
     }
 
-    /// Whether the template declares this name.
+    /// Whether the template declares support for the setting or feature `name`.
     pub(crate) fn has(&self, name: &str) -> bool {
         self.0.contains(name)
     }
@@ -83,7 +89,7 @@ impl Declaration {
         self.has(transport.as_str()) || !TRANSPORTS.iter().any(|any| self.has(any.as_str()))
     }
 
-    /// Returns the keys of a route that the template does not apply.
+    /// Returns the settings that `route` uses, but that the template does not support.
     pub(crate) fn missing_keys(&self, route: &Route) -> BTreeSet<AppKey> {
         let pool = &route.pool;
         let mut keys = pool.keys();
@@ -102,7 +108,8 @@ impl Declaration {
         keys
     }
 
-    /// Whether a route must get no backends, because the template does not apply one of its required keys.
+    /// Whether `route` must be generated without backends, because it uses a setting that must not be ignored and that
+    /// the template does not support.
     pub(crate) fn closes(&self, route: &Route) -> bool {
         self.missing_keys(route).iter().any(|key| key.is_required)
     }
@@ -114,8 +121,8 @@ impl Declaration {
         let has_both = self.has("lb.timeouts.response") && self.has("lb.timeouts.response-pause");
 
         match key.split_once('.').unwrap_or((key, "")) {
-            // These keys work with any template, because scrimp applies them itself. `backend-tls` is among them
-            // because a template that ignores it is rejected.
+            // These settings work with any template, because scrimp applies them itself. `backend-tls` does depend on
+            // the template, but a template that ignores it is rejected.
             (
                 "mode" | "generate" | "allow" | "direct" | "alerts" | "backend-tls" | "public-addresses"
                 | "floating-ip" | "dns",

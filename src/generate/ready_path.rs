@@ -47,13 +47,13 @@ const RETRY: Duration = Duration::from_secs(1);
 /// The variable `ready` of templates.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 pub struct ReadyModel {
-    /// The ready path.
+    /// The URL path at which a balancer reports whether it is ready.
     pub path: &'static str,
     /// The address at which scrimp serves the ready path, as `IP:PORT`.
     pub address: String,
-    /// The name of the cluster. Empty if the pools have no identity.
+    /// The name of the cluster, for the readiness response. Empty if it is not known.
     pub cluster: String,
-    /// The name of this balancer. Empty if the pools have no identity.
+    /// The name of this balancer, for the readiness response. Empty if it is not known.
     pub node: String,
 }
 
@@ -64,8 +64,8 @@ impl ReadyModel {
     }
 }
 
-/// The loopback address at which scrimp serves the ready path. It is in 127.78.0.0/16, and has the same port as the
-/// tunnel's aliases.
+/// The loopback address to which nginx or HAProxy forwards readiness checks, for scrimp to respond to. It is in
+/// 127.78.0.0/16, and has the same port as the loopback aliases of tunneled applications.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Address {
     number: [u8; 2],

@@ -138,8 +138,8 @@ pub(crate) const DATAGRAM_BYTES_MAX: usize = 1200;
 /// all nodes from a faulty member that has the cluster key.
 pub(crate) const MEMBERS_MAX: usize = 4096;
 
-/// Maximum number of nodes that can become a [`Peer`] by sending a record or a pass. It exceeds [`MEMBERS_MAX`],
-/// because peers also include former and future members.
+/// Maximum number of nodes that can become a [`Peer`] by sending their member record or their credential. It exceeds
+/// [`MEMBERS_MAX`], because peers also include former and future members.
 const PEERS_MAX: usize = 2 * MEMBERS_MAX;
 
 /// Interval of [`Timer::Upkeep`].
@@ -160,7 +160,8 @@ pub(crate) struct Settings {
 /// An event for the core.
 #[derive(Debug)]
 pub(crate) enum Input<'a> {
-    /// A datagram under a cluster key arrived from this address. This node, an invited backend, cannot open it.
+    /// A datagram encrypted with a cluster key arrived from this address. This node cannot decrypt it, because it has
+    /// joined by invitation and so has no cluster key.
     Undecryptable(SocketAddr),
     /// An authentic message arrived from this address.
     Message { from: SocketAddr, sender: Sender, bytes: &'a [u8] },
@@ -168,19 +169,21 @@ pub(crate) enum Input<'a> {
     Seeds(Vec<SocketAddr>),
     /// Send one join request to each of these addresses of former members, which may be back.
     RequestJoin(Vec<SocketAddr>),
-    /// An earlier process of this node saw these members go down. The roster should list them.
+    /// These members went down before this node restarted. The roster should still list them as down.
     Remember(Vec<Member>),
     /// The applications of this node, or their states, changed.
     Offer(Offer),
     /// Whether this balancer is about to stop.
     Stopping(bool),
-    /// The deploys of this backend changed: the watch of one has started or finished.
+    /// The deploy state of this backend changed: the monitoring period after a deploy, in which it can be rolled back,
+    /// has started or finished.
     Deploys(Deploys),
     /// This balancer has computed its pools from this roster, and has this feedback for each backend.
     OfferFeedback { roster: Arc<Roster>, feedback: HashMap<NodeId, OfferFeedback> },
-    /// This balancer has no spare tunnel connection of these nodes.
+    /// This balancer has run out of idle tunnel connections from these backends, and requests more.
     RequestSpares(Vec<SpareRequest>),
-    /// The index of this balancer's documents about a topic changed to this digest.
+    /// The documents that this balancer shares with other balancers about a topic, such as certificates, have changed.
+    /// Holds the digest of their new index.
     Index(Topic, DocumentDigest),
     /// The addresses of this machine that other nodes may reach, the preferred one first.
     LocalAddresses(Vec<IpAddr>),
@@ -194,7 +197,7 @@ pub(crate) enum Input<'a> {
     ProbedOverTcp(IpAddr, NodeName, Option<Release>),
     /// A datagram with an unknown first byte arrived from this address. Its sender may run a newer version of scrimp.
     NewerEnvelope(SocketAddr),
-    /// The pass or the keys of this node changed.
+    /// The credential or the encryption keys of this node changed.
     Credentials(Arc<Credentials>),
     /// The list of removed backends that this balancer knows has changed.
     Removals(Arc<Removals>),
@@ -207,9 +210,9 @@ pub(crate) enum Input<'a> {
 /// An action that the caller has to carry out.
 #[derive(Debug, PartialEq)]
 pub(crate) enum Effect {
-    /// Seal the message and send it.
+    /// Encrypt the message with the key that `seal` selects, and send it.
     Send { to: SocketAddr, seal: Seal, message: Vec<u8> },
-    /// Seal and open with these keys from now on.
+    /// Encrypt and decrypt messages with these keys from now on.
     Keys(Arc<Keyring>),
     /// Publish the changed report on the cluster keys of all members.
     KeyReport(Arc<KeyReport>),
@@ -221,16 +224,18 @@ pub(crate) enum Effect {
     Roster(Arc<Roster>),
     /// Publish the changed report on joining: whether this node is alone, and why.
     Join(Arc<JoinReport>),
-    /// Publish the changed indexes of the other balancers.
+    /// Publish the changed digests that the other balancers have announced for their shared documents, such as
+    /// certificates.
     Indexes(Arc<BTreeMap<Topic, Indexes>>),
     /// Dial more tunnel connections to a balancer.
     DialSpares(SpareRequest),
-    /// Every member has acknowledged the newest record of this node, or has ignored all attempts to send it.
+    /// Every member has acknowledged this node's newest member record (its self-description), or has ignored all
+    /// attempts to send it.
     RecordDelivered,
-    /// Count a renewal: this node took a newer epoch at the same address. That happens if other members marked it as
-    /// down or knew another run at its address, or if it was isolated and joined again.
+    /// Count in the metrics that this node has taken a new SWIM identity at the same address. That happens if other
+    /// members marked it as down or knew another process at its address, or if it was isolated and joined again.
     Renewed,
-    /// Seal under a new session, because other nodes may drop messages of the current one as replays.
+    /// Start a new encryption session, because other nodes may drop messages of the current one as replays.
     NewSession,
     /// Warn that another node seems to use this node's address: the two keep replacing each other in the member list.
     AddressConflict(SocketAddr),
@@ -243,14 +248,13 @@ pub(crate) enum Effect {
 pub(crate) enum Dropped {
     /// The message is malformed or claims a false sender.
     Invalid,
-    /// The message is for another run, most likely for this node before its restart.
+    /// The message is addressed to another node id, most likely the one that this node had before its restart.
     Misaddressed,
-    /// The message introduces more members than allowed, or exceeds the rate at which its sender may have messages
-    /// forwarded.
+    /// The message exceeds a limit: it mentions too many new members, or its sender has requested forwarding too often.
     Excess,
 }
 
-/// A scheduled action of the core.
+/// A scheduled action of the gossip state machine.
 #[derive(Debug, PartialEq, Eq)]
 enum Timer {
     Foca(foca::Timer<Identity>),
@@ -262,15 +266,18 @@ enum Timer {
     RequestApps(NodeId),
     Echo(NodeId),
     RepeatIndex,
-    /// Sends the mesh key to a backend. The number counts the earlier attempts.
+    /// Sends a backend the mesh key, with which backends encrypt their messages to each other. The number counts the
+    /// earlier attempts.
     SendMesh(NodeId, u32),
-    /// Sends this backend's pass to the balancers that it has not met. The number counts the earlier attempts.
+    /// Sends this backend's credential to the balancers that have not admitted it yet. The number counts the earlier
+    /// attempts.
     GreetBalancers(u32),
     ExpireMeshKeys,
     CheckKeys,
     /// Periodic work: resends messages, compares clocks, and expires old reports.
     Upkeep,
-    /// The next step of leaving, by its number.
+    /// Runs the step with this number of leaving the cluster gracefully. Step 0 sends the leave message, and later
+    /// steps gossip it further.
     Leave(u8),
 }
 
@@ -327,12 +334,12 @@ struct Peer {
     /// The member from which this node learned of the peer. `None` once the peer itself has sent a message.
     introducer: Option<NodeId>,
 
-    /// The peer's newest record.
+    /// The newest member record (self-description) that the peer has sent.
     record: Option<Record>,
-    /// The newest complete list of the peer's applications, with its digest. The digest is zero if the list came inside
-    /// a record.
+    /// The newest complete list of the peer's applications, with its digest. The digest is zero if the list was
+    /// embedded in the peer's member record, and not transferred separately.
     apps: Option<(AppsDigest, Catalog)>,
-    /// The peer's applications combined with their states, as the roster gets them.
+    /// The peer's offer for the roster: its applications, each combined with its current state.
     offer: Option<Arc<Offer>>,
     exchange: RecordExchange,
     apps_fetch: AppsFetch,
@@ -348,14 +355,15 @@ struct Peer {
     route: Route,
 
     trust: PeerTrust,
-    /// The newest version of this balancer's mesh announcement that the peer has acknowledged.
+    /// The newest version of this balancer's announcement to backends that the peer has acknowledged. It carries the
+    /// key for gossip between backends, and the list of balancers.
     mesh_version: u32,
     unreadable: versions::Unreadable,
 }
 
 impl Peer {
-    /// Creates a peer that counts as alive since `wall`. `sender` is what the key of its first message proves, or
-    /// `None` if only another node has mentioned it.
+    /// Creates a peer that counts as alive since `wall`. `sender` is its identity as authenticated by the encryption
+    /// key of its first message, or `None` if only another node has mentioned it.
     fn new(addr: SocketAddr, wall: SystemTime, sender: Option<Sender>) -> Self {
         Self {
             addr,
@@ -396,10 +404,11 @@ pub(crate) struct Core {
     effects: VecDeque<Effect>,
     published: Published,
 
-    /// This node's own record.
+    /// This node's member record: the description of itself that it sends to the other members.
     record: Record,
     encoded_record: EncodedRecord,
-    /// The newest version of `record` that every member has acknowledged, except members that ignored all attempts.
+    /// The newest version of this node's member record that every member has acknowledged, except members that ignored
+    /// all attempts to send it.
     delivered_version: u32,
     index: Index,
 
@@ -425,7 +434,7 @@ pub(crate) struct Core {
     tcp_probes: BTreeMap<IpAddr, TcpProbe>,
     newer_envelopes: versions::NewerEnvelopes,
 
-    /// The extension that a simulation has disabled.
+    /// The extension of the SWIM protocol that is disabled for a simulation, if any.
     #[cfg(any(test, feature = "testing"))]
     without: Option<Extension>,
 }
@@ -506,7 +515,8 @@ impl Core {
         self.drain_foca(now);
         self.arrival = None;
 
-        // A changed address does not count as a renewal, because the node chose it itself.
+        // Report a new SWIM identity only if the address is the same. If the address has changed, the node has chosen
+        // the new identity itself.
         let identity = *self.foca.identity();
         if identity != identity_before && identity.addr == identity_before.addr {
             self.effects.push_back(Effect::Renewed);
@@ -516,8 +526,8 @@ impl Core {
         outcome
     }
 
-    /// Returns whether every member has acknowledged the newest record of this node, or has ignored all attempts to
-    /// send it.
+    /// Returns whether every member has acknowledged this node's newest member record (its self-description), or has
+    /// ignored all attempts to send it.
     pub(crate) fn is_record_delivered(&self) -> bool {
         self.delivered_version == self.record.version
     }
@@ -540,7 +550,8 @@ impl Core {
 
     fn dispatch(&mut self, now: Instant, input: Input<'_>) -> Result<(), Dropped> {
         match input {
-            // Ignore messages once the leave message is sent: any of them could make this node join again.
+            // Ignore incoming messages once this node has announced that it leaves: any of them could make it join
+            // again.
             Input::Message { .. } if self.lifecycle == Lifecycle::Left => {}
             Input::Message { from, sender, bytes } => return self.receive(now, from, sender, bytes),
             Input::Undecryptable(from) => self.handle_undecryptable(now, from),
@@ -614,9 +625,10 @@ impl Core {
         self.request_time();
     }
 
-    // === messages ===
+    // === handling of received messages ===
 
-    /// Checks a decrypted message, and handles it if its sender may send it and it is addressed to this run.
+    /// Checks a decrypted message, and handles it if its sender is authorized to send it and it is addressed to this
+    /// node's current id.
     fn receive(&mut self, now: Instant, from: SocketAddr, sender: Sender, bytes: &[u8]) -> Result<(), Dropped> {
         match message::split_hop(bytes) {
             Some((Hop::To(node), bytes)) => return self.forward(now, sender, node, bytes),
@@ -637,7 +649,8 @@ impl Core {
             return Err(Dropped::Invalid);
         }
 
-        // A pass needs no authorization, because it is how an invited backend gets authorized.
+        // Handle a credential (pass) before the authorization check, because an invited backend becomes authorized by
+        // sending it.
         if let Message::Pass(bytes) = message {
             return self.handle_pass(now, from, sender, &stamp, bytes);
         }
@@ -654,7 +667,7 @@ impl Core {
         }
     }
 
-    /// Handles an authorized message that is addressed to this run.
+    /// Handles an authorized message that is addressed to this node's current id.
     fn handle_message(
         &mut self,
         now: Instant,
@@ -697,7 +710,8 @@ impl Core {
         Ok(())
     }
 
-    /// Records that the sender of a message was heard. Requests its record if the header announces a newer version.
+    /// Notes that a message from this peer has arrived. Requests the peer's member record if the message header
+    /// announces a newer version of it.
     fn note_sender(&mut self, now: Instant, stamp: &Stamp) {
         let Some(peer) = self.peers.get_mut(&stamp.node) else {
             return;

@@ -76,7 +76,7 @@ use self::core::Input;
 pub struct Config {
     /// The cluster's name.
     pub cluster: ClusterName,
-    /// The cluster keys. The first one seals messages, and all of them open messages. Without a key, only loopback
+    /// The cluster keys. The first one encrypts messages, and all of them can decrypt. Without a key, only loopback
     /// addresses are allowed.
     pub keys: Vec<ClusterKey>,
     /// The credentials of an invited backend, which has no cluster keys.
@@ -118,7 +118,7 @@ pub struct Gossip {
     pub join: watch::Receiver<Arc<JoinReport>>,
     /// The cluster keys of this node and of the other members.
     pub keys: watch::Receiver<Arc<KeyReport>>,
-    /// The requests of balancers that this node open more tunnel connections to them.
+    /// Delivers the requests in which balancers ask this backend to open more tunnel connections to them.
     pub spare_requests: broadcast::Sender<SpareRequest>,
     /// The counters for the metrics.
     pub counters: Arc<GossipCounters>,
@@ -126,11 +126,11 @@ pub struct Gossip {
     pub tunnels: Arc<Tunnels>,
     /// The invitations that this node has issued. Only a balancer accepts them from new machines.
     pub inviter: Arc<Inviter>,
-    /// The pass and the keys of this node.
+    /// The credential and the encryption keys of this node.
     pub credentials: watch::Sender<Arc<Credentials>>,
-    /// The names that were removed from the cluster.
+    /// The list of backends that were removed from the cluster.
     pub removals: watch::Sender<Arc<Removals>>,
-    /// The digest of each other balancer's index, by topic.
+    /// For each topic, such as certificates, the digest of each other balancer's index of shared documents.
     pub indexes: watch::Receiver<Arc<BTreeMap<Topic, Indexes>>>,
     has_keys: bool,
     commands: mpsc::Sender<Command>,
@@ -161,7 +161,8 @@ enum Command {
     Leave(oneshot::Sender<()>),
 }
 
-/// A pause of the gossip, while another process uses its sockets. Dropping it resumes the gossip.
+/// A guard that keeps the gossip paused while the new process of an upgrade uses its sockets. Dropping it resumes the
+/// gossip.
 #[derive(Debug)]
 pub struct Pause(Option<oneshot::Sender<()>>);
 
@@ -180,7 +181,7 @@ impl Drop for Pause {
     }
 }
 
-/// Returns a hint for the user on how the backend with this pass gets a new key.
+/// Returns advice for the user on how to get a new key for the backend with the credential `pass`.
 fn renewal_hint(pass: &Pass) -> String {
     let name = &pass.node.name;
     format!(
@@ -352,14 +353,14 @@ impl Gossip {
         self.command(Command::Input(Input::Stopping(is_stopping))).await;
     }
 
-    /// Announces the deploys of this node to the members. They reject a value that is not
+    /// Announces the state of this node's deploys to the other members. They reject it unless it satisfies
     /// [`Deploys::is_within_limits`].
     pub async fn set_deploys(&self, deploys: Deploys) {
         self.command(Command::Input(Input::Deploys(deploys))).await;
     }
 
-    /// Replaces the pass and the keys, and returns when the new ones are in use. Members that still share a key with
-    /// this node lose no message. All other members leave its roster.
+    /// Replaces this node's credential and encryption keys, and returns when the new ones are in use. Members that
+    /// still share a key with this node lose no message. All other members are removed from its roster.
     ///
     /// # Errors
     /// If there are too many keys, or if this would change a node without a key to one with keys or the other way
@@ -413,8 +414,8 @@ impl Gossip {
         stream::fetch(member.address, &self.credentials.get(), topic, digest).await
     }
 
-    /// Waits until all balancers have evaluated the newest offer of this backend, and returns a report with their
-    /// problems. Returns `None` if that takes longer than `limit`.
+    /// Waits until all balancers have evaluated the newest offer of this backend, and returns a report of the problems
+    /// that they have found with it. Returns `None` if that takes longer than `limit`.
     pub async fn wait_for_feedback(&self, limit: Duration) -> Option<JoinReport> {
         let (done, feedback) = oneshot::channel();
         self.command(Command::WaitForFeedback(done)).await;

@@ -36,11 +36,11 @@ const TAG_BYTES: usize = 16;
 /// Maximum number of bytes that encryption adds to a message.
 pub(crate) const OVERHEAD_BYTES: usize = overhead_bytes(Seal::ToBalancer);
 
-/// Maximum number of remembered sessions in each direction.
+/// Maximum number of encryption sessions that are remembered for sending, and likewise for receiving.
 const SESSIONS_MAX: usize = 8192;
 
-/// When the table of sessions is full, a key with more sessions than this has its own evicted first. A process has one
-/// session for each key, so an honest backend never has that many in use.
+/// When the table of encryption sessions is full, the sessions of a key that has more than this many are evicted first.
+/// A process uses only one session per key, so an honest backend never has that many in use.
 const SESSIONS_SHARE: usize = SESSIONS_MAX / 8;
 
 /// Returns how many bytes encryption with this key adds to a message.
@@ -48,29 +48,31 @@ pub(crate) const fn overhead_bytes(seal: Seal) -> usize {
     HEADER_BYTES + TAG_BYTES + if matches!(seal, Seal::ToBalancer) { size_of::<PassDigest>() } else { 0 }
 }
 
-/// Why a message cannot be opened.
+/// Why a received datagram cannot be decrypted, or is rejected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum OpenError {
-    /// The envelope is too short or has an unknown kind.
+    /// The datagram is too short, or its header has an unknown kind of key.
     Malformed,
-    /// The envelope is sealed with a cluster key that this node does not have, although it has others.
+    /// The datagram is encrypted with a cluster key that this node does not have, although it has others.
     UnknownKey,
-    /// The envelope is sealed with a cluster key, and this node is an invited backend.
+    /// The datagram is encrypted with a cluster key, but this node has none, because it has joined by invitation.
     NoClusterKey,
-    /// The envelope is for another kind of node, or has another mesh key. Both are normal while a node joins.
+    /// The datagram is encrypted for another kind of node, or with a backend-to-backend (mesh) key that this node
+    /// lacks. Both are normal while a node joins.
     NotForThisNode,
-    /// The envelope is damaged, or sealed with another key or for another cluster name.
+    /// The datagram is damaged, or was encrypted with another key or for another cluster name.
     Unauthenticated,
-    /// The envelope is a replay, or is older than the replay window.
+    /// The datagram is a replay, or is older than the replay window.
     Replayed,
 }
 
-/// The kind of key of an envelope.
+/// The kind of key with which a datagram is encrypted, as given in its header.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 enum Kind {
     /// The cluster key whose id begins with this byte.
     Cluster(u8),
-    /// The key of the backend with this pass.
+    /// The key with which an invited backend encrypts its messages to balancers. Holds the digest of that backend's
+    /// credential.
     ToBalancer(PassDigest),
     ToBackend,
     Mesh,
@@ -87,7 +89,7 @@ pub(crate) fn may_be_newer(datagram: &[u8]) -> bool {
 }
 
 impl Kind {
-    /// Returns the first two bytes of an envelope.
+    /// Returns the first two bytes of an encrypted datagram, which identify the kind of key.
     fn bytes(self) -> [u8; 2] {
         match self {
             Self::Cluster(byte) => [CLUSTER, byte],
@@ -97,7 +99,8 @@ impl Kind {
         }
     }
 
-    /// Returns the secrets that may open an envelope of this kind, each with what it proves.
+    /// Returns the secrets that may decrypt a datagram with this kind of key, each with the sender that it would
+    /// authenticate.
     fn secrets(self, keyring: &Keyring) -> Vec<(Sender, [u8; 32])> {
         let with_secret = |sender: Sender| Some((sender, keyring.secret(sender.reply_seal())?));
         match self {
@@ -110,7 +113,7 @@ impl Kind {
         }
     }
 
-    /// Returns the error for an envelope of this kind whose key this node does not have.
+    /// Returns the error for a datagram that is encrypted with a key of this kind which this node does not have.
     fn missing(self, keyring: &Keyring) -> OpenError {
         match self {
             Self::Cluster(_) if keyring.is_invited() => OpenError::NoClusterKey,
@@ -120,7 +123,7 @@ impl Kind {
     }
 }
 
-/// Identifies a session: the messages of one process under one key.
+/// Identifies an encryption session: the messages that one process encrypts with one key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 struct SessionId {
     kind: Kind,
@@ -136,7 +139,7 @@ impl SessionId {
     }
 }
 
-/// A session in which this process seals messages.
+/// The state of an encryption session for outgoing messages.
 struct SendSession {
     id: SessionId,
     secret: [u8; 32],
@@ -145,7 +148,8 @@ struct SendSession {
 }
 
 impl SendSession {
-    /// Begins a session. Returns `None` if this node does not have the key.
+    /// Begins an encryption session with the key that `seal` selects. Returns `None` if this node does not have that
+    /// key.
     fn begin(seal: Seal, keyring: &Keyring) -> Option<Self> {
         let secret = keyring.secret(seal)?;
         let kind = match seal {
@@ -161,7 +165,7 @@ impl SendSession {
     }
 }
 
-/// A session of another node.
+/// The state for decrypting the messages of another node's encryption session, and for rejecting replays of them.
 struct ReceiveSession {
     sender: Sender,
     secret: [u8; 32],
@@ -174,21 +178,22 @@ struct ReceiveSession {
     last_opened: u64,
 }
 
-/// An opened envelope.
+/// A decrypted message, with its authenticated sender.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Opened<'a> {
     pub(crate) sender: Sender,
     pub(crate) message: &'a [u8],
 }
 
-/// Seals and opens the datagrams of one node, and rejects replays.
+/// Encrypts and decrypts the datagrams of one node, and rejects replays.
 pub(crate) struct Cipher {
     keyring: Arc<Keyring>,
     sending: HashMap<Seal, SendSession>,
     receiving: HashMap<SessionId, ReceiveSession>,
-    /// The number of sessions in `receiving` for each key. Each pass counts as a key.
+    /// The number of sessions in `receiving` for each encryption key. The keys of invited backends are told apart by
+    /// the backend's credential.
     shares: HashMap<Kind, usize>,
-    /// The number of messages opened so far.
+    /// The number of messages decrypted so far.
     opened: u64,
 }
 
@@ -206,12 +211,12 @@ impl Cipher {
         self.keyring = keyring;
     }
 
-    /// Seals under new sessions from now on.
+    /// Discards the encryption sessions for sending, so that the next messages start new ones.
     pub(crate) fn begin_sessions(&mut self) {
         self.sending.clear();
     }
 
-    /// Seals a message. Returns `None` if this node does not have the key.
+    /// Encrypts a message with the key that `seal` selects. Returns `None` if this node does not have that key.
     pub(crate) fn seal(&mut self, seal: Seal, message: &[u8]) -> Option<Vec<u8>> {
         if self.sending.len() > SESSIONS_MAX {
             self.begin_sessions();
@@ -265,7 +270,8 @@ impl Cipher {
         Ok(Opened { sender, message: &sealed[..sealed.len() - TAG_BYTES] })
     }
 
-    /// Opens the first message of a session. Only an authentic one creates a session, so noise cannot fill the memory.
+    /// Decrypts the first message of a session. Only an authentic message creates a session, so forged datagrams cannot
+    /// fill the memory.
     fn open_first(&mut self, header: &Header<'_>, sealed: &mut [u8]) -> Result<Sender, OpenError> {
         let kind = header.session.kind;
         let secrets = kind.secrets(&self.keyring);
@@ -291,8 +297,8 @@ impl Cipher {
             }
         }
 
-        // Count a failure with the mesh keys as a missing key: envelopes do not identify their mesh key, so it may be
-        // another one.
+        // A datagram between backends does not identify its (mesh) key. So if decryption fails, report a missing key
+        // rather than a forgery: the sender may use a key that this node lacks.
         let is_missing = secrets.is_empty() || kind == Kind::Mesh;
         Err(if is_missing { kind.missing(&self.keyring) } else { OpenError::Unauthenticated })
     }
@@ -319,7 +325,7 @@ impl Cipher {
     }
 }
 
-/// The unencrypted part of an envelope.
+/// The unencrypted header of an encrypted datagram.
 struct Header<'a> {
     session: SessionId,
     counter: u32,

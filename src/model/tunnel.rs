@@ -19,37 +19,40 @@ pub const SOCKET_PORT: Port = Port::new(1).unwrap();
 /// The first two bytes of each alias. An alias is a loopback address that stands for a [`TunnelTarget`].
 pub const ALIAS_PREFIX: [u8; 2] = [127, 77];
 
-/// The two ports that aliases can have: see [`alias_port`]. No application may have one as its listen port.
+/// The two ports that the loopback aliases of tunneled applications can have: see [`alias_port`]. No application may
+/// have one as its listen port.
 pub const ALIAS_PORTS: [u16; 2] = [737, 7376];
 
-/// The listen port that marks an application as internal in an offer. It is reserved for aliases, so no version of
-/// scrimp opens it for clients. Backends can recognize it too, because the outlines of offers that they receive include
-/// listen ports.
+/// The special listen port that marks an application in an offer as internal (reachable only from within the cluster).
+/// The port is reserved for loopback aliases, so no version of scrimp opens it for clients. Backends can recognize the
+/// marker too, because the abridged offers that they receive include listen ports.
 pub const INTERNAL_LISTEN: Port = Port::new(ALIAS_PORTS[0]).unwrap();
 
-/// Maximum number of internal applications that one node may use.
+/// Maximum number of `[[use]]` sections of one node. Each gives its programs access to one internal application, such
+/// as a database.
 pub const USES_MAX: usize = 16;
 
 /// How long the old process still delivers UDP replies after an upgrade, in the proxy and in the tunnel. This matches
 /// the default timeout of a DNS client: see `timeout` in resolv.conf(5).
 pub const UDP_UPGRADE_GRACE: Duration = Duration::from_secs(5);
 
-/// Whether an endpoint's address belongs to an internal application. Such an endpoint has an alias with port 0, on
-/// which no socket can listen.
+/// Whether an endpoint's address belongs to an internal application. Such an endpoint gets a placeholder loopback
+/// address with port 0, on which no socket can listen.
 #[must_use]
 pub fn is_internal(address: SocketAddr) -> bool {
     address.port() == 0
 }
 
-/// Returns the port of all aliases of a balancer. It is a privileged port if the balancer may bind those
-/// (`has_low_ports`), so that no other user can listen on it, even while scrimp is stopped. IANA has assigned neither
-/// port.
+/// Returns the port of all loopback aliases, the addresses that stand for tunneled applications on a balancer. It is a
+/// privileged port if the balancer may bind those (`has_low_ports`), so that no other user can listen on it, even while
+/// scrimp is stopped. Neither of the two possible ports is assigned by IANA.
 #[must_use]
 pub fn alias_port(has_low_ports: bool) -> u16 {
     ALIAS_PORTS[usize::from(!has_low_ports)]
 }
 
-/// Whether an address is in the range of aliases.
+/// Whether an address is in the range of loopback aliases, which stand for applications that are reached through the
+/// tunnel.
 #[must_use]
 pub fn is_alias(address: SocketAddr) -> bool {
     let has_prefix = matches!(address.ip().to_canonical(), IpAddr::V4(ip) if ip.octets().starts_with(&ALIAS_PREFIX));
@@ -104,7 +107,7 @@ impl fmt::Display for LocalAddress {
 pub struct Use {
     /// The application.
     pub app: AppName,
-    /// Where this node listens for the programs.
+    /// The local address at which this node accepts its programs' connections to the internal application.
     pub address: LocalAddress,
 }
 
@@ -136,6 +139,7 @@ pub struct LocalTarget {
     pub protocol: Protocol,
     /// Where the application listens.
     pub location: Location,
-    /// See [`App::is_internal`](crate::app::App::is_internal).
+    /// Whether only permitted nodes of the cluster can reach the application. See
+    /// [`App::is_internal`](crate::app::App::is_internal).
     pub is_internal: bool,
 }

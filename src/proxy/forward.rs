@@ -163,7 +163,8 @@ pub(super) fn run_phases<S: Server>(
 
         // A block rather than an `async fn`, because a nested future would add to the cost of every request.
         let forwarded = 'forward: {
-            // 5. Receive the body. Read its start even if a rule has responded, so that the connection can stay open.
+            // 5. Receive the body. Begin to read it even if a rule has already produced the response, so that the
+            //    connection can be kept alive.
             let has_body = !server.is_body_done();
             if has_body {
                 request.is_streamed = verdict.is_continue()
@@ -182,8 +183,8 @@ pub(super) fn run_phases<S: Server>(
                 break 'forward Err(Page::Loop);
             }
 
-            // An upload can take long, so it uses up the route, and phase 6 routes the request again. Its future is
-            // boxed, so that requests without a body need no memory for it.
+            // Buffering the body can take so long that the route is outdated. So `route` is consumed here, and phase 6
+            // looks it up again. The future is boxed, so that requests without a body need no memory for it.
             if has_body && !request.is_streamed {
                 if !server.is_body_done()
                     && let Break(result) =
@@ -273,7 +274,8 @@ fn finish_own_response(client: &Client, request: &mut Request, response: &mut Ow
     response.headers.set(REQUEST_ID, request.id().to_owned());
 
     let pool = if response.is_unrecorded { None } else { route::current_pool(client, request) };
-    // If a rule of the balancer has responded, the application's rules have not been looked up yet.
+    // If a balancer-wide rule, such as the redirect to HTTPS, has produced the response, the application's rules have
+    // not been looked up yet, so do that now.
     let rules = match request.rules.take() {
         Some(rules) => Some(rules.without_backend()),
         None => pool.as_ref().and_then(|pool| AppRules::find(pool, request)),

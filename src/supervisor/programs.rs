@@ -29,13 +29,13 @@ use crate::program::{ProgramSupervisor, RestartRequest, Shared, StopReason, Targ
 /// Maximum number of queued restart requests for one program.
 const WAITING_MAX: usize = 8;
 
-/// Poll interval while waiting for the programs of a lost launcher to exit.
+/// Poll interval while waiting for orphaned programs to exit, after their parent process (the launcher) is gone.
 const ORPHAN_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The programs of a backend. Dropping this kills them.
 pub struct Programs {
     shared: Shared,
-    /// `None` until the first program needs a launcher.
+    /// The helper process that starts the programs. `None` until the first program needs it.
     launcher: Option<Arc<Launcher>>,
     handles: Vec<Handle>,
     /// The running supervisors. Each future returns the name and the exit status of its program.
@@ -48,7 +48,8 @@ pub struct Programs {
 struct Handle {
     config: watch::Receiver<ProgramConfig>,
     report: watch::Receiver<ProgramReport>,
-    /// Has receivers while the program is being restarted. See [`ProgramSupervisor::busy`].
+    /// Used as a flag: the channel has receivers exactly while a restart of the program is in progress. See
+    /// [`ProgramSupervisor::busy`].
     busy: watch::Sender<()>,
     requests: mpsc::Sender<RestartRequest>,
     policy: RestartPolicy,
@@ -66,7 +67,8 @@ impl Handle {
         self.stop.is_some()
     }
 
-    /// Returns why the program can be neither removed nor handed over now, or `None` if it can.
+    /// Returns why the program cannot be removed by a reload or handed over in an upgrade right now, or `None` if it
+    /// can.
     fn obstacle(&self) -> Option<String> {
         let state = if !self.is_active() {
             "is still stopping"
@@ -94,7 +96,7 @@ pub enum ProgramEvent {
 pub struct Handover {
     programs: Vec<(ProgramConfig, ProgramReport)>,
     apps: BTreeMap<AppName, Served>,
-    /// The run of a program at each port. See [`Offering::runs`].
+    /// The release, user and exit state of the program that serves each port. See [`Offering::runs`].
     pub runs: BTreeMap<Port, Run>,
 }
 
@@ -153,13 +155,13 @@ impl Programs {
         self.handles.iter().filter(|handle| handle.is_active()).map(|handle| handle.config.get()).collect()
     }
 
-    /// Returns the launcher, if one runs.
+    /// Returns the launcher, the helper process that starts the programs, if it is running.
     #[must_use]
     pub fn launcher(&self) -> Option<&Launcher> {
         self.launcher.as_deref()
     }
 
-    /// Returns the launcher, and starts it first if none runs yet.
+    /// Returns the launcher, the helper process that starts the programs. Starts it first if it is not running yet.
     fn start_launcher(&mut self) -> Result<Arc<Launcher>, CommandError> {
         let launcher = self.launcher.clone().map_or_else(Launcher::start, Ok)?;
         Ok(Arc::clone(self.launcher.insert(launcher)))
@@ -242,7 +244,8 @@ impl Programs {
     pub fn check(&mut self, new: &Config, apps: &[AppConfig]) -> Result<Vec<AppConfig>, String> {
         let is_kept = |name: &ProgramName| new.programs.iter().any(|program| program.name == *name);
 
-        // A program changes if it is active but removed, or if it is still stopping but added again.
+        // Find the programs that the reload would stop or start: those that are active but removed, and those that are
+        // still stopping but added again.
         let mut changing = self.handles.iter().filter(|handle| handle.is_active() != is_kept(&handle.name()));
         if let Some(obstacle) = changing.find_map(Handle::obstacle) {
             return Err(obstacle);
@@ -342,8 +345,8 @@ impl Programs {
         self.handles.iter().any(|handle| is_selected(&handle.config.get()) && handle.obstacle().is_some())
     }
 
-    /// Returns whether a program already runs as the target describes, so that a deploy can skip its restart. The
-    /// program must not be [busy](Self::is_busy).
+    /// Returns whether a program already runs with the settings and ports that a deploy requests, so that the deploy
+    /// can skip its restart. The program must not be [busy](Self::is_busy).
     ///
     /// # Errors
     /// If the target could not start.
@@ -362,14 +365,16 @@ impl Programs {
             && listeners(apps) == listeners(&self.shared.offering.apps())
             && !report.has_failed_trial;
 
-        // A rollback leaves a program alone if the failed deploy has not touched it, even if it is down.
+        // For a rollback, it is enough that the failed deploy has not changed the program. It is then not restarted,
+        // even if it is down.
         if *is_rollback {
             return Ok(is_same);
         }
 
         launcher.read(config).map_err(|error| self.describe_rejection(name, &error))?;
 
-        // Tolerate one restart: after a failed deploy, a worker is restarted once with its last good release.
+        // One restart does not make the program unhealthy: after a failed deploy, a worker is restarted once with its
+        // last good release.
         let runs_well = report.pid.is_some() && report.restarts <= 1;
         Ok(is_same && runs_well && launcher.is_unchanged(name))
     }
@@ -383,7 +388,8 @@ impl Programs {
     }
 
     /// Requests that the program of `target` is started or replaced, and returns a receiver for the result. Dropping
-    /// the receiver aborts the trial. `limit` bounds the waits for the new program and for the drain of the old one.
+    /// the receiver aborts the new program's trial period. `limit` bounds the waits for the new program and for the
+    /// drain of the old one.
     ///
     /// # Errors
     /// If the launcher cannot start, or too many restarts are waiting.

@@ -16,8 +16,8 @@ use super::detector::{Detector, RecordOwner, Status};
 use super::{Change, Event, Observation, Reason, Reply, Request, Rules, Setup, Target, Warning};
 use crate::Assignment;
 
-/// Time for which a balancer that has lost the address to one with more applications does not take it back from a ready
-/// holder.
+/// After losing the floating IP to a balancer that reaches more applications, a balancer waits this long before it may
+/// take the IP back from one that is ready. This limits flapping.
 const HOLD_DOWN: Duration = Duration::from_hours(1);
 
 /// Longest time that a provider needs to move the address. The provider's client waits for a move for as long.
@@ -32,22 +32,25 @@ struct Read {
     since: Instant,
 }
 
-/// The rules for the floating address.
+/// The failover state for one floating IP. Decides when this balancer takes the IP over.
 #[derive(Debug)]
 pub(super) struct Floating {
     address: IpAddr,
     replaces_own_address: bool,
     /// The provider's id of this machine, once it has been looked up.
     own: Option<MachineId>,
-    /// Whether `own` was looked up after the last reload. If not, the next round looks it up again.
+    /// Whether `own` was looked up after the last configuration reload. If not, the next poll of the cloud provider
+    /// looks it up again.
     is_own_current: bool,
     read: Option<Read>,
-    /// Whether this balancer has requested the address since the last read.
+    /// Whether this balancer has requested the floating IP from the provider since it last read which machine has the
+    /// IP.
     has_requested: bool,
-    /// Set when the provider first rejects a move because another balancer's move is in progress. It is the time of
-    /// the read before that rejection, and approximates when the other move began.
+    /// The approximate time at which another balancer began to move the floating IP. When the provider first rejects
+    /// this balancer's move because of that one, this is set to the time of the preceding read.
     busy_since: Option<Instant>,
-    /// When this balancer last lost the address while the balancers reached different applications.
+    /// When this balancer last lost the floating IP to a balancer that may have taken it because it reaches more
+    /// applications.
     gave_way_at: Option<Instant>,
 }
 
@@ -73,7 +76,7 @@ impl Floating {
         self.holder().is_some_and(|holder| Some(&holder.machine) == self.own.as_ref())
     }
 
-    /// Returns the holder, unless it is this machine.
+    /// Returns the machine that has the floating IP, unless that is this machine.
     fn other_holder(&self) -> Option<(RecordOwner, &Holder)> {
         if self.is_holder() {
             return None;
@@ -83,8 +86,8 @@ impl Floating {
         Some((RecordOwner::Machine(holder.machine.clone()), holder))
     }
 
-    /// Records the holder that a read has found. Returns whether this balancer has lost the address without planning
-    /// to.
+    /// Records which machine has the floating IP, as just read from the provider. Returns whether this balancer has
+    /// lost the IP unexpectedly.
     fn note_holder(&mut self, holder: Option<Holder>, detector: &mut Detector, now: Instant) -> bool {
         let was_holder = self.is_holder();
         let last_other = self.other_holder().map(|(owner, _)| owner);
@@ -105,7 +108,7 @@ impl Floating {
         }
         self.busy_since = None;
 
-        // The detector only needs to learn of a move to another machine between two reads.
+        // Notify the failure detector only if the floating IP has moved to another machine since an earlier read.
         let (Some(last), Some((new_holder, _))) = (last, self.other_holder()) else { return false };
         let is_explained = if was_holder {
             detector.self_may_be_replaced(last.at, now)
@@ -113,16 +116,16 @@ impl Floating {
             !has_requested && last_other.is_none_or(|other| detector.may_be_replaced(&other, now))
         };
 
-        // Giving way to a balancer that reaches more applications does not count as a loss. A loss would make this
-        // balancer unready, and so cost it its DNS records too.
+        // If the floating IP went to a balancer that reaches more applications, do not record an unexpected loss. That
+        // would make this balancer unready, and so it would lose its DNS records too.
         let apps_differed = detector.apps_differed_at(now).is_some_and(|at| at + MOVE_TIME_MAX >= last.at);
         let gives_way = was_holder && apps_differed && detector.is_ready();
         if gives_way {
             self.gave_way_at = Some(now);
         }
 
-        // A slow move only proves that the new holder was alive when it sent the request, so date the change back to
-        // when the provider became busy.
+        // A move of the floating IP only proves that its new owner was alive when it requested the move. Moves can be
+        // slow, so use the time at which the provider became busy with this one, if known.
         let changed_since = busy_since.unwrap_or(last.at);
         detector.note_arrival(&new_holder, now);
         detector.note_change(new_holder, is_explained || apps_differed, changed_since, now);

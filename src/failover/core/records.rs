@@ -35,7 +35,7 @@ const RESTORE_TIME: Duration = Duration::from_secs(60);
 /// takes 30 s.
 const STRAY_WAIT: Duration = Duration::from_secs(35);
 
-/// Maximum number of entries in an [`Observation`].
+/// Maximum number of DNS records that are listed in an [`Observation`].
 const ENTRIES_MAX: usize = 64;
 
 /// The state of one record set of a name: its A records or its AAAA records.
@@ -47,14 +47,14 @@ struct Set {
     addresses: BTreeSet<IpAddr>,
     /// When the set was last read. `None` before the first read.
     read_at: Option<Instant>,
-    /// When a read last found that a record of this balancer was gone.
+    /// When this balancer last noticed that one of its own DNS records had disappeared from the set.
     own_gone_at: Option<Instant>,
     /// Whether this balancer has sent a request to add a record since the last read.
     is_adding: bool,
-    /// The record whose removal this balancer has requested since the last read.
+    /// The address of the DNS record whose removal this balancer has requested since it last read the set.
     removing: Option<IpAddr>,
-    /// The records whose TXT marks have disappeared since the set was last read. They have probably been removed too,
-    /// so they are not reported as foreign.
+    /// The addresses whose ownership TXT records have disappeared since the set was last read. Their address records
+    /// have probably been removed too, so they are not reported as records that someone else manages.
     unmarked: BTreeSet<IpAddr>,
 }
 
@@ -77,22 +77,23 @@ impl Set {
         address.is_ipv4() == matches!(self.id, RecordSet::A(_))
     }
 
-    /// Returns the addresses of this balancer that belong in the set.
+    /// Returns this balancer's addresses of the record set's IP family, whether or not they have a DNS record.
     fn own<'a>(&'a self, detector: &'a Detector) -> impl Iterator<Item = IpAddr> + 'a {
         detector.own_addresses().iter().filter(|address| self.fits(address)).copied()
     }
 
-    /// Returns the records that are not this balancer's.
+    /// Returns the addresses in this DNS record set that are not this balancer's.
     fn others<'a>(&'a self, detector: &'a Detector) -> impl Iterator<Item = IpAddr> + 'a {
         self.addresses.iter().filter(|address| !detector.own_addresses().contains(address)).copied()
     }
 
-    /// Returns the lowest address of this balancer that has a record in the set.
+    /// Returns the lowest address of this balancer that is in this DNS record set.
     fn own_record(&self, detector: &Detector) -> Option<IpAddr> {
         self.own(detector).filter(|own| self.addresses.contains(own)).min()
     }
 
-    /// Returns whether another ready balancer is in the set, or can add itself.
+    /// Returns whether another ready balancer is in this DNS record set, or has an address of the right IP family to
+    /// add itself.
     fn has_successor(&self, detector: &Detector) -> bool {
         let is_ready = |other| matches!(detector.status(&RecordOwner::Address(other)), Some(Status::Ready(_)));
         detector.has_ready_peer(|addresses| addresses.iter().any(|address| self.fits(address)))
@@ -104,7 +105,7 @@ impl Set {
     }
 }
 
-/// The rules for one name.
+/// The failover state for one DNS name. Decides which of its A and AAAA records this balancer adds or removes.
 #[derive(Debug)]
 pub(super) struct Name {
     name: Hostname,
@@ -114,7 +115,8 @@ pub(super) struct Name {
     is_program: bool,
     /// The addresses that this cluster manages, each with the value of the TXT record that marks it.
     marks: BTreeMap<IpAddr, String>,
-    /// The TXT marks without an address record, each with the time from which the mark may be deleted.
+    /// The addresses that have an ownership TXT record but no A or AAAA record, each with the earliest time at which
+    /// the TXT record may be deleted.
     strays: BTreeMap<IpAddr, Instant>,
     /// The A records and the AAAA records.
     sets: [Set; 2],
@@ -138,8 +140,8 @@ impl Name {
         RecordSet::Marks(self.name.clone())
     }
 
-    /// Returns whether the A and AAAA records have been read. Then the marks are known too, because each round reads
-    /// them first.
+    /// Returns whether the A and AAAA records have been read from the DNS provider. The ownership TXT records are then
+    /// known too, because they are always read first.
     fn is_known(&self) -> bool {
         self.sets.iter().all(|set| set.read_at.is_some())
     }
@@ -148,8 +150,8 @@ impl Name {
         set.own_gone_at.map(|gone| gone + self.ttl + CACHE_MARGIN)
     }
 
-    /// Records the values that a read has found in `self.sets[index]`. Returns whether this balancer has lost its
-    /// assignment without planning to.
+    /// Stores the A or AAAA records just read from the provider in `self.sets[index]`. Returns whether this balancer
+    /// has lost its DNS record unexpectedly.
     fn note_records(&mut self, index: usize, values: Values, detector: &mut Detector, now: Instant) -> bool {
         let set = &mut self.sets[index];
         let addresses = values.iter().filter_map(|value| value.parse().ok()).collect();
@@ -159,8 +161,8 @@ impl Name {
         set.values = values;
         set.is_adding = false;
 
-        // Schedule the cleanup of marks without a record. A leaving balancer that has removed its own record will not
-        // add it again, so that mark can go at once.
+        // Schedule the deletion of ownership TXT records that have no address record. If this balancer is shutting down
+        // and has removed its own address record, it will not add it again, so no wait is needed.
         self.strays.retain(|address, _| !set.addresses.contains(address));
         for address in self.marks.keys().filter(|marked| set.fits(marked) && !set.addresses.contains(marked)) {
             let has_left =
@@ -169,7 +171,7 @@ impl Name {
             self.strays.entry(*address).or_insert(now + wait);
         }
 
-        // After the first read there is nothing to compare with.
+        // If this is the first read, there are no earlier DNS records to compare with.
         let Some(read_at) = set.read_at.replace(now) else { return false };
         for new in set.addresses.difference(&last) {
             detector.note_arrival(&RecordOwner::Address(*new), now);
@@ -180,8 +182,8 @@ impl Name {
             set.own_gone_at = Some(now);
         }
 
-        // Tell the detector which balancers may have made a change. A new record was added by its owner. If this
-        // balancer's record was removed, any balancer in the set may have done it.
+        // Tell the failure detector which balancers may have changed the DNS records. A new record was added by the
+        // balancer with that address. If this balancer's record was removed, any balancer in the set may have done it.
         let was_removed = gone.is_some() && gone != removing;
         let is_explained = !was_removed || detector.self_may_be_replaced(read_at, now);
         let marked = set.others(detector).filter(|other| self.marks.contains_key(other));
@@ -192,16 +194,16 @@ impl Name {
         gone.is_some() && !set.addresses.is_empty() && detector.note_loss(read_at, now)
     }
 
-    /// Returns the record set that serves the clients once a record is removed from `set`. That is `set` itself if a
-    /// ready balancer has an address of its family, and otherwise the A records.
+    /// Returns the DNS record set that clients will use after a record is removed from `set`. That is `set` itself if a
+    /// ready balancer has an address of its IP family, and otherwise the A records.
     fn fallback<'a>(&'a self, set: &'a Set, detector: &Detector) -> &'a Set {
         let is_served = set.has_successor(detector) || (detector.is_ready() && set.own(detector).next().is_some());
         let [ipv4, _] = &self.sets;
         if is_served { set } else { ipv4 }
     }
 
-    /// Returns whether this balancer's addresses belong in the set now: it is ready, or its recent removal has left no
-    /// record to serve the set's clients.
+    /// Returns whether this balancer should have DNS records in `set` now. It should if it is ready, or if its record
+    /// was just removed and neither `set` nor the A records have an address left.
     fn belongs_in(&self, set: &Set, detector: &Detector, now: Instant) -> bool {
         let [ipv4, _] = &self.sets;
         let is_empty = set.addresses.is_empty() && ipv4.addresses.is_empty();
@@ -225,7 +227,8 @@ impl Name {
         }
     }
 
-    /// Returns when the managed record of `address` must be removed, and why. `None` if it stays.
+    /// Returns when and why this balancer must remove the DNS record for `address`, which the cluster manages. `None`
+    /// if the record stays.
     fn removal(&self, set: &Set, address: IpAddr, detector: &Detector) -> Option<(Instant, Reason)> {
         let set = self.fallback(set, detector);
 
@@ -240,11 +243,13 @@ impl Name {
             return withdrawals.min_by_key(|(due, _)| *due);
         }
 
-        // Remove another balancer's record only if this balancer has a record that can serve the clients.
+        // Remove another balancer's DNS record only if this balancer has one itself, so that clients still have an
+        // address to connect to.
         let own = set.own_record(detector)?;
 
-        // A balancer without IPv6 cannot probe an AAAA record. Keep the record while an A record leads to an
-        // unverified balancer, because both may belong to a live balancer whose gossip is cut off.
+        // A balancer without IPv6 cannot probe the address of an AAAA record. Keep that record while an A record leads
+        // to a machine that responds as a ready balancer but is not a member: both records may belong to a live
+        // balancer whose gossip is cut off.
         let is_unverified =
             |other| matches!(detector.status(&RecordOwner::Address(other)), Some(Status::Unverified(_)));
         if !set.fits(&address) && set.others(detector).any(is_unverified) {
@@ -268,14 +273,14 @@ impl Name {
         }
     }
 
-    /// Appends the writes that delete the TXT marks whose records are missing from `set`.
+    /// Appends to `changes` the deletions of ownership TXT records whose address records are missing from `set`.
     fn cleanups(&self, set: &Set, detector: &Detector, now: Instant, changes: &mut Vec<Change>) {
         for (address, from) in self.strays.iter().filter(|(address, _)| set.fits(address)) {
             let due = if detector.own_addresses().contains(address) {
                 (!self.belongs_in(set, detector, now)).then_some(*from)
             } else {
-                // Wait longer for the mark of a failed balancer: a write of the record that it sent just before failing
-                // may still take effect.
+                // Wait longer before deleting the ownership TXT record of a failed balancer. It may have requested its
+                // address record just before failing, and that write may still take effect.
                 detector
                     .replacement(&RecordOwner::Address(*address), Duration::ZERO)
                     .map(|(due, _)| (due + STRAY_WAIT).max(*from))
@@ -298,8 +303,8 @@ impl Rules for Name {
     }
 
     fn reads(&self) -> Vec<Request> {
-        // Read the A records last. A write must directly follow a read of its set, and most writes concern the A
-        // records, so this order saves a read.
+        // Read the A records last. A DNS record set may be written only directly after it was read, and most writes
+        // concern the A records, so this order saves a second read.
         let [ipv4, ipv6] = &self.sets;
         [self.mark_set(), ipv6.id.clone(), ipv4.id.clone()].map(Request::List).into()
     }
@@ -310,7 +315,7 @@ impl Rules for Name {
             return self.note_records(index, values, detector, now);
         }
 
-        // The read is of neither address set, so it has returned the TXT marks.
+        // The reply is for neither the A nor the AAAA records, so it has the ownership TXT records.
         let marks = values.into_iter().filter_map(|text| Some((parse_mark(&self.cluster, &text)?, text))).collect();
         let last = std::mem::replace(&mut self.marks, marks);
 
@@ -371,8 +376,9 @@ impl Rules for Name {
     }
 
     fn may_overtake_check(&self, detector: &Detector) -> bool {
-        // If this balancer's TXT mark is missing, the write check of an `exec:` program adds and then removes it. That
-        // would also remove a mark that another call has added meanwhile.
+        // To test write access, an `exec:` DNS provider adds this balancer's ownership TXT record if it is missing, and
+        // then removes it. Other calls must wait in that case, because the test would also remove the record if one of
+        // them had added it meanwhile.
         !self.is_program || detector.own_addresses().first().is_some_and(|address| self.marks.contains_key(address))
     }
 
@@ -415,7 +421,8 @@ impl Rules for Name {
                 } else if address.is_ipv6() || set.own(detector).next().is_some() || set.has_successor(detector) {
                     detector.partition(&owner, Target::Name(name()), now)
                 } else {
-                    // No balancer has an IPv4 address with which to replace this A record.
+                    // Neither this balancer nor another ready one has an IPv4 address, so this A record cannot be
+                    // replaced.
                     let replacement = detector.replacement(&owner, Duration::ZERO);
                     replacement.map(|(due, _)| (due, Warning::LastRecord { name: name(), address }))
                 };
@@ -454,7 +461,8 @@ fn mark(cluster: &ClusterName, address: IpAddr) -> String {
     format!("{cluster} {address}")
 }
 
-/// Returns the address in the value of a TXT record, or `None` if the value is not a mark of this cluster.
+/// Parses the value of an ownership TXT record, `CLUSTER ADDRESS`, and returns the address. `None` if it is malformed
+/// or belongs to another cluster.
 fn parse_mark(cluster: &ClusterName, text: &str) -> Option<IpAddr> {
     text.strip_prefix(cluster.as_str())?.strip_prefix(' ')?.parse().ok()
 }

@@ -35,8 +35,8 @@ fn floating_sockets(floating: &[FloatingSetup], others: &[OtherBalancer]) -> imp
     floating.iter().flat_map(|floating| sockets(floating.address, others.iter().any(serves_https)))
 }
 
-/// Returns the ports to probe. If there are too many, floating addresses take priority, then live balancers, then
-/// silent ones, then `suspects`.
+/// Returns the socket addresses to probe. If there are too many, floating IPs take priority, then live balancers, then
+/// unresponsive ones, and last `suspects`, the addresses to which DNS records and floating IPs lead.
 pub(super) fn targets(
     others: &[OtherBalancer],
     suspects: &BTreeSet<IpAddr>,
@@ -58,7 +58,7 @@ pub(crate) struct Results {
     /// begins with no history. For a floating address, the id is `None`.
     histories: BTreeMap<(SocketAddr, Option<NodeId>), History>,
     holders: Holders,
-    /// How often this balancer has lost each floating address since it last reached another holder there.
+    /// How often this balancer has lost each floating IP since its probes last reached another balancer at that IP.
     handovers: BTreeMap<IpAddr, u32>,
 }
 
@@ -98,7 +98,7 @@ impl Results {
             }
         }
 
-        // Reset the count of handovers once all probed ports of the address have been reached.
+        // Forget how often this balancer has lost a floating IP once its probes have reached all ports of that IP.
         let histories = &self.histories;
         self.handovers.retain(|address, _| {
             let mut ports = histories.iter().filter(|((socket, _), _)| socket.ip() == *address).peekable();
@@ -150,9 +150,9 @@ impl Results {
         let mut results = BTreeMap::new();
 
         for ((socket, run), history) in &self.histories {
-            // Some networks have no route from a standby to the floating address. So until this balancer has reached
-            // the address, it publishes a failure only after it has lost the address for the first time. The address
-            // can then move back to its former holder, but only once.
+            // In some networks a standby balancer has no route to the floating IP, so its probes always fail. A
+            // balancer that has never reached the IP therefore publishes a failure only if it has lost the IP exactly
+            // once. That lets the IP move back to it once, but not back and forth.
             let may_return = self.handovers.get(&socket.ip()) == Some(&1);
             let is_meaningful = run.is_some() || history.was_reached || may_return || replacing == Some(socket.ip());
 

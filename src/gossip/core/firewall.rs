@@ -73,8 +73,9 @@ impl Core {
 
     /// Returns whether this node needs a direct route to a peer, so that its silence is worth reporting.
     fn expects_replies(&self, node: NodeId, peer: &Peer) -> bool {
-        // A member that was frozen can introduce a node that has died meanwhile. So count a node without a record only
-        // if it may be a balancer according to the balancers' announcements.
+        // A member that was paused can still mention a node that has died meanwhile. So if a node has never sent its
+        // member record, assume that it exists only if it may be a balancer, judging by the lists that the balancers
+        // announce.
         let exists = peer.record.is_some() || self.may_be_balancer(node);
 
         // Two backends need no route to each other, because balancers forward their gossip.
@@ -92,13 +93,15 @@ impl Peer {
 
     /// Describes a member that does not reply to this node although other members hear it.
     fn silence_problem(&self, core: &Core) -> Option<Problem> {
-        // Check `was_in_roster` too: a node that went down before its first roster keeps its initial state, `Alive`.
+        // `state` alone is not enough: a node that went down before it ever appeared in the roster keeps its initial
+        // state, `Alive`.
         let is_alive = self.was_in_roster && self.state == MemberState::Alive;
         if !is_alive || !self.is_silent() || self.unreadable.record {
             return None;
         }
 
-        // For a backend behind NAT, suggest this node's port: the router's port is random, and the backend sends first.
+        // Choose the port that the user should open. For a backend behind NAT it is this node's port, because the
+        // backend sends first and its router's port is random.
         let me = core.foca.identity().addr;
         let addr = self.address();
         let port = if self.is_behind_nat() && self.is_backend() { me.port() } else { addr.port() };

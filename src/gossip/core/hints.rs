@@ -12,26 +12,31 @@ use super::{Core, Identity, Role};
 use crate::identity::MemberKey;
 use crate::keyring::Sender;
 
-/// Maximum number of hints on a balancer. It needs them only to find other balancers, and its backends after a restart.
+/// Maximum number of hints (unverified members that only backends have mentioned) on a balancer. It needs them only to
+/// find other balancers, and to find its backends after a restart.
 pub(crate) const BALANCER_HINTS_MAX: usize = 256;
 
-/// Maximum number of hints that a balancer takes from the backend with one pass: a few more than fit into a datagram.
+/// Maximum number of hints (unverified members) that a balancer accepts from one backend, identified by its credential:
+/// a few more than fit into a datagram.
 pub(super) const HINTS_PER_PASS_MAX: usize = 32;
 
-/// Maximum number of hints on a backend, which learns most members of a large cluster from other backends. There is no
-/// limit per sender, because the mesh key does not prove which backend sent a hint.
+/// Maximum number of hints (unverified members) on a backend, which learns most members of a large cluster from other
+/// backends. There is no limit per sender: backends share one key for their messages to each other, so the sender
+/// cannot be authenticated.
 pub(crate) const BACKEND_HINTS_MAX: usize = 1024;
 
-/// Maximum number of entries that hints can create for one node id. A node needs several, because it gets another entry
-/// with each new pass, and a balancer with each new address.
+/// Maximum number of unverified entries for one node id in foca's member list. A node needs several, because it gets
+/// another entry with each new credential, and a balancer with each new address.
 pub(super) const ENTRIES_PER_NODE_MAX: usize = 4;
 
-/// The entries of foca's list that are hints. On a balancer, each has the pass of the backend that sent the hint.
+/// The unverified entries in foca's member list: those that only backends have mentioned. On a balancer, each maps to
+/// the credential of the backend that mentioned it.
 #[derive(Debug, Default)]
 pub(super) struct Hints(HashMap<MemberKey, Option<PassDigest>>);
 
 impl Hints {
-    /// Adds a hint that came from a node with `pass`, on a node with this role. Returns `false` if a limit is reached.
+    /// Records an unverified member. `pass` is the credential of the node that mentioned it, and `role` is this node's
+    /// role. Returns `false` if a limit is reached.
     fn try_add(&mut self, member_key: MemberKey, pass: Option<PassDigest>, role: Role) -> bool {
         let is_balancer = role == Role::Balancer;
         let has_room = if is_balancer {
@@ -49,14 +54,14 @@ impl Hints {
 }
 
 impl Core {
-    /// Returns the identity that foca's list has for this key.
+    /// Returns the identity that foca's member list has for `member_key`, which is a node's address or credential.
     pub(super) fn listed_identity(&self, member_key: MemberKey) -> Option<&Identity> {
         self.foca.iter_membership_state().map(foca::Member::id).find(|known| known.member_key() == member_key)
     }
 
-    /// Returns whether `id`, which a packet of `src` mentions, may have an entry in foca's list. Counts the entry if it
-    /// is a new hint. `pending` are the identities that were accepted from the same packet, which foca has not seen
-    /// yet.
+    /// Returns whether `id`, which a packet from `src` mentions, may have an entry in foca's member list. A new
+    /// unverified entry is counted against the limits for those. `pending` are the identities that were accepted from
+    /// the same packet, which foca has not seen yet.
     pub(super) fn grant_entry(&mut self, src: &Identity, id: &Identity, pending: &[Identity]) -> bool {
         let me = self.foca.identity();
         let member_key = id.member_key();
@@ -68,8 +73,8 @@ impl Core {
         let is_proved = id == src && sender.is_some_and(|sender| sender != Sender::Mesh);
         let is_from_balancer = src.pass.is_none() && sender.is_some_and(Sender::is_trusted);
         if is_proved || is_from_balancer {
-            // On a balancer, an entry stays a hint even if another balancer repeats it. Otherwise two balancers would
-            // confirm each other's hints, which would make room for more.
+            // On a balancer, an entry stays unverified even if another balancer repeats it. Otherwise two balancers
+            // would confirm each other's unverified entries, and so bypass the limit on their number.
             if is_proved || self.settings.role != Role::Balancer {
                 self.hints.0.remove(&member_key);
             }
@@ -90,7 +95,7 @@ impl Core {
         has_entry || self.hints.try_add(member_key, src.pass, self.settings.role)
     }
 
-    /// Forgets the hints whose entries are not in foca's list.
+    /// Stops tracking the unverified members (hints) that are no longer in foca's member list.
     pub(super) fn forget_hints(&mut self) {
         if !self.hints.0.is_empty() {
             let entries: HashSet<MemberKey> =

@@ -98,8 +98,8 @@ impl Core {
         Ok(())
     }
 
-    /// Passes an announcement to foca, readdressed to this node's real identity. The sender may know neither the
-    /// advertised address of this node nor its pass.
+    /// Passes a join request (foca's `Announce`) to foca, with this node's real identity as its destination. The sender
+    /// could not fill that in, because it may know neither this node's advertised address nor its credential.
     pub(super) fn accept_announcement(&mut self, header: foca::Header<Identity>) -> Result<(), Dropped> {
         let mut packet = Vec::new();
         let header = foca::Header { dst: *self.foca.identity(), ..header };
@@ -127,8 +127,8 @@ impl Core {
                 self.suspicions.begin(now, member_id.node, *incarnation);
             }
 
-            // Keep only one `RemoveDown` timer for each entry. It runs for a day, so such timers would pile up if
-            // forged updates put one dead identity after another into an entry.
+            // Keep only one `RemoveDown` timer for each entry of the member list. The timer runs for a day, so timers
+            // would pile up if forged updates kept replacing the entry's identity with another dead one.
             if let foca::Timer::RemoveDown(id) = &timer {
                 self.timers.cancel(|other| match other {
                     Timer::Foca(foca::Timer::RemoveDown(last)) => last.member_key() == id.member_key(),
@@ -154,11 +154,12 @@ impl Core {
         let is_active = || self.foca.iter_members().any(|member| member.id() == to);
         let node = match header.message {
             _ if to.member_key() == self.foca.identity().member_key() => return,
-            // Drop this message: foca 2.0.0 declares a member dead when the timer of a suspicion expires, even if the
-            // member has refuted the suspicion in time. In a lossy network healthy members would change their identity
-            // again and again.
+            // Do not tell a live member that it is dead. foca 2.0.0 sends this message when a suspicion times out, even
+            // if the member has refuted the suspicion in time. In a lossy network, healthy members would rejoin under a
+            // new identity again and again.
             foca::Message::TurnUndead if is_active() && self.has(Extension::TurnUndeadFilter) => return,
-            // Address the announcement to any run, because another run may use the address of a dead member by now.
+            // Address a join request for a dead member to any node id (0), because a new process with another id may
+            // have its address by now.
             foca::Message::Announce if !is_active() && to.epoch > 0 => NodeId(0),
             _ => to.node,
         };

@@ -114,7 +114,7 @@ pub struct Rule {
     /// The largest body of a request, in bytes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub max_body: Option<Switch<NonZeroU64>>,
-    /// The key `response-timeout`, in milliseconds.
+    /// How long to wait for a backend's response, in milliseconds (the setting `response-timeout`).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub response_timeout_ms: Option<NonZeroU32>,
     /// Response headers to set or remove. They merge by name with those of less specific rules.
@@ -140,10 +140,11 @@ pub struct Rule {
     /// The domain of the login server that admits requests (forward authentication).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub auth: Option<Switch<Hostname>>,
-    /// Whether clients without a visitor cookie queue behind those that have one while all backends are full.
+    /// Whether clients that do not have scrimp's visitor cookie get a lower priority in the request queue while all
+    /// backends are at capacity.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub challenge: Option<bool>,
-    /// The key `cache`, in milliseconds.
+    /// How long responses may be cached, in milliseconds (the setting `cache`).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cache_ms: Option<Switch<u32>>,
     /// A fixed response that the balancer sends instead of forwarding the request. `Off` also cancels the `redirect` of
@@ -179,7 +180,8 @@ impl Rule {
         matches!(self.users, Some(Switch::On(_))) || matches!(self.auth, Some(Switch::On(_)))
     }
 
-    /// Whether a balancer that ignores this rule would expose something protected, or send a wrong response.
+    /// Whether this rule must not be ignored, because a balancer would then expose something protected or send a wrong
+    /// response.
     pub(super) fn is_essential(&self) -> bool {
         self.protects() || self.redirect.is_some() || self.respond.is_some() || !self.request_headers.is_empty()
     }
@@ -195,7 +197,8 @@ impl Rule {
         }
     }
 
-    /// Lists each key with its tag in gossip, like `AppSettings::fields`.
+    /// Lists each setting of the rule with the tag that identifies it in the gossip's wire format, like
+    /// `AppSettings::fields`.
     pub(super) fn fields(&mut self) -> Vec<Field<'_>> {
         let Self {
             path: _,
@@ -248,10 +251,12 @@ impl Rule {
 }
 
 impl AppSettings {
-    /// Whether a key is set that a [`RuleTable`] holds.
+    /// Whether the application has a setting that must be looked up for each request in a [`RuleTable`], the table of
+    /// effective settings by path.
     #[must_use]
     pub fn needs_rule_table(&self) -> bool {
-        // `clients = "any"` needs no table, and neither does `challenge`: only requests that have to queue look it up.
+        // Two settings need no lookup table: `clients = "any"` restricts nothing, and `challenge` is read only for
+        // requests that have to queue.
         let clients = self.root.clients.clone().filter(Clients::is_any);
         let unrestricted = Rule { clients, challenge: self.root.challenge, ..Rule::default() };
 
@@ -280,7 +285,7 @@ impl AppSettings {
         self.all_rules().any(|rule| rule.challenge == Some(true))
     }
 
-    /// Returns the rules, and then the application's own values.
+    /// Returns the per-path rules, followed by the root rule, which holds the application-wide settings.
     pub fn all_rules(&self) -> impl Iterator<Item = &Rule> {
         self.rules.iter().chain([&self.root])
     }
@@ -333,8 +338,9 @@ impl AppSettings {
             ..rule.selector()
         };
 
-        // Drop a rule with unknown fields unless it protects. Such a field may be a condition, and without it the rule
-        // would lift a protection for too many requests.
+        // Drop a rule with fields that this version does not know, unless the rule restricts access. An unknown field
+        // may narrow which requests the rule matches. If it were ignored, the rule could lift an access restriction for
+        // too many requests.
         let rules = self.rules.iter().filter(|rule| rule.protects() || rule.unknown.is_empty());
         Self { root: protections(&self.root), rules: rules.map(protections).collect(), ..Self::default() }
     }

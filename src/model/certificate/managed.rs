@@ -63,7 +63,8 @@ impl Managed {
         watch::channel(Arc::default()).1
     }
 
-    /// Returns the part that generate mode needs for its configuration file, without chains and keys.
+    /// Returns the data needed to generate an nginx or HAProxy configuration, without certificate chains and private
+    /// keys.
     #[must_use]
     pub fn summary(&self) -> ManagedSummary {
         ManagedSummary {
@@ -81,11 +82,11 @@ impl Managed {
 pub struct ManagedSummary {
     /// The name and the [`ManagedCertificate::leaf_hash`] of each certificate that exists.
     pub issued: Vec<(CertificateName, String)>,
-    /// See [`Managed::pending`].
+    /// The names that have no certificate yet. See [`Managed::pending`].
     pub pending: Vec<CertificateName>,
-    /// See [`Managed::everywhere`].
+    /// The names whose certificate every live balancer serves. See [`Managed::everywhere`].
     pub everywhere: Vec<CertificateName>,
-    /// See [`Managed::thumbprint`].
+    /// The thumbprint of the ACME account key. See [`Managed::thumbprint`].
     pub thumbprint: Option<Box<str>>,
 }
 

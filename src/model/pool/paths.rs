@@ -33,7 +33,8 @@ pub enum Path {
         /// The tunnel to try if the direct connect fails. `None` while the node has no tunnel.
         fallback: Option<Arc<TunnelTarget>>,
     },
-    /// Like `Direct`, to a listed backend outside of `lb.direct` that speaks no TLS.
+    /// A direct connection without TLS, to a backend from service discovery that is outside the networks in which
+    /// `lb.direct` allows clear text.
     Unencrypted,
     /// The tunnel, because the direct connect fails, most likely at a firewall. The path becomes direct again when a
     /// probe succeeds.
@@ -50,32 +51,33 @@ pub type Addresses = HashMap<(NodeId, AppName, Port), SocketAddr>;
 
 /// How this balancer reaches one application: the address to connect to, and the kind of path.
 pub(super) struct Way {
-    /// The application's address, or its alias.
+    /// The application's own address, or the loopback alias that stands for it if it is reached through the tunnel.
     pub(super) address: SocketAddr,
     pub(super) tunnel: Option<Arc<TunnelTarget>>,
     pub(super) path: Path,
 }
 
-/// Chooses the paths of the next pools.
+/// Chooses how this balancer reaches each application, directly or through the tunnel, while the pools are rebuilt.
 pub(super) struct Paths<'a> {
     last: &'a Pools,
     inputs: &'a PoolInputs,
     me: Option<&'a Member>,
     aliases: Arc<Aliases>,
-    /// The nodes that had an endpoint with [`Path::Blocked`] in the last pools.
+    /// The nodes to which a firewall blocked a direct connection ([`Path::Blocked`]) in the previous pools.
     firewalled: HashSet<PassDigest>,
 }
 
 impl<'a> Paths<'a> {
-    /// Starts from the aliases and the blocked paths of the `last` pools. `me` is this balancer.
+    /// Creates the state for a rebuild of the pools. Carries over from the `last` pools the loopback aliases, and which
+    /// nodes are behind a firewall. `me` is this balancer.
     pub(super) fn new(last: &'a Pools, inputs: &'a PoolInputs, me: Option<&'a Member>) -> Self {
         let blocked = last.endpoints.values().filter(|endpoint| endpoint.path == Path::Blocked);
         let firewalled = blocked.filter_map(|endpoint| Some(endpoint.tunnel.as_ref()?.node)).collect();
         Self { last, inputs, me, aliases: Arc::clone(&last.aliases), firewalled }
     }
 
-    /// Returns the alias table for the next pools. If the table has changed, it is trimmed; the aliases of `endpoints`
-    /// stay.
+    /// Returns the table of loopback aliases for the new pools. If it has changed and is too large, the least recently
+    /// used aliases are dropped, but never those of `endpoints`.
     pub(super) fn finish(mut self, endpoints: &HashMap<EndpointKey, Endpoint>) -> Arc<Aliases> {
         if !Arc::ptr_eq(&self.aliases, &self.last.aliases) {
             Arc::make_mut(&mut self.aliases).trim(endpoints.values().filter_map(|endpoint| endpoint.tunnel.as_deref()));
@@ -83,8 +85,8 @@ impl<'a> Paths<'a> {
         self.aliases
     }
 
-    /// Returns the way to an application of a member. Returns `None` if it needs the tunnel, and the member's pass is not
-    /// known yet. Fails if no alias is free.
+    /// Chooses how to reach an application of a member: directly or through the tunnel. Returns `None` if it needs the
+    /// tunnel, but the member's credential is not known yet. Fails if no loopback alias is free for the tunnel.
     pub(super) fn choose(
         &mut self,
         map: &ClusterMap<'_>,
@@ -105,9 +107,10 @@ impl<'a> Paths<'a> {
             }
             Path::Tunnel { is_public: false }
         } else if app.is_internal() || !self.may_be_direct(member, app) {
-            // A public port gets probed, to warn the user if it is open. Skip that for a local-only application behind
-            // NAT, because the router may forward its port elsewhere. Also skip it on this machine, where a connect
-            // passes no firewall.
+            // `is_public` makes the balancer probe the application's port, to warn the user if it is open to the
+            // internet. Skip that for an application behind NAT that listens only locally, because the router may
+            // forward that port to another machine. Also skip it on this machine, where a connection passes no
+            // firewall.
             let is_elsewhere = member.is_behind_nat && app.settings.is_local_only;
             let can_test = !is_elsewhere && !map.is_here(address.ip()) && app.port != SOCKET_PORT;
             Path::Tunnel { is_public: can_test && is_public(address.ip()) }
@@ -168,7 +171,8 @@ impl<'a> Paths<'a> {
         self.inputs.settings.direct.iter().any(|network| network.contains(&ip.to_canonical()))
     }
 
-    /// Whether an application that could be direct must use the tunnel, because a firewall blocks its port.
+    /// Whether an application that would be reached directly must use the tunnel instead, because a firewall blocks its
+    /// port.
     fn is_blocked(&self, target: &TunnelTarget, protocol: Protocol) -> bool {
         // UDP cannot be probed, so it never counts as blocked.
         if protocol == Protocol::Udp {
@@ -188,8 +192,9 @@ impl<'a> Paths<'a> {
             return self.inputs.connect_failures.get(&direct) == Some(&ConnectFailure::Blocked);
         }
 
-        // A new port of a node with a firewall counts as blocked until it is probed. So during a restart, no request waits
-        // for a direct connect that will fail.
+        // If a firewall has blocked another port of this node, assume that a new port is blocked too until it is
+        // probed. Otherwise, when a program restarts on a new port, requests would wait for a direct connection that
+        // will fail.
         self.firewalled.contains(&target.node)
     }
 }

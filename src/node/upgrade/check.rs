@@ -13,8 +13,9 @@ use scrimp_model::tunnel::INTERNAL_LISTEN;
 use scrimp_report::{JoinReport, LocalAppReport, OfferProblem, list_names};
 use serde::{Deserialize, Serialize};
 
-/// How long the new process has, from the start of its gossip, to match the old one before it gives up. The old process
-/// sends no gossip meanwhile, and balancers keep the offer of a silent node for only 5 s.
+/// How long the new process of an upgrade has, from the start of its gossip, to serve everything that the old one does,
+/// before it gives up. The old process sends no gossip meanwhile, and balancers keep the offer of a silent node for
+/// only 5 s.
 pub(crate) const CHECK_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// The applications for which a balancer has a working backend.
@@ -24,11 +25,12 @@ pub(crate) struct Reached {
     /// The applications in the balancer's own configuration. Only their names are compared, because the user may have
     /// changed their domains or deleted them before the upgrade.
     own: BTreeSet<AppName>,
-    /// The applications of other nodes, once for each domain. The name alone is not enough, because a staging copy can
-    /// share it.
+    /// The applications that other nodes offer, as one pair of name and domain for each domain. The name alone is not
+    /// enough, because a staging copy on another domain can have the same name.
     sites: BTreeSet<(AppName, Option<String>)>,
-    /// The nodes whose tunnels the balancer uses. They are checked separately, because a new process has not yet found
-    /// which direct paths are blocked, and so takes these backends for reachable.
+    /// The nodes that the balancer reaches through a tunnel. They need a check of their own: the new process of an
+    /// upgrade does not know yet that a firewall blocks direct connections to them, and would consider them reachable
+    /// without a tunnel.
     tunnels: HashSet<PassDigest>,
 }
 
@@ -49,7 +51,7 @@ impl Reached {
             }
         }
 
-        // Internal applications have no routes.
+        // Add the internal applications separately, because they have no routes.
         let internal =
             pools.endpoints.iter().filter(|(_, endpoint)| endpoint.listen == INTERNAL_LISTEN && works(endpoint));
         sites.extend(internal.map(|((app, _), _)| (app.clone(), None)));
@@ -60,7 +62,8 @@ impl Reached {
         Self { own, sites, tunnels }
     }
 
-    /// Leaves out the applications that the user has deleted from the files. Returns `None` if nothing is left.
+    /// Removes the applications that the user has deleted from the balancer's configuration, because the new process of
+    /// an upgrade need not serve them. Returns `None` if no application is left.
     pub(crate) fn still_wanted(mut self, configured: &[AppConfig]) -> Option<Self> {
         self.own.retain(|app| is_own(configured, app));
         (!self.own.is_empty() || !self.sites.is_empty()).then_some(self)
@@ -90,7 +93,8 @@ fn is_own(configured: &[AppConfig], app: &AppName) -> bool {
     configured.iter().any(|one| one.app.name == *app && !one.needs_backend())
 }
 
-/// The applications of a backend that are ready and in use, and the balancers that have its offer.
+/// What a backend must still provide after an upgrade: its applications that are ready and in use, and the balancers
+/// that have its offer.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Offered {

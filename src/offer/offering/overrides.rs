@@ -19,8 +19,8 @@ impl Overrides {
         self.named.get(name).copied().unwrap_or(self.all)
     }
 
-    /// Returns whether the application is listed by name. That stays true while it is briefly missing from the node,
-    /// for example while its container is replaced.
+    /// Returns whether the application has an override of its own, by name. That stays true while it is briefly missing
+    /// from the node, for example while its container is replaced.
     pub(super) fn knows(&self, name: &AppName) -> bool {
         self.named.contains_key(name)
     }
@@ -37,7 +37,8 @@ impl Overrides {
             self.named.insert(name.clone(), next(self.of(name)));
         }
 
-        // Keep only real exceptions, so that equal overrides compare as equal.
+        // Drop per-application entries that equal the default for all applications, so that equivalent `Overrides`
+        // compare as equal.
         self.named.retain(|_, state| *state != self.all);
     }
 
@@ -79,7 +80,7 @@ impl Overrides {
         Ok(read)
     }
 
-    /// Whether each of `names` is in a step of a drain.
+    /// Whether each application in `names` is draining or drained.
     pub(super) fn are_drained(&self, names: &[AppName]) -> bool {
         match names {
             [] => self.named.values().chain([&self.all]).copied().all(is_drained),

@@ -56,7 +56,7 @@ const WAITING_MAX: u64 = 4096;
 /// Listening sockets must leave at least a quarter of the file descriptors to clients.
 const SHARE_OF_CLIENTS: usize = 4;
 
-/// UDP flows must leave a quarter of the slots to connections.
+/// UDP flows must leave a quarter of the file descriptor slots to connections.
 const SHARE_OF_CONNECTIONS: usize = 4;
 
 /// Connections must leave 1/16 of the slots to UDP flows.
@@ -72,7 +72,8 @@ const FLOW_BYTES: usize = 2048;
 /// limit and are not evicted by address like connections.
 const MEMORY_PART_OF_FLOWS: usize = 4;
 
-/// Optional backend connections have the priority of a client with this many other open requests.
+/// Non-essential uses of a file descriptor, such as an idle backend connection, get the same low priority as a client
+/// with this many other open requests.
 const LOWEST_PRIORITY_REQUESTS: usize = 100;
 
 /// Counts open connections and flows, and limits their number.
@@ -98,8 +99,8 @@ pub(crate) struct Admission {
     descriptors_max: u64,
     /// Number of file descriptors for listening sockets, connections and flows.
     pub(crate) descriptors: usize,
-    /// How many client connections may wait, and how many may exceed the limit because they replace a connection that
-    /// is still closing.
+    /// Maximum number of client connections that wait for a slot. The same number may exceed the connection limit,
+    /// because each replaces an evicted connection that is still closing.
     waiting_max: usize,
     /// Maximum number of pipes of one worker.
     pub(crate) pipes: usize,
@@ -306,7 +307,8 @@ impl Slot {
         Self::take_below(admission, address, admission.limit())
     }
 
-    /// Takes the slot of an evicted connection that may still be closing, and so may briefly exceed the limit.
+    /// Takes the slot of an evicted connection. That one may still be closing, so the number of connections may briefly
+    /// exceed the limit.
     pub(crate) fn take_over(admission: &Arc<Admission>, address: Option<IpAddr>) -> Option<Self> {
         Self::take_below(admission, address, admission.limit() + admission.waiting_max)
     }
@@ -326,7 +328,7 @@ impl Slot {
         Some(Self { admission: Arc::clone(admission), at, is_late, usage })
     }
 
-    /// Opens the connection's account for memory. The account must outlive the slot.
+    /// Creates the account that tracks this connection's memory use. The account must outlive the slot.
     pub(crate) fn open_account(&self, ledger: &Rc<Ledger>, address: Option<IpAddr>) -> Rc<Account> {
         Account::new(ledger, Arc::clone(&self.usage), address)
     }
@@ -374,8 +376,8 @@ impl Drop for Waiting {
 pub(crate) struct BackendSlot(Arc<Admission>);
 
 impl BackendSlot {
-    /// Takes a slot at the lowest priority, that of a client with 100 open requests. It leaves about half of the slots
-    /// to requests that cannot do without one.
+    /// Takes a slot for a non-essential use, such as an idle backend connection. It gets the lowest priority, so that
+    /// about half of the slots remain for requests that cannot do without one.
     pub(crate) fn take_spare(admission: &Arc<Admission>) -> Option<Self> {
         Self::take(admission, LOWEST_PRIORITY_REQUESTS)
     }

@@ -81,7 +81,7 @@ pub(crate) struct RuleInput<'a> {
 }
 
 impl<'a> RuleInput<'a> {
-    /// Describes a GET of a decoded path.
+    /// Creates the input for a GET request for `path`, which is already percent-decoded.
     pub(crate) fn get(path: &'a str) -> Self {
         Self { path, has_slash: path.ends_with('/'), written: path, extension: extension(path), method: "GET" }
     }
@@ -105,8 +105,8 @@ pub(super) fn is_among<'w>(words: impl Iterator<Item = &'w str>, word: &str) -> 
 enum Fit {
     /// All keys of the rule apply.
     Full,
-    /// Only the rule's protections apply. The request's path differs from the rule's in case or a trailing slash, which
-    /// many servers ignore.
+    /// Only the rule's access restrictions and limits apply. The request's path differs from the rule's only in case or
+    /// a trailing slash, which many servers ignore.
     Loose,
 }
 
@@ -168,7 +168,8 @@ impl Rule {
 pub(crate) struct Chain<'a>(Vec<(&'a Rule, Fit)>);
 
 impl AppSettings {
-    /// Returns the value of `challenge` for a request.
+    /// Returns whether the setting `challenge` is on for a request. If so, clients without a visitor cookie get a lower
+    /// priority in the request queue.
     #[must_use]
     pub fn challenges(&self, method: &str, path: &RequestPath<'_>) -> bool {
         if !self.has_challenge() {
@@ -179,14 +180,15 @@ impl AppSettings {
         self.chain(&request).rules().find_map(|rule| rule.challenge) == Some(true)
     }
 
-    /// Returns the rules for a request. The application's own values come last.
+    /// Returns the rules that match a request, the most specific first. The application-wide settings come last, as the
+    /// root rule.
     pub(crate) fn chain(&self, request: &RuleInput<'_>) -> Chain<'_> {
         let mut chain = self.chain_of_rules(request);
         chain.0.push((&self.root, Fit::Full));
         chain
     }
 
-    /// Like [`Self::chain`], without the application's own values.
+    /// Like [`Self::chain`], but without the root rule, which holds the application-wide settings.
     pub(super) fn chain_of_rules(&self, request: &RuleInput<'_>) -> Chain<'_> {
         let mut rules: Vec<_> = self.rules.iter().filter_map(|rule| Some((rule, rule.fit(request)?))).collect();
         rules.sort_by_key(|(rule, fit)| Reverse(rule.specificity(*fit == Fit::Full)));
@@ -195,12 +197,13 @@ impl AppSettings {
 }
 
 impl<'a> Chain<'a> {
-    /// Returns the rules that apply with all their keys.
+    /// Returns the rules that match the request fully, and not merely when case or a trailing slash is ignored.
     pub(crate) fn rules(&self) -> impl Iterator<Item = &'a Rule> {
         self.with_loose(|_| false)
     }
 
-    /// Returns the rules that apply with all their keys, and those [`Fit::Loose`] rules for which `counts` is true.
+    /// Returns the rules that match the request fully. Also returns those that match only when case or a trailing slash
+    /// is ignored ([`Fit::Loose`]), if `counts` is true for them.
     fn with_loose(&self, counts: fn(&Rule) -> bool) -> impl Iterator<Item = &'a Rule> {
         self.0.iter().filter(move |(rule, fit)| *fit == Fit::Full || counts(rule)).map(|(rule, _)| *rule)
     }

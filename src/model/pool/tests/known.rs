@@ -1,4 +1,4 @@
-//! Routes that an earlier process has known.
+//! Tests that a balancer saves its routes, and restores them after a restart.
 
 use super::*;
 
@@ -13,7 +13,8 @@ fn restart(text: &str, now: Instant, after: Duration) -> Pools {
     }
 }
 
-/// Returns the text of a process that has known `shop` on node 1, and an application for any host on node 2.
+/// Returns the saved routes of a balancer, as text, and its two nodes. Node 1 offers `shop`, and node 2 an application
+/// for any host.
 fn saved(now: Instant) -> (String, [Node; 2]) {
     let nodes = [node(1, &[app("shop", &["shop.example"], "/api")]), node(2, &[app("any", &[], "/")])];
     (pools(&nodes).known_routes((now, SystemTime::UNIX_EPOCH)), nodes)
@@ -25,7 +26,8 @@ fn known_route_stays_for_an_hour_across_restarts() {
     let inputs = PoolInputs::default();
     let (text, nodes) = saved(now);
 
-    // Neither of these applications would take all requests of `shop`, so they do not replace its route.
+    // Neither of these applications matches all requests for the host and path of `shop`, so they do not replace its
+    // restored route.
     let others = [node(3, &[app("blog", &["blog.example"], "/"), app("old", &["shop.example"], "/api/v1")])];
     let second = next_at(&restart(&text, now, Duration::ZERO), &others, &inputs, now);
     assert_eq!(served(&second, "shop.example", "/api"), "shop");
@@ -60,7 +62,8 @@ fn known_route_ends_a_minute_after_its_node_is_back_without_it() {
     let back = next_at(&restart(&text, now, Duration::ZERO), &[node(1, &[])], &inputs, now);
     assert_eq!(served(&back, "shop.example", "/api"), "shop");
 
-    // After a minute, the requests go to the route for any host. That route stays, because its node 2 is still unheard.
+    // After a minute, the route of `shop` is dropped, and its requests go to the catch-all route. That one stays,
+    // because its node 2 has not been heard from since the restart.
     assert_eq!(served(&next_at(&back, &[node(1, &[])], &inputs, now + MINUTE), "shop.example", "/api"), "any");
 }
 

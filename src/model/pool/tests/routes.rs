@@ -61,7 +61,7 @@ fn backend_serves_only_routes_that_it_offers() {
     assert_eq!(served(&pools, "new.com", "/"), "a 2");
     assert!(pools.refused.is_empty());
 
-    // All routes of one application at one address share one load.
+    // All routes to one application at one address share the same load counters.
     let load = |host| Arc::as_ptr(&found(&pools, host, "/").unwrap().backends[0].load);
     assert_eq!(load("old.com"), load("both.com"));
     assert_eq!(pools.endpoints.len(), 2);
@@ -111,7 +111,7 @@ fn node_that_is_down_loses_contested_routes() {
     assert_eq!(served(&after, "h.com", "/"), "z 1");
     assert!(after.refused.is_empty(), "{:?}", after.refused);
 
-    // A node that is down also loses the choice between HTTP and TCP for a port.
+    // Likewise, if a node that is down wants a port for TCP and a live node wants it for HTTP, the live node gets it.
     let tcp_first = pools(&[node(2, &[stream("b", Protocol::Tcp, 80)])]);
     let down = node(2, &[stream("b", Protocol::Tcp, 80)]).is(MemberState::Down);
     assert_eq!(served(&next(&tcp_first, &[down, other]), "h.com", "/"), "z 1");
@@ -486,7 +486,7 @@ fn listed_backends_need_no_permission_and_may_be_on_this_machine() {
         next_with(last, &[balancer(0, "10.0.0.9")], &inputs)
     };
 
-    // The route of a listed application exists even without a backend.
+    // An application whose backends come from service discovery has a route even while it has no backends.
     let empty = served(&Pools::default(), &[]);
     assert_eq!(tcp(&empty, 22), "a");
 
@@ -494,7 +494,8 @@ fn listed_backends_need_no_permission_and_may_be_on_this_machine() {
     let pools = served(&empty, &[local, node(2, std::slice::from_ref(&ssh))]);
     assert_eq!((tcp(&pools, 22), refused(&pools)), ("a 2 1".to_owned(), vec![]));
 
-    // A list must not lead back to the balancer.
+    // A discovered backend is refused if its address is the balancer's own listening socket, because that would be a
+    // loop.
     let own = node(1, &[App { port: port(22), ..ssh.clone() }]).at("127.0.0.1");
     let pools = served(&empty, &[own]);
     assert_eq!(tcp(&pools, 22), "a");
@@ -503,8 +504,7 @@ fn listed_backends_need_no_permission_and_may_be_on_this_machine() {
 
 #[test]
 fn backups_get_requests_that_no_backend_of_higher_priority_takes() {
-    // Two backends with priority 1 and the weights 30 and 20, and two backups. The numbers follow an example of the
-    // project `unload`.
+    // Two backends with priority 1 and the weights 30 and 20, and two backups with the priorities 10 and 20.
     let weighted = |id, weight: u16, priority| {
         let app = App { weight: weight.try_into().unwrap(), ..app("web", &[], "/") };
         (node(id, &[app]), priority)
@@ -533,7 +533,7 @@ fn backups_get_requests_that_no_backend_of_higher_priority_takes() {
     let tried = [at(1), at(2), at(3), at(4)];
     assert_eq!([1, 2, 3, 4].map(|tries| pick(&tried[..tries])), [Some(at(2)), Some(at(3)), Some(at(4)), None]);
 
-    // A healthy backup comes before a suspected backend of higher priority.
+    // A healthy backup is preferred to a backend of higher priority that has stopped responding.
     let pools = served(&pools, [false, false, true, true]);
     assert_eq!(shown(found(&pools, "h", "/").unwrap()), "web 3");
     assert!(!found(&pools, "h", "/").unwrap().is_last_resort);

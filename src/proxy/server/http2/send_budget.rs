@@ -23,8 +23,8 @@ const HELD_BYTES_MAX: usize = 256 * 1024;
 /// Lower bound of a connection's send limit, however short memory is.
 const BYTES_MIN: usize = 8 * 1024;
 
-/// A connection's send limit is 1/512 of its address's spare memory. An unused budget of 128 MiB yields
-/// [`SEND_BYTES_MAX`].
+/// A connection may buffer for sending 1/512 of the memory that its client's IP address may still use. With an unused
+/// budget of 128 MiB, that reaches the cap [`SEND_BYTES_MAX`].
 const MEMORY_PART: usize = 512;
 
 /// Memory overhead of a [`Piece`]: its frame in `h2`, and the stream and finished task that it keeps alive.
@@ -32,8 +32,8 @@ const PIECE_STATE_BYTES: usize = 1024;
 
 /// Counts the bytes that `h2` holds for writing, and the bytes that were read for streams which cannot send now.
 pub(crate) struct SendBudget {
-    /// Accounts for the memory of the pieces in `h2`. Bytes that were read but not handed to `h2` are charged by their
-    /// request.
+    /// Counts the data that `h2` holds against the memory budget. Bytes that were read but not yet handed to `h2` are
+    /// counted by their request instead.
     charge: Charge,
     /// Bytes that `h2` holds for writing.
     bytes: Cell<usize>,
@@ -85,8 +85,8 @@ impl SendBudget {
         (HELD_BYTES_MAX.saturating_sub(self.held.get()) / 4).min(self.limit())
     }
 
-    /// Returns how many bytes may be read together with a response's head. This is lower than [`Self::room`], because a
-    /// head is read even without room and brings the beginning of the body along.
+    /// Returns how many bytes of a body may be read together with the response's head. Unlike [`Self::room`], this
+    /// drops to 0 when the budget is used up, because a head is read without waiting for the budget.
     pub(crate) fn head_room(&self) -> usize {
         self.limit().saturating_sub(self.bytes.get() + self.held.get()) / 2
     }
@@ -125,7 +125,7 @@ impl BlockedBytes {
         Self { bytes: 0, budget: Rc::clone(budget) }
     }
 
-    /// Updates the number of bytes.
+    /// Sets how many bytes this stream has read but cannot send, and updates the connection's total.
     pub(crate) fn set(&mut self, bytes: usize) {
         let others = self.budget.held.get() - std::mem::replace(&mut self.bytes, bytes);
         self.budget.held.set(others + bytes);
@@ -194,8 +194,8 @@ mod tests {
         assert_eq!((budget.room(), budget.head_room()), (HELD_BYTES_MAX / 4, 0));
 
         drop(pieces);
-        // Each blocked stream may hold a quarter of the remaining limit, and none of them keeps other streams from
-        // sending.
+        // Each stream that cannot send may read a quarter of what is left of `HELD_BYTES_MAX`. Those bytes do not keep
+        // other streams from sending.
         assert_eq!(budget.head_room(), SEND_BYTES_MAX / 2);
         let mut held: Vec<BlockedBytes> = (0..3).map(|_| BlockedBytes::new(&budget)).collect();
         let rooms = held.iter_mut().map(|held| {
