@@ -25,7 +25,8 @@ pub(super) fn balancers(sources: &Sources) -> Vec<BalancerView> {
     std::iter::once(me).chain(others.iter().filter(is_shown).map(to_view)).collect()
 }
 
-/// Returns the readiness of a member. It is empty for a backend, and if this node does not know it.
+/// Returns the readiness of a member. The result is empty if the member is a backend, or if this node does not know its
+/// readiness.
 pub(super) fn of_member(sources: &Sources, member: NodeId) -> ReadinessView {
     let Some(balancers) = &sources.balancers else { return ReadinessView::default() };
     if member == sources.roster.get().me {

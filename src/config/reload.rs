@@ -19,7 +19,8 @@ const KEY_RENAMES_NODE: &str =
 /// Checks whether a node that runs with `old` can reload `new`.
 ///
 /// # Errors
-/// If only one of the two configurations has a key, or if a new key would rename the node. The error includes the fix.
+/// If the reload would add or remove the node's cluster key or backend key, or if the new backend key was issued for
+/// another node name. The error includes the fix.
 pub fn check_reload(old: &Config, new: &Config) -> Result<(), &'static str> {
     match (old.cluster.has_key(), new.cluster.has_key()) {
         (true, false) => Err(KEY_REMOVED),
@@ -29,9 +30,9 @@ pub fn check_reload(old: &Config, new: &Config) -> Result<(), &'static str> {
     }
 }
 
-/// Checks that the pass in `new` allows everything that `new` adds to the `running` applications and to the `used`
-/// internal applications. Parts that are already running or in use are not checked, so that a backend can always reload
-/// with a new key, even one that allows less.
+/// Checks that the backend's credential in `new` permits everything that `new` adds to the `running` applications and
+/// to the `used` internal applications. Parts that are already running or in use are not checked, so that a backend can
+/// always reload with a new credential, even one that permits less.
 ///
 /// # Errors
 /// The first part that balancers would reject, with a suggestion for one invitation that allows all rejected parts.
@@ -130,7 +131,8 @@ pub fn check_deploy(
             return Err(format!("application {name} has {owner} now: {hint}"));
         }
 
-        // Balancers keep a route with the application that already has it, so another name could not take it over.
+        // Reject a route that moves to an application with another name: balancers would keep giving it to the old
+        // application.
         if let Some(old) = apps.iter().find(|old| old.app.name != *name && crate::app::share_route(&old.app, app)) {
             return Err(format!(
                 "application {name} has a route that belongs to the name {} now: {hint}",
@@ -139,7 +141,8 @@ pub fn check_deploy(
         }
     }
 
-    // The old and the new programs overlap during a deploy, so the old and the new `[[use]]` must fit together.
+    // The old and the new programs run at the same time during a deploy, so their `[[use]]` listeners must not share an
+    // address, or together exceed the limit.
     let closing: Vec<&Use> = uses.iter().filter(|old| !new.uses.contains(old)).collect();
     let is_address_reused = |old: &Use| new.uses.iter().any(|new| new.address == old.address);
     if let Some(Use { app, address }) = closing.iter().find(|old| is_address_reused(old)) {

@@ -1,4 +1,4 @@
-//! Decides which addresses a list may contain, to prevent server-side request forgery (SSRF).
+//! Decides which backend addresses a service discovery source may list, to prevent server-side request forgery (SSRF).
 //!
 //! Applications often have write access to a remote source. Unchecked, a line such as `127.0.0.1:6379` would lead
 //! visitors to a service that only the balancer's machine is meant to reach. Refused addresses never leave this crate,
@@ -17,15 +17,16 @@ use super::provider::Listing;
 /// The file with the host names that this machine defines itself, without the DNS.
 const HOSTS_FILE: &str = "/etc/hosts";
 
-/// Decides which backend addresses are allowed in one read of a list.
+/// Decides which backend addresses are allowed in one result from a service discovery source.
 pub(super) struct Admission {
     own: OwnAddresses,
-    /// The text of `/etc/hosts`. `None` if the list comes from another machine.
+    /// The text of `/etc/hosts`. `None` if the list of backends comes from another machine, and so may not point to
+    /// this one.
     hosts: Option<String>,
 }
 
 impl Admission {
-    /// Returns the rules for a listing that was read from `source`.
+    /// Creates the address filter for a list of backends that was read from the service discovery `source`.
     pub(super) async fn new(source: &Source, listing: &Listing) -> Self {
         let own = OwnAddresses::read();
         let is_local = source.is_local(&own) && !listing.is_from_elsewhere;
@@ -33,14 +34,16 @@ impl Admission {
         Self { own, hosts }
     }
 
-    /// Returns why a backend at `ip` is refused, or `None` if it is allowed. The reason is worded to follow the
-    /// address, as in "is this machine". `name` is the host name that resolved to `ip`, if the list had a name.
+    /// Returns why a discovered backend at `ip` is refused, or `None` if it is allowed. The reason completes a sentence
+    /// that begins with the address, as in "is this machine". `name` is the host name that resolved to `ip`, if the
+    /// backend was listed by name.
     pub(super) fn refusal(&self, ip: IpAddr, name: Option<&Hostname>) -> Option<Failure> {
         if let Some(reason) = forbidden(ip) {
             return Some(Failure::from(reason));
         }
 
-        // Only a local list may point to this machine, and not through a name that the DNS controls.
+        // A backend may be on this machine only if the list of backends comes from this machine too. It must then be
+        // listed by IP address or by a name that resolves without the DNS.
         match (&self.hosts, name) {
             (Some(_), None) => None,
             (Some(hosts), Some(name)) if defines(hosts, name.as_str(), ip) => None,

@@ -92,7 +92,7 @@ struct Session {
     wire: Wire,
     /// The ID of the last request.
     xid: i32,
-    /// Whether the list may have changed since the last read began.
+    /// Whether the list of backends in ZooKeeper may have changed since the last read began.
     has_changed: bool,
 }
 

@@ -21,8 +21,9 @@ const WARNINGS_MAX: usize = 10;
 /// The protocols for which nginx uses its gRPC module, which has fewer features than its proxy module.
 const HTTP2_PROTOCOLS: [&str; 2] = ["h2c", "h2"];
 
-/// Whether a local user could bypass the `clients` restriction of a UDP route that goes through the tunnel. Any user
-/// can send datagrams from any loopback address, and so pose as nginx at the tunnel's alias.
+/// Whether a local user could bypass the `clients` restriction of a UDP route that goes through the tunnel. nginx
+/// reaches the tunnel at a loopback address. Any user can send datagrams there with any loopback source address, and so
+/// pose as nginx.
 pub(crate) fn is_forgeable(route: &Route, pools: &Pools) -> bool {
     let is_tunneled_udp =
         route.transport == Transport::Udp && route.pool.all_backends().any(|backend| is_alias(backend.address));
@@ -36,7 +37,8 @@ pub(crate) fn is_forgeable(route: &Route, pools: &Pools) -> bool {
     !own_addresses.any(|ip| pools.is_listed(clients, ip))
 }
 
-/// Returns the warning for a route that is left out because it [`is_forgeable`].
+/// Returns the warning for a route that is not served because local users could bypass its `clients` restriction: see
+/// [`is_forgeable`].
 fn forgeable_warning(route: &Route) -> Failure {
     Failure::new(
         format!(
@@ -199,8 +201,8 @@ fn nginx_http2(pool: &PoolModel) -> Vec<Failure> {
     warnings
 }
 
-/// Returns the warning that `app` is not served, if any of the `missing` keys, which the template does not apply, is
-/// required.
+/// Returns a warning that `app` is not served, if one of the `missing` settings is required. These are the
+/// application's settings that the template does not implement.
 fn closed(source: &TemplateSource, app: &AppName, missing: &BTreeSet<AppKey>) -> Option<Failure> {
     let required: Vec<String> =
         missing.iter().filter(|key| key.is_required).map(|key| format!("`{}`", key.name)).collect();
@@ -241,7 +243,7 @@ fn ignored_key(source: &TemplateSource, app: impl std::fmt::Display, key: &str) 
     )
 }
 
-/// Returns the general fix for a key that the template does not apply.
+/// Returns the general suggested fix for a setting that the template does not implement.
 fn fix_hint(source: &TemplateSource) -> &'static str {
     match source {
         TemplateSource::File(_) => {

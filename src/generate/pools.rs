@@ -57,13 +57,13 @@ pub struct PoolModel {
 /// The settings of a pool as variables. Pools, locations, TCP and UDP ports and their server names all have them.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 pub struct SettingsModel {
-    /// All settings. Nothing is set if no backend is ready.
+    /// All settings of the application. They are all unset if no backend is ready.
     pub settings: Arc<AppSettings>,
     /// Short for `settings.compress`.
     pub compress: bool,
     /// Short for `settings.limits.connection_bandwidth`, in bytes per second. 0 means no limit.
     pub connection_bandwidth: u64,
-    /// The pool for templates that check the setting `clients`.
+    /// The pool's name and its client allowlist, for templates that enforce the setting `clients`.
     pub access: Access,
     /// The settings that can differ by path. The first rule that matches a request applies.
     pub rules: Arc<Vec<RuleModel>>,
@@ -71,16 +71,17 @@ pub struct SettingsModel {
 
 /// The pool of a route, and whether all clients may use it.
 ///
-/// The name of a pool with a list of clients appears only here and in `restricted_pools`. A template that does not know
-/// these variables sees a route without backends, and so fails closed. `guarded_pool` and `guarded_pools` work the same
-/// way.
+/// The name of a pool with a client allowlist appears only here and in `restricted_pools`. A template that does not
+/// know these variables sees a route without backends, and so fails closed. Likewise, a pool that is safe only if its
+/// rules are enforced appears only in `guarded_pool` and `guarded_pools`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 pub struct Access {
-    /// The name of the pool. Empty if no backend is ready, or if it is guarded.
+    /// The name of the pool. Empty if no backend is ready, or if the name is in `guarded_pool` instead.
     pub pool: String,
-    /// The name of the pool if it is safe to use only in a template that applies its rules. Otherwise empty.
+    /// The name of the pool, if only a template that enforces the pool's per-path rules may use it. Otherwise empty.
     pub guarded_pool: String,
-    /// A number for the pool's list of clients, unique in the file. 0 means that all clients may use the pool.
+    /// A number that identifies the pool's client allowlist in the generated file. 0 means that all clients may use the
+    /// pool.
     pub list: usize,
 }
 
@@ -193,8 +194,8 @@ impl<'a> PoolTable<'a> {
         }
     }
 
-    /// Returns the target of a route, and adds its pool to the table unless an earlier route has an equal one. A route
-    /// that `is_closed` gets no pool.
+    /// Returns the application and pool to which a route leads, and adds the pool to the table unless an earlier route
+    /// has an equal one. With `is_closed`, the route must not be served, and gets no pool.
     pub(super) fn target(&mut self, route: &Route, is_closed: bool) -> Target {
         let app = route.pool.app.to_string();
         let rule_depth = route.pool.rules.as_ref().map_or(0, |table| table.depth);
@@ -271,8 +272,8 @@ pub(super) fn route_key(route: &Route) -> (u16, Transport, Option<DomainPattern>
 }
 
 fn pool_key(route: &Route) -> PoolKey {
-    // Every field is listed, so that a new one forces a decision here. `is_last_resort` is deliberately ignored: the
-    // file does not show it, so that nginx is not reloaded when all backends are suspected at once.
+    // Every field is listed, so that a new one forces a decision here. `is_last_resort` is deliberately left out of the
+    // generated file. Otherwise nginx would be reloaded whenever all backends seem to fail at once.
     let Pool {
         app: _,
         site: _,
@@ -359,8 +360,8 @@ fn pool_model(name: String, route: &Route, server_name: Option<&Hostname>) -> Po
     }
 }
 
-/// Converts the backends and first backups of a pool into template variables, one for each address. `strips_path` is
-/// the `strip-path` of the pool as a whole.
+/// Converts the backends of a pool and its first level of backups into template variables, one for each address.
+/// `strips_path` is the `strip-path` of the pool as a whole.
 fn backend_models(
     pool: &Pool,
     policy: PolicyName,

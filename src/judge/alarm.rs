@@ -1,5 +1,5 @@
-//! Reports a path that used to work and now keeps failing, even if no page check can request it.
-//! This module does no I/O.
+//! Reports a URL path that used to work and now keeps failing for visitors, even if scrimp cannot test it with a
+//! request of its own. This module does no I/O.
 //!
 //! Any client can cause these failure counts. So they only lead to a message, and never to an ejection or a rollback.
 
@@ -14,7 +14,8 @@ use scrimp_model::pool::Endpoint;
 
 use crate::rules::{ALARM_CLIENTS, ALARM_FAILURES, ALARM_TIME_MAX, CALM, DEADLINE};
 
-/// The failing paths of each site. The key is the address of the site's [`AppLoad`], which the value keeps allocated.
+/// The failing paths of each site. The map's key is the memory address of the site's [`AppLoad`]. The value holds an
+/// `Arc` of it, so that the address is not reused.
 #[derive(Debug, Default)]
 pub(crate) struct Alarms(BTreeMap<usize, (Arc<AppLoad>, BTreeMap<PathHash, Alarm>)>);
 
@@ -36,7 +37,7 @@ struct Alarm {
 }
 
 impl Alarms {
-    /// Counts an incident if it is the failure of a path that has worked.
+    /// Counts a request that failed or timed out, if its path has worked before.
     pub(crate) fn record(&mut self, incident: &Incident, app: &AppName, endpoint: &Endpoint, now: Instant) {
         let Incident { method, page, path, .. } = incident;
         let site = endpoint.load.app();
@@ -80,16 +81,17 @@ impl Alarms {
         alarms.insert(*path, alarm);
     }
 
-    /// Counts the new successes, and appends each path that is a problem to `symptoms`. On entry, `symptoms` must hold
-    /// the symptoms from the page checks.
+    /// Counts the requests that have succeeded since the last call, and appends each path that keeps failing to
+    /// `symptoms`. On entry, `symptoms` must hold the failures that scrimp's own test requests (page checks) have
+    /// found.
     pub(crate) fn update(&mut self, symptoms: &mut Vec<((AppName, NodeName), Symptom)>, now: Instant) {
         self.0.retain(|_, (site, alarms)| {
-            // Drop the alarms of backends for which a page check already reports a symptom. The check notices a
-            // recovery at once, while the failure counts would keep the problem open for longer.
+            // Drop the alarms of backends that scrimp's own test requests (page checks) already report as failing.
+            // Those notice a recovery at once, while the failure counts would keep the problem open for longer.
             alarms.retain(|_, alarm| symptoms.iter().all(|(backend, _)| *backend != alarm.backend));
             alarms.retain(|path, alarm| alarm.update(site.good_paths().take_successes(*path), now));
 
-            // Forget a site if this table holds the last reference to it, because it has no backends left.
+            // Forget a site if this table holds the last `Arc` of it, which means that the site has no backends left.
             !alarms.is_empty() && Arc::strong_count(site) > 1
         });
 

@@ -43,7 +43,7 @@ pub(super) struct Probe {
     /// The path of the configuration from which this probe is derived, without a trailing slash.
     pub(super) base: String,
     pub(super) shape: Shape,
-    /// A rule that holds only the extensions and methods that this probe stands for.
+    /// The file extensions and methods that this sample request represents, as a rule with only these conditions.
     pub(super) conditions: Rule,
     /// Whether a letter of the path is in a different case than in the configuration.
     pub(super) has_other_case: bool,
@@ -52,13 +52,14 @@ pub(super) struct Probe {
 }
 
 impl Probe {
-    /// Returns `base` as the path of a rule or route, with or without a trailing slash. `None` if scrimp does not
-    /// accept that path.
+    /// Returns the configured path from which this sample request is derived (`base`) as a prefix for a rule or route,
+    /// with or without a trailing slash. `None` if scrimp does not accept that path.
     pub(super) fn prefix(&self, has_slash: bool) -> Option<PathPrefix> {
         format!("{}{}", self.base, if has_slash || self.base.is_empty() { "/" } else { "" }).parse().ok()
     }
 
-    /// Whether this probe stands for all extensions and methods that the configuration does not mention.
+    /// Whether this sample request represents all file extensions and methods that the old configuration does not
+    /// mention.
     pub(super) fn is_general(&self) -> bool {
         !self.conditions.has_conditions()
     }
@@ -69,11 +70,11 @@ impl Probe {
     }
 }
 
-/// The part of a probe's path that follows its base.
+/// A suffix that is appended to a path from the old configuration to form the path of a sample request.
 struct Ending<'e> {
     shape: Shape,
     suffix: String,
-    /// The file extensions that the probe stands for.
+    /// The file extensions that the sample request represents.
     extensions: &'e [&'e str],
 }
 
@@ -150,14 +151,15 @@ impl Mentions {
         Some(probes)
     }
 
-    /// Returns the endings with which `base` is probed, the most general first.
+    /// Returns the suffixes that are appended to the path `base` to form sample requests, the most general first.
     fn endings<'e>(&self, base: &str, extension_groups: &'e [Vec<&'e str>]) -> Vec<Ending<'e>> {
         let mut endings = vec![
             Ending::without_extension(Shape::Bare, ""),
             Ending::without_extension(Shape::Below, format!("/{OTHER}")),
         ];
 
-        // The first extension of a group represents it, once as written and once in another letter case.
+        // Test only the first file extension of each group of equivalent ones, once as written and once in another
+        // letter case.
         for group in extension_groups {
             let other_case = other_cases(group[0], &group.iter().copied().collect()).pop();
             for name in [group[0].to_owned()].into_iter().chain(other_case) {
@@ -171,7 +173,7 @@ impl Mentions {
         endings.push(Ending::without_extension(Shape::Slash, "/"));
         endings.push(Ending::without_extension(Shape::Suffixed, OTHER));
 
-        // The base of `/` is empty, so its endings must supply the leading slash.
+        // For the root path, `base` is empty. Keep only the suffixes that supply the leading slash.
         endings.retain(|ending| !base.is_empty() || ending.suffix.starts_with('/'));
         endings
     }

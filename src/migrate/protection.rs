@@ -17,7 +17,8 @@ use crate::site::{Sample, Site};
 
 /// Removes each application that would expose a request that another site protected, and adds a note for it.
 pub(super) fn leave_out_exposing_apps(sites: &mut [Site], redirects: &[Redirect], notes: &mut Notes) {
-    // Check the sites with the broadest domains last: they inherit the requests of the applications that are left out.
+    // Check the sites with the broadest domains last. When an application is removed, its requests fall through to
+    // them, which may expose more.
     let mut order: Vec<usize> = (0..sites.len()).collect();
     let breadth = |domain: &DomainPattern| match domain {
         DomainPattern::Exact(_) => 0,
@@ -29,7 +30,8 @@ pub(super) fn leave_out_exposing_apps(sites: &mut [Site], redirects: &[Redirect]
         let mut left_out: Vec<Draft> = Vec::new();
         let mut drafts = std::mem::take(&mut sites[at].drafts);
 
-        // Go from longer paths to shorter ones, which inherit the requests of an application that is left out.
+        // Check longer paths first. When an application is removed, its requests fall through to those with shorter
+        // paths.
         for index in (0..drafts.len()).rev() {
             let site = &sites[at];
             let draft = &drafts[index];
@@ -53,7 +55,8 @@ pub(super) fn leave_out_exposing_apps(sites: &mut [Site], redirects: &[Redirect]
     }
 }
 
-/// Returns a sample of `other` that `draft`, an application of `site`, would expose.
+/// Returns a sample request that the site `other` protected on the old server, but that would now reach `draft`, an
+/// application of `site`.
 fn exposed_sample<'o>(site: &Site, draft: &Draft, other: &'o Site) -> Option<&'o Sample> {
     if draft.target.upstream.protocol.transport() != Transport::Http {
         return None;
@@ -73,8 +76,8 @@ fn exposed_sample<'o>(site: &Site, draft: &Draft, other: &'o Site) -> Option<&'o
         return Some(sample);
     }
 
-    // `other` has no samples for the paths that only `site` mentions. Probe these too, with the handling that `other`
-    // has for unmentioned paths.
+    // `other` has no sample requests for the paths that only `site` mentions. Check these paths too, assuming that
+    // `other` handles them like any path that it does not mention.
     let probes = site.samples.iter().map(|sample| &sample.probe);
     probes.filter(|probe| draft.path.covers(&probe.path) && probe.is_general()).find_map(|probe| {
         other

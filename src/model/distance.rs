@@ -12,8 +12,8 @@ const CHANGE_MIN: Duration = Duration::from_millis(1);
 /// A backend becomes far when its distance exceeds that of the nearest backend by more than this.
 const FAR_GAP: Duration = Duration::from_millis(10);
 
-/// A far backend becomes near again when it is less than this behind the nearest. The gap to [`FAR_GAP`] prevents
-/// flapping.
+/// A far backend becomes near again when its round-trip time exceeds that of the nearest backend by less than this. It
+/// is smaller than [`FAR_GAP`] to prevent flapping.
 const NEAR_GAP: Duration = Duration::from_millis(5);
 
 /// The shortest round-trip time to a member in the last minute. Using the minimum filters out lost packets and busy

@@ -17,27 +17,28 @@ use crate::invitation::Rights;
 use crate::key::{ClusterKey, KeyId, derive};
 use crate::name::{AppName, NodeName};
 
-/// Maximum length of an encoded pass in bytes. It must fit into one datagram together with the node's record.
+/// Maximum length of an encoded pass (a node's credential) in bytes. It must fit into one gossip datagram together with
+/// the node's member record.
 pub const PASS_BYTES_MAX: usize = 648;
 
 /// The identity and the permissions of a node. It is not a secret.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Pass {
-    /// Distinguishes passes that have the same name.
+    /// Distinguishes credentials that were issued for the same node name.
     pub id: [u8; 16],
     /// The name of the node.
     pub node: IssuedName,
-    /// How the node got the pass.
+    /// How the node got this credential.
     pub origin: Origin,
     /// The domains and internal applications that the node's invitation allows. Ignored for a node with the cluster
     /// key, which may do everything.
     pub rights: Rights,
 }
 
-/// How a node got its pass.
+/// How a node got its pass (credential).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Origin {
-    /// The node has the cluster key and has issued the pass itself. `scrimp remove` cannot revoke such a pass.
+    /// The node has the cluster key and has issued its own credential. `scrimp remove` cannot revoke such a credential.
     ClusterKey,
     /// The node has joined with an invitation for one machine.
     Invitation,
@@ -45,14 +46,16 @@ pub enum Origin {
     Reusable(IssuedName),
 }
 
-/// The name of a node or of a reusable invitation, as it was issued.
+/// The name of a node or of a reusable invitation, with the data needed to tell whether it was revoked after it was
+/// issued.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct IssuedName {
     /// The name.
     pub name: NodeName,
     /// The cluster key under which the name was issued. It has no meaning for a node that has the cluster key.
     pub key: KeyId,
-    /// How often the name had been removed under `key` before it was issued: see [`Removals`].
+    /// How often `scrimp remove` had revoked this name under the cluster key `key` before it was issued. A higher count
+    /// in [`Removals`] means that it has been revoked since.
     pub generation: u32,
 }
 
@@ -69,14 +72,14 @@ impl Pass {
         self.origin == Origin::ClusterKey || self.rights.uses.contains(app)
     }
 
-    /// Encodes the pass for the network and the key file.
+    /// Encodes this credential for the network and the key file.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         postcard::to_allocvec(self).expect("a pass has only lists, texts and numbers")
     }
 
-    /// Decodes a pass. Returns `None` if it is malformed, too long, or not in its canonical encoding. A pass is
-    /// identified by the digest of its bytes, so it must have only one encoding.
+    /// Decodes a pass (credential). Returns `None` if it is malformed, too long, or not in its canonical encoding. A
+    /// pass is identified by the digest of its bytes, so it must have only one encoding.
     #[must_use]
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         if bytes.len() > PASS_BYTES_MAX {
@@ -87,21 +90,22 @@ impl Pass {
         (pass.encode() == bytes).then_some(pass)
     }
 
-    /// Like [`Pass::decode`], but ignores the bytes after the pass.
+    /// Like [`Pass::decode`], but ignores trailing bytes.
     #[must_use]
     pub fn decode_first(bytes: &[u8]) -> Option<Self> {
         let (_, rest): (Self, _) = postcard::take_from_bytes(bytes).ok()?;
         Self::decode(&bytes[..bytes.len() - rest.len()])
     }
 
-    /// Computes the digest.
+    /// Computes the digest that identifies this credential.
     #[must_use]
     pub fn digest(&self) -> PassDigest {
         PassDigest(digest_of(&self.encode()))
     }
 }
 
-/// Identifies a pass, and with it a node across its restarts: the first half of the SHA-256 digest of its encoding.
+/// Identifies a pass (a node's credential), and so the node across its restarts. It is the first half of the SHA-256
+/// digest of the encoded pass.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct PassDigest(pub [u8; 16]);
 
@@ -122,7 +126,7 @@ impl fmt::Debug for PassDigest {
 pub struct BackendKey(pub [u8; 32]);
 
 impl BackendKey {
-    /// Derives the key that belongs to a pass.
+    /// Derives a node's secret key from the digest of its pass (credential) and the cluster key.
     #[must_use]
     pub fn of(pass: PassDigest, cluster_key: &ClusterKey) -> Self {
         Self(derive(&cluster_key.0, "backend key", &[&pass.0]))
@@ -135,20 +139,20 @@ impl fmt::Debug for BackendKey {
     }
 }
 
-/// The pass and the keys with which a node authenticates itself.
+/// The public identity (pass) and the secret keys with which a node authenticates itself.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Credentials {
-    /// The node's pass.
+    /// The node's public identity and permissions.
     pub pass: Arc<Pass>,
-    /// The key that belongs to the pass.
+    /// The secret key that proves that `pass` belongs to this node.
     pub key: BackendKey,
     /// The cluster keys, the one in use first. Empty on an invited backend.
     pub cluster_keys: Vec<ClusterKey>,
 }
 
 impl Credentials {
-    /// Issues the pass of a node that has these cluster keys. Without a key it uses [`ClusterKey::PUBLIC`]. The same name
-    /// and advertised address give the same pass, so the node keeps its pass when it restarts.
+    /// Creates the credentials of a node that has these cluster keys, or [`ClusterKey::PUBLIC`] if there are none. The
+    /// same name and advertised address give the same credentials, so the node keeps its identity when it restarts.
     #[must_use]
     pub fn self_issued(cluster_keys: &[ClusterKey], name: &NodeName, address: SocketAddr) -> Self {
         let cluster_keys = if cluster_keys.is_empty() { &[ClusterKey::PUBLIC] } else { cluster_keys };
@@ -173,21 +177,24 @@ impl Credentials {
     }
 }
 
-/// How often each name was removed under one cluster key.
+/// How often each node or invitation name was revoked with `scrimp remove`, under one cluster key.
 pub type Generations = BTreeMap<NodeName, u32>;
 
-/// How often each name was removed with `scrimp remove`. A pass from an earlier generation of its name is invalid.
+/// The revocation list: how often each name was removed with `scrimp remove`. This count is the name's generation. A
+/// credential that was issued with a lower generation is invalid.
 ///
-/// Each cluster key has its own list, which is discarded with that key, like its passes. An attacker who has stolen a
-/// key therefore cannot fill the list of the next key.
+/// Each cluster key has its own list, which is discarded with that key, like the credentials issued under it. An
+/// attacker who has stolen a key therefore cannot fill the list of the next key.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 pub struct Removals(BTreeMap<KeyId, Generations>);
 
 impl Removals {
-    /// Maximum number of names under one key. Removals are never pruned: at ten a day, this lasts for 13 years.
+    /// Maximum number of removed node names per cluster key. The list is never pruned: at ten removals a day, this
+    /// lasts for 13 years.
     pub const NAMES_MAX: usize = 50_000;
 
-    /// Creates removals that have only the list `names` for `key`.
+    /// Creates a revocation list for the single cluster key `key`, from the removed `names` and how often each was
+    /// removed.
     #[must_use]
     pub fn of(key: KeyId, names: impl IntoIterator<Item = (NodeName, u32)>) -> Self {
         let mut removals = Self::default();
@@ -195,12 +202,12 @@ impl Removals {
         removals
     }
 
-    /// Returns the list of removed names for each key. No list is empty.
+    /// Returns the list of removed node names for each cluster key. No list is empty.
     pub fn lists(&self) -> impl Iterator<Item = (KeyId, &Generations)> {
         self.0.iter().map(|(key, names)| (*key, names))
     }
 
-    /// Returns only the lists of those keys for which `is_wanted` is true.
+    /// Returns a copy with only the names that were removed under the cluster keys for which `is_wanted` is true.
     #[must_use]
     pub fn only(&self, is_wanted: impl Fn(KeyId) -> bool) -> Self {
         Self(self.lists().filter(|(key, _)| is_wanted(*key)).map(|(key, names)| (key, names.clone())).collect())
@@ -219,7 +226,7 @@ impl Removals {
         changed
     }
 
-    /// Whether the list of `key` can take `name`.
+    /// Whether the list of removed names for the cluster key `key` has room for `name`, or already contains it.
     #[must_use]
     pub fn has_room(&self, key: KeyId, name: &NodeName) -> bool {
         self.0.get(&key).is_none_or(|names| names.len() < Self::NAMES_MAX || names.contains_key(name))
@@ -243,13 +250,14 @@ impl Removals {
         self.entries().map(|(.., generation)| u64::from(generation)).sum()
     }
 
-    /// Whether these lists have every removal of `other`.
+    /// Whether this revocation list includes every removal that `other` records.
     #[must_use]
     pub fn covers(&self, other: &Self) -> bool {
         other.entries().all(|(key, name, generation)| self.generation(key, name) >= generation)
     }
 
-    /// Returns `name` with its current generation under `key`.
+    /// Returns `name` for use in a new credential, tagged with the cluster key `key` and how often the name has been
+    /// removed so far. Only a later removal revokes it.
     #[must_use]
     pub fn issue(&self, key: KeyId, name: &NodeName) -> IssuedName {
         IssuedName { name: name.clone(), key, generation: self.generation(key, name) }
@@ -269,7 +277,7 @@ impl Removals {
         self.generation(issued.key, &issued.name) > issued.generation
     }
 
-    /// Whether the pass is revoked, because its node or the reusable invitation that it came from was removed.
+    /// Whether a credential is revoked, because its node or the reusable invitation that it came from was removed.
     #[must_use]
     pub fn revokes(&self, pass: &Pass) -> bool {
         match &pass.origin {

@@ -14,16 +14,17 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tracing::info;
 
-/// Maximum time between two decisions. A reaction can become due as time passes, without any new notice.
+/// Maximum time between two decisions on how to react to termination notices. A reaction can become due as time passes,
+/// without any new notice.
 const INTERVAL: Duration = Duration::from_secs(1);
 
 /// Time before the machine's termination at which a balancer removes its address from the seed stores.
 const SEED_REMOVAL: Duration = Duration::from_secs(20);
 
-/// The problem that this machine is about to stop or pause.
+/// The problem in the status when this machine is about to stop or pause.
 const NOTICE: Kind = Kind::new("stop-notice", Alerting::Never);
 
-/// The problem that the source of termination notices does not respond.
+/// The problem in the status when the service that provides termination notices does not respond.
 const SOURCE_FAILS: Kind = Kind::new("notice-source", Alerting::Local("termination notices"));
 
 /// Watches `source` for termination notices, and publishes this node's reaction in `report`, until `closed`.
@@ -44,7 +45,8 @@ pub async fn run(
     }
 }
 
-/// Decides how to react whenever the notices or the members change, and at least once per second.
+/// Decides how this node reacts to termination notices, for example by draining. Decides again whenever the notices or
+/// the members change, and at least once per second.
 async fn react(
     role: Role,
     mut roster: watch::Receiver<Arc<Roster>>,
@@ -102,7 +104,7 @@ fn describe(notice: &Notice, reaction: Reaction, role: Role, now: SystemTime) ->
         (Reaction::Wait, _) => "it reacts 5 min before",
     };
 
-    // A notice without a time, or with a time in the past, means that the machine can stop at any moment.
+    // A termination notice without a time, or with a time in the past, means that the machine can stop at any moment.
     let remaining = notice.at.and_then(|at| at.duration_since(now).ok());
     let is_imminent = remaining.is_none_or(|remaining| remaining <= SEED_REMOVAL);
 

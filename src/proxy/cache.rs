@@ -40,11 +40,12 @@ const OVERHEAD_BYTES: usize = 640;
 /// evict them.
 const PROTECTED_SHARE: f64 = 0.75;
 
-/// A backend from which cached responses came. They share it, so one update makes them all stale or purges them.
+/// A backend from which cached responses came. All its responses point to this one value, so a single update marks them
+/// all as stale or purged.
 #[derive(Debug)]
 pub(crate) struct Source {
     origin: Origin,
-    /// The worst validity that the backend has had so far. It never improves.
+    /// Whether the backend's cached responses are current, stale or purged. It only ever changes in that direction.
     validity: Mutex<Validity>,
 }
 
@@ -128,7 +129,7 @@ struct FillId {
     serial: u64,
 }
 
-/// The state of a [`Fill`] that other requests can see and wait for.
+/// The shared state of a fetch for the cache (a [`Fill`]), through which other requests wait for its response.
 #[derive(Debug, Default)]
 struct Pending {
     /// Sends the new response to the waiting requests, or `None` if no backend could respond. It closes without a value
@@ -141,7 +142,8 @@ struct Pending {
 #[derive(Debug)]
 struct State {
     entries: unsync::Cache<Vec<u8>, Variants, ByMemory, RandomState>,
-    /// The URLs that recently had an uncacheable response, by their hash, each with the end of its [`PASS_TIME`].
+    /// The hashes of URLs that recently had an uncacheable response, each with the time until which its requests go
+    /// straight to a backend: see [`PASS_TIME`].
     passes: unsync::Cache<u64, Instant>,
     fills: BTreeMap<FillId, Pending>,
     last_serial: u64,
@@ -235,8 +237,8 @@ impl Cache {
         }
     }
 
-    /// Returns the source for a response of `backend`. Returns `None` if the response must not be stored, for example
-    /// during a watched deploy.
+    /// Returns the handle that tracks whether the cached responses of `backend` are still valid. Returns `None` if its
+    /// response must not be stored, for example while a deploy can still be rolled back.
     pub(crate) fn source(&self, backend: &Arc<Backend>) -> Option<Arc<Source>> {
         let mut state = self.state.lock();
         let origin = Origin::new(backend, &state.pools)?;

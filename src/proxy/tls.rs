@@ -125,8 +125,8 @@ impl Tls {
     }
 
     /// Returns port 80 if it must be open although no application uses it: to redirect clients to HTTPS, or to respond
-    /// to ACME HTTP-01 challenges. Like every other port, it is not opened while the pools are provisional, because
-    /// during an upgrade the old process still serves it.
+    /// to ACME HTTP-01 challenges. Like every other port, it stays closed until a starting balancer has computed its
+    /// first real pools, because during an upgrade the old process still serves it.
     pub(super) fn extra_port(&self, config: &Config, pools: &Pools) -> Option<Port> {
         let https = &config.https;
         let table = self.server.table();
@@ -167,7 +167,8 @@ impl Tls {
         self.server.table().managed.thumbprint.as_deref().map(str::to_owned)
     }
 
-    /// See [`scrimp_model::certificate::Managed::passes`].
+    /// Whether a CA's validation request for `host` is forwarded to the application: see
+    /// [`scrimp_model::certificate::Managed::passes`].
     pub(super) fn passes_challenge(&self, host: &str, token: Option<&str>) -> bool {
         self.server.table().managed.passes(host, token)
     }
@@ -217,8 +218,8 @@ pub(super) async fn read_sni(
 
     let mut received = BytesMut::new();
     loop {
-        // Judge silence by the bytes that were read, because a new socket is reported as readable even if nothing has
-        // arrived.
+        // The client is silent if no bytes have been read yet. Readiness does not tell, because a new socket is
+        // reported as readable even if nothing has arrived.
         let is_silent = received.is_empty();
         let wait = match is_silent {
             true if may_be_silent => GREETING_WAIT.min(timeouts.first_byte),
@@ -269,7 +270,8 @@ pub mod testing {
                 assert_eq!(ours, *theirs, "rustls reads another name");
             }
             (Hello::Incomplete, Some(_)) => panic!("the message is complete"),
-            // No mismatch: our parser rejects some messages that rustls accepts, and skips parts that rustls validates.
+            // These differences are expected: our parser rejects some messages that rustls accepts, and skips parts
+            // that rustls validates.
             (Hello::Other, _) | (_, None) => {}
         }
 

@@ -1,11 +1,12 @@
-//! Finds connections in use that a router has forgotten: it drops their packets, while newer connections work.
+//! Finds active TCP connections that a NAT router or firewall has forgotten: it drops their packets, while newer
+//! connections work.
 //!
 //! The kernel's own mechanisms do not fit. TCP keepalive does not run while data waits for its acknowledgement.
 //! `TCP_USER_TIMEOUT` would also close a connection whose application does not read, and all connections during a short
 //! outage of the link.
 //!
-//! Heavy packet loss looks like a forgotten connection, even to a test with a spare. Therefore only connections whose
-//! request is safe to retry are reset.
+//! Heavy packet loss looks like a forgotten connection, and even a test on an idle tunnel connection could not tell
+//! them apart. Therefore only connections whose request is safe to retry are reset.
 
 use std::time::{Duration, Instant};
 
@@ -16,8 +17,8 @@ use crate::shared_time::SharedTime;
 /// Time without an acknowledgement after which a connection can count as forgotten.
 const SILENCE_MIN: Duration = Duration::from_secs(5);
 
-/// Data on the node's other connections proves that the link works only if it arrives at least this long after a
-/// connection fell silent.
+/// How long after a connection fell silent the node's other connections must still receive data, to prove that the
+/// network link works and only this connection is broken.
 const PROOF_AFTER: Duration = Duration::from_millis(500);
 
 /// How long the last retransmission must have gone unacknowledged before a connection can count as forgotten.
@@ -68,13 +69,14 @@ impl SilenceTracker {
             return false;
         }
 
-        // Stop tracking unless the kernel reports unacknowledged data, so that a long poll is queried only once. Clear
-        // the time before the query, so that a concurrent write is not missed.
+        // Stop tracking the silence unless the kernel reports unacknowledged data. Otherwise the kernel would be
+        // queried again and again for a request that merely waits for a slow response, such as a long poll. Clear
+        // `since` before the query, so that a concurrent write is not missed.
         self.since.clear();
         let Some(data) = ask_kernel() else { return false };
 
-        // Count the silence only from the first lost write. If the link worked between the last acknowledgement and
-        // that write, it may still have failed as a whole afterwards.
+        // Measure the silence from the first lost write, not from the last acknowledgement. Data on other connections
+        // between these two times proves nothing, because the whole link may have failed afterwards.
         let silence = data.since_ack.min(data.since_sent + data.timeout);
         let since = now.checked_sub(silence).map_or(since, |began| began.max(since));
         self.since.set(since);

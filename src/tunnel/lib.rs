@@ -1,5 +1,6 @@
 //! The tunnel: TLS connections that a backend dials to each balancer, and over which the balancer reaches its
-//! applications.
+//! applications. The backend identifies itself with its *pass* (credential). An idle tunnel connection is called a
+//! *spare*.
 //!
 //! ```text
 //!  backend (Agent)                                balancer (Tunnels)

@@ -9,8 +9,9 @@ use scrimp_sys::time::Time;
 /// causes no alert: if an application is left without a backend, that is a separate problem with its own alert.
 const VANISHED: Kind = Kind::new("vanished", Alerting::Never).not_logged();
 
-/// Sets a problem for each vanished member, for the hour that the roster keeps it. `role` is the role of this node.
-/// The status hides the problems of `reported_nodes`, because a site or worker already reports them as its cause.
+/// Reports a problem in the status for each vanished member, during the hour that it stays in the roster. `role` is the
+/// role of this node. The problem is hidden for `reported_nodes`, which the status already lists as the cause of a
+/// site's or worker's problem.
 pub(super) fn set(board: &Board, role: Role, roster: &Roster, reported_nodes: &[&NodeName]) {
     // A balancer reports only backends here. It probes the other balancers, and has a separate problem for them.
     let is_relevant = |member: &&Member| role == Role::Backend || member.role == Some(Role::Backend);
@@ -25,8 +26,8 @@ fn problem(member: &Member, reported_nodes: &[&NodeName]) -> Option<Problem> {
     let since = Time::from(member.since);
 
     let text = format!("{role} {name} ({ip}) has vanished without leaving the cluster, and is down since {since}");
-    // The hint covers both cases, because a backend does not learn of removals: it cannot tell a removed member from a
-    // failed one.
+    // Suggest a fix for both a failed machine and one that was removed on purpose. A backend cannot tell them apart,
+    // because it does not get the list of removed nodes.
     let remedy = "check its machine and start scrimp there, or wait an hour if it was removed on purpose";
     Some(Problem::new(name, text).with_remedy(remedy).quoted(reported_nodes.contains(&name)))
 }

@@ -13,7 +13,7 @@ use scrimp_report::failover::Destination;
 
 use crate::probes::Probes;
 
-/// The settings on which the rules depend.
+/// The settings on which failover decisions depend.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Setup {
     /// The name of the cluster. It appears in each *mark*, the TXT record that says that scrimp manages an address
@@ -45,18 +45,18 @@ impl From<&FloatingSettings> for FloatingSetup {
 /// The part of a [`Setup`] for DNS records.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DnsSetup {
-    /// The names whose records follow the ready balancers.
+    /// The DNS names whose address records are kept pointing at the ready balancers.
     pub names: Vec<Hostname>,
     /// The time to live of the records.
     pub ttl: Duration,
     /// Whether the provider can make a [`Request::Remove`] conditional on the current values of the record set.
     pub has_conditional_writes: bool,
-    /// Whether the provider is an `exec:` program. Its write check temporarily adds this balancer's TXT mark if that is
-    /// missing, and removes it again.
+    /// Whether the DNS provider is an `exec:` program. To test write access, such a provider temporarily adds this
+    /// balancer's ownership TXT record if that is missing.
     pub is_program: bool,
 }
 
-/// The inputs of the rules that this balancer knows without calling a provider.
+/// The inputs for failover decisions that this balancer knows without calling a DNS or cloud provider.
 #[derive(Debug, Clone, Copy)]
 pub struct Facts<'a> {
     /// This balancer's own state. The rules use the readiness, `is_leaving`, the public addresses and the applications.
@@ -92,8 +92,8 @@ pub enum Request {
     /// Removes a value from a DNS record set. If expected values are given, the call fails unless the set has exactly
     /// those.
     Remove(RecordSet, String, Option<Values>),
-    /// Checks that the token may change the records of a name, by a harmless write. The string is this balancer's TXT
-    /// mark.
+    /// Checks with a harmless write that the API token may change the DNS records of a name. The string is the value of
+    /// this balancer's ownership TXT record.
     CheckDns(Hostname, String),
     /// Looks up the provider's id of this machine. The reply is [`Reply::Machine`].
     OwnMachine,
@@ -154,37 +154,38 @@ impl fmt::Display for Target {
 /// it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Warning {
-    /// A call has failed, and no round of reads and writes has succeeded since.
+    /// A call to the provider's API has failed, and no complete cycle of reads and writes has succeeded since.
     Failed {
-        /// The target of the call.
+        /// The floating address or DNS name that the failed call concerned.
         target: Target,
         /// The latest error. A conflict with another writer is reported only from the fourth failure in a row.
         error: ProviderError,
     },
     /// The provider has not responded to a read or a write for 5 s.
     Slow {
-        /// The target of the call.
+        /// The floating address or DNS name that the slow call concerns.
         target: Target,
     },
-    /// The address of a DNS record has not responded to probes for 10 s. scrimp does not remove the record, because it
-    /// lacks this cluster's TXT mark.
+    /// The address of a DNS record has not responded to probes for 10 s. scrimp does not remove the record, because no
+    /// ownership TXT record says that this cluster manages it.
     ForeignRecord {
-        /// The name of the record.
+        /// The name of the DNS record.
         name: Hostname,
-        /// The value of the record.
+        /// The value of the DNS record.
         address: IpAddr,
     },
     /// An A record that scrimp manages leads to no ready balancer. It stays, because no ready balancer has an IPv4
     /// address to replace it.
     LastRecord {
-        /// The name of the record.
+        /// The name of the DNS record.
         name: Hostname,
-        /// The value of the record.
+        /// The value of the DNS record.
         address: IpAddr,
     },
     /// For 10 s, an address has responded to probes as a ready balancer, but the gossip knows no live balancer with
-    /// that name and address. The address keeps its assignment, because only the gossip may be cut off. It could also
-    /// be an impostor, so no balancer withdraws in its favour.
+    /// that name and address. The machine keeps its floating address or DNS record, because it may be a working
+    /// balancer that is only cut off from the gossip. It could also be an impostor, so no balancer gives up its own in
+    /// favour of it.
     Unverified {
         /// The floating address or DNS name that leads to the unverified machine.
         target: Target,
@@ -193,22 +194,23 @@ pub enum Warning {
         /// The balancer name in the probe response.
         name: NodeName,
     },
-    /// The floating address stays with a machine that is not a balancer of this cluster, because that machine serves
-    /// HTTP on port 80.
+    /// The floating address is assigned to a machine that is not a balancer of this cluster. scrimp does not take it
+    /// away, because that machine serves HTTP on port 80.
     Stranger {
         /// The floating address.
         address: IpAddr,
         /// The machine that holds the floating address.
         holder: Holder,
     },
-    /// This balancer does not replace a silent balancer for now, because a change at the provider proves that the
-    /// silent one is alive. The network between the two is probably partitioned.
+    /// Another balancer does not respond, but a change at the DNS or cloud provider proves that it is alive, so this
+    /// balancer does not replace it for now. The network between the two is probably partitioned.
     Partition {
-        /// The target at which the other balancer keeps its assignment.
+        /// The floating address or DNS name that keeps pointing at the unreachable balancer.
         target: Target,
-        /// The other balancer.
+        /// The unreachable balancer.
         other: NodeName,
-        /// The total time for which the other balancer is not replaced, counted from its last sign of life.
+        /// How long this balancer waits before it replaces the unreachable one, measured from that balancer's last sign
+        /// of life.
         pause: Duration,
     },
 }
@@ -216,50 +218,50 @@ pub enum Warning {
 /// A change at the provider that a later read has confirmed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Event {
-    /// This balancer has added its record.
+    /// This balancer has added a DNS record with its own address.
     Added {
-        /// The name of the record.
+        /// The name of the DNS record.
         name: Hostname,
-        /// The value of the record.
+        /// The value of the DNS record.
         address: IpAddr,
     },
-    /// This balancer has removed a record, perhaps its own.
+    /// This balancer has removed a DNS record, its own or another machine's.
     Removed {
-        /// The name of the record.
+        /// The name of the DNS record.
         name: Hostname,
-        /// The value of the record.
+        /// The value of the DNS record.
         address: IpAddr,
-        /// Why the record had to go.
+        /// Why the DNS record was removed.
         reason: Reason,
     },
     /// This balancer has taken the floating address.
     Took {
         /// The floating address.
         address: IpAddr,
-        /// Why the last holder could not keep it.
+        /// Why the floating address was taken from the machine that had it.
         reason: Reason,
     },
-    /// This balancer has lost its assignment without planning to. Further losses are not reported until the balancer
-    /// has become ready again.
+    /// This balancer has unexpectedly lost its floating address or DNS record. Further losses are not reported until
+    /// the balancer has become ready again.
     Lost {
-        /// The target at which the loss was seen first.
+        /// The floating address or DNS name that was first seen to no longer point at this balancer.
         target: Target,
     },
 }
 
-/// Why an assignment was given up or taken.
+/// Why a floating address was moved or a DNS record was removed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Reason {
     /// The balancer is leaving or has left.
     Leaving(NodeName),
     /// The balancer reports that it is not ready.
     NotReady(NodeName),
-    /// The balancer is silent in the gossip, and does not respond to probes with `ready`.
+    /// The balancer has stopped responding in the gossip, and does not respond to HTTP probes with `ready`.
     Silent(NodeName),
     /// The balancer reaches only some of the applications that this one reaches.
     FewerApps(NodeName),
-    /// The assignment belonged to no known balancer, and its address has not responded to probes as a balancer of this
-    /// cluster.
+    /// The floating address or DNS record pointed at no known balancer, and the machine there has not responded to
+    /// probes as a balancer of this cluster.
     Unknown,
     /// No machine had the floating address.
     Unassigned,
@@ -278,12 +280,12 @@ impl fmt::Display for Reason {
     }
 }
 
-/// The result of the last read of a target.
+/// Where a floating address or DNS name pointed when it was last read from the provider.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Observation {
     /// The floating address or DNS name that was read.
     pub target: Target,
-    /// Whether this balancer has the floating address or a record.
+    /// Whether the floating address, or one of the name's DNS records, points at this balancer.
     pub is_own: bool,
     /// The machines to which the target leads: the holder of the floating address, or at most 64 DNS records.
     pub entries: Vec<Destination>,

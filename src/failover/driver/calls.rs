@@ -1,4 +1,5 @@
-//! Makes the provider calls that the core requests. Each runs in a task of its own, so a slow one delays no other.
+//! Makes the calls to DNS and cloud providers that the failover logic requests. Each runs in its own task, so a slow
+//! one delays no other.
 
 use std::collections::{BTreeMap, HashMap};
 use std::future::pending;
@@ -18,7 +19,8 @@ use crate::core::{Call, Reply, Request, Target};
 /// The result of a provider call: the reply, and for a read of a record set its TTL in seconds, if known.
 type Outcome = Result<(Reply, Option<u32>), ProviderError>;
 
-/// The clients of the providers, and the calls in progress. The core limits the number of calls.
+/// The API clients of the DNS and cloud providers, and the calls in progress. The failover logic (`Core`) limits the
+/// number of calls.
 #[derive(Default)]
 pub(super) struct Calls {
     dns: Option<(DnsSettings, Arc<Dns>)>,
@@ -30,12 +32,12 @@ pub(super) struct Calls {
 }
 
 impl Calls {
-    /// Applies new settings. Replaces each client whose settings have changed. The other clients keep their cached
-    /// lookups.
+    /// Applies new settings. Replaces each provider's API client whose settings have changed. The other clients keep
+    /// their cached lookups.
     ///
-    /// Reads in progress are aborted, because the core reads again. Writes continue, so that no `exec:` program is
-    /// killed in the middle of a change. A write check is aborted if its client is replaced, because its result says
-    /// nothing about the new client.
+    /// Reads in progress are aborted, because the failover logic repeats them. Writes continue, so that no `exec:`
+    /// program is killed in the middle of a change. A test of write access is aborted if its client is replaced,
+    /// because its result says nothing about the new client.
     pub(super) fn configure(&mut self, settings: &Settings, node: &NodeName) {
         self.abort(Request::is_read);
         self.ttls.retain(|set, _| settings.dns.iter().flat_map(|dns| &dns.names).any(|name| name == set.host()));

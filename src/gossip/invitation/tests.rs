@@ -98,7 +98,7 @@ impl Balancer {
         }
     }
 
-    /// Admits a backend, and puts it into the roster in place of the other member.
+    /// Admits a backend with the name `wanted`, and puts it into the roster in place of the member `n1`.
     fn join(&mut self, wanted: &str) -> Credentials {
         let invitation = self.create(Terms::Backend(HOUR, Some(shop()))).unwrap();
         let credentials = self.admit(&invitation, &backend(wanted));
@@ -389,7 +389,8 @@ fn renewal_needs_the_old_key_to_keep_a_members_name() {
     let invitation = lb.once();
     assert_eq!(lb.ask(&invitation, &forged), taken);
 
-    // A deleted key may be stolen, so it never takes the name of a living member.
+    // A cluster key that was deleted may have been stolen, so a credential issued under it cannot take the name of a
+    // live member.
     lb.issuer.set_keys(&[NEW], lb.now);
     let invitation = lb.once();
     assert_eq!(lb.ask(&invitation, &Applicant::Renewal(old.clone())), taken);
@@ -457,7 +458,8 @@ fn invitations_match_the_vectors() {
     assert_eq!(vector_bytes("ticket"), encode(&once.ticket()));
     assert_eq!(vector_bytes("pre-shared key"), wire::pre_shared_key(once.secret));
 
-    // A request has a random ephemeral key, so it cannot be compared byte by byte. Open the vector as a balancer does.
+    // A request has a random ephemeral key, so it cannot be compared byte by byte. Instead, decrypt the test vector as
+    // a balancer does.
     let request = Request::decode(&vector_bytes("request")).unwrap();
     assert_eq!(request.open(once.secret).unwrap().1, wire::Claim::Renewal(Pass::clone(&web.pass)));
     assert!(request.ticket == once.ticket() && request.proves(&web.pass, &[CLUSTER_KEY]));

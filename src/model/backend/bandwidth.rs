@@ -23,10 +23,12 @@ const LATE_MAX: Duration = Duration::from_millis(100);
 /// wait long for their turn.
 const PIECES_PER_SECOND: u64 = 100;
 
-/// Minimum size of a piece in bytes. Smaller pieces would add more overhead than fairness.
+/// Minimum size in bytes of the pieces in which a rate-limited transfer is sent. Smaller pieces would add more overhead
+/// than fairness.
 const PIECE_MIN: u64 = 1024;
 
-/// Maximum size of a piece in bytes. It matches the reads from connections, which have this size or a multiple of it.
+/// Maximum size in bytes of the pieces in which a rate-limited transfer is sent. It matches the reads from connections,
+/// which have this size or a multiple of it.
 const PIECE_MAX: u64 = 16 * 1024;
 
 /// The direction of a transfer.
@@ -112,7 +114,7 @@ impl Transfer {
         (self.app.pace(self.way).pace.reserve(bytes, rate, now), bytes)
     }
 
-    /// Records that the piece was sent.
+    /// Records that the bytes for which `reserve` was called have been sent, so this transfer no longer waits.
     pub fn finish_piece(&mut self) {
         if std::mem::take(&mut self.is_waiting) {
             self.waiting.fetch_sub(1, Ordering::Relaxed);

@@ -1,12 +1,13 @@
 //! The routes that a balancer knows, as text for its next process, the other balancers and the seed stores.
 //!
-//! A new process knows no offer of a backend that does not respond. It keeps the saved routes without backends, so that
-//! their clients wait and then get 503. They would otherwise get 404, or the response of an application with a broader
-//! route.
+//! A restarted balancer gets no offer from a backend that is down, and so would not know its routes. It therefore keeps
+//! the saved routes, without backends, so that their clients wait and then get 503. They would otherwise get 404, or
+//! the response of an application with a broader route.
 //!
-//! Each route is one line: port, transport, host, path, application, trust, end, nodes, state and [`Route::confirmed_at`].
-//! Times are Unix times. The end is `-` for a route that a member offers. The state is `served`, `outage`, or the time at which
-//! a maintenance began. A later version may add words.
+//! Each route is one line: port, transport, host, path, application, `limited` or `unlimited` (`Route::is_limited`),
+//! expiry time, nodes, state and [`Route::confirmed_at`]. Times are Unix times. The expiry time is `-` for a route that
+//! a member offers. The state is `served`, `outage`, or the time at which its backends were drained for maintenance. A
+//! later version may append fields.
 //!
 //! ```text
 //! 80 http shop.example /api shop unlimited - web-1,web-2 served 1798761600
@@ -27,7 +28,7 @@ use crate::name::{AppName, DomainPattern, NodeName};
 /// equally long.
 pub(super) const KEPT: Duration = Duration::from_secs(3600);
 
-/// Maximum number of routes that are written or read.
+/// Maximum number of routes that are serialized or parsed.
 const ROUTES_MAX: usize = 10_000;
 
 /// Maximum number of node names in the line of one route.
@@ -37,8 +38,8 @@ const NODES_MAX: usize = 8;
 type Start = (Instant, SystemTime);
 
 impl Pools {
-    /// Serializes the elections of databases and the routes of members. Leaves out the routes of service discovery,
-    /// because they come from each balancer's configuration.
+    /// Serializes the state of each database's primary election, and the routes that members offer. Leaves out the
+    /// routes from service discovery, because they come from each balancer's configuration.
     #[must_use]
     pub fn known_routes(&self, start: Start) -> String {
         let listed: HashSet<&AppName> = self.listed.iter().map(|listed| &listed.app.name).collect();
@@ -49,8 +50,9 @@ impl Pools {
     }
 }
 
-/// Parses the result of [`Pools::known_routes`], for [`Pools::next_with`]. Skips invalid lines. Also skips a route if
-/// `roster` has the offers of all its nodes, unless the route is in an outage or a maintenance.
+/// Parses the result of [`Pools::known_routes`], for [`Pools::next_with`]. Skips invalid lines. Also skips a route that
+/// adds no information because `roster` has the offers of all its nodes, unless its backends were all unreachable or
+/// drained.
 #[must_use]
 pub fn read_known_routes(text: &str, roster: &Roster, start: Start, now: Instant) -> Vec<Route> {
     let heard = roster.members.iter().filter(|member| member.offer.is_some());
@@ -63,14 +65,14 @@ pub fn read_known_routes(text: &str, roster: &Roster, start: Start, now: Instant
     routes.filter(is_informative).collect()
 }
 
-/// Whether the balancer that wrote a learned route could reach none of its backends. A parsed route has no backends,
-/// and records that state in `is_last_resort`.
+/// Whether the balancer that serialized the `learned` route could reach none of its backends. A parsed route has no
+/// backends, so the parser stores this fact in `is_last_resort`.
 fn is_outage(learned: &Route) -> bool {
     learned.pool.is_last_resort
 }
 
-/// Adds the `learned` routes to a balancer's `own` ones. If both have a route for the same application, [`supersedes`]
-/// decides which one counts.
+/// Adds the `learned` routes, which other balancers or an earlier process have saved, to a balancer's `own` ones. If
+/// both have the same route to the same application, [`supersedes`] decides which version is kept.
 pub(super) fn merge<'a>(own: &'a [Route], learned: &'a [Route]) -> BTreeMap<RouteKey, &'a Route> {
     let mut merged: BTreeMap<RouteKey, &Route> = own.iter().map(|route| (route.key(), route)).collect();
     for other in learned {
@@ -82,17 +84,21 @@ pub(super) fn merge<'a>(own: &'a [Route], learned: &'a [Route]) -> BTreeMap<Rout
     merged
 }
 
-/// Whether a `learned` route knows better than the `known` one if, and since when, the route is in maintenance.
+/// Whether the `learned` version of a route should replace the `known` one, because it has better information about
+/// whether and since when all its backends are drained for maintenance.
 fn supersedes(learned: &Route, known: &Route) -> bool {
     let is_unclaimed = known.ends_at.is_some();
     match (known.pool.drained_since, learned.pool.drained_since) {
-        // Of two maintenances, the earlier one counts.
+        // If both versions say that the route is drained, keep the earlier start time.
         (Some(known_since), Some(learned_since)) => is_before(learned_since, known_since),
-        // The drained machines are gone, so the newer state counts.
+        // The known route is drained, and no member offers it any more. Prefer the learned, undrained one if it is more
+        // recent than the drain.
         (Some(since), None) if is_unclaimed => learned.confirmed_at.is_some_and(|at| is_before(since, at)),
-        // An outage replaces a maintenance if it involves a machine that this balancer does not see as drained.
+        // Report an outage instead of planned maintenance if the outage involves a machine that this balancer does not
+        // see as drained.
         (Some(_), None) => is_outage(learned) && !learned.nodes.is_subset(&known.nodes),
-        // A newer maintenance must cover all known machines. Otherwise it could hide the outage of the remaining ones.
+        // Accept a more recent drain only if it covers all known machines of the route. Otherwise an outage of the
+        // remaining ones would look like planned maintenance.
         (None, Some(since)) => {
             is_unclaimed
                 && known.confirmed_at.is_none_or(|at| is_before(at, since))

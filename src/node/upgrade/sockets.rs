@@ -25,7 +25,7 @@ const OFFERS_TIMEOUT: Duration = Duration::from_secs(3);
 /// Timeout for the proxy to listen on all inherited sockets, once it has its first pools.
 const SOCKET_USE_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// Poll interval for unused sockets.
+/// How often to check whether the proxy listens on all inherited sockets yet.
 const USE_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Takes the sockets that systemd (`LISTEN_FDS`) or an older process has opened for this process. Returns the

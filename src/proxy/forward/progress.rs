@@ -38,7 +38,7 @@ pub(crate) struct Progress {
     /// messages.
     expects_stream: bool,
     body_timeout: BodyTimeout,
-    /// Whether the response was already reported to the judge as late.
+    /// Whether the response was already reported to outlier detection as late.
     is_late: bool,
 }
 

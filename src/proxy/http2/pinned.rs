@@ -14,12 +14,12 @@ const BUFFER_BYTES: usize = 32 * 1024;
 /// An estimate of the read buffers that the HPACK table of one connection keeps alive.
 #[derive(Debug, Default)]
 pub(crate) struct PinnedBuffers {
-    /// The buffer memory attributed to each recent table entry, oldest first. An entry is charged only for the bytes
-    /// that arrived since the previous entry, because entries that are close together share a buffer.
+    /// The read buffer memory attributed to each recent HPACK table entry, oldest first. An entry accounts only for the
+    /// bytes that arrived since the previous entry, because entries that are close together share a buffer.
     gaps: VecDeque<usize>,
     /// The sum of `gaps`.
     bytes: usize,
-    /// The buffer memory for the bytes that have arrived since the last table entry.
+    /// The read buffer memory for the bytes that have arrived since the last HPACK table entry was added.
     gap: usize,
 }
 
@@ -30,7 +30,7 @@ impl PinnedBuffers {
         self.gap = (self.gap + 2 * count).min(BUFFER_BYTES);
     }
 
-    /// Records a frame that may add a pseudo-header to the table.
+    /// Records a frame that may add a pseudo-header to the HPACK table.
     pub(crate) fn add_entry(&mut self) {
         if self.gaps.len() == ENTRIES_MAX {
             self.bytes -= self.gaps.pop_front().unwrap_or(0);

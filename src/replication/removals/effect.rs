@@ -17,18 +17,18 @@ pub struct Senders {
     pub generate: Option<(watch::Receiver<Arc<GenerateReport>>, CountOldWorkers)>,
 }
 
-/// A handle that tells whether a removal has taken effect. It gets its [`Senders`] later, because they start after the
-/// removal tasks.
+/// A handle that tells whether this balancer has stopped sending requests to removed backends. Its [`Senders`] are set
+/// later, because they start after the tasks that use this handle.
 #[derive(Clone, Default)]
 pub struct Effect(Arc<OnceLock<Senders>>);
 
 impl Effect {
-    /// Sets the senders. Only the first call counts.
+    /// Sets the parts of the balancer that are checked for removed backends. Later calls are ignored.
     pub fn follow(&self, senders: Senders) {
         let _ = self.0.set(senders);
     }
 
-    /// Returns why a backend in `removals` may still get requests, with a hint. `None` if no such backend can get any.
+    /// Returns why a removed backend in `removals` may still get requests from this balancer, or `None` if none can.
     pub(super) fn obstacle(&self, removals: &Removals) -> Option<Remark> {
         if removals.is_empty() {
             return None;

@@ -15,9 +15,9 @@ pub enum Alerting {
     /// No alert: the problem is part of a planned operation, the cluster compensates for it, or another kind of problem
     /// reports its effect.
     Never,
-    /// The problem harms the visitors of a site in the given way. The problem's name is the name of the site.
+    /// The problem harms the visitors of a site in the given way. Problems that concern the same site share one alert.
     Site(Harm),
-    /// A balancer is silent. The problem's name is the name of that balancer.
+    /// A balancer has stopped responding. Problems that concern the same balancer share one alert.
     Balancer,
     /// Several balancers may find the same problem, and share one alert. `Shared("certificate")` gives the subject
     /// `certificate NAME`.

@@ -19,14 +19,16 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 /// How long the status keeps showing lost data after the last dropped connection.
 const SHOWN: Duration = Duration::from_secs(600);
 
-/// The problem that programs have written data that did not arrive, and have seen no error.
+/// The problem in the status when data that programs wrote to an internal application was lost, without the programs
+/// seeing an error.
 const LOST: Kind = Kind::new("use-data-lost", Alerting::Never);
 
 /// The dropped connections to one application.
 #[derive(Debug, Clone, Copy, Default)]
 struct Counts {
     total: u64,
-    /// The connections that their program had closed while some of its data was not yet delivered.
+    /// How many of the dropped connections lost data: the local program had already closed them, believing that its
+    /// data was delivered.
     with_data: u64,
 }
 
@@ -43,8 +45,8 @@ impl Drops {
         });
     }
 
-    /// Returns the task that reports lost data as a problem, and logs a warning at most once a minute. The task never
-    /// returns.
+    /// Returns the task that reports lost data as a problem in the status, and logs a warning at most once a minute.
+    /// The task never returns.
     pub(super) fn report(&self) -> impl Future<Output = ()> + use<> {
         let counts = self.0.clone();
         async move {

@@ -1,4 +1,5 @@
-//! The choice between the direct path and the tunnel, aliases, and the domains of a pass.
+//! Tests the choice between a direct connection and the tunnel, the loopback aliases of tunnelled backends, and the
+//! domains that a backend's credential allows.
 
 use super::*;
 use crate::tunnel::{LocalAddress, is_alias};
@@ -16,12 +17,12 @@ fn at_home(id: u8, router: &str) -> Node {
     Node { is_behind_nat: true, ..node(id, &[web()]).at(router) }
 }
 
-/// Returns inputs in which these nodes have a tunnel.
+/// Returns inputs for building the pools, in which `nodes` have a tunnel to the balancer.
 fn connected(nodes: &[Node]) -> PoolInputs {
     PoolInputs { tunnels: Arc::new(nodes.iter().map(|node| node.pass().digest()).collect()), ..PoolInputs::default() }
 }
 
-/// Returns the only endpoint with its key.
+/// Returns the key and value of the single entry in `pools.endpoints`.
 fn only(pools: &Pools) -> (&EndpointKey, &Endpoint) {
     assert_eq!(pools.endpoints.len(), 1);
     pools.endpoints.iter().next().unwrap()
@@ -59,7 +60,8 @@ fn path_is_direct_only_within_lb_direct() {
         let ((_, address), endpoint) = only(&pools);
         assert_eq!((&endpoint.path, endpoint.shown_address(*address)), (expected, real), "{lb} {real}");
 
-        // No node has a tunnel in this test. A path that needs the tunnel must not become direct because of that.
+        // No node has a tunnel in this test. A backend that needs the tunnel must not fall back to a direct connection
+        // because of that.
         let is_tunnelled = *expected != direct;
         assert_eq!([is_alias(*address), endpoint.lacks_tunnel()], [is_tunnelled; 2], "{lb} {real}");
         assert_eq!(found(&pools, "h.com", "/").unwrap().backends[0].tunnel, endpoint.tunnel);
@@ -83,7 +85,7 @@ fn machines_with_one_address_have_their_own_endpoints() {
     let other = PoolInputs { machine: Machine { alias_secret: 1, ..Machine::default() }, ..inputs.clone() };
     assert_ne!(aliases(&next_with(&Pools::default(), &nodes, &other), &nodes), before, "with another secret");
 
-    // An endpoint keeps its alias when another one disappears, even if their nodes have the same name.
+    // An endpoint keeps its loopback alias when another endpoint disappears, even if their nodes have the same name.
     nodes.remove(0);
     assert_eq!(aliases(&next_with(&first, &nodes, &inputs), &nodes), before[1..]);
 }
@@ -215,7 +217,8 @@ fn machine_behind_the_balancers_router_reserves_no_port() {
 #[test]
 fn open_requests_leave_the_former_address_of_a_node() {
     let first = pools(&[node(1, &[web()]).at("10.0.0.1")]);
-    // The node has moved and offers nothing yet: its offer counts again only after it has responded at the new address.
+    // The node has moved to a new address. It has no applications here, because its offer is used again only after it
+    // has responded at that address.
     first.update_loads(&next(&first, &[node(1, &[]).at("10.0.0.2")]));
     assert_eq!(only(&first).1.load.health(), BackendHealth::Suspected);
 }

@@ -56,8 +56,8 @@ impl Outbox {
         self.cached.as_ref().map_or(&self.buffer[..], |cached| &cached.body).get(self.sent..).unwrap_or_default()
     }
 
-    /// Updates the charge on the memory budget. The clients that read a cached response each pay a share of its size,
-    /// because they keep it in memory even after its eviction.
+    /// Updates how much of the memory budget this body uses. The size of a cached response is divided among the clients
+    /// that read it, because they keep it in memory even after its eviction.
     pub(super) fn count_memory(&self) {
         let share = self.cached.as_ref().map_or(0, |cached| cached.body.len() / Arc::strong_count(cached));
         self.charge.set(self.buffer.capacity() + share);
@@ -234,7 +234,8 @@ impl<'a> Recipient<'a> {
 
             outbox.count_memory();
             if outbox.sent > before && outbox.end.is_none() {
-                // Poll the task again: the fetch may be waiting for the room that was just freed.
+                // Wake this task again: the fetch from the backend runs in it too, and may be waiting for the buffer
+                // space that was just freed.
                 cx.waker().wake_by_ref();
             }
 

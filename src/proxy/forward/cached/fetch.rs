@@ -64,23 +64,25 @@ enum Delivery {
     Fetched(FetchedHead),
 }
 
-/// The state that the attempts of a request share with the delivery of its response.
+/// The state of a cache miss, shared between the attempts to get the response from a backend and the code that sends it
+/// to the client.
 pub(crate) struct Fetch {
     app: AppName,
     limit: Duration,
     /// The headers of the request before any rule has changed them.
     headers: Vec<(Vec<u8>, Vec<u8>)>,
     stale: Option<Arc<Cached>>,
-    /// Whether the fetch refreshes the cache while all backends are full. It may then queue even if a stale response
-    /// exists.
+    /// Whether this request refreshes the cache while all backends are at capacity. It may then wait in the queue for a
+    /// backend, even if a stale response could be served.
     renews_in_overload: bool,
     /// The claim to store the response in the cache. `None` once the response is stored, or will not be.
     fill: RefCell<Option<Fill>>,
     storable: RefCell<Option<Storable>>,
     /// Why the response is not stored, as a `detail` of `Cache-Status`.
     refusal: Cell<Option<&'static str>>,
-    /// The backend that has responded, whose body filters the delivery applies. Stays `None` if a retry was routed to
-    /// an application without rules: the attempt then applies the filters itself.
+    /// The backend that has responded. Its body filters are applied when the response is sent to the client. Stays
+    /// `None` if a retry was routed to an application without rules: the filters then run while the response is read
+    /// from the backend.
     backend: Cell<Option<Arc<Backend>>>,
     /// The response's head, from its arrival until the delivery takes it.
     head: Cell<Option<FetchedHead>>,
@@ -203,7 +205,8 @@ impl Fetch {
                 fill.fail();
             }
 
-            // Unless the body is complete, mark it as failed, so that the delivery stops waiting for it.
+            // Unless the body is complete, mark it as failed, so that the future that sends it to the client stops
+            // waiting for more.
             let error =
                 if let Ok(Outcome::Interrupted(error)) = outcome { error } else { AttemptError::ConnectionLost };
             self.outbox.borrow_mut().end.get_or_insert(Err(error));
@@ -215,7 +218,8 @@ impl Fetch {
             let is_served = sent.as_ref().is_some_and(|sent| sent.end.is_ok());
             self.client.set(if is_served { ClientState::Served } else { ClientState::Gone });
             if self.outbox.borrow().end.is_none() {
-                // Yield, so that the attempts are polled again and see the client's new state.
+                // Yield, so that the future that reads from the backend is polled again, and sees that the client is
+                // served or gone.
                 tokio::task::yield_now().await;
             }
             sent
@@ -236,7 +240,8 @@ impl Fetch {
         }
 
         super::count(client, request, pool, CacheResult::Miss);
-        // If a head has arrived but was not delivered, the client had disconnected just before.
+        // If a response head has arrived from the backend but was never sent, the client must have disconnected just
+        // before.
         if self.head.take().is_some() { Ok(Outcome::ClientGone) } else { outcome }
     }
 
@@ -256,7 +261,8 @@ impl Fetch {
                 let backend = self.backend.take();
                 let head = ResponseHead { may_trail, ..head.with(&fields, length) };
 
-                // After a 304, the fetch continues for the cache. The client's next request must not wait for it.
+                // The client gets a 304, but the body is still fetched for the cache. Close the client's connection
+                // after the response, so that its next request does not wait for that.
                 if self.fill.borrow().is_some() && policy::is_not_modified(&headers, &head) {
                     server.end_keep_alive();
                 }
@@ -290,8 +296,8 @@ impl Fetch {
         if let Some(cached) = self.stale()
             && server.poll_deadline(cx, stale_at).is_ready()
         {
-            // The fetch continues, so that a slow page is refreshed too. The client's next request must not wait for
-            // it.
+            // The client gets the stale response, but the fetch continues, so that even a slow page is refreshed. Close
+            // the client's connection after the response, so that its next request does not wait for the fetch.
             server.end_keep_alive();
             return Poll::Ready(Some(Delivery::Stale(cached)));
         }
@@ -356,7 +362,8 @@ fn stored_head(head: &ResponseHead<'_, '_>) -> OwnedHead {
     head
 }
 
-/// Takes the place of the client in the attempts. The request has no body, and interim responses are dropped.
+/// Receives the backend's response in place of the client, and passes it to the `Fetch`. It supplies no request body,
+/// and drops interim (1xx) responses.
 struct Sink<'a> {
     fetch: &'a Fetch,
     timer: Alarm<Box<Sleep>>,
@@ -407,7 +414,7 @@ impl Downstream for Sink<'_> {
             self.fetch.fill.take();
         }
 
-        // Charge the head twice, because the cached response has a second copy of it.
+        // Count the head twice against the memory budget, because the cached response has a second copy of it.
         charge.set(charge.bytes() + 2 * owned.memory());
         let length = if head.length == Length::Chunked { Length::UntilClose } else { head.length };
         self.fetch.head.set(Some(FetchedHead { head: owned, length, may_trail: head.may_trail }));
@@ -420,8 +427,8 @@ impl Downstream for Sink<'_> {
         self.fetch.accept(bytes).map(Ok)
     }
 
-    /// Reports progress while the fetch waits for its client, so that the attempt does not time out. The delivery has
-    /// its own timeout for a slow client.
+    /// Reports progress while buffered bytes wait for the client, so that the request to the backend does not time out.
+    /// The code that sends them has its own timeout for a slow client.
     fn take_has_written(&mut self) -> bool {
         self.fetch.fill.borrow().is_none() && !self.fetch.outbox.borrow().unsent().is_empty()
     }
