@@ -31,7 +31,9 @@ impl FromStr for Endpoint {
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let url = Url::parse(text).ok().filter(|url| matches!(url.scheme(), "http" | "https"));
         let url = url.ok_or("expected a URL that begins with https://, like \"https://api.hetzner.cloud/v1\"")?;
-        if !url.username().is_empty() || url.password().is_some() || url.query().or_else(|| url.fragment()).is_some() {
+
+        let has_credentials = !url.username().is_empty() || url.password().is_some();
+        if has_credentials || url.query().is_some() || url.fragment().is_some() {
             return Err("the URL has a user, a password or a query: remove them");
         }
         Ok(Self(url.as_str().trim_end_matches('/').to_owned()))
@@ -45,8 +47,8 @@ pub(crate) struct Api {
     pub(crate) endpoint: Endpoint,
     client: Client,
     pub(crate) pace: Pace,
-    /// The remedy for a refused request.
-    remedy: &'static str,
+    /// The hint that the user gets when this API rejects a request.
+    rejection_hint: &'static str,
 }
 
 impl fmt::Display for Api {
@@ -56,9 +58,9 @@ impl fmt::Display for Api {
 }
 
 impl Api {
-    pub(crate) fn new(provider: &'static str, endpoint: Endpoint, remedy: &'static str) -> Self {
+    pub(crate) fn new(provider: &'static str, endpoint: Endpoint, rejection_hint: &'static str) -> Self {
         let client = Client::new(&Route::Environment, &Trust::system(), Some(TIMEOUT));
-        Self { provider, endpoint, client, pace: Pace::default(), remedy }
+        Self { provider, endpoint, client, pace: Pace::default(), rejection_hint }
     }
 
     /// Sends a request, and reads the whole response. With `may_repeat`, a closed connection causes one retry, and the
@@ -78,12 +80,12 @@ impl Api {
             self.pace.read(hedged(|| self.pace.may_resend(), exchange)).await
         } else {
             let outcome = self.pace.write(1, Box::pin(exchange())).await;
-            outcome.map_err(|limit| self.unanswered(&format!("no response within {} s", limit.as_secs())))?
+            outcome.map_err(|limit| self.no_response(&format!("no response within {} s", limit.as_secs())))?
         };
-        outcome.map_err(|error| self.unanswered(&error.to_string()))
+        outcome.map_err(|error| self.no_response(&error.to_string()))
     }
 
-    fn unanswered(&self, reason: &str) -> ProviderError {
+    fn no_response(&self, reason: &str) -> ProviderError {
         self.error(ErrorKind::Unavailable, &format!("does not respond: {reason}"))
             .with_remedy("check this machine's network and the provider's status page")
     }
@@ -107,12 +109,16 @@ impl Api {
     /// Returns the error for a status that means the same at all providers.
     pub(crate) fn failure(&self, response: &Response<Bytes>, detail: &str) -> ProviderError {
         let status = response.status();
-        let detail = format!("status {}{}{detail}", status.as_u16(), if detail.is_empty() { "" } else { ", " });
+        let separator = if detail.is_empty() { "" } else { ", " };
+        let detail = format!("status {}{separator}{detail}", status.as_u16());
+
         match status.as_u16() {
             429 => self.rate_limited(retry_after(response)),
             409 | 423 => self.error(ErrorKind::Conflict, &format!("is busy with another action ({detail})")),
             408 | 500.. => self.error(ErrorKind::Unavailable, &format!("fails ({detail})")),
-            _ => self.error(ErrorKind::Refused, &format!("refuses a request ({detail})")).with_remedy(self.remedy),
+            _ => self
+                .error(ErrorKind::Refused, &format!("refuses a request ({detail})"))
+                .with_remedy(self.rejection_hint),
         }
     }
 }
@@ -125,9 +131,9 @@ pub(crate) fn quote(text: &str, secrets: &[&str]) -> String {
 }
 
 pub(crate) fn retry_after(response: &Response<Bytes>) -> Option<Duration> {
-    number(response, RETRY_AFTER.as_str()).map(|seconds| Duration::from_secs(seconds).min(WAIT_MAX))
+    numeric_header(response, RETRY_AFTER.as_str()).map(|seconds| Duration::from_secs(seconds).min(WAIT_MAX))
 }
 
-pub(crate) fn number(response: &Response<Bytes>, header: &str) -> Option<u64> {
+pub(crate) fn numeric_header(response: &Response<Bytes>, header: &str) -> Option<u64> {
     response.headers().get(header)?.to_str().ok()?.trim().parse().ok()
 }

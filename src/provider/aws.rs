@@ -86,9 +86,9 @@ fn add_signature(
     region: &str,
     time: SystemTime,
 ) -> Option<()> {
-    // The signer panics on such characters.
-    let public = [credentials.access_key_id(), credentials.session_token().unwrap_or_default(), region];
-    if !public.iter().all(|text| text.bytes().all(|byte| byte.is_ascii_graphic())) {
+    // These values end up in headers, and the signer panics on characters that are invalid there. Reject them first.
+    let header_parts = [credentials.access_key_id(), credentials.session_token().unwrap_or_default(), region];
+    if !header_parts.iter().all(|text| text.bytes().all(|byte| byte.is_ascii_graphic())) {
         return None;
     }
     let identity = credentials.clone().into();

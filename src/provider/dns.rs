@@ -21,9 +21,10 @@ pub use self::services::Service;
 use crate::pace::Pace;
 use crate::{Endpoint, ErrorKind, Program, ProviderError, TokenFile};
 
-/// What to check after an API has refused a request.
-const REMEDY: &str = "check [lb.dns], and the records of the name at the provider";
-/// Maximum number of names whose zone is remembered.
+/// The hint that the user gets when a DNS provider's API rejects a request.
+const REJECTION_HINT: &str = "check [lb.dns], and the records of the name at the provider";
+
+/// Maximum number of names whose zone is cached.
 const ZONES_MAX: usize = 256;
 /// Time for which the default TTL of a zone is remembered while it is too long.
 const LONG_TTL_KEPT: Duration = Duration::from_mins(10);
@@ -31,6 +32,9 @@ const LONG_TTL_KEPT: Duration = Duration::from_mins(10);
 const READ_BACK_TIME: Duration = Duration::from_secs(4);
 /// Interval of the reads in that time.
 const READ_BACK_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Maximum length of one string in a TXT record.
+const TXT_BYTES_MAX: usize = 255;
 
 /// The provider and its credentials, from `[lb.dns]`.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -166,7 +170,10 @@ impl RecordSet {
         let value = match self {
             Self::A(_) => text.parse().ok().map(Value::V4),
             Self::Aaaa(_) => text.parse().ok().map(Value::V6),
-            _ => ((1..=255).contains(&text.len()) && text.bytes().all(is_plain)).then(|| Value::Text(text.to_owned())),
+            Self::Marks(_) | Self::Challenges(_) => {
+                let is_valid = (1..=TXT_BYTES_MAX).contains(&text.len()) && text.bytes().all(is_plain);
+                is_valid.then(|| Value::Text(text.to_owned()))
+            }
         };
         value.ok_or_else(|| ProviderError::new(ErrorKind::Refused, format!("{text:?} is no value for the {self}")))
     }
@@ -183,7 +190,7 @@ impl RecordSet {
             // The text may be anything, even a token.
             ProviderError::new(
                 ErrorKind::Unavailable,
-                format!("the provider lists something else than an address among the {self}"),
+                format!("the provider lists something other than an address among the {self}"),
             )
             .with_remedy("make sure that the name is not a CNAME, and that each value is one address")
         })
@@ -317,10 +324,12 @@ impl Dns {
             Client::Hosted(hosted) => hosted.list(&zone, set).await,
         };
         let listed = listed.inspect_err(|error| self.forget_zone(set, error))?;
-        let is_long = listed.ttl.is_some_and(|ttl| u64::from(ttl) > self.settings.ttl.as_secs());
-        if is_long && set.has_addresses() && matches!(self.client, Client::Hosted(_)) {
+
+        // A long TTL may be the default of the cached zone. Let the zone expire, to notice when the user lowers it.
+        let has_long_ttl = listed.ttl.is_some_and(|ttl| u64::from(ttl) > self.settings.ttl.as_secs());
+        if has_long_ttl && set.has_addresses() && matches!(self.client, Client::Hosted(_)) {
             let key = self.zone_key(set);
-            self.zones.lock().retain(|name, (_, found)| *name != key || found.elapsed() < LONG_TTL_KEPT);
+            self.zones.lock().retain(|name, (_, found_at)| *name != key || found_at.elapsed() < LONG_TTL_KEPT);
         }
         Ok(listed)
     }
@@ -331,14 +340,15 @@ impl Dns {
     /// # Errors
     /// If the provider does not confirm the change.
     pub async fn add(&self, set: &RecordSet, value: &str) -> Result<(), ProviderError> {
-        let (value, zone) = (set.value(value)?, self.zone_of(set).await?);
+        let value = set.value(value)?;
+        let zone = self.zone_of(set).await?;
         let ttl = u32::try_from(self.settings.ttl.as_secs()).unwrap_or(u32::MAX);
         let added = match &self.client {
             Client::Rfc2136(server) => self.update(server, server.add(&zone.name, set, &value, ttl)).await,
-            Client::Program(program) => {
-                let [name, value, ttl] = [set.name(), value.to_string(), ttl.to_string()];
-                program.run(&["add", &name, set.record_type(), &value, &ttl]).await.map(drop)
-            }
+            Client::Program(program) => program
+                .run(&["add", &set.name(), set.record_type(), &value.to_string(), &ttl.to_string()])
+                .await
+                .map(drop),
             Client::Route53(route53) => route53.add(&zone, set, &value, ttl).await,
             Client::Hosted(hosted) => hosted.add(&zone, set, &value, ttl).await,
         };
@@ -352,7 +362,9 @@ impl Dns {
     /// # Errors
     /// If the provider does not confirm the change.
     pub async fn remove(&self, set: &RecordSet, value: &str, expected: Option<&Values>) -> Result<(), ProviderError> {
-        let (value, zone) = (set.value(value)?, self.zone_of(set).await?);
+        let value = set.value(value)?;
+        let zone = self.zone_of(set).await?;
+
         let removed = match &self.client {
             Client::Rfc2136(server) => self.update(server, server.remove(&zone.name, set, &value, expected)).await,
             Client::Program(program) => {
@@ -416,12 +428,12 @@ impl Dns {
 
     async fn zone_of(&self, set: &RecordSet) -> Result<Zone, ProviderError> {
         self.find_zone(&self.zone_key(set)).await?.ok_or_else(|| {
-            let remedy = match self.client {
+            let hint = match self.client {
                 Client::Rfc2136(_) => "check the name, and set lb.dns.endpoint to the primary name server of its zone",
                 _ => "check the name, and that the credentials give access to its zone",
             };
             let message = format!("{} has no zone for {}", self.settings.describe(), set.host());
-            ProviderError::new(ErrorKind::Refused, message).with_remedy(remedy)
+            ProviderError::new(ErrorKind::Refused, message).with_remedy(hint)
         })
     }
 
@@ -431,9 +443,9 @@ impl Dns {
     }
 
     async fn find_zone(&self, name: &str) -> Result<Option<Zone>, ProviderError> {
-        let known = self.zones.lock().get(name).map(|(zone, _)| zone.clone());
-        if known.is_some() {
-            return Ok(known);
+        let cached = self.zones.lock().get(name).map(|(zone, _)| zone.clone());
+        if cached.is_some() {
+            return Ok(cached);
         }
         let found = match &self.client {
             Client::Rfc2136(server) => server.zone(name).await?.as_deref().map(Zone::named),
@@ -445,7 +457,9 @@ impl Dns {
         if zones.len() >= ZONES_MAX {
             zones.pop_first();
         }
-        zones.extend(found.clone().map(|zone| (name.to_owned(), (zone, Instant::now()))));
+        if let Some(zone) = &found {
+            zones.insert(name.to_owned(), (zone.clone(), Instant::now()));
+        }
         Ok(found)
     }
 
@@ -470,8 +484,8 @@ async fn printed_values(program: &Program, set: &RecordSet) -> Result<Listing, P
 
 /// Returns a name and each of its endings that has two labels or more, the longest first.
 fn possible_zones(name: &str) -> Vec<&str> {
-    let endings = std::iter::successors(Some(name), |name| name.split_once('.').map(|(_, parent)| parent));
-    endings.filter(|ending| ending.contains('.')).collect()
+    let suffixes = std::iter::successors(Some(name), |name| name.split_once('.').map(|(_, parent)| parent));
+    suffixes.filter(|suffix| suffix.contains('.')).collect()
 }
 
 /// Joins the strings of a text as a zone file has it: `"a b" "c"` is `a bc`. A text without quotes stays as it is.
@@ -479,12 +493,15 @@ fn unquote(text: &str) -> String {
     if !text.starts_with('"') {
         return text.to_owned();
     }
-    let (mut joined, mut is_inside, mut signs) = (String::new(), false, text.chars());
-    while let Some(sign) = signs.next() {
-        match sign {
-            '"' => is_inside = !is_inside,
-            '\\' => joined.extend(signs.next()),
-            _ if is_inside => joined.push(sign),
+
+    let mut joined = String::new();
+    let mut is_in_quotes = false;
+    let mut characters = text.chars();
+    while let Some(character) = characters.next() {
+        match character {
+            '"' => is_in_quotes = !is_in_quotes,
+            '\\' => joined.extend(characters.next()),
+            _ if is_in_quotes => joined.push(character),
             _ => {}
         }
     }
@@ -496,11 +513,11 @@ fn conflict(set: &RecordSet) -> ProviderError {
 }
 
 fn cname_error(set: &RecordSet) -> ProviderError {
-    let remedy = if set.has_addresses() {
+    let hint = if set.has_addresses() {
         "remove the CNAME record, or list its target in lb.dns.names"
     } else {
         "remove the CNAME record"
     };
     let message = format!("{} is a CNAME, so it can have no {} records", set.name(), set.record_type());
-    ProviderError::new(ErrorKind::Refused, message).with_remedy(remedy)
+    ProviderError::new(ErrorKind::Refused, message).with_remedy(hint)
 }

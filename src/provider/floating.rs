@@ -200,9 +200,10 @@ async fn printed_holder(program: &Program, address: &str) -> Result<Option<Holde
     let arguments = ["get", address];
     let output = program.run(&arguments).await?;
     let name = output.trim();
-    if name.len() > NAME_BYTES_MAX || !name.bytes().all(|byte| byte.is_ascii_graphic()) {
+    let is_one_name = name.len() <= NAME_BYTES_MAX && name.bytes().all(|byte| byte.is_ascii_graphic());
+    if !is_one_name {
         return Err(program
-            .failure(&arguments, "has printed something else than one name")
+            .failure(&arguments, "has printed something other than one name")
             .with_remedy("let it print only the name of the node that has the address, or nothing"));
     }
     Ok((!name.is_empty()).then(|| Holder { machine: MachineId(name.to_owned()), address: None }))

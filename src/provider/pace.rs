@@ -35,20 +35,25 @@ impl Pace {
     /// Runs a read, and notes how long its answer took.
     pub(crate) async fn read<T, E>(&self, read: impl Future<Output = Result<T, E>>) -> Result<T, E> {
         let began = Instant::now();
-        read.await.inspect(|_| self.note(began.elapsed()))
+        read.await.inspect(|_| self.record_duration(began.elapsed()))
     }
 
     /// Runs a write, which gets the time of `requests` requests. The error is that time, if it has passed.
     pub(crate) async fn write<F: Future>(&self, requests: u32, write: F) -> Result<F::Output, Duration> {
-        let (began, limit) = (Instant::now(), self.write_timeout() * requests);
+        let began = Instant::now();
+        let limit = self.write_timeout() * requests;
         let outcome = timeout(limit, write).await;
-        self.note(began.elapsed().min(limit) / requests.max(1));
+
+        let time_per_request = began.elapsed().min(limit) / requests.max(1);
+        self.record_duration(time_per_request);
         outcome.map_err(|_| limit)
     }
 
     /// Returns whether a request may be sent again, and counts it if so.
     pub(crate) fn may_resend(&self) -> bool {
-        let (mut state, now) = (self.0.lock(), Instant::now());
+        let mut state = self.0.lock();
+        let now = Instant::now();
+
         let paid_at = state.paid_at.map_or(now, |at| at.max(now)) + RESEND_COST;
         let is_allowed = paid_at <= now + RESEND_COST * RESEND_BURST;
         if is_allowed {
@@ -60,10 +65,14 @@ impl Pace {
     /// Returns twice the time of the slowest recent request, from 4 s to 30 s.
     fn write_timeout(&self) -> Duration {
         let extended = self.0.lock().extended;
-        extended.filter(|(_, since)| since.elapsed() < SLOWNESS_KEPT).map_or(LOST_AFTER, |(limit, _)| limit)
+        match extended {
+            Some((limit, since)) if since.elapsed() < SLOWNESS_KEPT => limit,
+            _ => LOST_AFTER,
+        }
     }
 
-    fn note(&self, time: Duration) {
+    /// Raises the write timeout to twice the `time` that a request took, unless it is already longer.
+    fn record_duration(&self, time: Duration) {
         let limit = time.saturating_mul(2).min(TIMEOUT);
         if limit >= self.write_timeout() {
             self.0.lock().extended = Some((limit, Instant::now()));
@@ -74,7 +83,7 @@ impl Pace {
 /// Makes an attempt. Every 4 s, if `may_resend` agrees, another one runs beside it for 4 s. The first outcome counts.
 pub(crate) async fn hedged<F: Future>(may_resend: impl Fn() -> bool, attempt: impl Fn() -> F) -> F::Output {
     let first = Box::pin(attempt());
-    let further = async move {
+    let resends = async move {
         sleep(LOST_AFTER).await;
         loop {
             if !may_resend() {
@@ -87,9 +96,9 @@ pub(crate) async fn hedged<F: Future>(may_resend: impl Fn() -> bool, attempt: im
         }
     };
     tokio::select! {
-        outcome = first => outcome,
-        outcome = further => outcome,
-    }
+            outcome = first => outcome,
+    outcome = resends => outcome,
+        }
 }
 
 #[cfg(test)]

@@ -322,7 +322,7 @@ async fn program_gets_and_takes_the_address() {
     assert_eq!(client.holder().await, Ok(Some(Holder { machine: own, address: None })));
 
     fs::write(&state, "error: no network\n").unwrap();
-    assert!(client.holder().await.unwrap_err().message.ends_with("something else than one name"));
+    assert!(client.holder().await.unwrap_err().message.ends_with("something other than one name"));
     fs::remove_file(&state).unwrap();
     assert!(client.holder().await.is_err(), "a failed program has not said that the address is free");
 }

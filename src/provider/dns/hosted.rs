@@ -18,7 +18,7 @@ use serde_json::Value as Json;
 use tokio::sync::Mutex;
 
 use super::services::{Layout, Records, Service, Zones};
-use super::{Listing, REMEDY, RecordSet, Value, Zone, cname_error, possible_zones};
+use super::{Listing, REJECTION_HINT, RecordSet, Value, Zone, cname_error, possible_zones};
 use crate::api::{Api, Endpoint, quote};
 use crate::pace::TIMEOUT;
 use crate::{ErrorKind, ProviderError, TokenFile};
@@ -71,7 +71,7 @@ struct HetznerRecord {
 
 impl Hosted {
     pub(super) fn new(service: &'static Service, token: TokenFile) -> Self {
-        let api = Api::new(service.name, Endpoint(service.api.to_owned()), REMEDY);
+        let api = Api::new(service.name, Endpoint(service.api.to_owned()), REJECTION_HINT);
         Self { service, token, api, updater: Mutex::default() }
     }
 
@@ -109,7 +109,8 @@ impl Hosted {
     }
 
     pub(super) async fn remove(&self, zone: &Zone, set: &RecordSet, value: &Value) -> Result<(), ProviderError> {
-        let (mut records, text) = (self.records(zone, set).await?, value.to_string());
+        let mut records = self.records(zone, set).await?;
+        let text = value.to_string();
         records.retain(|record| record.value == text);
         for record in records {
             let Layout::Records(layout) = &self.service.layout else {
@@ -124,9 +125,11 @@ impl Hosted {
     async fn records(&self, zone: &Zone, set: &RecordSet) -> Result<Vec<Listed>, ProviderError> {
         let Layout::Records(layout) = &self.service.layout else { return self.list_at_hetzner(zone, set).await };
         let path = layout.list.replace("{id}", &zone.id).replace("{name}", &set.name());
-        let (mut records, mut query) = (Vec::new(), String::new());
+        let mut records = Vec::new();
+        let mut query = String::new();
+
         for number in 1..=PAGES_MAX {
-            let page: Json = self.get(&format!("{path}{query}")).await?.ok_or_else(|| self.lost(zone))?;
+            let page: Json = self.get(&format!("{path}{query}")).await?.ok_or_else(|| self.zone_gone(zone))?;
             records.extend(self.parse(layout, &page, zone, set)?);
             let Some(next) = layout.pages.next(&page, number) else { return Ok(records) };
             query = next;
@@ -137,13 +140,18 @@ impl Hosted {
     /// Returns the records of a set on one page. It looks at all types, because one proxied record makes Cloudflare proxy
     /// the whole name.
     fn parse(&self, layout: &Records, page: &Json, zone: &Zone, set: &RecordSet) -> Result<Vec<Listed>, ProviderError> {
-        let all = page.pointer(layout.array).and_then(Json::as_array).filter(|_| page["success"] != false);
+        if page["success"] == false {
+            return Err(self.api.malformed());
+        }
+        let page_records = page.pointer(layout.array).and_then(Json::as_array).ok_or_else(|| self.api.malformed())?;
+
         let name = layout.apex.map_or_else(|| set.name(), |apex| relative_name(zone, set, apex));
         let mut records = Vec::new();
-        for record in all.ok_or_else(|| self.api.malformed())? {
+        for record in page_records {
             let text = |key: &str| record[key].as_str().ok_or_else(|| self.api.malformed());
-            // IONOS lists records that it does not serve.
-            if !text(layout.keys.0)?.eq_ignore_ascii_case(&name) || record["disabled"] == true {
+
+            // Skip the records of other names, and disabled ones, which IONOS lists but does not serve.
+            if !text(layout.name_key)?.eq_ignore_ascii_case(&name) || record["disabled"] == true {
                 continue;
             }
             if text("type")? == "CNAME" {
@@ -154,7 +162,7 @@ impl Hosted {
             }
             if text("type")? == set.record_type() {
                 let ttl = ttl_of(record).or(zone.ttl).or(layout.default_ttl);
-                records.push(Listed { id: id_of(record), value: set.normalize(text(layout.keys.1)?)?, ttl });
+                records.push(Listed { id: id_of(record), value: set.normalize(text(layout.value_key)?)?, ttl });
             }
         }
         Ok(records)
@@ -163,7 +171,8 @@ impl Hosted {
     /// Reads all sets of the name. They fit into one page, because there are fewer than 50 types.
     async fn list_at_hetzner(&self, zone: &Zone, set: &RecordSet) -> Result<Vec<Listed>, ProviderError> {
         let path = format!("/zones/{}/rrsets?name={}&per_page=50", zone.name, relative_name(zone, set, "%40"));
-        let page: HetznerSets = self.get(&path).await?.ok_or_else(|| self.lost(zone))?;
+        let page: HetznerSets = self.get(&path).await?.ok_or_else(|| self.zone_gone(zone))?;
+
         if page.rrsets.iter().any(|listed| listed.record_type == "CNAME") {
             return Err(cname_error(set));
         }
@@ -184,7 +193,8 @@ impl Hosted {
 
     /// Sends `GET` or `DELETE` with scrimp's own client, and returns the body of the response, or `None` for status 404.
     async fn send(&self, method: Method, path: &str) -> Result<Option<Bytes>, ProviderError> {
-        let (token, (header, scheme)) = (self.token.read().await?, self.service.authorization);
+        let token = self.token.read().await?;
+        let (header, scheme) = self.service.authorization;
         let is_read = method == Method::GET;
         let request = Request::builder().method(method).uri(format!("{}{path}", self.service.api));
         let request = request.header(header, format!("{scheme}{token}")).header(ACCEPT, "application/json");
@@ -220,39 +230,47 @@ impl Hosted {
     }
 
     async fn updater(&self, token: &str) -> Result<Arc<DnsUpdater>, ProviderError> {
-        let mut known = self.updater.lock().await;
-        if let Some((_, updater)) = known.as_ref().filter(|(old, _)| old == token) {
+        let mut cached = self.updater.lock().await;
+        if let Some((cached_token, updater)) = cached.as_ref()
+            && cached_token == token
+        {
             return Ok(Arc::clone(updater));
         }
-        // It reads the CA certificates from files, and panics if they have gone since the zone was found.
-        let (create, copy) = (self.service.updater, token.to_owned());
-        let created = tokio::task::spawn_blocking(move || create(copy, Some(TIMEOUT))).await;
+
+        // Create the client in a blocking task, because `dns-update` reads the CA certificates from files. The task
+        // also catches its panic if these files have been removed since the zone was looked up.
+        let create = self.service.updater;
+        let owned_token = token.to_owned();
+
+        let created = tokio::task::spawn_blocking(move || create(owned_token, Some(TIMEOUT))).await;
         let updater = created.ok().and_then(Result::ok).map(Arc::new).ok_or_else(|| {
             let error = self.api.error(ErrorKind::Refused, "cannot be called without CA certificates");
             error.with_remedy("install the package ca-certificates")
         })?;
-        *known = Some((token.to_owned(), Arc::clone(&updater)));
+
+        *cached = Some((token.to_owned(), Arc::clone(&updater)));
         Ok(updater)
     }
 
     /// Converts an error of `dns-update`, which has the status of most responses only in its text.
     fn explain(&self, error: &Error, zone: &Zone, token: &str) -> ProviderError {
         let text = if let Error::Api(text) = error { text.clone() } else { error.to_string() };
-        let said = quote(&text, &[token]);
+        let detail = quote(&text, &[token]);
+
         match error {
             Error::Unauthorized => self.wrong_token(),
             Error::NotFound => {
                 self.api.error(ErrorKind::Unavailable, &format!("does not find the zone {} or a record", zone.name))
             }
             _ if text.starts_with("HTTP 403") => {
-                self.token.refusal(&format!("is read-only or lacks a permission: {} says {said}", self.api))
+                self.token.refusal(&format!("is read-only or lacks a permission: {} says {detail}", self.api))
             }
             _ if text.starts_with("HTTP 429") => self.api.rate_limited(None),
             _ if text.starts_with("HTTP 422") || text.starts_with("BadRequest") => {
-                let error = self.api.error(ErrorKind::Refused, &format!("refuses a request ({said})"));
+                let error = self.api.error(ErrorKind::Refused, &format!("refuses a request ({detail})"));
                 error.with_remedy("check lb.dns.ttl, and that the name is not a CNAME")
             }
-            _ => self.api.error(ErrorKind::Unavailable, &format!("fails ({said})")),
+            _ => self.api.error(ErrorKind::Unavailable, &format!("fails ({detail})")),
         }
     }
 
@@ -260,7 +278,7 @@ impl Hosted {
         self.token.refusal(&format!("is wrong, read-only or has expired: {} refuses it", self.api))
     }
 
-    fn lost(&self, zone: &Zone) -> ProviderError {
+    fn zone_gone(&self, zone: &Zone) -> ProviderError {
         self.api.error(ErrorKind::Unavailable, &format!("no longer finds the zone {}", zone.name))
     }
 }
@@ -277,7 +295,9 @@ fn perform<'a>(
         RecordSet::Aaaa(_) => DnsRecordType::AAAA,
         RecordSet::Marks(_) | RecordSet::Challenges(_) => DnsRecordType::TXT,
     };
-    let (name, zone) = (set.name(), zone.to_owned());
+
+    let name = set.name();
+    let zone = zone.to_owned();
     Box::pin(async move {
         match operation {
             Operation::Add(record, ttl) => updater.add_to_rrset(name, record_type, ttl, vec![record], zone).await,
@@ -301,9 +321,14 @@ fn relative_name(zone: &Zone, set: &RecordSet, apex: &str) -> String {
 
 /// Returns the id of a zone or a record, if it fits into a URL.
 fn id_of(object: &Json) -> Option<String> {
-    let id = object["id"].as_str().map_or_else(|| object["id"].to_string(), str::to_owned);
-    let fits = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-';
-    (!object["id"].is_null() && !id.is_empty() && id.bytes().all(fits)).then_some(id)
+    let id = match &object["id"] {
+        Json::Null => return None,
+        Json::String(id) => id.clone(),
+        other => other.to_string(),
+    };
+
+    let is_url_safe = id.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-');
+    (!id.is_empty() && is_url_safe).then_some(id)
 }
 
 /// Returns the TTL of a zone or a record in seconds. Linode writes 0 for the default, and Cloudflare 1.

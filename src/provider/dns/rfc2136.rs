@@ -40,7 +40,11 @@ impl FromStr for TsigKey {
             "hmac-sha512" => TsigAlgorithm::HmacSha512,
             _ => return Err(format!("{}: its algorithm must be hmac-sha256, hmac-sha384 or hmac-sha512", malformed())),
         };
-        let name = Name::from_ascii(name).ok().filter(|_| !name.is_empty()).ok_or_else(malformed)?;
+
+        if name.is_empty() {
+            return Err(malformed());
+        }
+        let name = Name::from_ascii(name).map_err(|_| malformed())?;
         let secret = BASE64_STANDARD.decode(secret).ok().filter(|secret| !secret.is_empty()).ok_or_else(malformed)?;
         TSigner::new(secret, algorithm, name, FUDGE).map(Self).map_err(|_| malformed())
     }
@@ -82,8 +86,11 @@ impl NameServer {
 
     pub(super) async fn add(&self, zone: &str, set: &RecordSet, value: &Value, ttl: u32) -> Result<(), ProviderError> {
         let name = parse_name(&set.name())?;
-        // Without the prerequisite, a server reports success for a record next to a CNAME, and drops it.
-        self.update(zone, set, vec![without_cname(&name)], vec![Record::from_rdata(name, ttl, data_of(value)?)]).await
+
+        // Require that the name has no CNAME. Otherwise a server reports success, but silently drops the new record.
+        let prerequisites = vec![without_cname(&name)];
+        let addition = Record::from_rdata(name, ttl, data_of(value)?);
+        self.update(zone, set, prerequisites, vec![addition]).await
     }
 
     pub(super) async fn remove(
@@ -94,24 +101,27 @@ impl NameServer {
         expected: Option<&Values>,
     ) -> Result<(), ProviderError> {
         let name = parse_name(&set.name())?;
-        let present: Vec<RData> = match expected {
+
+        let expected_data: Vec<RData> = match expected {
             None => Vec::new(),
             Some(expected) if set.has_addresses() => {
                 expected.iter().map(|text| data_of(&set.value(text)?)).collect::<Result<_, _>>()?
             }
             // A prerequisite must be exact, and a value does not tell how its text is split into strings.
             Some(expected) => {
-                let present: Vec<RData> = self.read(zone, set).await?.into_iter().map(|record| record.data).collect();
-                if present.iter().filter_map(text_of).collect::<Values>() != *expected {
+                let current: Vec<RData> = self.read(zone, set).await?.into_iter().map(|record| record.data).collect();
+                if current.iter().filter_map(text_of).collect::<Values>() != *expected {
                     return Err(conflict(set));
                 }
-                present
+                current
             }
         };
-        if expected.is_some() && present.is_empty() {
+
+        if expected.is_some() && expected_data.is_empty() {
             return Ok(());
         }
-        let prerequisites = present.into_iter().map(|data| Record::from_rdata(name.clone(), 0, data)).collect();
+
+        let prerequisites = expected_data.into_iter().map(|data| Record::from_rdata(name.clone(), 0, data)).collect();
         let mut removal = Record::from_rdata(name, 0, data_of(value)?);
         removal.dns_class = DNSClass::NONE;
         self.update(zone, set, prerequisites, vec![removal]).await
@@ -182,7 +192,9 @@ impl NameServer {
     ) -> Result<(), ProviderError> {
         // An update uses the sections of a query for its zone, its prerequisites and its changes (RFC 2136, 2).
         let mut request = message(OpCode::Update, parse_name(zone)?, RecordType::SOA);
-        (request.answers, request.authorities) = (prerequisites, changes);
+        request.answers = prerequisites;
+        request.authorities = changes;
+
         let (answer, is_signed) = self.exchange(request).await?;
         match answer.response_code {
             ResponseCode::Refused => Err(self.read_only()),
@@ -201,14 +213,16 @@ impl NameServer {
         let key: TsigKey = self.token.read().await?.parse().map_err(|fault: String| self.token.refusal(&fault))?;
         let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs();
         let encoded = request.finalize(&key.0, now).and_then(|verifier| Ok((verifier, request.to_vec()?)));
-        let (verifier, bytes) = encoded.map_err(|error| self.unavailable(&format!("cannot be asked: {error}")))?;
+        let (verifier, bytes) = encoded.map_err(|error| self.unavailable(&format!("cannot be queried: {error}")))?;
+
         let is_read = request.op_code == OpCode::Query;
         let sent = tokio::time::timeout(TIMEOUT, hedged(|| is_read, || send(&self.endpoint, &bytes))).await;
         let sent = sent.map_err(|_| self.unavailable(&format!("does not respond within {} s", TIMEOUT.as_secs())))?;
         let bytes = sent.map_err(|error| self.unavailable(&format!("does not respond: {error}")))?;
         let answer = Message::from_vec(&bytes).ok();
-        let answer = answer.filter(|answer| answer.id == request.id && answer.message_type == MessageType::Response);
-        let answer = answer.filter(|answer| !answer.truncation);
+        let answer = answer.filter(|answer| {
+            answer.id == request.id && answer.message_type == MessageType::Response && !answer.truncation
+        });
         let answer = answer.ok_or_else(|| self.unavailable("sends a malformed answer"))?;
         match answer.signature().and_then(|signature| signature.data.error) {
             None => Ok((answer, verifier.is_some_and(|mut verifier| verifier.verify(&bytes).is_ok()))),

@@ -16,7 +16,7 @@ use serde::de::{DeserializeOwned, IgnoredAny};
 use tokio::sync::OnceCell;
 use tokio::time::{Instant, sleep};
 
-use super::{Listing, REMEDY, RecordSet, Value, Values, Zone, cname_error, conflict, possible_zones};
+use super::{Listing, REJECTION_HINT, RecordSet, Value, Values, Zone, cname_error, conflict, possible_zones};
 use crate::api::{Api, Endpoint, quote, retry_after};
 use crate::aws::{self, Signer};
 use crate::{ErrorKind, ProviderError};
@@ -144,7 +144,8 @@ impl Route53 {
             let page: ZonePage = self.call(&format!("/hostedzonesbyname?dnsname={zone}."), None).await?;
             let mut found = page.hosted_zones.items;
             found.retain(|listed| {
-                is_same_name(&listed.name, zone) && !listed.config.private_zone.eq_ignore_ascii_case("true")
+                let is_private = listed.config.private_zone.eq_ignore_ascii_case("true");
+                is_same_name(&listed.name, zone) && !is_private
             });
             let Some(first) = found.first() else { continue };
             if found.len() > 1 {
@@ -192,7 +193,9 @@ impl Route53 {
             new.values.retain(|listed| set.normalize(listed) != Ok(value.to_string()));
             Ok(new)
         };
-        self.change(zone, set, if expected.is_some() { 1 } else { ATTEMPTS_MAX }, edit).await.map(drop)
+
+        let attempts = if expected.is_some() { 1 } else { ATTEMPTS_MAX };
+        self.change(zone, set, attempts, edit).await.map(drop)
     }
 
     /// Reads a set and replaces it by what `edit` returns. Returns `None` if that is the same.
@@ -225,10 +228,12 @@ impl Route53 {
 
     /// Waits until all name servers have a change.
     async fn await_sync(&self, mut change: Change) -> Result<(), ProviderError> {
-        let (path, deadline) = (format!("/change/{}", bare_id(&change.id)), Instant::now() + 2 * PROPAGATION);
+        let path = format!("/change/{}", bare_id(&change.id));
+        let deadline = Instant::now() + 2 * PROPAGATION;
+
         while change.status != "INSYNC" {
             if Instant::now() >= deadline {
-                let fault = format!("has not spread a change within {} s", 2 * PROPAGATION.as_secs());
+                let fault = format!("has not propagated a change within {} s", 2 * PROPAGATION.as_secs());
                 return Err(self.api().await.error(ErrorKind::Unavailable, &fault));
             }
             sleep(SYNC_INTERVAL).await;
@@ -254,8 +259,8 @@ impl Route53 {
                 return Err(cname_error(set));
             }
             let is_wanted = listed.r#type == set.record_type();
-            // The sets of a routing policy may fill the page, whatever their type is.
-            if listed.set_identifier.is_some() || (is_wanted && listed.alias_target.is_some()) {
+            let has_routing_policy = listed.set_identifier.is_some();
+            if has_routing_policy || (is_wanted && listed.alias_target.is_some()) {
                 let message = format!("{name} has an alias or a routing policy at Route 53, so scrimp leaves it alone");
                 let error = ProviderError::new(ErrorKind::Refused, message);
                 return Err(error.with_remedy("replace them by simple records, or remove the name from lb.dns.names"));
@@ -272,7 +277,9 @@ impl Route53 {
 
     /// Sends `POST` with a body, or else `GET`.
     async fn call<T: DeserializeOwned>(&self, path: &str, body: Option<String>) -> Result<T, ProviderError> {
-        let (api, is_read) = (self.api().await, body.is_none());
+        let api = self.api().await;
+        let is_read = body.is_none();
+
         let url = format!("{}/{VERSION}{path}", api.endpoint.0);
         let request = match body {
             Some(body) => Request::post(url).header(CONTENT_TYPE, "application/xml").body(Bytes::from(body)),
@@ -295,7 +302,7 @@ impl Route53 {
                 Some(endpoint) => Some(endpoint.clone()),
                 None => aws::region_and_endpoint().await.1.and_then(|url| url.parse().ok()),
             };
-            Api::new("Route 53", endpoint.unwrap_or_else(|| Endpoint(ENDPOINT.to_owned())), REMEDY)
+            Api::new("Route 53", endpoint.unwrap_or_else(|| Endpoint(ENDPOINT.to_owned())), REJECTION_HINT)
         };
         self.api.get_or_init(create).await
     }
@@ -307,7 +314,8 @@ fn explain(api: &Api, response: &Response<Bytes>, body: &str, secrets: &[&str]) 
         let (_, rest) = body.split_once(&format!("<{name}>"))?;
         rest.split('<').next()
     };
-    let (code, message) = (element("Code").unwrap_or_default(), element("Message").unwrap_or_default());
+    let code = element("Code").unwrap_or_default();
+    let message = element("Message").unwrap_or_default();
     let detail = quote(&format!("{code} {message}"), secrets);
     let has_changed = body.contains("InvalidChangeBatch")
         && ["but it was not found", "do not match the current values", "but it already exists"]

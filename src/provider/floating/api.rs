@@ -11,11 +11,11 @@ use serde_json::Value;
 use tokio::time::{Instant, sleep};
 
 use super::MachineId;
-use crate::api::{Api, WAIT_MAX, number, quote, retry_after};
+use crate::api::{Api, WAIT_MAX, numeric_header, quote, retry_after};
 use crate::{ErrorKind, ProviderError, TokenFile};
 
-/// The remedy for a refused request.
-pub(super) const REMEDY: &str =
+/// The hint that the user gets when the API for a floating address rejects a request.
+pub(super) const REJECTION_HINT: &str =
     "check [lb.floating-ip], and that the address and this machine are in the same project and region";
 /// Maximum number of pages of one list: at least 2,000 machines.
 pub(super) const PAGES_MAX: u32 = 40;
@@ -64,7 +64,9 @@ impl JsonApi {
         path: &str,
         body: Option<Value>,
     ) -> Result<Reply<'_>, ProviderError> {
-        let (token, is_read) = (self.token.read().await?, method == Method::GET);
+        let token = self.token.read().await?;
+        let is_read = method == Method::GET;
+
         let request = Request::builder().method(method).uri(format!("{}{path}", self.api.endpoint.0));
         let request = request.header(AUTHORIZATION, format!("Bearer {token}")).header(ACCEPT, "application/json");
         let request = match body {
@@ -72,7 +74,9 @@ impl JsonApi {
             None => request.body(Bytes::new()),
         };
         let request = request.map_err(|_| self.api.error(ErrorKind::Refused, "has an invalid URL"))?;
-        Ok(Reply { from: self, response: self.api.send(&request, is_read).await?, token })
+
+        let response = self.api.send(&request, is_read).await?;
+        Ok(Reply { from: self, response, token })
     }
 
     pub(super) async fn get(&self, path: &str) -> Result<Reply<'_>, ProviderError> {
@@ -87,13 +91,13 @@ impl JsonApi {
         page_size: u32,
         split: impl Fn(P) -> (Vec<T>, bool),
     ) -> Result<Vec<T>, ProviderError> {
-        let mut all = Vec::new();
+        let mut items = Vec::new();
         for page in 1..=PAGES_MAX {
             let reply = self.get(&format!("{path}?page={page}&per_page={page_size}")).await?;
-            let (items, has_more) = split(reply.parse()?);
-            all.extend(items);
+            let (page_items, has_more) = split(reply.parse()?);
+            items.extend(page_items);
             if !has_more {
-                return Ok(all);
+                return Ok(items);
             }
         }
         Err(too_many_pages(&self.api))
@@ -111,7 +115,7 @@ impl JsonApi {
                     let fault = format!("has failed to move the address. {}", reply.message());
                     return Err(self.api.error(ErrorKind::Unavailable, fault.trim_end_matches(['.', ' '])));
                 }
-                _ => deadline.pause(&self.api).await?,
+                _ => deadline.wait_for_next_poll(&self.api).await?,
             }
             reply = self.get(&format!("{path}/{id}")).await?;
             if reply.status() == StatusCode::NOT_FOUND {
@@ -129,8 +133,8 @@ impl Deadline {
         Self(Instant::now() + ACTION_TIMEOUT)
     }
 
-    /// Waits until the next look at the move, or fails if the time is over.
-    pub(super) async fn pause(&self, api: &Api) -> Result<(), ProviderError> {
+    /// Sleeps for the polling interval, or fails if the deadline has passed.
+    pub(super) async fn wait_for_next_poll(&self, api: &Api) -> Result<(), ProviderError> {
         if Instant::now() >= self.0 {
             let fault = format!("has not moved the address within {} s", ACTION_TIMEOUT.as_secs());
             return Err(api.error(ErrorKind::Unavailable, &fault));
@@ -162,7 +166,8 @@ impl Reply<'_> {
             401 => Err(token.refusal(&format!("is wrong or has expired: {api} refuses it"))),
             403 => Err(token.refusal(&format!("is read-only or lacks a permission: {api} refuses it"))),
             429 => {
-                let reset = || number(&self.response, "ratelimit-reset").map(|at| until(at).min(*reset_wait_max));
+                let reset =
+                    || numeric_header(&self.response, "ratelimit-reset").map(|at| until(at).min(*reset_wait_max));
                 Err(api.rate_limited(retry_after(&self.response).or_else(reset)))
             }
             _ => Err(api.failure(&self.response, &self.message())),

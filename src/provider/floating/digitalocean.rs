@@ -8,7 +8,7 @@ use http::{Method, StatusCode};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::api::{Deadline, JsonApi, REMEDY, numeric_id};
+use super::api::{Deadline, JsonApi, REJECTION_HINT, numeric_id};
 use super::machine::{self, Machine, Network};
 use super::{Holder, MachineId};
 use crate::api::{Api, Endpoint};
@@ -56,8 +56,8 @@ struct Droplet {
 impl Droplet {
     fn machine(&self) -> Machine {
         let networks = |is_private: bool| {
-            let all = ["v4", "v6"].into_iter().filter_map(|family| self.networks[family].as_array()).flatten();
-            let wanted = all.filter(|entry| (entry["type"] == "private") == is_private);
+            let entries = ["v4", "v6"].into_iter().filter_map(|family| self.networks[family].as_array()).flatten();
+            let wanted = entries.filter(|entry| (entry["type"] == "private") == is_private);
             wanted.filter_map(|entry| Network::parse(entry["ip_address"].as_str()?)).collect()
         };
         Machine { id: MachineId(self.id.to_string()), public: networks(false), private: networks(true) }
@@ -69,27 +69,32 @@ impl DigitalOcean {
     pub(super) fn new(address: IpAddr, token: TokenFile, endpoint: Option<Endpoint>) -> Self {
         let base = endpoint.map_or_else(|| ENDPOINT.to_owned(), |endpoint| endpoint.0);
         let endpoint = Endpoint(if base.ends_with("/v2") { base } else { base + "/v2" });
-        Self { json: JsonApi::new(Api::new("DigitalOcean", endpoint, REMEDY), token, None), address }
+        Self { json: JsonApi::new(Api::new("DigitalOcean", endpoint, REJECTION_HINT), token, None), address }
     }
 
     pub(super) async fn own_machine(&self, addresses: &[IpAddr]) -> Result<MachineId, ProviderError> {
         let split = |page: Page| {
-            (page.droplets.iter().map(Droplet::machine).collect(), page.links["pages"]["next"].is_string())
+            let has_more = page.links["pages"]["next"].is_string();
+            (page.droplets.iter().map(Droplet::machine).collect(), has_more)
         };
         let machines: Vec<Machine> = self.json.list("/droplets", PAGE_SIZE, split).await?;
         machine::find(&machines, addresses, self.address, "DigitalOcean")
     }
 
     pub(super) async fn holder(&self) -> Result<Option<Holder>, ProviderError> {
-        Ok(self.reserved_ip().await?.droplet.map(|droplet| {
-            let machine = droplet.machine();
-            // The reserved address is on no interface, so a probe of it reaches the holder too.
-            Holder { address: machine.own_address(self.address).or(Some(self.address)), machine: machine.id }
-        }))
+        let Some(droplet) = self.reserved_ip().await?.droplet else { return Ok(None) };
+        let machine = droplet.machine();
+
+        // Fall back to probing the reserved address. No balancer has it on a local interface, so the probe reaches the
+        // holder.
+        let address = machine.own_address(self.address).unwrap_or(self.address);
+        Ok(Some(Holder { machine: machine.id, address: Some(address) }))
     }
 
     pub(super) async fn take(&self, own: &MachineId) -> Result<(), ProviderError> {
-        let (id, path, deadline) = (numeric_id(own)?, self.actions(), Deadline::new());
+        let id = numeric_id(own)?;
+        let path = self.actions();
+        let deadline = Deadline::new();
         let reply = self.json.call(Method::POST, &path, Some(json!({ "type": "assign", "droplet_id": id }))).await?;
         // This status also stands for an action in progress, and for an address that is here already.
         if reply.status() == StatusCode::UNPROCESSABLE_ENTITY {
@@ -105,7 +110,7 @@ impl DigitalOcean {
         }
         // The API does not find the actions of an address that the customer has brought along (BYOIP).
         while !self.is_at(id).await? {
-            deadline.pause(&self.json.api).await?;
+            deadline.wait_for_next_poll(&self.json.api).await?;
         }
         Ok(())
     }

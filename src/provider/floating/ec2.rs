@@ -15,7 +15,7 @@ use serde::de::DeserializeOwned;
 use tokio::sync::OnceCell;
 use url::form_urlencoded;
 
-use super::api::{PAGES_MAX, REMEDY, too_many_pages};
+use super::api::{PAGES_MAX, REJECTION_HINT, too_many_pages};
 use super::machine::{self, Machine, Network};
 use super::{Holder, MachineId};
 use crate::api::{Api, Endpoint, quote, retry_after};
@@ -155,15 +155,16 @@ impl Ec2 {
         }
     }
 
-    async fn associate(&self, own: &MachineId, more: &[(&str, &str)]) -> Result<Bytes, Failure> {
-        let known = self.allocation.lock().clone();
-        let id = match known {
+    /// Associates the address with the instance `own`, even if another one has it. Returns the body of the response.
+    async fn associate(&self, own: &MachineId, extra_parameters: &[(&str, &str)]) -> Result<Bytes, Failure> {
+        let cached_id = self.allocation.lock().clone();
+        let id = match cached_id {
             Some(id) => id,
             None => self.describe().await?.allocation_id,
         };
         let mut parameters =
             vec![("AllocationId", id.as_str()), ("InstanceId", own.0.as_str()), ("AllowReassociation", "true")];
-        parameters.extend_from_slice(more);
+        parameters.extend_from_slice(extra_parameters);
         self.call("AssociateAddress", &parameters).await
     }
 
@@ -171,8 +172,8 @@ impl Ec2 {
         let address = self.address.to_string();
         let found = match self.call("DescribeAddresses", &[("PublicIp.1", address.as_str())]).await {
             Ok(body) => {
-                let all = self.parse::<Addresses>(&body).await?.addresses_set.item;
-                all.into_iter().find(|found| found.public_ip == address)
+                let listed = self.parse::<Addresses>(&body).await?.addresses_set.item;
+                listed.into_iter().find(|found| found.public_ip == address)
             }
             Err(failure) if failure.code == "InvalidAddress.NotFound" => None,
             Err(failure) => return Err(failure.error),
@@ -186,7 +187,9 @@ impl Ec2 {
     }
 
     async fn machines(&self) -> Result<Vec<Machine>, ProviderError> {
-        let (mut machines, mut token) = (Vec::new(), String::new());
+        let mut machines = Vec::new();
+        let mut token = String::new();
+
         for _ in 0..PAGES_MAX {
             // A terminated instance stays in the list for an hour, and its address may have gone to this one.
             let mut parameters = vec![
@@ -199,7 +202,9 @@ impl Ec2 {
             }
             let body = self.call("DescribeInstances", &parameters).await.map_err(|failure| failure.error)?;
             let page: Instances = self.parse(&body).await?;
-            for instance in page.reservation_set.item.into_iter().flat_map(|all| all.instances_set.item) {
+
+            for instance in page.reservation_set.item.into_iter().flat_map(|reservation| reservation.instances_set.item)
+            {
                 let public = [&instance.ip_address, &instance.ipv6_address].map(|text| Network::parse(text));
                 machines.push(Machine {
                     id: MachineId(quote(&instance.instance_id, &[])),
@@ -222,25 +227,30 @@ impl Ec2 {
         let request = request.header(CONTENT_TYPE, "application/x-www-form-urlencoded").body(form(action, parameters));
         let mut request = request.map_err(|_| api.error(ErrorKind::Refused, "has an invalid URL"))?;
         let credentials = self.signer.sign(&mut request, "ec2", region).await?;
-        let response = api.send(&request, action.starts_with("Describe")).await?;
+        let is_read = action.starts_with("Describe");
+        let response = api.send(&request, is_read).await?;
         if response.status().is_success() {
             return Ok(response.into_body());
         }
         let body: ErrorBody = quick_xml::de::from_reader(&response.body()[..]).unwrap_or_default();
         let ErrorEntry { code, message } = body.errors.error.into_iter().next().unwrap_or_default();
         let secrets = [credentials.secret_access_key(), credentials.session_token().unwrap_or_default()];
-        let shown = quote(&code, &secrets);
+        let shown_code = quote(&code, &secrets);
+
         let error = match (code.as_str(), response.status().as_u16()) {
             ("RequestLimitExceeded" | "Throttling", _) => api.rate_limited(retry_after(&response)),
             ("UnauthorizedOperation", _) => api
-                .error(ErrorKind::Refused, &format!("does not permit ec2:{action} to this machine's role ({shown})"))
+                .error(
+                    ErrorKind::Refused,
+                    &format!("does not permit ec2:{action} to this machine's role ({shown_code})"),
+                )
                 .with_remedy(format!("allow ec2:{action} in the IAM policy of the role")),
             // The message of such an error may quote the signed request.
             ("RequestExpired", _) | (_, 401 | 403) => api
-                .error(ErrorKind::Refused, &format!("refuses this machine's credentials ({shown})"))
+                .error(ErrorKind::Refused, &format!("refuses this machine's credentials ({shown_code})"))
                 .with_remedy("check the instance's IAM role or AWS_ACCESS_KEY_ID, and this machine's clock"),
             ("", _) => api.failure(&response, ""),
-            _ => api.failure(&response, &format!("{shown}: {}", quote(&message, &secrets))),
+            _ => api.failure(&response, &format!("{shown_code}: {}", quote(&message, &secrets))),
         };
         Err(Failure { code, error })
     }
@@ -254,13 +264,15 @@ impl Ec2 {
         let find = async {
             let (region, endpoint) = aws::region_and_endpoint().await;
             let endpoint = self.endpoint.clone().or_else(|| endpoint?.parse().ok());
-            let Some(region) = region.or_else(|| endpoint.as_ref().map(|_| DEFAULT_REGION.to_owned())) else {
+
+            let default_region = endpoint.is_some().then(|| DEFAULT_REGION.to_owned());
+            let Some(region) = region.or(default_region) else {
                 return Err(ProviderError::new(ErrorKind::Refused, "the AWS region of this machine is unknown")
                     .with_remedy("set AWS_REGION, or let scrimp reach the instance metadata service"));
             };
             let suffix = if region.starts_with("cn-") { ".cn" } else { "" };
             let endpoint = endpoint.unwrap_or_else(|| Endpoint(format!("https://ec2.{region}.amazonaws.com{suffix}")));
-            Ok((Api::new("AWS", endpoint, REMEDY), region))
+            Ok((Api::new("AWS", endpoint, REJECTION_HINT), region))
         };
         self.api.get_or_try_init(|| Box::pin(find)).await
     }

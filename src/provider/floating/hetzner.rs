@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::api::{JsonApi, REMEDY, numeric_id};
+use super::api::{JsonApi, REJECTION_HINT, numeric_id};
 use super::machine::{self, Machine, Network};
 use super::{Holder, MachineId};
 use crate::api::{Api, Endpoint};
@@ -88,7 +88,7 @@ impl Server {
 
 impl Hetzner {
     pub(super) fn new(address: IpAddr, token: TokenFile, endpoint: Option<Endpoint>) -> Self {
-        let api = Api::new("Hetzner", endpoint.unwrap_or_else(|| Endpoint(ENDPOINT.to_owned())), REMEDY);
+        let api = Api::new("Hetzner", endpoint.unwrap_or_else(|| Endpoint(ENDPOINT.to_owned())), REJECTION_HINT);
         Self { json: JsonApi::new(api, token, Some(RESET_WAIT_MAX)), address, cache: Mutex::default() }
     }
 
@@ -99,9 +99,10 @@ impl Hetzner {
     pub(super) async fn holder(&self) -> Result<Option<Holder>, ProviderError> {
         let Some(server) = self.floating_ip().await?.server else { return Ok(None) };
         let machine = MachineId(server.to_string());
-        let known = self.cache.lock().holder.clone().filter(|holder| holder.machine == machine);
-        if known.is_some() {
-            return Ok(known);
+
+        let cached = self.cache.lock().holder.clone().filter(|holder| holder.machine == machine);
+        if cached.is_some() {
+            return Ok(cached);
         }
         let listed = self.machines().await?.into_iter().find(|listed| listed.id == machine);
         let holder = Some(Holder { machine, address: listed.and_then(|listed| listed.own_address(self.address)) });
@@ -110,12 +111,14 @@ impl Hetzner {
     }
 
     pub(super) async fn take(&self, own: &MachineId) -> Result<(), ProviderError> {
-        let known = self.cache.lock().id;
-        let id = match known {
+        let cached_id = self.cache.lock().id;
+        let id = match cached_id {
             Some(id) => id,
             None => self.floating_ip().await?.id,
         };
-        let (path, body) = (format!("/floating_ips/{id}/actions/assign"), json!({ "server": numeric_id(own)? }));
+
+        let path = format!("/floating_ips/{id}/actions/assign");
+        let body = json!({ "server": numeric_id(own)? });
         let reply = self.json.call(Method::POST, &path, Some(body)).await?;
         if self.json.await_action(reply, "/actions").await? {
             return Ok(());
@@ -133,8 +136,9 @@ impl Hetzner {
     /// Reads the address by its id. Without an id that still leads to it, searches the list.
     async fn floating_ip(&self) -> Result<FloatingIp, ProviderError> {
         let is_ours = |found: &FloatingIp| Network::parse(&found.ip).is_some_and(|ip| ip.contains(self.address));
-        let known = self.cache.lock().id;
-        if let Some(id) = known {
+
+        let cached_id = self.cache.lock().id;
+        if let Some(id) = cached_id {
             let reply = self.json.get(&format!("/floating_ips/{id}")).await?;
             if reply.status() != StatusCode::NOT_FOUND {
                 let found = reply.parse::<FloatingIpBody>()?.floating_ip;
@@ -144,8 +148,9 @@ impl Hetzner {
             }
             *self.cache.lock() = Cache::default();
         }
-        let all = self.json.list("/floating_ips", PAGE_SIZE, Page::<FloatingIp>::split).await?;
-        let found = all.into_iter().find(is_ours).ok_or_else(|| {
+
+        let listed = self.json.list("/floating_ips", PAGE_SIZE, Page::<FloatingIp>::split).await?;
+        let found = listed.into_iter().find(is_ours).ok_or_else(|| {
             let error = self.json.api.error(ErrorKind::Refused, &format!("knows no Floating IP {}", self.address));
             error.with_remedy("check lb.floating-ip.address, and that the token belongs to the project of the address")
         })?;

@@ -67,17 +67,23 @@ pub(super) fn find(
     floating: IpAddr,
     provider: &str,
 ) -> Result<MachineId, ProviderError> {
-    let own = || addresses.iter().copied().filter(|address| *address != floating);
+    let own_addresses = || addresses.iter().copied().filter(|address| *address != floating);
     let only_owner = |address: IpAddr, is_public: bool| {
         let mut owners = machines.iter().filter(|machine| {
             let networks = if is_public { &machine.public } else { &machine.private };
             networks.iter().any(|network| network.contains(address))
         });
-        owners.next().filter(|_| owners.next().is_none()).map(|machine| machine.id.clone())
+        match (owners.next(), owners.next()) {
+            (Some(owner), None) => Some(owner.id.clone()),
+            _ => None,
+        }
     };
-    let found = [true, false].into_iter().find_map(|is_public| own().find_map(|ip| only_owner(ip, is_public)));
+
+    let by_public = own_addresses().find_map(|address| only_owner(address, true));
+    let found = by_public.or_else(|| own_addresses().find_map(|address| only_owner(address, false)));
+
     found.ok_or_else(|| {
-        let shown: Vec<String> = own().take(SHOWN_MAX).map(|address| address.to_string()).collect();
+        let shown: Vec<String> = own_addresses().take(SHOWN_MAX).map(|address| address.to_string()).collect();
         let message =
             format!("{provider} lists no single server with an address of this machine ({})", shown.join(", "));
         ProviderError::new(ErrorKind::Refused, message).with_remedy(
@@ -93,7 +99,7 @@ mod tests {
 
     #[test]
     fn only_an_unambiguous_address_identifies_a_machine() {
-        let networks = |all: &[&str]| all.iter().map(|text| Network::parse(text).unwrap()).collect();
+        let networks = |texts: &[&str]| texts.iter().map(|text| Network::parse(text).unwrap()).collect();
         let machine = |id: &str, public: &[&str], private: &[&str]| Machine {
             id: MachineId(id.to_owned()),
             public: networks(public),
