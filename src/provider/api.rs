@@ -16,12 +16,15 @@ use crate::{ErrorKind, ProviderError};
 
 /// Maximum size of a response. A page of 200 Droplets has about 1 MB.
 const BODY_BYTES_MAX: usize = 4 << 20;
-/// Maximum wait that a provider can demand. Their limits are for one hour.
+
+/// Maximum delay that a provider can demand before the next call. The providers' rate limits are per hour, so no longer
+/// delay is needed.
 pub(crate) const WAIT_MAX: Duration = Duration::from_hours(1);
+
 /// Maximum length of a provider's message in an error, in characters.
 const QUOTE_MAX: usize = 200;
 
-/// The URL of an API. It has no credentials, no query and no final slash, so messages may show it.
+/// The URL of an API. It has no trailing slash. It has no credentials and no query either, so messages may show it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Endpoint(pub(crate) String);
 
@@ -36,6 +39,7 @@ impl FromStr for Endpoint {
         if has_credentials || url.query().is_some() || url.fragment().is_some() {
             return Err("the URL has a user, a password or a query: remove them");
         }
+
         Ok(Self(url.as_str().trim_end_matches('/').to_owned()))
     }
 }
@@ -63,8 +67,8 @@ impl Api {
         Self { provider, endpoint, client, pace: Pace::default(), rejection_hint }
     }
 
-    /// Sends a request, and reads the whole response. With `may_repeat`, a closed connection causes one retry, and the
-    /// request is [`hedged`]. Without it, the timeout of a write applies.
+    /// Sends a request, and reads the whole response. With `may_repeat`, the request is [`hedged`], and is retried once
+    /// if its connection closes. Otherwise it is sent only once, with the adaptive timeout for writes.
     pub(crate) async fn send(
         &self,
         request: &Request<Bytes>,
@@ -76,6 +80,7 @@ impl Api {
             let (head, body) = response?.into_parts();
             body.read(BODY_BYTES_MAX).await.map(|body| Response::from_parts(head, body))
         };
+
         let outcome = if may_repeat {
             self.pace.read(hedged(|| self.pace.may_resend(), exchange)).await
         } else {
@@ -90,12 +95,13 @@ impl Api {
             .with_remedy("check this machine's network and the provider's status page")
     }
 
-    /// Returns an error whose message is this API, followed by `fault`.
+    /// Returns an error whose message is the name and URL of this API, followed by `fault`.
     pub(crate) fn error(&self, kind: ErrorKind, fault: &str) -> ProviderError {
         ProviderError::new(kind, format!("{self} {fault}"))
     }
 
-    /// Returns the error for a response that cannot be parsed. The parser's message may quote a secret from it.
+    /// Returns the error for a response that cannot be parsed. It omits the parser's message, which may quote a secret
+    /// from the response.
     pub(crate) fn malformed(&self) -> ProviderError {
         self.error(ErrorKind::Unavailable, "has sent a malformed response")
             .with_remedy("check that URL and the provider's status page")
@@ -106,7 +112,8 @@ impl Api {
             .with_remedy("find the other programs that call this API for the same account")
     }
 
-    /// Returns the error for a status that means the same at all providers.
+    /// Converts an error response by the usual meaning of its HTTP status, which holds for all providers. `detail` is
+    /// the provider's own message, and may be empty.
     pub(crate) fn failure(&self, response: &Response<Bytes>, detail: &str) -> ProviderError {
         let status = response.status();
         let separator = if detail.is_empty() { "" } else { ", " };
@@ -123,13 +130,15 @@ impl Api {
     }
 }
 
-/// Returns a provider's text as one short line of ASCII, without the `secrets`.
+/// Makes a provider's message safe to show: redacts the `secrets`, and reduces it to one short line of ASCII.
 pub(crate) fn quote(text: &str, secrets: &[&str]) -> String {
     let secrets = secrets.iter().filter(|secret| !secret.is_empty());
     let text = secrets.fold(text.to_owned(), |text, secret| text.replace(secret, "***"));
+
     text.trim().chars().take(QUOTE_MAX).map(|c| if c.is_ascii_graphic() { c } else { ' ' }).collect()
 }
 
+/// Returns the delay in the `Retry-After` header, capped at [`WAIT_MAX`]. `None` if it is missing or not in seconds.
 pub(crate) fn retry_after(response: &Response<Bytes>) -> Option<Duration> {
     numeric_header(response, RETRY_AFTER.as_str()).map(|seconds| Duration::from_secs(seconds).min(WAIT_MAX))
 }

@@ -17,28 +17,31 @@ use tokio::time::timeout;
 
 use crate::{ErrorKind, ProviderError};
 
-/// Maximum time to find the region or the credentials. Outside of AWS the metadata service is silent.
+/// Timeout for finding the region or the credentials. Outside of AWS, the lookup would hang, because no instance
+/// metadata service responds.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The default credential chain of AWS: environment, AWS profile, container role, instance role.
+/// Signs requests with the default credential chain of AWS: environment, AWS profile, container role, instance role.
 #[derive(Debug, Default)]
 pub(crate) struct Signer {
     chain: OnceCell<DefaultCredentialsChain>,
 }
 
 impl Signer {
-    /// Returns the current credentials. A role's credentials expire, so ask again for each request.
+    /// Returns the current credentials. Call this for each request, because the credentials of a role expire.
     ///
     /// # Errors
-    /// If there are none within 3 s.
+    /// If no credentials are found within 3 s.
     pub(crate) async fn credentials(&self, region: &str) -> Result<Credentials, ProviderError> {
         use aws_credential_types::provider::ProvideCredentials as _;
+
         let build = || {
             let http = aws_smithy_http_client::Builder::new().tls_provider(tls()).build_https();
             let settings = ProviderConfig::without_region().with_http_client(http);
             DefaultCredentialsChain::builder().configure(settings).region(Region::new(region.to_owned())).build()
         };
         let lookup = async { self.chain.get_or_init(build).await.provide_credentials().await };
+
         // The SDK's errors are not shown, because they may quote a file with credentials.
         timeout(LOOKUP_TIMEOUT, lookup).await.ok().and_then(Result::ok).ok_or_else(|| {
             ProviderError::new(ErrorKind::Refused, "this machine has no credentials for AWS")
@@ -46,8 +49,8 @@ impl Signer {
         })
     }
 
-    /// Signs a request for `service`, such as `ec2`. Returns the credentials, so that the caller can hide them in the
-    /// messages of the response.
+    /// Signs a request for `service`, such as `ec2`. Returns the credentials that it used, so that the caller can
+    /// redact them from error messages in the response.
     ///
     /// # Errors
     /// If there are no usable credentials.
@@ -66,11 +69,13 @@ impl Signer {
     }
 }
 
-/// Returns the region and the endpoint that the environment, the AWS profile or the instance metadata name.
+/// Returns the region and the endpoint URL from the environment, the AWS profile or the instance metadata. Each is
+/// `None` if it is not set, or if the lookup times out.
 pub(crate) async fn region_and_endpoint() -> (Option<String>, Option<String>) {
     let http = aws_smithy_http_client::Builder::new().tls_provider(tls()).build_https();
     let load = aws_config::defaults(BehaviorVersion::latest()).no_credentials().http_client(http).load();
     let Ok(config) = timeout(LOOKUP_TIMEOUT, Box::pin(load)).await else { return (None, None) };
+
     (config.region().map(ToString::to_string), config.endpoint_url().map(str::to_owned))
 }
 
@@ -78,7 +83,8 @@ fn tls() -> Provider {
     Provider::Rustls(CryptoMode::AwsLc)
 }
 
-/// Returns `None` if a part of the credentials cannot be in a header.
+/// Adds the SigV4 headers to `request`. Returns `None` if signing fails, for example because the credentials have
+/// characters that are invalid in a header.
 fn add_signature(
     request: &mut Request<Bytes>,
     credentials: &Credentials,
@@ -91,12 +97,15 @@ fn add_signature(
     if !header_parts.iter().all(|text| text.bytes().all(|byte| byte.is_ascii_graphic())) {
         return None;
     }
+
     let identity = credentials.clone().into();
     let builder = v4::SigningParams::builder().identity(&identity).region(region).name(service).time(time);
     let parameters = SigningParams::from(builder.settings(SigningSettings::default()).build().ok()?);
+
     let headers = request.headers().iter().filter_map(|(name, value)| Some((name.as_str(), value.to_str().ok()?)));
     let body = SignableBody::Bytes(request.body());
     let signable = SignableRequest::new(request.method().as_str(), request.uri().to_string(), headers, body).ok()?;
+
     let (instructions, _) = sign(signable, &parameters).ok()?.into_parts();
     instructions.apply_to_request_http1x(request);
     Some(())
@@ -111,11 +120,12 @@ mod tests {
         let request = Request::post("https://example.amazonaws.com/");
         let request = request.header("content-type", "application/x-www-form-urlencoded");
         let mut request = request.body(Bytes::from("Param1=value1")).unwrap();
+
         let time = SystemTime::UNIX_EPOCH + Duration::from_secs(1_440_938_160);
         add_signature(&mut request, &credentials, "service", "us-east-1", time).map(|()| request)
     }
 
-    /// The case `post-x-www-form-urlencoded` of Amazon's test suite.
+    /// Uses the case `post-x-www-form-urlencoded` of Amazon's test suite for SigV4.
     #[test]
     fn signature_matches_the_published_example() {
         assert_eq!(

@@ -26,11 +26,16 @@ const REJECTION_HINT: &str = "check [lb.dns], and the records of the name at the
 
 /// Maximum number of names whose zone is cached.
 const ZONES_MAX: usize = 256;
-/// Time for which the default TTL of a zone is remembered while it is too long.
+
+/// Maximum age of a cached zone while an address record in it has a longer TTL than configured. That TTL may be the
+/// zone's default, so the zone is read again to notice when the user lowers it.
 const LONG_TTL_KEPT: Duration = Duration::from_mins(10);
-/// Time in which a provider must list the result of a write check, in addition to the delay of its name servers.
+
+/// Time within which a provider must list the change that a write check has made. The propagation delay of the
+/// provider's name servers is added to it.
 const READ_BACK_TIME: Duration = Duration::from_secs(4);
-/// Interval of the reads in that time.
+
+/// Interval at which a write check reads the records, until the provider lists its change.
 const READ_BACK_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Maximum length of one string in a TXT record.
@@ -39,7 +44,7 @@ const TXT_BYTES_MAX: usize = 255;
 /// The provider and its credentials, from `[lb.dns]`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DnsSettings {
-    /// Who has the zones.
+    /// The provider that hosts the zones.
     pub provider: DnsProvider,
     /// The time to live of the records that scrimp writes, in whole seconds.
     pub ttl: Duration,
@@ -48,18 +53,19 @@ pub struct DnsSettings {
 /// A DNS provider, with the credentials for it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum DnsProvider {
-    /// A name server that takes updates.
+    /// A name server that accepts dynamic updates.
     Rfc2136(NameServer),
     /// A program of the user.
     Program(Program),
-    /// Amazon Route 53, with the machine's role. The URL replaces Amazon's.
+    /// Amazon Route 53, accessed with the machine's IAM role. An endpoint, if given, replaces Amazon's URL.
     Route53(Option<Endpoint>),
     /// An HTTP API that needs only a token.
     Hosted(&'static Service, TokenFile),
 }
 
 impl DnsSettings {
-    /// Returns the provider as the user wrote it, with the endpoint if there is one. It has no secret.
+    /// Returns the provider as the user configured it, with the endpoint if there is one. The result contains no
+    /// secret.
     #[must_use]
     pub fn describe(&self) -> String {
         match &self.provider {
@@ -91,7 +97,7 @@ impl DnsSettings {
         }
     }
 
-    /// Whether `endpoint` is set.
+    /// Returns whether `lb.dns.endpoint` is set.
     #[must_use]
     pub fn has_endpoint(&self) -> bool {
         matches!(self.provider, DnsProvider::Rfc2136(_) | DnsProvider::Route53(Some(_)))
@@ -104,6 +110,7 @@ impl DnsSettings {
         self.ttl + self.propagation()
     }
 
+    /// Returns the time until a change reaches all of the provider's name servers, or zero if no delay is known.
     fn propagation(&self) -> Duration {
         match &self.provider {
             DnsProvider::Route53(_) => route53::PROPAGATION,
@@ -127,7 +134,7 @@ pub enum RecordSet {
 }
 
 impl RecordSet {
-    /// Returns the set to which `address` belongs.
+    /// Returns the A or the AAAA set of `name`, depending on the family of `address`.
     #[must_use]
     pub fn of(name: Hostname, address: IpAddr) -> Self {
         if address.is_ipv4() { Self::A(name) } else { Self::Aaaa(name) }
@@ -164,7 +171,8 @@ impl RecordSet {
         matches!(self, Self::A(_) | Self::Aaaa(_))
     }
 
-    /// Parses a value that is to be written. A text must be one that no provider has to escape or split.
+    /// Parses a value that is to be written to this set. A TXT value must be 1 to 255 printable ASCII characters
+    /// without quotes or backslashes, so that no provider has to escape or split it.
     fn value(&self, text: &str) -> Result<Value, ProviderError> {
         let is_plain = |byte: u8| (b' '..=b'~').contains(&byte) && !b"\"\\".contains(&byte);
         let value = match self {
@@ -175,19 +183,22 @@ impl RecordSet {
                 is_valid.then(|| Value::Text(text.to_owned()))
             }
         };
+
         value.ok_or_else(|| ProviderError::new(ErrorKind::Refused, format!("{text:?} is no value for the {self}")))
     }
 
-    /// Converts a value as a provider writes it to the form of [`Values`].
+    /// Converts a value from the provider's notation to the form of [`Values`].
     ///
     /// # Errors
-    /// If it is no address of this set's type. To skip it would turn an error message into an empty set.
+    /// If this is an A or AAAA set and `text` is not an address of that type. Skipping such values instead would make a
+    /// provider's error message look like an empty set.
     fn normalize(&self, text: &str) -> Result<String, ProviderError> {
         if !self.has_addresses() {
             return Ok(unquote(text));
         }
+
         self.value(text).map(|value| value.to_string()).map_err(|_| {
-            // The text may be anything, even a token.
+            // Do not quote the invalid value in the error: it may be anything, even a token.
             ProviderError::new(
                 ErrorKind::Unavailable,
                 format!("the provider lists something other than an address among the {self}"),
@@ -203,15 +214,15 @@ impl fmt::Display for RecordSet {
     }
 }
 
-/// The values of a [`RecordSet`]: addresses as [`IpAddr`] prints them, and texts without quotes.
+/// The values of a [`RecordSet`]: addresses as [`IpAddr`] prints them, and TXT values without quotes.
 pub type Values = BTreeSet<String>;
 
-/// A [`RecordSet`] as the provider has it.
+/// The current contents of a [`RecordSet`] at the provider.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Listing {
-    /// Its values, which may be none.
+    /// The values of the records. Empty if the set does not exist.
     pub values: Values,
-    /// The longest TTL of its records, in seconds. `None` if there are none, or if the provider does not tell.
+    /// The longest TTL of the records, in seconds. `None` if there are no records, or if the provider reports no TTL.
     pub ttl: Option<u32>,
 }
 
@@ -235,11 +246,11 @@ impl fmt::Display for Value {
 /// A zone at the provider.
 #[derive(Clone)]
 struct Zone {
-    /// Its name, without a final dot.
+    /// The name of the zone, without a trailing dot.
     name: String,
-    /// The word that stands for it in the URLs of the provider's API.
+    /// The identifier of the zone in the URLs of the provider's API.
     id: String,
-    /// The TTL in seconds of records without one, if the provider tells it.
+    /// The default TTL of the zone's records in seconds, if the provider reports it.
     ttl: Option<u32>,
 }
 
@@ -251,14 +262,15 @@ impl Zone {
 
 /// A client of a DNS provider.
 ///
-/// The zone of a name is the longest ending of the name that the provider has as a zone. It is looked up once, and again
-/// after each failed call. While a set has too long a TTL that may be the default of its zone, it is looked up every 10 min.
+/// The zone of a name is the longest suffix of the name that the provider hosts as a zone. It is cached, and looked up
+/// again after a failed call. While a set has a longer TTL than configured, which may be the default of its zone, the
+/// zone is also looked up every 10 min.
 pub struct Dns {
     settings: DnsSettings,
     client: Client,
-    /// The speed of a name server. The client of an API has its own.
+    /// The measured speed of an RFC 2136 name server. The clients of HTTP APIs keep their own [`Pace`].
     pace: Pace,
-    /// The zones that were found, each with the time, by the name that was looked up.
+    /// The cached zones with the time of their lookup, keyed by the name that was looked up.
     zones: Mutex<BTreeMap<String, (Zone, Instant)>>,
 }
 
@@ -276,7 +288,7 @@ impl fmt::Debug for Dns {
 }
 
 impl Dns {
-    /// Creates a client. It makes no call.
+    /// Creates a client, without contacting the provider.
     #[must_use]
     pub fn new(settings: DnsSettings) -> Self {
         let client = match settings.provider.clone() {
@@ -288,22 +300,23 @@ impl Dns {
         Self { settings, client, pace: Pace::default(), zones: Mutex::default() }
     }
 
-    /// Whether [`Dns::remove`] obeys its condition.
+    /// Returns whether the provider enforces the `expected` values that are passed to [`Dns::remove`].
     #[must_use]
     pub fn has_conditional_writes(&self) -> bool {
         matches!(self.client, Client::Rfc2136(_) | Client::Route53(_))
     }
 
-    /// Returns the zone of a name, or `None` if the token has no such zone. With `exec:`, each name is its own zone.
+    /// Returns the zone of a name, or `None` if the credentials give access to no such zone. With the provider `exec:`,
+    /// each name is its own zone.
     ///
     /// # Errors
-    /// If the provider does not tell.
+    /// If the lookup at the provider fails.
     pub async fn zone(&self, name: &Hostname) -> Result<Option<Hostname>, ProviderError> {
         let zone = self.find_zone(name.as_str()).await?;
         Ok(zone.and_then(|zone| Hostname::from_ascii(&zone.name).ok()))
     }
 
-    /// Returns all values of a set, which may be none.
+    /// Returns all values of a set. The result is empty if the set does not exist.
     ///
     /// # Errors
     /// If the whole set cannot be read, or if its zone is unknown.
@@ -311,7 +324,7 @@ impl Dns {
         Ok(self.read(set).await?.values)
     }
 
-    /// Like [`Dns::list`], with the TTL.
+    /// Like [`Dns::list`], but also returns the TTL.
     ///
     /// # Errors
     /// If the whole set cannot be read, or if its zone is unknown.
@@ -331,11 +344,13 @@ impl Dns {
             let key = self.zone_key(set);
             self.zones.lock().retain(|name, (_, found_at)| *name != key || found_at.elapsed() < LONG_TTL_KEPT);
         }
+
         Ok(listed)
     }
 
-    /// Adds a value, and leaves all others as they are. It is no error if the value exists. Where a set has one TTL, it
-    /// gets that of the settings. For a challenge, Route 53 waits until its name servers have the value.
+    /// Adds a value to a set, and keeps its other values. It is no error if the value exists. If the provider has one
+    /// TTL for the whole set, that becomes the configured TTL. At Route 53, adding an ACME challenge waits until all
+    /// name servers have the value.
     ///
     /// # Errors
     /// If the provider does not confirm the change.
@@ -343,6 +358,7 @@ impl Dns {
         let value = set.value(value)?;
         let zone = self.zone_of(set).await?;
         let ttl = u32::try_from(self.settings.ttl.as_secs()).unwrap_or(u32::MAX);
+
         let added = match &self.client {
             Client::Rfc2136(server) => self.update(server, server.add(&zone.name, set, &value, ttl)).await,
             Client::Program(program) => program
@@ -355,9 +371,9 @@ impl Dns {
         added.inspect_err(|error| self.forget_zone(set, error))
     }
 
-    /// Removes a value, and leaves all others as they are. It is no error if the value is missing. With `expected`, a
-    /// provider with conditional writes changes the set only if it has exactly these values. Clients may get the value
-    /// for [`DnsSettings::cache_time`] more.
+    /// Removes a value from a set, and keeps its other values. It is no error if the value is missing. With `expected`,
+    /// a provider with conditional writes changes the set only if it has exactly these values. Clients may still
+    /// resolve the removed value for [`DnsSettings::cache_time`].
     ///
     /// # Errors
     /// If the provider does not confirm the change.
@@ -376,27 +392,32 @@ impl Dns {
         removed.inspect_err(|error| self.forget_zone(set, error))
     }
 
-    /// Makes a write to the marks of `name` that leaves them as they were, so that a read-only token shows before it is
-    /// needed. `mark` is a mark of this balancer, which need not exist.
+    /// Makes a trial write to the TXT records at `_scrimp.NAME`, and leaves them as they were. This detects a read-only
+    /// token before a failover needs it. `mark` is a TXT value with which this balancer marks an address. It need not
+    /// exist.
     ///
     /// # Errors
     /// If the token cannot write to the zone of `name`, or if a read does not show a write.
     pub async fn check_write(&self, name: &Hostname, mark: &str) -> Result<(), ProviderError> {
         let set = RecordSet::Marks(name.clone());
         let trial = format!("write check by {mark}");
+
         let (value, must_stay) = match self.client {
-            // A server checks the key before it finds that nothing changes.
+            // Removing a value that does not exist is enough: a name server checks the key even if nothing changes.
             Client::Rfc2136(_) => return self.remove(&set, &trial, None).await,
-            // A program sees no other texts than marks and challenges.
+            // The user's program only expects marks and challenges as TXT values, so write the real mark. If that
+            // exists already, it must not be removed afterwards.
             Client::Program(_) => (mark, self.list(&set).await?.contains(mark)),
-            // These clients write only what changes a set.
+            // These clients skip a write that would change nothing, so a trial value must really be added and removed.
             Client::Route53(_) | Client::Hosted(_) => (trial.as_str(), false),
         };
+
         self.add(&set, value).await?;
         self.read_back(&set, value, true).await?;
         if must_stay {
             return Ok(());
         }
+
         self.remove(&set, value, None).await?;
         self.read_back(&set, value, false).await
     }
@@ -411,12 +432,13 @@ impl Dns {
                 let error = ProviderError::new(ErrorKind::Refused, message);
                 return Err(error.with_remedy("check these records at the provider, or choose another lb.dns.provider"));
             }
+
             sleep(READ_BACK_INTERVAL).await;
         }
         Ok(())
     }
 
-    /// Runs a write to a name server, with the timeout of a write.
+    /// Runs a write to an RFC 2136 name server, and fails if it exceeds the adaptive timeout for writes.
     async fn update(
         &self,
         server: &NameServer,
@@ -426,6 +448,7 @@ impl Dns {
         outcome.map_err(|limit| server.unavailable(&format!("does not respond within {} s", limit.as_secs())))?
     }
 
+    /// Returns the zone that contains `set`, or an error with a hint if the provider has none.
     async fn zone_of(&self, set: &RecordSet) -> Result<Zone, ProviderError> {
         self.find_zone(&self.zone_key(set)).await?.ok_or_else(|| {
             let hint = match self.client {
@@ -437,22 +460,26 @@ impl Dns {
         })
     }
 
-    /// Returns the name by which the zone of a set is looked up. At a name server, `_acme-challenge.NAME` may be a zone.
+    /// Returns the name by which the zone of a set is looked up and cached. With RFC 2136 this is the full name of the
+    /// set, because `_acme-challenge.NAME` may be a zone of its own.
     fn zone_key(&self, set: &RecordSet) -> String {
         if matches!(self.client, Client::Rfc2136(_)) { set.name() } else { set.host().to_string() }
     }
 
+    /// Returns the zone of `name` from the cache, or else from the provider. `None` if the provider has no such zone.
     async fn find_zone(&self, name: &str) -> Result<Option<Zone>, ProviderError> {
         let cached = self.zones.lock().get(name).map(|(zone, _)| zone.clone());
         if cached.is_some() {
             return Ok(cached);
         }
+
         let found = match &self.client {
             Client::Rfc2136(server) => server.zone(name).await?.as_deref().map(Zone::named),
             Client::Program(_) => Some(Zone::named(name)),
             Client::Route53(route53) => route53.zone(name).await?,
             Client::Hosted(hosted) => hosted.zone(name).await?,
         };
+
         let mut zones = self.zones.lock();
         if zones.len() >= ZONES_MAX {
             zones.pop_first();
@@ -463,6 +490,7 @@ impl Dns {
         Ok(found)
     }
 
+    /// Evicts the cached zone of `set` after a failed call, in case the zone has changed. A conflict keeps it cached.
     fn forget_zone(&self, set: &RecordSet, error: &ProviderError) {
         if error.kind != ErrorKind::Conflict {
             self.zones.lock().remove(&self.zone_key(set));
@@ -475,20 +503,23 @@ async fn printed_values(program: &Program, set: &RecordSet) -> Result<Listing, P
     let name = set.name();
     let arguments = ["list", name.as_str(), set.record_type()];
     let output = program.run(&arguments).await?;
+
     let lines = output.lines().map(str::trim).filter(|line| !line.is_empty());
     let values = lines.map(|line| set.normalize(line)).collect::<Result<Values, _>>();
     let values =
         values.map_err(|_| program.failure(&arguments, "has printed a line that is not an address of this type"))?;
+
     Ok(Listing { values, ttl: None })
 }
 
-/// Returns a name and each of its endings that has two labels or more, the longest first.
+/// Returns `name` and each of its parent domains, the longest first. Names with a single label are left out.
 fn possible_zones(name: &str) -> Vec<&str> {
     let suffixes = std::iter::successors(Some(name), |name| name.split_once('.').map(|(_, parent)| parent));
     suffixes.filter(|suffix| suffix.contains('.')).collect()
 }
 
-/// Joins the strings of a text as a zone file has it: `"a b" "c"` is `a bc`. A text without quotes stays as it is.
+/// Joins the quoted strings of a TXT value in zone file syntax: `"a b" "c"` becomes `a bc`. A value that does not begin
+/// with a quote is returned unchanged.
 fn unquote(text: &str) -> String {
     if !text.starts_with('"') {
         return text.to_owned();

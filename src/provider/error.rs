@@ -2,25 +2,25 @@
 
 use std::time::Duration;
 
-/// A failed call of a provider. The message names the endpoint or the token's file, and never has the token.
+/// A failed call to a provider. The message includes the endpoint or the path of the token file, but never the token.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{message}")]
 pub struct ProviderError {
-    /// The class of the failure, which decides about the retry.
+    /// The class of the failure, from which the caller decides whether and when to retry.
     pub kind: ErrorKind,
-    /// What went wrong and where, in one line.
+    /// A one-line description of what went wrong, and where.
     pub message: String,
-    /// What the user can do, if anything.
+    /// A hint on how the user can fix the failure, if there is one.
     pub remedy: Option<String>,
 }
 
 /// The class of a [`ProviderError`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ErrorKind {
-    /// No usable answer came: a timeout, a failed connection, status 5xx or a malformed response. A write may have
-    /// happened all the same.
+    /// No usable response arrived: a timeout, a failed connection, status 5xx or a malformed response. A write may have
+    /// taken effect anyway.
     Unavailable,
-    /// The provider limits our calls. It may say how long to wait, which is at most an hour here.
+    /// The provider's rate limit was hit. Holds the delay that the provider requests, if any, capped at one hour.
     RateLimited(Option<Duration>),
     /// A conditional write found other values, or another action is in progress. Nothing was changed.
     Conflict,
@@ -29,13 +29,13 @@ pub enum ErrorKind {
 }
 
 impl ProviderError {
-    /// Creates an error without a remedy.
+    /// Creates an error without a hint for the user.
     #[must_use]
     pub fn new(kind: ErrorKind, message: impl Into<String>) -> Self {
         Self { kind, message: message.into(), remedy: None }
     }
 
-    /// Adds what the user can do.
+    /// Adds a hint on how the user can fix the failure.
     #[must_use]
     pub fn with_remedy(self, remedy: impl Into<String>) -> Self {
         Self { remedy: Some(remedy.into()), ..self }

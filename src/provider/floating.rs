@@ -15,7 +15,7 @@ use self::ec2::Ec2;
 use self::hetzner::Hetzner;
 use crate::{Endpoint, Program, ProviderError, TokenFile};
 
-/// Maximum length of the name that a program prints: that of a host name.
+/// Maximum length of the node name that an `exec:` program prints. It is the limit for a host name.
 const NAME_BYTES_MAX: usize = 253;
 
 /// The address, the provider and its credentials, from `[lb.floating-ip]`.
@@ -23,9 +23,9 @@ const NAME_BYTES_MAX: usize = 253;
 pub struct FloatingSettings {
     /// The address that moves.
     pub address: IpAddr,
-    /// The provider that moves it.
+    /// The provider whose API moves the address.
     pub provider: FloatingProvider,
-    /// The URL that replaces the provider's own.
+    /// A URL that replaces the default URL of the provider's API.
     pub endpoint: Option<Endpoint>,
 }
 
@@ -36,43 +36,47 @@ pub enum FloatingProvider {
     Hetzner(TokenFile),
     /// A Reserved IP of DigitalOcean.
     DigitalOcean(TokenFile),
-    /// An Elastic IP of AWS, which the machine's role may move.
+    /// An Elastic IP of AWS, moved with the permissions of the machine's IAM role.
     Aws,
     /// The user's program, with the commands `get ADDRESS` and `take ADDRESS`.
     Exec(Program),
 }
 
 impl FloatingSettings {
-    /// Whether a machine receives packets for the address only if it is on one of its interfaces.
+    /// Returns whether a machine must have the address on one of its interfaces to receive its packets.
     #[must_use]
     pub fn needs_interface(&self) -> bool {
         matches!(self.provider, FloatingProvider::Hetzner(_))
     }
 
-    /// Whether a balancer with this `lb.bind` certainly gets no packet for the address. DigitalOcean delivers them to the
-    /// Droplet's anchor address, which is private.
+    /// Returns whether a balancer that listens on `bind` certainly receives no packets for the floating address. That
+    /// happens at DigitalOcean, which delivers them to the Droplet's private anchor address. If `anchor` is unknown,
+    /// any private address in `bind` is assumed to be the anchor.
     #[must_use]
     pub fn misses_anchor(&self, bind: &[IpAddr], anchor: Option<Ipv4Addr>) -> bool {
         let is_anchor = |ip: &Ipv4Addr| anchor.map_or_else(|| ip.is_private(), |anchor| anchor == *ip);
         let may_be_anchor = |ip: &IpAddr| matches!(ip, IpAddr::V4(ip) if ip.is_unspecified() || is_anchor(ip));
+
         matches!(self.provider, FloatingProvider::DigitalOcean(_))
             && self.address.is_ipv4()
             && !bind.iter().any(may_be_anchor)
     }
 
-    /// Whether only the anchor address can tell if this `lb.bind` gets the packets.
+    /// Returns whether the Droplet's anchor address must be known to decide if a balancer that listens on `bind`
+    /// receives the packets for the floating address.
     #[must_use]
     pub fn needs_anchor(&self, bind: &[IpAddr]) -> bool {
+        // True if `bind` has a private address that may be the anchor, but no wildcard address that matches any anchor.
         !self.misses_anchor(bind, None) && self.misses_anchor(bind, Some(Ipv4Addr::UNSPECIFIED))
     }
 
-    /// Whether the address replaces the own public address of its holder.
+    /// Returns whether the machine that takes the floating address loses its own public address, as at AWS.
     #[must_use]
     pub fn replaces_own_address(&self) -> bool {
         self.provider == FloatingProvider::Aws
     }
 
-    /// Returns the provider as the configuration names it: `hetzner`, `exec:/usr/local/bin/move`.
+    /// Returns the provider as it is written in the configuration: `hetzner`, `exec:/usr/local/bin/move`.
     #[must_use]
     pub fn describe(&self) -> String {
         match &self.provider {
@@ -109,9 +113,9 @@ pub struct MachineId(pub String);
 /// The machine that has the floating address.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Holder {
-    /// The machine.
+    /// The provider's id of the machine.
     pub machine: MachineId,
-    /// An address at which a probe reaches that machine, if one is known.
+    /// An address at which a probe reaches the holder, if one is known.
     pub address: Option<IpAddr>,
 }
 
@@ -128,7 +132,7 @@ enum Client {
 }
 
 impl FloatingIp {
-    /// Creates a client for the balancer `node`. It makes no call.
+    /// Creates a client for the balancer `node`, without contacting the provider.
     #[must_use]
     pub fn new(settings: FloatingSettings, node: NodeName) -> Self {
         let FloatingSettings { address, provider, endpoint } = settings;
@@ -143,7 +147,7 @@ impl FloatingIp {
     /// Finds this machine at the provider. `addresses` are its public addresses, followed by those of its interfaces.
     ///
     /// # Errors
-    /// If the provider does not know it.
+    /// If the request fails, or if the provider does not know this machine.
     pub async fn own_machine(&self, addresses: &[IpAddr]) -> Result<MachineId, ProviderError> {
         match &self.0 {
             Client::Hetzner(client) => client.own_machine(addresses).await,
@@ -153,11 +157,11 @@ impl FloatingIp {
         }
     }
 
-    /// Returns the machine that has the address, or `None` if it is not assigned. While the holder stays the same, this
-    /// is one call.
+    /// Returns the machine that has the address, or `None` if it is not assigned. This takes only one API call as long
+    /// as the holder does not change.
     ///
     /// # Errors
-    /// If the provider does not tell.
+    /// If the request fails, or if the provider does not know the address.
     pub async fn holder(&self) -> Result<Option<Holder>, ProviderError> {
         match &self.0 {
             Client::Hetzner(client) => client.holder().await,
@@ -180,8 +184,8 @@ impl FloatingIp {
         }
     }
 
-    /// Makes a write that changes nothing, so that a read-only token shows before it is needed. A program is not run,
-    /// because it has no such command.
+    /// Makes a write that changes nothing, to detect a read-only token before a failover needs it. With `exec:` this
+    /// does nothing, because the program has no command for such a check.
     ///
     /// # Errors
     /// If the token cannot move the address.
@@ -199,6 +203,7 @@ impl FloatingIp {
 async fn printed_holder(program: &Program, address: &str) -> Result<Option<Holder>, ProviderError> {
     let arguments = ["get", address];
     let output = program.run(&arguments).await?;
+
     let name = output.trim();
     let is_one_name = name.len() <= NAME_BYTES_MAX && name.bytes().all(|byte| byte.is_ascii_graphic());
     if !is_one_name {
@@ -206,6 +211,7 @@ async fn printed_holder(program: &Program, address: &str) -> Result<Option<Holde
             .failure(&arguments, "has printed something other than one name")
             .with_remedy("let it print only the name of the node that has the address, or nothing"));
     }
+
     Ok((!name.is_empty()).then(|| Holder { machine: MachineId(name.to_owned()), address: None }))
 }
 
@@ -223,6 +229,7 @@ mod tests {
             }
             settings.misses_anchor(&bind, None)
         };
+
         let droplet = |bind| misses(FloatingProvider::DigitalOcean(TokenFile("token".into())), bind);
         assert_eq!(["0.0.0.0", "10.17.0.5", "203.0.113.1", "::"].map(droplet), [false, false, true, true]);
         assert!(!misses(FloatingProvider::Aws, "203.0.113.1"));

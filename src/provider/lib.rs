@@ -1,5 +1,5 @@
-//! Clients of the providers of DNS records and floating IP addresses. They do as they are told and decide nothing:
-//! retries, backoff and the choice of records belong to their callers.
+//! Clients of the providers of DNS records and floating IP addresses. They only make the requested calls: retries,
+//! backoff and the choice of records are up to their callers.
 
 mod api;
 mod aws;

@@ -1,7 +1,7 @@
-//! Lets a slow provider finish, while a lost request costs only a few seconds.
+//! Adaptive timeouts, which let a slow provider finish, while a lost request costs only a few seconds.
 //!
-//! A read is sent again beside its first attempt. A write is given up, so that its caller reads and decides again. Each
-//! slow answer and each write that was given up gives the next writes more time.
+//! A slow read is hedged: it is sent again while its first attempt keeps running. A slow write times out, so that its
+//! caller reads and decides again. Each slow response and each timed-out write extends the timeout of later writes.
 
 use std::time::Duration;
 
@@ -10,16 +10,20 @@ use tokio::time::{Instant, sleep, timeout};
 
 /// Maximum time for one request. An API is slowest during an outage, when a failover needs it.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(30);
-/// Time after which a request may be lost.
+
+/// Time after which a request is presumed lost: a read is then sent again. It is also the initial timeout of a write.
 const LOST_AFTER: Duration = Duration::from_secs(4);
+
 /// Time for which a slow request extends the timeout of writes.
 const SLOWNESS_KEPT: Duration = Duration::from_mins(5);
-/// Time in which a client earns one repeated request. That makes 180 an hour.
+
+/// Minimum average interval between resent requests. It allows 180 resends an hour.
 const RESEND_COST: Duration = Duration::from_secs(20);
-/// Number of repeated requests that it can save up.
+
+/// Maximum number of resent requests in one burst, after a period without any.
 const RESEND_BURST: u32 = 32;
 
-/// The measured speed of one provider.
+/// The measured speed of one provider, which sets the timeout of writes, and the rate limit for resent requests.
 #[derive(Debug, Default)]
 pub(crate) struct Pace(Mutex<State>);
 
@@ -27,18 +31,19 @@ pub(crate) struct Pace(Mutex<State>);
 struct State {
     /// A longer timeout for writes, and when it was set.
     extended: Option<(Duration, Instant)>,
-    /// When all repeated requests so far have been earned.
+    /// The time until which the budget for resends is used up. Each resend moves it forward by [`RESEND_COST`].
     paid_at: Option<Instant>,
 }
 
 impl Pace {
-    /// Runs a read, and notes how long its answer took.
+    /// Runs a read. If it succeeds, records its duration, so that writes to a slow provider get a longer timeout.
     pub(crate) async fn read<T, E>(&self, read: impl Future<Output = Result<T, E>>) -> Result<T, E> {
         let began = Instant::now();
         read.await.inspect(|_| self.record_duration(began.elapsed()))
     }
 
-    /// Runs a write, which gets the time of `requests` requests. The error is that time, if it has passed.
+    /// Runs a write that consists of `requests` requests, and allows the current write timeout for each of them. If the
+    /// write times out, the error is the total time that it was allowed.
     pub(crate) async fn write<F: Future>(&self, requests: u32, write: F) -> Result<F::Output, Duration> {
         let began = Instant::now();
         let limit = self.write_timeout() * requests;
@@ -49,7 +54,7 @@ impl Pace {
         outcome.map_err(|_| limit)
     }
 
-    /// Returns whether a request may be sent again, and counts it if so.
+    /// Returns whether the rate limit allows another resend. If so, charges that resend to the budget.
     pub(crate) fn may_resend(&self) -> bool {
         let mut state = self.0.lock();
         let now = Instant::now();
@@ -62,7 +67,8 @@ impl Pace {
         is_allowed
     }
 
-    /// Returns twice the time of the slowest recent request, from 4 s to 30 s.
+    /// Returns the timeout for one write request: twice the duration of the slowest recent request, clamped to between
+    /// 4 s and 30 s.
     fn write_timeout(&self) -> Duration {
         let extended = self.0.lock().extended;
         match extended {
@@ -80,7 +86,8 @@ impl Pace {
     }
 }
 
-/// Makes an attempt. Every 4 s, if `may_resend` agrees, another one runs beside it for 4 s. The first outcome counts.
+/// Runs `attempt` as a hedged request, and returns the first outcome. While the first attempt is pending, another one
+/// starts every 4 s if `may_resend` allows it. Each of these extra attempts is cancelled after 4 s.
 pub(crate) async fn hedged<F: Future>(may_resend: impl Fn() -> bool, attempt: impl Fn() -> F) -> F::Output {
     let first = Box::pin(attempt());
     let resends = async move {
@@ -90,11 +97,13 @@ pub(crate) async fn hedged<F: Future>(may_resend: impl Fn() -> bool, attempt: im
                 sleep(LOST_AFTER).await;
                 continue;
             }
+
             if let Ok(outcome) = timeout(LOST_AFTER, Box::pin(attempt())).await {
                 return outcome;
             }
         }
     };
+
     tokio::select! {
             outcome = first => outcome,
     outcome = resends => outcome,

@@ -1,7 +1,8 @@
-//! The provider `exec:PROGRAM`.
+//! The provider `exec:PROGRAM`, which runs a program of the user instead of calling an API.
 //!
-//! No error quotes the program's output. scrimp does not know its token, so it could not hide one that `set -x` or
-//! `curl -v` prints, and errors go to the log, the status, the other balancers and the alerts.
+//! No error quotes the program's output, because `set -x` or `curl -v` may print a token there. scrimp does not know
+//! that token, so it could not redact it before the error reaches the log, the status, the other balancers and the
+//! alerts.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -13,7 +14,8 @@ use crate::{ErrorKind, ProviderError};
 
 /// Time after which a program is killed, with its child processes.
 const TIMEOUT: Duration = Duration::from_secs(30);
-/// Maximum size of the standard output. A DNS message has at most 64 KiB too.
+
+/// Maximum size of a program's standard output. It matches the maximum size of a DNS message.
 const OUTPUT_BYTES_MAX: usize = 64 * 1024;
 
 /// A program of the user that stands in for a provider's API.
@@ -21,20 +23,23 @@ const OUTPUT_BYTES_MAX: usize = 64 * 1024;
 pub struct Program(pub PathBuf);
 
 impl Program {
-    /// Runs the program with these arguments, and returns its standard output. It gets no variable `SCRIMP_…` or `AWS_…`.
+    /// Runs the program with these arguments, and returns its standard output. The environment variables `SCRIMP_…` and
+    /// `AWS_…` are not passed on to it.
     ///
     /// # Errors
-    /// If it cannot start, takes over 30 s, prints too much or does not exit with 0.
+    /// If the program cannot start, takes over 30 s, prints over 64 KiB or does not exit with status 0.
     pub(crate) async fn run(&self, arguments: &[&str]) -> Result<String, ProviderError> {
         let path = self.0.display();
         let mut command = Command::new(&self.0);
         for name in private_variables() {
             command.env_remove(name);
         }
+
         let output = capture(command.args(arguments), TIMEOUT, OUTPUT_BYTES_MAX + 1).await.map_err(|error| {
             ProviderError::new(ErrorKind::Refused, format!("the program {path} cannot be started: {error}"))
                 .with_remedy("check its path and its first line, and that scrimp's user may execute it")
         })?;
+
         let failure = |fault: String| self.failure(arguments, &fault);
         let output = output.ok_or_else(|| failure(format!("did not exit within {TIMEOUT:?} and was killed")))?;
         if !output.status.success() {
@@ -43,10 +48,11 @@ impl Program {
         if output.stdout.len() > OUTPUT_BYTES_MAX {
             return Err(failure(format!("printed more than {OUTPUT_BYTES_MAX} bytes")));
         }
+
         Ok(String::from_utf8_lossy(&output.stdout).into_owned())
     }
 
-    /// Returns the error for a run with these arguments. `fault` follows the command line.
+    /// Returns the error for a failed run. Its message is the command line with these `arguments`, followed by `fault`.
     pub(crate) fn failure(&self, arguments: &[&str], fault: &str) -> ProviderError {
         let path = self.0.to_string_lossy();
         let words: Vec<String> = [&*path].iter().chain(arguments).copied().map(shell_word).collect();

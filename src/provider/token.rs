@@ -6,7 +6,7 @@ use scrimp_sys::paths;
 
 use crate::{ErrorKind, ProviderError};
 
-/// Maximum size of the file. Tokens have less than 1 KiB.
+/// Maximum size of a token file. Tokens are smaller than 1 KiB.
 const BYTES_MAX: u64 = 8 * 1024;
 
 /// The path of a file whose first line is a token. It is read for each call, so a new token needs no reload.
@@ -14,22 +14,24 @@ const BYTES_MAX: u64 = 8 * 1024;
 pub struct TokenFile(pub PathBuf);
 
 impl TokenFile {
-    /// Returns the token.
+    /// Reads the token from the first line of the file.
     ///
     /// # Errors
-    /// If the file cannot be read, or if its first line is empty or has other than visible ASCII characters.
+    /// If the file cannot be read, or if its first line is empty or has characters other than visible ASCII.
     pub(crate) async fn read(&self) -> Result<String, ProviderError> {
         let read = paths::read_async(&self.0, BYTES_MAX).await;
         let bytes = read.map_err(|error| self.refusal(&format!("cannot be read: {error}")))?;
+
         let text = String::from_utf8_lossy(&bytes);
         let token = text.trim().lines().next().unwrap_or_default().trim();
         if token.is_empty() || !token.bytes().all(|byte| byte.is_ascii_graphic()) {
             return Err(self.refusal("is empty or malformed"));
         }
+
         Ok(token.to_owned())
     }
 
-    /// Returns the error for a token that does not work. `fault` follows "the token in FILE".
+    /// Returns the error for a token that does not work. Its message is "the token in FILE", followed by `fault`.
     pub(crate) fn refusal(&self, fault: &str) -> ProviderError {
         let file = self.0.display();
         ProviderError::new(ErrorKind::Refused, format!("the token in {file} {fault}"))

@@ -1,9 +1,10 @@
 //! The client for each [`Service`]. `dns-update`, which has an HTTP client of its own, adds the records, and at Hetzner
 //! also removes them.
 //!
-//! scrimp's client makes all other requests, and reads before each write. That shows what `dns-update` hides: TTLs,
-//! proxied records, a rate limit with its `Retry-After`, and a machine without CA certificates, on which that crate would
-//! panic. Records are deleted by their id, because `dns-update` skips a record that the API spells in another way.
+//! scrimp's own HTTP client makes all other requests, and reads before each write. This reveals what `dns-update`
+//! hides: TTLs, proxied records, a rate limit with its `Retry-After`, and missing CA certificates, which would make
+//! that crate panic. Records are deleted by their id, because `dns-update` skips a record whose value the API spells
+//! differently.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -28,24 +29,26 @@ const PAGES_MAX: u64 = 40;
 
 /// A record as the provider lists it.
 struct Listed {
-    /// `None` if it has no id that fits into a URL.
+    /// The provider's id of the record. `None` if there is no id that is safe to put into a URL.
     id: Option<String>,
     /// The value in the form of [`super::Values`].
     value: String,
-    /// In seconds, if it is known.
+    /// The TTL in seconds, if it is known.
     ttl: Option<u32>,
 }
 
+/// The client for one [`Service`].
 pub(super) struct Hosted {
     service: &'static Service,
     token: TokenFile,
     api: Api,
-    /// The client of `dns-update`, and the token that it has.
+    /// The cached `dns-update` client, and the token with which it was created.
     updater: Mutex<Option<(String, Arc<DnsUpdater>)>>,
 }
 
+/// A write that `dns-update` performs.
 enum Operation {
-    /// A record and its TTL in seconds.
+    /// Adds a record with this TTL in seconds.
     Add(DnsRecord, u32),
     Remove(DnsRecord),
 }
@@ -60,7 +63,7 @@ struct HetznerSet {
     #[serde(rename = "type")]
     record_type: String,
     records: Vec<HetznerRecord>,
-    /// In seconds. `None` stands for the default of the zone.
+    /// The TTL in seconds. `None` means that the default of the zone applies.
     ttl: Option<u32>,
 }
 
@@ -75,16 +78,20 @@ impl Hosted {
         Self { service, token, api, updater: Mutex::default() }
     }
 
+    /// Returns the zone with the longest name that contains `name`, or `None` if the token has access to no such zone.
     pub(super) async fn zone(&self, name: &str) -> Result<Option<Zone>, ProviderError> {
         for zone in possible_zones(name) {
             let (Zones::Status(path) | Zones::Listed { path, .. }) = self.service.zones;
             let body = self.get::<Json>(&path.replace("{zone}", zone)).await?;
+
+            // With `Zones::Status`, any successful response means that the zone exists.
             let Zones::Listed { list, key, .. } = self.service.zones else {
                 if body.is_some() {
                     return Ok(Some(Zone::named(zone)));
                 }
                 continue;
             };
+
             let zones = body.as_ref().and_then(|body| body.pointer(list)?.as_array());
             let zones = zones.ok_or_else(|| self.api.malformed())?;
             if let Some(found) = zones.iter().find(|found| found[key] == zone) {
@@ -92,6 +99,7 @@ impl Hosted {
                 return Ok(Some(Zone { name: zone.to_owned(), id, ttl: ttl_of(found) }));
             }
         }
+
         Ok(None)
     }
 
@@ -112,18 +120,23 @@ impl Hosted {
         let mut records = self.records(zone, set).await?;
         let text = value.to_string();
         records.retain(|record| record.value == text);
+
         for record in records {
+            // Hetzner's records have no ids, so `dns-update` removes them by value.
             let Layout::Records(layout) = &self.service.layout else {
                 return self.call(zone, set, Operation::Remove(record_of(value))).await;
             };
+
             let id = record.id.ok_or_else(|| self.api.malformed())?;
             self.send(Method::DELETE, &format!("{}/{id}", layout.delete.replace("{id}", &zone.id))).await?;
         }
         Ok(())
     }
 
+    /// Reads all records of a set, from all pages.
     async fn records(&self, zone: &Zone, set: &RecordSet) -> Result<Vec<Listed>, ProviderError> {
         let Layout::Records(layout) = &self.service.layout else { return self.list_at_hetzner(zone, set).await };
+
         let path = layout.list.replace("{id}", &zone.id).replace("{name}", &set.name());
         let mut records = Vec::new();
         let mut query = String::new();
@@ -131,14 +144,16 @@ impl Hosted {
         for number in 1..=PAGES_MAX {
             let page: Json = self.get(&format!("{path}{query}")).await?.ok_or_else(|| self.zone_gone(zone))?;
             records.extend(self.parse(layout, &page, zone, set)?);
+
             let Some(next) = layout.pages.next(&page, number) else { return Ok(records) };
             query = next;
         }
+
         Err(self.api.error(ErrorKind::Refused, &format!("has a list of more than {PAGES_MAX} pages")))
     }
 
-    /// Returns the records of a set on one page. It looks at all types, because one proxied record makes Cloudflare proxy
-    /// the whole name.
+    /// Returns the records of `set` that are on one page of a listing. Fails if the name has a CNAME or a proxied
+    /// record of any type, because one proxied record makes Cloudflare proxy the whole name.
     fn parse(&self, layout: &Records, page: &Json, zone: &Zone, set: &RecordSet) -> Result<Vec<Listed>, ProviderError> {
         if page["success"] == false {
             return Err(self.api.malformed());
@@ -146,6 +161,7 @@ impl Hosted {
         let page_records = page.pointer(layout.array).and_then(Json::as_array).ok_or_else(|| self.api.malformed())?;
 
         let name = layout.apex.map_or_else(|| set.name(), |apex| relative_name(zone, set, apex));
+
         let mut records = Vec::new();
         for record in page_records {
             let text = |key: &str| record[key].as_str().ok_or_else(|| self.api.malformed());
@@ -154,21 +170,25 @@ impl Hosted {
             if !text(layout.name_key)?.eq_ignore_ascii_case(&name) || record["disabled"] == true {
                 continue;
             }
+
             if text("type")? == "CNAME" {
                 return Err(cname_error(set));
             }
             if record["proxied"] == true {
                 return Err(proxied_error(set));
             }
+
             if text("type")? == set.record_type() {
                 let ttl = ttl_of(record).or(zone.ttl).or(layout.default_ttl);
                 records.push(Listed { id: id_of(record), value: set.normalize(text(layout.value_key)?)?, ttl });
             }
         }
+
         Ok(records)
     }
 
-    /// Reads all sets of the name. They fit into one page, because there are fewer than 50 types.
+    /// Reads the records of `set` from Hetzner. It requests the sets of all types for the name, to detect a CNAME. One
+    /// page is enough, because there are fewer than 50 types.
     async fn list_at_hetzner(&self, zone: &Zone, set: &RecordSet) -> Result<Vec<Listed>, ProviderError> {
         let path = format!("/zones/{}/rrsets?name={}&per_page=50", zone.name, relative_name(zone, set, "%40"));
         let page: HetznerSets = self.get(&path).await?.ok_or_else(|| self.zone_gone(zone))?;
@@ -176,16 +196,18 @@ impl Hosted {
         if page.rrsets.iter().any(|listed| listed.record_type == "CNAME") {
             return Err(cname_error(set));
         }
+
         let mut records = Vec::new();
         for listed in page.rrsets.iter().filter(|listed| listed.record_type == set.record_type()) {
             for record in &listed.records {
                 records.push(Listed { id: None, value: set.normalize(&record.value)?, ttl: listed.ttl.or(zone.ttl) });
             }
         }
+
         Ok(records)
     }
 
-    /// Reads and parses a path. Returns `None` for status 404.
+    /// Sends `GET` for `path`, and parses the JSON body. Returns `None` for status 404.
     async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<Option<T>, ProviderError> {
         let body = self.send(Method::GET, path).await?;
         body.map(|body| serde_json::from_slice(&body).map_err(|_| self.api.malformed())).transpose()
@@ -196,18 +218,21 @@ impl Hosted {
         let token = self.token.read().await?;
         let (header, scheme) = self.service.authorization;
         let is_read = method == Method::GET;
+
         let request = Request::builder().method(method).uri(format!("{}{path}", self.service.api));
         let request = request.header(header, format!("{scheme}{token}")).header(ACCEPT, "application/json");
         let request = request.body(Bytes::new());
         let request = request.map_err(|_| self.api.error(ErrorKind::Refused, "has an invalid URL"))?;
-        // A deletion names an id, so a second one changes nothing.
+
+        // Even `DELETE` is safe to repeat: it addresses a record by its id, so a second one changes nothing.
         let response = self.api.send(&request, true).await?;
+
         let detail = || quote(&String::from_utf8_lossy(response.body()), &[&token]);
         match (response.status().as_u16(), is_read) {
             (200..=299, _) => Ok(Some(response.body().clone())),
             (404, _) => Ok(None),
             (401, _) => Err(self.wrong_token()),
-            // Cloudflare answers a token of the wrong length with 400.
+            // Cloudflare rejects a token of the wrong length with status 400, so treat that like 403 for a read.
             (400, true) | (403, _) => {
                 Err(self.token.refusal(&format!("is wrong or lacks a permission: {} says {}", self.api, detail())))
             }
@@ -215,10 +240,13 @@ impl Hosted {
         }
     }
 
+    /// Performs a write through `dns-update`, with the adaptive timeout for writes.
     async fn call(&self, zone: &Zone, set: &RecordSet, operation: Operation) -> Result<(), ProviderError> {
         let token = self.token.read().await?;
         let updater = self.updater(&token).await?;
-        // An addition makes several requests. After status 429 or 503, `dns-update` would wait for up to 3 min.
+
+        // Adding a record takes several requests, so it gets twice the time. The timeout is needed because `dns-update`
+        // would wait for up to 3 min after status 429 or 503.
         let requests = if matches!(operation, Operation::Add(..)) { 2 } else { 1 };
         match self.api.pace.write(requests, perform(&updater, &zone.name, set, operation)).await {
             Ok(result) => result.map_err(|error| self.explain(&error, zone, &token)),
@@ -229,6 +257,7 @@ impl Hosted {
         }
     }
 
+    /// Returns the cached `dns-update` client, or creates a new one if there is none for this `token`.
     async fn updater(&self, token: &str) -> Result<Arc<DnsUpdater>, ProviderError> {
         let mut cached = self.updater.lock().await;
         if let Some((cached_token, updater)) = cached.as_ref()
@@ -252,7 +281,8 @@ impl Hosted {
         Ok(updater)
     }
 
-    /// Converts an error of `dns-update`, which has the status of most responses only in its text.
+    /// Converts an error of `dns-update`. This has to match on the error's message, because for most responses that
+    /// crate reports the HTTP status nowhere else.
     fn explain(&self, error: &Error, zone: &Zone, token: &str) -> ProviderError {
         let text = if let Error::Api(text) = error { text.clone() } else { error.to_string() };
         let detail = quote(&text, &[token]);
@@ -314,12 +344,12 @@ fn record_of(value: &Value) -> DnsRecord {
     }
 }
 
-/// Returns the name of a set without its zone.
+/// Returns the name of a set relative to its zone, or `apex` if it is the name of the zone itself.
 fn relative_name(zone: &Zone, set: &RecordSet, apex: &str) -> String {
     set.name().strip_suffix(&format!(".{}", zone.name)).unwrap_or(apex).to_owned()
 }
 
-/// Returns the id of a zone or a record, if it fits into a URL.
+/// Returns the id of a zone or a record. `None` if it is missing, or has characters that are not safe in a URL.
 fn id_of(object: &Json) -> Option<String> {
     let id = match &object["id"] {
         Json::Null => return None,
@@ -331,7 +361,8 @@ fn id_of(object: &Json) -> Option<String> {
     (!id.is_empty() && is_url_safe).then_some(id)
 }
 
-/// Returns the TTL of a zone or a record in seconds. Linode writes 0 for the default, and Cloudflare 1.
+/// Returns the TTL of a zone or a record in seconds. `None` if it is missing or stands for the default, which Linode
+/// writes as 0 and Cloudflare as 1.
 fn ttl_of(object: &Json) -> Option<u32> {
     let seconds = object["ttl"].as_u64().or_else(|| object["ttl_sec"].as_u64())?;
     u32::try_from(seconds).ok().filter(|seconds| *seconds > 1)

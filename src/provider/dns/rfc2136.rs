@@ -1,6 +1,7 @@
-//! DNS UPDATE (RFC 2136) over TCP. Each message is signed with TSIG (RFC 8945), and each answer is verified.
+//! DNS UPDATE (RFC 2136) over TCP. Each request is signed with TSIG (RFC 8945), and each response is verified.
 //!
-//! Records are read from the same server, so that no cache and no secondary server shows an old set.
+//! Records are read from the primary server that gets the updates, so that no cache or secondary server returns stale
+//! data.
 
 use std::io;
 use std::str::FromStr;
@@ -19,21 +20,23 @@ use super::{Listing, RecordSet, Value, Values, cname_error, conflict};
 use crate::pace::{TIMEOUT, hedged};
 use crate::{ErrorKind, ProviderError, TokenFile};
 
-/// How far the clocks may differ, in seconds (RFC 8945, 10).
+/// Maximum difference between the clocks of this machine and the name server, in seconds (RFC 8945, 10).
 const FUDGE: u16 = 300;
-/// The form of a [`TsigKey`].
+
+/// The syntax of a [`TsigKey`], as error messages show it.
 const KEY_FORM: &str = "hmac-sha256:KEYNAME:BASE64";
 
 /// A key in the form `hmac-sha256:KEYNAME:BASE64`, as `nsupdate -y` takes it. `hmac-sha384` and `hmac-sha512` work too.
 pub struct TsigKey(TSigner);
 
 impl FromStr for TsigKey {
-    /// The fault, which follows "the token in FILE" and quotes no part of the key.
+    /// A description of the fault, worded to follow "the token in FILE". It quotes no part of the key.
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
         let malformed = || format!("is not a TSIG key of the form {KEY_FORM}");
         let [algorithm, name, secret] = text.split(':').collect::<Vec<_>>()[..] else { return Err(malformed()) };
+
         let algorithm = match algorithm.to_ascii_lowercase().as_str() {
             "hmac-sha256" => TsigAlgorithm::HmacSha256,
             "hmac-sha384" => TsigAlgorithm::HmacSha384,
@@ -50,10 +53,10 @@ impl FromStr for TsigKey {
     }
 }
 
-/// The primary name server of the zones, and the key for it.
+/// The primary name server of the zones, and the TSIG key that it accepts.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NameServer {
-    /// `HOST:PORT`.
+    /// The address of the server, as `HOST:PORT`.
     pub endpoint: String,
     /// The file with a [`TsigKey`].
     pub token: TokenFile,
@@ -66,15 +69,19 @@ impl NameServer {
         while !name.is_root() {
             let answer = self.query(&name, RecordType::SOA).await?;
             let Some(answer) = answer else { break };
-            // The SOA record after a CNAME belongs to its target. A CNAME is never the apex, so its parent has its zone.
+
+            // For a CNAME, the server returns the SOA record of the target, which may be in another zone. Query the
+            // parent name instead: a CNAME is never a zone's apex, so its parent is in the same zone.
             if has_cname(&answer, &name) {
                 name = name.base_name();
                 continue;
             }
+
             let mut records = answer.answers.iter().chain(&answer.authorities);
             let soa = records.find(|record| record.record_type() == RecordType::SOA && record.name.zone_of(&name));
             return Ok(soa.map(|soa| soa.name.to_lowercase().to_ascii().trim_end_matches('.').to_owned()));
         }
+
         Ok(None)
     }
 
@@ -107,7 +114,8 @@ impl NameServer {
             Some(expected) if set.has_addresses() => {
                 expected.iter().map(|text| data_of(&set.value(text)?)).collect::<Result<_, _>>()?
             }
-            // A prerequisite must be exact, and a value does not tell how its text is split into strings.
+            // A prerequisite must match the records exactly, but `expected` does not show how each TXT value is split
+            // into strings. So read the records, and compare them here first.
             Some(expected) => {
                 let current: Vec<RData> = self.read(zone, set).await?.into_iter().map(|record| record.data).collect();
                 if current.iter().filter_map(text_of).collect::<Values>() != *expected {
@@ -127,6 +135,8 @@ impl NameServer {
         self.update(zone, set, prerequisites, vec![removal]).await
     }
 
+    /// Returns the records of `set`, without those that the server synthesizes from a wildcard. Fails if the name is a
+    /// CNAME.
     async fn read(&self, zone: &str, set: &RecordSet) -> Result<Vec<Record>, ProviderError> {
         let name = parse_name(&set.name())?;
         let record_type = match set {
@@ -134,23 +144,28 @@ impl NameServer {
             RecordSet::Aaaa(_) => RecordType::AAAA,
             RecordSet::Marks(_) | RecordSet::Challenges(_) => RecordType::TXT,
         };
+
         let answer = self.query(&name, record_type).await?.ok_or_else(|| self.not_primary(zone))?;
         if has_cname(&answer, &name) {
-            // A wildcard gives the same answer for a name without records. Prerequisites ignore wildcards.
+            // The CNAME may come from a wildcard, and then the name itself has no records. An empty update tells the
+            // two apart: its prerequisite ignores wildcards, so it fails only for a real CNAME.
             self.update(zone, set, vec![without_cname(&name)], Vec::new()).await?;
             return Ok(Vec::new());
         }
+
         let mut records = answer.answers;
         records.retain(|record| record.name == name && record.record_type() == record_type);
+
         let may_be_synthesized = set.has_addresses() && !records.is_empty() && set.name() != zone;
         if may_be_synthesized && self.is_synthesized(zone, set, name, record_type).await? {
             records.clear();
         }
+
         Ok(records)
     }
 
-    /// Returns whether the answer for `name` comes from a wildcard (RFC 4592). Only an update can tell, and servers log
-    /// each update. So it is sent only if a wildcard answers next to the name.
+    /// Returns whether the answer for `name` comes from a wildcard (RFC 4592). Only the prerequisite of an update can
+    /// reveal that, but servers log each update. So one is sent only if a wildcard exists next to the name.
     async fn is_synthesized(
         &self,
         zone: &str,
@@ -162,7 +177,9 @@ impl NameServer {
         if wildcard.is_none_or(|answer| answer.answers.is_empty()) {
             return Ok(false);
         }
-        // The prerequisite that the set exists (RFC 2136, 2.4.1).
+
+        // Send an empty update with the prerequisite that the set exists (RFC 2136, 2.4.1). A wildcard does not satisfy
+        // it.
         let mut exists: Record = Record::update0(name, 0, record_type);
         exists.dns_class = DNSClass::ANY;
         match self.update(zone, set, vec![exists], Vec::new()).await {
@@ -175,7 +192,8 @@ impl NameServer {
     async fn query(&self, name: &Name, record_type: RecordType) -> Result<Option<Message>, ProviderError> {
         let (answer, is_signed) = self.exchange(message(OpCode::Query, name.clone(), record_type)).await?;
         match answer.response_code {
-            // Servers have no key for a zone that they do not know.
+            // Accept a refusal even if it is unsigned: a server has no key to sign with for a zone that it does not
+            // know.
             ResponseCode::Refused | ResponseCode::NotAuth => Ok(None),
             ResponseCode::NoError | ResponseCode::NXDomain if !is_signed => Err(self.unsigned()),
             ResponseCode::NoError | ResponseCode::NXDomain => Ok(answer.authoritative.then_some(answer)),
@@ -183,6 +201,8 @@ impl NameServer {
         }
     }
 
+    /// Sends an update that applies `changes` to `zone` if all `prerequisites` hold. `set` is only used for error
+    /// messages.
     async fn update(
         &self,
         zone: &str,
@@ -190,7 +210,8 @@ impl NameServer {
         prerequisites: Vec<Record>,
         changes: Vec<Record>,
     ) -> Result<(), ProviderError> {
-        // An update uses the sections of a query for its zone, its prerequisites and its changes (RFC 2136, 2).
+        // An update reuses the sections of a query: the question has the zone, the answers have the prerequisites, and
+        // the authorities have the changes (RFC 2136, 2).
         let mut request = message(OpCode::Update, parse_name(zone)?, RecordType::SOA);
         request.answers = prerequisites;
         request.authorities = changes;
@@ -207,10 +228,11 @@ impl NameServer {
         }
     }
 
-    /// Signs and sends a message. Returns the answer, and whether it has a valid signature. An answer without one may only
-    /// explain a failure.
+    /// Signs and sends a request. Returns the response, and whether it has a valid signature. Callers may use an
+    /// unsigned response only to explain a failure.
     async fn exchange(&self, mut request: Message) -> Result<(Message, bool), ProviderError> {
         let key: TsigKey = self.token.read().await?.parse().map_err(|fault: String| self.token.refusal(&fault))?;
+
         let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs();
         let encoded = request.finalize(&key.0, now).and_then(|verifier| Ok((verifier, request.to_vec()?)));
         let (verifier, bytes) = encoded.map_err(|error| self.unavailable(&format!("cannot be queried: {error}")))?;
@@ -219,18 +241,20 @@ impl NameServer {
         let sent = tokio::time::timeout(TIMEOUT, hedged(|| is_read, || send(&self.endpoint, &bytes))).await;
         let sent = sent.map_err(|_| self.unavailable(&format!("does not respond within {} s", TIMEOUT.as_secs())))?;
         let bytes = sent.map_err(|error| self.unavailable(&format!("does not respond: {error}")))?;
+
         let answer = Message::from_vec(&bytes).ok();
         let answer = answer.filter(|answer| {
             answer.id == request.id && answer.message_type == MessageType::Response && !answer.truncation
         });
         let answer = answer.ok_or_else(|| self.unavailable("sends a malformed answer"))?;
+
         match answer.signature().and_then(|signature| signature.data.error) {
             None => Ok((answer, verifier.is_some_and(|mut verifier| verifier.verify(&bytes).is_ok()))),
             Some(TsigError::BadTime) => {
                 let message = format!("the clocks of this machine and of {} differ by over {FUDGE} s", self.endpoint);
                 Err(ProviderError::new(ErrorKind::Refused, message).with_remedy("set both clocks, for example by NTP"))
             }
-            // Knot answers like this if no rule allows the update.
+            // Knot DNS reports a bad key if none of its access rules allows the update, so report missing write access.
             Some(TsigError::BadKey) if request.op_code == OpCode::Update => Err(self.read_only()),
             Some(_) => Err(self.token.refusal(&format!("is refused by the name server {}", self.endpoint))),
         }
@@ -259,11 +283,12 @@ impl NameServer {
     }
 }
 
-/// Sends one message on a new connection, and returns the first one that comes back.
+/// Sends one DNS message on a new TCP connection, and returns the first message that the server sends back.
 async fn send(endpoint: &str, message: &[u8]) -> io::Result<Vec<u8>> {
     let length = u16::try_from(message.len()).map_err(io::Error::other)?;
     let mut stream = TcpStream::connect(endpoint).await?;
     stream.write_all(&[&length.to_be_bytes()[..], message].concat()).await?;
+
     let mut answer = vec![0; stream.read_u16().await?.into()];
     stream.read_exact(&mut answer).await?;
     Ok(answer)

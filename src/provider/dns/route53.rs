@@ -1,7 +1,8 @@
 //! Amazon Route 53: <https://docs.aws.amazon.com/Route53/latest/APIReference/>.
 //!
-//! The API changes whole sets. Each change here deletes the set as it was read and creates the new one in one batch, which
-//! fails if the set has changed meanwhile. `dns-update` overwrites it instead, which can undo another writer's change.
+//! The API changes only whole sets. So each change is one batch that deletes the set as it was read and creates the new
+//! one. The batch fails if the set has changed meanwhile. `dns-update` is not used, because it overwrites the set,
+//! which can undo another writer's change.
 //!
 //! The role needs `route53:ListHostedZonesByName`, `ListResourceRecordSets`, `ChangeResourceRecordSets` and `GetChange`.
 
@@ -23,13 +24,17 @@ use crate::{ErrorKind, ProviderError};
 
 /// The time in which a change reaches all name servers, according to the reference of `ChangeResourceRecordSets`.
 pub(super) const PROPAGATION: Duration = Duration::from_secs(60);
+
 const ENDPOINT: &str = "https://route53.amazonaws.com";
 const VERSION: &str = "2013-04-01";
-/// The region in the signature. The service is global.
+
+/// The region with which requests are signed. It is fixed, because Route 53 is a global service.
 const REGION: &str = "us-east-1";
-/// How often the state of a change is read. An account may make 5 calls a second.
+
+/// Interval at which the status of a change is polled. Route 53 limits an account to 5 calls a second.
 const SYNC_INTERVAL: Duration = Duration::from_secs(2);
-/// Maximum number of attempts for a change without a condition of the caller, while others change the same set.
+
+/// Maximum number of attempts for an unconditional change that conflicts with other writers of the same set.
 const ATTEMPTS_MAX: u32 = 3;
 
 pub(super) struct Route53 {
@@ -102,7 +107,7 @@ struct Change {
     status: String,
 }
 
-/// A set with its values as Route 53 writes them. A missing set has none.
+/// A record set, with its values in Route 53's notation. A set that does not exist has no values.
 #[derive(Clone, Default, PartialEq, Eq)]
 struct Stored {
     ttl: u32,
@@ -114,11 +119,13 @@ impl Stored {
         self.values.iter().map(|value| set.normalize(value)).collect()
     }
 
-    /// Returns the XML of one change of a batch, or nothing for a missing set.
+    /// Returns the XML element that applies `action` to this set in a batch, or an empty string if the set has no
+    /// values.
     fn change(&self, action: &str, set: &RecordSet) -> String {
         if self.values.is_empty() {
             return String::new();
         }
+
         let record = |value: &String| {
             format!("<ResourceRecord><Value>{}</Value></ResourceRecord>", partial_escape(value.as_str()))
         };
@@ -148,10 +155,12 @@ impl Route53 {
                 is_same_name(&listed.name, zone) && !is_private
             });
             let Some(first) = found.first() else { continue };
+
             if found.len() > 1 {
                 let error = self.api().await.error(ErrorKind::Refused, &format!("has several public zones {zone}"));
                 return Err(error.with_remedy("delete the hosted zones to which the domain is not delegated"));
             }
+
             return Ok(Some(Zone { name: zone.to_owned(), id: bare_id(&first.id), ttl: None }));
         }
         Ok(None)
@@ -170,8 +179,10 @@ impl Route53 {
             }
             Ok(Stored { ttl, values })
         };
+
         match self.change(zone, set, ATTEMPTS_MAX, edit).await? {
-            // A wait for addresses and marks would delay the next repair by a minute.
+            // Wait for propagation only for ACME challenges. For addresses and marks, waiting would delay the caller's
+            // next repair of the records by a minute.
             Some(change) if matches!(set, RecordSet::Challenges(_)) => self.await_sync(change).await,
             _ => Ok(()),
         }
@@ -189,6 +200,7 @@ impl Route53 {
             if expected.is_some_and(|expected| *expected != values) {
                 return Err(conflict(set));
             }
+
             let mut new = old.clone();
             new.values.retain(|listed| set.normalize(listed) != Ok(value.to_string()));
             Ok(new)
@@ -198,7 +210,8 @@ impl Route53 {
         self.change(zone, set, attempts, edit).await.map(drop)
     }
 
-    /// Reads a set and replaces it by what `edit` returns. Returns `None` if that is the same.
+    /// Reads a set and replaces it with the result of `edit`. After a conflict it starts over, for at most `attempts`
+    /// attempts in total. Returns `None` if `edit` changes nothing.
     async fn change(
         &self,
         zone: &Zone,
@@ -212,12 +225,14 @@ impl Route53 {
             if new == old {
                 return Ok(None);
             }
+
             let body = format!(
                 "<ChangeResourceRecordSetsRequest xmlns=\"{ENDPOINT}/doc/{VERSION}/\"><ChangeBatch><Changes>{}{}</Changes>\
                  </ChangeBatch></ChangeResourceRecordSetsRequest>",
                 old.change("DELETE", set),
                 new.change("CREATE", set),
             );
+
             attempts -= 1;
             match self.call::<ChangePage>(&format!("/hostedzone/{}/rrset/", zone.id), Some(body)).await {
                 Err(error) if error.kind == ErrorKind::Conflict && attempts > 0 => {}
@@ -236,6 +251,7 @@ impl Route53 {
                 let fault = format!("has not propagated a change within {} s", 2 * PROPAGATION.as_secs());
                 return Err(self.api().await.error(ErrorKind::Unavailable, &fault));
             }
+
             sleep(SYNC_INTERVAL).await;
             match self.call::<ChangePage>(&path, None).await {
                 Ok(page) => change = page.change_info,
@@ -246,11 +262,13 @@ impl Route53 {
         Ok(())
     }
 
-    /// Reads the sets of the zone from this name on. The sets of the name come first, and there are fewer than 20 types.
+    /// Reads one set. The API lists the zone's sets starting at the given name, so one page has all sets of that name:
+    /// there are fewer than 20 types.
     async fn read(&self, zone: &Zone, set: &RecordSet) -> Result<Stored, ProviderError> {
         let name = set.name();
         let page: SetPage =
             self.call(&format!("/hostedzone/{}/rrset?maxitems=100&name={name}.", zone.id), None).await?;
+
         let mut stored = Stored::default();
         let mut sets = page.resource_record_sets.items;
         sets.retain(|listed| is_same_name(&listed.name, &name));
@@ -258,6 +276,8 @@ impl Route53 {
             if listed.r#type == "CNAME" {
                 return Err(cname_error(set));
             }
+
+            // Reject a routing policy on any record type: its many sets may fill the page, and hide the wanted set.
             let is_wanted = listed.r#type == set.record_type();
             let has_routing_policy = listed.set_identifier.is_some();
             if has_routing_policy || (is_wanted && listed.alias_target.is_some()) {
@@ -265,6 +285,7 @@ impl Route53 {
                 let error = ProviderError::new(ErrorKind::Refused, message);
                 return Err(error.with_remedy("replace them by simple records, or remove the name from lb.dns.names"));
             }
+
             if is_wanted {
                 let (Some(ttl), Some(records)) = (listed.ttl, listed.resource_records) else {
                     return Err(self.api().await.malformed());
@@ -272,10 +293,11 @@ impl Route53 {
                 stored = Stored { ttl, values: records.items.into_iter().map(|record| record.value).collect() };
             }
         }
+
         Ok(stored)
     }
 
-    /// Sends `POST` with a body, or else `GET`.
+    /// Sends a signed request, and parses the XML response. The method is `POST` if there is a `body`, and else `GET`.
     async fn call<T: DeserializeOwned>(&self, path: &str, body: Option<String>) -> Result<T, ProviderError> {
         let api = self.api().await;
         let is_read = body.is_none();
@@ -286,16 +308,21 @@ impl Route53 {
             None => Request::get(url).body(Bytes::new()),
         };
         let mut request = request.map_err(|_| api.error(ErrorKind::Refused, "has an invalid URL"))?;
+
         let credentials = self.signer.sign(&mut request, "route53", REGION).await?;
         let response = api.send(&request, is_read).await?;
         let text = String::from_utf8_lossy(response.body());
+
         if response.status().is_success() {
             return quick_xml::de::from_str(&text).map_err(|_| api.malformed());
         }
+
         let secrets = [credentials.secret_access_key(), credentials.session_token().unwrap_or_default()];
         Err(explain(api, &response, &text, &secrets))
     }
 
+    /// Returns the API client. The first call creates it, with the endpoint from the settings, from the AWS
+    /// configuration, or else Amazon's default.
     async fn api(&self) -> &Api {
         let create = || async {
             let endpoint = match &self.endpoint {
@@ -308,7 +335,8 @@ impl Route53 {
     }
 }
 
-/// Converts a response with an error status. Its body has a `Code` and a `Message`, or for a refused batch only the latter.
+/// Converts a response with an error status to an error. The XML `body` has a `Code` and a `Message`, or only a
+/// `Message` if a batch of changes was rejected.
 fn explain(api: &Api, response: &Response<Bytes>, body: &str, secrets: &[&str]) -> ProviderError {
     let element = |name: &str| {
         let (_, rest) = body.split_once(&format!("<{name}>"))?;
@@ -317,10 +345,12 @@ fn explain(api: &Api, response: &Response<Bytes>, body: &str, secrets: &[&str]) 
     let code = element("Code").unwrap_or_default();
     let message = element("Message").unwrap_or_default();
     let detail = quote(&format!("{code} {message}"), secrets);
+
     let has_changed = body.contains("InvalidChangeBatch")
         && ["but it was not found", "do not match the current values", "but it already exists"]
             .iter()
             .any(|phrase| message.contains(phrase));
+
     match code {
         "Throttling" | "ThrottlingException" => api.rate_limited(retry_after(response)),
         _ if has_changed || code == "PriorRequestNotComplete" => {
@@ -339,7 +369,7 @@ fn is_same_name(listed: &str, name: &str) -> bool {
     listed.trim_end_matches('.').eq_ignore_ascii_case(name)
 }
 
-/// Returns `ID` of `/hostedzone/ID` or `/change/ID`, without any sign that has a meaning in a URL.
+/// Returns the `ID` of `/hostedzone/ID` or `/change/ID`. Keeps only letters and digits, so that it is safe in a URL.
 fn bare_id(id: &str) -> String {
     id.rsplit('/').next().unwrap_or_default().chars().filter(char::is_ascii_alphanumeric).collect()
 }

@@ -1,7 +1,9 @@
 //! The table of the DNS providers that need only a token. The crate `dns-update` adds their records.
 //!
-//! A provider is listed if `tests/parts/dns/hosted/apis.rs` has its responses. Left out are those where that crate
-//! - writes the whole set back, which can undo the change of another balancer or a person: deSEC, Gandi, Gcore, Hostinger, NS1
+//! A provider is listed only if `tests/parts/dns/hosted/apis.rs` has its responses. Providers are left out where
+//! `dns-update`
+//! - writes the whole set back, which can undo the change of another balancer or a person: deSEC, Gandi, Gcore,
+//!   Hostinger, NS1
 //! - cannot list: Duck DNS, freemyip, DDNSS, Hurricane Electric
 //! - may miss records of a set: ArvanCloud, DreamHost, Dynu, Scaleway, and Infomaniak at the apex
 //! - does not recognize the records that the API lists, and so removes none: Bunny
@@ -16,17 +18,17 @@ use url::form_urlencoded::byte_serialize;
 
 /// A provider whose HTTP API needs only a token.
 pub struct Service {
-    /// Its name in `lb.dns.provider`.
+    /// The provider's name in `lb.dns.provider`.
     pub name: &'static str,
-    /// The shortest TTL that scrimp writes. It is the documented minimum of Cloudflare, DigitalOcean and Hetzner. For the
-    /// others it is a value that ACME clients use there.
+    /// The shortest TTL that scrimp writes at this provider. For Cloudflare, DigitalOcean and Hetzner it is the
+    /// documented minimum. For the other providers it is a value that ACME clients use with them.
     pub ttl_min: Duration,
-    /// The time in which a change that the API shows reaches all name servers, or zero if no delay is known. At Hetzner,
-    /// lexicon has recorded changes of up to 17 s. Linode announces up to 60 s.
+    /// The time until a change that the API shows reaches all name servers, or zero if no delay is known. At Hetzner,
+    /// the DNS tool lexicon has recorded delays of up to 17 s. Linode announces up to 60 s.
     pub(super) propagation: Duration,
-    /// The beginning of its URLs, the same as in `dns-update`.
+    /// The base URL of the API. It equals the one that `dns-update` uses.
     pub(super) api: &'static str,
-    /// The header with the token, and the text before the token.
+    /// The name of the header that carries the token, and the prefix of its value, such as `Bearer `.
     pub(super) authorization: (&'static str, &'static str),
     pub(super) zones: Zones,
     pub(super) layout: Layout,
@@ -34,16 +36,16 @@ pub struct Service {
     pub(super) updater: fn(String, Option<Duration>) -> dns_update::Result<DnsUpdater>,
 }
 
-/// The request that tells whether the token has a zone. `{zone}` in a path stands for the zone's name.
+/// The request that finds out whether the token has access to a zone. `{zone}` in a path stands for the zone's name.
 pub(super) enum Zones {
-    /// The status is 404 if it does not.
+    /// A request for this path succeeds if the zone exists, and gets status 404 if it does not.
     Status(&'static str),
-    /// The response has an array at the JSON pointer `list`, whose objects have the names of zones under `key`. Without
-    /// `{zone}`, only the first page of 500 zones is read.
+    /// The response to `path` has an array of zones at the JSON pointer `list`, each with its name under `key`. If the
+    /// path has no `{zone}` to filter by, only the first page of 500 zones is read.
     Listed { path: &'static str, list: &'static str, key: &'static str },
 }
 
-/// The form in which an API has its records.
+/// The way in which an API represents DNS records.
 pub(super) enum Layout {
     /// Each record is an object with an id.
     Records(Records),
@@ -53,9 +55,9 @@ pub(super) enum Layout {
 
 /// The requests that list and delete records. In a path, `{id}` stands for the zone's id, and `{name}` for a full name.
 pub(super) struct Records {
-    /// The path that lists the records of a name, and maybe others.
+    /// The path that lists the records of a name. The response may also have records of other names.
     pub(super) list: &'static str,
-    /// The path of a record, without `/` and the record's id.
+    /// The path to which `/` and a record's id are appended to delete that record.
     pub(super) delete: &'static str,
     /// The JSON pointer to the array of records.
     pub(super) array: &'static str,
@@ -70,20 +72,21 @@ pub(super) struct Records {
     pub(super) pages: Pages,
 }
 
-/// The sign of a further page, with its JSON pointer.
+/// How an API signals that a listing has another page. Each variant holds the JSON pointer to that signal.
 pub(super) enum Pages {
     /// The API has no pages.
     One,
-    /// The number of pages.
+    /// The response has the total number of pages.
     Count(&'static str),
-    /// The URL of the next page. It is not used, so the token goes to no other server.
+    /// The response has the URL of the next page. That URL is not followed, so that the token goes to no other server.
     Link(&'static str),
-    /// A cursor, which is empty on the last page.
+    /// The response has a cursor for the next page, which is empty on the last page.
     Cursor(&'static str),
 }
 
 impl Pages {
-    /// Returns the end of the query for the page after `page`, which has this `number`. `None` after the last page.
+    /// Returns the query parameter that requests the page after `page`, whose own number is `number`. Returns `None` if
+    /// `page` is the last one.
     pub(super) fn next(&self, page: &Json, number: u64) -> Option<String> {
         let numbered = || format!("&page={}", number + 1);
         match self {
@@ -101,7 +104,7 @@ impl Pages {
 const BEARER: (&str, &str) = ("authorization", "Bearer ");
 
 impl Service {
-    /// All of them, by name.
+    /// All supported providers, sorted by name.
     pub const ALL: &[Self] = &[
         Self {
             name: "cloudflare",

@@ -17,19 +17,22 @@ use crate::{ErrorKind, ProviderError, TokenFile};
 /// The hint that the user gets when the API for a floating address rejects a request.
 pub(super) const REJECTION_HINT: &str =
     "check [lb.floating-ip], and that the address and this machine are in the same project and region";
-/// Maximum number of pages of one list: at least 2,000 machines.
+
+/// Maximum number of pages of one list. That is enough for at least 2,000 machines.
 pub(super) const PAGES_MAX: u32 = 40;
-/// How often the state of an action is read.
+
+/// Interval at which the status of an action, such as moving the address, is polled.
 const ACTION_INTERVAL: Duration = Duration::from_secs(1);
-/// How long an action may take, like a program.
+
+/// Timeout for the action that moves the address. It equals the timeout of an `exec:` program.
 const ACTION_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// An API that speaks JSON and wants a bearer token.
+/// A JSON API that authenticates requests by a bearer token.
 #[derive(Debug)]
 pub(super) struct JsonApi {
     pub(super) api: Api,
     token: TokenFile,
-    /// Maximum wait for `RateLimit-Reset`.
+    /// Upper limit for the delay that is derived from the `RateLimit-Reset` header.
     reset_wait_max: Duration,
 }
 
@@ -37,6 +40,7 @@ pub(super) struct JsonApi {
 pub(super) struct Reply<'a> {
     from: &'a JsonApi,
     response: Response<Bytes>,
+    /// The token that the request carried, kept to redact it from the provider's messages.
     token: String,
 }
 
@@ -57,7 +61,7 @@ impl JsonApi {
         Self { api, token, reset_wait_max: reset_wait_max.unwrap_or(WAIT_MAX) }
     }
 
-    /// Sends a request to a path below the endpoint. An error status is no error.
+    /// Sends a request to a path below the endpoint. A response with an error status is returned as `Ok` too.
     pub(super) async fn call(
         &self,
         method: Method,
@@ -83,8 +87,8 @@ impl JsonApi {
         self.call(Method::GET, path, None).await
     }
 
-    /// Reads all pages of a list. `split` returns the items of a page, and whether another page follows. The URL that
-    /// a page names for the next one is not used, so the token goes to no other server.
+    /// Reads all pages of a list. `split` returns the items of a page, and whether another page follows. Links to the
+    /// next page are not followed, so that the token goes to no other server.
     pub(super) async fn list<P: DeserializeOwned, T>(
         &self,
         path: &str,
@@ -100,11 +104,12 @@ impl JsonApi {
                 return Ok(items);
             }
         }
+
         Err(too_many_pages(&self.api))
     }
 
-    /// Waits until the action that `reply` has started succeeds. It is at `PATH/ID`. Returns `false` if the API does
-    /// not find it there.
+    /// Polls the action that `reply` describes at `PATH/ID`, until it succeeds. Returns `false` if the API does not
+    /// find the action there, and an error if it fails or times out.
     pub(super) async fn await_action<'a>(&'a self, mut reply: Reply<'a>, path: &str) -> Result<bool, ProviderError> {
         let deadline = Deadline::new();
         loop {
@@ -117,6 +122,7 @@ impl JsonApi {
                 }
                 _ => deadline.wait_for_next_poll(&self.api).await?,
             }
+
             reply = self.get(&format!("{path}/{id}")).await?;
             if reply.status() == StatusCode::NOT_FOUND {
                 return Ok(false);
@@ -125,7 +131,7 @@ impl JsonApi {
     }
 }
 
-/// The time by which a move must be done.
+/// The time by which the provider must have moved the floating address.
 pub(super) struct Deadline(Instant);
 
 impl Deadline {
@@ -139,6 +145,7 @@ impl Deadline {
             let fault = format!("has not moved the address within {} s", ACTION_TIMEOUT.as_secs());
             return Err(api.error(ErrorKind::Unavailable, &fault));
         }
+
         sleep(ACTION_INTERVAL).await;
         Ok(())
     }
@@ -149,13 +156,13 @@ impl Reply<'_> {
         self.response.status()
     }
 
-    /// Parses the body, or returns the error that the status stands for.
+    /// Parses the JSON body of a successful response. Converts an error status to an error.
     pub(super) fn parse<T: DeserializeOwned>(&self) -> Result<T, ProviderError> {
         self.check()?;
         serde_json::from_slice(self.response.body()).map_err(|_| self.from.api.malformed())
     }
 
-    /// Returns the error that the status stands for, if any.
+    /// Converts an error status to an error. Returns `Ok` for status 2xx.
     pub(super) fn check(&self) -> Result<(), ProviderError> {
         let JsonApi { api, token, reset_wait_max } = self.from;
         match self.status().as_u16() {
@@ -174,12 +181,12 @@ impl Reply<'_> {
         }
     }
 
-    /// Returns the provider's message about an error, fit to be shown. It may be empty.
+    /// Returns the provider's error message, shortened and with the token redacted. It may be empty.
     pub(super) fn message(&self) -> String {
         quote(&self.text(&["/error/message", "/action/error/message", "/message"]), &[&self.token])
     }
 
-    /// Returns the first text at one of these JSON pointers, or an empty one.
+    /// Returns the first string that the body has at one of these JSON pointers, or an empty string.
     fn text(&self, pointers: &[&str]) -> String {
         let body: Value = serde_json::from_slice(self.response.body()).unwrap_or_default();
         pointers.iter().find_map(|pointer| body.pointer(pointer)?.as_str()).unwrap_or_default().to_owned()
@@ -197,7 +204,7 @@ pub(super) fn numeric_id(machine: &MachineId) -> Result<u64, ProviderError> {
     machine.0.parse().map_err(error)
 }
 
-/// Returns the time until a Unix time.
+/// Returns the time from now until the Unix timestamp `seconds`, or zero if that is in the past.
 fn until(seconds: u64) -> Duration {
     Duration::from_secs(seconds).saturating_sub(SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default())
 }

@@ -15,6 +15,7 @@ use crate::api::{Api, Endpoint};
 use crate::{ErrorKind, ProviderError, TokenFile};
 
 const ENDPOINT: &str = "https://api.digitalocean.com";
+
 /// The largest page that the API allows.
 const PAGE_SIZE: u32 = 200;
 
@@ -31,7 +32,7 @@ struct ReservedIpBody {
 
 #[derive(Deserialize)]
 struct ReservedIp {
-    /// A missing field is an error: only `null` means that the address is not assigned.
+    /// The Droplet that has the address. Only `null` means that it is not assigned: a missing field is a parse error.
     #[serde(deserialize_with = "Option::deserialize")]
     droplet: Option<Droplet>,
     /// Whether an action is in progress.
@@ -65,7 +66,7 @@ impl Droplet {
 }
 
 impl DigitalOcean {
-    /// The reference names the endpoint with and without `/v2`, so both are accepted.
+    /// Creates a client. Accepts `endpoint` with and without `/v2`, because DigitalOcean's reference shows both forms.
     pub(super) fn new(address: IpAddr, token: TokenFile, endpoint: Option<Endpoint>) -> Self {
         let base = endpoint.map_or_else(|| ENDPOINT.to_owned(), |endpoint| endpoint.0);
         let endpoint = Endpoint(if base.ends_with("/v2") { base } else { base + "/v2" });
@@ -96,7 +97,9 @@ impl DigitalOcean {
         let path = self.actions();
         let deadline = Deadline::new();
         let reply = self.json.call(Method::POST, &path, Some(json!({ "type": "assign", "droplet_id": id }))).await?;
-        // This status also stands for an action in progress, and for an address that is here already.
+
+        // Status 422 is not always a failure. It can also mean that another action is in progress, or that this Droplet
+        // already has the address.
         if reply.status() == StatusCode::UNPROCESSABLE_ENTITY {
             if reply.message().contains("pending") {
                 return Err(self.json.api.error(ErrorKind::Conflict, "is busy with a pending event"));
@@ -105,18 +108,22 @@ impl DigitalOcean {
                 return Ok(());
             }
         }
+
         if self.json.await_action(reply, &path).await? {
             return Ok(());
         }
-        // The API does not find the actions of an address that the customer has brought along (BYOIP).
+
+        // The API did not find the action, which happens for an address that the customer has brought along (BYOIP).
+        // Poll the address itself instead.
         while !self.is_at(id).await? {
             deadline.wait_for_next_poll(&self.json.api).await?;
         }
         Ok(())
     }
 
-    /// Requests an action that does not exist, because a reserved address has no field that could be written. The API
-    /// refuses a token without the scope with 403, and otherwise the action.
+    /// Checks the token's write permission by requesting an action that does not exist, because a reserved address has
+    /// no field that could be rewritten. A token without the scope gets status 403. With the scope, the API only
+    /// rejects the unknown action, which counts as success.
     pub(super) async fn check_write(&self) -> Result<(), ProviderError> {
         let reply = self.json.call(Method::POST, &self.actions(), Some(json!({ "type": "check" }))).await?;
         match reply.status().as_u16() {
@@ -125,7 +132,7 @@ impl DigitalOcean {
         }
     }
 
-    /// Returns whether this Droplet has the address, and no action is in progress.
+    /// Returns whether the Droplet `id` has the address, and no action is in progress.
     async fn is_at(&self, id: u64) -> Result<bool, ProviderError> {
         let ReservedIp { droplet, locked } = self.reserved_ip().await?;
         Ok(!locked && droplet.is_some_and(|droplet| droplet.id == id))
@@ -138,6 +145,7 @@ impl DigitalOcean {
             return Err(error
                 .with_remedy("check lb.floating-ip.address, and that the token belongs to the team of the address"));
         }
+
         Ok(reply.parse::<ReservedIpBody>()?.reserved_ip)
     }
 

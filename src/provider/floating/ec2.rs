@@ -1,6 +1,6 @@
 //! Elastic IPs of AWS, through the query API of EC2: <https://docs.aws.amazon.com/AWSEC2/latest/APIReference/>.
 //!
-//! The role needs `ec2:DescribeAddresses` and `ec2:AssociateAddress`. Without the instance metadata service it also
+//! The IAM role needs `ec2:DescribeAddresses` and `ec2:AssociateAddress`. Without the instance metadata service it also
 //! needs `ec2:DescribeInstances`.
 
 use std::net::IpAddr;
@@ -23,9 +23,11 @@ use crate::aws::{self, Signer};
 use crate::{ErrorKind, ProviderError};
 
 const VERSION: &str = "2016-11-15";
-/// The region in the signature for another endpoint, if none is configured.
+
+/// The region with which requests to a custom endpoint are signed, if no region is configured.
 const DEFAULT_REGION: &str = "us-east-1";
-/// The number of instances in a page. One has about 8 KB.
+
+/// The number of instances per page. Each instance adds about 8 KB to the response.
 const PAGE_SIZE: &str = "100";
 
 #[derive(Debug)]
@@ -33,9 +35,9 @@ pub(super) struct Ec2 {
     address: IpAddr,
     endpoint: Option<Endpoint>,
     signer: Signer,
-    /// The API and its region, once that is known.
+    /// The API client and its region. They are looked up on first use.
     api: OnceCell<(Api, String)>,
-    /// The id of the address, if the last read has found it.
+    /// The allocation id of the Elastic IP, if the last read has found the address.
     allocation: Mutex<Option<String>>,
 }
 
@@ -134,7 +136,8 @@ impl Ec2 {
 
     pub(super) async fn holder(&self) -> Result<Option<Holder>, ProviderError> {
         let Address { instance_id, network_interface_id, .. } = self.describe().await?;
-        // A NAT gateway has an interface, and no instance.
+
+        // Fall back to the id of the network interface: a holder such as a NAT gateway has no instance id.
         let id = [instance_id, network_interface_id].into_iter().find(|id| !id.is_empty());
         Ok(id.map(|id| Holder { machine: MachineId(quote(&id, &[])), address: Some(self.address) }))
     }
@@ -147,7 +150,8 @@ impl Ec2 {
         Ok(())
     }
 
-    /// Asks for a dry run, which only checks the permissions.
+    /// Checks the role's permission to move the address, with a dry run. AWS reports success as the error
+    /// `DryRunOperation`.
     pub(super) async fn check_write(&self, own: &MachineId) -> Result<(), ProviderError> {
         match self.associate(own, &[("DryRun", "true")]).await {
             Err(failure) if failure.code != "DryRunOperation" => Err(failure.error),
@@ -162,12 +166,14 @@ impl Ec2 {
             Some(id) => id,
             None => self.describe().await?.allocation_id,
         };
+
         let mut parameters =
             vec![("AllocationId", id.as_str()), ("InstanceId", own.0.as_str()), ("AllowReassociation", "true")];
         parameters.extend_from_slice(extra_parameters);
         self.call("AssociateAddress", &parameters).await
     }
 
+    /// Reads the Elastic IP, and caches its allocation id.
     async fn describe(&self) -> Result<Address, ProviderError> {
         let address = self.address.to_string();
         let found = match self.call("DescribeAddresses", &[("PublicIp.1", address.as_str())]).await {
@@ -178,6 +184,7 @@ impl Ec2 {
             Err(failure) if failure.code == "InvalidAddress.NotFound" => None,
             Err(failure) => return Err(failure.error),
         };
+
         *self.allocation.lock() = found.as_ref().map(|found| found.allocation_id.clone());
         let (api, region) = self.api().await?;
         found.ok_or_else(|| {
@@ -191,7 +198,8 @@ impl Ec2 {
         let mut token = String::new();
 
         for _ in 0..PAGES_MAX {
-            // A terminated instance stays in the list for an hour, and its address may have gone to this one.
+            // List only running instances. A terminated one stays listed for an hour, and this machine may have been
+            // given its address meanwhile.
             let mut parameters = vec![
                 ("Filter.1.Name", "instance-state-name"),
                 ("Filter.1.Value.1", "running"),
@@ -200,6 +208,7 @@ impl Ec2 {
             if !token.is_empty() {
                 parameters.push(("NextToken", token.as_str()));
             }
+
             let body = self.call("DescribeInstances", &parameters).await.map_err(|failure| failure.error)?;
             let page: Instances = self.parse(&body).await?;
 
@@ -212,26 +221,30 @@ impl Ec2 {
                     private: Vec::from_iter(Network::parse(&instance.private_ip_address)),
                 });
             }
+
             if page.next_token.is_empty() {
                 return Ok(machines);
             }
             token = page.next_token;
         }
+
         Err(too_many_pages(&self.api().await?.0))
     }
 
-    /// Calls an action, and returns the body of its response.
+    /// Calls an action of the EC2 API, such as `DescribeAddresses`, and returns the body of the response.
     async fn call(&self, action: &str, parameters: &[(&str, &str)]) -> Result<Bytes, Failure> {
         let (api, region) = self.api().await?;
         let request = Request::post(format!("{}/", api.endpoint.0));
         let request = request.header(CONTENT_TYPE, "application/x-www-form-urlencoded").body(form(action, parameters));
         let mut request = request.map_err(|_| api.error(ErrorKind::Refused, "has an invalid URL"))?;
+
         let credentials = self.signer.sign(&mut request, "ec2", region).await?;
         let is_read = action.starts_with("Describe");
         let response = api.send(&request, is_read).await?;
         if response.status().is_success() {
             return Ok(response.into_body());
         }
+
         let body: ErrorBody = quick_xml::de::from_reader(&response.body()[..]).unwrap_or_default();
         let ErrorEntry { code, message } = body.errors.error.into_iter().next().unwrap_or_default();
         let secrets = [credentials.secret_access_key(), credentials.session_token().unwrap_or_default()];
@@ -245,7 +258,7 @@ impl Ec2 {
                     &format!("does not permit ec2:{action} to this machine's role ({shown_code})"),
                 )
                 .with_remedy(format!("allow ec2:{action} in the IAM policy of the role")),
-            // The message of such an error may quote the signed request.
+            // Show only the error code: the message of an authentication error may quote the signed request.
             ("RequestExpired", _) | (_, 401 | 403) => api
                 .error(ErrorKind::Refused, &format!("refuses this machine's credentials ({shown_code})"))
                 .with_remedy("check the instance's IAM role or AWS_ACCESS_KEY_ID, and this machine's clock"),
@@ -260,6 +273,8 @@ impl Ec2 {
         quick_xml::de::from_reader(body).map_err(|_| api.malformed())
     }
 
+    /// Returns the API client and its region, which the first successful call looks up. Fails if neither a region nor
+    /// an endpoint is known.
     async fn api(&self) -> Result<&(Api, String), ProviderError> {
         let find = async {
             let (region, endpoint) = aws::region_and_endpoint().await;
@@ -270,6 +285,7 @@ impl Ec2 {
                 return Err(ProviderError::new(ErrorKind::Refused, "the AWS region of this machine is unknown")
                     .with_remedy("set AWS_REGION, or let scrimp reach the instance metadata service"));
             };
+
             let suffix = if region.starts_with("cn-") { ".cn" } else { "" };
             let endpoint = endpoint.unwrap_or_else(|| Endpoint(format!("https://ec2.{region}.amazonaws.com{suffix}")));
             Ok((Api::new("AWS", endpoint, REJECTION_HINT), region))

@@ -15,10 +15,13 @@ use crate::api::{Api, Endpoint};
 use crate::{ErrorKind, ProviderError, TokenFile};
 
 const ENDPOINT: &str = "https://api.hetzner.cloud/v1";
+
 /// The largest page that the API allows.
 const PAGE_SIZE: u32 = 50;
-/// Hetzner's `RateLimit-Reset` is the time when all 3,600 calls are back. One comes back each second, and ten are
-/// enough for a move.
+
+/// Maximum delay after hitting the rate limit. Hetzner's `RateLimit-Reset` is the time when the whole budget of 3,600
+/// calls is refilled. Waiting that long is needless: one call is refilled each second, and ten are enough to move the
+/// address.
 const RESET_WAIT_MAX: Duration = Duration::from_secs(10);
 
 #[derive(Debug)]
@@ -28,7 +31,7 @@ pub(super) struct Hetzner {
     cache: Mutex<Cache>,
 }
 
-/// The results of earlier calls.
+/// The results of earlier calls, which save requests while the address and its holder stay the same.
 #[derive(Debug, Default)]
 struct Cache {
     /// The id of the floating address.
@@ -42,7 +45,8 @@ struct FloatingIp {
     name: Option<String>,
     /// An IPv4 address, or an IPv6 network.
     ip: String,
-    /// A missing field is an error: only `null` means that the address is not assigned.
+    /// The id of the server that has the address. Only `null` means that it is not assigned: a missing field is a parse
+    /// error.
     #[serde(deserialize_with = "Option::deserialize")]
     server: Option<u64>,
 }
@@ -70,6 +74,7 @@ struct Server {
 }
 
 impl<T> Page<T> {
+    /// Returns the items of this page, and whether another page follows.
     fn split(self) -> (Vec<T>, bool) {
         (self.items, self.meta["pagination"]["next_page"].is_number())
     }
@@ -104,6 +109,7 @@ impl Hetzner {
         if cached.is_some() {
             return Ok(cached);
         }
+
         let listed = self.machines().await?.into_iter().find(|listed| listed.id == machine);
         let holder = Some(Holder { machine, address: listed.and_then(|listed| listed.own_address(self.address)) });
         self.cache.lock().holder.clone_from(&holder);
@@ -120,20 +126,22 @@ impl Hetzner {
         let path = format!("/floating_ips/{id}/actions/assign");
         let body = json!({ "server": numeric_id(own)? });
         let reply = self.json.call(Method::POST, &path, Some(body)).await?;
+
         if self.json.await_action(reply, "/actions").await? {
             return Ok(());
         }
         Err(self.json.api.error(ErrorKind::Unavailable, "does not know the action that moves the address"))
     }
 
-    /// Writes the unchanged name of the address.
+    /// Checks the token's write permission by setting the name of the floating address to its current value.
     pub(super) async fn check_write(&self) -> Result<(), ProviderError> {
         let FloatingIp { id, name, .. } = self.floating_ip().await?;
         let body = name.map_or_else(|| json!({}), |name| json!({ "name": name }));
         self.json.call(Method::PUT, &format!("/floating_ips/{id}"), Some(body)).await?.check()
     }
 
-    /// Reads the address by its id. Without an id that still leads to it, searches the list.
+    /// Reads the floating address by its cached id. Searches the list of all addresses if no id is cached, or if that
+    /// id no longer belongs to the address.
     async fn floating_ip(&self) -> Result<FloatingIp, ProviderError> {
         let is_ours = |found: &FloatingIp| Network::parse(&found.ip).is_some_and(|ip| ip.contains(self.address));
 
@@ -154,6 +162,7 @@ impl Hetzner {
             let error = self.json.api.error(ErrorKind::Refused, &format!("knows no Floating IP {}", self.address));
             error.with_remedy("check lb.floating-ip.address, and that the token belongs to the project of the address")
         })?;
+
         self.cache.lock().id = Some(found.id);
         Ok(found)
     }

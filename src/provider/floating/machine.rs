@@ -13,7 +13,7 @@ const SHOWN_MAX: usize = 4;
 pub(super) struct Machine {
     pub(super) id: MachineId,
     pub(super) public: Vec<Network>,
-    /// Machines in separate networks may have the same private address.
+    /// The private addresses. They may be ambiguous, because machines in separate networks can have the same one.
     pub(super) private: Vec<Network>,
 }
 
@@ -21,7 +21,7 @@ pub(super) struct Machine {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Network {
     first: IpAddr,
-    /// The number of bits at the end of an address that may differ. Less than 128.
+    /// The number of trailing bits in which the addresses of the network differ. Always less than 128.
     host_bits: u32,
 }
 
@@ -40,7 +40,8 @@ impl Network {
         }
     }
 
-    /// Returns the address, or in a network the one that ends with `::1`, which Hetzner's images configure.
+    /// Returns the address at which the machine is reached. For an IPv6 network that is the one ending in `::1`, which
+    /// Hetzner's images configure.
     fn host(self) -> IpAddr {
         match self.first {
             IpAddr::V6(first) if self.host_bits > 0 => IpAddr::V6((first.to_bits() | 1).into()),
@@ -56,11 +57,12 @@ impl Machine {
     }
 }
 
-/// Returns the machine with the first of `addresses` that exactly one machine has. Private addresses count only if no
-/// public one matches. The floating address never counts, because each balancer may have it on an interface.
+/// Identifies this machine in `machines` by the first of its `addresses` that exactly one machine has. Private
+/// addresses are tried only if no public one matches. The `floating` address is ignored, because every balancer may
+/// have it on an interface.
 ///
 /// # Errors
-/// If there is no such machine. `provider` names the provider in the message.
+/// If no address identifies a machine. `provider` is the provider's name for the message.
 pub(super) fn find(
     machines: &[Machine],
     addresses: &[IpAddr],
@@ -109,6 +111,7 @@ mod tests {
             machine("a", &["203.0.113.100", "203.0.113.1"], &["10.0.0.2", "172.17.0.1"]),
             machine("b", &["2001:db8:0:2::/64"], &["10.0.0.2", "10.0.0.3"]),
         ];
+
         for (addresses, expected) in [
             (&["172.17.0.1", "2001:db8:0:2::7"][..], Some("b")),
             (&["203.0.113.100", "10.0.0.2", "10.0.0.3"], Some("b")),
@@ -119,6 +122,7 @@ mod tests {
             let found = find(&machines, &addresses, [203, 0, 113, 100].into(), "").ok();
             assert_eq!(found.as_ref().map(|id| id.0.as_str()), expected, "{addresses:?}");
         }
+
         assert_eq!(Network::parse("::/0"), None);
     }
 }
