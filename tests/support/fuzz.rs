@@ -41,8 +41,8 @@ pub const TARGETS: [(&str, Target); 16] = [
 
 /// Parses an answer of a directory or a container engine. The first byte chooses the kind.
 fn directories(bytes: &[u8]) {
-    if let Some((kind, answer)) = bytes.split_first() {
-        scrimp_discovery::testing::read_answer(*kind, answer);
+    if let Some((kind, response)) = bytes.split_first() {
+        scrimp_discovery::testing::read_answer(*kind, response);
     }
 }
 

@@ -3,12 +3,21 @@
 
 use scrimp_proxy::testing::{Dechunked, dechunk};
 
+// Beyond these sizes, the input may exceed a limit of the decoder, so the reference parser accepts any result.
+const SIZE_LINE_BYTES_MAX: usize = 200;
+const SIZE_DIGITS_MAX: usize = 15;
+const TRAILERS_MAX: usize = 60;
+const TRAILER_OFFSET_MAX: usize = 2000;
+
 pub(super) fn check(bytes: &[u8]) {
     // The first byte is the size of the pieces.
     let Some((size, body)) = bytes.split_first() else { return };
     let step = usize::from(*size).max(1);
     let pieces: Vec<&[u8]> = body.chunks(step).collect();
-    let (plain, framed) = (dechunk(&[body], false), dechunk(&[body], true));
+
+    // The result must not depend on how the input is split, whether the output is plain or chunked again.
+    let plain = dechunk(&[body], false);
+    let framed = dechunk(&[body], true);
     assert_eq!(dechunk(&pieces, false), plain, "pieces of {step}");
     assert_eq!(dechunk(&pieces, true), framed, "pieces of {step}");
     match (&plain, &framed) {
@@ -59,23 +68,27 @@ fn compare(body: &[u8], result: &Result<Dechunked, &str>) {
 
 /// Parses a chunked body in the simplest way (RFC 9112, 7.1).
 fn parse(body: &[u8]) -> Expected {
-    let (mut at, mut out) = (0, Vec::new());
+    let mut at = 0;
+    let mut out = Vec::new();
+
     loop {
         let line = match line(&body[at..]) {
-            Line::Complete(line) if line.len() > 200 => return Expected::Any,
+            Line::Complete(line) if line.len() > SIZE_LINE_BYTES_MAX => return Expected::Any,
             Line::Complete(line) => line,
-            Line::Partial if body.len() - at > 200 => return Expected::Any,
+            Line::Partial if body.len() - at > SIZE_LINE_BYTES_MAX => return Expected::Any,
             Line::Partial => return Expected::Partial(out),
             Line::Invalid => return Expected::Invalid,
         };
         let Ok(text) = std::str::from_utf8(line) else { return Expected::Any };
         let digits = text.len() - text.trim_start_matches(|c: char| c.is_ascii_hexdigit()).len();
-        if digits > 15 {
+        if digits > SIZE_DIGITS_MAX {
             return Expected::Any;
         }
-        let (Ok(size), true) = (u64::from_str_radix(&text[..digits], 16), are_extensions(&text[digits..])) else {
+        let Ok(size) = u64::from_str_radix(&text[..digits], 16) else { return Expected::Invalid };
+        if !are_extensions(&text[digits..]) {
             return Expected::Invalid;
-        };
+        }
+
         // If httparse accepts the line too, it must read the same size.
         if let Ok(httparse::Status::Complete((_, other))) = httparse::parse_chunk_size(&body[at..]) {
             assert_eq!(other, size);
@@ -100,7 +113,7 @@ fn parse(body: &[u8]) -> Expected {
 
 fn trailers(body: &[u8], mut at: usize, out: Vec<u8>) -> Expected {
     for count in 0.. {
-        if count > 60 || at > 2000 {
+        if count > TRAILERS_MAX || at > TRAILER_OFFSET_MAX {
             return Expected::Any;
         }
         match line(&body[at..]) {
@@ -143,21 +156,23 @@ fn line(bytes: &[u8]) -> Line<'_> {
 fn are_extensions(text: &str) -> bool {
     let blank = [' ', '\t'];
     let is_token = |c: char| c.is_ascii_alphanumeric() || "!#$%&'*+-.^_`|~".contains(c);
-    let token = |text: &str| text.len() - text.trim_start_matches(is_token).len();
+    let token_length = |text: &str| text.len() - text.trim_start_matches(is_token).len();
+
     let mut rest = text;
     while !rest.is_empty() {
-        let Some(behind) = rest.trim_start_matches(blank).strip_prefix(';') else { return false };
-        let behind = behind.trim_start_matches(blank);
-        let name = token(behind);
-        if name == 0 {
+        let Some(extension) = rest.trim_start_matches(blank).strip_prefix(';') else { return false };
+        let extension = extension.trim_start_matches(blank);
+        let name_length = token_length(extension);
+        if name_length == 0 {
             return false;
         }
-        rest = &behind[name..];
+        rest = &extension[name_length..];
+
         if let Some(value) = rest.trim_start_matches(blank).strip_prefix('=') {
             let value = value.trim_start_matches(blank);
             let length = match value.strip_prefix('"') {
                 Some(quoted) => quoted_string(quoted).map_or(0, |length| length + 1),
-                None => token(value),
+                None => token_length(value),
             };
             if length == 0 {
                 return false;

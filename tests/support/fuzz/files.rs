@@ -87,5 +87,5 @@ pub(super) fn check(bytes: &[u8]) {
     // The balancer's view of the path.
     let routed = scrimp_model::path::RequestPath::read(&path);
     let meets_rule = routed.resolved().split('/').nth(1).is_some_and(|first| first.eq_ignore_ascii_case("admin"));
-    assert!(text == "public" || text == "admin" && meets_rule, "{path:?} opens a file that is {text}");
+    assert!(text == "public" || (text == "admin" && meets_rule), "{path:?} opens a file that is {text}");
 }

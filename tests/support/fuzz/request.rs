@@ -63,32 +63,28 @@ fn is_ordinary(bytes: &[u8]) -> bool {
     let line: Vec<&str> = lines.next().unwrap_or_default().split(' ').collect();
     let [method, target, "HTTP/1.1"] = line[..] else { return false };
     let plain = |c: char| c.is_ascii_alphanumeric() || "-._~/".contains(c);
-    if !matches!(method, "GET" | "POST" | "PUT" | "DELETE" | "PROPFIND")
-        || !target.starts_with('/')
-        || !target.chars().all(plain)
-    {
+    let is_common_method = matches!(method, "GET" | "POST" | "PUT" | "DELETE" | "PROPFIND");
+    if !is_common_method || !target.starts_with('/') || !target.chars().all(plain) {
         return false;
     }
-    let (mut hosts, mut lengths, mut count) = (0, 0, 0);
+
+    let is_plain_label = |label: &str| (1..60).contains(&label.len()) && label.bytes().all(|c| c.is_ascii_lowercase());
+    let is_short_number = |value: &str| (1..10).contains(&value.len()) && value.bytes().all(|c| c.is_ascii_digit());
+    let may_have_body = method != "GET";
+
+    let mut host_headers = 0;
+    let mut length_headers = 0;
+    let mut header_count = 0;
     for line in lines {
         let Some((name, value)) = line.split_once(": ") else { return false };
         let name = name.to_ascii_lowercase();
-        count += 1;
+        header_count += 1;
+
         match name.as_str() {
-            "host"
-                if value.split('.').all(|label| {
-                    !label.is_empty() && label.len() < 60 && label.bytes().all(|c| c.is_ascii_lowercase())
-                }) =>
-            {
-                hosts += 1;
-            }
-            "content-length"
-                if method != "GET" && (1..10).contains(&value.len()) && value.bytes().all(|c| c.is_ascii_digit()) =>
-            {
-                lengths += 1;
-            }
-            "transfer-encoding" if method != "GET" && value == "chunked" => lengths += 1,
-            // These fields have rules of their own, which this function does not know.
+            "host" if value.split('.').all(is_plain_label) => host_headers += 1,
+            "content-length" if may_have_body && is_short_number(value) => length_headers += 1,
+            "transfer-encoding" if may_have_body && value == "chunked" => length_headers += 1,
+            // The proxy has special rules for these headers, which this function does not model, so it makes no claim.
             "host" | "content-length" | "transfer-encoding" | "expect" | "connection" | "upgrade" => return false,
             _ if name.starts_with(['c', 't']) => return false,
             _ if name.is_empty() || !name.bytes().all(|c| c.is_ascii_alphanumeric() || c == b'-') => return false,
@@ -96,5 +92,6 @@ fn is_ordinary(bytes: &[u8]) -> bool {
             _ => {}
         }
     }
-    hosts == 1 && lengths <= 1 && count < 50 && text.len() < 3000
+
+    host_headers == 1 && length_headers <= 1 && header_count < 50 && text.len() < 3000
 }

@@ -60,21 +60,25 @@ fn is_ordinary(bytes: &[u8]) -> bool {
     if !matches!(status.parse::<u16>(), Ok(200..=599)) || status.len() != 3 || !reason.chars().all(plain) {
         return false;
     }
-    let (mut lengths, mut count) = (0, 0);
+
+    let mut length_headers = 0;
+    let mut header_count = 0;
     for line in lines {
         let Some((name, value)) = line.split_once(": ") else { return false };
         let name = name.to_ascii_lowercase();
-        count += 1;
+        header_count += 1;
+
         match name.as_str() {
             "content-length" if (1..10).contains(&value.len()) && value.bytes().all(|c| c.is_ascii_digit()) => {
-                lengths += 1;
+                length_headers += 1;
             }
-            "transfer-encoding" if value == "chunked" => lengths += 1,
+            "transfer-encoding" if value == "chunked" => length_headers += 1,
             "content-length" | "transfer-encoding" | "connection" | "upgrade" => return false,
             _ if name.is_empty() || !name.bytes().all(|c| c.is_ascii_alphanumeric() || c == b'-') => return false,
             _ if !value.chars().all(plain) => return false,
             _ => {}
         }
     }
-    lengths <= 1 && count < 50 && text.len() < 3000
+
+    length_headers <= 1 && header_count < 50 && text.len() < 3000
 }

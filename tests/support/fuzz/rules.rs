@@ -62,7 +62,9 @@ const API: &str = "/api";
 static ROUTES: LazyLock<Arc<HttpRoutes>> = LazyLock::new(|| {
     let port = Port::new(8000).unwrap();
     let app = |name, at, path| http_app(name, port, SocketAddr::from(([127, 0, 0, 1], at)), &[], path);
-    let (mut site, mut stripped) = (app("site", 8001, "/"), app("stripped", 8002, "/app"));
+    let mut site = app("site", 8001, "/");
+    let mut stripped = app("stripped", 8002, "/app");
+
     let rule = |path: &str, clients| Rule { clients: Some(clients), ..Rule::new(path.parse().unwrap()) };
     for path in PROTECTED {
         let app = if path.starts_with("/app/") { &mut stripped } else { &mut site };
@@ -93,6 +95,44 @@ pub(super) fn check(bytes: &[u8]) {
 
 /// Makes a target from the bytes, and returns whether the proxy lets all clients pass. Panics if it should not.
 pub fn passes(bytes: &[u8]) -> bool {
+    let target = target_of(bytes);
+    let target = merge_first_slashes(&target);
+    let method = ["GET", "OPTIONS", "options"][bytes.len() % 3];
+
+    let Ok(Some(pool)) = ROUTES.route("a.example", &RequestPath::read(target)) else { return false };
+    let table = pool.rules.as_ref().unwrap();
+    if table.find(method, &RequestPath::read(target), false).guard.clients.is_some() {
+        return false;
+    }
+
+    let (prefix, sent) = if table.strip_path {
+        let Ok(path) = scrimp_proxy::strip_path(&RequestPath::read(target), &table.prefix) else { return false };
+        (table.prefix.as_str(), path)
+    } else {
+        ("", target.split('?').next().unwrap().to_owned())
+    };
+    assert!(sent.starts_with('/') && !sent.starts_with("//"), "{target} is sent as {sent}");
+
+    let overrides_method = target.split_once('?').is_some_and(|(_, query)| query.starts_with("_method="));
+    let is_preflight = method == "OPTIONS" && !overrides_method;
+
+    // Simulate every server: each bit of `server` says whether it applies one of the normalization steps.
+    for server in 0..1 << STEPS.len() {
+        let steps = STEPS.iter().enumerate().filter(|(at, _)| server >> at & 1 == 1);
+        let path = steps.fold(sent.clone(), |path, (_, step)| step(&path));
+        let path = merge_slashes(&format!("{prefix}{path}/")).to_ascii_lowercase();
+
+        assert!(
+            !is_protected(&path, prefix, is_preflight) || path.starts_with(OPEN) || sent == HOOK,
+            "{method} {target} passes, but server {server:#b} reads {path}"
+        );
+    }
+
+    true
+}
+
+/// Expands the fuzzer's input to a request target that begins with a slash.
+fn target_of(bytes: &[u8]) -> String {
     let mut target = String::new();
     for byte in bytes {
         match byte {
@@ -102,40 +142,27 @@ pub fn passes(bytes: &[u8]) -> bool {
             _ => {}
         }
     }
-    let target = if target.starts_with('/') { target } else { format!("/{target}") };
-    let target = merge_first_slashes(&target);
-    let Ok(Some(pool)) = ROUTES.route("a.example", &RequestPath::read(target)) else { return false };
-    let table = pool.rules.as_ref().unwrap();
-    let method = ["GET", "OPTIONS", "options"][bytes.len() % 3];
-    if table.find(method, &RequestPath::read(target), false).guard.clients.is_some() {
+
+    if target.starts_with('/') { target } else { format!("/{target}") }
+}
+
+/// Returns whether a rule protects `path`, which is normalized and ends with a slash. `prefix` is the part that the
+/// proxy has stripped, and is empty for the application at `/`. Only the rules of the request's own application count.
+fn is_protected(path: &str, prefix: &str, is_preflight: bool) -> bool {
+    let is_stripped = !prefix.is_empty();
+    let mut own_rules = PROTECTED.iter().filter(|rule| rule.starts_with("/app/") == is_stripped);
+    if own_rules.any(|rule| path.starts_with(&format!("{rule}/"))) {
+        return true;
+    }
+
+    // Only the application at `/` has rules for a method, an exact path or an extension.
+    if is_stripped {
         return false;
     }
-    let (prefix, sent) =
-        match table.strip_path.then(|| scrimp_proxy::strip_path(&RequestPath::read(target), &table.prefix)) {
-            Some(Ok(path)) => (table.prefix.as_str(), path),
-            Some(Err(_)) => return false,
-            None => ("", target.split('?').next().unwrap().to_owned()),
-        };
-    assert!(sent.starts_with('/') && !sent.starts_with("//"), "{target} is sent as {sent}");
-    for habits in 0..1 << STEPS.len() {
-        let steps = STEPS.iter().enumerate().filter(|(at, _)| habits >> at & 1 == 1);
-        let path = steps.fold(sent.clone(), |path, (_, step)| step(&path));
-        let path = merge_slashes(&format!("{prefix}{path}/")).to_ascii_lowercase();
-        let is_own = |rule: &&&str| rule.starts_with("/app/") != prefix.is_empty();
-        let is_protected = PROTECTED.iter().filter(is_own).any(|rule| path.starts_with(&format!("{rule}/")));
-        let is_preflight =
-            method == "OPTIONS" && !target.split_once('?').is_some_and(|(_, query)| query.starts_with("_method="));
-        let has_condition = match path.strip_prefix(API) {
-            Some(rest) if rest.starts_with('/') => !is_preflight,
-            _ => path.strip_suffix('/') == Some(ONE) || path.ends_with(".sql/"),
-        };
-        let is_protected = is_protected || has_condition && prefix.is_empty();
-        assert!(
-            !is_protected || path.starts_with(OPEN) || sent == HOOK,
-            "{method} {target} passes, but server {habits:#b} reads {path}"
-        );
+    match path.strip_prefix(API) {
+        Some(rest) if rest.starts_with('/') => !is_preflight,
+        _ => path.strip_suffix('/') == Some(ONE) || path.ends_with(".sql/"),
     }
-    true
 }
 
 /// The steps that a server may take to read a path. Each subset stands for one server.
@@ -168,7 +195,9 @@ fn resolve_dots(path: &str) -> String {
     for segment in path.split('/').skip(1) {
         match segment {
             "." => {}
-            ".." => drop(segments.pop()),
+            ".." => {
+                segments.pop();
+            }
             _ => segments.push(segment),
         }
     }
