@@ -1,4 +1,4 @@
-//! The fuzz targets: functions that give any bytes to a parser of untrusted data, and panic if it misbehaves.
+//! The fuzz targets: functions that feed arbitrary bytes to a parser of untrusted data, and panic if it misbehaves.
 //!
 //! `tests/fuzz/run` fuzzes them, and `cargo test` replays their inputs in `tests/fuzz/corpus`. To add a target, add a line
 //! to [`TARGETS`] and a directory with its first inputs.
@@ -39,14 +39,15 @@ pub const TARGETS: [(&str, Target); 16] = [
     ("tunnel", scrimp_tunnel::check_messages),
 ];
 
-/// Parses an answer of a directory or a container engine. The first byte chooses the kind.
+/// Parses a response of a service registry or a container engine, as service discovery does. The first byte selects the
+/// kind of source.
 fn directories(bytes: &[u8]) {
     if let Some((kind, response)) = bytes.split_first() {
         scrimp_discovery::testing::read_answer(*kind, response);
     }
 }
 
-/// Opens gossip envelopes: valid, forged and damaged ones.
+/// Decrypts gossip datagrams that are derived from `bytes`: valid, forged and damaged ones.
 fn envelope(bytes: &[u8]) {
     thread_local! {
         static ENVELOPES: RefCell<Envelopes> = RefCell::default();
@@ -54,8 +55,8 @@ fn envelope(bytes: &[u8]) {
     ENVELOPES.with_borrow_mut(|envelopes| envelopes.open(bytes));
 }
 
-/// Gives the bytes to the gossip. The first byte selects the receiver: 0 the decoders (messages, records, applications,
-/// frames), any other value a running node.
+/// Feeds the bytes to the gossip. If the first byte is 0, the rest goes to the decoders of messages, records,
+/// applications and frames. Otherwise it goes to a running node.
 fn gossip(bytes: &[u8]) {
     match bytes.split_first() {
         Some((0, bytes)) => gossip_testing::decode(bytes),
@@ -64,7 +65,7 @@ fn gossip(bytes: &[u8]) {
     }
 }
 
-/// Searches the server name in a TLS client's first message. If rustls finds a name too, it must be the same.
+/// Extracts the server name (SNI) from a TLS ClientHello. If rustls finds a name too, both names must be equal.
 fn hello(bytes: &[u8]) {
     let _ = scrimp_proxy::tls::testing::name_in_hello(bytes);
 }
@@ -76,6 +77,7 @@ fn migrate(bytes: &[u8]) {
         Ok(plan) => {
             let config = plan.to_string();
             config.parse::<toml::Table>().unwrap_or_else(|error| panic!("{error}\n{config}"));
+
             let notes: Vec<String> = plan.notes.findings.iter().map(ToString::to_string).collect();
             assert!(!notes.concat().contains(|c: char| c.is_control() && c != '\n'), "{notes:?}");
         }
@@ -83,10 +85,12 @@ fn migrate(bytes: &[u8]) {
     }
 }
 
-/// Parses a response of the ready path. The first byte chooses the status.
+/// Parses a response of a balancer's ready path, and checks that it survives a round trip. The first byte selects the
+/// status.
 fn ready(bytes: &[u8]) {
     let Some((kind, body)) = bytes.split_first() else { return };
     let status = if kind % 2 == 0 { 200 } else { 503 };
+
     if let Some((identity, is_ready)) = Identity::from_response(status, body) {
         let (written_status, written) = identity.response(is_ready);
         assert_eq!(written_status, status);

@@ -1,5 +1,5 @@
-//! Fuzzes the decoder for chunked bodies, which gets them in pieces of any size. Compares it with a simple parser in
-//! this file and with `httparse`.
+//! Fuzzes the decoder for chunked bodies, feeding it the input in pieces of any size. Compares the result with a simple
+//! reference parser in this file, and with `httparse`.
 
 use scrimp_proxy::testing::{Dechunked, dechunk};
 
@@ -10,7 +10,7 @@ const TRAILERS_MAX: usize = 60;
 const TRAILER_OFFSET_MAX: usize = 2000;
 
 pub(super) fn check(bytes: &[u8]) {
-    // The first byte is the size of the pieces.
+    // The first byte is the size of the pieces into which the rest of the input is split.
     let Some((size, body)) = bytes.split_first() else { return };
     let step = usize::from(*size).max(1);
     let pieces: Vec<&[u8]> = body.chunks(step).collect();
@@ -20,28 +20,32 @@ pub(super) fn check(bytes: &[u8]) {
     let framed = dechunk(&[body], true);
     assert_eq!(dechunk(&pieces, false), plain, "pieces of {step}");
     assert_eq!(dechunk(&pieces, true), framed, "pieces of {step}");
+
     match (&plain, &framed) {
         (Ok(plain), Ok(framed)) => check_accepted(body, plain, framed),
         (Err(plain), Err(framed)) => assert_eq!(plain, framed),
         other => panic!("only one of the two outputs is refused: {other:?}"),
     }
+
     compare(body, &plain);
 }
 
-/// Checks that the body in new chunks means the same as the original, and that decoding it again changes nothing.
+/// Checks that the re-chunked output `framed` decodes to the same body as the input, and that re-chunking it once more
+/// changes nothing.
 fn check_accepted(body: &[u8], plain: &Dechunked, framed: &Dechunked) {
     assert_eq!((plain.consumed, plain.is_done), (framed.consumed, framed.is_done));
     assert!(framed.bytes.len() <= body.len());
     if !plain.is_done {
         return;
     }
+
     let again = dechunk(&[&framed.bytes], false).expect("the decoder accepts its own output");
     assert_eq!((&again.bytes, &again.trailers), (&plain.bytes, &plain.trailers));
     assert_eq!((again.consumed, again.is_done), (framed.bytes.len(), true));
     assert_eq!(dechunk(&[&framed.bytes], true).unwrap().bytes, framed.bytes, "a second pass changed the body");
 }
 
-/// Result of the simple parser.
+/// The result of the reference parser, which the proxy's decoder must match.
 enum Expected {
     Complete {
         bytes: Vec<u8>,
@@ -66,7 +70,7 @@ fn compare(body: &[u8], result: &Result<Dechunked, &str>) {
     }
 }
 
-/// Parses a chunked body in the simplest way (RFC 9112, 7.1).
+/// The reference parser: parses a chunked body in the simplest way (RFC 9112, 7.1).
 fn parse(body: &[u8]) -> Expected {
     let mut at = 0;
     let mut out = Vec::new();
@@ -79,6 +83,7 @@ fn parse(body: &[u8]) -> Expected {
             Line::Partial => return Expected::Partial(out),
             Line::Invalid => return Expected::Invalid,
         };
+
         let Ok(text) = std::str::from_utf8(line) else { return Expected::Any };
         let digits = text.len() - text.trim_start_matches(|c: char| c.is_ascii_hexdigit()).len();
         if digits > SIZE_DIGITS_MAX {
@@ -93,16 +98,19 @@ fn parse(body: &[u8]) -> Expected {
         if let Ok(httparse::Status::Complete((_, other))) = httparse::parse_chunk_size(&body[at..]) {
             assert_eq!(other, size);
         }
+
         at += line.len() + 2;
         if size == 0 {
             return trailers(body, at, out);
         }
+
         let size = usize::try_from(size).unwrap_or(usize::MAX);
         let rest = &body[at..];
         out.extend_from_slice(&rest[..size.min(rest.len())]);
         if rest.len() < size {
             return Expected::Partial(out);
         }
+
         match &rest[size..] {
             [b'\r', b'\n', ..] => at += size + 2,
             [] | [b'\r'] => return Expected::Partial(out),
@@ -111,6 +119,7 @@ fn parse(body: &[u8]) -> Expected {
     }
 }
 
+/// Parses the trailers that begin at offset `at` of `body`. `out` is the decoded body before them.
 fn trailers(body: &[u8], mut at: usize, out: Vec<u8>) -> Expected {
     for count in 0.. {
         if count > TRAILERS_MAX || at > TRAILER_OFFSET_MAX {

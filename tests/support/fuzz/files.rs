@@ -1,4 +1,5 @@
-//! Fuzzes the paths of `files`: no path may open a file that is hidden, protected or outside of the directory.
+//! Fuzzes the request paths of the static file server: no path may open a file that is hidden, protected or outside of
+//! the served directory.
 
 use std::fs;
 use std::io::Read as _;
@@ -8,7 +9,7 @@ use scrimp_files::{Miss, Site, Wanted};
 use scrimp_model::app::{AppSettings, Clients, Rule};
 use tempfile::TempDir;
 
-/// The pieces that the bytes from 128 on stand for, so that the fuzzer soon writes whole names.
+/// Input bytes from 128 on expand to these pieces of a path, so that the fuzzer quickly produces whole file names.
 const PIECES: [&str; 16] = [
     "/",
     "..",
@@ -28,6 +29,7 @@ const PIECES: [&str; 16] = [
     ".well-known",
 ];
 
+/// Creates a tree of files and symlinks, of which `site` is served. Each file's content says who may read it.
 fn directory() -> TempDir {
     let root = tempfile::tempdir().unwrap();
     let files = [
@@ -44,29 +46,35 @@ fn directory() -> TempDir {
         ("site/docs/index.html", "public"),
         ("site/.well-known/index", "public"),
     ];
+
     for (name, text) in files {
         let path = root.path().join(name);
         fs::create_dir_all(path.parent().unwrap()).unwrap();
         fs::write(path, text).unwrap();
     }
+
     for (name, target) in [("out", ".."), ("out.html", "../secret"), ("in", "admin"), ("docs/in", "..")] {
         symlink(target, root.path().join("site").join(name)).unwrap();
     }
     symlink(root.path().join("secret"), root.path().join("site/secret")).unwrap();
+
     root
 }
 
-/// Requests a path. The first byte says whether the site has a fallback.
+/// Requests the path that `bytes` encode, and checks which file it opens. The first byte says whether the site has a
+/// fallback page.
 pub(super) fn check(bytes: &[u8]) {
     thread_local! {
         static ROOT: TempDir = directory();
     }
+
     let Some((kind, bytes)) = bytes.split_first() else { return };
     let piece = |byte: &u8| match byte {
         ..128 => char::from(*byte).to_string(),
         _ => PIECES[usize::from(*byte) % PIECES.len()].to_owned(),
     };
     let path: String = bytes.iter().map(piece).collect();
+
     let admin = Rule { clients: Some(Clients::none()), ..Rule::new("/admin".parse().unwrap()) };
     let site = Site {
         next: None,
@@ -75,6 +83,7 @@ pub(super) fn check(bytes: &[u8]) {
         stripped: Vec::new(),
         settings: AppSettings { rules: vec![admin], ..AppSettings::default() }.into(),
     };
+
     let mut text = String::new();
     match site.find(Wanted { path: &path, prefix: None, accepts_html: true }) {
         Ok(mut found) => _ = found.file.read_to_string(&mut text).unwrap(),
@@ -84,7 +93,8 @@ pub(super) fn check(bytes: &[u8]) {
         }
         Err(Miss::Failed(error)) => panic!("{path:?}: {error}"),
     }
-    // The balancer's view of the path.
+
+    // An admin file may only be opened by a path in which the balancer recognizes the rule for `/admin` too.
     let routed = scrimp_model::path::RequestPath::read(&path);
     let meets_rule = routed.resolved().split('/').nth(1).is_some_and(|first| first.eq_ignore_ascii_case("admin"));
     assert!(text == "public" || (text == "admin" && meets_rule), "{path:?} opens a file that is {text}");

@@ -10,11 +10,13 @@ pub(super) fn check(bytes: &[u8]) {
     let limits = Limits::default();
     let verdict = check_request(bytes, &limits);
     let head = bytes.strip_prefix(b"\r\n").unwrap_or(bytes);
+
     match &verdict {
         Ok(Some(request)) => check_accepted(head, request, &limits),
         Ok(None) => assert!(!head.windows(4).any(|bytes| bytes == b"\r\n\r\n"), "no verdict on a complete head"),
         Err(status) => assert!(matches!(status, 400 | 405 | 414 | 417 | 421 | 431 | 501 | 505), "{status}"),
     }
+
     if is_ordinary(head) {
         assert!(matches!(verdict, Ok(Some(_))), "an ordinary request is refused: {verdict:?}");
     }
@@ -22,14 +24,17 @@ pub(super) fn check(bytes: &[u8]) {
 
 fn check_accepted(head: &[u8], request: &Request, limits: &Limits) {
     let whole = &head[..request.head_bytes];
-    // httparse finds the same end of the head.
+
+    // `httparse` must find the same end of the head.
     let mut fields = [httparse::EMPTY_HEADER; 200];
     let mut parsed = httparse::Request::new(&mut fields);
     assert_eq!(parsed.parse(head), Ok(httparse::Status::Complete(whole.len())));
+
     let values = |name: &str| -> Vec<&[u8]> {
         parsed.headers.iter().filter(|field| field.name.eq_ignore_ascii_case(name)).map(|field| field.value).collect()
     };
-    // The fields that httparse finds give the same length of the body.
+
+    // The headers that `httparse` finds must give the same body length.
     let body = match (values("content-length").as_slice(), values("transfer-encoding").as_slice()) {
         ([], []) => Body::None,
         ([length], []) => Body::Known(std::str::from_utf8(length).unwrap().trim().parse().unwrap()),
@@ -37,28 +42,32 @@ fn check_accepted(head: &[u8], request: &Request, limits: &Limits) {
         other => panic!("more than one field for the body's length: {other:?}"),
     };
     assert_eq!(request.body, body);
-    // HTTP/1.0 needs no host.
+
+    // There must be exactly one `Host` header. Only HTTP/1.0 may omit it.
     let hosts = values("host").len();
     assert!(hosts == 1 || (hosts == 0 && parsed.version == Some(0)), "{hosts} hosts");
-    // Without its last byte the head is incomplete.
+
+    // Every proper prefix of the head must count as incomplete.
     for cut in 0..whole.len() {
         assert_eq!(check_request(&whole[..cut], limits), Ok(None), "cut at {cut}");
     }
-    // The forwarded head is unambiguous, and is accepted again.
+
+    // The head that the proxy forwards must be unambiguous, and must pass the proxy's own parser again.
     assert_eq!(oracle::flaw(&request.forwarded), None);
     let again = check_request(&request.forwarded, &wider(limits)).unwrap().expect("a complete head");
     assert_eq!((again.head_bytes, again.body), (request.forwarded.len(), request.body));
 }
 
-/// Larger limits, because the proxy adds fields to the head.
+/// Returns limits that leave room for the headers that the proxy adds when it forwards a head.
 fn wider(limits: &Limits) -> Limits {
     Limits { header_bytes: limits.header_bytes * 2, header_fields: limits.header_fields + 20, ..limits.clone() }
 }
 
-/// Returns whether a head uses only the most common features of HTTP, so that refusing it would be a mistake.
+/// Returns whether a head uses only the most common features of HTTP, so that rejecting it would be a bug.
 fn is_ordinary(bytes: &[u8]) -> bool {
     let Some(end) = bytes.windows(4).position(|bytes| bytes == b"\r\n\r\n") else { return false };
     let Ok(text) = std::str::from_utf8(&bytes[..end]) else { return false };
+
     let mut lines = text.split("\r\n");
     let line: Vec<&str> = lines.next().unwrap_or_default().split(' ').collect();
     let [method, target, "HTTP/1.1"] = line[..] else { return false };

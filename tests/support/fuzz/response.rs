@@ -10,11 +10,13 @@ pub(super) fn check(bytes: &[u8]) {
         Ok(None) => assert!(!bytes.windows(4).any(|bytes| bytes == b"\r\n\r\n"), "no verdict on a complete head"),
         Err(_) => {}
     }
+
     if is_ordinary(bytes) {
         assert!(matches!(verdict, Ok(Some(_))), "an ordinary response is refused: {verdict:?}");
     }
 }
 
+/// Checks a head that the proxy has accepted against `httparse`, which must find the same end, status and body length.
 fn check_accepted(bytes: &[u8], response: &Response) {
     let whole = &bytes[..response.head_bytes];
     let mut fields = vec![httparse::EMPTY_HEADER; whole.len()];
@@ -25,6 +27,7 @@ fn check_accepted(bytes: &[u8], response: &Response) {
     assert_eq!(config.parse_response(&mut parsed, bytes), Ok(httparse::Status::Complete(whole.len())));
     assert_eq!(parsed.code, Some(response.status));
     assert!((100..1000).contains(&response.status));
+
     let values = |name: &str| -> Vec<&[u8]> {
         parsed.headers.iter().filter(|field| field.name.eq_ignore_ascii_case(name)).map(|field| field.value).collect()
     };
@@ -40,19 +43,23 @@ fn check_accepted(bytes: &[u8], response: &Response) {
         }
         other => panic!("both Content-Length and Transfer-Encoding, or an unknown coding: {other:?}"),
     }
-    // Control bytes could mean something else to another parser.
+
+    // No line may have a control byte, because another parser could interpret it differently.
     for line in whole.split(|byte| *byte == b'\n').map(|line| line.strip_suffix(b"\r").unwrap_or(line)) {
         assert!(!line.iter().any(|byte| matches!(byte, 0..=8 | 10..=31 | 127)), "{line:?}");
     }
+
+    // Every proper prefix of the head must count as incomplete.
     for cut in 0..whole.len() {
         assert_eq!(check_response(&whole[..cut]), Ok(None), "cut at {cut}");
     }
 }
 
-/// Returns whether a head uses only the most common features of HTTP, so that refusing it would be a mistake.
+/// Returns whether a head uses only the most common features of HTTP, so that rejecting it would be a bug.
 fn is_ordinary(bytes: &[u8]) -> bool {
     let Some(end) = bytes.windows(4).position(|bytes| bytes == b"\r\n\r\n") else { return false };
     let Ok(text) = std::str::from_utf8(&bytes[..end]) else { return false };
+
     let mut lines = text.split("\r\n");
     let line: Vec<&str> = lines.next().unwrap_or_default().splitn(3, ' ').collect();
     let ["HTTP/1.1", status, reason] = line[..] else { return false };

@@ -1,4 +1,5 @@
-//! Paths against rules: whatever the proxy lets pass without a protection, no server may read as a protected path.
+//! Fuzzes request paths against access rules. If the proxy lets a path pass unprotected, no backend server may
+//! interpret it as a protected path, however that server normalizes paths.
 
 use std::net::SocketAddr;
 use std::sync::{Arc, LazyLock};
@@ -13,7 +14,7 @@ use scrimp_model::pool::{HttpRoutes, PoolInputs, Pools, PortRoutes};
 use crate::proxy::roster;
 use crate::{Node, http_app};
 
-/// Input bytes from 128 on stand for these parts of paths, so that few bytes make a hard case.
+/// Input bytes from 128 on expand to these parts of a path, so that a short input already makes a tricky path.
 const PARTS: [&str; 31] = [
     "/",
     "/",
@@ -50,12 +51,16 @@ const PARTS: [&str; 31] = [
 
 /// The protected paths. The application at `/app` has `strip-path`.
 const PROTECTED: [&str; 4] = ["/admin", "/a/b", "/app/admin", "/app/app"];
-/// A path for all clients inside a protected one.
+
+/// A path below a protected one that is open to all clients.
 const OPEN: &str = "/admin/pub";
-/// The only spelling that an exact rule opens inside a protected path.
+
+/// A path below a protected one that an exact rule opens, in this spelling only.
 const HOOK: &str = "/admin/hook";
+
 /// A path that an exact rule protects.
 const ONE: &str = "/one";
+
 /// A protected path that is open for OPTIONS.
 const API: &str = "/api";
 
@@ -70,6 +75,7 @@ static ROUTES: LazyLock<Arc<HttpRoutes>> = LazyLock::new(|| {
         let app = if path.starts_with("/app/") { &mut stripped } else { &mut site };
         app.settings_mut().rules.push(rule(path, Clients::none()));
     }
+
     site.settings_mut().rules.push(rule(OPEN, Clients::any()));
     let [sql, css] = ["sql", "css"].map(|name| [name.parse().unwrap()].into());
     site.settings_mut().rules.extend([
@@ -81,7 +87,9 @@ static ROUTES: LazyLock<Arc<HttpRoutes>> = LazyLock::new(|| {
         Rule { methods: ["OPTIONS".parse().unwrap()].into(), ..rule(API, Clients::any()) },
     ]);
     assert_eq!(site.check(), []);
+
     stripped.settings_mut().strip_path = true;
+
     let roster = roster(&[Node::new(1, vec![site, stripped])]);
     match Pools::default().next(&roster, &PoolInputs::default(), Instant::now()).stream(port) {
         Some(PortRoutes::Http(routes)) => Arc::clone(routes),
@@ -93,7 +101,8 @@ pub(super) fn check(bytes: &[u8]) {
     passes(bytes);
 }
 
-/// Makes a target from the bytes, and returns whether the proxy lets all clients pass. Panics if it should not.
+/// Builds a request target from `bytes`, and returns whether the proxy lets all clients request it. Panics if it does
+/// although some server would interpret the forwarded path as a protected one.
 pub fn passes(bytes: &[u8]) -> bool {
     let target = target_of(bytes);
     let target = merge_first_slashes(&target);
@@ -137,8 +146,8 @@ fn target_of(bytes: &[u8]) -> String {
     for byte in bytes {
         match byte {
             128.. => target.push_str(PARTS[usize::from(byte - 128) % PARTS.len()]),
-            // The parsers of heads refuse the others.
             b'!'..=b'~' if *byte != b'#' => target.push(char::from(*byte)),
+            // Skip `#`, spaces and control bytes: the proxy rejects a request with one of them in its target.
             _ => {}
         }
     }
@@ -165,7 +174,7 @@ fn is_protected(path: &str, prefix: &str, is_preflight: bool) -> bool {
     }
 }
 
-/// The steps that a server may take to read a path. Each subset stands for one server.
+/// The steps that a server may take to normalize a path, in order. Each subset of them simulates one kind of server.
 const STEPS: [fn(&str) -> String; 7] =
     [cut_parameters, decode, decode, |path| path.replace('\\', "/"), cut_parameters, merge_slashes, resolve_dots];
 

@@ -4,9 +4,11 @@ use scrimp_model::key::ClusterKey;
 use scrimp_seed::testing::node_of_listed;
 use scrimp_seed::{ADDRESSES_MAX, SeedObject, SeedUrl, StoredRemovals};
 
+/// Fuzzes one of the seed store's parsers, which the first byte selects.
 pub(super) fn check(bytes: &[u8]) {
     let Some((kind, bytes)) = bytes.split_first() else { return };
     let text = String::from_utf8_lossy(bytes);
+
     match kind % 3 {
         0 => {
             read_object(bytes);
