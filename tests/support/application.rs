@@ -50,8 +50,9 @@ impl Application {
         command.args(arguments).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
         let child = self.child.insert(command.spawn().unwrap());
         eventually("the application listens", || {
-            // A test program without the test `application` runs nothing, and exits with status 0.
-            assert_eq!(child.try_wait().unwrap(), None, "the application has ended: {command:?}");
+            // Fail early if the process has exited. A test binary without the test `application` runs nothing, and
+            // exits with status 0.
+            assert_eq!(child.try_wait().unwrap(), None, "the application has exited: {command:?}");
             TcpStream::connect(("127.0.0.1", self.port)).is_ok()
         });
     }
@@ -66,7 +67,9 @@ impl Application {
     pub fn command_without_port(&self) -> Vec<String> {
         // Unlike the path of the test program, this link also works while Cargo builds it again.
         let program = format!("/proc/{}/exe", std::process::id());
-        let (log, idle) = (format!("{LOG}={}", self.log.display()), format!("{IDLE}={}", self.idle.as_millis()));
+        let log = format!("{LOG}={}", self.log.display());
+        let idle = format!("{IDLE}={}", self.idle.as_millis());
+
         let words = ["env", &log, &idle, &program, "application", "--exact", "--ignored", "--nocapture"];
         words.map(str::to_owned).to_vec()
     }
@@ -102,7 +105,9 @@ impl Application {
     /// Counts how often this application has executed each request.
     pub fn count_executions(&self, counts: &mut HashMap<u64, usize>) {
         let text = fs::read_to_string(&self.log).unwrap_or_default();
-        text.lines().for_each(|id| *counts.entry(id.parse().unwrap()).or_default() += 1);
+        for id in text.lines() {
+            *counts.entry(id.parse().unwrap()).or_default() += 1;
+        }
     }
 }
 
@@ -135,7 +140,7 @@ pub fn serve() {
     let listener = TcpListener::bind(("127.0.0.1", port.parse().unwrap())).unwrap();
     for stream in listener.incoming().flatten() {
         let service = Arc::clone(&service);
-        thread::spawn(move || service.answer_all(stream));
+        thread::spawn(move || service.serve_connection(stream));
     }
 }
 
@@ -153,19 +158,20 @@ struct Service {
 }
 
 impl Service {
-    /// Answers the requests on a connection. The path of each is `/ID/MS`: its id, and how long it takes. Other requests
-    /// are health checks.
-    fn answer_all(&self, stream: TcpStream) {
+    /// Serves the requests on a connection. The path of each is `/ID/MS`: the request's id, and the milliseconds that
+    /// it takes. Requests with other paths are health checks.
+    fn serve_connection(&self, stream: TcpStream) {
         stream.set_read_timeout(Some(self.idle)).unwrap();
         stream.set_nodelay(true).unwrap();
         let mut wire = Wire::new(stream);
+
+        let is_multiple =
+            |id: &str, every: Option<u64>| every.is_some_and(|n| id.parse::<u64>().unwrap().is_multiple_of(n));
         while let Some(request) = wire.request().filter(|request| !request.is_cut) {
             let path = request.line.split(' ').nth(1).unwrap_or_default();
-            let is_hit =
-                |id: &str, every: Option<u64>| every.is_some_and(|n| id.parse::<u64>().unwrap().is_multiple_of(n));
             let response = match path.trim_start_matches('/').split_once('/') {
-                Some((id, _)) if is_hit(id, self.close_every) => return,
-                Some((id, _)) if is_hit(id, self.fail_every) => {
+                Some((id, _)) if is_multiple(id, self.close_every) => return,
+                Some((id, _)) if is_multiple(id, self.fail_every) => {
                     b"HTTP/1.1 500 Internal Server Error\r\nContent-Length: 0\r\n\r\n".to_vec()
                 }
                 Some((id, milliseconds)) => {

@@ -157,9 +157,12 @@ impl Cloud {
 
     /// Returns the table `[lb.floating-ip]` for this API.
     pub fn config(&self) -> String {
-        let (endpoint, token) = (self.endpoint(), self.token_file.display());
+        let endpoint = self.endpoint();
+        let token = self.token_file.display();
         let state = self.state();
-        let (provider, address) = (state.provider.name(), state.floating);
+        let provider = state.provider.name();
+        let address = state.floating;
+
         format!(
             "[lb.floating-ip]\nprovider = \"{provider}\"\naddress = \"{address}\"\ntoken = \"{token}\"\n\
              endpoint = \"{endpoint}\"\n"
@@ -222,39 +225,40 @@ fn respond(shared: &Arc<Mutex<State>>, request: &Message) -> Vec<u8> {
         thread::sleep(time);
     }
     let mut words = request.line.split(' ');
-    let (method, target) = (words.next().unwrap(), words.next().unwrap());
+    let method = words.next().unwrap();
+    let target = words.next().unwrap();
     let is_json = request.field("content-type") == Some("application/json");
-    let body: Value = serde_json::from_slice(&request.body).ok().filter(|_| is_json).unwrap_or_default();
+    let body = if is_json { serde_json::from_slice(&request.body).unwrap_or_default() } else { Value::Null };
     let token = request.field("authorization").and_then(|value| value.strip_prefix("Bearer ")).unwrap_or_default();
     let mut state = shared.lock().unwrap();
     let assigns = state.server_in(&body).map(|index| state.servers[index].0.clone());
     state.calls.push(Call { at: Instant::now(), method: method.to_owned(), target: target.to_owned(), assigns });
-    let mut fields = String::new();
+
+    let may_not_write = token != TOKEN && method != "GET";
+    let mut headers = String::new();
     let (status, reply) = match (state.fault, state.provider) {
         (Some(Fault::Silent), _) => return Vec::new(),
         (Some(Fault::Body(body)), _) => return crate::ok(body),
         (Some(Fault::Down), _) => state.error(503, "unavailable", &format!("no backend\nfor {token}")),
         (Some(Fault::RetryAfter(seconds)), _) => {
-            fields = format!("retry-after: {seconds}\r\n");
+            headers = format!("retry-after: {seconds}\r\n");
             state.error(429, "rate_limit_exceeded", "limit reached")
         }
         (Some(Fault::ResetIn(seconds)), _) => {
             let now = SystemTime::UNIX_EPOCH.elapsed().unwrap().as_secs();
-            fields = format!("ratelimit-remaining: 0\r\nratelimit-reset: {}\r\n", now + seconds);
+            headers = format!("ratelimit-remaining: 0\r\nratelimit-reset: {}\r\n", now + seconds);
             state.error(429, "rate_limit_exceeded", "limit reached")
         }
         _ if ![TOKEN, READ_ONLY_TOKEN].contains(&token) => state.error(401, "unauthorized", "unable to authenticate"),
-        (_, Provider::Hetzner) if token != TOKEN && method != "GET" => {
+        (_, Provider::Hetzner) if may_not_write => {
             state.error(401, "token_readonly", "the token is only allowed to perform GET requests")
         }
-        _ if token != TOKEN && method != "GET" => {
-            state.error(403, "forbidden", "You are not authorized to perform this operation")
-        }
+        _ if may_not_write => state.error(403, "forbidden", "You are not authorized to perform this operation"),
         _ => state.route(shared, method, target, &body),
     };
     let reply = reply.to_string();
     let length = reply.len();
-    format!("HTTP/1.1 {status} x\r\n{fields}content-type: application/json\r\ncontent-length: {length}\r\n\r\n{reply}")
+    format!("HTTP/1.1 {status} x\r\n{headers}content-type: application/json\r\ncontent-length: {length}\r\n\r\n{reply}")
         .into_bytes()
 }
 
@@ -263,7 +267,8 @@ impl State {
         use Provider::{DigitalOcean, Hetzner};
         let (path, query) = target.split_once('?').unwrap_or((target, ""));
         let parts: Vec<&str> = path.strip_prefix(self.provider.base()).unwrap_or_default().split('/').skip(1).collect();
-        let ours = if self.provider == Hetzner { ADDRESS_ID.to_string() } else { self.floating.to_string() };
+        let address_id = if self.provider == Hetzner { ADDRESS_ID.to_string() } else { self.floating.to_string() };
+
         match (self.provider, method, parts.as_slice()) {
             (Hetzner, "GET", ["servers"]) | (DigitalOcean, "GET", ["droplets"]) => {
                 let servers: Vec<Value> = (0..self.servers.len()).map(|index| self.server(index)).collect();
@@ -273,22 +278,22 @@ impl State {
                 let other = json!({ "id": 1, "name": "mail", "ip": "198.51.100.77", "type": "ipv4", "server": null });
                 self.page("floating_ips", &[other, self.floating_ip()], query)
             }
-            (Hetzner, "GET" | "PUT", ["floating_ips", id]) if *id == ours => {
+            (Hetzner, "GET" | "PUT", ["floating_ips", id]) if *id == address_id => {
                 if method == "PUT" && *body != json!({ "name": ADDRESS_NAME }) {
                     return self.error(400, "invalid_input", "this would change the address");
                 }
                 (200, json!({ "floating_ip": self.floating_ip() }))
             }
-            (DigitalOcean, "GET", ["reserved_ips", ip]) if *ip == ours => {
+            (DigitalOcean, "GET", ["reserved_ips", ip]) if *ip == address_id => {
                 let droplet = self.holder.map(|index| self.server(index));
                 let locked = self.actions.contains(&None);
                 let reserved =
-                    json!({ "ip": ours, "droplet": droplet, "region": { "slug": "fra1" }, "locked": locked });
+                    json!({ "ip": address_id, "droplet": droplet, "region": { "slug": "fra1" }, "locked": locked });
                 (200, json!({ "reserved_ip": reserved }))
             }
             (Hetzner, "POST", ["floating_ips", id, "actions", "assign"])
             | (DigitalOcean, "POST", ["reserved_ips", id, "actions"])
-                if *id == ours =>
+                if *id == address_id =>
             {
                 self.assign(shared, body)
             }
@@ -305,7 +310,8 @@ impl State {
     fn server_in(&self, body: &Value) -> Option<usize> {
         let id = match self.provider {
             Provider::Hetzner => body["server"].as_u64(),
-            Provider::DigitalOcean => body["droplet_id"].as_u64().filter(|_| body["type"] == "assign"),
+            Provider::DigitalOcean if body["type"] == "assign" => body["droplet_id"].as_u64(),
+            Provider::DigitalOcean => None,
         };
         usize::try_from(id?).ok()?.checked_sub(FIRST_SERVER_ID).filter(|index| *index < self.servers.len())
     }
@@ -325,11 +331,18 @@ impl State {
         if !is_hetzner && self.holder == Some(server) {
             return self.error(422, "unprocessable_entity", "The reserved IP is already assigned to this Droplet.");
         }
-        let (id, requested, name) = (self.actions.len(), Instant::now(), self.servers[server].0.clone());
+
+        let id = self.actions.len();
         self.actions.push(None);
-        let (time, succeeds) = (self.action_time, self.fault != Some(Fault::ActionFails));
-        let (shared, callback) = (Arc::clone(shared), Arc::clone(&self.on_assign));
+
         if self.fault != Some(Fault::ActionHangs) {
+            let requested = Instant::now();
+            let name = self.servers[server].0.clone();
+            let time = self.action_time;
+            let succeeds = self.fault != Some(Fault::ActionFails);
+            let shared = Arc::clone(shared);
+            let callback = Arc::clone(&self.on_assign);
+
             thread::spawn(move || {
                 thread::sleep(time);
                 if succeeds {
@@ -376,13 +389,16 @@ impl State {
     }
 
     fn server(&self, index: usize) -> Value {
-        let (id, (name, address)) = (FIRST_SERVER_ID + index, &self.servers[index]);
+        let id = FIRST_SERVER_ID + index;
+        let (name, address) = &self.servers[index];
+        let is_holder = self.holder == Some(index);
+
         if self.provider == Provider::Hetzner {
             let mut public = match *address {
                 IpAddr::V4(ip) => json!({ "ipv4": { "ip": ip, "dns_ptr": "lb.example.com" }, "ipv6": null }),
                 IpAddr::V6(ip) => json!({ "ipv4": null, "ipv6": { "ip": network(ip), "dns_ptr": [] } }),
             };
-            public["floating_ips"] = json!(Vec::from_iter((self.holder == Some(index)).then_some(ADDRESS_ID)));
+            public["floating_ips"] = if is_holder { json!([ADDRESS_ID]) } else { json!([]) };
             return json!({ "id": id, "name": name, "status": "running", "public_net": public, "private_net": [] });
         }
         let entry = |ip: IpAddr, kind: &str| {
@@ -390,8 +406,11 @@ impl State {
             json!({ "ip_address": ip, "netmask": netmask, "gateway": "nil", "type": kind })
         };
         // All Droplets have the same private address, as in separate VPCs. The holder lists the reserved address too.
-        let (mut v4, mut v6) = (vec![entry([10, 114, 0, 2].into(), "private")], Vec::new());
-        v4.extend((self.holder == Some(index)).then(|| entry(self.floating, "public")));
+        let mut v4 = vec![entry([10, 114, 0, 2].into(), "private")];
+        let mut v6 = Vec::new();
+        if is_holder {
+            v4.push(entry(self.floating, "public"));
+        }
         let family = if address.is_ipv4() { &mut v4 } else { &mut v6 };
         family.push(entry(*address, "public"));
         json!({ "id": id, "name": name, "status": "active", "kernel": null, "networks": { "v4": v4, "v6": v6 } })
@@ -400,7 +419,9 @@ impl State {
     fn page(&self, key: &str, all: &[Value], query: &str) -> Reply {
         let number = |name: &str| query.split('&').find_map(|part| part.strip_prefix(name)?.parse::<usize>().ok());
         let size_max = if self.provider == Provider::Hetzner { 50 } else { 200 };
-        let (page, size) = (number("page=").unwrap_or(1), number("per_page=").unwrap_or(20).min(size_max));
+        let page = number("page=").unwrap_or(1);
+        let size = number("per_page=").unwrap_or(20).min(size_max);
+
         let items: Vec<&Value> = all.iter().skip((page - 1) * size).take(size).collect();
         let next = (page * size < all.len()).then_some(page + 1);
         let mut reply = match (self.provider, next) {

@@ -15,7 +15,10 @@ use nix::sys::socket::{
 /// Address of client 0, as a number: 127.16.0.0. The tests bind no address in the range of the clients.
 const FIRST_CLIENT: u32 = 0x7f10_0000;
 
-/// A socket that sends from any address in 127.0.0.0/8, so that many clients need only one descriptor.
+/// Maximum number of datagrams in flight. This many fit into all socket buffers on the way.
+const BATCH_MAX: usize = 200;
+
+/// A socket that sends from any address in 127.0.0.0/8, so that many clients need only one file descriptor.
 pub struct UdpClients {
     socket: UdpSocket,
     to: SockaddrIn,
@@ -75,26 +78,32 @@ impl UdpClients {
         question: impl Fn(u32) -> Vec<u8>,
         read: impl Fn(u32, &[u8]) -> Option<T>,
     ) -> HashMap<u32, T> {
-        let mut answers = HashMap::new();
+        let mut replies = HashMap::new();
         let start = Instant::now();
-        while answers.len() < clients.len() {
-            assert!(start.elapsed() < Duration::from_secs(60), "{} of {} have answers", answers.len(), clients.len());
-            // 200 datagrams at a time fit into all socket buffers on the way.
-            let missing: Vec<u32> = clients.clone().filter(|client| !answers.contains_key(client)).take(200).collect();
-            missing.iter().for_each(|client| self.send(*client, &question(*client)));
+        while replies.len() < clients.len() {
+            assert!(start.elapsed() < Duration::from_secs(60), "{} of {} have replies", replies.len(), clients.len());
+
+            let missing: Vec<u32> =
+                clients.clone().filter(|client| !replies.contains_key(client)).take(BATCH_MAX).collect();
+            for &client in &missing {
+                self.send(client, &question(client));
+            }
+
             for _ in &missing {
-                let Some((client, answer)) = self.receive(Duration::from_millis(300)) else {
+                let Some((client, datagram)) = self.receive(Duration::from_millis(300)) else {
                     break;
                 };
-                let Some(answer) = read(client, &answer) else {
+                let Some(reply) = read(client, &datagram) else {
                     continue;
                 };
-                if let Some(known) = answers.get(&client) {
-                    assert!(*known == answer, "client {client} got two different answers");
+
+                if let Some(earlier) = replies.get(&client) {
+                    assert!(*earlier == reply, "client {client} got two different replies");
                 }
-                answers.insert(client, answer);
+                replies.insert(client, reply);
             }
         }
-        answers
+
+        replies
     }
 }

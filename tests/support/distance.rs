@@ -3,7 +3,7 @@
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::sync::Arc;
-use std::sync::mpsc::sync_channel;
+use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -22,10 +22,13 @@ pub fn distant(server: SocketAddr) -> SocketAddr {
     thread::spawn(move || {
         for client in listener.incoming().map_while(Result::ok) {
             let Ok(server) = TcpStream::connect(server) else { continue };
-            let (client, server) = (Arc::new(client), Arc::new(server));
+            let client = Arc::new(client);
+            let server = Arc::new(server);
+
             for (from, to) in [(&client, &server), (&server, &client)] {
                 from.set_nodelay(true).unwrap();
-                let (from, to) = (Arc::clone(from), Arc::clone(to));
+                let from = Arc::clone(from);
+                let to = Arc::clone(to);
                 thread::spawn(move || relay(&from, &to));
             }
         }
@@ -33,37 +36,66 @@ pub fn distant(server: SocketAddr) -> SocketAddr {
     address
 }
 
-/// Relays one direction until it ends. If one side resets its connection, the other side sees a reset too.
+/// The result of one read, on its way to the other side.
+struct Piece {
+    /// The time at which the piece is delivered.
+    due: Instant,
+    /// `None` if the read has failed, which is passed on as a reset.
+    bytes: Option<Vec<u8>>,
+}
+
+/// Relays one direction until it is closed. If one side resets its connection, the other side sees a reset too.
 fn relay(from: &Arc<TcpStream>, to: &Arc<TcpStream>) {
-    let (sender, pieces) = sync_channel::<(Instant, Option<Vec<u8>>)>(PIECES_MAX);
-    let (reader, writer) = (Arc::clone(from), Arc::clone(to));
-    let writing = thread::spawn(move || {
-        for (due, piece) in pieces {
-            thread::sleep(due.saturating_duration_since(Instant::now()));
-            let Some(piece) = piece else {
-                let _ = connect_unspec(&*writer);
-                return;
-            };
-            if (&*writer).write_all(&piece).is_err() {
-                thread::sleep(DELAY);
-                let _ = connect_unspec(&*reader);
-                return;
-            }
-        }
-        let _ = writer.shutdown(std::net::Shutdown::Write);
-    });
-    loop {
-        let mut piece = vec![0; 65_536];
-        let read = (&**from).read(&mut piece);
-        piece.truncate(*read.as_ref().unwrap_or(&0));
-        let is_over = piece.is_empty();
-        if (is_over && read.is_ok()) || sender.send((Instant::now() + DELAY, read.is_ok().then_some(piece))).is_err() {
-            break;
-        }
-        if is_over {
-            break;
-        }
-    }
+    let (sender, pieces) = sync_channel(PIECES_MAX);
+    let writing = {
+        let from = Arc::clone(from);
+        let to = Arc::clone(to);
+        thread::spawn(move || deliver(pieces, &from, &to))
+    };
+
+    read_pieces(from, &sender);
+
+    // Closing the channel makes the writing thread pass on the end of the stream.
     drop(sender);
     let _ = writing.join();
+}
+
+/// Queues everything that `from` sends, until it closes or fails, or the pieces can no longer be delivered.
+fn read_pieces(mut from: &TcpStream, pieces: &SyncSender<Piece>) {
+    loop {
+        let mut buffer = vec![0; 65_536];
+        let bytes = match from.read(&mut buffer) {
+            Ok(0) => return,
+            Ok(length) => {
+                buffer.truncate(length);
+                Some(buffer)
+            }
+            Err(_) => None,
+        };
+
+        let has_failed = bytes.is_none();
+        if pieces.send(Piece { due: Instant::now() + DELAY, bytes }).is_err() || has_failed {
+            return;
+        }
+    }
+}
+
+/// Writes each piece to `to` when it is due. If either side has failed, resets the other by `connect_unspec`.
+fn deliver(pieces: Receiver<Piece>, from: &TcpStream, mut to: &TcpStream) {
+    for Piece { due, bytes } in pieces {
+        thread::sleep(due.saturating_duration_since(Instant::now()));
+
+        let Some(bytes) = bytes else {
+            let _ = connect_unspec(to);
+            return;
+        };
+        if to.write_all(&bytes).is_err() {
+            // The reset has to travel the distance back.
+            thread::sleep(DELAY);
+            let _ = connect_unspec(from);
+            return;
+        }
+    }
+
+    let _ = to.shutdown(std::net::Shutdown::Write);
 }

@@ -20,7 +20,8 @@ pub struct Django {
 impl Django {
     /// Starts the site at 127.0.0.1, and waits until it answers.
     pub fn start() -> Self {
-        let (port, requests) = (free_port(), NamedTempFile::new().unwrap());
+        let port = free_port();
+        let requests = NamedTempFile::new().unwrap();
         let address = SocketAddr::from(([127, 0, 0, 1], port));
         let gunicorn = require::command("python3")
             .args(["-m", "gunicorn", "--log-level=warning", "--bind", &address.to_string(), "django_site"])
@@ -32,7 +33,8 @@ impl Django {
             .spawn()
             .unwrap();
         let django = Self { port, requests, gunicorn };
-        until_within("Django answers", 2 * PATIENCE, || matches!(http_get(address, "localhost", "/up"), Ok((200, _))));
+
+        until_within("Django responds", 2 * PATIENCE, || matches!(http_get(address, "localhost", "/up"), Ok((200, _))));
         django
     }
 

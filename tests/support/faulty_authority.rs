@@ -27,18 +27,22 @@ impl Faulty {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap();
         let faulty = Arc::new(Self { address, requests: Mutex::default(), renewals: AtomicUsize::new(0) });
-        let (server, to, this) = (pebble.site().server(), pebble.address(), Arc::clone(&faulty));
+
+        let server = pebble.site().server();
+        let pebble_address = pebble.address();
+        let shared = Arc::clone(&faulty);
         thread::spawn(move || {
             for client in listener.incoming().flatten() {
-                let (server, this) = (Arc::clone(&server), Arc::clone(&this));
-                thread::spawn(move || this.pass_on(accept(client, &server), to));
+                let server = Arc::clone(&server);
+                let faulty = Arc::clone(&shared);
+                thread::spawn(move || faulty.serve(accept(client, &server), pebble_address));
             }
         });
         faulty
     }
 
-    /// Answers one request, and closes the connection.
-    fn pass_on(&self, mut client: impl Read + Write, to: SocketAddr) {
+    /// Serves one request, and closes the connection.
+    fn serve(&self, mut client: impl Read + Write, pebble: SocketAddr) {
         let Ok(head) = read_head(&mut client) else { return };
         let head = String::from_utf8(head).unwrap();
         let line = head.split(" HTTP").next().unwrap_or_default().to_owned();
@@ -46,14 +50,16 @@ impl Faulty {
             head.to_ascii_lowercase().lines().find_map(|line| line.strip_prefix("content-length: ")?.parse().ok());
         let mut body = vec![0; length.unwrap_or(0)];
         client.read_exact(&mut body).unwrap();
-        let is_cut = {
+
+        let must_truncate = {
             let mut requests = self.requests.lock().unwrap();
             requests.push(line.clone());
             let kind = |line: &str| line.rsplit_once('/').map(|(kind, _)| kind.to_owned());
-            let is_first = requests.iter().filter(|one| kind(one) == kind(&line)).count() == 1;
+            let is_first = requests.iter().filter(|request| kind(request) == kind(&line)).count() == 1;
             line.starts_with("POST") && (is_first || crate::seeded_bytes::<1>()[0].is_multiple_of(20))
         };
-        let answer = match line.as_str() {
+
+        let response = match line.as_str() {
             "POST /order-plz" if self.count("POST /order-plz") % 4 == 1 => error(429, "rateLimited"),
             "POST /order-plz" if is_renewal(&body) => {
                 self.renewals.fetch_add(1, Ordering::Relaxed);
@@ -61,18 +67,22 @@ impl Faulty {
             }
             _ if line.starts_with("GET /renewal/") => past_window(),
             _ => {
-                let mut answer = ask_pebble(to, &head, &body);
+                let mut response = forward(pebble, &head, &body);
                 if line == "GET /dir" {
-                    let more = format!("{{\"renewalInfo\":\"https://{}/renewal\",", self.address);
-                    answer = ok_json(answer.split_once("\r\n\r\n").unwrap().1.trim().replacen('{', &more, 1).as_str());
+                    // Announce this proxy's renewal information in the ACME directory.
+                    let opening = format!("{{\"renewalInfo\":\"https://{}/renewal\",", self.address);
+                    let directory = response.split_once("\r\n\r\n").unwrap().1.trim();
+                    response = ok_json(&directory.replacen('{', &opening, 1));
                 }
-                if is_cut {
-                    answer.truncate(answer.len() / 2);
+
+                if must_truncate {
+                    response.truncate(response.len() / 2);
                 }
-                answer
+                response
             }
         };
-        let _ = client.write_all(answer.as_bytes());
+
+        let _ = client.write_all(response.as_bytes());
         let _ = client.flush();
     }
 
@@ -81,13 +91,15 @@ impl Faulty {
     }
 }
 
-fn ask_pebble(to: SocketAddr, head: &str, body: &[u8]) -> String {
+/// Sends a request to Pebble at `to`, and returns the whole response.
+fn forward(to: SocketAddr, head: &str, body: &[u8]) -> String {
     let mut pebble = connect(to, &any_client(), None).unwrap();
     let head = head.replacen("\r\n", "\r\nconnection: close\r\n", 1);
     pebble.write_all(&[head.as_bytes(), body].concat()).unwrap();
-    let mut answer = Vec::new();
-    let _ = pebble.read_to_end(&mut answer);
-    String::from_utf8(answer).unwrap()
+
+    let mut response = Vec::new();
+    let _ = pebble.read_to_end(&mut response);
+    String::from_utf8(response).unwrap()
 }
 
 fn error(status: u16, kind: &str) -> String {

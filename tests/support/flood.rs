@@ -12,6 +12,12 @@ const COUNTER_AT: usize = 18;
 /// Offset of the ciphertext in an envelope.
 const SEALED_AT: usize = 22;
 
+/// The first byte of an encrypted gossip datagram, which is the version of its format.
+const VERSION_BYTE: u8 = 0x58;
+
+/// Maximum number of datagrams that a [`Relay`] records.
+const RECORDED_MAX: usize = 200;
+
 /// An eavesdropper between two nodes: forwards datagrams and records the first 200.
 pub struct Relay {
     pub address: SocketAddr,
@@ -22,7 +28,9 @@ impl Relay {
     /// Starts a relay that runs until the test's process ends. Without `to` it forwards nothing.
     pub fn start(to: Option<SocketAddr>) -> Self {
         let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
-        let (address, seen) = (socket.local_addr().unwrap(), Arc::new(Mutex::new(Vec::new())));
+        let address = socket.local_addr().unwrap();
+        let seen = Arc::new(Mutex::new(Vec::new()));
+
         let record = Arc::clone(&seen);
         std::thread::spawn(move || {
             let mut buffer = [0; 2000];
@@ -31,7 +39,7 @@ impl Relay {
                     let _ = socket.send_to(&buffer[..length], to);
                 }
                 let mut record = record.lock().unwrap();
-                if record.len() < 200 {
+                if record.len() < RECORDED_MAX {
                     record.push(buffer[..length].to_vec());
                 }
             }
@@ -110,8 +118,8 @@ impl Flood<'_> {
         }
         assert_eq!((self.dropped)() - before, count, "{kind:?}: dropped datagrams, compared with sent ones");
         socket.set_nonblocking(true).unwrap();
-        let answer = socket.recv_from(&mut [0; 2000]).map_err(|error| error.kind());
-        assert_eq!(answer, Err(std::io::ErrorKind::WouldBlock), "{kind:?}: the node sent an answer");
+        let reply = socket.recv_from(&mut [0; 2000]).map_err(|error| error.kind());
+        assert_eq!(reply, Err(std::io::ErrorKind::WouldBlock), "{kind:?}: the node sent a reply");
     }
 
     fn make(&mut self, kind: Kind) -> Vec<u8> {
@@ -136,8 +144,9 @@ impl Flood<'_> {
             Kind::Noise => {
                 bytes = vec![0; random.usize(..1400)];
                 random.fill(&mut bytes);
-                if let (Some(first), true) = (bytes.first_mut(), random.bool()) {
-                    *first = 0x58;
+                let has_valid_version = random.bool();
+                if has_valid_version && let Some(first) = bytes.first_mut() {
+                    *first = VERSION_BYTE;
                 }
             }
         }

@@ -7,6 +7,10 @@ use std::time::{Duration, Instant};
 
 pub const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
+/// Length of a frame's header, in bytes.
+const HEAD_LENGTH: usize = 9;
+
+// Frame types.
 pub const DATA: u8 = 0;
 pub const HEADERS: u8 = 1;
 pub const PRIORITY: u8 = 2;
@@ -97,13 +101,14 @@ pub fn put_text(block: &mut Vec<u8>, text: &[u8]) {
 
 /// Appends an HPACK integer (RFC 7541, 5.1) whose prefix is the low `bits` bits of `first`.
 pub fn put_number(block: &mut Vec<u8>, first: u8, bits: u32, mut number: usize) {
-    let most = (1 << bits) - 1;
-    if number < most {
+    let prefix_max = (1 << bits) - 1;
+    if number < prefix_max {
         block.push(first | number as u8);
         return;
     }
-    block.push(first | most as u8);
-    number -= most;
+
+    block.push(first | prefix_max as u8);
+    number -= prefix_max;
     while number >= 128 {
         block.push(number as u8 | 128);
         number >>= 7;
@@ -157,13 +162,20 @@ fn find<'a>(fields: &'a [(String, String)], name: &str) -> Option<&'a str> {
     first
 }
 
+/// A header block whose END_HEADERS has not arrived yet.
+struct PartialBlock {
+    stream: u32,
+    /// The flags of the HEADERS frame that began the block.
+    flags: u8,
+    bytes: Vec<u8>,
+}
+
 /// A connection and everything that the server has sent on it.
 pub struct Client {
     pub stream: TcpStream,
     input: Vec<u8>,
     decoder: fluke_hpack::Decoder<'static>,
-    /// A header block without END_HEADERS so far: its stream, its flags and its bytes.
-    partial: Option<(u32, u8, Vec<u8>)>,
+    partial: Option<PartialBlock>,
     /// The server's settings.
     pub settings: BTreeMap<u16, u32>,
     pub answers: BTreeMap<u32, Response>,
@@ -249,7 +261,7 @@ impl Client {
 
     /// Waits until a stream has ended or was reset, and returns the response.
     pub fn answer(&mut self, stream: u32) -> Response {
-        self.until(&format!("an answer on stream {stream}"), |client| {
+        self.until(&format!("a response on stream {stream}"), |client| {
             client.answers.get(&stream).is_some_and(Response::is_over)
         });
         self.answers.remove(&stream).unwrap()
@@ -266,7 +278,8 @@ impl Client {
         let mark = *b"alive?!.";
         self.send(PING, 0, 0, mark);
         let is_pong = |frame: &Frame| frame.kind == PING && frame.flags == ACK && frame.payload == mark;
-        self.until("the answer to a PING, or the end", |client| client.is_closed || client.frames.iter().any(is_pong));
+        self.until("the ACK of a PING, or the close", |client| client.is_closed || client.frames.iter().any(is_pong));
+
         let is_alive = self.frames.iter().any(is_pong);
         self.frames.retain(|frame| !is_pong(frame));
         is_alive
@@ -283,11 +296,11 @@ impl Client {
     pub fn until_within(&mut self, limit: Duration, condition: impl Fn(&Self) -> bool) -> bool {
         let start = Instant::now();
         while !condition(self) {
-            let left = limit.saturating_sub(start.elapsed());
-            if self.is_closed || left.is_zero() {
+            let remaining = limit.saturating_sub(start.elapsed());
+            if self.is_closed || remaining.is_zero() {
                 return false;
             }
-            self.read(left);
+            self.read(remaining);
         }
         true
     }
@@ -308,25 +321,26 @@ impl Client {
         }
         let mut at = 0;
         while let Some(frame) = next(&self.input[at..]) {
-            at += 9 + frame.payload.len();
-            self.take(frame);
+            at += HEAD_LENGTH + frame.payload.len();
+            self.handle_frame(frame);
         }
         self.input.drain(..at);
     }
 
-    fn take(&mut self, frame: Frame) {
+    fn handle_frame(&mut self, frame: Frame) {
         match frame.kind {
-            HEADERS | CONTINUATION => self.take_block(&frame),
+            HEADERS | CONTINUATION => self.handle_header_frame(&frame),
             DATA => {
                 let count = frame.payload.len() as u32;
-                let end = frame.is(END_STREAM);
-                let answer = self.answers.entry(frame.stream).or_default();
-                assert!(!answer.is_complete, "DATA after the end of stream {}", frame.stream);
-                answer.body.extend_from_slice(&frame.payload);
-                answer.is_complete |= end;
+                let is_last = frame.is(END_STREAM);
+                let response = self.answers.entry(frame.stream).or_default();
+                assert!(!response.is_complete, "DATA after the end of stream {}", frame.stream);
+                response.body.extend_from_slice(&frame.payload);
+                response.is_complete |= is_last;
+
                 if self.sends_window_updates && count > 0 {
                     self.window(0, count);
-                    if !end {
+                    if !is_last {
                         self.window(frame.stream, count);
                     }
                 }
@@ -336,9 +350,9 @@ impl Client {
                 self.answers.entry(frame.stream).or_default().reset.get_or_insert(code);
             }
             SETTINGS if frame.flags == 0 => {
-                for one in frame.payload.chunks(6) {
-                    let value = u32::from_be_bytes(one[2..].try_into().unwrap());
-                    self.settings.insert(u16::from_be_bytes([one[0], one[1]]), value);
+                for setting in frame.payload.chunks(6) {
+                    let value = u32::from_be_bytes(setting[2..].try_into().unwrap());
+                    self.settings.insert(u16::from_be_bytes([setting[0], setting[1]]), value);
                 }
                 self.frames.push(frame);
             }
@@ -350,41 +364,46 @@ impl Client {
         }
     }
 
-    fn take_block(&mut self, frame: &Frame) {
-        let (stream, flags, mut bytes) = self.partial.take().unwrap_or((frame.stream, frame.flags, Vec::new()));
+    /// Collects a HEADERS or CONTINUATION frame. Once its header block is complete, adds that to the stream's response.
+    fn handle_header_frame(&mut self, frame: &Frame) {
+        let new_block = PartialBlock { stream: frame.stream, flags: frame.flags, bytes: Vec::new() };
+        let PartialBlock { stream, flags, mut bytes } = self.partial.take().unwrap_or(new_block);
         assert_eq!((stream, frame.kind == CONTINUATION), (frame.stream, !bytes.is_empty()));
         assert!(frame.kind == CONTINUATION || !frame.is(PADDED | PRIORITIZED));
         bytes.extend_from_slice(&frame.payload);
         if !frame.is(END_HEADERS) {
-            self.partial = Some((stream, flags, bytes));
+            self.partial = Some(PartialBlock { stream, flags, bytes });
             return;
         }
         let text = |bytes: Vec<u8>| bytes.into_iter().map(char::from).collect::<String>();
         let fields = self.decoder.decode(&bytes).unwrap();
         let mut fields: Vec<(String, String)> = fields.into_iter().map(|(n, v)| (text(n), text(v))).collect();
-        let answer = self.answers.entry(stream).or_default();
-        assert!(!answer.is_complete, "HEADERS after the end of stream {stream}");
-        if answer.status == 0 {
+
+        let response = self.answers.entry(stream).or_default();
+        assert!(!response.is_complete, "HEADERS after the end of stream {stream}");
+        if response.status == 0 {
             let (name, status) = fields.remove(0);
             assert_eq!(name, ":status");
             let status = status.parse().unwrap();
             if status < 200 {
-                answer.informational.push(status);
+                response.informational.push(status);
             } else {
-                (answer.status, answer.fields) = (status, fields);
+                response.status = status;
+                response.fields = fields;
             }
         } else {
-            answer.trailers = fields;
+            response.trailers = fields;
         }
-        answer.is_complete |= flags & END_STREAM != 0;
+
+        response.is_complete |= flags & END_STREAM != 0;
     }
 }
 
 /// Parses the first frame of `bytes`. `None` if it is incomplete.
 pub fn next(bytes: &[u8]) -> Option<Frame> {
-    let head = bytes.get(..9)?;
+    let head = bytes.get(..HEAD_LENGTH)?;
     let length = u32::from_be_bytes([0, head[0], head[1], head[2]]) as usize;
     let stream = u32::from_be_bytes(head[5..].try_into().unwrap()) & (u32::MAX >> 1);
-    let payload = bytes.get(9..9 + length)?;
+    let payload = bytes.get(HEAD_LENGTH..HEAD_LENGTH + length)?;
     Some(Frame::new(head[3], head[4], stream, payload))
 }

@@ -34,12 +34,13 @@ impl Case {
         }
         head.extend_from_slice(b"\r\n");
         let has_host = self.headers.iter().any(|(name, _)| name.eq_ignore_ascii_case(b"host"));
-        let ours = |at: HostAt| if host == at && !has_host { &b"Host: a.example\r\n"[..] } else { b"" };
-        head.extend_from_slice(ours(HostAt::Front));
+        let added_host = |at: HostAt| if host == at && !has_host { &b"Host: a.example\r\n"[..] } else { b"" };
+        head.extend_from_slice(added_host(HostAt::Front));
         for (name, value) in &self.headers {
             head.extend_from_slice(&[name, &b": "[..], value, b"\r\n"].concat());
         }
-        head.extend_from_slice(ours(HostAt::Back));
+        head.extend_from_slice(added_host(HostAt::Back));
+
         head.extend_from_slice(b"\r\n");
         head
     }
@@ -65,8 +66,8 @@ fn source() -> PathBuf {
     let home = env::var_os("CARGO_HOME").map(PathBuf::from).or_else(|| Some(env::home_dir()?.join(".cargo")));
     let registries = home.expect("set CARGO_HOME or HOME").join("registry/src");
     let name = format!("http_desync_guardian-{VERSION}");
-    let all = fs::read_dir(&registries).into_iter().flatten().flatten();
-    let found = all.map(|registry| registry.path().join(&name)).find(|path| path.is_dir());
+    let entries = fs::read_dir(&registries).into_iter().flatten().flatten();
+    let found = entries.map(|registry| registry.path().join(&name)).find(|path| path.is_dir());
     found.unwrap_or_else(|| panic!("{name} is not in {}. Run `cargo fetch`, or set CARGO_HOME.", registries.display()))
 }
 
@@ -76,7 +77,8 @@ fn parse(text: &str) -> Vec<Case> {
     for line in text.lines().filter(|line| !line.trim_start().starts_with('#')) {
         let indent = line.len() - line.trim_start().len();
         let Some((key, value)) = line.split_once(':') else { continue };
-        let (key, value) = (key.trim(), scalar(value.trim()));
+        let key = key.trim();
+        let value = scalar(value.trim());
         let words = || String::from_utf8_lossy(&value).into_owned();
         if (indent, key) == (0, "- name") {
             cases.push(Case { name: words(), ..Case::default() });
@@ -104,7 +106,9 @@ fn scalar(text: &str) -> Vec<u8> {
     let Some(inner) = text.strip_prefix('"').and_then(|text| text.strip_suffix('"')) else {
         return text.split(" #").next().unwrap_or_default().trim_end().as_bytes().to_vec();
     };
-    let (mut bytes, mut rest) = (Vec::new(), inner.bytes());
+
+    let mut bytes = Vec::new();
+    let mut rest = inner.bytes();
     while let Some(byte) = rest.next() {
         if byte != b'\\' {
             bytes.push(byte);

@@ -46,10 +46,8 @@ impl Haproxy {
             .spawn()
             .unwrap();
         self.child = Some(child);
-        until_ok("HAProxy runs", || match self.path("stats.sock").exists() {
-            true => Ok(()),
-            false => Err(self.log()),
-        });
+
+        until_ok("HAProxy runs", || if self.path("stats.sock").exists() { Ok(()) } else { Err(self.log()) });
     }
 
     pub fn path(&self, name: &str) -> PathBuf {

@@ -51,7 +51,10 @@ enum Network {
 /// Runs commands of `ip`, one per line, in the namespace `space` if there is one.
 fn ip(space: Option<&str>, commands: &str) {
     let mut command = require::command("ip");
-    command.args(space.iter().flat_map(|space| ["-n", space])).args(["-batch", "-"]);
+    if let Some(space) = space {
+        command.args(["-n", space]);
+    }
+    command.args(["-batch", "-"]);
     feed(command, commands);
 }
 
@@ -100,7 +103,8 @@ impl Lab {
     }
 
     fn build(&self) {
-        let (mut spaces, mut cables) = (String::new(), "link add br0 type bridge\nlink set br0 up\n".to_owned());
+        let mut spaces = String::new();
+        let mut cables = "link add br0 type bridge\nlink set br0 up\n".to_owned();
         for (number, host) in self.hosts.iter().enumerate() {
             let space = self.space(host);
             writeln!(spaces, "netns add {space}").unwrap();
@@ -111,9 +115,11 @@ impl Lab {
         }
         ip(None, &spaces);
         ip(Some(&self.space("switch")), &cables);
-        let (bits, nodad) = if self.is_ipv6() { (64, " nodad") } else { (24, "") };
+
+        let prefix_length = if self.is_ipv6() { 64 } else { 24 };
+        let nodad = if self.is_ipv6() { " nodad" } else { "" };
         for host in &self.hosts[1..] {
-            let address = format!("address add {}/{bits} dev eth0{nodad}", self.address(host));
+            let address = format!("address add {}/{prefix_length} dev eth0{nodad}", self.address(host));
             ip(Some(&self.space(host)), &format!("link set lo up\n{address}\nlink set eth0 up\n"));
         }
     }
@@ -267,9 +273,10 @@ impl Lab {
     /// Like [`Lab::start`], with a configuration in TOML.
     pub fn start_with(&mut self, host: &str, role: &str, config: &str, more: &[&str]) {
         let bind = self.any(GOSSIP_PORT).to_string();
-        let usual: &[&str] = if more.contains(&"--bind") { &[] } else { &["--bind", &bind] };
-        let arguments = [usual, more].concat();
-        // End the earlier node first: two nodes must not have the same name.
+        let default_bind: &[&str] = if more.contains(&"--bind") { &[] } else { &["--bind", &bind] };
+        let arguments = [default_bind, more].concat();
+
+        // Kill the earlier node first: two nodes must not have the same name.
         self.nodes.remove(host);
         let node = self.inside(host, || self.cluster.start(role, host, config, &arguments));
         self.nodes.insert(host.to_owned(), node);

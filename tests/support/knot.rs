@@ -150,10 +150,14 @@ impl Knot {
     /// Sends commands of `knsupdate` as one update of the zone that has `name`.
     pub fn update(&self, name: &str, commands: &str) {
         let zone = self.zones.iter().filter(|zone| name.ends_with(zone.as_str())).max_by_key(|zone| zone.len());
-        let (ip, port, zone) = (self.address.ip(), self.address.port(), zone.expect("a name in one of the zones"));
+        let zone = zone.expect("a name in one of the zones");
+
         let mut command = self.tool("knsupdate");
         command.args(["-v", "-y", &Key::Writer.token()]);
         let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+
+        let ip = self.address.ip();
+        let port = self.address.port();
         write!(child.stdin.take().unwrap(), "server {ip} {port}\nzone {zone}.\n{commands}\nsend\n").unwrap();
         let output = child.wait_with_output().unwrap();
         assert!(output.status.success(), "knsupdate has failed for {commands}: {output:?}");
@@ -215,8 +219,11 @@ fn create(path: &Path, mode: u32, text: &str) {
 }
 
 fn configuration(directory: &Path, address: SocketAddr, zones: &[&str]) -> String {
-    let (directory, ip, port) = (directory.display(), address.ip(), address.port());
-    let (writer, reader) = (Key::Writer.secret(), Key::Reader.secret());
+    let directory = directory.display();
+    let ip = address.ip();
+    let port = address.port();
+    let writer = Key::Writer.secret();
+    let reader = Key::Reader.secret();
     let zones: String = zones.iter().map(|zone| format!("  - domain: {zone}\n")).collect();
     format!(
         "server:
@@ -258,7 +265,10 @@ zone:
 
 /// Returns the text of the program for `exec:`. It prints texts in quotes, as `dig` does.
 fn program(address: SocketAddr) -> String {
-    let (ip, port, key) = (address.ip(), address.port(), Key::Writer.token());
+    let ip = address.ip();
+    let port = address.port();
+    let key = Key::Writer.token();
+
     format!(
         r#"#!/bin/sh
 set -eu

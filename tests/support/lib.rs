@@ -76,9 +76,14 @@ pub fn repository(path: &str) -> PathBuf {
 
 /// Returns the path of the program under test: `SCRIMP_TEST_PROGRAM` if it is set, else the build of these tests.
 pub fn program() -> String {
-    let given = std::env::var("SCRIMP_TEST_PROGRAM").ok().filter(|_| !NEEDS_DEBUG_BUILD.load(Ordering::Relaxed));
-    let path = given.or_else(|| std::env::var("CARGO_BIN_EXE_scrimp").ok());
-    path.expect("the path of scrimp is unknown: start the tests with Cargo, or set SCRIMP_TEST_PROGRAM")
+    if !NEEDS_DEBUG_BUILD.load(Ordering::Relaxed)
+        && let Ok(path) = std::env::var("SCRIMP_TEST_PROGRAM")
+    {
+        return path;
+    }
+
+    std::env::var("CARGO_BIN_EXE_scrimp")
+        .expect("the path of scrimp is unknown: start the tests with Cargo, or set SCRIMP_TEST_PROGRAM")
 }
 
 /// Removes the program from the page cache, as a reboot does. Linux caches a file that was just written in larger blocks,

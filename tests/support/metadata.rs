@@ -39,9 +39,9 @@ impl Metadata {
     pub fn set(&self, path: &str, value: Option<&str>) {
         let mut values = self.values.0.lock().unwrap_or_else(PoisonError::into_inner);
         match value {
-            Some(value) => drop(values.insert(path.to_owned(), value.to_owned())),
-            None => drop(values.remove(path)),
-        }
+            Some(value) => values.insert(path.to_owned(), value.to_owned()),
+            None => values.remove(path),
+        };
         self.values.1.notify_all();
     }
 
@@ -58,7 +58,8 @@ impl Metadata {
         let has = |line: &str| lines.iter().any(|other| other.eq_ignore_ascii_case(line));
         let (path, query) = target.split_once('?').unwrap_or((target, ""));
         let has_token = || !self.has_tokens || has(&format!("x-aws-ec2-metadata-token: {TOKEN}"));
-        let answer = match path {
+
+        let result = match path {
             "/latest/api/token" if !self.has_tokens => Err(403),
             "/latest/api/token" if method == "PUT" && has("x-aws-ec2-metadata-token-ttl-seconds: 21600") => {
                 Ok(TOKEN.to_owned())
@@ -78,11 +79,17 @@ impl Metadata {
             }
             _ => self.get(path).ok_or(404),
         };
-        let (status, body) = answer.map_or_else(|status| (status, String::new()), |body| (200, body));
-        let (length, etag) = (body.len(), etag(&body));
-        // The AWS SDK refuses a token without its lifetime.
-        let fields = format!("etag: {etag}\r\nx-aws-ec2-metadata-token-ttl-seconds: 21600\r\nconnection: close");
-        let _ = write!(stream, "HTTP/1.1 {status} x\r\n{fields}\r\ncontent-length: {length}\r\n\r\n{body}");
+
+        let (status, body) = match result {
+            Ok(body) => (200, body),
+            Err(status) => (status, String::new()),
+        };
+        let length = body.len();
+        let etag = etag(&body);
+
+        // Always send the token's lifetime: the AWS SDK rejects a token without it.
+        let headers = format!("etag: {etag}\r\nx-aws-ec2-metadata-token-ttl-seconds: 21600\r\nconnection: close");
+        let _ = write!(stream, "HTTP/1.1 {status} x\r\n{headers}\r\ncontent-length: {length}\r\n\r\n{body}");
     }
 
     /// Returns a value when it differs from the one that the client knows, or after the client's timeout.

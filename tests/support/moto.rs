@@ -103,9 +103,12 @@ impl Moto {
             self.address,
             body.len()
         );
-        let (mut stream, mut response) = (TcpStream::connect(self.address).unwrap(), String::new());
+
+        let mut stream = TcpStream::connect(self.address).unwrap();
         stream.set_read_timeout(Some(Duration::from_secs(90))).unwrap();
         stream.write_all(request.as_bytes()).unwrap();
+
+        let mut response = String::new();
         stream.read_to_string(&mut response).unwrap();
         assert!(matches!(response.split(' ').nth(1), Some("200" | "201")), "{line} {body}: {response}");
         response

@@ -258,7 +258,9 @@ impl Nginx {
     pub fn section(&self, template: &str) -> String {
         let source = if template == "nginx" { TemplateSource::Nginx } else { TemplateSource::NginxStream };
         let Config { target, check, reload, .. } = self.config(source);
-        let (check, reload) = (check.unwrap(), reload.unwrap());
+        let check = check.unwrap();
+        let reload = reload.unwrap();
+
         format!("[lb.generate]\ntemplate = {template:?}\ntarget = {target:?}\ncheck = {check:?}\nreload = {reload:?}\n")
     }
 
@@ -390,8 +392,8 @@ pub fn read_response(reader: &mut impl BufRead) -> std::io::Result<Response> {
     let status = lines.next().and_then(|line| line.split(' ').nth(1)?.parse().ok()).unwrap_or(0);
     let mut headers = BTreeMap::<String, String>::new();
     for (name, value) in lines.filter_map(|line| line.split_once(": ")) {
-        let all = headers.entry(name.to_ascii_lowercase()).or_default();
-        *all = if all.is_empty() { value.to_owned() } else { format!("{all}, {value}") };
+        let joined = headers.entry(name.to_ascii_lowercase()).or_default();
+        *joined = if joined.is_empty() { value.to_owned() } else { format!("{joined}, {value}") };
     }
     let length = headers.get("content-length").and_then(|text| text.parse().ok()).unwrap_or(0);
     let mut body = vec![0; length];
@@ -413,7 +415,9 @@ pub fn wait_for_old_workers() {
     }
     until_ok("the old workers of nginx accept no clients", || {
         let mut by_master = BTreeMap::<u32, usize>::new();
-        for worker in procfs::processes().filter(|one| one.command_line().join(" ").trim() == "nginx: worker process") {
+        let workers =
+            procfs::processes().filter(|process| process.command_line().join(" ").trim() == "nginx: worker process");
+        for worker in workers {
             if let Some(stat) = worker.stat() {
                 *by_master.entry(stat.parent).or_default() += 1;
             }
@@ -424,7 +428,7 @@ pub fn wait_for_old_workers() {
 
 /// Waits until exactly these origins answer requests for a host.
 pub fn await_origins(port: u16, host: &str, path: &str, expected: &[&str]) {
-    until_ok(&format!("{host}{path} is answered by {expected:?}"), || {
+    until_ok(&format!("{host}{path} is served by {expected:?}"), || {
         let mut seen: Vec<String> = (0..12)
             .map(|_| get(port, host, path).map_or_else(|error| error.to_string(), |r| r.origin().to_owned()))
             .collect();
@@ -437,7 +441,7 @@ pub fn await_origins(port: u16, host: &str, path: &str, expected: &[&str]) {
 
 /// Waits until requests for a host get this status.
 pub fn await_status(port: u16, host: &str, path: &str, expected: u16) -> Response {
-    let response = until_ok(&format!("{host}{path} is answered with {expected}"), || match get(port, host, path) {
+    let response = until_ok(&format!("{host}{path} gets status {expected}"), || match get(port, host, path) {
         Ok(response) if response.status == expected => Ok(response),
         other => Err(other),
     });

@@ -113,13 +113,13 @@ impl Cluster {
     pub fn invited_with(&self, name: &str, flags: &str) -> Credentials {
         let words: Vec<&str> = flags.split_whitespace().collect();
         let values = |flag| words.chunks(2).filter(|pair| pair[0] == flag).map(|pair| pair[1]).collect::<Vec<_>>();
+        let permissions = Rights::parse(&values("--domain"), &values("--offer"), &values("--use")).unwrap();
+
         let pass = Pass {
             id: crate::seeded_bytes(),
             node: IssuedName { name: name.parse().unwrap(), key: self.cluster_key().id(), generation: 0 },
             origin: Origin::Invitation,
-            rights: Rights::parse(&values("--domain"), &values("--offer"), &values("--use"))
-                .unwrap()
-                .unwrap_or_default(),
+            rights: permissions.unwrap_or_default(),
         };
         Credentials::invited(pass, &self.cluster_key())
     }
@@ -153,14 +153,17 @@ impl Cluster {
         let socket = self.path(&format!("{name}.sock"));
         let log_path = self.path(&format!("{name}.log"));
         let log = fs::File::options().create(true).append(true).open(&log_path).unwrap();
-        let (key, admin) = (self.key.display().to_string(), format!("unix:{}", socket.display()));
+
+        let key = self.key.display().to_string();
+        let admin = format!("unix:{}", socket.display());
         let defaults =
             [("--name", name), ("--bind", "127.0.0.1:0"), ("--seed", &self.seed), ("--key", &key), ("--admin", &admin)];
         let mut command = scrimp_under(&self.under, self.program.as_ref());
         command.arg(role).arg("--config").arg(&file);
-        // The arguments after `--` are the command that the backend runs.
-        let own = arguments.split(|argument| *argument == "--").next().unwrap_or_default();
-        for (flag, value) in defaults.into_iter().filter(|(flag, _)| !own.contains(flag)) {
+
+        // Only the arguments before `--` can replace a default. Those after it are the command that the backend runs.
+        let node_arguments = arguments.split(|argument| *argument == "--").next().unwrap_or_default();
+        for (flag, value) in defaults.into_iter().filter(|(flag, _)| !node_arguments.contains(flag)) {
             command.args([flag, value]);
         }
         command
@@ -312,9 +315,10 @@ impl Node {
         let mut stream = UnixStream::connect(&self.socket).ok()?;
         stream.set_read_timeout(Some(SOON)).ok()?;
         write!(stream, "GET {path} HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\r\n").ok()?;
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer).ok()?;
-        let (head, body) = answer.split_once("\r\n\r\n")?;
+
+        let mut response = String::new();
+        stream.read_to_string(&mut response).ok()?;
+        let (head, body) = response.split_once("\r\n\r\n")?;
         Some((head.get(9..12)?.parse().ok()?, body.to_owned()))
     }
 
@@ -331,7 +335,8 @@ impl Node {
         let mut wanted = u64::MAX;
         let is_in_use = || {
             let Some((_, body)) = self.get("/v1/revision") else {
-                return UnixStream::connect(&self.socket).is_err().then_some(());
+                let has_exited = UnixStream::connect(&self.socket).is_err();
+                return has_exited.then_some(());
             };
             let revision: Value = serde_json::from_str(&body).ok()?;
             let Some(newest) = revision["newest"].as_u64() else { return Some(()) };
@@ -389,7 +394,10 @@ impl Node {
     #[track_caller]
     pub fn expect(&self, words: &str, status: i32, fragments: &[&str]) {
         let (code, text) = self.command(words);
-        assert!(code == status && fragments.iter().all(|one| text.contains(one)), "{words}: status {code}: {text}");
+        assert!(
+            code == status && fragments.iter().all(|fragment| text.contains(fragment)),
+            "{words}: status {code}: {text}"
+        );
     }
 
     /// Returns the problems in the node's status, one per line. A node that does not answer has that as its problem.
@@ -420,19 +428,20 @@ impl Node {
         let context = || self.problems();
         let is_lone_balancer = || {
             let view = self.json("/v1/members");
-            view["members"].as_array().is_some_and(|all| all.len() == 1 && all[0]["role"] == "balancer")
+            view["members"].as_array().is_some_and(|members| members.len() == 1 && members[0]["role"] == "balancer")
         };
         let is_allowed = |problem: &str| {
             problem.starts_with("this node is alone: the seed stores name no other node") && is_lone_balancer()
         };
-        let is_well = || self.problems().lines().all(is_allowed).then_some(());
-        self.wait("no problems", context, is_well);
+
+        let has_no_problem = || self.problems().lines().all(is_allowed).then_some(());
+        self.wait("no problems", context, has_no_problem);
     }
 
     /// Waits until `/readyz` answers with status 200.
     pub fn wait_ready(&self) -> &Self {
         let context = || format!("the log of {}:\n{}", self.name, self.log());
-        let is_ready = || self.get("/readyz").filter(|(status, _)| *status == 200).map(drop);
+        let is_ready = || matches!(self.get("/readyz"), Some((200, _))).then_some(());
         eventually_within(PATIENCE, "ready", context, is_ready);
         self
     }
@@ -463,7 +472,7 @@ impl Node {
         self.wait_json("/v1/status", &format!("open ports: {wanted:?}"), |status| {
             let Some(listeners) = status["listeners"].as_array() else { return true };
             let is_open = |listener: &Value| listener["addresses"].as_array().is_some_and(|at| !at.is_empty());
-            wanted.iter().all(|port| listeners.iter().any(|one| one["port"] == *port && is_open(one)))
+            wanted.iter().all(|port| listeners.iter().any(|listener| listener["port"] == *port && is_open(listener)))
         });
         self.wait_in_use();
     }
@@ -534,7 +543,7 @@ impl Node {
     pub fn wait_end(&mut self) -> ExitStatus {
         let log = self.log.clone();
         let context = move || format!("its log:\n{}", fs::read_to_string(&log).unwrap_or_default());
-        eventually_within(Duration::from_secs(40), "the process ends", context, || self.child.try_wait().unwrap())
+        eventually_within(Duration::from_secs(40), "the process exits", context, || self.child.try_wait().unwrap())
     }
 }
 
@@ -573,9 +582,10 @@ impl Successor {
     pub fn upgrade(&mut self, node: &Node) {
         let stat = format!("/proc/{}/stat", self.id());
         self.0 = Self::replace(node, self.0);
-        // It is the child of another process, which may leave it as a zombie.
-        let has_ended = || fs::read_to_string(&stat).ok().is_none_or(|text| text.contains(") Z "));
-        crate::until_within("the replaced process ends", 2 * PATIENCE, has_ended);
+
+        // Treat a zombie as exited: the replaced process is not a child of this test, and its parent may not reap it.
+        let has_exited = || fs::read_to_string(&stat).ok().is_none_or(|text| text.contains(") Z "));
+        crate::until_within("the replaced process exits", 2 * PATIENCE, has_exited);
     }
 
     /// Returns the id of the process.
@@ -627,8 +637,9 @@ pub fn ready(apps: &Value, app: &str) -> usize {
 }
 
 fn ready_backends<'a>(apps: &'a Value, app: &'a str) -> impl Iterator<Item = &'a Value> {
-    let all = apps["apps"].as_array().into_iter().flatten().filter(move |entry| entry["name"] == app);
-    all.flat_map(|entry| entry["backends"].as_array().into_iter().flatten())
+    let entries = apps["apps"].as_array().into_iter().flatten().filter(move |entry| entry["name"] == app);
+    entries
+        .flat_map(|entry| entry["backends"].as_array().into_iter().flatten())
         .filter(|backend| backend["state"] == "ready")
 }
 
@@ -646,10 +657,12 @@ pub fn http_get(address: SocketAddr, host: &str, path: &str) -> std::io::Result<
     let mut stream = TcpStream::connect_timeout(&address, PATIENCE)?;
     stream.set_read_timeout(Some(PATIENCE))?;
     write!(stream, "GET {path} HTTP/1.1\r\nhost: {host}\r\nconnection: close\r\n\r\n")?;
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer)?;
-    let broken = || std::io::Error::new(std::io::ErrorKind::InvalidData, answer.clone());
-    let (head, body) = answer.split_once("\r\n\r\n").ok_or_else(broken)?;
-    let status = head.get(9..12).and_then(|digits| digits.parse().ok()).ok_or_else(broken)?;
+
+    let mut response = String::new();
+    stream.read_to_string(&mut response)?;
+
+    let malformed = || std::io::Error::new(std::io::ErrorKind::InvalidData, response.clone());
+    let (head, body) = response.split_once("\r\n\r\n").ok_or_else(malformed)?;
+    let status = head.get(9..12).and_then(|digits| digits.parse().ok()).ok_or_else(malformed)?;
     Ok((status, body.to_owned()))
 }

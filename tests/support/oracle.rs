@@ -21,8 +21,11 @@ pub fn flaw(head: &[u8]) -> Option<String> {
         }
         _ => matches!(verdict.tier, RequestSafetyTier::Compliant | RequestSafetyTier::Acceptable),
     };
-    let guardian = (!is_safe).then(|| format!("{:?}, {:?}: {:?}", verdict.tier, verdict.reason, verdict.message));
-    guardian.or_else(|| strict_flaw(head).map(str::to_owned))
+    if !is_safe {
+        return Some(format!("{:?}, {:?}: {:?}", verdict.tier, verdict.reason, verdict.message));
+    }
+
+    strict_flaw(head).map(str::to_owned)
 }
 
 /// Checks rules that are stricter than the guardian's. It tolerates some of these flaws, because they do not change
@@ -32,8 +35,10 @@ fn strict_flaw(head: &[u8]) -> Option<&'static str> {
     let lines: Vec<&[u8]> = text.split(|byte| *byte == b'\n').collect();
     let last = lines.len() - 1;
     for (number, line) in lines.iter().enumerate() {
-        let Some(line) = line.strip_suffix(b"\r").or_else(|| (number == last).then_some(*line)) else {
-            return Some("a bare line feed");
+        let line = match line.strip_suffix(b"\r") {
+            Some(line) => line,
+            None if number == last => line,
+            None => return Some("a bare line feed"),
         };
         if line.iter().any(|byte| matches!(byte, 0..=8 | 10..=31 | 127)) {
             return Some("a control byte");
@@ -42,17 +47,17 @@ fn strict_flaw(head: &[u8]) -> Option<&'static str> {
             return Some("an invalid field name");
         }
     }
-    let named = |name: &[u8]| {
-        let prefix = name.len() + 1;
-        lines
-            .iter()
-            .filter(|line| line.get(..prefix).is_some_and(|front| front.eq_ignore_ascii_case(&[name, b":"].concat())))
-            .count()
-    };
+
     if !lines[0].ends_with(b" HTTP/1.1\r") && !lines[0].ends_with(b" HTTP/1.1") {
         return Some("not HTTP/1.1");
     }
-    match (named(b"host"), named(b"content-length"), named(b"transfer-encoding")) {
+
+    let count = |name: &[u8]| {
+        let prefix = [name, b":"].concat();
+        let has_name = |line: &[u8]| line.get(..prefix.len()).is_some_and(|front| front.eq_ignore_ascii_case(&prefix));
+        lines.iter().filter(|line| has_name(line)).count()
+    };
+    match (count(b"host"), count(b"content-length"), count(b"transfer-encoding")) {
         (1, 0 | 1, 0) | (1, 0, 1) => None,
         (1, ..) => Some("more than one field for the body's length"),
         _ => Some("no Host or more than one"),
@@ -101,5 +106,9 @@ pub fn check(head: &[u8]) {
 
 /// Records a flaw in a request to this thread's origin.
 pub fn record(flaw: &str) {
-    CURRENT.with_borrow(|flaws| flaws.iter().for_each(|flaws| flaws.0.lock().unwrap().push(flaw.to_owned())));
+    CURRENT.with_borrow(|current| {
+        if let Some(flaws) = current {
+            flaws.0.lock().unwrap().push(flaw.to_owned());
+        }
+    });
 }

@@ -50,8 +50,11 @@ impl Origin {
             is_stopped: Arc::default(),
             flaws: RequestFlaws::default(),
         };
-        let (accepted, is_stopped) = (Arc::clone(&origin.accepted), Arc::clone(&origin.is_stopped));
-        let (flaws, handle) = (origin.flaws.clone(), Arc::new(handle));
+
+        let accepted = Arc::clone(&origin.accepted);
+        let is_stopped = Arc::clone(&origin.is_stopped);
+        let flaws = origin.flaws.clone();
+        let handle = Arc::new(handle);
         thread::spawn(move || {
             for stream in listener.incoming() {
                 if is_stopped.load(Ordering::SeqCst) {
@@ -63,7 +66,8 @@ impl Origin {
                     continue;
                 };
                 let number = accepted.fetch_add(1, Ordering::SeqCst);
-                let (handle, flaws) = (Arc::clone(&handle), flaws.clone());
+                let handle = Arc::clone(&handle);
+                let flaws = flaws.clone();
                 thread::spawn(move || {
                     flaws.record_for_this_thread();
                     handle(number, stream);
@@ -96,16 +100,16 @@ impl Origin {
 
     /// Starts an HTTP server that answers each request with the bytes that `answer` returns. `None` closes the
     /// connection.
-    pub fn http(answer: impl Fn(&Message) -> Option<Vec<u8>> + Send + Sync + 'static) -> Self {
-        Self::http_at(&format!("127.0.0.1:{}", free_port()), answer)
+    pub fn http(respond: impl Fn(&Message) -> Option<Vec<u8>> + Send + Sync + 'static) -> Self {
+        Self::http_at(&format!("127.0.0.1:{}", free_port()), respond)
     }
 
     /// Like [`Origin::http`], at `address`.
-    pub fn http_at(address: &str, answer: impl Fn(&Message) -> Option<Vec<u8>> + Send + Sync + 'static) -> Self {
+    pub fn http_at(address: &str, respond: impl Fn(&Message) -> Option<Vec<u8>> + Send + Sync + 'static) -> Self {
         Self::start_at(address, move |_, stream| {
             let mut wire = Wire::new(stream);
             while let Some(request) = wire.request() {
-                let Some(response) = answer(&request) else {
+                let Some(response) = respond(&request) else {
                     return;
                 };
                 if wire.stream.write_all(&response).is_err() {
@@ -122,7 +126,8 @@ impl Origin {
 
     /// Starts an HTTP server that answers with `name` and a line feed, like the program's own `demo-app`.
     pub fn http_line(name: &str) -> Self {
-        let (name, length) = (name.to_owned(), name.len() + 1);
+        let name = name.to_owned();
+        let length = name.len() + 1;
         Self::http(move |_| {
             let head = format!("HTTP/1.1 200 OK\r\ncontent-length: {length}\r\nx-served-by: {name}");
             Some(format!("{head}\r\n\r\n{name}\n").into_bytes())

@@ -124,9 +124,10 @@ impl Pebble {
         let mut stream = TcpStream::connect(self.management).unwrap();
         let length = body.len();
         write!(stream, "POST /{path} HTTP/1.0\r\ncontent-length: {length}\r\n\r\n{body}").unwrap();
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer).unwrap();
-        assert!(answer.contains(" 200 "), "{answer}");
+
+        let mut response = String::new();
+        stream.read_to_string(&mut response).unwrap();
+        assert!(response.contains(" 200 "), "{response}");
     }
 
     /// Stops the queue in front of the authority, so that requests get no answer. Its DNS server goes on.

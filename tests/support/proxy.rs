@@ -37,13 +37,16 @@ impl Node {
     }
 
     pub fn with_state(mut self, state: AppState) -> Self {
-        self.apps.iter_mut().for_each(|(_, old)| *old = state);
+        for (_, app_state) in &mut self.apps {
+            *app_state = state;
+        }
         self
     }
 
     /// Sets the state that gossip reports, and the result of the balancer's own probes.
     pub fn seen(mut self, state: MemberState, reach: Reach) -> Self {
-        (self.state, self.reach) = (state, reach);
+        self.state = state;
+        self.reach = reach;
         self
     }
 
@@ -246,9 +249,9 @@ impl TestProxy {
 
     /// Starts to drain. The receiver gets the number of connections that were still open at the deadline.
     pub fn drain(&mut self, deadline: Duration) -> std::sync::mpsc::Receiver<usize> {
-        let (done, is_done) = std::sync::mpsc::channel();
+        let (sender, receiver) = std::sync::mpsc::channel();
         let proxy = self.proxy.take().unwrap();
-        self.control.spawn(async move { done.send(proxy.drain(deadline).await) });
-        is_done
+        self.control.spawn(async move { sender.send(proxy.drain(deadline).await) });
+        receiver
     }
 }

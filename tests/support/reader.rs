@@ -59,8 +59,14 @@ impl Reader {
         Ok(count)
     }
 
+    /// Returns whether there is a byte to parse, after reading more if needed. `false` if the peer has closed the
+    /// connection.
+    fn has_input(&mut self) -> ReadResult<bool> {
+        Ok(self.at < self.buffer.len() || self.fill()? > 0)
+    }
+
     fn byte(&mut self) -> ReadResult<u8> {
-        if self.at == self.buffer.len() && self.fill()? == 0 {
+        if !self.has_input()? {
             return Err(Stop::Incomplete);
         }
         self.at += 1;
@@ -98,12 +104,14 @@ impl Reader {
             let Some(colon) = line.iter().position(|byte| *byte == b':') else {
                 return flaw("a field without colon", &line);
             };
-            let (name, value) = (latin1(&line[..colon]), latin1(&line[colon + 1..]));
+            let name = latin1(&line[..colon]);
+            let value = latin1(&line[colon + 1..]);
+
             let is_token = |c: char| c.is_ascii_alphanumeric() || "!#$%&'*+-.^_`|~".contains(c);
             if name.is_empty() || !name.chars().all(is_token) {
                 return flaw("an invalid field name", &line);
             }
-            if value.chars().any(|c| c != '\t' && (c < ' ' || c == '\x7f')) {
+            if value.chars().any(is_forbidden_control) {
                 return flaw("an invalid field value", &line);
             }
             fields.push((name.to_ascii_lowercase(), value.trim_matches([' ', '\t']).to_owned()));
@@ -112,7 +120,7 @@ impl Reader {
 
     /// Reads the first line and the fields of a message. Returns them parsed and as bytes.
     pub fn head(&mut self) -> ReadResult<(Message, Vec<u8>)> {
-        if self.at == self.buffer.len() && self.fill()? == 0 {
+        if !self.has_input()? {
             return Err(Stop::End);
         }
         let line = self.line()?;
@@ -126,7 +134,9 @@ impl Reader {
         let values = |name: &str| -> Vec<String> {
             message.fields.iter().filter(|(field, _)| field == name).map(|(_, value)| value.clone()).collect()
         };
-        let (lengths, codings) = (values("content-length"), values("transfer-encoding"));
+        let lengths = values("content-length");
+        let codings = values("transfer-encoding");
+
         match (lengths.as_slice(), codings.as_slice()) {
             ([], [coding]) if coding.eq_ignore_ascii_case("chunked") => self.chunks(message),
             ([length], []) if !length.is_empty() && length.bytes().all(|byte| byte.is_ascii_digit()) => {
@@ -162,7 +172,7 @@ impl Reader {
 
     fn exactly(&mut self, mut count: u64, into: &mut Vec<u8>) -> ReadResult<()> {
         while count > 0 {
-            if self.at == self.buffer.len() && self.fill()? == 0 {
+            if !self.has_input()? {
                 return Err(Stop::Incomplete);
             }
             let part = usize::try_from(count).unwrap_or(usize::MAX).min(self.buffer.len() - self.at);
@@ -236,8 +246,17 @@ fn status(line: &str) -> Option<u16> {
     let (digits, reason) = rest.split_at_checked(3)?;
     let is_valid = digits.bytes().all(|byte| byte.is_ascii_digit())
         && reason.starts_with(' ')
-        && !reason.chars().any(|c| c != '\t' && (c < ' ' || c == '\x7f'));
-    digits.parse().ok().filter(|status| is_valid && *status >= 100)
+        && !reason.chars().any(is_forbidden_control);
+    if !is_valid {
+        return None;
+    }
+
+    digits.parse().ok().filter(|status| *status >= 100)
+}
+
+/// Returns whether `character` is forbidden in header values and reason phrases: any ASCII control except a tab.
+fn is_forbidden_control(character: char) -> bool {
+    character.is_ascii_control() && character != '\t'
 }
 
 fn flaw<T>(what: &str, bytes: &[u8]) -> ReadResult<T> {

@@ -182,9 +182,9 @@ impl Recorder {
 
     /// Returns the requests without page checks. A balancer sends those whenever a test holds a request for 2 s.
     pub fn requests(&self) -> Vec<ReceivedRequest> {
-        let is_visit =
+        let is_from_client =
             |seen: &&ReceivedRequest| seen.message.fields.iter().all(|(_, value)| value != "scrimp-smoke-test");
-        self.log().requests.iter().filter(is_visit).cloned().collect()
+        self.log().requests.iter().filter(is_from_client).cloned().collect()
     }
 
     /// Waits until the log fulfils a condition. Fails with its description `what` after `SOON`.
@@ -234,45 +234,53 @@ impl Shared {
                 Err(stop) => return stop,
             };
             oracle::check(&raw);
-            let mut seen = ReceivedRequest { connection: id, number, message, raw, is_complete: false };
-            seen.is_complete = has_no_body(&seen.message);
-            let index = self.change(|log| {
-                log.requests.push(seen.clone());
-                log.requests.len() - 1
-            });
-            for step in (self.script)(&seen) {
-                let mut writer = stream;
-                match step {
-                    Step::Body if seen.is_complete => {}
-                    Step::Body => {
-                        let result = reader.body(&mut seen.message, DefaultBody::Empty);
-                        seen.is_complete = result.is_ok();
-                        self.change(|log| log.requests[index] = seen.clone());
-                        match result {
-                            Ok(()) => {}
-                            Err(stop) => return stop,
-                        }
-                    }
-                    Step::Send(bytes) => {
-                        if writer.write_all(&bytes).is_err() {
-                            return Stop::Reset;
-                        }
-                    }
-                    Step::Flood(bytes) => while writer.write_all(&bytes).is_ok() {},
-                    Step::Wait(gate) => gate.wait(),
-                    Step::Open(gate) => gate.open(),
-                    Step::UntilEnd => return reader.rest().1,
-                    Step::HalfClose => stream.shutdown(Shutdown::Write).unwrap_or_default(),
-                    Step::Close => return Stop::End,
-                    Step::Reset => {
-                        // Closing the socket now sends a reset. The caller drops both handles.
-                        socket2::SockRef::from(stream).set_linger(Some(Duration::ZERO)).unwrap();
-                        return Stop::Reset;
-                    }
-                }
+
+            let is_complete = has_no_body(&message);
+            let request = ReceivedRequest { connection: id, number, message, raw, is_complete };
+            if let Err(stop) = self.run_script(request, reader, stream) {
+                return stop;
             }
         }
         Stop::End
+    }
+
+    /// Records a request whose head has arrived, and runs its script. An error means that the connection is finished.
+    fn run_script(
+        &self,
+        mut request: ReceivedRequest,
+        reader: &mut Reader,
+        mut stream: &TcpStream,
+    ) -> Result<(), Stop> {
+        let index = self.change(|log| {
+            log.requests.push(request.clone());
+            log.requests.len() - 1
+        });
+
+        for step in (self.script)(&request) {
+            match step {
+                Step::Body if request.is_complete => {}
+                Step::Body => {
+                    let result = reader.body(&mut request.message, DefaultBody::Empty);
+                    request.is_complete = result.is_ok();
+                    self.change(|log| log.requests[index] = request.clone());
+                    result?;
+                }
+                Step::Send(bytes) => stream.write_all(&bytes).map_err(|_| Stop::Reset)?,
+                Step::Flood(bytes) => while stream.write_all(&bytes).is_ok() {},
+                Step::Wait(gate) => gate.wait(),
+                Step::Open(gate) => gate.open(),
+                Step::UntilEnd => return Err(reader.rest().1),
+                Step::HalfClose => stream.shutdown(Shutdown::Write).unwrap_or_default(),
+                Step::Close => return Err(Stop::End),
+                Step::Reset => {
+                    // With a linger time of 0, the socket sends a reset once the stream and the reader are dropped.
+                    socket2::SockRef::from(stream).set_linger(Some(Duration::ZERO)).unwrap();
+                    return Err(Stop::Reset);
+                }
+            }
+        }
+
+        Ok(())
     }
 }
 

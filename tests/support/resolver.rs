@@ -8,6 +8,13 @@ use std::time::Duration;
 
 use crate::{PATIENCE, Running, poll_slowly, require};
 
+/// The response codes that are no failure: the name exists, or it does not.
+const NO_ERROR: u8 = 0;
+const NX_DOMAIN: u8 = 3;
+
+/// The length of an A record whose name is compressed to a pointer, as Knot and unbound write it.
+const A_RECORD_BYTES: usize = 16;
+
 /// A running unbound that knows one zone.
 pub struct Unbound {
     pub address: SocketAddr,
@@ -19,7 +26,9 @@ impl Unbound {
     /// Starts it at an IPv4 address, in the network of this thread. It asks `server` for the names in `zone`.
     pub fn start(address: SocketAddr, zone: &str, server: SocketAddr) -> Self {
         let directory = tempfile::tempdir().unwrap();
-        let (file, log_path) = (directory.path().join("unbound.conf"), directory.path().join("unbound.log"));
+        let file = directory.path().join("unbound.conf");
+        let log_path = directory.path().join("unbound.log");
+
         let [listen, server] = [address, server].map(|address| format!("{}@{}", address.ip(), address.port()));
         let text = format!(
             "server:
@@ -71,12 +80,12 @@ pub fn look_up(server: SocketAddr, name: &str) -> io::Result<Addresses> {
     let mut response = [0; 512];
     let length = socket.recv(&mut response)?;
     let code = response[3] & 15;
-    // 0 is NOERROR, and 3 is NXDOMAIN.
-    if code != 0 && code != 3 {
+    if code != NO_ERROR && code != NX_DOMAIN {
         return Err(io::Error::other(format!("{server} answers with code {code} for {name}")));
     }
     let mut addresses = Addresses::default();
-    for record in response[query.len()..length].chunks(16).take(response[7].into()) {
+    let answer_count = usize::from(response[7]);
+    for record in response[query.len()..length].chunks(A_RECORD_BYTES).take(answer_count) {
         let [0xc0, _, 0, 1, 0, 1, t0, t1, t2, t3, 0, 4, a, b, c, d] = *record else {
             panic!("{server} has sent something other than an A record for {name}: {record:?}");
         };

@@ -130,10 +130,10 @@ impl S3 {
                 && status(filer, "GET", "/ready", "") == Some(200)
         };
         while !is_ready() {
-            let ended = self.server.as_mut().and_then(|server| server.try_wait().ok().flatten());
-            if ended.is_some() || Instant::now() > deadline {
+            let exit_status = self.server.as_mut().and_then(|server| server.try_wait().ok().flatten());
+            if exit_status.is_some() || Instant::now() > deadline {
                 let log = fs::read_to_string(self.directory.path().join("log")).unwrap_or_default();
-                panic!("SeaweedFS is not ready within 60 s, or has ended; exit status: {ended:?}; log:\n{log}");
+                panic!("SeaweedFS is not ready within 60 s, or has exited; exit status: {exit_status:?}; log:\n{log}");
             }
             std::thread::sleep(Duration::from_millis(50));
         }
@@ -173,7 +173,9 @@ fn status(address: SocketAddr, method: &str, path: &str, body: &str) -> Option<u
     connection.set_read_timeout(Some(Duration::from_millis(500))).ok()?;
     let length = body.len();
     write!(connection, "{method} {path} HTTP/1.0\r\nHost: {address}\r\nContent-Length: {length}\r\n\r\n{body}").ok()?;
-    let mut answer = [0; 12];
-    connection.read_exact(&mut answer).ok()?;
-    std::str::from_utf8(&answer).ok()?.rsplit(' ').next()?.parse().ok()
+
+    // Read the status line up to the end of the status code.
+    let mut line_start = [0; "HTTP/1.0 200".len()];
+    connection.read_exact(&mut line_start).ok()?;
+    std::str::from_utf8(&line_start).ok()?.rsplit(' ').next()?.parse().ok()
 }

@@ -75,9 +75,13 @@ impl Site {
     pub fn start(mode: Mode, lb: &str, apps: &str) -> Self {
         require::sandbox();
         for address in [STRANGER, STRANGER_V6, OFFICE, OFFICE_V6, NEIGHBOUR, PROXY] {
-            let arguments = ["address", "replace", address, "dev", "lo", "nodad"];
-            let arguments = &arguments[..arguments.len() - usize::from(!address.contains(':'))];
-            assert!(require::command("ip").args(arguments).status().unwrap().success());
+            let mut command = require::command("ip");
+            command.args(["address", "replace", address, "dev", "lo"]);
+            let is_ipv6 = address.contains(':');
+            if is_ipv6 {
+                command.arg("nodad");
+            }
+            assert!(command.status().unwrap().success());
         }
         let nginx = matches!(mode, Mode::Nginx | Mode::NginxStream).then(Nginx::start);
         let haproxy = (mode == Mode::Haproxy).then(Haproxy::start);
@@ -92,7 +96,8 @@ impl Site {
             Some((template, config)) => format!("[lb]\n{}", generate_mode(template, &config, lb)),
         };
         let cluster = Cluster::new();
-        let (lb, backend) = (cluster.start("lb", "lb", &config, &[]), cluster.start("backend", "web", apps, &[]));
+        let lb = cluster.start("lb", "lb", &config, &[]);
+        let backend = cluster.start("backend", "web", apps, &[]);
         let site = Self::around(lb, ([127, 0, 0, 1], 80).into(), cluster);
         Self { backends: vec![backend], target, _servers: (nginx, haproxy), ..site }
     }
@@ -100,8 +105,8 @@ impl Site {
     /// Returns the argument of `--app` for `web`. `app` is its port and what follows it, such as `8000/h2c,health=/up`.
     pub fn web(&self, app: impl Display) -> String {
         let app = app.to_string();
-        let (own, rules) = app.split_at(app.find(",rule=").unwrap_or(app.len()));
-        format!("web:{own},listen={}{rules}", self.listen.port())
+        let (settings, rules) = app.split_at(app.find(",rule=").unwrap_or(app.len()));
+        format!("web:{settings},listen={}{rules}", self.listen.port())
     }
 
     /// Starts a backend that the test keeps, and does not wait for it. `app` is as for [`Site::web`].

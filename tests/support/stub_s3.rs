@@ -59,7 +59,7 @@ impl Stub {
                 let server = server.clone();
                 let service = service_fn(move |request| {
                     let server = server.clone();
-                    async move { Ok::<_, Infallible>(server.answer(request).await) }
+                    async move { Ok::<_, Infallible>(server.respond(request).await) }
                 });
                 tokio::spawn(http1::Builder::new().serve_connection(TokioIo::new(connection), service));
             }
@@ -79,7 +79,7 @@ impl Stub {
         self.state.lock().unwrap().objects.keys().cloned().collect()
     }
 
-    async fn answer(&self, request: Request<Incoming>) -> Response<Full<Bytes>> {
+    async fn respond(&self, request: Request<Incoming>) -> Response<Full<Bytes>> {
         let is_read = request.method() == Method::GET;
         let behavior = {
             let mut state = self.state.lock().unwrap();
@@ -93,7 +93,7 @@ impl Stub {
         }
         match behavior {
             Behavior::Normal => {}
-            Behavior::Slow(pause) => tokio::time::sleep(pause).await,
+            Behavior::Slow(delay) => tokio::time::sleep(delay).await,
             Behavior::Failing(status) => return error(status, "InternalError"),
             Behavior::Hanging => std::future::pending().await,
         }
@@ -132,7 +132,8 @@ impl State {
         let prefix = prefix.replace("%2F", "/");
         let mut xml = "<ListBucketResult><IsTruncated>false</IsTruncated>".to_owned();
         for (key, (bytes, tag, stored_at)) in self.objects.iter().filter(|(key, _)| key.starts_with(&prefix)) {
-            let (size, time) = (bytes.len(), humantime::format_rfc3339_millis(*stored_at));
+            let size = bytes.len();
+            let time = humantime::format_rfc3339_millis(*stored_at);
             xml += &format!(
                 "<Contents><Key>{key}</Key><LastModified>{time}</LastModified><ETag>{tag}</ETag><Size>{size}</Size></Contents>"
             );

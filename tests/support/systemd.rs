@@ -57,8 +57,10 @@ impl Lab {
     /// Packs a second release, and returns its directory.
     #[track_caller]
     pub fn pack(&self, program: &str) -> PathBuf {
-        let (stripped, out) = (self.directory.path().join("scrimp"), self.directory.path().join("packages"));
+        let stripped = self.directory.path().join("scrimp");
         assert!(Command::new("strip").arg("-o").arg(&stripped).arg(program).status().unwrap().success());
+
+        let out = self.directory.path().join("packages");
         let mut build = Command::new(repository("deploy/packages/build"));
         build.arg("--quick").arg(format!("{}={}", std::env::consts::ARCH, stripped.display()));
         assert!(build.env("SCRIMP_OUT", &out).env("SOURCE_DATE_EPOCH", "1800000000").status().unwrap().success());

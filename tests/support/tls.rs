@@ -195,7 +195,8 @@ pub fn ask(stream: &mut (impl Read + Write), request: &str) -> std::io::Result<(
 
 /// Reads up to the end of the empty line, and no byte more.
 pub fn read_head(stream: &mut impl Read) -> std::io::Result<Vec<u8>> {
-    let (mut head, mut byte) = (Vec::new(), [0]);
+    let mut head = Vec::new();
+    let mut byte = [0];
     while !head.ends_with(b"\r\n\r\n") {
         stream.read_exact(&mut byte)?;
         head.push(byte[0]);

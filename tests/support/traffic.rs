@@ -89,14 +89,15 @@ impl Request {
         format!("/{}/{}", self.id, self.milliseconds)
     }
 
-    /// Ends the request with a response, which must repeat its id.
-    fn answer(&mut self, status: u16, body: &[u8]) {
+    /// Records the response to this request. With status 200, the body must be the request's id.
+    fn finish_with_response(&mut self, status: u16, body: &[u8]) {
         let is_own = status != 200 || body == self.id.to_string().as_bytes();
-        self.end(if is_own { Ok(status) } else { Err("it got the answer to another request".to_owned()) });
+        self.finish(if is_own { Ok(status) } else { Err("it got the response to another request".to_owned()) });
     }
 
-    fn end(&mut self, outcome: Result<u16, String>) {
-        (self.ended, self.outcome) = (Instant::now(), outcome);
+    fn finish(&mut self, outcome: Result<u16, String>) {
+        self.ended = Instant::now();
+        self.outcome = outcome;
     }
 }
 
@@ -109,10 +110,12 @@ enum Target {
 }
 
 impl Target {
-    /// Returns the addresses that client number `at` tries, in that order.
-    fn addresses(&self, at: usize) -> Result<Vec<SocketAddr>, String> {
+    /// Returns the addresses that client number `client` tries, in that order.
+    fn addresses(&self, client: usize) -> Result<Vec<SocketAddr>, String> {
         match self {
-            Self::Listed(all) => Ok(all.iter().copied().cycle().skip(at).take(all.len()).collect()),
+            Self::Listed(balancers) => {
+                Ok(balancers.iter().copied().cycle().skip(client).take(balancers.len()).collect())
+            }
             Self::Named { name, resolver, cache } => {
                 let mut cache = cache.lock().unwrap();
                 cache.take_if(|(_, expiry)| *expiry <= Instant::now());
@@ -120,8 +123,9 @@ impl Target {
                     let found = look_up(*resolver, name).map_err(|error| format!("cannot resolve {name}: {error}"))?;
                     *cache = (!found.all.is_empty()).then(|| (found.all, Instant::now() + found.ttl));
                 }
-                let (all, _) = cache.as_ref().ok_or_else(|| format!("{name} has no address"))?;
-                Ok(vec![(all[at % all.len()], 80).into()])
+
+                let (addresses, _) = cache.as_ref().ok_or_else(|| format!("{name} has no address"))?;
+                Ok(vec![(addresses[client % addresses.len()], 80).into()])
             }
         }
     }
@@ -131,7 +135,7 @@ impl Target {
 struct Shared {
     target: Target,
     load: Load,
-    next: AtomicU64,
+    next_id: AtomicU64,
     is_over: AtomicBool,
 }
 
@@ -141,7 +145,7 @@ impl Shared {
     }
 
     fn new_id(&self) -> u64 {
-        self.next.fetch_add(1, Ordering::Relaxed)
+        self.next_id.fetch_add(1, Ordering::Relaxed)
     }
 
     fn request(&self, is_http2: bool) -> Request {
@@ -156,24 +160,24 @@ impl Shared {
             began: now,
             ended: now,
             refused: Vec::new(),
-            outcome: Err("it has no answer".to_owned()),
+            outcome: Err("it has no response".to_owned()),
         }
     }
 
-    /// Opens a connection for client number `at`.
-    fn connect(&self, at: usize) -> Result<TcpStream, String> {
-        let mut refused = String::new();
-        for address in self.target.addresses(at)? {
+    /// Opens a connection for client number `client`. If all its addresses fail, returns the last error.
+    fn connect(&self, client: usize) -> Result<TcpStream, String> {
+        let mut last_error = String::new();
+        for address in self.target.addresses(client)? {
             match TcpStream::connect_timeout(&address, PATIENCE) {
                 Ok(stream) => {
                     stream.set_read_timeout(Some(PATIENCE)).unwrap();
                     stream.set_nodelay(true).unwrap();
                     return Ok(stream);
                 }
-                Err(error) => refused = format!("cannot connect: {error}"),
+                Err(error) => last_error = format!("cannot connect: {error}"),
             }
         }
-        Err(refused)
+        Err(last_error)
     }
 }
 
@@ -195,12 +199,12 @@ impl Traffic {
     }
 
     fn start_for(target: Target, load: Load) -> Self {
-        let (http1, http2) = (load.http1, load.http2);
-        let (next, is_over) = (AtomicU64::new(0), AtomicBool::new(false));
-        let shared = Arc::new(Shared { target, load, next, is_over });
-        let clients = (0..http1 + http2).map(|at| {
+        let Load { http1, http2, .. } = load;
+        let shared = Arc::new(Shared { target, load, next_id: AtomicU64::new(0), is_over: AtomicBool::new(false) });
+
+        let clients = (0..http1 + http2).map(|client| {
             let shared = Arc::clone(&shared);
-            thread::spawn(move || if at < http1 { run_http1(&shared, at) } else { run_http2(&shared, at) })
+            thread::spawn(move || if client < http1 { run_http1(&shared, client) } else { run_http2(&shared, client) })
         });
         let clients = clients.collect();
         Self { shared, clients }
@@ -208,7 +212,7 @@ impl Traffic {
 
     /// Returns the number of requests that were sent so far.
     pub fn sent(&self) -> u64 {
-        self.shared.next.load(Ordering::Relaxed)
+        self.shared.next_id.load(Ordering::Relaxed)
     }
 
     /// Waits until the clients have sent this many more requests.
@@ -224,7 +228,9 @@ impl Traffic {
         self.shared.is_over.store(true, Ordering::Relaxed);
         let requests = self.clients.drain(..).flat_map(|client| client.join().expect("a client panicked")).collect();
         let mut executions = HashMap::new();
-        applications.into_iter().for_each(|application| application.count_executions(&mut executions));
+        for application in applications {
+            application.count_executions(&mut executions);
+        }
         Account { requests, executions }
     }
 }
@@ -236,16 +242,24 @@ impl Drop for Traffic {
     }
 }
 
-/// Sends requests over a kept connection, one after another.
-fn run_http1(shared: &Shared, at: usize) -> Vec<Request> {
-    let (mut requests, mut connection) = (Vec::new(), None);
+/// Runs client number `client`, which sends HTTP/1.1 requests one after another until the traffic is stopped.
+fn run_http1(shared: &Shared, client: usize) -> Vec<Request> {
+    let mut requests = Vec::new();
+    let mut connection = None;
+
     while !shared.is_over() {
         let mut request = shared.request(false);
-        // If the balancer has closed the idle connection, the client opens a new one.
-        let kept = connection.take().filter(|wire: &Wire| shared.load.keep_alive && !wire.is_readable());
-        match kept.map_or_else(|| shared.connect(at).map(Wire::new), Ok) {
-            Ok(wire) => connection = ask_http1(wire, &mut request),
-            Err(error) => request.end(Err(error)),
+
+        // An idle connection becomes readable when the balancer closes it. Open a new one in that case.
+        let reusable = connection.take().filter(|wire: &Wire| shared.load.keep_alive && !wire.is_readable());
+        let wire = match reusable {
+            Some(wire) => Ok(wire),
+            None => shared.connect(client).map(Wire::new),
+        };
+
+        match wire {
+            Ok(wire) => connection = send_http1(wire, &mut request),
+            Err(error) => request.finish(Err(error)),
         }
         requests.push(request);
         thread::sleep(shared.load.pause);
@@ -254,40 +268,55 @@ fn run_http1(shared: &Shared, at: usize) -> Vec<Request> {
 }
 
 /// Sends a request and reads its response. Returns the connection if it can be used again.
-fn ask_http1(mut wire: Wire, request: &mut Request) -> Option<Wire> {
-    let (method, path, id) = (request.method(), request.path(), request.id.to_string());
+fn send_http1(mut wire: Wire, request: &mut Request) -> Option<Wire> {
+    let id = request.id.to_string();
     let body = if request.is_post { format!("Content-Length: {}\r\n\r\n{id}", id.len()) } else { "\r\n".to_owned() };
-    let text = format!("{method} {path} HTTP/1.1\r\nHost: x\r\n{body}");
+    let text = format!("{} {} HTTP/1.1\r\nHost: x\r\n{body}", request.method(), request.path());
+
     let sent = std::io::Write::write_all(&mut wire.stream, text.as_bytes());
     let Some(mut response) = sent.ok().and_then(|()| wire.head()) else {
-        request.end(Err("the connection ended without a response".to_owned()));
+        request.finish(Err("the connection ended without a response".to_owned()));
         return None;
     };
     wire.body(&mut response);
     if response.is_cut {
-        request.end(Err("the response is cut".to_owned()));
+        request.finish(Err("the response is cut".to_owned()));
         return None;
     }
-    request.answer(response.status(), &response.body);
-    (!response.field("connection").is_some_and(|value| value.eq_ignore_ascii_case("close"))).then_some(wire)
+
+    request.finish_with_response(response.status(), &response.body);
+    let must_close = response.field("connection").is_some_and(|value| value.eq_ignore_ascii_case("close"));
+    if must_close { None } else { Some(wire) }
 }
 
 /// An HTTP/2 connection with its open requests by stream.
 struct Http2 {
     client: frames::Client,
-    next: u32,
+    next_stream: u32,
     open: BTreeMap<u32, Request>,
+}
+
+/// The requests that one read has taken off an HTTP/2 connection.
+#[derive(Default)]
+struct Progress {
+    /// The requests that have an outcome.
+    finished: Vec<Request>,
+    /// The requests that the balancer has reported as unprocessed, and that may be retried.
+    refused: Vec<Request>,
 }
 
 impl Http2 {
     fn new(stream: TcpStream) -> Self {
         let mut client = frames::Client::without_preface(stream);
         client.send_bytes([frames::PREFACE, &frames::Frame::new(frames::SETTINGS, 0, 0, []).bytes()].concat());
-        Self { client, next: 1, open: BTreeMap::new() }
+        Self { client, next_stream: 1, open: BTreeMap::new() }
     }
 
     fn send(&mut self, request: Request) {
-        let (stream, path, id) = (self.next, request.path(), request.id.to_string());
+        let stream = self.next_stream;
+        let path = request.path();
+        let id = request.id.to_string();
+
         if request.is_post {
             self.client.post(stream, &path, &[("content-length", &id.len().to_string())]);
             self.client.data(stream, frames::END_STREAM, &id);
@@ -295,7 +324,7 @@ impl Http2 {
             self.client.get(stream, &path);
         }
         self.open.insert(stream, request);
-        self.next += 2;
+        self.next_stream += 2;
     }
 
     /// Whether the balancer accepts further requests on this connection.
@@ -303,80 +332,97 @@ impl Http2 {
         !self.client.is_closed && self.client.goaways.is_empty()
     }
 
-    /// Reads responses. Returns the requests that have ended, and those that the balancer has not processed.
-    fn read(&mut self) -> (Vec<Request>, Vec<Request>) {
+    /// Reads for up to 10 ms, and removes the requests that have finished or were refused from the open ones.
+    fn read(&mut self) -> Progress {
         self.client.read(Duration::from_millis(10));
         let is_settings = |frame: &frames::Frame| frame.kind == frames::SETTINGS && frame.flags == 0;
         if std::mem::take(&mut self.client.frames).iter().any(is_settings) {
             self.client.send(frames::SETTINGS, frames::ACK, 0, []);
         }
-        let (mut ended, mut refused) = (Vec::new(), Vec::new());
-        let last = self.client.goaways.iter().map(|(last, _)| *last).min().unwrap_or(u32::MAX);
+
+        // After GOAWAY, the balancer does not process streams with a higher id than the one in that frame.
+        let last_processed = self.client.goaways.iter().map(|(last, _)| *last).min().unwrap_or(u32::MAX);
+
+        let mut progress = Progress::default();
         for (stream, mut request) in std::mem::take(&mut self.open) {
-            let answer = self.client.answers.get(&stream).filter(|answer| answer.is_over()).cloned();
-            match answer {
-                Some(answer) if answer.reset == Some(frames::REFUSED_STREAM) => refused.push(request),
-                Some(answer) if !answer.is_complete => {
-                    request.end(Err(format!("the stream was reset with code {:?}", answer.reset)));
-                    ended.push(request);
+            match self.client.answers.get(&stream).filter(|response| response.is_over()) {
+                Some(response) if response.reset == Some(frames::REFUSED_STREAM) => progress.refused.push(request),
+                Some(response) if !response.is_complete => {
+                    request.finish(Err(format!("the stream was reset with code {:?}", response.reset)));
+                    progress.finished.push(request);
                 }
-                Some(answer) => {
-                    request.answer(answer.status, &answer.body);
-                    ended.push(request);
+                Some(response) => {
+                    request.finish_with_response(response.status, &response.body);
+                    progress.finished.push(request);
                 }
-                None if stream > last => refused.push(request),
+                None if stream > last_processed => progress.refused.push(request),
                 None if self.client.is_closed || request.began.elapsed() > PATIENCE => {
-                    request.end(Err("the connection ended, or the answer took too long".to_owned()));
-                    ended.push(request);
+                    request.finish(Err("the connection ended, or the response took too long".to_owned()));
+                    progress.finished.push(request);
                 }
-                None => drop(self.open.insert(stream, request)),
+                None => {
+                    self.open.insert(stream, request);
+                    continue;
+                }
             }
-            if !self.open.contains_key(&stream) {
-                self.client.answers.remove(&stream);
-            }
+
+            self.client.answers.remove(&stream);
         }
-        (ended, refused)
+
+        progress
     }
 }
 
-/// Sends requests over a kept HTTP/2 connection, several at a time.
-fn run_http2(shared: &Shared, at: usize) -> Vec<Request> {
-    let (mut requests, mut again) = (Vec::new(), Vec::<Request>::new());
+/// Runs client number `client`, which sends several HTTP/2 requests at a time until the traffic is stopped.
+fn run_http2(shared: &Shared, client: usize) -> Vec<Request> {
+    let mut requests = Vec::new();
+    let mut retries: Vec<Request> = Vec::new();
     let mut connections: Vec<Http2> = Vec::new();
-    while !shared.is_over() || !again.is_empty() || !connections.iter().all(|connection| connection.open.is_empty()) {
-        // After GOAWAY, a connection finishes its open requests while the next one sends new requests.
+
+    loop {
+        let has_more_to_send = !shared.is_over() || !retries.is_empty();
+        if !has_more_to_send && connections.iter().all(|connection| connection.open.is_empty()) {
+            return requests;
+        }
+
+        // Keep a connection after GOAWAY until its open requests have finished. New requests need another connection.
         connections.retain(|connection| connection.accepts() || !connection.open.is_empty());
-        if !(connections.iter().any(Http2::accepts) || shared.is_over() && again.is_empty()) {
-            match shared.connect(at) {
+        if has_more_to_send && !connections.iter().any(Http2::accepts) {
+            match shared.connect(client) {
                 Ok(stream) => connections.push(Http2::new(stream)),
                 Err(error) => {
-                    let mut request = again.pop().unwrap_or_else(|| shared.request(true));
-                    request.end(Err(error));
+                    let mut request = retries.pop().unwrap_or_else(|| shared.request(true));
+                    request.finish(Err(error));
                     requests.push(request);
                 }
             }
         }
         for connection in &mut connections {
             while connection.accepts() && connection.open.len() < STREAMS {
-                let new = || (!shared.is_over()).then(|| shared.request(true));
-                let Some(request) = again.pop().or_else(new) else { break };
+                let request = match retries.pop() {
+                    Some(retry) => retry,
+                    None if shared.is_over() => break,
+                    None => shared.request(true),
+                };
                 connection.send(request);
             }
-            let (ended, refused) = connection.read();
-            requests.extend(ended);
+
+            let Progress { finished, refused } = connection.read();
+            requests.extend(finished);
+
+            // Retry under a new id, so that an execution of the refused attempt can be detected.
             for mut request in refused {
                 request.refused.push(std::mem::replace(&mut request.id, shared.new_id()));
                 if request.refused.len() < REFUSALS_MAX {
-                    again.push(request);
+                    retries.push(request);
                 } else {
-                    request.end(Err("it was refused again and again".to_owned()));
+                    request.finish(Err("it was refused again and again".to_owned()));
                     requests.push(request);
                 }
             }
         }
         thread::sleep(shared.load.pause);
     }
-    requests
 }
 
 /// All requests with their outcomes, and how often the applications have executed them.
@@ -438,17 +484,18 @@ impl Account {
 
 impl fmt::Display for Account {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let count = |is_counted: fn(&Request) -> bool| self.requests.iter().filter(|one| is_counted(one)).count();
+        let count =
+            |is_counted: fn(&Request) -> bool| self.requests.iter().filter(|request| is_counted(request)).count();
         let refusals: usize = self.requests.iter().map(|request| request.refused.len()).sum();
         write!(
             f,
             "{} requests ({} POST, {} over HTTP/2, {} slow, {refusals} refusals repeated): {} GET and {} POST failed",
             self.requests.len(),
-            count(|one| one.is_post),
-            count(|one| one.is_http2),
-            count(|one| one.milliseconds > 0),
-            count(|one| !one.is_post && !one.is_answered()),
-            count(|one| one.is_post && !one.is_answered()),
+            count(|request| request.is_post),
+            count(|request| request.is_http2),
+            count(|request| request.milliseconds > 0),
+            count(|request| !request.is_post && !request.is_answered()),
+            count(|request| request.is_post && !request.is_answered()),
         )
     }
 }

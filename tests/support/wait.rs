@@ -29,9 +29,17 @@ pub fn until_within(what: &str, limit: Duration, mut condition: impl FnMut() -> 
 
 /// Waits until `probe` succeeds, and returns its value. Fails with its last error after [`PATIENCE`].
 pub fn until_ok<T, E: Debug>(what: &str, mut probe: impl FnMut() -> Result<T, E>) -> T {
-    let last = RefCell::new(None);
-    let context = || format!("the last error: {:?}", last.borrow());
-    eventually_within(PATIENCE, what, context, || probe().map_err(|error| last.replace(Some(error))).ok())
+    let last_error = RefCell::new(None);
+    let context = || format!("the last error: {:?}", last_error.borrow());
+    let condition = || match probe() {
+        Ok(value) => Some(value),
+        Err(error) => {
+            last_error.replace(Some(error));
+            None
+        }
+    };
+
+    eventually_within(PATIENCE, what, context, condition)
 }
 
 /// Like [`eventually`], for tests whose runtime must go on with other tasks.
@@ -65,9 +73,11 @@ pub fn eventually_within<T>(
             return value;
         }
         assert!(start.elapsed() < limit, "not within {limit:?}: {what}\n{}", context());
-        // Long waits ask less often, to save processor time. That adds at most 10 % to them, or 2 % where times are judged.
-        let pause = start.elapsed() / crate::short_or_full(10, 50);
-        thread::sleep(pause.clamp(Duration::from_millis(2), Duration::from_millis(100)));
+
+        // Poll less often as the wait gets longer, to save CPU time. That prolongs a wait by at most 10 %, or by 2 % in
+        // full-size runs, which enforce time limits.
+        let delay = start.elapsed() / crate::short_or_full(10, 50);
+        thread::sleep(delay.clamp(Duration::from_millis(2), Duration::from_millis(100)));
     }
 }
 

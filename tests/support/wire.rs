@@ -111,20 +111,7 @@ impl Wire {
     /// Reads a body. The message's fields say how long it is; without such fields it ends with the connection.
     pub fn body(&mut self, message: &mut Message) {
         if message.field("transfer-encoding").is_some() {
-            loop {
-                let Some(size) = self.line().and_then(|line| usize::from_str_radix(&line, 16).ok()) else {
-                    message.is_cut = true;
-                    return;
-                };
-                if size == 0 {
-                    message.trailers = self.fields().unwrap_or_default();
-                    return;
-                }
-                message.is_cut = !self.exactly(size, &mut message.body) || self.line().is_none();
-                if message.is_cut {
-                    return;
-                }
-            }
+            self.chunks(message);
         } else if let Some(length) = message.field("content-length").map(|length| length.parse().unwrap()) {
             message.is_cut = !self.exactly(length, &mut message.body);
         } else {
@@ -132,7 +119,26 @@ impl Wire {
         }
     }
 
-    /// Reads `count` bytes. Returns `false` if the connection ends before.
+    /// Reads a chunked body and its trailers into `message`.
+    fn chunks(&mut self, message: &mut Message) {
+        loop {
+            let Some(size) = self.line().and_then(|line| usize::from_str_radix(&line, 16).ok()) else {
+                message.is_cut = true;
+                return;
+            };
+            if size == 0 {
+                message.trailers = self.fields().unwrap_or_default();
+                return;
+            }
+
+            message.is_cut = !self.exactly(size, &mut message.body) || self.line().is_none();
+            if message.is_cut {
+                return;
+            }
+        }
+    }
+
+    /// Appends `count` bytes from the connection to `into`. Returns `false` if the connection is closed first.
     fn exactly(&mut self, count: usize, into: &mut Vec<u8>) -> bool {
         let before = into.len();
         let read = (&mut self.reader).take(count as u64).read_to_end(into);

@@ -28,14 +28,15 @@ pub struct Capture(Socket);
 impl Capture {
     /// Returns the packets since the last call, joined. The kernel keeps only a few hundred.
     pub fn take(&mut self) -> Vec<u8> {
-        let (mut all, mut packet) = (Vec::new(), vec![0; 65_536]);
+        let mut captured = Vec::new();
+        let mut packet = vec![0; 65_536];
         while let Ok(length) = self.0.read(&mut packet) {
             // Only frames on loopback have no Ethernet addresses.
             if packet[..12] != [0; 12] {
-                all.extend(&packet[..length]);
+                captured.extend(&packet[..length]);
             }
         }
-        all
+        captured
     }
 }
 
@@ -56,14 +57,19 @@ impl Lab {
     pub fn move_far(&self, hosts: &[&str], round_trip_ms: u32) -> DistantLink {
         let link = self.start_link(["switch"; 2], &[&round_trip_ms.to_string(), "ethernet"]);
         self.ip("switch", "link add br1 up type bridge\nlink set far0 master br0 up\nlink set far1 master br1 up\n");
-        hosts.iter().for_each(|host| self.ip("switch", &format!("link set {} master br1\n", self.port(host))));
+
+        for host in hosts {
+            self.ip("switch", &format!("link set {} master br1\n", self.port(host)));
+        }
         DistantLink(link)
     }
 
     /// Like [`Lab::move_far`] for one host, while `work` runs.
     pub fn with_delay(&self, host: &str, round_trip_ms: u32, work: impl FnOnce()) {
-        let (_link, port) = (self.move_far(&[host], round_trip_ms), self.port(host));
+        let _link = self.move_far(&[host], round_trip_ms);
         work();
+
+        let port = self.port(host);
         self.ip("switch", &format!("link set {port} master br0\nlink set far0 nomaster\nlink del br1\n"));
     }
 
@@ -80,8 +86,8 @@ impl Lab {
     /// Starts to capture the packets of a host.
     pub fn capture(&self, host: &str) -> Capture {
         const ETH_P_ALL: u16 = 3;
-        let all = Protocol::from(i32::from(ETH_P_ALL.to_be()));
-        let socket = self.inside(host, || Socket::new(Domain::PACKET, Type::RAW, Some(all)).unwrap());
+        let all_protocols = Protocol::from(i32::from(ETH_P_ALL.to_be()));
+        let socket = self.inside(host, || Socket::new(Domain::PACKET, Type::RAW, Some(all_protocols)).unwrap());
         socket.set_nonblocking(true).unwrap();
         Capture(socket)
     }
