@@ -1,6 +1,6 @@
 //! An application in a process of its own, so that tests can kill it. It logs the id of each request that it executes.
 //!
-//! The process is the test program itself. In `tests/e2e` it runs only the helper test `application`, which calls
+//! The process runs the test binary itself. In `tests/e2e` it runs only the helper test `application`, which calls
 //! [`serve`]. A benchmark calls [`serve`] at the start of `main`.
 
 use std::collections::HashMap;
@@ -16,20 +16,24 @@ use rustix::process::{Pid, Signal, getppid, kill_process};
 
 use crate::{Wire, eventually, free_port, ok};
 
-/// The port. A backend with `--app NAME:auto` sets the same variable for its command.
+/// The environment variable with the port to listen on. A backend with `--app NAME:auto` sets it for its command too.
 const PORT: &str = "PORT";
 const LOG: &str = "TEST_APPLICATION_LOG";
 const IDLE: &str = "TEST_APPLICATION_IDLE_MS";
-/// The application answers 500 to each request whose id is a multiple of the number in this variable.
+
+/// The environment variable that makes the application respond with status 500 to each request whose id is a multiple
+/// of its value.
 pub const FAIL_EVERY: &str = "TEST_APPLICATION_FAIL_EVERY";
-/// The application closes the connection at each request whose id is a multiple of the number in this variable.
+
+/// The environment variable that makes the application close the connection at each request whose id is a multiple of
+/// its value.
 pub const CLOSE_EVERY: &str = "TEST_APPLICATION_CLOSE_EVERY";
 
 /// An application, running or not.
 pub struct Application {
     pub port: u16,
     pub log: PathBuf,
-    /// The application closes connections that are idle for longer.
+    /// The idle timeout, after which the application closes a connection.
     pub idle: Duration,
     child: Option<Child>,
 }
@@ -42,13 +46,15 @@ impl Application {
         Self { port, log, idle: Duration::from_secs(60), child: None }
     }
 
-    /// Starts the application, and waits until it listens. Kills it first if it runs.
+    /// Starts the application, and waits until it listens. If it is already running, kills it first.
     pub fn start(&mut self) {
         self.end(Signal::KILL);
+
         let [program, arguments @ ..] = &self.command()[..] else { unreachable!() };
         let mut command = Command::new(program);
         command.args(arguments).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
         let child = self.child.insert(command.spawn().unwrap());
+
         eventually("the application listens", || {
             // Fail early if the process has exited. A test binary without the test `application` runs nothing, and
             // exits with status 0.
@@ -65,7 +71,8 @@ impl Application {
 
     /// Like [`Application::command`], for a backend that sets the variable `PORT` itself.
     pub fn command_without_port(&self) -> Vec<String> {
-        // Unlike the path of the test program, this link also works while Cargo builds it again.
+        // Use the link in `/proc`: unlike the path of the test binary, it keeps working while Cargo rebuilds the
+        // binary.
         let program = format!("/proc/{}/exe", std::process::id());
         let log = format!("{LOG}={}", self.log.display());
         let idle = format!("{IDLE}={}", self.idle.as_millis());
@@ -74,12 +81,13 @@ impl Application {
         words.map(str::to_owned).to_vec()
     }
 
-    /// Whether this application was started and not ended. `false` if a backend starts it.
+    /// Returns whether [`Application::start`] was called, and [`Application::end`] has not been since. Always `false`
+    /// if a backend starts the application.
     pub fn runs(&self) -> bool {
         self.child.is_some()
     }
 
-    /// Makes `GET /up` succeed or fail from now on.
+    /// Makes health checks, such as `GET /up`, succeed or fail from now on.
     pub fn set_well(&self, is_well: bool) {
         let marker = unwell_marker(&self.log);
         let _ = if is_well { fs::remove_file(marker) } else { fs::write(marker, "") };
@@ -91,10 +99,10 @@ impl Application {
         }
     }
 
-    /// Ends the process with a signal, and waits until the kernel has closed its connections.
+    /// Terminates the process with a signal, and waits until the kernel has closed its connections.
     pub fn end(&mut self, signal: Signal) {
         if let Some(mut child) = self.child.take() {
-            // `start` reaps a process that has ended by itself.
+            // Do not signal a process that has exited by itself: `start` may already have reaped it.
             if child.try_wait().unwrap().is_none() {
                 kill_process(Pid::from_child(&child), signal).unwrap();
             }
@@ -102,7 +110,7 @@ impl Application {
         }
     }
 
-    /// Counts how often this application has executed each request.
+    /// Adds to `counts`, by request id, how often this application has executed each request.
     pub fn count_executions(&self, counts: &mut HashMap<u64, usize>) {
         let text = fs::read_to_string(&self.log).unwrap_or_default();
         for id in text.lines() {
@@ -117,12 +125,13 @@ impl Drop for Application {
     }
 }
 
-/// Serves as an application until this process is killed, or its parent ends. Returns at once if the process was not
-/// started as one.
+/// Serves as an application until this process is killed, or its parent exits. Returns at once if the process was not
+/// started with the environment of an [`Application`].
 pub fn serve() {
     let variable = |name: &str| std::env::var(name).ok();
     let (Some(port), Some(log), Some(idle)) = (variable(PORT), variable(LOG), variable(IDLE)) else { return };
     let idle = Duration::from_millis(idle.parse().unwrap());
+
     let parent = getppid();
     thread::spawn(move || {
         while getppid() == parent {
@@ -130,6 +139,7 @@ pub fn serve() {
         }
         std::process::exit(1);
     });
+
     let service = Arc::new(Service {
         unwell: unwell_marker(Path::new(&log)),
         log: fs::File::options().create(true).append(true).open(log).unwrap(),
@@ -137,6 +147,7 @@ pub fn serve() {
         fail_every: variable(FAIL_EVERY).map(|every| every.parse().unwrap()),
         close_every: variable(CLOSE_EVERY).map(|every| every.parse().unwrap()),
     });
+
     let listener = TcpListener::bind(("127.0.0.1", port.parse().unwrap())).unwrap();
     for stream in listener.incoming().flatten() {
         let service = Arc::clone(&service);
@@ -144,7 +155,7 @@ pub fn serve() {
     }
 }
 
-/// Returns the path of a file that exists while health checks shall fail.
+/// Returns the path of the marker file whose existence makes health checks fail.
 fn unwell_marker(log: &Path) -> PathBuf {
     log.with_extension("unwell")
 }
@@ -175,8 +186,8 @@ impl Service {
                     b"HTTP/1.1 500 Internal Server Error\r\nContent-Length: 0\r\n\r\n".to_vec()
                 }
                 Some((id, milliseconds)) => {
-                    // One write, so that the lines of several threads do not mix, and nothing is lost when the process is
-                    // killed.
+                    // Log the id in one unbuffered write, so that the lines of several threads do not mix, and none is
+                    // lost when the process is killed.
                     (&self.log).write_all(format!("{id}\n").as_bytes()).unwrap();
                     thread::sleep(Duration::from_millis(milliseconds.parse().unwrap()));
                     ok(id)
@@ -186,6 +197,7 @@ impl Service {
                 }
                 None => ok("up"),
             };
+
             if wire.stream.write_all(&response).is_err() {
                 return;
             }

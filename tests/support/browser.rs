@@ -1,4 +1,4 @@
-//! The status page in Chromium, through `tests/tools/status-page.mjs`. A selector is one of CSS.
+//! Drives the status page in Chromium, through `tests/tools/status-page.mjs`. All selectors are CSS selectors.
 
 use std::cell::RefCell;
 use std::io::{BufRead as _, BufReader, Write as _};
@@ -16,12 +16,13 @@ pub struct Browser {
 }
 
 impl Browser {
-    /// Opens `url`, and waits until the page shows a verdict.
+    /// Opens `url`, and waits until the status page shows its verdict on the cluster's health.
     pub fn open(url: &str) -> Self {
         let mut command = require::command("node");
         command.arg(repository("tests/tools/status-page.mjs")).env("CHROMIUM", require::program("chromium"));
         command.env("TOOLS", require::tool("browser")).env("AXE", require::tool("axe"));
         let mut driver = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+
         let results = RefCell::new(BufReader::new(driver.stdout.take().unwrap()));
         let browser = Self { driver, results };
         browser.go_to(url);
@@ -60,7 +61,8 @@ impl Browser {
         self.run::<()>(&json!(["hover", selector]));
     }
 
-    /// Returns whether the chart in `selector` has the mark of a deploy in a colour of the page, such as `bad`.
+    /// Returns whether the chart in `selector` shows a deploy marker in `color`, which is the name of one of the page's
+    /// colours, such as `bad`.
     pub fn has_mark(&self, selector: &str, color: &str) -> bool {
         self.run::<usize>(&json!(["marked", selector, color])) > 0
     }
@@ -75,16 +77,19 @@ impl Browser {
         self.run(&json!(["messages"]))
     }
 
-    /// Checks the page at these widths, light and dark. Fails on a console message, an accessibility finding, sideways
-    /// scrolling, or a word such as `NaN`. The names of screenshots begin with `name`.
+    /// Checks the page at these window widths, in the light and the dark theme. Fails on a console message, an
+    /// accessibility finding, horizontal scrolling, or a word such as `NaN`. The file names of screenshots begin with
+    /// `name`.
     #[track_caller]
     pub fn audit(&self, name: &str, widths: &[u32]) {
         let findings: Vec<String> = self.run(&json!(["audit", name, widths]));
         assert!(findings.is_empty(), "{findings:#?}");
     }
 
+    /// Sends a command to the driver script, and parses its result. Each is one line of JSON.
     fn run<T: DeserializeOwned>(&self, command: &Value) -> T {
         self.driver.stdin.as_ref().unwrap().write_all(format!("{command}\n").as_bytes()).unwrap();
+
         let mut result = String::new();
         self.results.borrow_mut().read_line(&mut result).unwrap();
         serde_json::from_str(&result).unwrap_or_else(|error| panic!("the browser failed at {command}: {error}"))

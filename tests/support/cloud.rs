@@ -1,6 +1,6 @@
 //! Fakes of the APIs of Hetzner and DigitalOcean, with one floating IP address. They follow the providers' references:
-//! lists have pages, and an assignment is an action that ends after its response. The bodies have the shapes in the
-//! tests of hcloud-python, godo and pydo, with fewer fields.
+//! lists are paginated, and assigning the address starts an action that completes after the response. The JSON bodies
+//! are modelled on the tests of the client libraries hcloud-python, godo and pydo, with fewer fields.
 
 use std::fs;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
@@ -16,13 +16,17 @@ use crate::{Message, Origin, free_port};
 
 /// The token that may read and write.
 pub const TOKEN: &str = "s3cr3tT0kenThatMayWrite";
+
 /// The token that may only read.
 pub const READ_ONLY_TOKEN: &str = "s3cr3tT0kenThatMayRead";
+
 /// Hetzner's id of the floating address.
 const ADDRESS_ID: u64 = 4711;
+
 /// The name of the floating address at Hetzner.
 const ADDRESS_NAME: &str = "web";
-/// The id of the first server. Real ids need more than 32 bits too.
+
+/// The id of the first server. It exceeds 32 bits, as real ids do.
 const FIRST_SERVER_ID: usize = 5_000_000_000;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -55,7 +59,7 @@ impl Provider {
 pub enum Fault {
     /// No request gets a response.
     Silent,
-    /// Each request waits for this time.
+    /// Each response is delayed by this time.
     Slow(Duration),
     /// Each request gets status 503, with a message that quotes the token.
     Down,
@@ -69,7 +73,7 @@ pub enum Fault {
     Locked,
     /// An assignment gets status 201, and then its action fails.
     ActionFails,
-    /// An assignment gets status 201, and its action never ends.
+    /// An assignment gets status 201, and its action never completes.
     ActionHangs,
     /// An assignment works, but a request for its action gets status 404.
     ActionUnknown,
@@ -82,7 +86,7 @@ pub struct Call {
     pub method: String,
     /// The path and the query.
     pub target: String,
-    /// The server to which the request wants to assign the address.
+    /// The name of the server to which the request assigns the address, if it is such a request.
     pub assigns: Option<String>,
 }
 
@@ -100,9 +104,9 @@ struct State {
     floating: IpAddr,
     /// The names and the public addresses of the servers.
     servers: Vec<(String, IpAddr)>,
-    /// An index of `servers`.
+    /// The server that has the floating address, as an index into `servers`.
     holder: Option<usize>,
-    /// The outcome of each action, or `None` while it runs. The index is the id.
+    /// Whether each action has succeeded, or `None` while it runs. An action's id is its index.
     actions: Vec<Option<bool>>,
     action_time: Duration,
     fault: Option<Fault>,
@@ -111,6 +115,7 @@ struct State {
     on_assign: Arc<dyn Fn(&str) + Send + Sync>,
 }
 
+/// The status and the JSON body of a response.
 type Reply = (u16, Value);
 
 impl Cloud {
@@ -119,7 +124,7 @@ impl Cloud {
         Self::start_at(provider, floating, ([127, 0, 0, 1], free_port()).into())
     }
 
-    /// Like [`Cloud::start`], at `address`. For a host of a lab, call this in `Lab::inside`.
+    /// Like [`Cloud::start`], but listens at `address`. To run it on a simulated host, call this in `Lab::inside`.
     pub fn start_at(provider: Provider, floating: IpAddr, address: SocketAddr) -> Self {
         let state = Arc::new(Mutex::new(State {
             provider,
@@ -133,8 +138,10 @@ impl Cloud {
             moves: Vec::new(),
             on_assign: Arc::new(|_| {}),
         }));
+
         let shared = Arc::clone(&state);
         let origin = Origin::http_at(&address.to_string(), move |request| Some(respond(&shared, request)));
+
         let directory = tempfile::tempdir().unwrap();
         let token_file = directory.path().join("cloud.token");
         let cloud = Self { address: origin.address, token_file, state, _origin: origin, _directory: directory };
@@ -176,15 +183,17 @@ impl Cloud {
         (FIRST_SERVER_ID + state.servers.len() - 1).to_string()
     }
 
-    /// Sets the function that gets the name of each new holder, before the API shows it. It can change routes.
+    /// Sets a callback that gets the name of each new holder before the API shows the move. A test can change network
+    /// routes in it.
     pub fn on_assign(&self, callback: impl Fn(&str) + Send + Sync + 'static) {
         self.state().on_assign = Arc::new(callback);
     }
 
-    /// Assigns the address like a user in the provider's console. That is no entry of [`Cloud::moves`].
+    /// Assigns the address like a user in the provider's console. [`Cloud::moves`] does not list such an assignment.
     pub fn assign(&self, name: &str) {
         let callback = Arc::clone(&self.state().on_assign);
         callback(name);
+
         let mut state = self.state();
         state.holder = Some(state.servers.iter().position(|server| server.0 == name).expect("a known server"));
     }
@@ -204,7 +213,7 @@ impl Cloud {
         self.state().fault = fault;
     }
 
-    /// Returns all requests so far, also those that have failed.
+    /// Returns all requests so far, including the failed ones.
     pub fn calls(&self) -> Vec<Call> {
         self.state().calls.clone()
     }
@@ -219,17 +228,20 @@ impl Cloud {
     }
 }
 
+/// Records a request, and returns the bytes of its response. They are empty if the API is to stay silent.
 fn respond(shared: &Arc<Mutex<State>>, request: &Message) -> Vec<u8> {
     let fault = shared.lock().unwrap().fault;
     if let Some(Fault::Slow(time)) = fault {
         thread::sleep(time);
     }
+
     let mut words = request.line.split(' ');
     let method = words.next().unwrap();
     let target = words.next().unwrap();
     let is_json = request.field("content-type") == Some("application/json");
     let body = if is_json { serde_json::from_slice(&request.body).unwrap_or_default() } else { Value::Null };
     let token = request.field("authorization").and_then(|value| value.strip_prefix("Bearer ")).unwrap_or_default();
+
     let mut state = shared.lock().unwrap();
     let assigns = state.server_in(&body).map(|index| state.servers[index].0.clone());
     state.calls.push(Call { at: Instant::now(), method: method.to_owned(), target: target.to_owned(), assigns });
@@ -256,6 +268,7 @@ fn respond(shared: &Arc<Mutex<State>>, request: &Message) -> Vec<u8> {
         _ if may_not_write => state.error(403, "forbidden", "You are not authorized to perform this operation"),
         _ => state.route(shared, method, target, &body),
     };
+
     let reply = reply.to_string();
     let length = reply.len();
     format!("HTTP/1.1 {status} x\r\n{headers}content-type: application/json\r\ncontent-length: {length}\r\n\r\n{reply}")
@@ -265,6 +278,7 @@ fn respond(shared: &Arc<Mutex<State>>, request: &Message) -> Vec<u8> {
 impl State {
     fn route(&mut self, shared: &Arc<Mutex<Self>>, method: &str, target: &str, body: &Value) -> Reply {
         use Provider::{DigitalOcean, Hetzner};
+
         let (path, query) = target.split_once('?').unwrap_or((target, ""));
         let parts: Vec<&str> = path.strip_prefix(self.provider.base()).unwrap_or_default().split('/').skip(1).collect();
         let address_id = if self.provider == Hetzner { ADDRESS_ID.to_string() } else { self.floating.to_string() };
@@ -306,7 +320,8 @@ impl State {
         }
     }
 
-    /// Returns the index of the server that the body of an assignment names.
+    /// Returns the index of the server to which a request `body` assigns the address. `None` if it is no assignment, or
+    /// if the server is unknown.
     fn server_in(&self, body: &Value) -> Option<usize> {
         let id = match self.provider {
             Provider::Hetzner => body["server"].as_u64(),
@@ -316,11 +331,13 @@ impl State {
         usize::try_from(id?).ok()?.checked_sub(FIRST_SERVER_ID).filter(|index| *index < self.servers.len())
     }
 
+    /// Handles a request to assign the address. If it is accepted, a thread completes the action after `action_time`.
     fn assign(&mut self, shared: &Arc<Mutex<Self>>, body: &Value) -> Reply {
         let is_hetzner = self.provider == Provider::Hetzner;
         let Some(server) = self.server_in(body) else {
             return self.error(422, "unprocessable_entity", "invalid action or server");
         };
+
         if self.fault == Some(Fault::Locked) || self.actions.contains(&None) {
             return if is_hetzner {
                 self.error(423, "locked", "the item is locked, because another action is running")
@@ -328,6 +345,7 @@ impl State {
                 self.error(422, "unprocessable_entity", "Droplet already has a pending event.")
             };
         }
+
         if !is_hetzner && self.holder == Some(server) {
             return self.error(422, "unprocessable_entity", "The reserved IP is already assigned to this Droplet.");
         }
@@ -348,6 +366,7 @@ impl State {
                 if succeeds {
                     callback(&name);
                 }
+
                 let mut state = shared.lock().unwrap();
                 state.actions[id] = Some(succeeds);
                 if succeeds {
@@ -356,6 +375,7 @@ impl State {
                 }
             });
         }
+
         (201, self.action(id))
     }
 
@@ -366,12 +386,14 @@ impl State {
         };
         let status = self.actions[id].map_or(running, |succeeded| if succeeded { done } else { failed });
         let error = (status == "error").then(|| json!({ "code": "action_failed", "message": "Action failed" }));
+
         let mut action = json!({ "id": id, "status": status });
         if self.provider == Provider::Hetzner {
             action["error"] = json!(error);
             action["finished"] = json!(self.actions[id].map(|_| "2025-03-04T05:06:07+00:00"));
             action["resources"] = json!([{ "id": ADDRESS_ID, "type": "floating_ip" }]);
         }
+
         json!({ "action": action })
     }
 
@@ -380,6 +402,7 @@ impl State {
             IpAddr::V4(ip) => (ip.to_string(), "ipv4"),
             IpAddr::V6(ip) => (network(ip), "ipv6"),
         };
+
         let server = self.holder.map(|index| FIRST_SERVER_ID + index);
         json!({
             "id": ADDRESS_ID, "name": ADDRESS_NAME, "ip": ip, "type": kind, "server": server, "blocked": false,
@@ -401,10 +424,12 @@ impl State {
             public["floating_ips"] = if is_holder { json!([ADDRESS_ID]) } else { json!([]) };
             return json!({ "id": id, "name": name, "status": "running", "public_net": public, "private_net": [] });
         }
+
         let entry = |ip: IpAddr, kind: &str| {
             let netmask = if ip.is_ipv4() { json!("255.255.240.0") } else { json!(64) };
             json!({ "ip_address": ip, "netmask": netmask, "gateway": "nil", "type": kind })
         };
+
         // All Droplets have the same private address, as in separate VPCs. The holder lists the reserved address too.
         let mut v4 = vec![entry([10, 114, 0, 2].into(), "private")];
         let mut v6 = Vec::new();
@@ -413,9 +438,11 @@ impl State {
         }
         let family = if address.is_ipv4() { &mut v4 } else { &mut v6 };
         family.push(entry(*address, "public"));
+
         json!({ "id": id, "name": name, "status": "active", "kernel": null, "networks": { "v4": v4, "v6": v6 } })
     }
 
+    /// Returns the page of `all` that `query` selects. Its items are under the JSON key `key`.
     fn page(&self, key: &str, all: &[Value], query: &str) -> Reply {
         let number = |name: &str| query.split('&').find_map(|part| part.strip_prefix(name)?.parse::<usize>().ok());
         let size_max = if self.provider == Provider::Hetzner { 50 } else { 200 };
@@ -424,6 +451,7 @@ impl State {
 
         let items: Vec<&Value> = all.iter().skip((page - 1) * size).take(size).collect();
         let next = (page * size < all.len()).then_some(page + 1);
+
         let mut reply = match (self.provider, next) {
             (Provider::Hetzner, _) => json!({ "meta": { "pagination": { "page": page, "next_page": next } } }),
             (Provider::DigitalOcean, None) => json!({ "links": {}, "meta": { "total": all.len() } }),
@@ -432,6 +460,7 @@ impl State {
                 json!({ "links": { "pages": { "next": next } }, "meta": { "total": all.len() } })
             }
         };
+
         reply[key] = json!(items);
         (200, reply)
     }

@@ -12,7 +12,8 @@ use nix::sys::socket::{
     ControlMessage, ControlMessageOwned, MsgFlags, SockaddrIn, recvmsg, sendmsg, setsockopt, sockopt,
 };
 
-/// Address of client 0, as a number: 127.16.0.0. The tests bind no address in the range of the clients.
+/// The IPv4 address of client 0, 127.16.0.0, as a number. Client N has this address plus N. No test binds an address in
+/// that range.
 const FIRST_CLIENT: u32 = 0x7f10_0000;
 
 /// Maximum number of datagrams in flight. This many fit into all socket buffers on the way.
@@ -32,6 +33,7 @@ impl UdpClients {
         let _ = socket.set_recv_buffer_size(4 * 1024 * 1024);
         socket.bind(&SocketAddr::from(([0, 0, 0, 0], 0)).into()).unwrap();
         let socket: UdpSocket = socket.into();
+
         let SocketAddr::V4(to) = to else { panic!("{to}") };
         Self { socket, to: SockaddrIn::from(to), control: nix::cmsg_space!(libc::in_pktinfo) }
     }
@@ -46,16 +48,18 @@ impl UdpClients {
         let info = libc::in_pktinfo { ipi_ifindex: 0, ipi_spec_dst: from, ipi_addr: libc::in_addr { s_addr: 0 } };
         let control = [ControlMessage::Ipv4PacketInfo(&info)];
         let slices = [IoSlice::new(bytes)];
+
         while sendmsg(self.socket.as_raw_fd(), &slices, &control, MsgFlags::empty(), Some(&self.to)).is_err() {
             thread::yield_now();
         }
     }
 
-    /// Receives a datagram and returns it with the number of the client that it is for. `None`: nothing came within
-    /// `wait`.
+    /// Receives a datagram, and returns it with the number of the client that it is addressed to. Returns `None` if
+    /// none arrives within `wait`.
     pub fn receive(&mut self, wait: Duration) -> Option<(u32, Vec<u8>)> {
         self.socket.set_read_timeout(Some(wait)).unwrap();
         let mut buffer = [0; 2048];
+
         let (length, to) = {
             let mut slices = [IoSliceMut::new(&mut buffer)];
             let flags = MsgFlags::empty();
@@ -67,11 +71,13 @@ impl UdpClients {
             });
             (message.bytes, to.unwrap())
         };
+
         Some((to - FIRST_CLIENT, buffer[..length].to_vec()))
     }
 
-    /// Sends `question` from each client, again if needed, until each has an answer, and returns the answers. Fails if
-    /// one client gets two different answers. `read` returns `None` for a late answer to an earlier question.
+    /// Sends the datagram `question` from each client, and resends it until each client has a reply. Returns the
+    /// replies by client, as parsed by `read`, which must return `None` for a late reply to an earlier question. Fails
+    /// if one client gets two different replies.
     pub fn ask_all<T: PartialEq>(
         &mut self,
         clients: std::ops::Range<u32>,

@@ -1,4 +1,4 @@
-//! A relay that makes a server distant: all bytes arrive 25 ms later, in both directions.
+//! A TCP relay that simulates a distant server: all bytes arrive 25 ms later, in both directions.
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
@@ -11,14 +11,16 @@ use rustix::net::connect_unspec;
 
 /// Delay of each direction. A round trip takes twice as long.
 const DELAY: Duration = Duration::from_millis(25);
-/// How many pieces of 64 KiB may be on their way in each direction: 2 MiB, or 80 MB a second. Linux limits a distant
-/// connection in the same way, because it keeps at most 4 MB for a round trip.
+
+/// Maximum number of 64 KiB pieces in flight in each direction. That is 2 MiB, and limits the throughput to 80 MB a
+/// second. Linux limits a real distant connection similarly, because it buffers at most 4 MB per round trip.
 const PIECES_MAX: usize = 32;
 
 /// Starts a relay to `server` that runs until the test ends. Returns its address.
 pub fn distant(server: SocketAddr) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();
+
     thread::spawn(move || {
         for client in listener.incoming().map_while(Result::ok) {
             let Ok(server) = TcpStream::connect(server) else { continue };
@@ -33,6 +35,7 @@ pub fn distant(server: SocketAddr) -> SocketAddr {
             }
         }
     });
+
     address
 }
 

@@ -18,11 +18,12 @@ pub struct Django {
 }
 
 impl Django {
-    /// Starts the site at 127.0.0.1, and waits until it answers.
+    /// Starts the site at 127.0.0.1, and waits until it responds.
     pub fn start() -> Self {
         let port = free_port();
         let requests = NamedTempFile::new().unwrap();
         let address = SocketAddr::from(([127, 0, 0, 1], port));
+
         let gunicorn = require::command("python3")
             .args(["-m", "gunicorn", "--log-level=warning", "--bind", &address.to_string(), "django_site"])
             .current_dir(repository("tests/tools"))
@@ -38,7 +39,7 @@ impl Django {
         django
     }
 
-    /// Returns the requests that the site has begun to run, such as `DELETE /item`.
+    /// Returns the requests that the site has begun to process, such as `DELETE /item`.
     pub fn requests(&self) -> Vec<String> {
         std::fs::read_to_string(self.requests.path()).unwrap().lines().map(str::to_owned).collect()
     }
@@ -46,7 +47,7 @@ impl Django {
 
 impl Drop for Django {
     fn drop(&mut self) {
-        // With this signal, gunicorn ends its worker too.
+        // Send SIGQUIT, so that gunicorn stops its worker too.
         let _ = kill_process(Pid::from_child(&self.gunicorn), Signal::QUIT);
         let _ = self.gunicorn.wait();
     }

@@ -1,4 +1,4 @@
-//! A certificate authority with faults, in front of pebble.
+//! A proxy in front of the test CA Pebble that injects faults.
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener};
@@ -13,12 +13,16 @@ use serde_json::Value;
 use crate::pebble::Pebble;
 use crate::tls::{accept, any_client, connect, read_head};
 
-/// Passes on requests to pebble. It refuses every fourth order with `Retry-After`, cuts the first of each kind of answer
-/// and 5 % of the others, wants every certificate to be renewed at once, and does not accept renewals as such.
+/// Forwards ACME requests to Pebble, with these faults:
+/// - It rejects every fourth order with `Retry-After`.
+/// - It truncates the response to the first `POST` of each kind, and to 5 % of the later ones.
+/// - Its renewal information (ARI) says that every certificate must be renewed at once.
+/// - It rejects each order that says which certificate it replaces.
 pub struct Faulty {
     pub address: SocketAddr,
     /// The method and the path of each request.
     pub requests: Mutex<Vec<String>>,
+    /// The number of orders that were rejected because they said which certificate they replace.
     pub renewals: AtomicUsize,
 }
 
@@ -38,6 +42,7 @@ impl Faulty {
                 thread::spawn(move || faulty.serve(accept(client, &server), pebble_address));
             }
         });
+
         faulty
     }
 
@@ -46,6 +51,7 @@ impl Faulty {
         let Ok(head) = read_head(&mut client) else { return };
         let head = String::from_utf8(head).unwrap();
         let line = head.split(" HTTP").next().unwrap_or_default().to_owned();
+
         let length =
             head.to_ascii_lowercase().lines().find_map(|line| line.strip_prefix("content-length: ")?.parse().ok());
         let mut body = vec![0; length.unwrap_or(0)];
@@ -54,6 +60,8 @@ impl Faulty {
         let must_truncate = {
             let mut requests = self.requests.lock().unwrap();
             requests.push(line.clone());
+
+            // The kind of a request is its method and path, without the last segment.
             let kind = |line: &str| line.rsplit_once('/').map(|(kind, _)| kind.to_owned());
             let is_first = requests.iter().filter(|request| kind(request) == kind(&line)).count() == 1;
             line.starts_with("POST") && (is_first || crate::seeded_bytes::<1>()[0].is_multiple_of(20))
@@ -112,13 +120,13 @@ fn ok_json(body: &str) -> String {
     format!("HTTP/1.1 200 OK\r\nconnection: close\r\ncontent-length: {}\r\n\r\n{body}", body.len())
 }
 
-/// Returns a window for a renewal that has ended.
+/// Returns a response with renewal information (ARI) whose suggested window is already over.
 fn past_window() -> String {
     let date = |days: u64| humantime::format_rfc3339_seconds(SystemTime::now() - Duration::from_secs(days * 86_400));
     ok_json(&format!("{{\"suggestedWindow\":{{\"start\":\"{}\",\"end\":\"{}\"}}}}", date(2), date(1)))
 }
 
-/// Whether a signed order names a certificate that it replaces.
+/// Returns whether the signed ACME order in `body` says that it replaces an earlier certificate.
 fn is_renewal(body: &[u8]) -> bool {
     let signed: Value = serde_json::from_slice(body).unwrap();
     let payload = BASE64_URL_SAFE_NO_PAD.decode(signed["payload"].as_str().unwrap()).unwrap();

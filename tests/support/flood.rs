@@ -7,9 +7,10 @@ use std::time::{Duration, Instant};
 
 use crate::{PATIENCE, short_or_full};
 
-/// Offset of the counter in an envelope (`src/gossip/seal.rs`).
+/// Offset of the counter in an encrypted gossip datagram. `src/gossip/seal.rs` defines the format.
 const COUNTER_AT: usize = 18;
-/// Offset of the ciphertext in an envelope.
+
+/// Offset of the ciphertext in an encrypted gossip datagram.
 const SEALED_AT: usize = 22;
 
 /// The first byte of an encrypted gossip datagram, which is the version of its format.
@@ -25,7 +26,7 @@ pub struct Relay {
 }
 
 impl Relay {
-    /// Starts a relay that runs until the test's process ends. Without `to` it forwards nothing.
+    /// Starts a relay that runs until the test's process exits. Without `to` it only records, and forwards nothing.
     pub fn start(to: Option<SocketAddr>) -> Self {
         let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
         let address = socket.local_addr().unwrap();
@@ -38,16 +39,18 @@ impl Relay {
                 if let Some(to) = to {
                     let _ = socket.send_to(&buffer[..length], to);
                 }
+
                 let mut record = record.lock().unwrap();
                 if record.len() < RECORDED_MAX {
                     record.push(buffer[..length].to_vec());
                 }
             }
         });
+
         Self { address, seen }
     }
 
-    /// Waits until at least `count` datagrams are recorded, and returns all that are.
+    /// Waits until at least `count` datagrams are recorded, and returns all recorded ones.
     pub fn recorded(&self, count: usize) -> Vec<Vec<u8>> {
         let began = Instant::now();
         loop {
@@ -75,7 +78,7 @@ pub enum Kind {
     Flipped,
     /// A recorded datagram, cut short.
     Cut,
-    /// Random bytes of random length. Half of them begin with the version byte of an envelope.
+    /// Random bytes of random length. Half of these datagrams begin with the valid version byte.
     Noise,
 }
 
@@ -86,7 +89,7 @@ pub struct Flood<'a> {
     pub ours: &'a [Vec<u8>],
     /// Recorded datagrams of another key or cluster.
     pub foreign: &'a [Vec<u8>],
-    /// Datagrams sent at once: at most what the receiver's socket buffer holds.
+    /// The number of datagrams that are sent at once. They must fit into the receiver's socket buffer.
     pub batch: u64,
     /// Reads the node's counter of dropped datagrams.
     pub dropped: &'a dyn Fn() -> u64,
@@ -94,10 +97,11 @@ pub struct Flood<'a> {
 }
 
 impl Flood<'_> {
-    /// Sends `count` datagrams and waits until the node has dropped all of them. Fails if the node answers one.
+    /// Sends `count` datagrams and waits until the node has dropped all of them. Fails if the node replies to one.
     pub fn send(&mut self, kind: Kind, count: u64) {
         let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
         let before = (self.dropped)();
+
         let mut sent = 0;
         while sent < count {
             let batch = self.batch.min(count - sent);
@@ -106,6 +110,7 @@ impl Flood<'_> {
                 while socket.send_to(&datagram, self.to).is_err() {}
             }
             sent += batch;
+
             let began = Instant::now();
             loop {
                 let dropped = (self.dropped)() - before;
@@ -116,7 +121,9 @@ impl Flood<'_> {
                 std::thread::sleep(Duration::from_micros(short_or_full(2000, 50)));
             }
         }
+
         assert_eq!((self.dropped)() - before, count, "{kind:?}: dropped datagrams, compared with sent ones");
+
         socket.set_nonblocking(true).unwrap();
         let reply = socket.recv_from(&mut [0; 2000]).map_err(|error| error.kind());
         assert_eq!(reply, Err(std::io::ErrorKind::WouldBlock), "{kind:?}: the node sent a reply");
@@ -126,6 +133,7 @@ impl Flood<'_> {
         let random = &mut self.random;
         let from = if kind == Kind::Foreign { self.foreign } else { self.ours };
         let mut bytes = from[random.usize(..from.len())].clone();
+
         match kind {
             Kind::Replayed | Kind::Foreign => {}
             Kind::Forged => {
@@ -150,6 +158,7 @@ impl Flood<'_> {
                 }
             }
         }
+
         bytes
     }
 }

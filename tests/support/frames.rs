@@ -1,4 +1,4 @@
-//! A raw HTTP/2 client: sends any frames, also invalid ones, and records what the server sends.
+//! A raw HTTP/2 client: sends any frames, even invalid ones, and records what the server sends.
 
 use std::collections::BTreeMap;
 use std::io::{self, Read, Write};
@@ -22,12 +22,14 @@ pub const GOAWAY: u8 = 7;
 pub const WINDOW_UPDATE: u8 = 8;
 pub const CONTINUATION: u8 = 9;
 
+// Frame flags.
 pub const ACK: u8 = 1;
 pub const END_STREAM: u8 = 1;
 pub const END_HEADERS: u8 = 4;
 pub const PADDED: u8 = 8;
 pub const PRIORITIZED: u8 = 0x20;
 
+// Error codes.
 pub const NO_ERROR: u32 = 0;
 pub const PROTOCOL_ERROR: u32 = 1;
 pub const INTERNAL_ERROR: u32 = 2;
@@ -82,7 +84,8 @@ pub fn setting(name: u16, value: u32) -> Vec<u8> {
     [&name.to_be_bytes()[..], &value.to_be_bytes()].concat()
 }
 
-/// Encodes fields as never-indexed literals without Huffman coding, so that the values are readable in the block.
+/// Encodes headers as an HPACK block of never-indexed literals without Huffman coding, so that the values stay
+/// readable.
 pub fn block<N: AsRef<[u8]>, V: AsRef<[u8]>>(fields: &[(N, V)]) -> Vec<u8> {
     let mut block = Vec::new();
     for (name, value) in fields {
@@ -116,7 +119,7 @@ pub fn put_number(block: &mut Vec<u8>, first: u8, bits: u32, mut number: usize) 
     block.push(number as u8);
 }
 
-/// Encodes a request's fields: the four pseudo-header fields, then `more`.
+/// Encodes the header block of a request: the four pseudo-headers, followed by the headers in `more`.
 pub fn request<'a>(method: &'a str, path: &'a str, more: &[(&'a str, &'a str)]) -> Vec<u8> {
     let mut fields = vec![(":method", method), (":scheme", "http"), (":authority", "a.example"), (":path", path)];
     fields.extend_from_slice(more);
@@ -155,6 +158,7 @@ impl Response {
     }
 }
 
+/// Returns the value of the header `name`. Panics if it appears more than once.
 fn find<'a>(fields: &'a [(String, String)], name: &str) -> Option<&'a str> {
     let mut values = fields.iter().filter(|(other, _)| other == name).map(|(_, value)| value.as_str());
     let first = values.next();
@@ -178,21 +182,22 @@ pub struct Client {
     partial: Option<PartialBlock>,
     /// The server's settings.
     pub settings: BTreeMap<u16, u32>,
+    /// The responses so far, by stream.
     pub answers: BTreeMap<u32, Response>,
     /// Sum of the server's WINDOW_UPDATE frames, by stream. Stream 0 is the connection.
     pub window_updates: BTreeMap<u32, usize>,
-    /// Received frames that no other field records, for example SETTINGS and the answers to PING.
+    /// Received frames that no other field records, for example SETTINGS and the acknowledgements of PING.
     pub frames: Vec<Frame>,
     /// Received GOAWAY frames: the last stream and the error code.
     pub goaways: Vec<(u32, u32)>,
     /// The server has closed the connection.
     pub is_closed: bool,
-    /// Whether the client answers each DATA frame with WINDOW_UPDATE frames of the same size.
+    /// Whether the client responds to each DATA frame with WINDOW_UPDATE frames for the same number of bytes.
     pub sends_window_updates: bool,
 }
 
 impl Client {
-    /// A client that has sent nothing yet, not even the preface.
+    /// Creates a client that has sent nothing yet, not even the connection preface.
     pub fn without_preface(stream: TcpStream) -> Self {
         stream.set_nodelay(true).unwrap();
         Self {
@@ -210,7 +215,7 @@ impl Client {
         }
     }
 
-    /// A client that has exchanged the preface and the settings with the server.
+    /// Creates a client, and exchanges the connection preface and the settings with the server.
     pub fn new(stream: TcpStream) -> Self {
         Self::with(stream, &[])
     }
@@ -220,10 +225,12 @@ impl Client {
         let mut client = Self::without_preface(stream);
         let settings: Vec<u8> = settings.iter().flat_map(|(name, value)| setting(*name, *value)).collect();
         client.send_bytes([PREFACE, &Frame::new(SETTINGS, 0, 0, settings).bytes()].concat());
+
         client.until("the server's SETTINGS and its ACK of ours", |client| {
             let is_settings = |flags: u8| move |frame: &Frame| frame.kind == SETTINGS && frame.flags == flags;
             client.frames.iter().any(is_settings(0)) && client.frames.iter().any(is_settings(ACK))
         });
+
         client.send(SETTINGS, ACK, 0, []);
         client.frames.clear();
         client
@@ -273,7 +280,7 @@ impl Client {
         self.answer(stream)
     }
 
-    /// Sends a PING and returns whether the server answers it before it closes the connection.
+    /// Sends a PING, and returns whether the server acknowledges it before it closes the connection.
     pub fn is_alive(&mut self) -> bool {
         let mark = *b"alive?!.";
         self.send(PING, 0, 0, mark);
@@ -285,14 +292,14 @@ impl Client {
         is_alive
     }
 
-    /// Reads until a condition holds. Fails with its description `what` if the connection ends before, or after
-    /// `SOON`.
+    /// Reads until `condition` holds. Fails with the description `what` if the connection closes first, or if the
+    /// timeout `SOON` passes.
     pub fn until(&mut self, what: &str, condition: impl Fn(&Self) -> bool) {
         let holds = self.until_within(super::SOON, condition);
         assert!(holds, "did not arrive: {what}; GOAWAY frames {:?}, other frames {:?}", self.goaways, self.frames);
     }
 
-    /// Reads until a condition holds, the connection ends or `limit` has passed. Returns whether the condition holds.
+    /// Reads until `condition` holds, the connection closes or `limit` has passed. Returns whether the condition holds.
     pub fn until_within(&mut self, limit: Duration, condition: impl Fn(&Self) -> bool) -> bool {
         let start = Instant::now();
         while !condition(self) {
@@ -307,18 +314,22 @@ impl Client {
 
     /// Waits up to `limit` for bytes and processes the frames that are complete. Does not wait if `limit` is 0.
     pub fn read(&mut self, limit: Duration) {
-        // The kernel rounds timeouts up to some milliseconds, so a short one would not do in place of this.
+        // For a `limit` of 0, use a non-blocking read. A short timeout would still wait, because the kernel rounds
+        // timeouts up to several milliseconds.
         self.stream.set_nonblocking(limit.is_zero()).unwrap();
         self.stream.set_read_timeout(Some(limit.max(Duration::from_millis(1)))).unwrap();
+
         let mut buffer = [0; 65536];
         let result = self.stream.read(&mut buffer);
         self.stream.set_nonblocking(false).unwrap();
+
         match result {
             Ok(0) => self.is_closed = true,
             Ok(count) => self.input.extend_from_slice(&buffer[..count]),
             Err(error) if matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut) => {}
             Err(_) => self.is_closed = true,
         }
+
         let mut at = 0;
         while let Some(frame) = next(&self.input[at..]) {
             at += HEAD_LENGTH + frame.payload.len();
@@ -356,7 +367,7 @@ impl Client {
                 }
                 self.frames.push(frame);
             }
-            // A draining proxy waits for this answer before it closes the connection.
+            // Acknowledge each PING: a draining proxy waits for the ACK before it closes the connection.
             PING if frame.flags == 0 => self.send(PING, ACK, 0, &frame.payload),
             WINDOW_UPDATE => *self.window_updates.entry(frame.stream).or_default() += frame.number(0) as usize,
             GOAWAY => self.goaways.push((frame.number(0), frame.number(4))),
@@ -370,11 +381,13 @@ impl Client {
         let PartialBlock { stream, flags, mut bytes } = self.partial.take().unwrap_or(new_block);
         assert_eq!((stream, frame.kind == CONTINUATION), (frame.stream, !bytes.is_empty()));
         assert!(frame.kind == CONTINUATION || !frame.is(PADDED | PRIORITIZED));
+
         bytes.extend_from_slice(&frame.payload);
         if !frame.is(END_HEADERS) {
             self.partial = Some(PartialBlock { stream, flags, bytes });
             return;
         }
+
         let text = |bytes: Vec<u8>| bytes.into_iter().map(char::from).collect::<String>();
         let fields = self.decoder.decode(&bytes).unwrap();
         let mut fields: Vec<(String, String)> = fields.into_iter().map(|(n, v)| (text(n), text(v))).collect();

@@ -3,10 +3,10 @@
 use std::path::PathBuf;
 use std::{env, fs};
 
-/// The version of the crate in `Cargo.lock`.
+/// The version of `http_desync_guardian` in `Cargo.lock`.
 const VERSION: &str = "0.1.3";
 
-/// A request from the guardian's test files, with its name and the tier that the guardian expects.
+/// A request from the test files of `http_desync_guardian`, with its name and the safety tier that those files expect.
 #[derive(Debug, Clone, Default)]
 pub struct Case {
     pub name: String,
@@ -17,7 +17,8 @@ pub struct Case {
     headers: Vec<(Vec<u8>, Vec<u8>)>,
 }
 
-/// Where to add a Host field to a case without one, so that the proxy does not refuse it for that reason alone.
+/// Where to add a `Host` header to a test case that has none, so that the proxy does not reject it for that reason
+/// alone.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum HostAt {
     Front,
@@ -33,6 +34,7 @@ impl Case {
             head.extend_from_slice(&self.version);
         }
         head.extend_from_slice(b"\r\n");
+
         let has_host = self.headers.iter().any(|(name, _)| name.eq_ignore_ascii_case(b"host"));
         let added_host = |at: HostAt| if host == at && !has_host { &b"Host: a.example\r\n"[..] } else { b"" };
         head.extend_from_slice(added_host(HostAt::Front));
@@ -46,32 +48,35 @@ impl Case {
     }
 }
 
-/// Reads all cases of all files.
+/// Reads the test cases from all YAML files of `http_desync_guardian`.
 pub fn cases() -> Vec<Case> {
     let directory = source().join("tests");
     let mut files: Vec<PathBuf> = fs::read_dir(&directory).unwrap().map(|entry| entry.unwrap().path()).collect();
     files.retain(|path| path.extension().is_some_and(|extension| extension == "yaml"));
     files.sort();
     let cases: Vec<Case> = files.iter().flat_map(|path| parse(&fs::read_to_string(path).unwrap())).collect();
-    // The numbers of this version. Any other number means that `parse` reads the files wrongly.
+
+    // Compare with the known counts for this version of the crate. A difference means that `parse` misreads the files.
     let count = |tier: &str| cases.iter().filter(|case| case.tier == tier).count();
     assert_eq!((cases.len(), count("Severe"), count("Ambiguous")), (159, 58, 58), "in {}", directory.display());
     assert_eq!(cases.iter().map(|case| case.headers.len()).sum::<usize>(), 503);
+
     cases
 }
 
-/// Returns the directory of the crate's source. It does not ask `cargo metadata`, which would download the crates of
-/// other workspace members.
+/// Returns the source directory of `http_desync_guardian` in Cargo's cache. It avoids `cargo metadata`, which would
+/// download the dependencies of other workspace members.
 fn source() -> PathBuf {
     let home = env::var_os("CARGO_HOME").map(PathBuf::from).or_else(|| Some(env::home_dir()?.join(".cargo")));
     let registries = home.expect("set CARGO_HOME or HOME").join("registry/src");
+
     let name = format!("http_desync_guardian-{VERSION}");
     let entries = fs::read_dir(&registries).into_iter().flatten().flatten();
     let found = entries.map(|registry| registry.path().join(&name)).find(|path| path.is_dir());
     found.unwrap_or_else(|| panic!("{name} is not in {}. Run `cargo fetch`, or set CARGO_HOME.", registries.display()))
 }
 
-/// Parses the part of YAML that these files use: lists of maps, one key per line.
+/// Parses the subset of YAML that the test files of `http_desync_guardian` use: lists of maps, one key per line.
 fn parse(text: &str) -> Vec<Case> {
     let mut cases: Vec<Case> = Vec::new();
     for line in text.lines().filter(|line| !line.trim_start().starts_with('#')) {
@@ -80,10 +85,12 @@ fn parse(text: &str) -> Vec<Case> {
         let key = key.trim();
         let value = scalar(value.trim());
         let words = || String::from_utf8_lossy(&value).into_owned();
+
         if (indent, key) == (0, "- name") {
             cases.push(Case { name: words(), ..Case::default() });
             continue;
         }
+
         let Some(case) = cases.last_mut() else { continue };
         match (indent, key) {
             (2, "method") => case.method = value,
@@ -114,6 +121,7 @@ fn scalar(text: &str) -> Vec<u8> {
             bytes.push(byte);
             continue;
         }
+
         bytes.push(match rest.next().unwrap() {
             b'r' => b'\r',
             b'n' => b'\n',

@@ -10,7 +10,7 @@ use tempfile::TempDir;
 
 use crate::{require, until_ok};
 
-/// A HAProxy with its own directory, which has its main file and the generated one. Stopped on drop.
+/// An HAProxy with its own directory, which holds its main configuration file and the generated one. Stopped on drop.
 pub struct Haproxy {
     pub directory: TempDir,
     child: Option<Child>,
@@ -21,11 +21,13 @@ impl Haproxy {
     pub fn prepare() -> Self {
         require::program("haproxy");
         let haproxy = Self { directory: tempfile::tempdir().unwrap(), child: None };
+
         let socket = haproxy.path("stats.sock");
         let main =
             format!("global\n    maxconn 2000\n    hard-stop-after 10s\n    stats socket {}\n", socket.display());
         fs::write(haproxy.path("haproxy.cfg"), main).unwrap();
         fs::write(haproxy.path("scrimp.cfg"), "# from before\n").unwrap();
+
         haproxy
     }
 
@@ -81,7 +83,7 @@ impl Haproxy {
 impl Drop for Haproxy {
     fn drop(&mut self) {
         if let Some(mut child) = self.child.take() {
-            // With SIGTERM, the master also ends its workers.
+            // Send SIGTERM, so that the master process stops its workers too.
             let _ = kill_process(Pid::from_child(&child), Signal::TERM);
             let _ = child.wait();
         }

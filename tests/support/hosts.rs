@@ -1,6 +1,6 @@
 //! Simulated hosts: network namespaces that are connected by a switch. No packet leaves them.
 //!
-//! They exist only inside the test's sandbox (`tests/sandbox`), and end with it.
+//! The namespaces exist only inside the test's sandbox (`tests/sandbox`), and disappear with it.
 
 mod internet;
 mod links;
@@ -28,12 +28,13 @@ pub const GOSSIP_PORT: u16 = 7377;
 /// Port of each backend's application.
 pub const APP_PORT: u16 = 8000;
 
-/// Hosts on one switch, and the nodes on them. Its drop ends all their processes and removes them.
+/// Simulated hosts on one switch, and the nodes on them. Dropping it kills all their processes and removes the hosts.
 pub struct Lab {
     /// The cluster of all nodes. Its seed store is a directory that all hosts can read.
     pub cluster: Cluster,
     /// The nodes by host.
     pub nodes: BTreeMap<String, Node>,
+    /// The prefix of this lab's namespace names, which sets them apart from those of other labs.
     prefix: String,
     /// Names of the hosts. Number 0 is the switch.
     hosts: Vec<String>,
@@ -62,6 +63,7 @@ fn ip(space: Option<&str>, commands: &str) {
 fn feed(mut command: Command, text: &str) -> String {
     let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     child.stdin.take().unwrap().write_all(text.as_bytes()).unwrap();
+
     let output = child.wait_with_output().unwrap();
     assert!(output.status.success(), "{command:?} of\n{text}\n{}", String::from_utf8_lossy(&output.stderr));
     String::from_utf8_lossy(&output.stdout).into_owned()
@@ -83,7 +85,7 @@ fn remove(space: &str) {
 }
 
 impl Lab {
-    /// Makes hosts with these names.
+    /// Creates hosts with these names, in a private IPv4 or IPv6 network.
     pub fn new(hosts: &[&str], is_ipv6: bool) -> Self {
         Self::on(if is_ipv6 { Network::PrivateIpv6 } else { Network::Private }, hosts)
     }
@@ -95,6 +97,7 @@ impl Lab {
     fn on(network: Network, hosts: &[&str]) -> Self {
         static LAST: AtomicU32 = AtomicU32::new(0);
         require::sandbox();
+
         let prefix = format!("lab{}", LAST.fetch_add(1, Ordering::Relaxed));
         let hosts = ["switch"].iter().chain(hosts).map(|host| (*host).to_owned()).collect();
         let lab = Self { cluster: Cluster::new(), nodes: BTreeMap::new(), prefix, hosts, network };
@@ -102,6 +105,7 @@ impl Lab {
         lab
     }
 
+    /// Creates the namespaces, connects each host to the switch, and assigns the hosts' addresses.
     fn build(&self) {
         let mut spaces = String::new();
         let mut cables = "link add br0 type bridge\nlink set br0 up\n".to_owned();
@@ -113,6 +117,7 @@ impl Lab {
                 writeln!(cables, "link set port{number} master br0 up").unwrap();
             }
         }
+
         ip(None, &spaces);
         ip(Some(&self.space("switch")), &cables);
 
@@ -135,6 +140,7 @@ impl Lab {
         self.hosts.push(container.to_owned());
         let inside = self.space(container);
         ip(None, &format!("netns add {inside}\n"));
+
         let commands = [
             "link add docker0 type bridge",
             "address add 172.17.0.1/16 dev docker0",
@@ -144,6 +150,7 @@ impl Lab {
             "link set box0 master docker0 up",
         ];
         self.ip(host, &(commands.join("\n") + "\n"));
+
         let commands = [
             "link set lo up",
             "address add 172.17.0.2/16 dev eth0",
@@ -153,6 +160,7 @@ impl Lab {
             "route add default via fd17::1",
         ];
         self.ip(container, &(commands.join("\n") + "\n"));
+
         let rules = format!(
             "table ip nat {{
                 chain in {{ type nat hook prerouting priority -100; iifname eth0 meta l4proto {{ tcp, udp }} th dport \
@@ -165,6 +173,7 @@ impl Lab {
                 chain out {{ type nat hook postrouting priority 100; oifname eth0 masquerade; }}
             }}"
         );
+
         self.inside(host, || {
             fs::write("/proc/sys/net/ipv4/ip_forward", "1").unwrap();
             fs::write("/proc/sys/net/ipv6/conf/all/forwarding", "1").unwrap();
@@ -172,6 +181,7 @@ impl Lab {
         self.nft(host, &rules);
     }
 
+    /// Returns the name of a host's network namespace.
     fn space(&self, host: &str) -> String {
         format!("{}-{host}", self.prefix)
     }
@@ -228,8 +238,8 @@ impl Lab {
         })
     }
 
-    /// Replaces the firewall rules for packets that arrive at a host, in the syntax of nftables. Without rules it
-    /// accepts all packets. It always accepts packets from itself.
+    /// Replaces the firewall rules for a host's incoming packets. `rules` are in the syntax of nftables. Without rules
+    /// the host accepts all packets, and it always accepts those on loopback.
     pub fn filter(&self, host: &str, rules: &[String]) {
         // A table must exist to be deleted, so create it first.
         let mut text = "table inet lab\ndelete table inet lab\n".to_owned();
@@ -237,6 +247,7 @@ impl Lab {
             text += "table inet lab {\nchain input {\ntype filter hook input priority 0; policy accept;\n";
             writeln!(text, "iifname \"lo\" accept\n{}\n}}\n}}", rules.join("\n")).unwrap();
         }
+
         self.nft(host, &text);
     }
 
@@ -264,8 +275,8 @@ impl Lab {
         text.split("counter packets ").skip(1).filter_map(|rest| rest.split(' ').next()?.parse::<u64>().ok()).sum()
     }
 
-    /// Starts a node on a host, in place of an earlier one. It chooses the address that it advertises itself, unless
-    /// `more` has `--advertise`.
+    /// Starts a node on a host, replacing any earlier node there. `more` has extra arguments. Unless they include
+    /// `--advertise`, the node chooses its advertised address itself.
     pub fn start(&mut self, host: &str, role: &str, more: &[&str]) {
         self.start_with(host, role, "", more);
     }
@@ -282,18 +293,20 @@ impl Lab {
         self.nodes.insert(host.to_owned(), node);
     }
 
-    /// Starts a backend that runs an HTTP server, which answers with the host's name. `apps` are specs without the
-    /// port: `web` or `web,listen=81`.
+    /// Starts a backend that runs an HTTP server, which responds with the host's name. `apps` are values of `--app`
+    /// without the port: `web` or `web,listen=81`.
     pub fn start_backend(&mut self, host: &str, apps: &[&str], more: &[&str]) {
         let any = self.any(APP_PORT).to_string();
         let specs = apps.iter().map(|app| {
             let (name, rest) = app.split_at(app.find(',').unwrap_or(app.len()));
             format!("{name}:{APP_PORT},health=/{rest}")
         });
+
         let program = self.cluster.program.display().to_string();
         let mut arguments: Vec<String> = specs.flat_map(|spec| ["--app".to_owned(), spec]).collect();
         arguments.extend(more.iter().map(|word| (*word).to_owned()));
         arguments.extend(["--", &program, "demo-app", "--listen", &any, "--name", host].map(str::to_owned));
+
         let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
         self.start(host, "backend", &arguments);
     }

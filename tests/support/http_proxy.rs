@@ -15,11 +15,12 @@ use crate::{Message, Node, SOON, TestProxy, Wire, frames, http_app};
 pub const GET: &str = "GET / HTTP/1.1\r\nHost: a.example\r\n\r\n";
 pub const POST: &str = "POST / HTTP/1.1\r\nHost: a.example\r\nContent-Length: 5\r\n\r\nhello";
 
-/// More than two connections hold while their receivers read nothing: the buffers of the kernel, of up to 4 and 32 MiB each
-/// on usual machines, and the small ones of the proxy.
+/// An upper bound for the bytes that the connections client-proxy and proxy-backend can buffer while nothing is read.
+/// The kernel's send and receive buffers hold up to 4 and 32 MiB per connection on usual machines, and the proxy's own
+/// buffers are small.
 pub const HELD_BYTES_MAX: usize = 80 << 20;
 
-/// A timeout far above the deadline of every wait.
+/// A timeout that never expires in a test, because it is far longer than any test waits.
 pub const NEVER: Duration = Duration::from_secs(600);
 
 /// Sets all timeouts to [`NEVER`]. A test that then shortens one knows which timeout has closed a connection.
@@ -37,7 +38,8 @@ pub fn without_timeouts(config: &mut Config) {
     };
 }
 
-/// Makes the proxy pass on responses at the speed of the client, and refuse request bodies above 64 KiB.
+/// Disables temporary files. The proxy then forwards responses at the speed of the client, and rejects request bodies
+/// above 64 KiB.
 pub fn without_files(config: &mut Config) {
     config.temporary_files = Arc::new(TemporaryFiles { size_max: 0, ..TemporaryFiles::default() });
 }
@@ -71,8 +73,8 @@ impl HttpProxy {
         Self::with(backends, |_| {})
     }
 
-    /// Starts a proxy with one worker, so that all clients share its connections to the backends. `change` changes its
-    /// other settings.
+    /// Starts a proxy with one worker, so that all clients share one pool of backend connections. `change` adjusts the
+    /// proxy's other settings.
     pub fn with(backends: &[SocketAddr], change: impl FnOnce(&mut Config)) -> Self {
         let proxy = TestProxy::with(|config| {
             config.workers = 1;
@@ -81,22 +83,25 @@ impl HttpProxy {
         Self::on(proxy, backends)
     }
 
-    /// Replaces the application by one with `buffer-requests = false`. It has another port, so no client finds the old one.
+    /// Replaces the application with one that has `buffer-requests = false`. It gets a new port, so that no client
+    /// reaches the old application by accident.
     pub fn streaming(mut self, backends: &[SocketAddr]) -> Self {
         self.port = self.free_port();
         let mut nodes = self.nodes(backends);
         for (app, _) in nodes.iter_mut().flat_map(|node| &mut node.apps) {
             app.settings_mut().buffer_requests = Some(false);
         }
+
         self.publish(&nodes);
         self.until_bound(self.port);
         self
     }
 
-    /// Makes this proxy serve the application.
+    /// Makes `proxy` serve one application with these `backends` at a free port, and waits until that port is open.
     pub fn on(proxy: TestProxy, backends: &[SocketAddr]) -> Self {
         let port = proxy.free_port();
         let proxy = Self { proxy, port };
+
         proxy.publish(&proxy.nodes(backends));
         proxy.until_bound(port);
         proxy
@@ -123,10 +128,11 @@ impl HttpProxy {
         Wire::new(self.connect(self.port))
     }
 
-    /// Sends a request on a new connection and returns the response, which must be the first one: no interim responses.
+    /// Sends a request on a new connection, and returns the response. Fails if an interim (1xx) response comes first.
     pub fn ask(&self, request: impl AsRef<[u8]>) -> Message {
         let mut client = self.client();
         client.send(&request);
+
         let method = String::from_utf8_lossy(request.as_ref().split(|byte| *byte == b' ').next().unwrap()).into_owned();
         let (interim, response) = client.reader.response(&method).expect("a response");
         assert!(interim.is_empty(), "interim responses: {interim:?}");
@@ -178,7 +184,7 @@ impl Client {
         self.stream.write_all(bytes.as_ref()).is_ok()
     }
 
-    /// Closes the client's direction of the connection. It can still read.
+    /// Shuts down the sending half of the connection. The client can still read.
     pub fn close_write(&mut self) {
         let _ = self.stream.shutdown(Shutdown::Write);
     }
@@ -193,10 +199,11 @@ impl Client {
         self.reader.body(message, DefaultBody::UntilClose)
     }
 
-    /// Reads responses until the connection ends, or nothing comes within `limit`. The first response answers a request
-    /// with `method`.
+    /// Reads responses until the connection closes, or nothing arrives within `limit`. `method` is that of the first
+    /// request, which determines whether the first response has a body.
     pub fn outcome(&mut self, method: &str, limit: Duration) -> Outcome {
         self.stream.set_read_timeout(Some(limit)).unwrap();
+
         let mut responses = Vec::new();
         let end = loop {
             match self.reader.response(if responses.is_empty() { method } else { "" }) {
@@ -204,6 +211,7 @@ impl Client {
                 Err(end) => break end,
             }
         };
+
         self.stream.set_read_timeout(Some(SOON)).unwrap();
         Outcome { responses, end }
     }

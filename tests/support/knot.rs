@@ -1,4 +1,5 @@
-//! Knot, a real name server that takes updates (RFC 2136). Its records are read and planted with Knot's own tools.
+//! Knot DNS, a real name server that accepts dynamic updates (RFC 2136). Tests read and add its records with Knot's own
+//! tools.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -12,7 +13,8 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use crate::{PATIENCE, Running, free_port, poll_slowly, require};
 
-/// The zone of [`Knot::start`] and [`Knot::start_at`]. It begins with a SOA record and the name server `ns.ZONE`.
+/// The zone that [`Knot::start`] and [`Knot::start_at`] serve. Initially it has a SOA record and the name server
+/// `ns.ZONE`.
 pub const ZONE: &str = "example.com";
 
 /// A TSIG key.
@@ -22,14 +24,14 @@ pub enum Key {
     Writer,
     /// May only read.
     Reader,
-    /// Has the name of the writer, and another secret.
+    /// Has the name of [`Key::Writer`], but another secret.
     Wrong,
     /// Has a name that the server does not know.
     Unknown,
 }
 
 impl Key {
-    /// Returns the secret in Base64, which no output of scrimp may have.
+    /// Returns the key's secret in Base64. It must never appear in scrimp's output.
     pub fn secret(self) -> &'static str {
         match self {
             Self::Writer => "d3JpdGVyLXNlY3JldC0wMTIzNDU2Nzg5YWJjZGVmZ2g=",
@@ -38,7 +40,7 @@ impl Key {
         }
     }
 
-    /// Returns the line of a token file.
+    /// Returns the key as it is written in a token file.
     pub fn token(self) -> String {
         let name = match self {
             Self::Writer | Self::Wrong => "writer",
@@ -49,7 +51,7 @@ impl Key {
     }
 }
 
-/// A running server. Its methods work from every host of a lab.
+/// A running Knot server. Its methods work from every simulated host of a `Lab`.
 pub struct Knot {
     process: Running,
     address: SocketAddr,
@@ -58,12 +60,13 @@ pub struct Knot {
 }
 
 impl Knot {
-    /// Starts it at a free port of 127.0.0.1.
+    /// Starts the server at a free port of 127.0.0.1.
     pub fn start() -> Self {
         Self::start_at(SocketAddr::from(([127, 0, 0, 1], free_port())))
     }
 
-    /// Starts it in the network of this thread: `lab.inside("dns", || Knot::start_at(lab.at("dns", 53)))`.
+    /// Starts the server in the network namespace of the calling thread: `lab.inside("dns", ||
+    /// Knot::start_at(lab.at("dns", 53)))`.
     pub fn start_at(address: SocketAddr) -> Self {
         Self::start_with(address, &[ZONE])
     }
@@ -72,22 +75,27 @@ impl Knot {
     pub fn start_with(address: SocketAddr, zones: &[&str]) -> Self {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path();
+
         let record_type = if address.is_ipv4() { "A" } else { "AAAA" };
         for zone in zones {
             let text = format!("@ 1 SOA ns admin 1 60 60 600 1\n@ 1 NS ns\nns 1 {record_type} {}\n", address.ip());
             fs::write(path.join(format!("{zone}.zone")), text).unwrap();
         }
+
         for key in [Key::Writer, Key::Reader, Key::Wrong, Key::Unknown] {
             create(&path.join(format!("{key:?}.token")), 0o600, &format!("{}\n", key.token()));
         }
         create(&path.join("dns-program"), 0o700, &program(address));
+
         fs::write(path.join("knot.conf"), configuration(path, address, zones)).unwrap();
         let log = File::create(path.join("knot.log")).unwrap();
         let mut command = require::command("knotd");
         command.arg("--config").arg(path.join("knot.conf"));
         let process = command.stdin(Stdio::null()).stdout(log.try_clone().unwrap()).stderr(log).spawn().unwrap();
+
         let zones = zones.iter().map(ToString::to_string).collect();
         let knot = Self { process: Running(process), address, zones, directory };
+
         for zone in &knot.zones {
             let is_loaded = || knot.query(zone, "SOA").filter(|values| !values.is_empty());
             poll_slowly(PATIENCE, "Knot serves its zone", || knot.log(), is_loaded);
@@ -120,7 +128,7 @@ impl Knot {
         calls.lines().map(str::to_owned).collect()
     }
 
-    /// Returns the values of a record set. Texts have no quotes.
+    /// Returns the values of a record set. TXT values are returned without quotes.
     pub fn records(&self, name: &str, record_type: &str) -> BTreeSet<String> {
         self.query(name, record_type).unwrap_or_else(|| panic!("Knot does not answer for {name} {record_type}"))
     }
@@ -137,7 +145,7 @@ impl Knot {
         soa.split_whitespace().nth(2).unwrap().parse().unwrap()
     }
 
-    /// Adds a record with a TTL of 1 s. A text needs no quotes.
+    /// Adds a record with a TTL of 1 s. Pass a TXT value without quotes.
     pub fn add(&self, name: &str, record_type: &str, value: &str) {
         self.update(name, &format!("add {name}. 1 {record_type} {}", quoted(record_type, value)));
     }
@@ -147,7 +155,7 @@ impl Knot {
         self.update(name, &format!("del {name}. {record_type} {}", quoted(record_type, value)));
     }
 
-    /// Sends commands of `knsupdate` as one update of the zone that has `name`.
+    /// Sends `commands` of `knsupdate` as one update of the zone that contains `name`.
     pub fn update(&self, name: &str, commands: &str) {
         let zone = self.zones.iter().filter(|zone| name.ends_with(zone.as_str())).max_by_key(|zone| zone.len());
         let zone = zone.expect("a name in one of the zones");
@@ -159,16 +167,17 @@ impl Knot {
         let ip = self.address.ip();
         let port = self.address.port();
         write!(child.stdin.take().unwrap(), "server {ip} {port}\nzone {zone}.\n{commands}\nsend\n").unwrap();
+
         let output = child.wait_with_output().unwrap();
         assert!(output.status.success(), "knsupdate has failed for {commands}: {output:?}");
     }
 
-    /// Stops the server without closing its sockets. Its records cannot be read meanwhile.
+    /// Suspends the server with SIGSTOP, so that its sockets stay open. Its records cannot be read meanwhile.
     pub fn pause(&self) {
         kill_process(Pid::from_child(&self.process.0), Signal::STOP).unwrap();
     }
 
-    /// Lets it go on after [`Knot::pause`].
+    /// Resumes the server after [`Knot::pause`].
     pub fn go_on(&self) {
         kill_process(Pid::from_child(&self.process.0), Signal::CONT).unwrap();
     }
@@ -189,12 +198,13 @@ impl Knot {
         output.status.success().then(|| String::from_utf8(output.stdout).unwrap())
     }
 
-    /// Prepares a command that runs in the server's network.
+    /// Prepares a command that runs the tool `name` in the server's network namespace.
     fn tool(&self, name: &str) -> Command {
         let network = format!("/proc/{}/ns/net", self.process.0.id());
         if fs::read_link(&network).ok() == fs::read_link("/proc/thread-self/ns/net").ok() {
             return require::command(name);
         }
+
         let mut command = require::command("nsenter");
         command.arg(format!("--net={network}")).arg(require::program(name));
         command
@@ -225,6 +235,7 @@ fn configuration(directory: &Path, address: SocketAddr, zones: &[&str]) -> Strin
     let writer = Key::Writer.secret();
     let reader = Key::Reader.secret();
     let zones: String = zones.iter().map(|zone| format!("  - domain: {zone}\n")).collect();
+
     format!(
         "server:
     rundir: {directory}
@@ -263,7 +274,8 @@ zone:
     )
 }
 
-/// Returns the text of the program for `exec:`. It prints texts in quotes, as `dig` does.
+/// Returns a shell script for the DNS provider `exec:`, which uses the server at `address`. The script prints TXT
+/// values in quotes, as `dig` does.
 fn program(address: SocketAddr) -> String {
     let ip = address.ip();
     let port = address.port();

@@ -8,7 +8,8 @@
 //! | `tests/main_paths.rs` | processes too, for `cargo test`: each main path once |
 //! | `tests/memory.rs`, `tests/descriptors.rs` | one test each, because it changes its whole process |
 //!
-//! Names such as `caddy_7222_...` begin with a public thread: scrimp does not have the fault that was reported there.
+//! Test names such as `caddy_7222_...` begin with a project and the number of a public bug report there. Such a test
+//! shows that scrimp does not have the reported bug.
 #![allow(clippy::print_stdout, clippy::print_stderr)]
 #![allow(missing_docs, clippy::new_without_default, reason = "only tests use this crate")]
 
@@ -74,7 +75,8 @@ pub fn repository(path: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2).unwrap().join(path)
 }
 
-/// Returns the path of the program under test: `SCRIMP_TEST_PROGRAM` if it is set, else the build of these tests.
+/// Returns the path of the scrimp binary under test. That is `SCRIMP_TEST_PROGRAM` if it is set and [`use_debug_build`]
+/// was not called, and otherwise the binary that Cargo built with these tests.
 pub fn program() -> String {
     if !NEEDS_DEBUG_BUILD.load(Ordering::Relaxed)
         && let Ok(path) = std::env::var("SCRIMP_TEST_PROGRAM")
@@ -86,8 +88,8 @@ pub fn program() -> String {
         .expect("the path of scrimp is unknown: start the tests with Cargo, or set SCRIMP_TEST_PROGRAM")
 }
 
-/// Removes the program from the page cache, as a reboot does. Linux caches a file that was just written in larger blocks,
-/// and maps whole blocks. The same program would then seem to need 2 MB more.
+/// Evicts the scrimp binary from the page cache, as a reboot does, so that measurements of memory are comparable. Linux
+/// caches a freshly written file in larger blocks and maps whole blocks, so a new build would seem to need 2 MB more.
 pub fn evict_program() {
     let program = std::fs::File::open(program()).unwrap();
     program.sync_all().unwrap();
@@ -96,15 +98,18 @@ pub fn evict_program() {
 
 static NEEDS_DEBUG_BUILD: AtomicBool = AtomicBool::new(false);
 
-/// Makes the build of these tests the program under test. Call it first in a test with faketime, whose library a static
-/// program cannot load. It applies to the whole process, which each test in the sandbox has for itself.
+/// Makes [`program`] ignore `SCRIMP_TEST_PROGRAM`, and return the binary that Cargo built. Call this first in a test
+/// that uses faketime, because a statically linked binary cannot load faketime's library. It affects the whole process,
+/// which is safe because each test in the sandbox has its own.
 pub fn use_debug_build() {
     NEEDS_DEBUG_BUILD.store(true, Ordering::Relaxed);
 }
 
-/// Returns new bytes for a fixture, such as a key. They follow from the test's seed and the number of earlier calls.
+/// Returns pseudo-random bytes for a fixture, such as a key. They are determined by the test's seed and the earlier
+/// calls, so a run can be reproduced.
 pub fn seeded_bytes<const N: usize>() -> [u8; N] {
     static RANDOM: LazyLock<Mutex<fastrand::Rng>> = LazyLock::new(|| Mutex::new(fastrand::Rng::with_seed(test_seed())));
+
     let mut bytes = [0; N];
     RANDOM.lock().unwrap().fill(&mut bytes);
     bytes

@@ -1,4 +1,4 @@
-//! A server that answers like the metadata services of AWS, Google and Azure, and checks the headers that they want.
+//! A fake of the instance metadata services of AWS, Google and Azure. It checks the headers that they require.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead as _, BufReader, Write as _};
@@ -7,16 +7,18 @@ use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::thread;
 use std::time::Duration;
 
-/// The token that AWS's service gives and wants.
+/// The session token that the fake AWS service issues and then requires.
 const TOKEN: &str = "AQAEAL-token==";
-/// Time that Azure's service takes for its first list of events. Later questions have a timeout of 2 s.
+
+/// The delay of Azure's first response with scheduled events. It exceeds the timeout of 2 s that scrimp applies to
+/// later requests.
 const FIRST_EVENTS: Duration = Duration::from_secs(3);
 
-/// A running server. The values are by path.
+/// A running fake metadata service. It serves the values that [`Metadata::set`] has stored, by path.
 #[derive(Clone)]
 pub struct Metadata {
     pub address: SocketAddr,
-    /// Whether AWS's service speaks version 2, which wants a token.
+    /// Whether the fake AWS service speaks IMDSv2, which requires a session token.
     has_tokens: bool,
     values: Arc<(Mutex<BTreeMap<String, String>>, Condvar)>,
 }
@@ -25,6 +27,7 @@ impl Metadata {
     pub fn start(address: impl ToSocketAddrs, has_tokens: bool) -> Self {
         let listener = TcpListener::bind(address).unwrap();
         let server = Self { address: listener.local_addr().unwrap(), has_tokens, values: Arc::default() };
+
         let shared = server.clone();
         thread::spawn(move || {
             for stream in listener.incoming().flatten() {
@@ -32,6 +35,7 @@ impl Metadata {
                 thread::spawn(move || server.serve(&stream));
             }
         });
+
         server
     }
 
@@ -55,6 +59,7 @@ impl Metadata {
         let Some((method, target)) = lines.first().and_then(|line| line.rsplit_once(' ')?.0.split_once(' ')) else {
             return;
         };
+
         let has = |line: &str| lines.iter().any(|other| other.eq_ignore_ascii_case(line));
         let (path, query) = target.split_once('?').unwrap_or((target, ""));
         let has_token = || !self.has_tokens || has(&format!("x-aws-ec2-metadata-token: {TOKEN}"));
@@ -92,12 +97,14 @@ impl Metadata {
         let _ = write!(stream, "HTTP/1.1 {status} x\r\n{headers}\r\ncontent-length: {length}\r\n\r\n{body}");
     }
 
-    /// Returns a value when it differs from the one that the client knows, or after the client's timeout.
+    /// Returns the value at `path`, with Google's long polling: if `query` requests it, first waits until the value no
+    /// longer matches the client's `last_etag`, or until the client's timeout.
     fn wait_for_change(&self, path: &str, query: &str) -> Option<String> {
         let parameter = |name: &str| query.split('&').find_map(|part| part.strip_prefix(name)?.strip_prefix('='));
         let limit = parameter("timeout_sec").and_then(|text| text.parse().ok()).unwrap_or(0);
         let is_known = |value: &String| Some(etag(value).as_str()) == parameter("last_etag");
         let waits = parameter("wait_for_change") == Some("true");
+
         let values = self.values.0.lock().unwrap_or_else(PoisonError::into_inner);
         let is_same = |values: &mut BTreeMap<String, String>| waits && values.get(path).is_some_and(is_known);
         let changed = self.values.1.wait_timeout_while(values, Duration::from_secs(limit), is_same);
@@ -105,7 +112,7 @@ impl Metadata {
     }
 }
 
-/// Returns a text that identifies a value.
+/// Returns the ETag of a value, which is the value in hexadecimal.
 fn etag(value: &str) -> String {
     value.bytes().map(|byte| format!("{byte:02x}")).collect()
 }

@@ -1,4 +1,4 @@
-//! moto, which imitates the APIs of AWS. It checks no signature and no permission.
+//! Runs moto, a mock of the AWS APIs. It checks neither signatures nor permissions.
 
 use std::io::{Read as _, Write as _};
 use std::net::{IpAddr, SocketAddr, TcpStream};
@@ -8,7 +8,8 @@ use std::time::Duration;
 use crate::{Running, free_port, require, until_within};
 
 pub const REGION: &str = "eu-central-1";
-/// The variables that give a process credentials and the region.
+
+/// The environment variables that give a process AWS credentials and the region.
 pub const ENVIRONMENT: [(&str, &str); 5] = [
     ("AWS_ACCESS_KEY_ID", "AKIDEXAMPLE"),
     ("AWS_SECRET_ACCESS_KEY", "s3cr3tAccessKey"),
@@ -17,7 +18,7 @@ pub const ENVIRONMENT: [(&str, &str); 5] = [
     ("AWS_EC2_METADATA_DISABLED", "true"),
 ];
 
-/// A running server. In a lab, call its methods in `Lab::inside`.
+/// A running moto server. If it runs on a simulated host, call its methods in `Lab::inside`.
 pub struct Moto {
     pub address: SocketAddr,
     _server: Running,
@@ -35,13 +36,14 @@ impl Moto {
             .args(["-m", "moto.server", "-H", &address.ip().to_string(), "-p", &address.port().to_string()])
             .env("PYTHONPATH", require::tool("moto"))
             .env("PYTHONDONTWRITEBYTECODE", "1")
-            // Loading the list of images takes seconds.
+            // Skip the default machine images, because loading them takes seconds.
             .env("MOTO_EC2_LOAD_DEFAULT_AMIS", "false")
             .stdin(Stdio::null())
             .stdout(Stdio::null())
             .spawn()
             .unwrap();
         let moto = Self { address, _server: Running(server) };
+
         until_within("moto listens", Duration::from_secs(90), || TcpStream::connect(address).is_ok());
         moto
     }
@@ -84,18 +86,19 @@ impl Moto {
         element(&self.route53("POST", "/hostedzone", &body), "Id").unwrap()
     }
 
-    /// Calls Route 53 at a path below its version. Returns the response.
+    /// Calls Route 53 at `path`, which is relative to the API's version prefix. Returns the response.
     pub fn route53(&self, method: &str, path: &str, body: &str) -> String {
         self.call("route53", &format!("{method} /2013-04-01{path}"), "application/xml", body)
     }
 
-    /// Calls an action of EC2, which its parameters follow. Returns the response.
+    /// Calls EC2, and returns the response. `action` is the action's name followed by its parameters:
+    /// `CreateVpc&CidrBlock=…`.
     fn ec2(&self, action: &str) -> String {
         self.call("ec2", "POST /", "application/x-www-form-urlencoded", &format!("Version=2016-11-15&Action={action}"))
     }
 
     fn call(&self, service: &str, line: &str, content_type: &str, body: &str) -> String {
-        // moto takes the service and the region from this header.
+        // moto does not verify the signature, but reads the service and the region from the `authorization` header.
         let scope = format!("Credential=AKIDEXAMPLE/20260101/{REGION}/{service}/aws4_request");
         let request = format!(
             "{line} HTTP/1.0\r\nhost: {}\r\nauthorization: AWS4-HMAC-SHA256 {scope}, Signature=0\r\n\

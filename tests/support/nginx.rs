@@ -64,14 +64,15 @@ pub fn member(number: u64, ip: &str, apps: Vec<App>) -> Member {
     }
 }
 
-/// Lets all applications of a backend drain.
+/// Marks all applications of a backend as draining.
 pub fn draining(mut member: Member) -> Member {
     let apps = member.offer.iter().flat_map(|offer| &offer.apps).map(|(app, _)| (app.clone(), AppState::Draining));
     member.offer = Some(Arc::new(Offer::new(apps.collect())));
     member
 }
 
-/// Creates the balancer that computes the pools. It is on loopback like most backends of these tests.
+/// Creates the member for the balancer that computes the pools. Its address is on loopback, like those of most backends
+/// in tests.
 pub fn balancer() -> Member {
     Member { role: Some(Role::Balancer), ..member(0, "127.255.255.254", Vec::new()) }
 }
@@ -93,9 +94,11 @@ pub fn pools_with(members: Vec<Member>, policy: PolicyName) -> Pools {
 pub fn pools_by(members: Vec<Member>, inputs: &PoolInputs) -> Pools {
     let members = std::iter::once(balancer()).chain(members).collect();
     let roster = Roster { cluster: "test".parse().unwrap(), me: NodeId(0), members };
-    // These members have no tunnel.
+
+    // These members have no tunnel, so allow direct connections to every address.
     let mut inputs = inputs.clone();
     inputs.settings.direct = ["0.0.0.0/0", "::/0"].map(|network| network.parse().unwrap()).into();
+
     Pools::default().next(&roster, &inputs, Instant::now())
 }
 
@@ -115,9 +118,11 @@ impl Running {
     pub fn start(config: Config, first: Pools) -> Self {
         let counters = Arc::new(GenerateCounters::default());
         let generator = Generator::new(config, Arc::clone(&counters)).unwrap();
+
         let (pools, pools_out) = watch::channel(Arc::new(first));
         let (managed, managed_out) = watch::channel(Arc::default());
         let (report_in, report) = watch::channel(Arc::default());
+
         let shutdown = CancellationToken::new();
         let stop = shutdown.clone();
         let work = move || block_on(generator.run(pools_out, managed_out, report_in, stop));
@@ -164,12 +169,12 @@ pub fn block_on<T>(future: impl Future<Output = T>) -> T {
     tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(future)
 }
 
-/// Converts a command into the type of the settings.
+/// Converts the words of a command to the type of the settings `check` and `reload`.
 pub fn words(words: &[&str]) -> Option<Vec<String>> {
     Some(words.iter().map(|word| (*word).to_owned()).collect())
 }
 
-/// A program that records its calls. It exits with 0 unless [`Script::answer`] sets another status.
+/// A shell script that records its calls. It exits with status 0 unless [`Script::answer`] sets another.
 pub struct Script {
     pub path: PathBuf,
     directory: PathBuf,
@@ -188,7 +193,8 @@ impl Script {
     }
 
     pub fn command(&self) -> Option<Vec<String>> {
-        // The file cannot be executed while a child process that another test has just forked still has it open.
+        // Run the script through `sh`. Executing it directly fails while a child process that another test has just
+        // forked still has the file open for writing.
         Some(vec!["sh".to_owned(), self.path.display().to_string()])
     }
 
@@ -196,6 +202,7 @@ impl Script {
         std::fs::read_to_string(self.path.with_extension("calls")).map_or(0, |text| text.lines().count())
     }
 
+    /// Makes later calls of the script print `says` to standard error, and exit with `status`.
     pub fn answer(&self, status: u8, says: &str) {
         let name = self.path.file_name().unwrap().to_str().unwrap();
         std::fs::write(self.directory.join(format!("{name}.says")), says).unwrap();
@@ -206,7 +213,8 @@ impl Script {
 // ---- nginx ----------------------------------------------------------------------------------------------------------
 
 const STREAM_MODULE: &str = "/usr/lib/nginx/modules/ngx_stream_module.so";
-/// Number of worker processes.
+
+/// Number of nginx's worker processes.
 const WORKERS: usize = 2;
 
 /// A real nginx with its own directory. It neither reads nor writes files of the system's nginx.
@@ -223,6 +231,7 @@ impl Nginx {
         for sub in ["conf.d", "stream.d"] {
             std::fs::create_dir(at.join(sub)).unwrap();
         }
+
         let user = if rustix::process::geteuid().is_root() { "user root;" } else { "" };
         let temporary: String = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"]
             .iter()
@@ -235,6 +244,7 @@ impl Nginx {
              stream {{\n    include {0}/stream.d/*.conf;\n}}\n",
             at.display()
         );
+
         std::fs::write(at.join("nginx.conf"), main).unwrap();
         Self { directory, child: None }
     }
@@ -267,8 +277,10 @@ impl Nginx {
     pub fn launch(&mut self) {
         let mut command = require::command("nginx");
         require::file(STREAM_MODULE, "libnginx-mod-stream");
+
         let child = command.args(self.options()).args(["-g", "daemon off;"]).stderr(Stdio::null()).spawn().unwrap();
         self.child = Some(child);
+
         let pid = self.directory.path().join("nginx.pid");
         until_ok("nginx runs", || match std::fs::read_to_string(&pid) {
             Ok(text) if text.trim().parse::<u32>().is_ok() => Ok(()),
@@ -311,6 +323,7 @@ impl Nginx {
             "{{% if port.listen == 80 %}}{port_80}{{% elif port.listen == 443 %}}{port_443}\
              {{% else %}}{{{{ port.listen }}}}{{% endif %}}"
         );
+
         let path = self.directory.path().join("ports.tera");
         std::fs::write(&path, text.replace("{{ port.listen }}", &other)).unwrap();
         TemplateSource::File(path)
@@ -327,7 +340,7 @@ impl Nginx {
     pub fn stop(&mut self) {
         if let Some(mut child) = self.child.take() {
             let master = rustix::process::Pid::from_raw(i32::try_from(child.id()).unwrap()).unwrap();
-            // With SIGTERM, the master also ends its workers.
+            // Send SIGTERM, so that the master process stops its workers too.
             let _ = rustix::process::kill_process(master, rustix::process::Signal::TERM);
             let _ = child.wait();
         }
@@ -345,7 +358,7 @@ pub struct Response {
 }
 
 impl Response {
-    /// Returns the name of the origin that answered.
+    /// Returns the name of the origin that sent this response, which is the first line of the body.
     pub fn origin(&self) -> &str {
         self.body.lines().next().unwrap_or("")
     }
@@ -388,13 +401,16 @@ pub fn read_response(reader: &mut impl BufRead) -> std::io::Result<Response> {
             return Err(std::io::ErrorKind::UnexpectedEof.into());
         }
     }
+
     let mut lines = head.lines();
     let status = lines.next().and_then(|line| line.split(' ').nth(1)?.parse().ok()).unwrap_or(0);
+
     let mut headers = BTreeMap::<String, String>::new();
     for (name, value) in lines.filter_map(|line| line.split_once(": ")) {
         let joined = headers.entry(name.to_ascii_lowercase()).or_default();
         *joined = if joined.is_empty() { value.to_owned() } else { format!("{joined}, {value}") };
     }
+
     let length = headers.get("content-length").and_then(|text| text.parse().ok()).unwrap_or(0);
     let mut body = vec![0; length];
     reader.read_exact(&mut body)?;
@@ -406,13 +422,16 @@ pub fn get(port: u16, host: &str, path: &str) -> std::io::Result<Response> {
     Client::connect(port)?.get(host, path)
 }
 
-/// Waits until only the newest workers of each nginx in this sandbox accept clients. After a reload, the old workers do so for
-/// a moment too. So one answer from a new configuration does not prove that the next one comes from it.
+/// Waits until only the newest workers of each nginx in this sandbox accept clients. After a reload, the old workers
+/// keep accepting for a moment. So one response from the new configuration does not prove that the next request will
+/// use it too.
 pub fn wait_for_old_workers() {
-    // Tests of the proxy share steps with those of nginx. They must not wait for the computer's own nginx.
+    // Outside the sandbox, any nginx would be the machine's own, so do not wait for it. Tests of the built-in proxy get
+    // here through helpers that they share with the tests of nginx.
     if !require::is_in_sandbox() {
         return;
     }
+
     until_ok("the old workers of nginx accept no clients", || {
         let mut by_master = BTreeMap::<u32, usize>::new();
         let workers =
@@ -422,11 +441,12 @@ pub fn wait_for_old_workers() {
                 *by_master.entry(stat.parent).or_default() += 1;
             }
         }
+
         if by_master.values().all(|count| *count <= WORKERS) { Ok(()) } else { Err(by_master) }
     });
 }
 
-/// Waits until exactly these origins answer requests for a host.
+/// Waits until requests for a host are served by exactly the `expected` origins, whose names must be sorted.
 pub fn await_origins(port: u16, host: &str, path: &str, expected: &[&str]) {
     until_ok(&format!("{host}{path} is served by {expected:?}"), || {
         let mut seen: Vec<String> = (0..12)
@@ -436,6 +456,7 @@ pub fn await_origins(port: u16, host: &str, path: &str, expected: &[&str]) {
         seen.dedup();
         if seen == expected { Ok(()) } else { Err(seen) }
     });
+
     wait_for_old_workers();
 }
 

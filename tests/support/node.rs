@@ -26,32 +26,37 @@ pub struct Cluster {
     pub seed: String,
     pub key: PathBuf,
     pub env: Vec<(String, String)>,
-    /// A command that starts the nodes, for example `["prlimit", "--nofile=256"]`. Empty: they are started directly.
+    /// A wrapper command that starts the nodes, for example `["prlimit", "--nofile=256"]`. If it is empty, they are
+    /// started directly.
     pub under: Vec<String>,
-    /// The nodes' program.
+    /// The scrimp binary that the nodes run.
     pub program: PathBuf,
-    /// The loopback address at which the balancers listen. Other clusters have other addresses, so that no other test
-    /// can take a port that was just free.
+    /// The loopback address at which the balancers listen. Each cluster has a random one, so that no other test can
+    /// take a port between the check that it is free and its use.
     pub ip: Ipv4Addr,
 }
 
 impl Cluster {
-    /// Makes a cluster without nodes. Its seed store is a subfolder of its directory.
+    /// Creates a cluster without nodes. Its seed store is a subdirectory of its temporary directory.
     pub fn new() -> Self {
         let directory = tempfile::tempdir().unwrap();
         let seeds = directory.path().join("seeds");
         fs::create_dir(&seeds).unwrap();
         let seed = format!("file://{}", seeds.display());
+
         let key = write_key(directory.path(), "cluster.key");
         let ip = Ipv4Addr::new(127, fastrand::u8(1..255), fastrand::u8(..), fastrand::u8(1..255));
         Self { directory, seed, key, env: Vec::new(), under: Vec::new(), program: program().into(), ip }
     }
 
-    /// Returns a listen port at this cluster's address that is free for TCP and UDP, and that no other test of this
-    /// process gets. It is below 20,000, because a balancer refuses a listen port that is also the port of a local
-    /// application. Those are higher: from [`crate::free_port`], from `port = "auto"` or from the kernel.
+    /// Returns an address for a balancer's listen port: this cluster's IP, with a port that is free for TCP and UDP and
+    /// that no other test of this process gets.
+    ///
+    /// The port is below 20,000, because a balancer rejects a listen port that is also the port of a local application.
+    /// Applications get higher ports, whether from [`crate::free_port`], from `port = "auto"` or from the kernel.
     pub fn listen(&self) -> SocketAddr {
         static LAST: AtomicU32 = AtomicU32::new(0);
+
         let ports = (0..10_000).map(|_| 10_000 + (std::process::id() + LAST.fetch_add(1, Ordering::Relaxed)) % 10_000);
         let mut addresses = ports.map(|port| SocketAddr::from((self.ip, u16::try_from(port).unwrap())));
         addresses.find(|address| is_free(*address)).expect("all ports from 10,000 to 19,999 are in use")
@@ -99,17 +104,19 @@ impl Cluster {
         self.write_backend_key(&self.invited(name, domains))
     }
 
-    /// Issues a new pass in generation 0, under the first key in this cluster's key file.
+    /// Issues the credentials of an invited backend, limited to `domains`. Its pass has generation 0, and derives from
+    /// the first key in this cluster's key file.
     pub fn invited(&self, name: &str, domains: &[&str]) -> Credentials {
         self.invited_with(name, &domains.iter().map(|domain| format!("--domain {domain} ")).collect::<String>())
     }
 
-    /// Like [`Cluster::invited_key`], with the rights of these arguments of `scrimp invite`, such as `--use db`.
+    /// Like [`Cluster::invited_key`], with the permissions that these `flags` of `scrimp invite` grant, such as `--use
+    /// db`.
     pub fn key_with(&self, name: &str, flags: &str) -> String {
         self.write_backend_key(&self.invited_with(name, flags))
     }
 
-    /// Like [`Cluster::key_with`], without the file.
+    /// Like [`Cluster::key_with`], but returns the credentials instead of writing them to a file.
     pub fn invited_with(&self, name: &str, flags: &str) -> Credentials {
         let words: Vec<&str> = flags.split_whitespace().collect();
         let values = |flag| words.chunks(2).filter(|pair| pair[0] == flag).map(|pair| pair[1]).collect::<Vec<_>>();
@@ -127,6 +134,7 @@ impl Cluster {
     /// Returns the first key in this cluster's key file.
     pub fn cluster_key(&self) -> ClusterKey {
         let text = fs::read_to_string(&self.key).unwrap();
+
         ClusterKey(std::array::from_fn(|at| u8::from_str_radix(&text[2 * at..2 * at + 2], 16).unwrap()))
     }
 
@@ -145,11 +153,12 @@ impl Cluster {
         self.start("backend", name, "", &arguments)
     }
 
-    /// Starts a node with this configuration. `arguments` replace the default ones with the same flag. Does not wait
-    /// until the node runs, because some tests want it to fail.
+    /// Starts a node with this configuration. A flag in `arguments` replaces the default for that flag. Does not wait
+    /// until the node runs, because some tests expect it to fail.
     pub fn start(&self, role: &str, name: &str, config: &str, arguments: &[&str]) -> Node {
         let file = self.path(&format!("{name}.toml"));
         fs::write(&file, config).unwrap();
+
         let socket = self.path(&format!("{name}.sock"));
         let log_path = self.path(&format!("{name}.log"));
         let log = fs::File::options().create(true).append(true).open(&log_path).unwrap();
@@ -158,6 +167,7 @@ impl Cluster {
         let admin = format!("unix:{}", socket.display());
         let defaults =
             [("--name", name), ("--bind", "127.0.0.1:0"), ("--seed", &self.seed), ("--key", &key), ("--admin", &admin)];
+
         let mut command = scrimp_under(&self.under, self.program.as_ref());
         command.arg(role).arg("--config").arg(&file);
 
@@ -166,6 +176,7 @@ impl Cluster {
         for (flag, value) in defaults.into_iter().filter(|(flag, _)| !node_arguments.contains(flag)) {
             command.args([flag, value]);
         }
+
         command
             .args(arguments)
             .env("STATE_DIRECTORY", self.directory.path())
@@ -173,14 +184,15 @@ impl Cluster {
             .stdin(Stdio::null())
             .stdout(log.try_clone().unwrap())
             .stderr(log);
+
         let started = Instant::now();
         let child = command.spawn().unwrap();
         Node { name: name.to_owned(), child, socket, log: log_path, config: file, started }
     }
 }
 
-/// Returns whether a server can bind `address` for TCP and UDP. The probes do not listen, because a process that another
-/// thread starts holds a copy of them for a moment, and would block the port.
+/// Returns whether a server can bind `address` for TCP and UDP. The probe sockets never listen: a child process that
+/// another thread is starting inherits them for a moment, and a listening one would then block the port.
 fn is_free(address: SocketAddr) -> bool {
     [Type::STREAM, Type::DGRAM].into_iter().all(|kind| {
         let probe = Socket::new(Domain::IPV4, kind, None).unwrap();
@@ -194,6 +206,7 @@ pub fn scrimp() -> Command {
     scrimp_under(&[], program().as_ref())
 }
 
+/// Like [`scrimp`], for `program`, started by the wrapper command in `words` if that is not empty.
 fn scrimp_under(words: &[String], program: &Path) -> Command {
     let mut command = match words {
         [] => Command::new(program),
@@ -203,20 +216,24 @@ fn scrimp_under(words: &[String], program: &Path) -> Command {
             command
         }
     };
+
     let is_setting = |name: &str| {
         name.starts_with("SCRIMP_") || name.starts_with("AWS_") || name.to_ascii_uppercase().ends_with("_PROXY")
     };
     for (name, _) in std::env::vars().filter(|(name, _)| is_setting(name)) {
         command.env_remove(name);
     }
-    // A node asks no metadata service, also if the tests run in a cloud.
+
+    // Keep the node from querying a metadata service, even if the tests run in a cloud.
     command.env("AWS_EC2_METADATA_DISABLED", "true").env("SCRIMP_NOTICES", "off");
-    // No node finds the state of another test. The directory is created only if the node has something to save.
+
+    // Use a unique state directory, so that the node finds no state of another test. It is only created if the node has
+    // something to save.
     command.env("STATE_DIRECTORY", std::env::temp_dir().join(format!("scrimp-state-{:016x}", fastrand::u64(..))));
     command
 }
 
-/// Runs the program until it ends. Returns its status, and its standard output followed by its standard error.
+/// Runs scrimp until it exits. Returns its status, and its standard output followed by its standard error.
 pub fn run(arguments: &[impl AsRef<OsStr>]) -> (ExitStatus, String) {
     finish(scrimp().args(arguments).stdin(Stdio::null()))
 }
@@ -245,19 +262,24 @@ pub fn clock_one_hour_back() -> Vec<(String, String)> {
 #[track_caller]
 pub fn wrong_clock(seconds: i64) -> Vec<(String, String)> {
     require::program("faketime");
-    // The command `faketime` would pass no signal on to a node, so load its library. The dynamic linker expands `$LIB`.
+    // Preload faketime's library instead of using the command `faketime`, which would not forward signals to the node.
+    // The dynamic linker expands `$LIB`.
     let library = "/usr/$LIB/faketime/libfaketime.so.1";
     let change = format!("{seconds:+}s");
     let pairs = [("LD_PRELOAD", library), ("FAKETIME", &*change), ("FAKETIME_DONT_FAKE_MONOTONIC", "1")];
+
+    // Check with `date` that the variables really shift the clock.
     let now = || SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs().saturating_add_signed(seconds);
     let earliest = now();
     let date = Command::new("date").arg("+%s").envs(pairs).output().unwrap();
     let faked: u64 = String::from_utf8_lossy(&date.stdout).trim().parse().unwrap();
     assert!((earliest..=now()).contains(&faked), "faketime does not change the clock with {pairs:?}");
+
     pairs.map(|(name, value)| (name.to_owned(), value.to_owned())).to_vec()
 }
 
-/// The path on which a balancer reaches its backends. A scenario takes it as a parameter to run on both.
+/// The path on which a balancer reaches its backends. A test scenario takes it as a parameter, so that it can run once
+/// for each path.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Via {
     Direct,
@@ -310,7 +332,7 @@ impl Node {
         format!("http://{}/", self.page_address())
     }
 
-    /// Sends a GET request to the admin API. Returns status and body, or `None` if the node does not answer.
+    /// Sends a GET request to the admin API. Returns status and body, or `None` if the node does not respond.
     pub fn get(&self, path: &str) -> Option<(u16, String)> {
         let mut stream = UnixStream::connect(&self.socket).ok()?;
         stream.set_read_timeout(Some(SOON)).ok()?;
@@ -322,39 +344,48 @@ impl Node {
         Some((head.get(9..12)?.parse().ok()?, body.to_owned()))
     }
 
-    /// Returns a JSON response of the admin API. Null if the node does not answer.
+    /// Returns the JSON body that the admin API serves at `path`, or `Null` if the node does not respond.
     pub fn json(&self, path: &str) -> Value {
         self.get(path).and_then(|(_, body)| serde_json::from_str(&body).ok()).unwrap_or(Value::Null)
     }
 
-    /// Waits until each change that the admin API has shown so far applies to requests. The other waits call this too.
+    /// Waits until requests use a routing table with all changes that the admin API has shown so far. The `wait_`
+    /// methods for a condition in the admin API call this too.
     ///
-    /// Does not wait for a backend, for a node that has exited, or while the generated file has an error.
-    /// After fixing such an error, call [`Node::wait_no_problem`].
+    /// Returns at once if this node is a backend, if it has exited, or while its generated file has an error. After
+    /// fixing such an error, call [`Node::wait_no_problem`].
     pub fn wait_in_use(&self) {
         let mut wanted = u64::MAX;
+
         let is_in_use = || {
             let Some((_, body)) = self.get("/v1/revision") else {
                 let has_exited = UnixStream::connect(&self.socket).is_err();
                 return has_exited.then_some(());
             };
+
             let revision: Value = serde_json::from_str(&body).ok()?;
             let Some(newest) = revision["newest"].as_u64() else { return Some(()) };
-            // The first answer counts, unless an upgrade has begun a new count.
+
+            // Wait for the revision that was the newest at the first poll, not for later ones. Only an upgrade, which
+            // restarts the count, can lower it.
             wanted = wanted.min(newest);
             let has_failed = || self.json("/v1/status")["generate"]["error"].is_string();
             (revision["in_use"].as_u64() >= Some(wanted) || has_failed()).then_some(())
         };
+
         let context = || format!("{} of {}; its log:\n{}", self.json("/v1/revision"), self.name, self.log());
         eventually_within(PATIENCE, "requests use the newest routing table", context, is_in_use);
     }
 
-    /// Waits until `condition` returns a value, and then for the effect on requests. A balancer that is still starting has
-    /// no routing table, and tests may want to see that.
+    /// Waits until `condition` returns a value, and then until requests use the current routing table. The second wait
+    /// is skipped for a balancer that is still starting and has no table yet, because tests may want to observe that
+    /// state.
     fn wait<T>(&self, what: &str, context: impl Fn() -> String, condition: impl FnMut() -> Option<T>) -> T {
         let context = || format!("{}\nthe log of {}:\n{}", context(), self.name, self.log());
-        // Some states appear only after a timer of the node, such as its wait of 10 s for nginx.
+        // Allow twice the usual time: some states appear only after a timer of the node, such as its wait of 10 s for
+        // nginx.
         let value = eventually_within(2 * PATIENCE, what, context, condition);
+
         if self.json("/v1/revision")["in_use"] != 0 {
             self.wait_in_use();
         }
@@ -378,6 +409,7 @@ impl Node {
     pub fn renew(&self, key: &str, line: &str) -> (ExitStatus, String) {
         let (reader, mut writer) = std::io::pipe().unwrap();
         writeln!(writer, "{line}").unwrap();
+
         let mut command = scrimp();
         command.args(["join", "-", "--renew", "--key", key, "--config"]).arg(&self.config);
         finish(command.arg("--admin").arg(format!("unix:{}", self.socket.display())).stdin(reader))
@@ -400,7 +432,8 @@ impl Node {
         );
     }
 
-    /// Returns the problems in the node's status, one per line. A node that does not answer has that as its problem.
+    /// Returns the problems in the node's status, one per line. If the node does not respond, returns a line that says
+    /// so.
     pub fn problems(&self) -> String {
         let status = self.json("/v1/status");
         let Some(problems) = status["problems"].as_array() else { return "GET /v1/status failed".to_owned() };
@@ -417,12 +450,13 @@ impl Node {
             let problem = problems.lines().find(|line| fragments.iter().all(|fragment| line.contains(fragment)));
             problem.map(str::to_owned)
         });
+
         println!("{} says after {:.1} s: {problem}", self.name, start.elapsed().as_secs_f64());
         problem
     }
 
-    /// Waits until the node has no problem. A balancer that has never had a member may say that it is alone: it does so 5 s
-    /// after its start, and a test must not race that timer.
+    /// Waits until the node has no problem. It tolerates that a balancer which has never seen another member reports
+    /// being alone. That report appears 5 s after the start, and a test must not race that timer.
     #[track_caller]
     pub fn wait_no_problem(&self) {
         let context = || self.problems();
@@ -438,7 +472,7 @@ impl Node {
         self.wait("no problems", context, has_no_problem);
     }
 
-    /// Waits until `/readyz` answers with status 200.
+    /// Waits until `/readyz` responds with status 200.
     pub fn wait_ready(&self) -> &Self {
         let context = || format!("the log of {}:\n{}", self.name, self.log());
         let is_ready = || matches!(self.get("/readyz"), Some((200, _))).then_some(());
@@ -456,24 +490,28 @@ impl Node {
         names
     }
 
-    /// Waits until this node considers exactly these members alive. `names` are sorted.
+    /// Waits until this node considers exactly these members alive. `names` must be sorted.
     pub fn wait_alive(&self, names: &[&str]) {
         let context = || format!("it sees {:?}", self.alive());
         self.wait(&format!("alive: {names:?}"), context, || (self.alive() == names).then_some(()));
     }
 
-    /// Waits until an application has `count` ready backends, all listen ports are open, and requests use both.
+    /// Waits until an application has `count` ready backends, all listen ports are open, and requests use the resulting
+    /// routing table.
     pub fn wait_ready_backends(&self, app: &str, count: usize) {
         let apps =
             self.wait_json("/v1/apps", &format!("{count} ready backends of {app}"), |apps| ready(apps, app) == count);
+
         let wanted = apps["apps"].as_array().into_iter().flatten().filter_map(|app| app["listen"].as_u64());
-        // An internal application has none.
+        // Skip port 0, which stands for an internal application: it has no listen port.
         let wanted: Vec<u64> = wanted.filter(|port| *port != 0).collect();
+
         self.wait_json("/v1/status", &format!("open ports: {wanted:?}"), |status| {
             let Some(listeners) = status["listeners"].as_array() else { return true };
             let is_open = |listener: &Value| listener["addresses"].as_array().is_some_and(|at| !at.is_empty());
             wanted.iter().all(|port| listeners.iter().any(|listener| listener["port"] == *port && is_open(listener)))
         });
+
         self.wait_in_use();
     }
 
@@ -492,7 +530,7 @@ impl Node {
         text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.trim().parse().ok())
     }
 
-    /// Returns the processor time that the node's threads have used.
+    /// Returns the CPU time that the node's threads have used.
     pub fn cpu_time(&self) -> Duration {
         let threads = fs::read_dir(format!("/proc/{}/task", self.child.id())).unwrap();
         let used = threads.map(|thread| -> u64 {
@@ -518,28 +556,30 @@ impl Node {
         line.trim().trim_end_matches(" kB").trim().parse().unwrap()
     }
 
-    /// Sends a signal. After `STOP`, waits until all threads have stopped: they can still answer until then.
+    /// Sends a signal. After `STOP`, waits until all threads have stopped, because the node can still respond until
+    /// then.
     pub fn signal(&self, signal: Signal) {
         let pid = Pid::from_child(&self.child);
         kill_process(pid, signal).unwrap();
+
         if signal == Signal::STOP {
             waitid(WaitId::Pid(pid), WaitIdOptions::STOPPED | WaitIdOptions::EXITED | WaitIdOptions::NOWAIT).unwrap();
         }
     }
 
-    /// Kills the node without a chance to tell the others, like a power cut.
+    /// Kills the node like a power cut, so that it cannot notify the other members.
     pub fn kill(&mut self) {
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
 
-    /// Sends SIGTERM and waits until the process has ended.
+    /// Sends SIGTERM, and waits until the process has exited.
     pub fn end(&mut self) -> ExitStatus {
         self.signal(Signal::TERM);
         self.wait_end()
     }
 
-    /// Waits until the process ends.
+    /// Waits until the process exits.
     pub fn wait_end(&mut self) -> ExitStatus {
         let log = self.log.clone();
         let context = move || format!("its log:\n{}", fs::read_to_string(&log).unwrap_or_default());
@@ -556,29 +596,30 @@ impl Drop for Node {
     }
 }
 
-/// A process that an upgrade has started. It is killed on drop.
+/// The new process of a balancer after an in-place upgrade. It is killed on drop.
 pub struct Successor(Pid);
 
 impl Successor {
-    /// Upgrades a balancer, and waits until its old process has ended.
+    /// Upgrades a balancer, and waits until its old process has exited.
     pub fn of(node: &mut Node) -> Self {
         let successor = Self::beside(node);
         node.wait_end();
         successor
     }
 
-    /// Like [`Successor::of`], while a backend is silent. The upgrade is refused until the old process has noticed that.
+    /// Like [`Successor::of`], for when the backend of `app` has gone silent. First waits until the old process has
+    /// noticed that, because the upgrade is rejected before.
     pub fn without_backend(node: &mut Node, app: &str) -> Self {
         node.wait_ready_backends(app, 0);
         Self::of(node)
     }
 
-    /// Upgrades a balancer whose old process goes on, because it has open connections.
+    /// Upgrades a balancer without waiting for its old process, which keeps running while it has open connections.
     pub fn beside(node: &Node) -> Self {
         Self(Self::replace(node, Pid::from_child(&node.child)))
     }
 
-    /// Upgrades the balancer again, and waits until the replaced process has ended.
+    /// Upgrades the balancer again, and waits until the replaced process has exited.
     pub fn upgrade(&mut self, node: &Node) {
         let stat = format!("/proc/{}/stat", self.id());
         self.0 = Self::replace(node, self.0);
@@ -593,12 +634,13 @@ impl Successor {
         self.0.as_raw_pid().cast_unsigned()
     }
 
-    /// Tells `process` to upgrade, and returns the process that has replaced it.
+    /// Signals `process` to upgrade, and returns the id of its replacement, which it reads from the node's log.
     fn replace(node: &Node, process: Pid) -> Pid {
         const REPLACED: &str = " has replaced this one";
         let earlier = node.log().matches(REPLACED).count();
         kill_process(process, Signal::USR2).unwrap();
         crate::eventually("the upgrade", || node.log().matches(REPLACED).count() > earlier);
+
         let log = node.log();
         let pid = log.split(REPLACED).nth(earlier).unwrap().rsplit(' ').next().unwrap();
         Pid::from_raw(pid.parse().unwrap()).unwrap()

@@ -8,12 +8,13 @@ use std::sync::{Arc, Mutex};
 use http_desync_guardian::request_analyzer::HttpRequestData;
 use http_desync_guardian::{ClassificationReason, RequestSafetyTier};
 
-/// Describes the flaw of a request's head, which ends with its empty line. Returns `None` for a valid, unambiguous
-/// head.
+/// Describes the flaw in a request's head, which must include the final empty line. Returns `None` if the head is valid
+/// and unambiguous.
 pub fn flaw(head: &[u8]) -> Option<String> {
     let verdict = HttpRequestData::analyze_raw_request(head);
     let is_safe = match verdict.reason {
-        // A server may ignore the body of a GET request, but must not read it as a request if this is the last one.
+        // A body on a request such as GET is ambiguous: a server may ignore it, and parse it as the next request. That
+        // cannot happen after `Connection: close`, so such a request is safe.
         ClassificationReason::UndefinedContentLengthSemantics
         | ClassificationReason::UndefinedTransferEncodingSemantics => {
             let has = |line: &[u8]| head.windows(line.len()).any(|bytes| bytes.eq_ignore_ascii_case(line));
@@ -28,18 +29,20 @@ pub fn flaw(head: &[u8]) -> Option<String> {
     strict_flaw(head).map(str::to_owned)
 }
 
-/// Checks rules that are stricter than the guardian's. It tolerates some of these flaws, because they do not change
-/// where a request ends.
+/// Checks a request's head against rules that are stricter than those of `http_desync_guardian`. That crate tolerates
+/// some of these flaws, because they do not change where a request ends.
 fn strict_flaw(head: &[u8]) -> Option<&'static str> {
     let text = head.strip_suffix(b"\r\n\r\n")?;
     let lines: Vec<&[u8]> = text.split(|byte| *byte == b'\n').collect();
     let last = lines.len() - 1;
+
     for (number, line) in lines.iter().enumerate() {
         let line = match line.strip_suffix(b"\r") {
             Some(line) => line,
             None if number == last => line,
             None => return Some("a bare line feed"),
         };
+
         if line.iter().any(|byte| matches!(byte, 0..=8 | 10..=31 | 127)) {
             return Some("a control byte");
         }
@@ -77,7 +80,7 @@ thread_local! {
 }
 
 impl RequestFlaws {
-    /// Makes [`check`] and [`record`] add to these flaws when this thread calls them.
+    /// Makes later calls of [`check`] and [`record`] on this thread add their findings to this list.
     pub fn record_for_this_thread(&self) {
         CURRENT.set(Some(self.clone()));
     }

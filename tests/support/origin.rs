@@ -1,4 +1,5 @@
-//! `Origin`, the server behind the proxy in most tests. `Recorder` records what it receives and follows a script.
+//! `Origin`, the server behind the proxy in most tests. For a server that records what it receives and follows a
+//! script, see `Recorder`.
 
 use std::io::{self, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
@@ -12,7 +13,7 @@ use crate::sockets::{free_port, raise_descriptor_limit};
 use crate::wait::until;
 use crate::wire::{Message, Wire, ok};
 
-/// A server on a port of its own. Its drop closes the port, and fails the test if the server received an ambiguous
+/// A server on a port of its own. Dropping it closes the port, and fails the test if the server received an ambiguous
 /// request.
 pub struct Origin {
     pub address: SocketAddr,
@@ -37,7 +38,8 @@ impl Origin {
 
     /// Like [`Origin::start`]. `handle` also gets the number of the connection, from 0.
     pub fn start_numbered(handle: impl Fn(usize, TcpStream) + Send + Sync + 'static) -> Self {
-        // A proxy may still connect after the drop, so the port must not go to another test.
+        // Use `free_port` instead of port 0: a proxy may still connect after the origin is dropped, so no other test
+        // may get this port.
         Self::start_at(&format!("127.0.0.1:{}", free_port()), handle)
     }
 
@@ -61,10 +63,11 @@ impl Origin {
                     return;
                 }
                 let Ok(stream) = stream else {
-                    // Some tests use up all descriptors of this process. Wait until there are some again.
+                    // Some tests exhaust the file descriptors of this process. Wait until some are free again.
                     thread::sleep(Duration::from_millis(20));
                     continue;
                 };
+
                 let number = accepted.fetch_add(1, Ordering::SeqCst);
                 let handle = Arc::clone(&handle);
                 let flaws = flaws.clone();
@@ -74,6 +77,7 @@ impl Origin {
                 });
             }
         });
+
         origin
     }
 
@@ -98,7 +102,7 @@ impl Origin {
         })
     }
 
-    /// Starts an HTTP server that answers each request with the bytes that `answer` returns. `None` closes the
+    /// Starts an HTTP server that responds to each request with the bytes that `respond` returns. `None` closes the
     /// connection.
     pub fn http(respond: impl Fn(&Message) -> Option<Vec<u8>> + Send + Sync + 'static) -> Self {
         Self::http_at(&format!("127.0.0.1:{}", free_port()), respond)
@@ -119,12 +123,12 @@ impl Origin {
         })
     }
 
-    /// Starts an HTTP server that answers with `name`.
+    /// Starts an HTTP server that responds with `name` as the body.
     pub fn named(name: &'static str) -> Self {
         Self::http(move |_| Some(ok(name)))
     }
 
-    /// Starts an HTTP server that answers with `name` and a line feed, like the program's own `demo-app`.
+    /// Starts an HTTP server that responds with `name` and a line feed, like `scrimp demo-app`.
     pub fn http_line(name: &str) -> Self {
         let name = name.to_owned();
         let length = name.len() + 1;
@@ -134,8 +138,8 @@ impl Origin {
         })
     }
 
-    /// Starts an HTTP server that answers with the request: its first line, its fields, and its body after an empty
-    /// line.
+    /// Starts an HTTP server that echoes each request in the response body: the request line, the headers, an empty
+    /// line and the body.
     pub fn mirror() -> Self {
         Self::http(|request| {
             let fields: String = request.fields.iter().map(|(name, value)| format!("{name}: {value}\n")).collect();
@@ -143,8 +147,8 @@ impl Origin {
         })
     }
 
-    /// Starts an HTTP server at `address`, for example `127.0.0.2:0`. It answers with `name`, a line feed, and the head
-    /// of the request as it has arrived.
+    /// Starts an HTTP server at `address`, for example `127.0.0.2:0`. It responds with `name`, a line feed, and the
+    /// unparsed head of the request.
     pub fn raw_mirror(name: &str, address: &str) -> Self {
         let name = name.to_owned();
         Self::start_at(address, move |_, stream| {
@@ -158,7 +162,7 @@ impl Origin {
         })
     }
 
-    /// Returns the flaws of all requests so far.
+    /// Returns the flaws, such as ambiguous framing, of all requests so far.
     pub fn flaws(&self) -> Vec<String> {
         self.flaws.all()
     }
@@ -175,7 +179,7 @@ impl Origin {
         self.accepted.load(Ordering::SeqCst)
     }
 
-    /// Closes the port and waits until that is done. Open connections stay.
+    /// Closes the port, and waits until connections to it are refused. Existing connections stay open.
     pub fn stop_listening(&self) {
         self.stop();
         until("the origin's port is closed", || TcpStream::connect(self.address).is_err());
@@ -184,13 +188,13 @@ impl Origin {
     /// Makes the accepting thread close the port.
     fn stop(&self) {
         if !self.is_stopped.swap(true, Ordering::SeqCst) {
-            // The thread sees the change when it accepts this connection.
+            // Connect once to wake the accepting thread, so that it sees the flag.
             let _ = TcpStream::connect(self.address);
         }
     }
 }
 
-/// Sends back all bytes until the client ends its side, then ends the other.
+/// Sends back all bytes until the client closes its sending half, and then closes the server's sending half.
 pub fn echo(stream: &TcpStream) {
     let _ = io::copy(&mut &*stream, &mut &*stream);
     let _ = stream.shutdown(Shutdown::Write);

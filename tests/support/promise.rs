@@ -1,7 +1,9 @@
-//! Promises about time, memory and processor use. A test measures them, and `tests/run promises` judges them.
+//! Promises: limits on time, memory and CPU use. A test takes the measurement, and `tests/run promises` enforces the
+//! limit.
 //!
-//! Tests share a busy machine and run a debug build, so they keep only a generous deadline. The benchmark runs the tests
-//! in `tests/bench/promises.txt`, collects their figures, and fails if one is above its limit.
+//! Tests share a busy machine and run a debug build, so they enforce only a generous deadline themselves. The benchmark
+//! runs the tests that `tests/bench/promises.txt` lists, collects their measurements, and fails if one is above its
+//! limit.
 
 use std::io::Write as _;
 use std::time::Duration;
@@ -9,7 +11,7 @@ use std::{env, fs};
 
 use crate::{PATIENCE, repository};
 
-/// The variable that names the file in which the benchmark collects figures.
+/// The environment variable with the path of the file in which the benchmark collects measurements.
 pub const FIGURES_VARIABLE: &str = "SCRIMP_TEST_FIGURES";
 
 /// Promises that `what` takes at most `limit`. The test itself fails only if it took [`PATIENCE`] longer than that.
@@ -21,26 +23,29 @@ pub fn time(what: &str, took: Duration, limit: Duration) {
 
 /// Promises that an idle node has at most 24 MB of resident memory (RSS).
 ///
-/// About nine tenths of that are pages of the program file, which the kernel maps in blocks of 64 KiB. Their number depends
-/// on the order of the code in the file. So to find the cost of a feature, compare only anonymous memory.
+/// About 90 % of that memory is pages of the binary, which the kernel maps in blocks of 64 KiB. Their number depends on
+/// the order of the code in the file. So to find the cost of a feature, compare only anonymous memory.
 #[track_caller]
 pub fn idle_memory(what: &str, kib: f64) {
     at_most(what, kib, 24e6 / 1024.0, "KiB");
 }
 
-/// Promises that a figure is at most `limit`. `unit` is the unit of both, such as `KiB`.
+/// Promises that the measured `value` is at most `limit`. Only the benchmark enforces this. `unit` is the unit of both
+/// numbers, such as `KiB`.
 #[track_caller]
 pub fn at_most(what: &str, value: f64, limit: f64, unit: &str) {
     assert!(value.is_finite(), "{what}: {value} is not a measurement");
     assert!(limit > 0.0, "{what}: assert a count that must be zero, so that each run judges it");
     println!("{what}: {value:.2} {unit}; the promise is at most {limit:.2}");
-    // Only nextest tells a test its name.
+
+    // Only nextest passes the test's name, without which the measurement cannot be recorded.
     let Ok(test) = env::var("NEXTEST_TEST_NAME") else { return };
     assert!(tests().contains(&test), "the benchmark must judge this promise. Add {test} to tests/bench/promises.txt.");
+
     if let Some(path) = env::var_os(FIGURES_VARIABLE) {
         let figure = Figure { test, what: what.to_owned(), value, limit, unit: unit.to_owned() };
         let line = serde_json::to_string(&figure).unwrap() + "\n";
-        // One write, so that the lines of several tests do not mix.
+        // Append the line in one write, so that the lines of concurrent tests do not mix.
         fs::File::options().append(true).open(path).unwrap().write_all(line.as_bytes()).unwrap();
     }
 }
@@ -51,7 +56,7 @@ pub fn tests() -> Vec<String> {
     list.lines().filter(|line| !line.is_empty() && !line.starts_with('#')).map(str::to_owned).collect()
 }
 
-/// One measurement. The file of figures has one per line, as JSON.
+/// One measurement. The file at [`FIGURES_VARIABLE`] has one per line, as JSON.
 #[derive(serde::Serialize, serde::Deserialize)]
 pub struct Figure {
     pub test: String,

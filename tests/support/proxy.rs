@@ -72,12 +72,14 @@ impl Node {
 
 /// Returns the roster of a balancer that knows these backends.
 pub(crate) fn roster(nodes: &[Node]) -> Roster {
-    // Balancers use loopback backends only if their own address is a loopback address too. No backend has this one.
+    // Give the balancer a loopback address, because it would otherwise ignore backends on loopback. No backend has this
+    // particular address.
     let me = Member {
         role: Some(Role::Balancer),
         address: SocketAddr::from(([127, 255, 255, 254], 7377)),
         ..Node::new(0, Vec::new()).member()
     };
+
     let members = std::iter::once(me).chain(nodes.iter().map(Node::member)).collect();
     Roster { cluster: "test".parse().unwrap(), me: NodeId(0), members }
 }
@@ -103,8 +105,8 @@ pub fn http_app(name: &str, listen: Port, backend: SocketAddr, domains: &[&str],
     app
 }
 
-/// A proxy in this process. It has an IP address and a runtime of its own, and the pools that the test publishes.
-/// Its drop ends its threads and closes its sockets.
+/// A proxy that runs in the test's process, with its own IP address and runtime. It routes by the pools that the test
+/// publishes. Dropping it stops its threads and closes its sockets.
 pub struct TestProxy {
     pub ip: IpAddr,
     pub counters: Arc<ProxyCounters>,
@@ -112,7 +114,7 @@ pub struct TestProxy {
     /// `None` after [`TestProxy::drain`].
     proxy: Option<Proxy>,
     pools: watch::Sender<Arc<Pools>>,
-    /// The certificates that the balancer gets by itself.
+    /// The certificates that the balancer would obtain by ACME. A test can publish its own here.
     pub managed: watch::Sender<Arc<Managed>>,
     pub pool_inputs: PoolInputs,
     control: tokio::runtime::Handle,
@@ -131,15 +133,18 @@ impl TestProxy {
         Self::with(|_| {})
     }
 
-    /// Starts a proxy that answers at once if no backend can take a request. `change` changes its settings.
+    /// Starts a proxy that responds at once, instead of holding the request, if no backend is available. `change`
+    /// adjusts its settings.
     pub fn with(change: impl FnOnce(&mut Config)) -> Self {
         raise_descriptor_limit();
         let ip = own_ip();
         let mut config = Config { bind: vec![ip], workers: 2, hold: Duration::ZERO, ..Config::default() };
         change(&mut config);
+
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         let control = runtime.handle().clone();
         let (stop, stopped) = oneshot::channel::<()>();
+
         let (pools, source) = watch::channel(Arc::new(Pools::default()));
         let (managed, managed_rx) = watch::channel(Arc::default());
         let counters = Arc::new(ProxyCounters::default());
@@ -149,6 +154,7 @@ impl TestProxy {
             Proxy::start(config, source, managed_rx, state, Arc::default(), Arc::clone(&counters)).unwrap()
         };
         thread::spawn(move || runtime.block_on(stopped));
+
         let listeners = proxy.listeners();
         Self {
             ip,
@@ -184,7 +190,7 @@ impl TestProxy {
     pub fn publish(&self, nodes: &[Node]) -> Arc<Pools> {
         let next = Arc::new(self.pools.get().next(&roster(nodes), &self.pool_inputs, Instant::now()));
         self.pools.send_replace(Arc::clone(&next));
-        // A proxy that drains takes no new pools.
+        // Do not wait for a proxy that is draining, because it no longer picks up new pools.
         until("the pools are in use", || self.proxy.is_none() || self.counters.revision.get() >= next.revision);
         next
     }

@@ -1,5 +1,5 @@
-//! A strict HTTP/1.1 parser (RFC 9112): whatever the RFC does not allow is a flaw. It shares no code with the program's
-//! own parser.
+//! A strict HTTP/1.1 parser (RFC 9112): whatever the RFC does not allow is a flaw. It shares no code with scrimp's own
+//! parser.
 
 use std::io::{self, Read};
 use std::net::TcpStream;
@@ -12,9 +12,9 @@ const LINE_MAX: usize = 2 * 1024 * 1024;
 /// Why no complete message could be read.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Stop {
-    /// The connection ended between two messages.
+    /// The connection was closed between two messages.
     End,
-    /// The connection ended within a message.
+    /// The connection was closed in the middle of a message.
     Incomplete,
     /// The connection was reset.
     Reset,
@@ -30,11 +30,12 @@ pub type ReadResult<T> = Result<T, Stop>;
 pub struct Reader {
     stream: TcpStream,
     buffer: Vec<u8>,
+    /// The offset of the first byte in `buffer` that is not parsed yet.
     at: usize,
     observer: Observer,
 }
 
-/// Gets every byte that arrives.
+/// A callback that gets every byte that a [`Reader`] receives.
 type Observer = Box<dyn FnMut(&[u8]) + Send>;
 
 impl Reader {
@@ -46,7 +47,8 @@ impl Reader {
         Self { stream: stream.try_clone().unwrap(), buffer: Vec::new(), at: 0, observer: Box::new(observer) }
     }
 
-    /// Reads from the connection into the buffer and returns the number of bytes. 0: the connection has ended.
+    /// Reads from the connection into the buffer, and returns the number of bytes. Returns 0 if the peer has closed the
+    /// connection.
     fn fill(&mut self) -> ReadResult<usize> {
         let mut bytes = [0; 16 * 1024];
         let count = self.stream.read(&mut bytes).map_err(|error| match error.kind() {
@@ -54,6 +56,7 @@ impl Reader {
             _ => Stop::Reset,
         })?;
         (self.observer)(&bytes[..count]);
+
         self.buffer.drain(..std::mem::take(&mut self.at));
         self.buffer.extend_from_slice(&bytes[..count]);
         Ok(count)
@@ -69,6 +72,7 @@ impl Reader {
         if !self.has_input()? {
             return Err(Stop::Incomplete);
         }
+
         self.at += 1;
         Ok(self.buffer[self.at - 1])
     }
@@ -85,13 +89,14 @@ impl Reader {
                 b'\n' => return flaw("a bare line feed", &line),
                 byte => line.push(byte),
             }
+
             if line.len() > LINE_MAX {
                 return flaw("an endless line", &line[..100]);
             }
         }
     }
 
-    /// Reads fields up to and including the empty line, and appends their bytes to `raw`.
+    /// Reads headers or trailers up to and including the empty line, and appends their bytes to `raw`.
     fn fields(&mut self, raw: &mut Vec<u8>) -> ReadResult<Vec<(String, String)>> {
         let mut fields = Vec::new();
         loop {
@@ -101,6 +106,7 @@ impl Reader {
             if line.is_empty() {
                 return Ok(fields);
             }
+
             let Some(colon) = line.iter().position(|byte| *byte == b':') else {
                 return flaw("a field without colon", &line);
             };
@@ -114,22 +120,24 @@ impl Reader {
             if value.chars().any(is_forbidden_control) {
                 return flaw("an invalid field value", &line);
             }
+
             fields.push((name.to_ascii_lowercase(), value.trim_matches([' ', '\t']).to_owned()));
         }
     }
 
-    /// Reads the first line and the fields of a message. Returns them parsed and as bytes.
+    /// Reads the first line and the headers of a message. Returns them both parsed and as raw bytes.
     pub fn head(&mut self) -> ReadResult<(Message, Vec<u8>)> {
         if !self.has_input()? {
             return Err(Stop::End);
         }
+
         let line = self.line()?;
         let mut raw = [&line, &b"\r\n"[..]].concat();
         let fields = self.fields(&mut raw)?;
         Ok((Message { line: latin1(&line), fields, ..Message::default() }, raw))
     }
 
-    /// Reads the body and the trailers of a message. `default` says which body it has if no field gives its length.
+    /// Reads the body and the trailers of a message. `default` says which body it has if no header gives its length.
     pub fn body(&mut self, message: &mut Message, default: DefaultBody) -> ReadResult<()> {
         let values = |name: &str| -> Vec<String> {
             message.fields.iter().filter(|(field, _)| field == name).map(|(_, value)| value.clone()).collect()
@@ -158,10 +166,12 @@ impl Reader {
             let Some(size) = text.and_then(|text| u64::from_str_radix(text, 16).ok()) else {
                 return flaw("an invalid chunk size", &line);
             };
+
             if size == 0 {
                 message.trailers = self.fields(&mut Vec::new())?;
                 return Ok(());
             }
+
             self.exactly(size, &mut message.body)?;
             let end = self.line()?;
             if !end.is_empty() {
@@ -175,6 +185,7 @@ impl Reader {
             if !self.has_input()? {
                 return Err(Stop::Incomplete);
             }
+
             let part = usize::try_from(count).unwrap_or(usize::MAX).min(self.buffer.len() - self.at);
             into.extend_from_slice(&self.buffer[self.at..self.at + part]);
             self.at += part;
@@ -194,7 +205,8 @@ impl Reader {
         }
     }
 
-    /// Reads until the connection ends in any way or the read timeout passes. Returns the bytes and how it ended.
+    /// Reads until the connection is closed or reset, or the read timeout passes. Returns the bytes, and why reading
+    /// stopped.
     pub fn rest(&mut self) -> (Vec<u8>, Stop) {
         let mut bytes = Vec::new();
         let stop = self.until_end(&mut bytes).err().unwrap_or(Stop::End);
@@ -209,6 +221,7 @@ impl Reader {
             let Some(status) = status(&message.line) else {
                 return flaw("an invalid status line", message.line.as_bytes());
             };
+
             match status {
                 101 => return Ok((interim, message)),
                 100..=199 => {
@@ -235,12 +248,13 @@ impl Reader {
 /// The body of a message that has neither Content-Length nor Transfer-Encoding.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DefaultBody {
-    /// No body. For requests.
+    /// The message has no body. This applies to requests.
     Empty,
-    /// All bytes until the connection is closed. For responses.
+    /// The body is all bytes until the connection is closed. This applies to responses.
     UntilClose,
 }
 
+/// Returns the status code of a status line, or `None` if the line is invalid.
 fn status(line: &str) -> Option<u16> {
     let rest = line.strip_prefix("HTTP/1.1 ").or_else(|| line.strip_prefix("HTTP/1.0 "))?;
     let (digits, reason) = rest.split_at_checked(3)?;
@@ -263,7 +277,7 @@ fn flaw<T>(what: &str, bytes: &[u8]) -> ReadResult<T> {
     Err(Stop::Flaw(format!("{what}: {:?}", latin1(&bytes[..bytes.len().min(200)]))))
 }
 
-/// Maps each byte to the character with the same number, so that nothing is lost.
+/// Decodes bytes as Latin-1, which unlike UTF-8 can represent every byte without loss.
 pub fn latin1(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| char::from(*byte)).collect()
 }

@@ -1,4 +1,4 @@
-//! An origin that records every connection, request and byte, and answers by a script.
+//! An origin that records every connection, request and byte, and responds according to a script.
 
 use std::io::Write;
 use std::net::{Shutdown, SocketAddr, TcpStream};
@@ -49,11 +49,11 @@ pub struct Connection {
     pub is_done: bool,
 }
 
-/// A step of an origin's script, which runs when a request's head has arrived. After the last step the origin waits for
-/// the next request.
+/// A step of a [`Recorder`]'s script. The script runs as soon as a request's head has arrived. After the last step, the
+/// origin waits for the next request.
 #[derive(Clone)]
 pub enum Step {
-    /// Reads the body. If the connection ends before the body does, the script ends too.
+    /// Reads the request body. If the connection closes before the body is complete, the remaining steps are skipped.
     Body,
     Send(Vec<u8>),
     /// Sends these bytes again and again, until the proxy stops reading.
@@ -74,7 +74,7 @@ impl Step {
         Self::Send(bytes.as_ref().to_vec())
     }
 
-    /// The steps of an origin that reads the whole request and then answers.
+    /// Returns the steps that read the whole request, and then send `bytes` as the response.
     pub fn answer(bytes: impl AsRef<[u8]>) -> Vec<Self> {
         vec![Self::Body, Self::send(bytes)]
     }
@@ -165,12 +165,12 @@ impl Recorder {
         Self::new(|_| vec![Step::Body, Step::Close])
     }
 
-    /// Starts an origin that answers each request with status 200 and `name` as body.
+    /// Starts an origin that responds to each request with status 200 and `name` as body.
     pub fn named(name: &'static str) -> Self {
         Self::new(move |_| Step::answer(ok(name)))
     }
 
-    /// Starts an origin that answers each request with these bytes.
+    /// Starts an origin that responds to each request with these bytes.
     pub fn answering(bytes: impl AsRef<[u8]>) -> Self {
         let bytes = bytes.as_ref().to_vec();
         Self::new(move |_| Step::answer(&bytes))
@@ -180,14 +180,16 @@ impl Recorder {
         self.shared.log.lock().unwrap()
     }
 
-    /// Returns the requests without page checks. A balancer sends those whenever a test holds a request for 2 s.
+    /// Returns the recorded requests, except for the balancer's own page checks. A balancer sends such a check whenever
+    /// a test delays a response for 2 s.
     pub fn requests(&self) -> Vec<ReceivedRequest> {
         let is_from_client =
             |seen: &&ReceivedRequest| seen.message.fields.iter().all(|(_, value)| value != "scrimp-smoke-test");
         self.log().requests.iter().filter(is_from_client).cloned().collect()
     }
 
-    /// Waits until the log fulfils a condition. Fails with its description `what` after `SOON`.
+    /// Waits until the log fulfils `condition`, and returns a copy of the log. Fails with the description `what` after
+    /// the timeout `SOON`.
     pub fn until(&self, what: &str, condition: impl Fn(&Log) -> bool) -> Log {
         let log = self.log();
         let (log, timeout) = self.shared.changed.wait_timeout_while(log, SOON, |log| !condition(log)).unwrap();
@@ -195,13 +197,14 @@ impl Recorder {
         log.clone()
     }
 
-    /// Returns the flaws of all requests so far.
+    /// Returns the flaws, such as ambiguous framing, of all requests so far.
     pub fn flaws(&self) -> Vec<String> {
         self.origin.flaws()
     }
 }
 
 impl Shared {
+    /// Changes the log, and wakes the tests that wait for a condition on it.
     fn change<T>(&self, change: impl FnOnce(&mut Log) -> T) -> T {
         let result = change(&mut self.log.lock().unwrap());
         self.changed.notify_all();
@@ -213,20 +216,24 @@ impl Shared {
             let count = log.connections.len().max(id + 1);
             log.connections.resize_with(count, Connection::default);
         });
+
         let recorder = Arc::clone(self);
         let mut reader = Reader::with_observer(stream, move |bytes| {
             recorder.change(|log| log.connections[id].bytes.extend_from_slice(bytes));
         });
+
         let end = self.serve_requests(id, &mut reader, stream);
         if let Stop::Flaw(flaw) = &end {
             oracle::record(flaw);
         }
+
         self.change(|log| {
             log.connections[id].end = Some(end);
             log.connections[id].is_done = true;
         });
     }
 
+    /// Records the requests on connection `id`, and runs the script for each. Returns why the connection is finished.
     fn serve_requests(&self, id: usize, reader: &mut Reader, stream: &TcpStream) -> Stop {
         for number in 0.. {
             let (message, raw) = match reader.head() {

@@ -1,8 +1,8 @@
 //! The things that a test may need besides Rust: other programs, their files, namespaces and root.
 //!
-//! Each function fails the test if the thing is missing, and names the remedy. It also fails a test that has no
-//! `#[ignore = "needs ..."]`, because plain `cargo test` must pass on a machine that has none of them. `sh`, `grep`,
-//! `sed` and the coreutils are on every machine, and need no check.
+//! Each function fails the test if its requirement is missing, and says how to fix that. It also fails a test that has
+//! no `#[ignore = "needs ..."]`, because plain `cargo test` must pass on a machine that meets none of these
+//! requirements. `sh`, `grep`, `sed` and the coreutils are on every machine, and need no check.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -10,7 +10,7 @@ use std::{env, fs};
 
 use crate::repository;
 
-/// The Debian packages of programs, where the two names differ.
+/// Pairs of a program and its Debian package, for the programs whose package has another name.
 const PACKAGES: &[(&str, &str)] = &[
     ("busybox", "busybox-static"),
     ("dig", "bind9-dnsutils"),
@@ -43,12 +43,13 @@ const PACKAGES: &[(&str, &str)] = &[
     ("useradd", "passwd"),
 ];
 
-/// Returns the path of a program on the `PATH`.
+/// Returns the path of a program on the `PATH`. Fails the test if it is not installed.
 #[track_caller]
 pub fn program(name: &str) -> PathBuf {
     assert_is_ignored(name);
     let package = PACKAGES.iter().find(|(program, _)| *program == name).map_or(name, |(_, package)| package);
     assert_is_in_tier(package);
+
     let directories = env::var_os("PATH").unwrap_or_default();
     let found = env::split_paths(&directories).map(|directory| directory.join(name)).find(|path| path.is_file());
     let Some(path) = found else {
@@ -57,19 +58,20 @@ pub fn program(name: &str) -> PathBuf {
     path
 }
 
-/// Prepares a command of a program on the `PATH`.
+/// Prepares a command for a program on the `PATH`. Fails the test if it is not installed.
 #[track_caller]
 pub fn command(name: &str) -> Command {
     program(name);
     Command::new(name)
 }
 
-/// Returns `path`, a file of the Debian package `package`.
+/// Returns `path`, a file of the Debian package `package`. Fails the test if it is missing.
 #[track_caller]
 pub fn file(path: impl AsRef<Path>, package: &str) -> PathBuf {
     let path = path.as_ref();
     assert_is_ignored(package);
     assert_is_in_tier(package);
+
     assert!(
         path.exists(),
         "{} is missing. Install it with `tests/install` or `apt-get install {package}`.",
@@ -83,43 +85,49 @@ pub fn file(path: impl AsRef<Path>, package: &str) -> PathBuf {
 pub fn tool(path: &str) -> PathBuf {
     assert_is_ignored(path);
     assert_is_in_tier(path.split('/').next().unwrap());
+
     let path = repository("target/tools").join(path);
     assert!(path.exists(), "{} is missing. Install it with `tests/install`.", path.display());
     path
 }
 
-/// Requires the namespaces of `tests/sandbox`. There a test may mount, make networks and open ports below 1024.
+/// Fails the test unless it runs in the namespaces of `tests/sandbox`. There a test may mount, create networks and open
+/// ports below 1024.
 #[track_caller]
 pub fn sandbox() {
     assert_is_ignored("namespaces");
     assert!(is_in_sandbox(), "this test needs namespaces of its own. Run it with `tests/run NAME`.");
 }
 
-/// Whether this test runs as root of `tests/sandbox`.
+/// Returns whether this test runs inside `tests/sandbox`, where it is root.
 pub(crate) fn is_in_sandbox() -> bool {
     env::var_os("SCRIMP_TEST_SANDBOX").is_some()
 }
 
-/// Requires the sandbox and real root, which can become other users. The reason in `#[ignore]` must have
-/// "needs root", so that `tests/run` reports the test as skipped for other users.
+/// Fails the test unless it runs in the sandbox as real root, which can switch to other users. The reason in the test's
+/// `#[ignore]` must contain "needs root", so that `tests/run` reports it as skipped for other users.
 #[track_caller]
 pub fn root() {
     sandbox();
-    // Each line is: first user inside, first user outside, count. The sandbox of an ordinary user has one user.
+
+    // Each line of `uid_map` has the first user id inside, the first one outside, and a count. A sandbox that an
+    // ordinary user has started maps only one id.
     let users = fs::read_to_string("/proc/self/uid_map").unwrap();
     let has_other_users = users.split_whitespace().skip(2).step_by(3).ne(["1"]);
     assert!(has_other_users, "this test needs root. Run it with `sudo tests/run NAME`.");
 }
 
-/// Requires that a process may open `count` file descriptors, and allows this process as many as it can have.
+/// Raises this process's limit of file descriptors to the hard limit, and fails the test if that is below `count`.
 #[track_caller]
 pub fn descriptors(count: u64) {
     assert_is_ignored("many file descriptors");
     crate::sockets::raise_descriptor_limit();
+
     let limit = rustix::process::getrlimit(rustix::process::Resource::Nofile).current.unwrap_or(u64::MAX);
     assert!(limit >= count, "this test needs {count} file descriptors. Raise `ulimit -Hn`, which is {limit}.");
 }
 
+/// Fails a test that needs `needed`, but runs in plain `cargo test` because it lacks `#[ignore]`.
 #[track_caller]
 fn assert_is_ignored(needed: &str) {
     let is_plain_test = !env::args().any(|word| ["--ignored", "--include-ignored", "--bench"].contains(&word.as_str()));
@@ -129,12 +137,13 @@ fn assert_is_ignored(needed: &str) {
     );
 }
 
-/// Fails if a test of the tier `cluster` uses a package that only the tier `interop` installs. `tests/run` names the tests
-/// that may use one.
+/// Fails if a test of the tier `cluster` uses a package that only the tier `interop` installs. `tests/run` lists the
+/// tests that may use such a package in `SCRIMP_TEST_INTEROP`.
 #[track_caller]
 fn assert_is_in_tier(package: &str) {
     let Ok(allowed) = env::var("SCRIMP_TEST_INTEROP") else { return };
     let Ok(test) = env::var("NEXTEST_TEST_NAME") else { return };
+
     let (_, rest) = include_str!("../install").split_once("want_interop() {").unwrap();
     let is_interop = rest.split_whitespace().take_while(|word| *word != "}").any(|word| word == package);
     assert!(

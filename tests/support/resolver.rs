@@ -1,4 +1,4 @@
-//! unbound, a real caching resolver, and a DNS client that starts no process.
+//! Runs unbound, a real caching resolver, and provides a minimal DNS client that needs no external process.
 
 use std::fs::{self, File};
 use std::io;
@@ -23,7 +23,8 @@ pub struct Unbound {
 }
 
 impl Unbound {
-    /// Starts it at an IPv4 address, in the network of this thread. It asks `server` for the names in `zone`.
+    /// Starts unbound at an IPv4 `address`, in the network namespace of the calling thread. It queries `server` for the
+    /// names in `zone`.
     pub fn start(address: SocketAddr, zone: &str, server: SocketAddr) -> Self {
         let directory = tempfile::tempdir().unwrap();
         let file = directory.path().join("unbound.conf");
@@ -46,10 +47,12 @@ stub-zone:
 "
         );
         fs::write(&file, text).unwrap();
+
         let log = File::create(&log_path).unwrap();
         let mut command = require::command("unbound");
         command.args(["-d", "-c"]).arg(file).stdin(Stdio::null()).stdout(log.try_clone().unwrap()).stderr(log);
         let process = Running(command.spawn().unwrap());
+
         let context = || fs::read_to_string(&log_path).unwrap();
         poll_slowly(PATIENCE, "unbound answers", context, || look_up(address, zone).ok());
         Self { address, _process: process, _directory: directory }
@@ -59,30 +62,35 @@ stub-zone:
 /// The A records of a name.
 #[derive(Debug, Clone, Default)]
 pub struct Addresses {
-    /// Sorted. Empty if the name has none.
+    /// The addresses, sorted. Empty if the name has none.
     pub all: Vec<Ipv4Addr>,
     pub ttl: Duration,
 }
 
-/// Asks Knot or unbound for the A records of a name that is not a CNAME. Both write each record in 16 bytes.
+/// Queries `server` for the A records of `name`. The parser is minimal: the server must be Knot or unbound, and the
+/// name must not be a CNAME.
 pub fn look_up(server: SocketAddr, name: &str) -> io::Result<Addresses> {
-    // The id, the flag "recursion desired", and one question.
+    // Build the query. Its header has the id 1, the flag "recursion desired", and a count of one question.
     let mut query = vec![0, 1, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0];
     for label in name.split('.').chain([""]) {
         query.push(label.len().try_into().unwrap());
         query.extend(label.bytes());
     }
+    // The question's type is A, and its class is IN.
     query.extend([0, 1, 0, 1]);
+
     let socket = UdpSocket::bind("0.0.0.0:0")?;
     socket.connect(server)?;
     socket.set_read_timeout(Some(PATIENCE))?;
     socket.send(&query)?;
+
     let mut response = [0; 512];
     let length = socket.recv(&mut response)?;
     let code = response[3] & 15;
     if code != NO_ERROR && code != NX_DOMAIN {
         return Err(io::Error::other(format!("{server} answers with code {code} for {name}")));
     }
+
     let mut addresses = Addresses::default();
     let answer_count = usize::from(response[7]);
     for record in response[query.len()..length].chunks(A_RECORD_BYTES).take(answer_count) {
@@ -92,6 +100,7 @@ pub fn look_up(server: SocketAddr, name: &str) -> io::Result<Addresses> {
         addresses.all.push(Ipv4Addr::new(a, b, c, d));
         addresses.ttl = Duration::from_secs(u32::from_be_bytes([t0, t1, t2, t3]).into());
     }
+
     addresses.all.sort();
     Ok(addresses)
 }

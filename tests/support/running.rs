@@ -1,4 +1,4 @@
-//! Processes that end with their test.
+//! Child processes that do not outlive their test.
 
 use std::process::Child;
 

@@ -12,14 +12,15 @@ use crate::require;
 /// The bucket that exists when the server has started.
 pub const BUCKET: &str = "seed";
 
-/// An S3 server. Dropping it ends the server and deletes its data.
+/// An S3 server. Dropping it kills the server and deletes its data.
 pub struct S3 {
     directory: tempfile::TempDir,
-    /// In memory, because `weed mini` stores nothing on a disk that is 99 % full, and has no option to change that.
+    /// The data directory. It is in memory, because `weed mini` stores nothing on a disk that is 99 % full, and has no
+    /// option to change that.
     data: tempfile::TempDir,
-    /// Other servers have other loopback addresses, so that no test can take a port while this server is stopped.
+    /// A random loopback address for this server alone, so that no other test can take its ports while it is stopped.
     ip: Ipv4Addr,
-    /// The ports of SeaweedFS's services, in the order in which `arguments` names them.
+    /// The ports of SeaweedFS's services. [`S3::arguments`] shows which is which.
     ports: [u16; 10],
     _ports_lock: File,
     server: Option<Child>,
@@ -30,11 +31,13 @@ impl S3 {
     pub fn start() -> Self {
         let directory = tempfile::tempdir().expect("a directory for the S3 server");
         let data = tempfile::tempdir_in("/dev/shm").expect("a directory in /dev/shm for the S3 server's data");
+
         fs::write(directory.path().join("s3.json"), IDENTITIES).expect("identities");
         for (name, (key, secret)) in [("admin", ADMIN), ("reader", READER), ("wrong", (ADMIN.0, "wrong"))] {
             let profile = format!("[default]\naws_access_key_id = {key}\naws_secret_access_key = {secret}\n");
             fs::write(directory.path().join(name), profile).expect("credentials");
         }
+
         let ip = Ipv4Addr::new(127, fastrand::u8(1..100), fastrand::u8(..), fastrand::u8(1..255));
         let (ports, _ports_lock) = reserve_ports();
         let mut server = Self { directory, data, ip, ports, _ports_lock, server: None };
@@ -42,7 +45,7 @@ impl S3 {
         server
     }
 
-    /// `http://ADDRESS:PORT`.
+    /// Returns the server's URL, as `http://ADDRESS:PORT`.
     pub fn endpoint(&self) -> String {
         format!("http://{}:{}", self.ip, self.ports[0])
     }
@@ -80,17 +83,20 @@ impl S3 {
     /// Starts the server again with the same data and ports, and waits until it is ready.
     pub fn restart(&mut self) {
         self.stop();
+
         let log = File::create(self.directory.path().join("log")).unwrap();
         let mut command = Command::new(require::tool("seaweedfs/bin/weed"));
         command.args(self.arguments()).current_dir(self.directory.path()).env("AWS_EC2_METADATA_DISABLED", "true");
         command.stdin(Stdio::null()).stderr(log.try_clone().unwrap()).stdout(log);
         self.server = Some(command.spawn().unwrap());
+
         self.await_ready(Instant::now() + Duration::from_secs(60));
     }
 
     fn arguments(&self) -> Vec<String> {
         let path = |name: &str| self.directory.path().join(name).display().to_string();
         let [s3, s3_grpc, master, master_grpc, volume, volume_grpc, filer, filer_grpc, admin, admin_grpc] = self.ports;
+
         vec![
             "mini".to_owned(),
             format!("-dir={}", self.data.path().display()),
@@ -118,8 +124,8 @@ impl S3 {
         ]
     }
 
-    /// Waits until S3 responds, the bucket exists and a file can be stored. The last two are checked at SeaweedFS's
-    /// filer, which needs no credentials.
+    /// Waits until the S3 API responds, the bucket exists and a file can be stored. The bucket and the file are checked
+    /// through SeaweedFS's filer API, which needs no credentials.
     fn await_ready(&mut self, deadline: Instant) {
         let [s3, filer] = [0, 6].map(|at| SocketAddr::from((self.ip, self.ports[at])));
         let bucket = format!("/buckets/{BUCKET}/");
@@ -129,6 +135,7 @@ impl S3 {
                 && status(filer, "PUT", "/ready", "ready") == Some(201)
                 && status(filer, "GET", "/ready", "") == Some(200)
         };
+
         while !is_ready() {
             let exit_status = self.server.as_mut().and_then(|server| server.try_wait().ok().flatten());
             if exit_status.is_some() || Instant::now() > deadline {
@@ -146,9 +153,9 @@ impl Drop for S3 {
     }
 }
 
-/// Returns ports that no other SeaweedFS of the tests has, as long as the returned file is open.
+/// Reserves ports that no other test's SeaweedFS uses. The reservation lasts as long as the returned lock file is open.
 ///
-/// Separate networks are not enough: SeaweedFS names unix sockets in `/tmp` after its ports.
+/// The ports must differ even across network namespaces, because SeaweedFS names its Unix sockets in `/tmp` after them.
 fn reserve_ports() -> ([u16; 10], File) {
     let reserve = |first: u16| {
         let lock = File::create(format!("/tmp/scrimp-test-seaweedfs-{first}.lock")).ok()?;

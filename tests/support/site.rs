@@ -12,12 +12,13 @@ use crate::nginx::{Nginx, wait_for_old_workers};
 use crate::node::{Cluster, Node, http_get};
 use crate::{Message, Origin, Wire, connect_from, frames, require, until_ok};
 
-/// Public addresses of the sandbox (RFC 5737, RFC 3849).
+/// Public client addresses (RFC 5737, RFC 3849), which [`Site::start`] adds to the sandbox's loopback interface.
 pub const STRANGER: &str = "203.0.113.7";
 pub const STRANGER_V6: &str = "2001:db8::7";
 pub const OFFICE: &str = "198.51.100.1";
 pub const OFFICE_V6: &str = "2001:db8:1::1";
-/// Private addresses of the sandbox.
+
+/// Private client addresses, which [`Site::start`] adds to the sandbox's loopback interface.
 pub const NEIGHBOUR: &str = "192.168.0.9";
 pub const PROXY: &str = "10.0.0.6";
 
@@ -36,17 +37,19 @@ pub struct Site {
     pub backends: Vec<Node>,
     /// The address at which the balancer serves `web`.
     pub listen: SocketAddr,
-    /// Applications that end with the site.
+    /// Application servers that keep running until the site is dropped.
     pub origins: Vec<Origin>,
     /// The generated file, if [`Site::start`] has started nginx or HAProxy.
     pub target: Option<PathBuf>,
     _servers: (Option<Nginx>, Option<Haproxy>),
-    /// Dropped last, so that the nodes of a failed test can print their logs.
+    /// Must be the last field: it is dropped after the nodes, so that those of a failed test can still print their
+    /// logs.
     pub cluster: Cluster,
 }
 
 impl Site {
-    /// Starts the balancer `lb`, without backends. `lb` is TOML that follows `[lb]`, and `{port}` in it is the listen port.
+    /// Starts a balancer named `lb`, without backends. The argument is TOML that follows `[lb]`, in which `{port}` is
+    /// replaced with the listen port.
     pub fn new(lb: &str) -> Self {
         Self::in_cluster(Cluster::new(), lb)
     }
@@ -58,7 +61,8 @@ impl Site {
         Self::around(lb, listen, cluster)
     }
 
-    /// Like [`Site::new`], without `{port}`. The balancer serves its status page at [`Node::page_url`].
+    /// Like [`Site::new`], but the balancer also serves its status page, at [`Node::page_url`]. `{port}` is not
+    /// replaced.
     pub fn with_page(lb: &str) -> Self {
         let cluster = Cluster::new();
         let lb = cluster.start_with_page("lb", "lb", &format!("[lb]\nbind = [\"{}\"]\n{lb}", cluster.ip), &[]);
@@ -70,10 +74,12 @@ impl Site {
         Self { lb, backends: Vec::new(), listen, origins: Vec::new(), target: None, _servers: (None, None), cluster }
     }
 
-    /// Starts a site for clients at the sandbox's addresses, such as [`STRANGER`]. The balancer has the keys `lb` of `[lb]`,
-    /// and listens at all addresses. One backend has the applications `apps` in TOML.
+    /// Starts a site for clients at the sandbox's addresses, such as [`STRANGER`]. The balancer listens at all
+    /// addresses, and `lb` is the TOML of its section `[lb]`. One backend is started, whose applications `apps` defines
+    /// in TOML.
     pub fn start(mode: Mode, lb: &str, apps: &str) -> Self {
         require::sandbox();
+
         for address in [STRANGER, STRANGER_V6, OFFICE, OFFICE_V6, NEIGHBOUR, PROXY] {
             let mut command = require::command("ip");
             command.args(["address", "replace", address, "dev", "lo"]);
@@ -83,6 +89,7 @@ impl Site {
             }
             assert!(command.status().unwrap().success());
         }
+
         let nginx = matches!(mode, Mode::Nginx | Mode::NginxStream).then(Nginx::start);
         let haproxy = (mode == Mode::Haproxy).then(Haproxy::start);
         let generate = match (&nginx, &haproxy) {
@@ -95,6 +102,7 @@ impl Site {
             None => format!("[lb]\n{lb}\n"),
             Some((template, config)) => format!("[lb]\n{}", generate_mode(template, &config, lb)),
         };
+
         let cluster = Cluster::new();
         let lb = cluster.start("lb", "lb", &config, &[]);
         let backend = cluster.start("backend", "web", apps, &[]);
@@ -109,19 +117,19 @@ impl Site {
         format!("web:{settings},listen={}{rules}", self.listen.port())
     }
 
-    /// Starts a backend that the test keeps, and does not wait for it. `app` is as for [`Site::web`].
+    /// Starts a backend and returns it, without waiting until it is ready. `app` is as for [`Site::web`].
     pub fn backend(&self, name: &str, app: impl Display) -> Node {
         self.cluster.backend(name, &[&self.web(app)])
     }
 
-    /// Starts a backend that the site keeps, and waits until the balancer uses it. `app` is as for [`Site::web`].
+    /// Adds a backend to the site, and waits until the balancer uses it. `app` is as for [`Site::web`].
     pub fn with_backend(mut self, name: &str, app: impl Display) -> Self {
         self.backends.push(self.backend(name, app));
         self.lb.wait_ready_backends("web", self.backends.len());
         self
     }
 
-    /// Gives the first backend other applications.
+    /// Replaces the configuration of the first backend with the TOML in `apps`, and makes it reload.
     pub fn reload(&self, apps: &str) {
         fs::write(&self.backends[0].config, apps).unwrap();
         self.backends[0].signal(rustix::process::Signal::HUP);
@@ -149,7 +157,7 @@ impl Site {
         self.send_from([127, 0, 0, 1], bytes)
     }
 
-    /// Sends `GET /` for `example.com` on a new connection. `headers` are further lines.
+    /// Sends `GET /` for `example.com` on a new connection. `headers` are extra header lines, each ending with CRLF.
     pub fn get(&self, source: impl Into<IpAddr>, headers: &str) -> Message {
         self.send_from(source, format!("GET / HTTP/1.1\r\nHost: example.com\r\n{headers}\r\n")).response()
     }
@@ -163,7 +171,8 @@ impl Site {
     }
 }
 
-/// Returns TOML that follows `[lb]` and makes the balancer configure another server. `lb` is more such TOML.
+/// Returns TOML that follows `[lb]`, and puts the balancer into generate mode with this template. `lb` has further keys
+/// of `[lb]`.
 pub fn generate_mode(template: &str, Config { target, check, reload, .. }: &Config, lb: &str) -> String {
     let check = check.as_ref().expect("a check command");
     let reload = reload.as_ref().map(|words| format!("reload = {words:?}\n")).unwrap_or_default();
@@ -172,12 +181,12 @@ pub fn generate_mode(template: &str, Config { target, check, reload, .. }: &Conf
     )
 }
 
-/// Returns an `[[app]]` with further keys.
+/// Returns the TOML of an `[[app]]` section. `more` has further keys for it.
 pub fn app(name: &str, protocol: &str, port: u16, listen: u16, more: &str) -> String {
     format!("[[app]]\nname = {name:?}\nprotocol = {protocol:?}\nport = {port}\nlisten = {listen}\n{more}\n")
 }
 
-/// Returns the address of a listen port for a client at `source`.
+/// Returns the loopback address at which a client at `source` reaches `port`: IPv6 for an IPv6 client, and else IPv4.
 pub fn listen_address(source: &str, port: u16) -> SocketAddr {
     if source.contains(':') { (Ipv6Addr::LOCALHOST, port).into() } else { ([127, 0, 0, 1], port).into() }
 }
@@ -203,8 +212,10 @@ pub fn wait_status(source: &str, port: u16, path: &str, status: u16) {
         let mut wire = Wire::new(connect(source, port).map_err(|error| error.to_string())?);
         let request = format!("GET {path} HTTP/1.1\r\nHost: site.example\r\n\r\n");
         std::io::Write::write_all(&mut wire.stream, request.as_bytes()).map_err(|error| error.to_string())?;
+
         let head = wire.head().ok_or("closed")?;
         if head.status() == status { Ok(()) } else { Err(head.line) }
     });
+
     wait_for_old_workers();
 }

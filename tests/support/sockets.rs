@@ -1,4 +1,4 @@
-//! Free ports, sockets in states that a test needs, and what a socket tells about the other side.
+//! Helpers that find free ports, put sockets into the states that a test needs, and detect a peer's close or reset.
 
 use std::fs;
 use std::io::{self, Read, Write};
@@ -26,16 +26,19 @@ pub(crate) fn raise_descriptor_limit() {
 pub fn free_port() -> u16 {
     const FIRST: usize = 20_000;
     const COUNT: usize = 32_768 - FIRST;
-    // scrimp refuses an application at this port unless it names its protocol.
+
+    // Skip MongoDB's port: scrimp rejects an application there unless its protocol is specified.
     const MONGODB: u16 = 27_017;
-    // The start is random, so that processes in the same network get different ports.
+
+    // Start at a random port, so that test processes in the same network are unlikely to get the same ports.
     static NEXT: LazyLock<AtomicUsize> = LazyLock::new(|| AtomicUsize::new(fastrand::usize(..COUNT)));
+
     let mut ports = (0..COUNT).map(|_| u16::try_from(FIRST + NEXT.fetch_add(1, Ordering::Relaxed) % COUNT).unwrap());
     ports.find(|port| *port != MONGODB && is_free(*port)).expect("all ports from 20,000 to 32,767 are in use")
 }
 
-/// Returns whether a server can bind `port`. The check must not block the port: a process that another thread starts
-/// holds a copy of each socket for a moment.
+/// Returns whether a server can bind `port` for TCP and UDP. The check neither listens nor binds a UDP socket: a child
+/// process that another thread is starting inherits each socket for a moment, and would then block the port.
 fn is_free(port: u16) -> bool {
     let probe = socket2::Socket::new(socket2::Domain::IPV4, socket2::Type::STREAM, None).unwrap();
     probe.set_reuse_address(true).unwrap();
@@ -48,7 +51,7 @@ pub fn closed_address() -> SocketAddr {
     SocketAddr::from(([127, 0, 0, 1], free_port()))
 }
 
-/// An address at which connects get no answer: a listener whose queue is full.
+/// An address at which connection attempts hang, because it belongs to a listener whose accept queue is full.
 pub struct BlackHole {
     pub address: SocketAddr,
     _listener: socket2::Socket,
@@ -62,6 +65,7 @@ impl BlackHole {
         listener.set_reuse_address(true).unwrap();
         listener.bind(&address.into()).unwrap();
         listener.listen(0).unwrap();
+
         let queued = (0..4)
             .map(|_| {
                 let socket = socket2::Socket::new(socket2::Domain::IPV4, socket2::Type::STREAM, None).unwrap();
@@ -70,6 +74,7 @@ impl BlackHole {
                 socket
             })
             .collect();
+
         until("the queue is full", || TcpStream::connect_timeout(&address, Duration::from_millis(100)).is_err());
         Self { address, _listener: listener, _queued: queued }
     }
@@ -119,7 +124,8 @@ pub fn reset(stream: TcpStream) {
     drop(stream);
 }
 
-/// Connects to `server` from the address `source`. Each address in 127.0.0.0/8 can stand for another client.
+/// Connects to `server` from the address `source`. With addresses in 127.0.0.0/8, a test can act as many different
+/// clients.
 pub fn connect_from(source: impl Into<std::net::IpAddr>, server: SocketAddr) -> io::Result<TcpStream> {
     let socket = socket2::Socket::new(socket2::Domain::for_address(server), socket2::Type::STREAM, None)?;
     socket.bind(&SocketAddr::new(source.into(), 0).into())?;

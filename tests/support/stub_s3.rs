@@ -1,5 +1,5 @@
 //! A fake S3 server for faults that a real server does not produce on demand: it can hang, fail or respond slowly. Like
-//! some compatible stores, it refuses conditional requests.
+//! some S3-compatible stores, it rejects conditional requests.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -28,11 +28,11 @@ pub struct State {
     pub writes: Behavior,
     /// How far the server's clock is ahead of this machine's.
     pub clock_ahead: Duration,
-    /// The objects by key: content, tag, and the time when each was stored.
+    /// The objects by key: the content, the ETag, and the time when it was stored.
     pub objects: BTreeMap<String, (Vec<u8>, String, SystemTime)>,
-    /// The methods of all requests so far. The method of a listing is LIST.
+    /// The methods of all requests so far. A request that lists objects is recorded as `LIST`.
     pub requests: Vec<String>,
-    /// How many tags were given out.
+    /// The number of ETags that were issued, which makes each one unique.
     tags: u64,
 }
 
@@ -53,6 +53,7 @@ impl Stub {
     pub async fn start() -> Self {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let stub = Self { address: listener.local_addr().unwrap(), state: Arc::default() };
+
         let server = stub.clone();
         tokio::spawn(async move {
             while let Ok((connection, _)) = listener.accept().await {
@@ -64,6 +65,7 @@ impl Stub {
                 tokio::spawn(http1::Builder::new().serve_connection(TokioIo::new(connection), service));
             }
         });
+
         stub
     }
 
@@ -88,15 +90,18 @@ impl Stub {
             state.requests.push(method.to_owned());
             if is_read { state.reads } else { state.writes }
         };
+
         if ["if-match", "if-none-match"].iter().any(|name| request.headers().contains_key(*name)) {
             return error(501, "NotImplemented");
         }
+
         match behavior {
             Behavior::Normal => {}
             Behavior::Slow(delay) => tokio::time::sleep(delay).await,
             Behavior::Failing(status) => return error(status, "InternalError"),
             Behavior::Hanging => std::future::pending().await,
         }
+
         let (parts, body) = request.into_parts();
         let body = body.collect().await.unwrap().to_bytes().to_vec();
         self.state.lock().unwrap().handle(&parts, body)
@@ -110,6 +115,7 @@ impl State {
         if query.contains("list-type=2") {
             return self.list(query);
         }
+
         match parts.method {
             Method::GET => match self.objects.get(&key) {
                 Some((bytes, tag, _)) => Response::builder().header("etag", tag).body(bytes.clone().into()).unwrap(),
@@ -130,6 +136,7 @@ impl State {
     fn list(&self, query: &str) -> Response<Full<Bytes>> {
         let prefix = query.split('&').find_map(|pair| pair.strip_prefix("prefix=")).unwrap_or_default();
         let prefix = prefix.replace("%2F", "/");
+
         let mut xml = "<ListBucketResult><IsTruncated>false</IsTruncated>".to_owned();
         for (key, (bytes, tag, stored_at)) in self.objects.iter().filter(|(key, _)| key.starts_with(&prefix)) {
             let size = bytes.len();
@@ -139,6 +146,7 @@ impl State {
             );
         }
         xml += "</ListBucketResult>";
+
         Response::builder().header("content-type", "application/xml").body(xml.into()).unwrap()
     }
 

@@ -8,28 +8,29 @@ use tempfile::{NamedTempFile, TempDir};
 
 use crate::{program, repository, require};
 
-/// The address of the directory with `install.sh`, in a lab with a release.
+/// The URL of the directory with `install.sh`, in a lab from [`Lab::with_release`].
 pub const RELEASE: &str = "http://releases.test";
 
-/// A lab of machines. They end when it is dropped.
+/// A lab of machines. Dropping it destroys them.
 pub struct Lab {
     directory: TempDir,
 }
 
 impl Lab {
-    /// Starts a lab without a release. A test copies the files that it needs.
+    /// Starts a lab that serves no release of scrimp. The test copies the files that it needs to the machines.
     #[track_caller]
     pub fn new() -> Self {
         Self::start(&["start"])
     }
 
-    /// Starts a lab that serves a deb package of the program under test at [`RELEASE`]. Packing takes some seconds.
+    /// Starts a lab that serves a deb package of the scrimp binary under test at [`RELEASE`]. Building the package
+    /// takes several seconds.
     #[track_caller]
     pub fn with_release() -> Self {
         Self::with_release_of(&program())
     }
 
-    /// Like [`Self::with_release`], for another program.
+    /// Like [`Self::with_release`], for the binary at the path `program`.
     #[track_caller]
     pub fn with_release_of(program: &str) -> Self {
         require::tool("nfpm");
@@ -44,6 +45,7 @@ impl Lab {
         for name in ["curl", "dnsmasq", "ip", "nft", "nginx", "nsenter", "openssl", "pebble", "ssh-keygen", "useradd"] {
             require::program(name);
         }
+
         let lab = Self { directory: tempfile::tempdir().unwrap() };
         lab.must(arguments);
         lab
@@ -54,7 +56,7 @@ impl Lab {
         self.directory.path().join("lab/release")
     }
 
-    /// Packs a second release, and returns its directory.
+    /// Builds the packages of a second release from the binary `program`, and returns their directory.
     #[track_caller]
     pub fn pack(&self, program: &str) -> PathBuf {
         let stripped = self.directory.path().join("scrimp");
@@ -91,7 +93,7 @@ impl Lab {
         self.must(&["reboot", machine]);
     }
 
-    /// Turns a machine off. It sends no last packet.
+    /// Cuts a machine's power, so that it sends no further packet.
     #[track_caller]
     pub fn power_off(&self, machine: &str) {
         self.must(&["power-off", machine]);
@@ -103,10 +105,10 @@ impl Lab {
         self.must(&["power-on", machine]);
     }
 
-    /// Runs a bash script as root, and returns its standard output and standard error as one text.
+    /// Runs a bash script as root on a machine, and returns its standard output and standard error in one string.
     ///
     /// # Errors
-    /// The same text, if a command of the script fails.
+    /// If a command of the script fails. The error is the script's output too.
     pub fn try_run(&self, machine: &str, script: &str) -> Result<String, String> {
         self.call(&["run", machine, &format!("set -e\n{script}")])
     }
@@ -136,13 +138,16 @@ impl Lab {
         }
     }
 
+    /// Runs `tests/tools/machines`, and returns its output: as `Ok` if it succeeds, and else as `Err`.
     fn call(&self, arguments: &[&str]) -> Result<String, String> {
-        // A pipe would stay open for as long as a process that the script leaves in the background.
+        // Capture the output in a file. Reading from a pipe would block for as long as any process runs that the script
+        // has left in the background.
         let output = NamedTempFile::new().unwrap();
         let mut command = Command::new(repository("tests/tools/machines"));
         command.arg(self.directory.path().join("lab")).args(arguments).stdin(Stdio::null());
         command.stdout(output.as_file().try_clone().unwrap()).stderr(output.as_file().try_clone().unwrap());
         let is_success = command.status().unwrap().success();
+
         let text = String::from_utf8_lossy(&fs::read(output.path()).unwrap()).into_owned();
         if is_success { Ok(text) } else { Err(text) }
     }

@@ -21,14 +21,14 @@ pub const DAY: Duration = Duration::from_secs(24 * 3600);
 /// Read and write timeout of clients.
 const TIMEOUT: Duration = Duration::from_secs(20);
 
-/// A certificate authority, and a directory for the certificates that it signs.
+/// A test CA, and a directory for the certificates that it signs.
 pub struct Authority {
     pub directory: tempfile::TempDir,
     issuer: Issuer<'static, KeyPair>,
     pem: String,
 }
 
-/// Returns the section of a balancer's configuration for a certificate in files.
+/// Returns the section `[[lb.certificate]]` that makes a balancer use these certificate files.
 pub fn setting(Certificate { chain, key }: &Certificate) -> String {
     format!("[[lb.certificate]]\nchain = {chain:?}\nkey = {key:?}\n")
 }
@@ -47,11 +47,12 @@ impl Authority {
         params.distinguished_name.push(DnType::CommonName, "a CA of the tests");
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         params.key_usages = vec![rcgen::KeyUsagePurpose::KeyCertSign, rcgen::KeyUsagePurpose::CrlSign];
+
         let pem = params.self_signed(&key).unwrap().pem();
         Self { directory: tempfile::tempdir().unwrap(), issuer: Issuer::new(params, key), pem }
     }
 
-    /// Writes the authority's own certificate to a file and returns its path.
+    /// Writes the CA's own certificate to a file, and returns its path.
     pub fn file(&self) -> PathBuf {
         self.write("authority.pem", &self.pem)
     }
@@ -61,7 +62,7 @@ impl Authority {
         self.site_with(file, names, |_| {})
     }
 
-    /// Like [`Authority::site`], after `change` has changed the certificate's parameters.
+    /// Like [`Authority::site`], but `change` can adjust the certificate's parameters before it is signed.
     pub fn site_with(
         &self,
         file: &str,
@@ -73,12 +74,13 @@ impl Authority {
         let now = SystemTime::now();
         valid(&mut params, now - DAY, now + 90 * DAY);
         change(&mut params);
+
         let key = KeyPair::generate().unwrap();
         let certificate = params.signed_by(&key, &self.issuer).unwrap();
         self.written(file, &certificate.pem(), &key)
     }
 
-    /// Makes a certificate with an RSA key, for clients that know no other keys.
+    /// Makes a certificate with an RSA key, for clients that support no other key type.
     pub fn rsa(&self, file: &str, names: &[&str]) -> TestCertificate {
         let names: Vec<String> = names.iter().map(|name| (*name).to_owned()).collect();
         let key = KeyPair::generate_for(&rcgen::PKCS_RSA_SHA256).unwrap();
@@ -86,11 +88,12 @@ impl Authority {
         self.written(file, &certificate.pem(), &key)
     }
 
-    /// Makes a self-signed certificate that is marked as an authority, like those of `openssl req -x509`.
+    /// Makes a self-signed certificate that is marked as a CA, like those of `openssl req -x509`.
     pub fn self_signed(&self, file: &str, names: &[&str]) -> TestCertificate {
         let names: Vec<String> = names.iter().map(|name| (*name).to_owned()).collect();
         let mut params = CertificateParams::new(names).unwrap();
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+
         let key = KeyPair::generate().unwrap();
         let certificate = params.self_signed(&key).unwrap();
         self.written(file, &certificate.pem(), &key)
@@ -120,12 +123,13 @@ pub fn valid(params: &mut CertificateParams, from: SystemTime, until: SystemTime
         let [month, day] = [5..7, 8..10].map(|digits| u8::try_from(number(digits)).unwrap());
         rcgen::date_time_ymd(number(0..4).into(), month, day)
     };
+
     params.not_before = date(from);
     params.not_after = date(until);
 }
 
 impl TestCertificate {
-    /// The configuration of a TLS server with this certificate.
+    /// Returns the configuration of a TLS server with this certificate.
     pub fn server(&self) -> Arc<ServerConfig> {
         let config = ServerConfig::builder_with_provider(Arc::new(default_provider()))
             .with_safe_default_protocol_versions()
@@ -142,7 +146,8 @@ pub fn accept(stream: TcpStream, config: &Arc<ServerConfig>) -> StreamOwned<Serv
     StreamOwned::new(ServerConnection::new(Arc::clone(config)).unwrap(), stream)
 }
 
-/// The configuration of a client that accepts any certificate, so that the test can check which one the server sent.
+/// Returns the configuration of a client that accepts any certificate, so that the test can check which one the server
+/// sent.
 pub fn client(versions: &[&'static rustls::SupportedProtocolVersion]) -> ClientConfig {
     ClientConfig::builder_with_provider(Arc::new(default_provider()))
         .with_protocol_versions(versions)
@@ -158,7 +163,7 @@ pub fn any_client() -> Arc<ClientConfig> {
 
 pub type Tls = StreamOwned<ClientConnection, TcpStream>;
 
-/// Connects and completes the handshake. Without `name` the client sends no server name.
+/// Connects and completes the TLS handshake. Without `name`, the client sends no server name (SNI).
 pub fn connect(address: SocketAddr, config: &Arc<ClientConfig>, name: Option<&str>) -> std::io::Result<Tls> {
     let stream = TcpStream::connect(address)?;
     handshake(stream, config, name)
@@ -168,9 +173,11 @@ pub fn connect(address: SocketAddr, config: &Arc<ClientConfig>, name: Option<&st
 pub fn handshake(mut stream: TcpStream, config: &Arc<ClientConfig>, name: Option<&str>) -> std::io::Result<Tls> {
     stream.set_read_timeout(stream.read_timeout()?.or(Some(TIMEOUT)))?;
     stream.set_write_timeout(stream.write_timeout()?.or(Some(TIMEOUT)))?;
-    // For an IP address rustls sends no server name.
+
+    // Without a name, use an IP address, for which rustls sends no SNI.
     let name = ServerName::try_from(name.unwrap_or("127.0.0.1").to_owned()).unwrap();
     let mut connection = ClientConnection::new(Arc::clone(config), name).unwrap();
+
     while connection.is_handshaking() {
         connection.complete_io(&mut stream)?;
     }
@@ -186,6 +193,7 @@ pub fn leaf(stream: &Tls) -> CertificateDer<'static> {
 pub fn ask(stream: &mut (impl Read + Write), request: &str) -> std::io::Result<(String, String)> {
     stream.write_all(request.as_bytes())?;
     stream.flush()?;
+
     let head = String::from_utf8_lossy(&read_head(stream)?).to_ascii_lowercase();
     let length = head.lines().find_map(|line| line.strip_prefix("content-length: ")?.parse().ok()).unwrap_or(0);
     let mut body = vec![0; if request.starts_with("HEAD") { 0 } else { length }];
@@ -193,7 +201,7 @@ pub fn ask(stream: &mut (impl Read + Write), request: &str) -> std::io::Result<(
     Ok((head, String::from_utf8_lossy(&body).into_owned()))
 }
 
-/// Reads up to the end of the empty line, and no byte more.
+/// Reads an HTTP head, including its final empty line. It reads byte by byte, so that it consumes nothing of the body.
 pub fn read_head(stream: &mut impl Read) -> std::io::Result<Vec<u8>> {
     let mut head = Vec::new();
     let mut byte = [0];
@@ -211,11 +219,12 @@ pub fn get(stream: &mut (impl Read + Write), host: &str, path: &str) -> std::io:
 /// Overwrites the files of the certificate `place` with those of `by`.
 pub fn replace(place: &Certificate, by: &Certificate) {
     let copy = |from: &Path, to: &Path| {
-        // Like certbot: rename a complete file, so that no reader sees half of it.
+        // Copy to a temporary name and then rename, as certbot does, so that no reader sees a partial file.
         let fresh = to.with_extension("new");
         fs::copy(from, &fresh).unwrap();
         fs::rename(&fresh, to).unwrap();
     };
+
     copy(&by.chain, &place.chain);
     copy(&by.key, &place.key);
 }

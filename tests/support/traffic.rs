@@ -1,8 +1,10 @@
-//! Clients that send GET and POST requests over kept connections, HTTP/1.1 and HTTP/2, and an account of each request.
+//! Clients that send GET and POST requests over persistent HTTP/1.1 and HTTP/2 connections, and record the outcome of
+//! each request.
 //!
-//! Each request has an id, which the [`Application`] logs. So the account knows what the client got,
-//! and how often the request was executed. A request that a balancer calls unprocessed (REFUSED_STREAM, GOAWAY) is sent
-//! again, as browsers do, but with a new id: no application may have executed the old one.
+//! Each request has an id, which the [`Application`] logs. So the [`Account`] knows both what the client got, and how
+//! often the request was executed. If a balancer reports a request as unprocessed (REFUSED_STREAM, GOAWAY), the client
+//! retries it, as browsers do. The retry gets a new id, so that a test can check that no application has executed the
+//! old one.
 
 use std::collections::{BTreeMap, HashMap};
 use std::fmt;
@@ -16,20 +18,20 @@ use crate::application::Application;
 use crate::resolver::look_up;
 use crate::{PATIENCE, Wire, frames, short_or_full};
 
-/// The clients and their requests.
+/// The number of clients, and the kind of requests that they send.
 #[derive(Debug, Clone)]
 pub struct Load {
-    /// Connections with one request at a time.
+    /// The number of HTTP/1.1 connections, each with one request at a time.
     pub http1: usize,
-    /// Connections with up to [`STREAMS`] requests at a time.
+    /// The number of HTTP/2 connections, each with up to [`STREAMS`] requests at a time.
     pub http2: usize,
-    /// Pause of a client after each response.
+    /// The delay of a client after each response.
     pub pause: Duration,
-    /// Every fourth request is a POST, the others are GET.
+    /// Whether every fourth request is a POST. All other requests are GET.
     pub has_posts: bool,
-    /// One of this many requests takes [`SLOW`]. 0: none.
+    /// One in this many requests takes the time [`SLOW`]. With 0, no request is slow.
     pub slow_every: u64,
-    /// Whether a client of HTTP/1 sends its next request on the same connection.
+    /// Whether an HTTP/1.1 client sends its next request on the same connection.
     pub keep_alive: bool,
 }
 
@@ -47,18 +49,20 @@ impl Default for Load {
 }
 
 impl Load {
-    /// Returns the default load at full size, and else about a third of it, which saves processor time.
+    /// Returns about a third of the default load, to save CPU time. In a full-size test run, returns the default load.
     pub fn light() -> Self {
         let full = Self::default();
         Self { pause: short_or_full(Duration::from_millis(40), full.pause), ..full }
     }
 }
 
-/// Requests that each HTTP/2 connection has open at a time.
+/// Maximum number of concurrent requests on each HTTP/2 connection.
 const STREAMS: usize = 4;
+
 /// How long an application takes for a slow request.
 pub const SLOW: Duration = Duration::from_secs(3);
-/// After this number of refusals, a request has failed.
+
+/// A request counts as failed once the balancer has refused it as unprocessed this many times.
 const REFUSALS_MAX: usize = 10;
 
 /// A request, and what became of it.
@@ -67,10 +71,11 @@ pub struct Request {
     pub id: u64,
     pub is_post: bool,
     is_http2: bool,
+    /// The time that the application is to take for this request.
     milliseconds: u128,
     pub began: Instant,
     pub ended: Instant,
-    /// Earlier ids of this request, which a balancer has called unprocessed.
+    /// The ids of earlier attempts of this request, which a balancer has refused as unprocessed.
     refused: Vec<u64>,
     /// The status of the response, or what went wrong on the connection.
     pub outcome: Result<u16, String>,
@@ -103,9 +108,10 @@ impl Request {
 
 /// Where the clients connect to.
 enum Target {
-    /// These balancers. If one refuses, a client tries the next one.
+    /// The addresses of balancers. If one refuses the connection, a client tries the next one.
     Listed(Vec<SocketAddr>),
-    /// Port 80 of a name. A client tries only one of its addresses, as Java does.
+    /// Port 80 of a DNS name. A client tries only one of its addresses, as Java does. `cache` has the addresses and
+    /// their expiry.
     Named { name: String, resolver: SocketAddr, cache: Mutex<Option<(Vec<Ipv4Addr>, Instant)>> },
 }
 
@@ -192,8 +198,8 @@ impl Traffic {
         Self::start_for(Target::Listed(balancers.to_vec()), load)
     }
 
-    /// Starts clients of port 80 of `name`. They keep each answer of `resolver` for its TTL, and each connection for as
-    /// long as the balancer allows.
+    /// Starts clients that connect to port 80 of `name`. They cache each DNS answer of `resolver` for its TTL, and keep
+    /// each connection for as long as the balancer allows.
     pub fn start_resolving(name: &str, resolver: SocketAddr, load: Load) -> Self {
         Self::start_for(Target::Named { name: name.to_owned(), resolver, cache: Mutex::default() }, load)
     }
@@ -223,10 +229,12 @@ impl Traffic {
         }
     }
 
-    /// Waits until the clients have finished their open requests. `applications` are all that may have executed a request.
+    /// Stops the clients, waits until they have finished their open requests, and returns the results. `applications`
+    /// must include every application that may have executed a request.
     pub fn stop<'a>(mut self, applications: impl IntoIterator<Item = &'a Application>) -> Account {
         self.shared.is_over.store(true, Ordering::Relaxed);
         let requests = self.clients.drain(..).flat_map(|client| client.join().expect("a client panicked")).collect();
+
         let mut executions = HashMap::new();
         for application in applications {
             application.count_executions(&mut executions);
@@ -236,7 +244,7 @@ impl Traffic {
 }
 
 impl Drop for Traffic {
-    /// Stops the clients of a failed test, because other tests go on in this process.
+    /// Stops the clients if a failed test has not called `stop`, because other tests keep running in this process.
     fn drop(&mut self) {
         self.shared.is_over.store(true, Ordering::Relaxed);
     }
@@ -261,9 +269,11 @@ fn run_http1(shared: &Shared, client: usize) -> Vec<Request> {
             Ok(wire) => connection = send_http1(wire, &mut request),
             Err(error) => request.finish(Err(error)),
         }
+
         requests.push(request);
         thread::sleep(shared.load.pause);
     }
+
     requests
 }
 
@@ -278,6 +288,7 @@ fn send_http1(mut wire: Wire, request: &mut Request) -> Option<Wire> {
         request.finish(Err("the connection ended without a response".to_owned()));
         return None;
     };
+
     wire.body(&mut response);
     if response.is_cut {
         request.finish(Err("the response is cut".to_owned()));
@@ -323,6 +334,7 @@ impl Http2 {
         } else {
             self.client.get(stream, &path);
         }
+
         self.open.insert(stream, request);
         self.next_stream += 2;
     }
@@ -335,6 +347,7 @@ impl Http2 {
     /// Reads for up to 10 ms, and removes the requests that have finished or were refused from the open ones.
     fn read(&mut self) -> Progress {
         self.client.read(Duration::from_millis(10));
+
         let is_settings = |frame: &frames::Frame| frame.kind == frames::SETTINGS && frame.flags == 0;
         if std::mem::take(&mut self.client.frames).iter().any(is_settings) {
             self.client.send(frames::SETTINGS, frames::ACK, 0, []);
@@ -397,6 +410,7 @@ fn run_http2(shared: &Shared, client: usize) -> Vec<Request> {
                 }
             }
         }
+
         for connection in &mut connections {
             while connection.accepts() && connection.open.len() < STREAMS {
                 let request = match retries.pop() {
@@ -421,6 +435,7 @@ fn run_http2(shared: &Shared, client: usize) -> Vec<Request> {
                 }
             }
         }
+
         thread::sleep(shared.load.pause);
     }
 }
@@ -441,7 +456,7 @@ impl Account {
         self.requests.iter().map(|request| request.ended - request.began).max().expect("no request was sent")
     }
 
-    /// Returns the requests that did not get their answer.
+    /// Returns the requests that did not get their own response with status 200.
     pub fn failed(&self) -> Vec<&Request> {
         self.requests.iter().filter(|request| !request.is_answered()).collect()
     }
@@ -451,18 +466,19 @@ impl Account {
         self.requests.iter().filter(|request| request.is_post && self.executions(request.id) > 1).collect()
     }
 
-    /// Returns the requests that an application has executed although a balancer has called them unprocessed.
+    /// Returns the requests that an application has executed although a balancer has refused them as unprocessed.
     pub fn wrongly_refused(&self) -> Vec<&Request> {
         let is_executed = |id: &u64| self.executions(*id) > 0;
         self.requests.iter().filter(|request| request.refused.iter().any(is_executed)).collect()
     }
 
-    /// Fails if a POST was executed twice, if a request was executed and called unprocessed, or if a request was answered
-    /// that no application has executed.
+    /// Fails if a POST was executed twice, if an executed request was refused as unprocessed, or if a request got
+    /// status 200 although no application has executed it.
     #[track_caller]
     pub fn check_executions(&self) {
         let is_invented = |request: &&Request| request.is_answered() && self.executions(request.id) == 0;
         let invented: Vec<&Request> = self.requests.iter().filter(is_invented).collect();
+
         for (wrong, what) in [
             (invented, "answered, but not executed"),
             (self.repeated_posts(), "executed more than once"),
@@ -472,7 +488,7 @@ impl Account {
         }
     }
 
-    /// Fails unless each request was answered, and no POST was executed twice.
+    /// Fails unless each request got status 200, and [`Account::check_executions`] passes.
     #[track_caller]
     pub fn check_all_answered(&self) {
         self.check_executions();

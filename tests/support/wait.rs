@@ -5,11 +5,14 @@ use std::fmt::Debug;
 use std::thread;
 use std::time::{Duration, Instant};
 
-/// Limit for conditions within the test's process.
+/// Timeout for waiting on a condition within the test's own process.
 pub const SOON: Duration = Duration::from_secs(10);
-/// Limit for conditions that depend on other processes, which take longer to start.
+
+/// Timeout for waiting on a condition that depends on other processes, which take longer to start.
 pub const PATIENCE: Duration = Duration::from_secs(20);
-/// Value for a timeout setting that a test waits for, but that a stall of a busy machine must not trip.
+
+/// A value for a timeout setting whose expiry a test waits for. It is long enough that a stall of a busy machine does
+/// not trigger the timeout by accident.
 pub const SAFE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Waits until `condition` holds. Fails with its description `what` after [`SOON`].
@@ -42,7 +45,7 @@ pub fn until_ok<T, E: Debug>(what: &str, mut probe: impl FnMut() -> Result<T, E>
     eventually_within(PATIENCE, what, context, condition)
 }
 
-/// Like [`eventually`], for tests whose runtime must go on with other tasks.
+/// Like [`eventually`], but does not block the async runtime, so that the test's other tasks keep running.
 pub async fn eventually_async(what: &str, mut condition: impl AsyncFnMut() -> bool) {
     let start = Instant::now();
     while !condition().await {
@@ -52,7 +55,8 @@ pub async fn eventually_async(what: &str, mut condition: impl AsyncFnMut() -> bo
     report_close_call(start, PATIENCE, what);
 }
 
-/// Reports a wait that took over half of its limit, and so may fail on a slower machine. `tests/run` lists these.
+/// Prints a warning if a wait took over half of its limit, because it may time out on a slower machine. `tests/run`
+/// lists these warnings.
 fn report_close_call(start: Instant, limit: Duration, what: &str) {
     if start.elapsed() > limit / 2 {
         eprintln!("close call: {:.1} of {} s: {what}", start.elapsed().as_secs_f64(), limit.as_secs_f64());
@@ -81,7 +85,8 @@ pub fn eventually_within<T>(
     }
 }
 
-/// Like [`eventually_within`], with a pause of 50 ms. For conditions that start a process or send many requests.
+/// Like [`eventually_within`], with an extra delay of 50 ms between polls. Use it for costly conditions, which start a
+/// process or send many requests.
 pub fn poll_slowly<T>(
     limit: Duration,
     what: &str,

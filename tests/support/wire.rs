@@ -1,5 +1,5 @@
-//! HTTP/1.1 on a plain socket, for clients and origins: sends any bytes and reads messages. `Reader` parses more
-//! strictly.
+//! HTTP/1.1 on a plain socket, for clients and origins: sends any bytes, and parses messages leniently. For strict
+//! parsing, see `Reader`.
 
 use std::io::{self, Read, Write};
 use std::net::TcpStream;
@@ -13,12 +13,12 @@ pub struct Message {
     pub fields: Vec<(String, String)>,
     pub body: Vec<u8>,
     pub trailers: Vec<(String, String)>,
-    /// The connection ended before the body did.
+    /// Whether the connection was closed before the body was complete.
     pub is_cut: bool,
 }
 
 impl Message {
-    /// Returns the value of a field, or `None` without such a field. Fails if the field appears more than once.
+    /// Returns the value of a header, or `None` if it is missing. Fails if the header appears more than once.
     pub fn field(&self, name: &str) -> Option<&str> {
         let mut found = self.fields.iter().filter(|(field, _)| field.eq_ignore_ascii_case(name));
         let value = found.next().map(|(_, value)| value.as_str());
@@ -71,12 +71,13 @@ impl Wire {
             if line.is_empty() {
                 return Some(fields);
             }
+
             let (name, value) = line.split_once(':').unwrap();
             fields.push((name.to_ascii_lowercase(), value.trim().to_owned()));
         }
     }
 
-    /// Reads the first line and the fields of a message. Returns `None` if the connection has ended.
+    /// Reads the first line and the headers of a message. Returns `None` if the connection is closed first.
     pub fn head(&mut self) -> Option<Message> {
         self.raw.clear();
         let line = self.line()?;
@@ -90,7 +91,7 @@ impl Wire {
         &self.raw
     }
 
-    /// Reads a request with its body. Returns `None` if the connection has ended.
+    /// Reads a request with its body. Returns `None` if the connection is closed before the head is complete.
     pub fn request(&mut self) -> Option<Message> {
         let mut message = self.head()?;
         if message.field("transfer-encoding").is_some() || message.field("content-length").is_some() {
@@ -108,7 +109,8 @@ impl Wire {
         message
     }
 
-    /// Reads a body. The message's fields say how long it is; without such fields it ends with the connection.
+    /// Reads the body of `message`. Its headers say how long the body is. Without such headers, the body extends until
+    /// the connection is closed.
     pub fn body(&mut self, message: &mut Message) {
         if message.field("transfer-encoding").is_some() {
             self.chunks(message);

@@ -9,7 +9,7 @@ use socket2::{Domain, Protocol, Socket, Type};
 use super::Lab;
 use crate::{Running, repository, require};
 
-/// The addresses of the two ends of a [`DistantLink`]. They count as public (RFC 5737).
+/// The addresses of the two ends of a [`DistantLink`]. scrimp treats them as public. They are from RFC 5737.
 pub const DISTANT_ENDS: [Ipv4Addr; 2] = [Ipv4Addr::new(198, 51, 100, 1), Ipv4Addr::new(198, 51, 100, 2)];
 
 /// A link of 100 Mbit/s with a long round trip.
@@ -26,12 +26,12 @@ impl DistantLink {
 pub struct Capture(Socket);
 
 impl Capture {
-    /// Returns the packets since the last call, joined. The kernel keeps only a few hundred.
+    /// Returns the packets since the last call, concatenated. The kernel buffers only a few hundred between calls.
     pub fn take(&mut self) -> Vec<u8> {
         let mut captured = Vec::new();
         let mut packet = vec![0; 65_536];
         while let Ok(length) = self.0.read(&mut packet) {
-            // Only frames on loopback have no Ethernet addresses.
+            // Skip loopback traffic: only its frames have zeros for both Ethernet addresses.
             if packet[..12] != [0; 12] {
                 captured.extend(&packet[..length]);
             }
@@ -44,12 +44,15 @@ impl Lab {
     /// Connects two hosts by a long-distance link. They get the addresses [`DISTANT_ENDS`]. Needs root.
     pub fn add_distant_link(&self, hosts: [&str; 2], round_trip_ms: u32) -> DistantLink {
         let link = self.start_link(hosts, &[&round_trip_ms.to_string()]);
+
         for (number, (host, address)) in hosts.into_iter().zip(DISTANT_ENDS).enumerate() {
-            // The link's program is too slow for many small packets, so the direct path gets the tunnel's packet size too.
-            // A comparison on this link therefore does not show what the tunnel's small packets cost.
+            // Use the same MTU for direct connections as for the tunnel, because the script that simulates the link is
+            // too slow for many small packets. So a comparison on this link does not show the cost of the tunnel's
+            // smaller packets.
             let up = format!("link set far{number} mtu 1280 txqueuelen 5000 up");
             self.ip(host, &format!("address add {address}/24 dev far{number}\n{up}\n"));
         }
+
         DistantLink(link)
     }
 
@@ -64,7 +67,7 @@ impl Lab {
         DistantLink(link)
     }
 
-    /// Like [`Lab::move_far`] for one host, while `work` runs.
+    /// Puts `host` behind a long-distance link while `work` runs, and then moves it back. See [`Lab::move_far`].
     pub fn with_delay(&self, host: &str, round_trip_ms: u32, work: impl FnOnce()) {
         let _link = self.move_far(&[host], round_trip_ms);
         work();
@@ -73,11 +76,13 @@ impl Lab {
         self.ip("switch", &format!("link set {port} master br0\nlink set far0 nomaster\nlink del br1\n"));
     }
 
+    /// Starts the script that simulates a link between two hosts, and waits for its first line of output.
     fn start_link(&self, hosts: [&str; 2], arguments: &[&str]) -> Running {
         require::root();
         let mut command = require::command("python3");
         command.arg(repository("tests/tools/distance.py")).args(hosts.map(|host| self.space(host))).args(arguments);
         command.stdin(Stdio::piped()).stdout(Stdio::piped());
+
         let mut link = Running(self.inside("switch", || command.spawn().unwrap()));
         BufReader::new(link.0.stdout.take().unwrap()).read_line(&mut String::new()).unwrap();
         link
