@@ -17,42 +17,46 @@ use super::chains::{ChainError, Chains, Object};
 use super::keys::KeySource;
 use crate::reason::Reason;
 
-/// One name in a balancer's index.
+/// A balancer's state for one certificate name, as it publishes it to the other balancers.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Entry {
     pub(super) name: CertificateName,
-    /// The balancer's certificate: its `notBefore` in Unix seconds, and the digest of its document.
+    /// The balancer's certificate for this name: its `notBefore` in Unix seconds, and the digest by which other
+    /// balancers fetch it.
     pub(super) certificate: Option<(u64, DocumentDigest)>,
-    /// The digest of the balancer's open challenge for this name, if the other balancers need it: see [`Challenges`].
+    /// The digest of the balancer's pending ACME challenge for this name, if the other balancers need it: see
+    /// [`Challenges`].
     pub(super) challenge: Option<[u8; 32]>,
     /// Whether the balancer is ordering a certificate at the moment.
     pub(super) is_ordering: bool,
-    /// Whether the name has an address on the internet.
+    /// Whether the domain resolves to a public IP address, or needs none because it is validated with DNS-01.
     pub(super) is_public: bool,
     /// Why the balancer cannot get a certificate.
     pub(super) problem: Option<Reason>,
 }
 
-/// A balancer's list of names and their certificates, which the other balancers fetch.
+/// A balancer's list of domain names with the state of their certificates, which the other balancers fetch.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Index {
-    /// The names that the balancer knows.
+    /// One entry for each certificate name that the balancer knows.
     #[serde(with = "wire::parts")]
     pub(super) entries: Vec<Entry>,
     /// Whether an application occupies the balancer's port 443. Such a balancer orders no certificates.
     pub(super) no_https: bool,
-    /// The [fingerprint](super::keys::Keys::tag) of the cluster key with which the balancer responds to challenges.
+    /// The [fingerprint](super::keys::Keys::tag) of the cluster key that the balancer uses to respond to ACME
+    /// challenges.
     pub(super) key: Option<String>,
     /// The digests of the other balancers' challenges that this one can respond to. Their orders wait for this
     /// confirmation.
     pub(super) answered: Vec<[u8; 32]>,
 }
 
-/// The indexes of the other balancers. Each comes with a digest over the index and the cluster keys with which it was
-/// read.
+/// The certificate indexes of the other balancers. Each comes with a digest that covers both the index and this node's
+/// cluster keys at the time it was read.
 pub(super) type Others = BTreeMap<NodeId, (DocumentDigest, Arc<Index>)>;
 
-/// The digests of this balancer's open challenges: all of TLS-ALPN-01, and those of HTTP-01 for `lb.https.pass-challenges`.
+/// The digests of this balancer's pending ACME challenges that the other balancers need: every TLS-ALPN-01 challenge,
+/// and the HTTP-01 challenges for domains in the setting `lb.https.pass-challenges`.
 pub(super) type Challenges = BTreeMap<CertificateName, [u8; 32]>;
 
 /// Whether all other balancers have confirmed that they can respond to the challenge with this digest.
@@ -110,10 +114,11 @@ impl Inbox {
 
         let is_wanted = |name: &CertificateName, not_before: u64, digest: DocumentDigest| {
             let Some((own_not_before, own_digest, _)) = chains.document(name) else { return true };
-            // Dates have whole seconds. On a tie, fetch the certificate if ours has the old key: it may have the new
-            // one.
+            // `notBefore` has a resolution of one second. On a tie, fetch the peer's certificate if the key of ours is
+            // derived from an old cluster key: the peer's may already use the new one.
             let is_later = (seconds(own_not_before), !chains.has_old_key(name)) < (not_before, true);
-            // If ours is from another CA, fetch any different certificate: the dates of two CAs cannot be compared.
+            // If our certificate is not from the configured CA, fetch any different one, because the dates of two CAs
+            // cannot be compared.
             own_digest != digest && (is_later || chains.has_other_ca(name))
         };
 
@@ -178,7 +183,7 @@ impl Inbox {
         let keys = self.keys.derive(secrets);
         self.chains.send_modify(|chains| Arc::make_mut(chains).set_keys(keys));
 
-        // Wake the exchange with the other balancers, so that it fetches their indexes again.
+        // Wake the task that exchanges certificates with the other balancers, so that it fetches their lists again.
         self.documents.send_modify(|_| ());
     }
 
@@ -187,12 +192,13 @@ impl Inbox {
         self.chains.get().key_tags()
     }
 
-    /// Allows orders. Call it after the certificate stores were read, so that no stored certificate is ordered again.
+    /// Allows ordering certificates from the CA. Call it after the certificate stores were read, so that no stored
+    /// certificate is ordered again.
     pub fn start_orders(&self) {
         self.may_order.send_replace(true);
     }
 
-    /// Records the index of another balancer, after its certificates were added.
+    /// Records the certificate index of another balancer. Call it after the certificates that it lists were added.
     pub fn note(&self, node: NodeId, digest: DocumentDigest, index: Index) {
         self.others.send_modify(|others| {
             Arc::make_mut(others).insert(node, (digest, Arc::new(index)));

@@ -155,8 +155,8 @@ impl Tunnel {
             nodes.push(Client::new(AdminAddr::Unix(local), None));
         }
 
-        // Silence ssh's messages about a missing remote socket. They are expected, because usually only one of the two
-        // nodes runs there.
+        // Silence ssh's messages about a missing remote socket. They are expected: both the balancer's and the
+        // backend's admin socket are forwarded, but a machine usually runs only one of the two.
         let ssh = ssh.args(["-o", "LogLevel=ERROR"]).arg(host).stdin(Stdio::null()).kill_on_drop(true).spawn();
         let ssh = ssh.context("cannot run ssh")?;
 

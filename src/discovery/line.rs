@@ -1,4 +1,4 @@
-//! The format of a list: one backend in each line, `HOST[:PORT][,weight=NUMBER][,priority=NUMBER]`.
+//! The format of a list of backends: one per line, `HOST[:PORT][,weight=NUMBER][,priority=NUMBER]`.
 //!
 //! This module does no I/O.
 

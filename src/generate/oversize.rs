@@ -34,7 +34,7 @@ pub(crate) fn is_too_large(model: &Model) -> bool {
 /// the number of routes stands in for their size.
 pub(crate) fn largest<'a>(routes: &[&'a Route], model: Option<&Model>) -> Option<&'a Nodes> {
     let servers = model.iter().flat_map(|model| &model.http).flat_map(|port| {
-        // All hosts of a server have the same routes, so count the server's size only for its first host.
+        // All hosts of a server block have the same routes, so count the block's size only for its first host.
         port.servers.iter().map(|server| ((port.listen, server.names.first().cloned()), bytes(server)))
     });
     let servers: HashMap<(u16, Option<String>), usize> = servers.collect();
@@ -45,7 +45,7 @@ pub(crate) fn largest<'a>(routes: &[&'a Route], model: Option<&Model>) -> Option
         let size = sizes.entry(&route.nodes).or_default();
         *size += 1;
 
-        // Charge each server only once to the same nodes, even if they have several routes in it.
+        // Add a server block's size only once for each set of nodes, even if they have several routes in that block.
         let host = (route.listen.get(), route.domain.as_ref().map(ToString::to_string));
         if let Some(server_bytes) = servers.get(&host)
             && counted.insert((&route.nodes, host))

@@ -8,7 +8,7 @@ use scrimp_model::app::{App, AppState, Offer};
 use scrimp_model::member::{Member, NodeId, Role, Roster};
 use scrimp_model::pool::{Allow, AllowRule, PoolInputs, PoolSettings, Pools};
 
-/// The address of the sample backend (RFC 5737).
+/// The address of the made-up backend, from the range for documentation (RFC 5737).
 const BACKEND: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 1);
 
 /// Returns the pools for one ready backend that offers `app`.

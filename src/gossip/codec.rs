@@ -30,7 +30,8 @@ impl From<bytes::TryGetError> for CodecError {
     }
 }
 
-/// The length of the longest identity: address family, IPv6 address, port, epoch, node id, role, pass.
+/// The length of the longest encoded node identity: address family, IPv6 address, port, epoch (start time), node id,
+/// role, and the digest of the pass (credential).
 const IDENTITY_BYTES_MAX: usize = 1 + 16 + 2 + 8 + 8 + 1 + 16;
 
 /// The codec that foca uses.
@@ -91,9 +92,9 @@ impl foca::Codec<Identity> for Codec {
     }
 }
 
-/// Removes from a packet's header what its receiver knows anyway: the sender's address and id, and all about the
-/// receiver but its epoch. That saves a quarter of an idle node's traffic. Returns `None` for an announcement, whose
-/// sender may not know the receiver.
+/// Removes from a packet's header what its receiver knows anyway: the sender's address and id, and the receiver's own
+/// identity except for its epoch (start time). That saves a quarter of an idle node's traffic. Returns `None` for
+/// foca's `Announce` message, whose sender may not know the receiver.
 pub(crate) fn shorten(mut packet: &[u8]) -> Option<Vec<u8>> {
     let mut short = Vec::with_capacity(packet.len());
     let header = Codec.decode_header(&mut packet).ok().filter(|header| header.message != Message::Announce)?;

@@ -54,30 +54,33 @@ const QUESTIONS_MAX: usize = 32;
 /// the checks of other nodes.
 const QUESTIONS_AT_NODE_MAX: usize = 8;
 
-/// The report for each node that watches a deploy.
+/// For each node that monitors a fresh deploy: the traffic statistics of its old and new programs, which this balancer
+/// sends to it.
 pub type WatchReports = BTreeMap<NodeId, Vec<TakeoverTraffic>>;
 
 /// A request of a page check. Send it, and pass the result to [`Judge::answer`].
 #[derive(Debug)]
 pub struct Question {
-    /// The backend that is checked.
+    /// The backend that is suspected of being broken.
     suspect: EndpointKey,
-    /// The backend to send the request to: the suspect or its reference. It has no other page check request in flight.
+    /// The backend to send the request to: the suspected one, or the one that it is compared with. It has no other page
+    /// check request in flight.
     pub target: EndpointKey,
     /// The page to request.
     pub page: Arc<Page>,
-    /// The timeout.
+    /// The timeout of the request.
     pub timeout: Duration,
 }
 
 /// The result of [`Judge::update`].
 #[derive(Debug)]
 pub struct Decisions {
-    /// The outliers, splits and symptoms, from which the next snapshot of the pools is computed.
+    /// The outlier backends, the A/B tests in progress and the symptoms of applications. They are an input for the next
+    /// update of the pools.
     pub findings: Findings,
     /// The requests to send now.
     pub questions: Vec<Question>,
-    /// The traffic reports to send to the nodes that watch a deploy.
+    /// The traffic statistics to send to the nodes that monitor a fresh deploy, so that they can decide on a rollback.
     pub reports: WatchReports,
 }
 
@@ -90,7 +93,8 @@ pub struct Judge {
     alarms: Alarms,
     overloads: Overloads,
     random: Rng,
-    /// The number of calls of `update`. It is the sequence number of the reports.
+    /// The number of calls of `update`. It is the sequence number of the traffic reports that are sent to backends
+    /// after a deploy.
     updates: u32,
 }
 
@@ -103,8 +107,8 @@ struct InFlight {
 }
 
 impl Judge {
-    /// Creates a judge. `seed` determines how splits divide requests at random, so clients must not be able to guess
-    /// it.
+    /// Creates a judge. `seed` determines how A/B tests between backends divide requests at random, so clients must not
+    /// be able to guess it.
     #[must_use]
     pub fn new(seed: u64) -> Self {
         Self {
@@ -162,7 +166,8 @@ impl Judge {
         Decisions { findings, questions: self.start_due_requests(pools, now), reports: self.reports() }
     }
 
-    /// Keeps one [`Suspect`] for each HTTP endpoint. A new program, or a watch's start or end, resets its evidence.
+    /// Keeps one [`Suspect`] (the evidence about a backend) for each HTTP endpoint. The evidence is reset when the
+    /// endpoint gets a new program, and when the monitoring after a deploy starts or ends.
     fn sync_suspects(&mut self, pools: &Pools) {
         for (key, endpoint) in http_endpoints(pools) {
             let watch = pools.watched.iter().find(|pair| is_same(&pair.new, endpoint));
@@ -190,7 +195,8 @@ impl Judge {
         for (key, endpoint, incident) in incidents {
             self.alarms.record(&incident, &key.0, endpoint, now);
 
-            // During a watch, the incidents of the old program are recorded with the new one, which is the suspect.
+            // While a deploy is monitored, record the old program's incidents with the new program, because the new one
+            // is judged by comparing the two.
             let successor = pools.watched.iter().find(|pair| is_same(&pair.old, endpoint)).map(|pair| pair.new.key());
             let Some(suspect) = self.suspects.get_mut(successor.as_ref().unwrap_or(key)) else { continue };
             if suspect.watch.is_some() {
@@ -219,8 +225,8 @@ impl Judge {
             let at_node = self.in_flight.values().filter(|request| request.node == node).count();
             let has_room = self.in_flight.len() < QUESTIONS_MAX && at_node < QUESTIONS_AT_NODE_MAX;
 
-            // An aborted check of this suspect may still have a request in flight. Wait for that request, so that its
-            // result is not counted for the current check.
+            // An aborted check of the same suspected backend may still have a request in flight. Wait for that request,
+            // so that its result is not counted for the current check.
             let is_free = !self.in_flight.contains_key(&target)
                 && self.in_flight.values().all(|request| request.suspect != *suspect);
 
@@ -233,7 +239,7 @@ impl Judge {
         questions
     }
 
-    /// Returns the report for each node that watches a deploy, shortened to fit into a datagram.
+    /// Returns the traffic statistics for each node that monitors a fresh deploy, shortened to fit into a datagram.
     fn reports(&self) -> WatchReports {
         let mut reports = WatchReports::new();
         for (pair, suspect) in self.suspects.values().filter_map(|suspect| Some((suspect.watch.as_ref()?, suspect))) {
@@ -262,9 +268,11 @@ fn is_same(backend: &Backend, endpoint: &Endpoint) -> bool {
     Arc::ptr_eq(&backend.load, &endpoint.load)
 }
 
-/// Returns whether an endpoint is judged, which requires that the health checks have not already taken it out of use.
+/// Returns whether outlier detection applies to an endpoint. It does not if the health checks have already taken the
+/// endpoint out of use.
 fn is_judged(pools: &Pools, endpoint: &Endpoint, suspect: &Suspect) -> bool {
-    // In a watch, the new program is judged even while the old one serves. The old one is only the reference.
+    // While a deploy is monitored, judge the new program even if the old one has the traffic. The old one is only the
+    // baseline for the comparison.
     let is_in_use = endpoint.condition.app_state == AppState::Ready || suspect.watch.is_some();
     let is_reference = || pools.watched.iter().any(|pair| is_same(&pair.old, endpoint));
 
@@ -272,8 +280,8 @@ fn is_judged(pools: &Pools, endpoint: &Endpoint, suspect: &Suspect) -> bool {
     is_in_use && endpoint.condition.health() <= BackendHealth::Busy && !is_reference()
 }
 
-/// Returns the healthiest other backend that can be the reference for `page`, or `None` if there is none. It must be in
-/// the pool that serves the page, so that a visitor's path does not leak to another site.
+/// Returns the healthiest other backend whose response to `page` can be compared with that of `suspect`, or `None` if
+/// there is none. It must be in the pool that serves the page, so that a visitor's path does not leak to another site.
 fn find_peer(pools: &Pools, suspect: &Endpoint, page: &Page, random: &mut Rng, now: Instant) -> Option<EndpointKey> {
     let Some(PortRoutes::Http(routes)) = pools.stream(suspect.listen) else { return None };
     let host = page.host.as_deref().or(suspect.smoke_test.as_ref()?.host.as_deref());

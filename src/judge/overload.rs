@@ -19,25 +19,27 @@ use scrimp_model::pool::{Endpoint, EndpointKey, Pools};
 /// Length of one step: the window over which requests are counted.
 const STEP: Duration = Duration::from_secs(5);
 
-/// An application is full in a step in which more than this percentage of its requests is rejected.
+/// An application counts as full if more than this percentage of its requests is rejected within one `STEP`.
 const TURNED_AWAY_PERCENT: u64 = 10;
 
-/// Number of consecutive steps after which a full application is reported.
+/// Number of consecutive measuring intervals in which an application must be full (reject too many requests) before
+/// that is reported.
 const FULL_STEPS: u32 = 6;
 
-/// Number of consecutive steps after which a machine whose requests pile up is reported.
+/// Number of consecutive measuring intervals in which requests must pile up at a machine before that is reported.
 const PILING_STEPS: u32 = 4;
 
-/// Minimum number of requests in a step for them to count as piling up at a machine.
+/// Minimum number of requests that a machine must get in one measuring interval before they can count as piling up.
 const REQUESTS_MIN: u64 = 5;
 
-/// Requests pile up at a machine that responds to less than this percentage of them within a step.
+/// Requests count as piling up at a machine if it responds to less than this percentage of them within one measuring
+/// interval.
 const ANSWERED_PERCENT: u64 = 50;
 
 #[derive(Debug, Default)]
 pub(crate) struct Overloads {
     stepped: Option<Instant>,
-    /// The counters of each backend at the last step.
+    /// The request counters of each backend at the end of the last measuring interval.
     totals: HashMap<EndpointKey, Flow>,
     /// The history of each application on each machine. It is not keyed by endpoint, so that a deploy does not reset
     /// it.
@@ -50,7 +52,7 @@ struct Flow {
     came: u64,
     answered: u64,
     slow: u64,
-    /// The rejected requests of the whole site, not only of this backend.
+    /// The requests that the balancer has rejected for the whole site, not only for this backend.
     turned_away: u64,
 }
 
@@ -58,14 +60,16 @@ struct Flow {
 struct Trend {
     full_steps: u32,
     piling_steps: u32,
-    /// Whether most responses were slow at some point since just before requests began to pile up. This is remembered
-    /// because clients may later give up before any response arrives.
+    /// Whether most responses were slow in any interval since requests began to pile up, or in the interval before.
+    /// This is remembered because clients may later give up before any response arrives, which leaves no slow responses
+    /// to count.
     was_slow: bool,
     symptom: Option<Symptom>,
 }
 
 impl Overloads {
-    /// Evaluates the counters if a [`STEP`] has passed. Returns the symptom of each machine that is overloaded.
+    /// Evaluates the request counters if a [`STEP`] has passed. Returns the kind of overload for each application and
+    /// machine that has one.
     pub(crate) fn update(
         &mut self,
         pools: &Pools,
@@ -120,8 +124,8 @@ impl Flow {
 }
 
 impl Trend {
-    /// Updates the trend with the machine's `flow` of one step. `admitted` is the number of requests that all machines
-    /// of the site got in that step.
+    /// Updates the overload state with the machine's request counters (`flow`) of one measuring interval. `admitted` is
+    /// the number of requests that all machines of the site got in that interval.
     fn step(&mut self, flow: Flow, admitted: u64, Endpoint { settings, .. }: &Endpoint) {
         let turned_away = flow.turned_away * 100 / (flow.turned_away + admitted).max(1);
         let is_full = turned_away > TURNED_AWAY_PERCENT && settings.limits.connections.is_some();

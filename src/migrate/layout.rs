@@ -1,4 +1,5 @@
-//! Builds the applications and rules of one site, and verifies them with scrimp's own rule table.
+//! Builds the applications and rules of one site for `scrimp migrate`, and verifies them by running sample requests
+//! (probes) through scrimp's own rule matching.
 //!
 //! 1. For each probe, starting with the most general, it adds an application or a rule if scrimp would respond
 //!    differently.
@@ -38,7 +39,8 @@ impl Draft {
             compress: keys.compress,
             buffer_requests: keys.streams_requests.then_some(false),
             strip_path,
-            // nginx and Caddy do not add the stripped prefix to the application's redirects, so scrimp must not either.
+            // nginx and Caddy do not add the stripped path prefix back to the `Location` of the application's
+            // redirects, so scrimp must not either.
             keeps_location: strip_path && !target.upstream.serves_files(),
             ..AppSettings::default()
         };
@@ -52,7 +54,7 @@ impl Draft {
         Self::new(line, PathPrefix::root(), Target { upstream: Rc::new(upstream), stripped: String::new() }, keys)
     }
 
-    /// Returns a copy with other settings, and with the rule table for them.
+    /// Returns a copy with other settings, and rebuilds the lookup table of their rules.
     fn with_settings(&self, settings: AppSettings) -> Self {
         let settings = Arc::new(settings);
         let offered = std::slice::from_ref(&settings);
@@ -64,7 +66,8 @@ impl Draft {
         self.target.upstream.serves_files()
     }
 
-    /// Returns scrimp's handling of a request that this application gets. It mirrors the logic of `proxy/rules.rs`.
+    /// Returns how scrimp would handle a request that is routed to this application. It mirrors the logic of
+    /// `proxy/rules.rs`.
     pub(super) fn handle(&self, probe: &Probe) -> Handling {
         let path = RequestPath::read(&probe.path);
         let found = self.table.as_ref().map(|table| table.find(&probe.method, &path, false));
@@ -81,8 +84,8 @@ impl Draft {
         } else if let Some(to) = found.and_then(|found| found.values.redirect(&path)) {
             Action::Redirect(301, to)
         } else if lacks_slash {
-            // scrimp redirects GET and HEAD to add the slash, and passes other methods on. Only the redirect is
-            // compared with the old server, but `Self::exposes` accounts for the other methods.
+            // scrimp redirects GET and HEAD to add the trailing slash, and forwards other methods to the backend. Model
+            // only the redirect here: `Self::exposes` checks separately whether the other methods bypass a protection.
             Action::Redirect(301, format!("{}/", probe.path))
         } else {
             Action::Pass(self.target.clone())
@@ -95,7 +98,7 @@ impl Draft {
         let mut new = self.handle(probe);
 
         // `strip-path` redirects only GET and HEAD to add a missing slash. Other methods reach the backend, so assume
-        // that.
+        // the worst case: that the request is forwarded.
         let is_slash_redirect = self.settings.strip_path
             && !self.settings.answers(&probe.path)
             && matches!(new.action, Action::Redirect(..));
@@ -103,8 +106,8 @@ impl Draft {
             new.action = Action::Pass(self.target.clone());
         }
 
-        // `is_exposed_by` tolerates that a backend gets requests which the old server served from files. At the
-        // application's own path, be stricter: there, any change of the target counts.
+        // `is_exposed_by` accepts that a backend gets requests which the old server served from static files. Be
+        // stricter at the application's own path: there, any change of the destination counts as exposing the request.
         let is_own_path = self.path.as_str() == probe.base
             && probe.is_general()
             && !matches!(probe.shape, Shape::Hidden | Shape::Suffixed);
@@ -113,9 +116,9 @@ impl Draft {
         old.is_exposed_by(&new, probe) || (is_own_path && has_other_target)
     }
 
-    /// Applies `change` to the rule for the requests of `selector`, and creates that rule if there is none. Returns
-    /// `false`, and changes nothing, if `change` returns `None`, if the rule would set nothing, if scrimp would reject
-    /// it, or if `sample` would be exposed afterwards.
+    /// Applies `change` to the rule that matches the same requests as `selector`, and creates that rule if there is
+    /// none. Returns `false`, and changes nothing, if `change` returns `None`, if the rule would set nothing or be
+    /// invalid, or if it would let the request `sample` bypass a protection of the old server.
     fn try_rule(
         &mut self,
         selector: &Rule,
@@ -149,7 +152,7 @@ impl Draft {
         true
     }
 
-    /// Adds a rule that handles a sample as the old server did. Does nothing if no rule can.
+    /// Adds a rule that handles a sample request as the old server did. Does nothing if no rule can.
     fn imitate(&mut self, selector: &Rule, sample: &Sample, domains: &[DomainPattern]) {
         let Sample { probe, old } = sample;
         if matches!(old.refusal(), Some(403 | ABORT)) {
@@ -172,7 +175,8 @@ impl Draft {
                 action if *action == current.action && rule_responds => {}
                 Action::Respond(response) => set_response(rule, Switch::On(response.clone())),
                 Action::Redirect(_, to) => {
-                    // The part of the path below the base must be at the end of the URL, where `/*` stands for it.
+                    // A redirect rule can keep the rest of the request's path only at the end of its URL, written as
+                    // `/*`. Give up if the old server's URL does not end with that rest.
                     let rest = if probe.shape == Shape::Below { probe.path.get(probe.base.len()..)? } else { "" };
                     let to = format!("{}{}", to.strip_suffix(rest)?, if rest.is_empty() { "" } else { "/*" });
                     rule.redirect = Some(to.parse().ok()?);
@@ -183,7 +187,7 @@ impl Draft {
         });
     }
 
-    /// Adds a rule that refuses a sample. Returns `false` if no rule can.
+    /// Adds a rule that refuses a sample request. Returns `false` if no rule can.
     fn refuse(&mut self, selector: &Rule, sample: &Sample, domains: &[DomainPattern]) -> bool {
         let by_clients = |rule: &mut Rule| {
             rule.clients = Some(Clients::none());
@@ -195,21 +199,22 @@ impl Draft {
             Some(())
         };
 
-        // In an exact rule, `clients` would also refuse the path with a trailing slash. Where that is too much, use
-        // only a fixed 403 response.
+        // An empty `clients` allowlist in an exact rule for `/a` would also refuse `/a/`. Where that must be avoided,
+        // use only a fixed 403 response.
         let may_cover_more = !selector.exact || sample.old.refusal().is_some() || sample.probe.has_other_case;
         (may_cover_more && self.try_rule(selector, sample, domains, by_clients))
             || self.try_rule(selector, sample, domains, by_status)
     }
 }
 
-/// Sets `respond` of a rule, in place of its redirect.
+/// Sets the fixed response of a rule, and removes its redirect.
 fn set_response(rule: &mut Rule, response: Switch<FixedResponse>) {
     rule.respond = Some(response);
     rule.redirect = None;
 }
 
-/// Builds the applications of a site from its samples. Notes each difference.
+/// Builds a site's applications from its sample requests. Adds a note for each request that scrimp would handle
+/// differently than the old server.
 pub(super) fn arrange(site: &Site, notes: &mut Notes) -> Vec<Draft> {
     let mut layout = Layout { site, drafts: Vec::new() };
     for samples in site.samples.chunk_by(|one, other| one.probe.base == other.probe.base) {
@@ -239,13 +244,14 @@ impl<'s> Layout<'s> {
         self.drafts.iter().rposition(|draft| draft.path.covers(&probe.path))
     }
 
-    /// Returns scrimp's handling of a sample with the applications so far.
+    /// Returns how scrimp would handle a sample request with the applications that were built so far.
     fn handle(&self, Sample { probe, old }: &Sample) -> Handling {
         let not_found = || Handling::respond(old.line.clone(), 404, "", Keys::default());
         self.route(probe).map_or_else(not_found, |at| self.drafts[at].handle(probe))
     }
 
-    /// Adds the application and the rules for one path of the configuration. `samples` are all samples with that base.
+    /// Adds the application and the rules for one path of the old configuration. `samples` are all sample requests that
+    /// were derived from that path.
     fn add_base(&mut self, samples: &[Sample]) {
         let general = |shape: Shape, has_other_case: bool| {
             samples.iter().rfind(|Sample { probe, .. }| {
@@ -264,17 +270,17 @@ impl<'s> Layout<'s> {
             self.drafts.push(draft);
         }
 
-        // A rule that protects `/a/` covers `/a` too. Visit `/a` again at the end, since it may need a rule of its own
-        // then.
+        // A rule that protects `/a/` covers `/a` too. So process the request for `/a` again at the end: it may now need
+        // a rule of its own.
         let bare = samples.iter().filter(|sample| sample.probe.shape == Shape::Bare && sample.probe.is_mentioned);
         for sample in samples.iter().chain(bare) {
             self.add_rules(sample, ignores_case);
         }
     }
 
-    /// Returns a new application at the base of a sample. Returns `None` if a rule of an existing application is
-    /// enough, or if no application can serve the sample. `ignores_case` says whether the old server ignored the case
-    /// of that base.
+    /// Returns a new application for the configured path from which a sample request was derived. Returns `None` if a
+    /// rule in an existing application is enough, or if no application can serve the request. `ignores_case` says
+    /// whether the old server matched that path case-insensitively.
     fn application(&self, sample: &Sample, ignores_case: bool) -> Option<Draft> {
         let Sample { probe, old } = sample;
         let is_below = probe.shape == Shape::Below;
@@ -282,8 +288,8 @@ impl<'s> Layout<'s> {
             return None;
         }
 
-        // Rules are case-insensitive, which is fine for a protection. To apply other keys to one spelling only, as the
-        // old server did, the path needs an application, because routes are case-sensitive.
+        // Rules match paths case-insensitively, which is fine for access restrictions. If the old server applied other
+        // settings to only one letter case, the path needs its own application, because routes are case-sensitive.
         let current = self.handle(sample);
         let needs_case =
             is_below && !ignores_case && old.refusal().is_none() && !current.with_guards_of(old).is_same(old);
@@ -298,7 +304,8 @@ impl<'s> Layout<'s> {
                 }
                 (target.clone(), old.keys.clone())
             }
-            // No application can serve only the exact path `/`: it would take all other paths from the existing one.
+            // An application cannot serve only the exact path `/`: routes match by prefix, so it would take all other
+            // paths from the existing application.
             (Some(_), Some(_)) if !is_below && probe.base.is_empty() => return None,
             (Some(target), _) => (target.clone(), old.keys.clone()),
             (None, Some(_)) if !needs_case => return None,
@@ -312,14 +319,15 @@ impl<'s> Layout<'s> {
             }
         };
 
-        // `strip-path` can remove only the application's own path.
+        // `strip-path` can remove only the application's own path prefix, so give up if the old server stripped a
+        // different one.
         if !target.stripped.is_empty() && target.stripped != probe.base {
             return None;
         }
         Some(Draft::new(old.line.clone(), probe.prefix(false)?, target, &keys))
     }
 
-    /// Adds the rules that a sample needs.
+    /// Adds the rules that scrimp needs to handle a sample request as the old server did.
     fn add_rules(&mut self, sample: &Sample, ignores_case: bool) {
         let Sample { probe, old } = sample;
         let domains = &self.site.domains;
@@ -337,8 +345,8 @@ impl<'s> Layout<'s> {
         let is_prefix = probe.shape == Shape::Below || (ignores_case && draft.path.trimmed().as_str() != probe.base);
         let Some(selector) = selector(probe, probe.shape == Shape::Slash || !is_prefix) else { return };
 
-        // A rule for a probe in another letter case would also apply to the path as it is written. So add one only if
-        // the old server treated both spellings alike.
+        // Rules ignore case, so a rule for a sample request such as `/ADMIN` would also apply to the configured
+        // `/admin`. Add one only if the old server treated both spellings alike.
         let may_imitate = !probe.has_other_case || (ignores_case && !matches!(old.action, Action::Redirect(..)));
         if may_imitate && (!is_done || draft.exposes(sample)) {
             draft.imitate(&selector, sample, domains);
@@ -347,8 +355,8 @@ impl<'s> Layout<'s> {
             draft.refuse(&selector, sample, domains);
         }
 
-        // If all backends of a protected application leave, the applications with shorter paths get its requests. They
-        // must refuse them.
+        // If all backends of an application with access restrictions leave, its requests fall through to the
+        // applications with shorter paths. Make those refuse such requests.
         let is_guarded =
             old.target().is_some() && old.is_restricted() && probe.shape == Shape::Below && probe.is_general();
         if is_guarded {
@@ -358,15 +366,17 @@ impl<'s> Layout<'s> {
         }
     }
 
-    /// Adds rules that refuse all samples which are still exposed. Stops at the first sample that no rule can refuse,
-    /// and returns it with the index of the application that exposes it.
+    /// Adds rules that refuse each sample request which the old server blocked and scrimp would still let through.
+    /// Stops at the first request that no rule can refuse, and returns it with the index of the application that lets
+    /// it through.
     fn refuse_exposed(&mut self) -> Option<(usize, &'s Sample)> {
         let site = self.site;
         for sample in &site.samples {
             let probe = &sample.probe;
 
-            // An application with files is only printed as a comment. Until it runs, the closest application without
-            // files gets its requests, so check that one too.
+            // An application that serves static files is only printed as a comment in the generated configuration.
+            // Until the user sets it up, its requests go to the closest application without files, so check that one
+            // too.
             let fallback = if sample.old.is_restricted() {
                 self.drafts.iter().rposition(|draft| draft.path.covers(&probe.path) && !draft.serves_files())
             } else {
@@ -379,8 +389,8 @@ impl<'s> Layout<'s> {
                     continue;
                 }
 
-                // Try a rule for just this sample, and then one for its whole base.  Skip a rule that would refuse all
-                // requests.
+                // Try a rule for just this sample request, and then one for the whole configured path that it was
+                // derived from. Skip a rule that would refuse all requests.
                 let base = probe.prefix(false).filter(|path| path.segments().count() > draft.path.segments().count());
                 let selectors = selector(probe, probe.shape != Shape::Below).into_iter().chain(base.map(Rule::new));
                 let is_refused = selectors
@@ -394,8 +404,9 @@ impl<'s> Layout<'s> {
         None
     }
 
-    /// Adds a note for the first difference that each line of the old configuration has. `has_lost_one` says that an
-    /// application was left out. Paths without an application get no note then, because that note explains them.
+    /// Adds a note for each line of the old configuration whose requests scrimp handles differently, about the first
+    /// such request. If `has_lost_one`, an application was left out and has its own note, so paths without an
+    /// application get none.
     fn note_differences(&self, has_lost_one: bool, notes: &mut Notes) {
         // Start with the most typical requests, so that they become the examples in the messages.
         let mut samples: Vec<&Sample> = self.site.samples.iter().collect();
@@ -419,7 +430,7 @@ impl<'s> Layout<'s> {
         }
     }
 
-    /// Returns the message for a sample that scrimp handles as `new`, and thus differently from the old server.
+    /// Returns the message for a sample request that scrimp handles as `new`, and thus differently from the old server.
     fn describe_difference(&self, Sample { probe, old }: &Sample, new: &Handling) -> String {
         let request = shown(&probe.text());
         let before = shown(&old.text());
@@ -442,7 +453,8 @@ impl<'s> Layout<'s> {
     }
 }
 
-/// Returns a rule that selects the requests of a probe and sets nothing. `None` if no rule can select them.
+/// Returns a rule without settings that matches the requests for which the sample request `probe` stands. `None` if no
+/// rule can match them.
 fn selector(probe: &Probe, exact: bool) -> Option<Rule> {
     if matches!(probe.shape, Shape::Hidden | Shape::Suffixed) {
         return None;
@@ -452,8 +464,8 @@ fn selector(probe: &Probe, exact: bool) -> Option<Rule> {
     Some(Rule { path, exact, ..probe.conditions.clone() })
 }
 
-/// Returns the end of a message: why scrimp cannot distinguish a probe from similar requests, and what to do about it.
-/// It begins with a colon, or is empty.
+/// Returns the end of a message: why scrimp cannot distinguish the sample request `probe` from similar requests, and
+/// what to do about it. It begins with a colon, or is empty.
 fn advice(probe: &Probe) -> String {
     let base = shown(&probe.base);
     match probe.shape {

@@ -101,7 +101,7 @@ pub struct Plan {
     pub(super) certificates: Vec<(String, String)>,
     pub(super) redirects: Vec<Redirect>,
     aliases: Vec<Alias>,
-    /// The file that each list of users comes from.
+    /// The password file that each list of basic authentication users was read from.
     pub(super) user_files: BTreeMap<Users, String>,
 }
 
@@ -160,8 +160,8 @@ impl Plan {
         entry.insert(key, next);
     }
 
-    /// Returns `time` clamped to between 1 ms and 24 h, as a value for `key`. Returns `None` if `time` is missing or
-    /// zero. Both clamping and `None` get a note.
+    /// Returns `time` clamped to between 1 ms and 24 h, as the value for scrimp's setting `key`. Returns `None` if
+    /// `time` is missing or zero. Adds a note for the user if it clamps or returns `None`.
     pub(super) fn time(
         &mut self,
         position: &SourceLine,
@@ -186,7 +186,8 @@ impl Plan {
         Some(clamped)
     }
 
-    /// Sets a key of `lb.timeouts`. `is_local` says whether the old server had the value only for some requests.
+    /// Sets the timeout `key` in `lb.timeouts`. `is_local` says whether the old server applied this timeout to only
+    /// some requests.
     pub(super) fn set_time(
         &mut self,
         position: &SourceLine,
@@ -209,7 +210,7 @@ impl Plan {
         self.set(position, setting, "lb.timeouts", key, Setting::Time(time));
     }
 
-    /// Records the password file that `users` came from, so that the key `users` can be printed with that path.
+    /// Records the password file that `users` came from, so that the generated `users` setting can refer to that path.
     pub(super) fn add_users(&mut self, position: &SourceLine, setting: &str, users: &Users, file: &str) {
         let message = "this became `users`: the user scrimp must be able to read its file, and the application gets \
                        X-Forwarded-User in place of Authorization";
@@ -217,7 +218,8 @@ impl Plan {
         self.user_files.entry(users.clone()).or_insert_with(|| file.to_owned());
     }
 
-    /// Adds a site. A site that redirects all requests becomes a redirect to HTTPS, or an alias of another host.
+    /// Adds a site of the old configuration. A site that only redirects is recorded as a redirect to HTTPS, or as
+    /// another name of the host that it redirects to.
     pub(super) fn add_site(&mut self, mut site: Site) {
         site.weaker.clone_from(&self.notes.weaker);
         if site.is_unserved {
@@ -268,7 +270,8 @@ impl Plan {
         }
     }
 
-    /// Turns the sites into applications. Leaves out those that would expose what the old server protected.
+    /// Turns the sites into applications. Leaves out applications that would let through requests which the old server
+    /// blocked.
     fn add_services(&mut self) {
         let mut sites = std::mem::take(&mut self.sites);
         for site in sites.iter_mut().filter(|site| !site.is_unserved && !site.samples.is_empty()) {
@@ -481,8 +484,8 @@ impl Plan {
             })
         };
 
-        // Report redirects to hosts that scrimp does not serve. Caddy's redirects are implicit, so they have no line to
-        // report.
+        // Report redirects to HTTPS for hosts that scrimp does not serve on port 443. Skip Caddy: its redirects are
+        // implicit, so there is no line of configuration to point to.
         if self.origin != Origin::Caddy {
             for Redirect { position, setting, to, .. } in &self.redirects {
                 if secure.is_empty() || !to.iter().all(is_served) {
@@ -536,8 +539,8 @@ impl Plan {
             dropped.extend(self.services.pop());
         }
 
-        // Also drop each application that would inherit the requests of a dropped one, whose backend may have checked a
-        // login. `dropped` grows during this loop.
+        // Also drop each application that would inherit the requests of a dropped one. The dropped one's backend may
+        // have required a login, which those requests would now bypass. `dropped` grows during this loop.
         let mut at = 0;
         while let Some(lost) = dropped.get(at).map(|lost| lost.app.clone()) {
             dropped.extend(self.services.extract_if(.., |service| service.may_replace(&lost)));
@@ -553,7 +556,7 @@ impl Plan {
 
     /// Appends `-2`, `-3` and so on to names that an earlier application has.
     fn make_names_unique(&mut self) {
-        /// The room that is kept free in a name for the dash and the number.
+        /// The bytes that are reserved in an application's name for a suffix such as `-2`.
         const SUFFIX_BYTES: usize = 5;
 
         let mut names = HashSet::new();
@@ -569,7 +572,7 @@ impl Plan {
 }
 
 impl Service {
-    /// Whether this application may get the requests of `other`, if `other` is left out.
+    /// Whether requests for `other` could be routed to this application if `other` is left out.
     fn may_replace(&self, other: &App) -> bool {
         let App { listen, domains, paths, .. } = &self.app;
         let has_port = *listen == other.listen || (*listen, other.listen) == (HTTP_PORT, HTTPS_PORT);
@@ -592,8 +595,8 @@ impl Service {
         let rules = || settings.rules.iter().chain(&other.app.settings.rules);
         let has_room = rules().count() <= RULES_MAX / 2 && paths.len() < PATHS_MAX;
 
-        // With `strip-path`, both paths lead to the same paths of the backend. A rule that protects one would then have
-        // to be repeated for the other.
+        // With `strip-path`, `/a/x` and `/b/x` both reach `/x` on the backend. A rule that protects one would have to
+        // be repeated for the other, so do not merge applications with such rules.
         let can_share_rules = rules().all(|rule| {
             rule.extensions.is_empty() && rule.methods.is_empty() && !(settings.strip_path && rule.protects())
         });

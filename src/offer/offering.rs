@@ -65,7 +65,8 @@ pub struct Offering {
     published: Published,
     /// The state of this node's deploys, as announced to the cluster.
     deploys: watch::Sender<Deploys>,
-    /// A balancer's feedback about its own applications. `None` if this node serves no clients.
+    /// If this node is a balancer that serves clients: its feedback on the applications that it offers itself, which
+    /// drains wait for. Otherwise `None`.
     own_feedback: Option<watch::Receiver<OwnFeedback>>,
     /// Held while this node reacts to the election of a database's primary, so that `scrimp undrain` and the
     /// automatic drain of a standby do not interleave.
@@ -122,19 +123,21 @@ struct Apps {
     containers: Vec<AppConfig>,
     /// Applications that this balancer does not offer, because a backend on the same machine does.
     left_to_backend: Vec<AppKey>,
-    /// The run of a program at each port.
+    /// Information about the process of the program that serves each port.
     runs: BTreeMap<Port, Run>,
-    /// During a reload, the releases that the file servers still serve, while `running` already has the next ones.
+    /// During a reload: the releases of static files that are still being served, while `running` already has the new
+    /// ones.
     served_releases: Option<BTreeMap<AppName, Release>>,
     /// Whether the programs run as different users. See [`Offering::note_users`].
     has_several_users: bool,
     /// The programs without applications.
     workers: BTreeMap<ProgramName, Worker>,
-    /// The applications for which a `scrimp undrain` in progress requests to become the primary.
+    /// The databases for which a `scrimp undrain` in progress asks that this node becomes the primary.
     promotions: BTreeMap<AppName, Promotion>,
 }
 
-/// One run of a program. An upgrade passes it to the next version as JSON.
+/// Information about one execution of a program. When scrimp upgrades itself, it passes this to its new version as
+/// JSON.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Run {
@@ -163,8 +166,8 @@ impl Apps {
         !contains_key(&self.left_to_backend, app) && offered.iter().any(|apps| contains_app(apps, app))
     }
 
-    /// Prepares for `to` to get the traffic. These are either the applications of a new program, or in a rollback those
-    /// of an old one, which then stop draining.
+    /// Prepares for moving the traffic to the applications in `to`. They belong either to a new program or, in a
+    /// rollback, to an old one, in which case they stop draining.
     fn prepare_switch(&mut self, to: &[AppConfig]) {
         self.next.clear();
         self.old_serves = false;
@@ -294,8 +297,8 @@ impl Offering {
         loop {
             let backend_apps = offered_by_backends_here(&roster.get_and_update());
 
-            // Copy the backend's drains of databases. This balancer offers them while the backend restarts, and a
-            // drained database must not get connections in that time.
+            // Drain the same databases that the backend on this machine has drained. This balancer offers them while
+            // the backend restarts, and a drained database must not get connections in that time.
             for database in backend_apps.iter().filter(|app| app.is_database()) {
                 let state = database.settings.stays_drained.then_some(AppState::Draining);
                 let names = std::slice::from_ref(&database.name);
@@ -479,7 +482,8 @@ impl Offering {
         let mut reports = Vec::clone(&self.health.reports.get());
         reports.retain(|report| apps.offers(&report.app));
 
-        // Choose the idle side of a deploy first: that depends on the health states, which drains overwrite.
+        // Decide first whether a deploy drains the old or the new program: that depends on the health states, which the
+        // next line overwrites with drain states.
         let replaced = self.drained_ports(&apps, &reports);
         self.apply_drains_and_notice(&mut reports);
         drain_replaced(&mut reports, &replaced, &apps.closing);
@@ -495,7 +499,8 @@ impl Offering {
         self.gossip.offer(offer).await;
     }
 
-    /// Overrides the health states in `reports` with the drains, and applies the reaction to a termination notice.
+    /// Overrides the health states in `reports` for applications that drain, whether on request or because of the
+    /// cloud's termination notice.
     fn apply_drains_and_notice(&self, reports: &mut [LocalAppReport]) {
         let reaction = self.notices.get().reaction;
         let state_from_notice = (reaction == Some(Reaction::Drain)).then_some(AppState::Draining);
@@ -503,7 +508,8 @@ impl Offering {
 
         for report in reports {
             if let Some(state) = overrides.of(&report.app.name).or(state_from_notice) {
-                // A `Finishing` application may still get requests, so skip that step if it fails its health check.
+                // In the drain phase `Finishing`, an application may still get requests. If it fails its health check,
+                // go straight to `Draining`.
                 let must_not_serve = state == AppState::Finishing && report.state == AppState::Starting;
                 report.state = if must_not_serve { AppState::Draining } else { state };
                 report.reason = None;
@@ -578,8 +584,8 @@ impl Offering {
         }
     }
 
-    /// Returns a handle whose drains wait only for other balancers. A balancer uses it after it has served its last
-    /// client, when it no longer counts its own requests.
+    /// Returns a handle whose drains wait only for the requests of other balancers, not for this node's own. A balancer
+    /// uses it after it has served its last client, because it then stops counting its own requests.
     pub fn used_by_others(self) -> Self {
         Self { own_feedback: None, ..self }
     }
@@ -647,7 +653,7 @@ pub fn target(app: &AppConfig) -> Target {
 }
 
 /// Drains the applications in `replaced`, whose traffic goes to another process during a deploy. Those that are also in
-/// `closing` have reached the deadline of their drain.
+/// `closing` have reached their drain deadline, and get the state `Closing` instead.
 fn drain_replaced(reports: &mut [LocalAppReport], replaced: &[AppKey], closing: &[AppConfig]) {
     for report in reports.iter_mut().filter(|report| contains_key(replaced, &report.app)) {
         report.state = if contains_app(closing, &report.app) { AppState::Closing } else { AppState::Draining };

@@ -10,7 +10,8 @@ use serde::{Deserialize, Serialize};
 
 const VERSION: u64 = 2;
 
-/// Maximum number of lists. The state directory has one for each cluster key that ever had a removal.
+/// Maximum number of lists of removed backends. The state directory has one list for each cluster key under which a
+/// backend was ever removed.
 const LISTS_MAX: usize = 1000;
 
 /// The names of removed backends, in one list for each cluster key. An HMAC (`proof`) authenticates a list. The JSON
@@ -22,7 +23,7 @@ pub struct StoredRemovals {
     lists: Vec<List>,
 }
 
-/// The removals under one cluster key.
+/// The names of the backends that were removed under one cluster key.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct List {
     key: KeyId,
@@ -33,7 +34,8 @@ struct List {
 }
 
 impl StoredRemovals {
-    /// Converts `removals` to the stored form. A list gets a proof only if its cluster key is among `keys`.
+    /// Converts the lists of removed backends to the stored form. A list gets a proof (an HMAC) only if its cluster key
+    /// is among `keys`.
     #[must_use]
     pub fn new(removals: &Removals, cluster: &ClusterName, keys: &[ClusterKey]) -> Self {
         let list = |(key, names): (KeyId, &Generations)| {
@@ -43,8 +45,8 @@ impl StoredRemovals {
         Self { version: VERSION, lists: removals.lists().map(list).collect() }
     }
 
-    /// Returns the removals of those lists that have a valid proof for `cluster` under one of `keys`. Skips all other
-    /// lists.
+    /// Returns the removed backends from those lists whose proof (an HMAC) is valid for `cluster` under one of `keys`.
+    /// Skips all other lists.
     #[must_use]
     pub fn proven(self, cluster: &ClusterName, keys: &[ClusterKey]) -> Removals {
         self.select(|List { key, names, proof }| {
@@ -70,8 +72,8 @@ impl StoredRemovals {
         Ok(proven)
     }
 
-    /// Returns the removals of all lists without checking their proofs. Use this only for the node's own state
-    /// directory.
+    /// Returns the removed backends of all lists without verifying their HMACs. Use this only for data from the node's
+    /// own state directory.
     #[must_use]
     pub fn unproven(self) -> Removals {
         self.select(|_| true)

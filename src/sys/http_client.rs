@@ -27,10 +27,11 @@ use url::{Host, Url};
 use crate::local_address::OwnAddresses;
 use crate::tls_client::Trust;
 
-/// Maximum size of the response head of a probe. It equals the proxy's limit, because smoke tests request real pages.
+/// Maximum size of a response head that `send` accepts. It equals the proxy's limit, because smoke tests request real
+/// pages.
 const HEAD_BYTES_MAX: usize = 64 * 1024;
 
-/// Maximum number of headers in the response to a probe.
+/// Maximum number of headers that `send` accepts in a response.
 const HEADERS_MAX: usize = 1000;
 
 /// Maximum number of redirects in a row, as in Go's `net/http`.
@@ -66,7 +67,8 @@ pub struct Client {
 #[derive(Debug)]
 pub struct Body {
     frames: BoxBody<Bytes, ExchangeError>,
-    /// The task that drives the connection of a probe.
+    /// The task that drives the connection, if the request was made with the free function `send`. Dropping it aborts
+    /// the task.
     _connection: Option<AbortOnDropHandle<()>>,
 }
 

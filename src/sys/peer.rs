@@ -64,8 +64,9 @@ async fn connect_tcp(address: SocketAddr, source: Option<SocketAddr>) -> io::Res
 
 /// Checks that the server's end of `tcp` belongs to the user `expected`, or to root.
 fn check_peer(tcp: &TcpStream, server: SocketAddr, expected: u32) -> io::Result<()> {
-    // The server's end has no user until it is accepted, so the listener's user stands in for it. Read the listener
-    // first: if the connection still waits afterwards, that listener has not been replaced, or it would have been reset.
+    // The server's socket has no owner until it is accepted, so fall back to the owner of the listening socket. Look
+    // that up first: if the connection is still unaccepted afterwards, the listener cannot have been replaced in
+    // between, because closing it would have reset the connection.
     let listener = sock_diag::user_of_listener(server);
     if listener == Some(0) {
         return Ok(());

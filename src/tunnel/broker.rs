@@ -1,10 +1,10 @@
-//! The balancer's side of internal applications: joins the connection of a node that uses one with a spare of a
-//! backend.
+//! The balancer's side of internal applications: relays the connection of a node that uses one to an idle tunnel
+//! connection of a backend.
 //!
-//! Access and limits depend only on the node's pass, not on its address or its state in the roster. A node that drains
-//! therefore still reaches its database. A node also keeps one further connection, its watch, on which the balancer
-//! reports whether its applications are available. From the open watches, the balancer knows which nodes use an
-//! application.
+//! Access and limits depend only on the node's pass (credential), not on its address or its state in the roster. A node
+//! that drains therefore still reaches its database. Each node also keeps a *watch* open: a connection on which the
+//! balancer reports whether the node's applications are available. From the open watches, the balancer knows which
+//! nodes use an application.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::future::poll_fn;
@@ -52,12 +52,12 @@ const CONNECTIONS_MAX: u64 = 2048;
 /// The number of connections is also limited to the process's file descriptor limit divided by this number.
 const DESCRIPTORS_PER_CONNECTION: u64 = 8;
 
-/// Maximum number of watch connections of one node. Each process needs two while it replaces its watch, and a node has
-/// several processes during upgrades.
+/// Maximum number of watches (connections that report the availability of applications) of one node. A process needs
+/// two while it replaces its watch, and a node has several processes during upgrades.
 const WATCHES_PER_PASS: usize = 8;
 
-/// Maximum number of watch connections of all nodes together. Also the capacity of the broker's queue of new
-/// connections.
+/// Maximum number of watches (connections that report the availability of applications) of all nodes together. Also the
+/// capacity of the broker's queue of new connections.
 const WATCHES_MAX: usize = 1024;
 
 /// Timeout for a backend to connect to its application. It is extended while the backend's tunnel delivers data.
@@ -81,14 +81,15 @@ const REPORT_DELAY: Duration = Duration::from_millis(50);
 /// How long an application must be unavailable before that is logged or alerted, because nodes may start in any order.
 const START_DELAY: Duration = Duration::from_secs(10);
 
-/// The problem that nodes use an internal application that has no available backend.
+/// The kind of problem that is reported when nodes use an internal application that has no available backend.
 const UNAVAILABLE: Kind = Kind::new("internal-app", Alerting::Site(Harm::Down)).logged_after(START_DELAY);
 
-/// The problem that a node wants an application that its pass does not permit. It is a separate kind, because the
-/// application itself has no outage.
+/// The kind of problem that is reported when a node requests an application that its pass (credential) does not permit.
+/// It is separate from `UNAVAILABLE`, because the application itself has no outage.
 const NOT_ALLOWED: Kind = Kind::new("use-not-allowed", Alerting::Shared("right of"));
 
-/// The problem that a connection to an internal application was refused because of a connection limit.
+/// The kind of problem that is reported when a connection to an internal application is refused because of a connection
+/// limit.
 pub(crate) const FULL: Kind = Kind::new("use-limit", Alerting::Never);
 
 /// Relays the connections of nodes to the backends of internal applications.
@@ -103,7 +104,7 @@ pub struct Broker {
     reports: watch::Sender<Arc<Vec<UseReport>>>,
 }
 
-/// A node with an open watch, and the applications that it uses.
+/// A node that has subscribed to the availability of internal applications, and the applications that it uses.
 struct Watcher {
     pass: Arc<Pass>,
     apps: Vec<AppName>,
@@ -130,8 +131,8 @@ impl Broker {
         self.open.wait().await;
     }
 
-    /// Serves the nodes' connections and watches. Dropping the future closes the watches, but not the connections to
-    /// applications.
+    /// Serves the nodes' connections to internal applications, and their watches (subscriptions to the availability of
+    /// these). Dropping the future closes only the watches.
     pub async fn run(mut self) {
         let (sender, mut accepted) = mpsc::channel(WATCHES_MAX);
         let _ = self.tunnels.broker.set(sender);
@@ -152,8 +153,8 @@ impl Broker {
                     }
 
                     if user.purpose == Purpose::Use {
-                        // Create the slots only for the first connection, because that raises the limit of file
-                        // descriptors.
+                        // Create the connection slots lazily, on the first connection, because doing so raises the
+                        // process's limit of file descriptors.
                         let slots = Arc::clone(connections.get_or_insert_with(connection_slots));
                         self.open.spawn(self.clone().serve(Box::new(user), names, slots));
                         continue;
@@ -215,8 +216,8 @@ impl Broker {
         }
     }
 
-    /// Serves a node's watch: sends the states of its applications whenever they change. Closes the watch after 1.5
-    /// times [`WATCH_LIFE`], by when the node has replaced it.
+    /// Serves a node's watch connection: sends it the availability of the internal applications `names` whenever that
+    /// changes. Closes the connection after 1.5 times [`WATCH_LIFE`], by when the node has opened a new one.
     async fn watch(mut self, user: Box<Accepted>, names: Vec<AppName>, slot: Slot) {
         let Accepted { mut stream, pass, key, .. } = *user;
         let tunnels = Arc::clone(&self.tunnels);
@@ -234,7 +235,8 @@ impl Broker {
                 tokio::select! {
                     Ok(()) = self.pools.changed() => {}
                     () = self.stopping.cancelled(), if !is_stopping => {}
-                    // The node never sends data on a watch, so any input means that the watch is over.
+                    // The node never sends data on this connection, so any input, including EOF, means that it is
+                    // finished.
                     _ = stream.fill_buf() => return Ok(()),
                 }
             }
@@ -302,8 +304,8 @@ impl Broker {
     /// Chooses a backend by the policy of the pool, and connects to it. Tries up to [`ATTEMPTS_MAX`] backends. The
     /// error is the state to report to the node.
     async fn open(&self, pass: &Pass, app: &AppName) -> Result<(Lease, Box<Connection>), Availability> {
-        // Use the digest of the pass as the client address, so that the policy `hash` keeps a node on one backend even
-        // if the node's real address changes.
+        // Use the digest of the node's pass (credential) as the client address, so that the balancing policy `hash`
+        // keeps a node on one backend even if its real address changes.
         let client = Ipv6Addr::from(pass.digest().0).into();
         let mut tried = Vec::new();
 
@@ -336,7 +338,8 @@ impl Broker {
 
         let mut draining = Draining::default();
         let mut active_at = Instant::now();
-        // Whether a drain has sent a half close to the application, and waits for its last response.
+        // Whether the connection to the application was half-closed because of a drain, and its last response is still
+        // awaited.
         let mut is_half_closed = false;
 
         loop {
@@ -362,8 +365,8 @@ impl Broker {
                     return timeout(CLOSE_TIMEOUT, poll_fn(|cx| relay.poll(cx))).await?;
                 }
 
-                // A slow query looks like an idle connection. Keep the download open and restart the drain: the
-                // application responds to the query before it reads the half close.
+                // The connection looks idle, but may be waiting for a slow query. Keep relaying from the application,
+                // and restart the drain timer: the application responds to the query before it notices the half close.
                 is_half_closed = true;
                 draining = Draining::default();
             }
@@ -407,8 +410,8 @@ impl Broker {
     }
 }
 
-/// Takes a slot for the node with `pass`. Returns `None` if the node already has `limit` slots, or if all slots are
-/// taken and the node has its fair share.
+/// Takes a connection slot for the node with the credential `pass`. Returns `None` if the node already has `limit`
+/// slots, or if all slots are taken and the node has its fair share.
 fn take_slot(slots: &Arc<Slots>, pass: &Pass, limit: usize) -> Option<Slot> {
     let node = pass.digest();
     if slots.count_of(node) < limit { slots.try_take(node) } else { None }

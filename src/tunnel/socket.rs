@@ -165,8 +165,8 @@ impl Handle {
         self.is_repeatable.load(Ordering::Relaxed)
     }
 
-    /// Whether a router drops the packets of this connection: see [`SilenceTracker::is_forgotten`]. Returns false if
-    /// the kernel provides no TCP statistics.
+    /// Whether a router on the path seems to have lost its state for this connection, and drops its packets: see
+    /// [`SilenceTracker::is_forgotten`]. Returns false if the kernel provides no TCP statistics.
     pub(crate) fn is_forgotten(&self) -> bool {
         self.silence.is_forgotten(self.last_data.get(), Instant::now(), || {
             sock_diag::unacknowledged(self.socket.local_addr().ok()?, self.socket.peer_addr().ok()?).ok()?

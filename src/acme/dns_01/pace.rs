@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 /// hour.
 pub(super) const CALL_INTERVAL: Duration = Duration::from_secs(6);
 
-/// Size of the token bucket: the number of API calls that need not wait after an idle time. It is enough for 10
-/// wildcards.
+/// Size of the token bucket: the number of API calls that need not wait after an idle time. It is enough to order 10
+/// wildcard certificates.
 const BURST: u32 = 100;
 
 /// A token bucket.

@@ -21,7 +21,8 @@ const SHOWN_AFTER_DOWN: Duration = Duration::from_secs(3600);
 /// Information about a node is kept for at least this long after its last message, even if it is not a member.
 const KEPT_AFTER_MESSAGE: Duration = Duration::from_secs(60);
 
-/// Maximum time for which a replaced run stays in the roster while the offer of its successor has not arrived.
+/// Maximum time for which the old process of a restarted node stays in the roster while the offer of its new process
+/// has not arrived.
 const HANDOVER_MAX: Duration = Duration::from_secs(5);
 
 /// The snapshots that the core has emitted last. A new snapshot is emitted only if it differs.
@@ -41,7 +42,7 @@ struct Entry {
     state: MemberState,
 }
 
-/// The entry that counts for each node in foca's list.
+/// One entry of foca's member list for each node: the preferred one, if the node has several.
 type Entries = HashMap<NodeId, Entry>;
 
 fn has_apps(member: &Member) -> bool {
@@ -78,8 +79,8 @@ impl Core {
         self.update_mesh(now);
     }
 
-    /// Adds members that an earlier process of this node saw going down. Their records get version 0, so that the real
-    /// record of one that returns replaces it.
+    /// Adds members that an earlier process of this node saw going down. Their member records get version 0, so that if
+    /// such a member returns, the record that it gossips takes precedence.
     pub(super) fn remember(&mut self, now: Instant, vanished: Vec<Member>) {
         for Member { id: node, name, role, address, state, since, version, deploys, offer, .. } in vanished {
             let (Some(name), Some(role)) = (name, role) else { continue };
@@ -118,7 +119,7 @@ impl Core {
         Roster { cluster: self.settings.cluster.clone(), me: self.foca.identity().node, members }
     }
 
-    /// Returns one entry of foca's list for each other node.
+    /// Returns the preferred entry of foca's member list for each other node.
     fn entries(&self) -> Entries {
         let me = self.foca.identity();
         let mut entries = Entries::new();
@@ -137,8 +138,8 @@ impl Core {
             };
             let entry = Entry { id, state };
 
-            // A node that has moved has several entries. Prefer an active one, then the one with the pass that the node
-            // has proved, then the newest.
+            // A node that has moved has several entries in foca's list. Prefer an active one, then the one with the
+            // pass (credential) that the node has authenticated with, then the newest.
             let proved_pass = self.peers.get(&id.node).and_then(|peer| peer.trust.invited());
             let rank =
                 |Entry { id, state }| (state.is_active(), proved_pass.is_some() && id.pass == proved_pass, id.epoch);
@@ -152,7 +153,7 @@ impl Core {
     }
 
     /// Updates the state of all peers, and returns those that belong in the roster. A peer that foca does not list
-    /// counts as down, unless another run has replaced it.
+    /// counts as down, unless a newer process of the same node has replaced it.
     fn update_members(&mut self, wall: SystemTime, entries: &Entries, taken: &HashSet<MemberKey>) -> Vec<Member> {
         let is_unlisted = |node: &NodeId, peer: &Peer| !entries.contains_key(node) && !peer.is_replaced(taken);
         let unlisted: Vec<NodeId> =
@@ -163,10 +164,11 @@ impl Core {
         states.filter_map(|(node, state)| self.update_member(wall, node, state)).collect()
     }
 
-    /// Replaces each new run that has no applications yet by the run that it has replaced, for up to [`HANDOVER_MAX`].
+    /// Keeps the old process of a restarted node in `members`, in place of the new one, until the new one offers
+    /// applications or [`HANDOVER_MAX`] has passed.
     ///
-    /// After an upgrade, the new run has no offer for a round trip, and an empty one until its first health checks.
-    /// Without the old run's offer, a balancer would close the node's open connections.
+    /// After an upgrade, the new process has no offer for a round trip, and an empty one until its first health checks.
+    /// Without the old offer, a balancer would close the node's open connections.
     fn keep_predecessors(&mut self, now: Instant, entries: &Entries, members: &mut [Member]) {
         let mut predecessors = self.predecessors(self.wall_time(now), entries);
 
@@ -175,8 +177,8 @@ impl Core {
             let keys = [entry.id.member_key(), MemberKey::Address(member.address)];
             let Some(old) = keys.iter().find_map(|key| predecessors.remove(key)) else { continue };
 
-            // Prefer the reach of the new run. The old run's must not hide that the node has died, or that it replies
-            // again.
+            // Prefer the reachability of the node's new process. The stale value of the old process must not hide that
+            // the node has died, or that it replies again.
             let reach = match member.reach {
                 Reach::Silent => Reach::Silent,
                 Reach::Answers if member.address == old.address => Reach::Answers,
@@ -184,13 +186,14 @@ impl Core {
             };
             *member = Member { reach, ..old };
 
-            // No timer fires when `HANDOVER_MAX` expires, so keep publishing until the old run is gone.
+            // No timer fires when `HANDOVER_MAX` expires, so keep republishing the roster until the node's old process
+            // is out of it.
             self.schedule_publish(now);
         }
     }
 
-    /// Returns the members of the last roster that had applications, and that another run has replaced within
-    /// [`HANDOVER_MAX`]. Returns none on a backend.
+    /// Returns the members of the last roster that had applications, and that a newer process of the same node has
+    /// replaced within [`HANDOVER_MAX`]. Returns none on a backend.
     fn predecessors(&self, wall: SystemTime, entries: &Entries) -> HashMap<MemberKey, Member> {
         if self.settings.role != Role::Balancer {
             return HashMap::new();
@@ -206,19 +209,20 @@ impl Core {
         gone.filter(|old| has_apps(old)).filter_map(recent_entry).collect()
     }
 
-    /// Returns the keys in foca's list, and the addresses at which their nodes are reached. An unlisted peer with one
-    /// of these keys counts as replaced by a newer run.
+    /// Returns the keys (address or credential digest) of the entries in foca's member list, and the addresses at which
+    /// those nodes are reached. A peer that foca does not list, but that has one of these keys, has been replaced by a
+    /// newer process.
     fn taken_member_keys(&self, entries: &Entries) -> HashSet<MemberKey> {
         let mut taken = HashSet::new();
 
         for Entry { id, state } in entries.values() {
             let Some(peer) = self.peers.get(&id.node) else { continue };
 
-            // A run that died before its record arrived has no name. It replaces nothing, so that the roster can show
-            // the former run as down.
+            // A process that died before its member record arrived has no known name. Do not let it replace the node's
+            // previous process, so that the roster can show that one as down.
             let died_nameless = !state.is_active() && peer.record.is_none();
-            // An expelled node replaces nothing either: with a stolen key, it may have taken a running balancer's
-            // entry.
+            // An expelled node must not replace another member: with a stolen cluster key, it may have taken over a
+            // running balancer's entry in foca's list.
             if !died_nameless && !peer.trust.is_expelled {
                 taken.extend([id.member_key(), MemberKey::Address(peer.address())]);
             }
@@ -254,8 +258,8 @@ impl Core {
     }
 
     /// Forgets the peers that are no longer members. Keeps those that have just sent a message, because foca may not
-    /// know them yet. Also keeps former members of the roster until they expire or another run replaces them, because a
-    /// rejoin empties foca's list.
+    /// know them yet. Rejoining the cluster empties foca's list, so it also keeps peers that were in the roster, until
+    /// they expire or a newer process of the same node replaces them.
     fn forget_peers(&mut self, now: Instant, entries: &Entries, taken: &HashSet<MemberKey>) {
         let wall = self.wall_time(now);
         self.peers.retain(|node, peer| {
@@ -264,7 +268,8 @@ impl Core {
             entries.contains_key(node) || is_recent || is_remembered
         });
 
-        // Mark the peers that another run has replaced as down, so that nothing waits for their replies.
+        // Mark a peer as down if a newer process of the same node has replaced it, so that nothing waits for its
+        // replies.
         for (node, peer) in &mut self.peers {
             if peer.state.is_active() && !entries.contains_key(node) && peer.is_replaced(taken) {
                 peer.state = MemberState::Down;
@@ -298,8 +303,8 @@ impl Core {
     }
 }
 
-/// Removes each member that is gone if an active member has its address. A machine that comes back
-/// with another pass or role gets another entry in foca's list, and would otherwise appear twice.
+/// Removes each member that is gone if an active member has its address. A machine that comes back with another pass
+/// (credential) or role gets a second entry in foca's list, and would otherwise appear twice.
 fn hide_former_runs(members: &mut Vec<Member>) {
     let active = members.iter().filter(|member| member.state.is_active());
     let in_use: HashSet<SocketAddr> = active.map(|member| member.address).collect();
@@ -310,13 +315,14 @@ fn hide_former_runs(members: &mut Vec<Member>) {
 }
 
 impl Peer {
-    /// Returns the peer's key in foca's list, or its address while foca does not know it.
+    /// Returns the key (address or credential digest) under which foca lists the peer, or its address while foca does
+    /// not know it.
     fn member_key(&self) -> MemberKey {
         self.route.member_key.unwrap_or(MemberKey::Address(self.addr))
     }
 
-    /// Returns whether the peer's key is among the `taken` ones. For a peer that foca does not list, this means that
-    /// another run has replaced it.
+    /// Returns whether the peer's `MemberKey` is among the `taken` ones. For a peer that foca does not list, this
+    /// means that a newer process of the same node has replaced it.
     fn is_replaced(&self, taken: &HashSet<MemberKey>) -> bool {
         taken.contains(&self.member_key())
     }
@@ -332,7 +338,8 @@ impl Peer {
     fn member(&self, node: NodeId, needs_verification: bool) -> Member {
         let reach = self.echo.as_ref().map(|echo| echo.reach);
         let is_verified = self.route.is_verified || (self.route.has_replied && self.translated().is_some());
-        // A node that is gone and has only workers gets no traffic, so its offer needs no verified address.
+        // A node that is gone and offers no applications (only background workers) gets no traffic, so its offer needs
+        // no verified address.
         let is_harmless = |offer: &Arc<scrimp_model::app::Offer>| offer.apps.is_empty() && !self.state.is_active();
         let offer = self.offer.clone().filter(|offer| is_verified || !needs_verification || is_harmless(offer));
 

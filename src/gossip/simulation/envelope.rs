@@ -9,16 +9,16 @@ use scrimp_model::pass::PassDigest;
 use crate::keyring::{Keyring, Seal, Sender};
 use crate::seal::{Cipher, OpenError, Opened};
 
-/// The length of the label that identifies the key of an unencrypted message: 1 byte for the kind of key, and 16 for a
-/// pass digest or the beginning of a mesh key.
+/// The length of the label that stands in for encryption by identifying a message's key: 1 byte for the kind of key,
+/// and 16 for the digest of a pass (credential) or the first bytes of the key that backends share.
 const LABEL_BYTES: usize = 1 + 16;
 
 /// Encrypts and decrypts messages like the driver, or pretends to.
 pub(super) struct Envelope {
     pub(super) keyring: Arc<Keyring>,
     cipher: Option<Cipher>,
-    /// The id of the cluster key that all senders are assumed to use or to be invited under, if messages are not
-    /// encrypted.
+    /// If the simulation skips encryption: the id of the cluster key that every sender is assumed to have, or to have
+    /// been invited with.
     issuer: KeyId,
 }
 

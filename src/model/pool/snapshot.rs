@@ -13,7 +13,8 @@ use crate::balance::Balancer;
 use crate::name::{AppName, DomainPattern, PathPrefix, Port};
 use crate::ready_path::Identity;
 
-/// The routes that a balancer has decided on, with their pools. It has no loads, no times and no history.
+/// The routes that a balancer has decided on, with their pools. It leaves out runtime state such as load counters,
+/// timestamps and history.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Snapshot {
     routes: Vec<SavedRoute>,
@@ -44,7 +45,8 @@ struct SavedPool {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     site: Option<DomainPattern>,
     settings: Arc<AppSettings>,
-    /// The rules without the password hashes, so each login to a restored pool fails.
+    /// The pool's rules. Their password hashes are not saved, so every login fails in a pool that was restored from a
+    /// snapshot.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     rules: Option<Arc<RuleTable>>,
     backends: Vec<Arc<Backend>>,
@@ -86,7 +88,8 @@ impl Pools {
 }
 
 impl Snapshot {
-    /// Returns pools with the same routes, backends and settings. They have no endpoints and no refused offers.
+    /// Returns pools with the same routes, backends and settings. The table of all endpoints and the list of refused
+    /// offers are not saved, so they are empty.
     ///
     /// # Errors
     /// If the snapshot was edited, so that the pool of a route is missing.

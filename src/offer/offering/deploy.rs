@@ -1,5 +1,5 @@
-//! The part of the offer that deploys use: announces them to the cluster, tracks the runs of programs, and finds the
-//! applications that fail their health checks.
+//! The methods of `Offering` that deploys use. They announce deploys to the cluster, track the processes of programs,
+//! and find the applications that fail their health checks.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -32,8 +32,8 @@ impl Offering {
         }
     }
 
-    /// Returns the applications that must drain because of a deploy. These are normally at the ports of the old
-    /// program. While the old program serves again and is healthy, they are at the ports of the new one.
+    /// Returns the name and port of each application that must drain because of a deploy. Normally the old program
+    /// drains. While the traffic is temporarily back on a healthy old program, the new one drains instead.
     pub(super) fn drained_ports(&self, apps: &Apps, reports: &[LocalAppReport]) -> Vec<AppKey> {
         let watched = self.deploys.get().watched;
         let side_to_drain = |LocalAppReport { app: old, state, .. }: &LocalAppReport| {
@@ -53,7 +53,7 @@ impl Offering {
         self.health.reports.get()
     }
 
-    /// Returns the newest feedback of the balancers.
+    /// Returns the newest report on this node's membership, which includes the balancers' feedback on its offer.
     pub fn join_report(&self) -> Arc<JoinReport> {
         self.gossip.join.get()
     }
@@ -75,8 +75,9 @@ impl Offering {
         self.apps.send_modify(|own| own.has_several_users = differ);
     }
 
-    /// Keeps the current releases of static files in the offer, until [`Self::publish_file_releases`]. Otherwise a
-    /// balancer could cache a file of the old release as part of the new one.
+    /// Keeps announcing the current releases of static files until [`Self::publish_file_releases`] is called. If a new
+    /// release were announced before it is served, a balancer could cache a file of the old release as part of the new
+    /// one.
     pub fn hold_file_releases(&self) {
         self.apps.send_modify(|own| own.served_releases = Some(own.file_releases()));
     }
@@ -89,10 +90,10 @@ impl Offering {
         has_changed
     }
 
-    /// Records the run of the program that serves `apps`. The next offer includes its release.
+    /// Records the process of the program that serves `apps`. The next offer includes the release that it runs.
     pub fn set_run(&self, apps: &[AppConfig], run: &Run) {
         self.change_apps(|own| {
-            // Forget the runs at ports that no application has any more.
+            // Forget the processes at ports that no application uses any more.
             let ports: Vec<Port> = own.all().map(|app| app.app.port).collect();
             own.runs.retain(|port, _| ports.contains(port));
 
@@ -100,8 +101,8 @@ impl Offering {
         });
     }
 
-    /// Records that the program of `apps` has exited. Applications with port `auto` then count as down until its next
-    /// run, because another user could take their ports.
+    /// Records that the program of `apps` has exited. Applications with port `auto` then count as down until it starts
+    /// again, because another user of the machine could take their ports.
     pub fn end_run(&self, apps: &[AppConfig]) {
         self.change_apps(|own| {
             for app in apps {
@@ -112,18 +113,20 @@ impl Offering {
         });
     }
 
-    /// Returns the run of a program at each port.
+    /// Returns information about the process of the program that serves each port.
     pub fn runs(&self) -> BTreeMap<Port, Run> {
         self.apps.get().runs
     }
 
-    /// Restores the [`Offering::runs`] of the previous scrimp process after an upgrade.
+    /// Restores the information about running programs ([`Offering::runs`]) that the previous scrimp process has handed
+    /// over in an upgrade.
     pub fn continue_runs(&self, runs: BTreeMap<Port, Run>) {
         self.change_apps(|own| own.runs = runs);
     }
 
-    /// Numbers a finished deploy, and logs it as an event on this node and on all balancers. Only this node's event
-    /// includes `details`. If `was_watched`, the balancers also stop comparing the old and the new program.
+    /// Gives a finished deploy the next sequence number, and logs it as an event on this node and on all balancers.
+    /// Only this node's event includes `details`. If `was_watched`, the balancers were comparing the old and the new
+    /// program, and now stop.
     pub async fn end_deploy(&self, mut deploy: Deploy, was_watched: bool, details: &str, events: &EventLog) {
         deploy.apps.truncate(DEPLOY_APPS_MAX);
         deploy.number = self.deploys.get().last.map_or(1, |last| last.number.wrapping_add(1));

@@ -454,7 +454,7 @@ mod tests {
         assert!(largest > BUFFER_BYTES && largest <= BULK_BYTES, "{largest}");
         let mut peer = sending.await.unwrap().unwrap();
 
-        // A low limit takes a small buffer, which grows for a long line.
+        // With a low read limit, the input uses a small buffer. That buffer grows if a long line does not fit.
         peer.write_all(&[7; 20_000]).await.unwrap();
         for (limit, bytes) in [(5000, 4096), (4095, 1024), (0, 1024)] {
             let count = std::future::poll_fn(|cx| input.poll_fill_some(cx, &mut stream, limit)).await.unwrap();

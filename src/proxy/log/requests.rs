@@ -133,9 +133,9 @@ pub(crate) struct Entry {
     lines: Rc<Lines>,
     config: Arc<RequestLog>,
     began: Instant,
-    /// The line without the outcome.
+    /// The log line without the fields that are known only at the end of the request, such as the status.
     text: Vec<u8>,
-    /// Where the outcome belongs in `text`.
+    /// The position in `text` at which the status and the other final fields are inserted.
     outcome_at: usize,
     backend: Option<Arc<Backend>>,
     attempts: u32,
@@ -235,7 +235,7 @@ impl Drop for Entry {
 
         let status = if self.status == 0 { CLIENT_GONE } else { self.status };
 
-        // Sampling applies only to requests that did not fail.
+        // Log every failed request, but only the configured random fraction of the others.
         let has_failed = status >= 500 || self.is_broken;
         if !has_failed && fastrand::f64() >= self.config.sample {
             return;

@@ -1,4 +1,4 @@
-//! Serves the ready path on port 80, for any host and any client.
+//! Serves the balancer's readiness check URL (the "ready path") on port 80, for any host and any client.
 
 use scrimp_model::ready_path;
 use scrimp_sys::watch::Watched as _;

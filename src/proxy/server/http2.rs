@@ -311,7 +311,7 @@ impl Driver {
         let written = self.session.budget.last_progress().max(self.session.wire.blocked_since()).unwrap_or(self.since);
         let idle_since = self.session.idle_since.get().max(written);
         let mut deadline = match self.session.open.get() {
-            // Parts of responses still wait to be written.
+            // Response data is waiting to be written, so the client must keep reading.
             _ if self.session.is_sending() => written + timeouts.body_progress,
             0 => idle_since + timeouts.idle,
             // Requests in progress have their own timeouts, so only check again later.
@@ -351,7 +351,8 @@ fn accept(session: &Rc<Session>, request: Request<RecvStream>, respond: SendResp
             stream::spawn(stream::run(exchange, phases));
         }
         Err(Refusal::Malformed) => session.wire.count_cancelled(),
-        // A request that gets an error page counts as completed for the flood meter, like one that a backend rejects.
+        // Flood detection treats a request that gets the proxy's error page as completed normally, like one that a
+        // backend rejects.
         Err(Refusal::Page(_)) => session.wire.with_meter(|meter| meter.count_response(bytes)),
     }
 }

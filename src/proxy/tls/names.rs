@@ -89,7 +89,7 @@ mod tests {
             (Some("a.com"), "www.a.com"),
             (Some("www.a.com"), "x.shop.a.com"),
             (Some("b.com"), "b.com"),
-            // No certificate has this name, but the names are equal.
+            // No certificate has this name, but the requested host equals the SNI name.
             (Some("c.com"), "c.com"),
             // Clients without SNI always get the first certificate, so they may request any host.
             (None, "a.com"),

@@ -71,7 +71,8 @@ impl Zone {
             return Some(true);
         }
 
-        // A missing record counts only if the server is authoritative, which its SOA record for the zone shows.
+        // Report the TXT record as missing only if the server is authoritative, that is, if it returns the zone's SOA
+        // record.
         let soa = settings.lookup(&self.name, RecordType::SOA).await.ok()?;
         soa.answers.iter().any(|record| record.record_type() == RecordType::SOA).then_some(false)
     }

@@ -1,4 +1,4 @@
-//! One spare connection at the balancer.
+//! The balancer's end of a spare: an idle tunnel connection that a backend has opened in advance.
 
 use std::future::poll_fn;
 use std::io;
@@ -17,8 +17,8 @@ use crate::socket::{KEEPALIVE, Socket, Source};
 use crate::tls::Accepted;
 use crate::wire::{self, Open, Status};
 
-/// Lower limit of the ACK timeout. When a spare is used, it counts as dead if the backend's kernel acknowledges nothing
-/// for 3 round trips, but at least for this time.
+/// Lower limit of the ACK timeout. When an idle tunnel connection is put to use, it counts as dead if the backend's
+/// kernel acknowledges nothing for 3 round trips, but at least for this time.
 const ACK_TIMEOUT_MIN: Duration = Duration::from_millis(300);
 
 /// Upper limit of the ACK timeout, which is derived from the round trip of the handshake. A busy backend makes that
@@ -46,7 +46,7 @@ pub(super) struct Spare {
     pub(super) round_trip: Duration,
 }
 
-/// How a spare was lost.
+/// How an idle tunnel connection was lost.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Loss {
     /// The backend has closed the connection with `close_notify`, and keeps running.

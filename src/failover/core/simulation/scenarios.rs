@@ -28,8 +28,8 @@ fn each_new(kinds: &[Kind], counts: &[usize], scenario: impl Fn(&mut World)) {
     }
 }
 
-/// Like [`each_new`], but all balancers have just taken their assignments. The scenario gets the index of a balancer
-/// that has an assignment.
+/// Like [`each_new`], but the balancers are running and have just set up the floating IP or their DNS records. The
+/// scenario gets the index of a balancer that holds the IP or has a record.
 fn each(kinds: &[Kind], counts: &[usize], scenario: impl Fn(&mut World, usize)) {
     each_new(kinds, counts, |world| {
         world.start_all();
@@ -66,8 +66,9 @@ impl World {
         self.holder() == Some(index) || self.names.iter().any(|name| self.records(name).contains(&address))
     }
 
-    /// Returns the additional milliseconds until the silent balancer `index` is removed. Without conditional writes,
-    /// the survivor waits longer if it has the higher address.
+    /// Returns the extra milliseconds until the DNS record of the unresponsive balancer `index` is removed. If the
+    /// provider has no conditional writes, the balancer with the higher address waits longer, so that two rarely remove
+    /// each other at once.
     fn crossing_wait(&self, index: usize) -> u64 {
         if self.kind == Kind::PlainDns && index == 0 { 5000 } else { 0 }
     }
@@ -208,8 +209,8 @@ fn set_that_two_have_emptied_is_refilled() {
             let mut world = World::new(seed, kind, 2);
             world.start_all();
 
-            // Drain both balancers in a partition, so that each withdraws in favour of the other without hearing that
-            // the other does too.
+            // Drain both balancers during a network partition. Each then removes its own DNS record, unaware that the
+            // other does the same.
             world.set_links(0, false, false);
             (0..2).for_each(|index| world.drain(index, true));
             world.pass(2000);
@@ -425,7 +426,7 @@ fn last_ipv4_record_stays_and_is_named() {
 
 #[test]
 fn second_death_around_a_slow_move_causes_no_pause() {
-    // The successor dies during its move, or 1 s after it.
+    // The balancer that takes over the floating IP dies while the provider moves the IP, or 1 s afterwards.
     for delay in [5000, 9000] {
         each(&FLOATING, &[3], |world, index| {
             assert_eq!(index, 0);
@@ -451,7 +452,8 @@ fn holder_gives_way_only_for_all_its_applications_and_more() {
         world.set_apps(1 - index, &[1, 2]);
         assert!((5000..=8000).contains(&world.time_until(|world| world.leads_to(1 - index))));
 
-        // The move must not count as a sign of a partition, so the new holder is replaced quickly when it dies.
+        // The floating IP was handed over on purpose. That must not be mistaken for a network partition, so the
+        // failover is still quick when the IP's new holder dies.
         world.kill(1 - index);
         assert!(world.time_until(|world| world.leads_to(index)) <= 6000);
     });
@@ -547,7 +549,7 @@ fn read_only_token_is_named_before_it_is_needed() {
         world.reload(index);
         world.pass(1000);
 
-        // The warning must persist, even though reads succeed.
+        // The warning about the read-only API token must persist, even though API calls that only read succeed.
         for _ in 0..100 {
             assert!(
                 matches!(&world.warnings(index)[..], [Warning::Failed { error, .. }] if error.kind == ErrorKind::Refused)
@@ -611,7 +613,8 @@ fn retries_slow_down_unless_a_repair_waits() {
 
 #[test]
 fn stranger_at_a_freed_address_is_named_and_is_no_successor() {
-    // The impostor responds with a new name, with that of the dead balancer, or with that of a live one.
+    // An impostor takes over the dead balancer's address. It claims an unknown node name, the dead balancer's, or a
+    // live balancer's.
     for name in ["lb-999", "lb-003", "lb-002"] {
         each(&DNS, &[3], |world, _| {
             let address = world.machines[2].addresses[0];
@@ -663,8 +666,8 @@ fn flapping_backend_leaves_the_quota_for_repairs() {
         assert!(times.len() <= 2000, "{} calls in an hour for {names} names", times.len());
         assert!(times.windows(251).all(|calls| calls[250] > calls[0] + 60_000), "over 250 calls in a minute");
 
-        // Repairs must stay fast with an exhausted budget, even if the survivor had no reads left to see the restarted
-        // balancer's record before that balancer dies again.
+        // Removing a dead balancer's DNS record must stay fast when the budget of API calls is used up. That holds even
+        // if it restarts and dies again before the survivor could afford to read its new record.
         world.kill(1);
         assert!(world.time_until(|world| !world.leads_to(1)) <= 2500);
 
@@ -703,7 +706,8 @@ fn mark_outlasts_a_late_write_of_a_dead_balancer() {
         world.pass(28_000);
         world.put(RecordSet::A(name), address.to_string());
 
-        // The late write counts as a sign of life, which delays the removal of the record.
+        // The dead balancer's delayed write has restored its DNS record. That makes it look alive, so the second
+        // removal takes longer.
         world.pass(150_000);
         assert!(!world.leads_to(1) && !world.has_stray_mark());
     });

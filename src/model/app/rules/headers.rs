@@ -95,7 +95,7 @@ impl FixedHeader {
         self.is_added
     }
 
-    /// Returns the name with its `+`, if it has one.
+    /// Returns the header's name as it is configured, including the `+` prefix that means "add instead of replace".
     #[must_use]
     pub fn key(&self) -> String {
         format!("{}{}", if self.is_added { "+" } else { "" }, self.name)

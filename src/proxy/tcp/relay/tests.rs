@@ -90,7 +90,7 @@ async fn bytes_that_waited_are_no_sign_of_life() {
     assert_eq!(signs_of_life(&mut direction, &from, &to, bytes).await, 1);
     assert!(direction.bulk.is_active());
 
-    // After all input was read, new bytes are a sign of life.
+    // Once the queued input is used up, a read returns newly arrived bytes, which prove that the sender is alive.
     let mut from_side = StreamRef::Plain(&from);
     let mut to_side = StreamRef::Plain(&to);
     let step = poll_fn(|cx| Poll::Ready(direction.advance(cx, &mut from_side, &mut to_side, false))).await;
@@ -118,8 +118,8 @@ async fn bytes_behind_a_waiting_piece_are_no_sign_of_life() {
     poll_fn(|cx| turn(cx, &mut direction)).await;
     assert!(direction.awaits_data());
 
-    // The client reads nothing for now. Keep sending until the kernel's buffers are full and a piece stays in the
-    // direction.
+    // The client reads nothing for now. Keep sending until the kernel's buffers are full and the relay is left holding
+    // bytes that it cannot write.
     while direction.waiting().is_empty() {
         while to.try_write(&[7; BUFFER_BYTES]).is_ok() {}
         backend.write_all(b"piece").await.unwrap();
