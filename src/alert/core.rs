@@ -41,8 +41,9 @@ const PEER_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum time between two updates. A longer gap means that this process was suspended, so its observations are stale.
 const UPDATE_GAP_MAX: Duration = Duration::from_secs(10);
 
-/// A route, and with it its problem, disappears 60 s after its last backend has left. So if an application disappears
-/// after its problem has lasted this long, it counts as still down. If it disappears sooner, it was removed or renamed.
+/// How long an application's problem must have lasted for the application to count as still down once its route
+/// disappears. A route expires 60 s after its last backend has left, and the problem vanishes with it. A route that
+/// disappears sooner was removed or renamed.
 const ROUTE_LOST_AFTER: Duration = Duration::from_secs(50);
 
 /// Backoff between the retries of a failed post.
@@ -51,12 +52,12 @@ const RETRY: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_mins(
 /// Number of failed posts after which the next balancer takes over as the sender. The first 5 attempts take 15 s.
 const FAILURES_PER_TURN: u32 = 5;
 
-/// Once the ledger has this many alerts, further subjects share one overflow alert. The rest of the ledger is reserved
-/// for alerts that other balancers raise.
+/// Once the ledger (the alert list that all balancers share) has this many alerts, further problems are combined into
+/// one overflow alert. The remaining space is reserved for alerts that other balancers raise.
 const RAISED_MAX: usize = ALERTS_MAX * 3 / 4;
 
-/// Once the ledger has this many alerts, even further outages share one overflow alert. It is higher than
-/// [`RAISED_MAX`], so that lesser problems cannot crowd out an outage.
+/// Once the ledger (the alert list that all balancers share) has this many alerts, even further outages are combined
+/// into one overflow alert. It is higher than [`RAISED_MAX`], so that lesser problems cannot crowd out an outage.
 const OUTAGES_MAX: usize = ALERTS_MAX - 1;
 
 /// Maximum number of subjects that are remembered after their problems have gone, in case the problems return.
@@ -71,7 +72,7 @@ pub(crate) struct Now {
     pub(crate) clock: Duration,
 }
 
-/// Another balancer that is not silent.
+/// Another balancer that still responds to the gossip.
 #[derive(Debug)]
 pub(crate) struct Peer {
     pub(crate) name: NodeName,
@@ -118,7 +119,7 @@ struct Ongoing {
 struct Break {
     /// The uptime at which the subject last had a problem.
     since: Duration,
-    /// How long the subject's problems had lasted when the break began: see [`Ongoing::lasted`].
+    /// How long the problems had lasted in total when they last disappeared: see [`Ongoing::lasted`].
     lasted: Duration,
 }
 
@@ -129,7 +130,7 @@ struct LastSeen {
     present: Duration,
     /// When the alert's subject last existed.
     existing: Duration,
-    /// When the alert's subject was last missing.
+    /// The last time at which the site or balancer that the alert is about was absent from the cluster.
     missing: Duration,
 }
 
@@ -137,7 +138,8 @@ struct LastSeen {
 #[derive(Debug, Default)]
 struct Waiting {
     due: Vec<(Subject, News)>,
-    /// The uptime at which the current batch of due messages began to gather.
+    /// The uptime at which the first of these messages became due. Posting waits briefly from then on, to batch
+    /// messages.
     since: Duration,
     /// The uptime at which `due` last changed.
     changed: Duration,
@@ -154,7 +156,8 @@ pub(crate) struct Core {
     breaks: BTreeMap<Subject, Break>,
     open: BTreeMap<Subject, LastSeen>,
     waiting: Waiting,
-    /// The subjects whose alerts date from before the start or the last suspension. Cleared at `settled_at`.
+    /// The subjects of the alerts that already existed when this process started, or resumed after being suspended.
+    /// These alerts are neither sent nor resolved until `settled_at`, when the set is cleared.
     restored: BTreeSet<Subject>,
     settled_at: Duration,
     updated_at: Duration,
@@ -202,13 +205,13 @@ impl Core {
         &self.state
     }
 
-    /// Adds a ledger that another process has saved.
+    /// Merges the alerts that another process has saved into this balancer's ledger (its list of alerts).
     pub(crate) fn merge(&mut self, saved: &Ledger, clock: Duration) {
         self.state.ledger.merge(saved, clock);
     }
 
-    /// Whether alerts from before the start are still held back. Meanwhile the replaced process may still save its
-    /// ledger, so the caller should keep merging the saved file.
+    /// Whether the alerts from before this process started are still on hold: neither sent nor resolved. Meanwhile the
+    /// process that this one replaces may still save alerts, so the caller should keep merging the saved file.
     pub(crate) fn is_settling(&self) -> bool {
         !self.restored.is_empty()
     }
@@ -259,7 +262,8 @@ impl Core {
         self.end_alerts(view);
         self.track_waiting(uptime);
 
-        // The lowest rank sends. Failed posts and a partial view of the cluster both let another balancer go first.
+        // The balancer with the lowest rank sends the alerts. Raise this one's rank after repeated failed posts, or if
+        // it cannot reach all balancers, so that another one takes over.
         let rank = self.failures / FAILURES_PER_TURN + u32::from(self.misses_a_balancer(view));
         self.state.rank = view.can_send.then_some(rank);
         let is_chosen = self.is_chosen(view);
@@ -288,7 +292,8 @@ impl Core {
         }
     }
 
-    /// Discards this process's observations, and holds back the existing alerts for [`SETTLE`] from `uptime` on.
+    /// Forgets which problems this process has observed, and neither sends nor resolves the existing alerts for
+    /// [`SETTLE`] from `uptime` on. Called at the start, and after the process was suspended.
     fn settle(&mut self, uptime: Duration) {
         self.ongoing.clear();
         self.breaks.clear();
@@ -299,8 +304,8 @@ impl Core {
         self.settled_at = uptime + SETTLE;
     }
 
-    /// Returns the subjects in the ledger that have a problem on this balancer. Restored alerts count too, because
-    /// their problems may not have been rediscovered yet.
+    /// Returns the subjects of the alerts whose problem this balancer currently sees. Includes the alerts that were
+    /// just restored after a restart, because their problems may not have been rediscovered yet.
     fn subjects_with_problems(&self, has_overflow: bool) -> BTreeSet<Subject> {
         let has_problem = |subject: &&Subject| {
             self.ongoing.contains_key(*subject)
@@ -349,8 +354,8 @@ impl Core {
             }
         }
 
-        // The problems that remain in `earlier` have disappeared. A site whose route has expired is still down, so
-        // its problem continues until it has caused an alert.
+        // The problems that remain in `earlier` have disappeared since the last update. If that is only because a
+        // site's route has expired, the site is still down, so keep its problem until it has caused an alert.
         for (subject, ongoing) in earlier {
             let has_lost_its_route = matches!(&subject, Subject::Site(name, _) if !view.served.contains(name))
                 && uptime >= ongoing.since + ROUTE_LOST_AFTER
@@ -362,7 +367,8 @@ impl Core {
             }
         }
 
-        // A balancer that is cut off cannot judge other machines, so only the problems of its own parts gain time.
+        // A balancer that is cut off from the network cannot tell whether other machines have failed. So only its local
+        // problems accumulate time towards an alert.
         for (subject, ongoing) in &mut self.ongoing {
             if !self.is_cut_off || matches!(subject, Subject::Part(..)) {
                 ongoing.lasted += uptime.saturating_sub(previous_update.max(ongoing.since));
@@ -413,13 +419,14 @@ impl Core {
         let is_running = |name: &NodeName| *name == self.name || view.peers.iter().any(|peer| peer.name == *name);
 
         match &alert.subject {
-            // A site has not recovered while it has another outage.
+            // Treat a site as missing while it has any outage, so that none of its alerts is reported as recovered.
             Subject::Site(name, _) => {
                 let mut outages = self.ongoing.keys().filter(|other| other.is_outage());
                 view.served.contains(name)
                     && !outages.any(|other| matches!(other, Subject::Site(site, _) if site == name))
             }
-            // A balancer that has become ready since the alert was raised counts as the silent one's replacement.
+            // The alert about an unresponsive balancer can also be resolved by a replacement: any balancer that has
+            // become ready since the alert was raised.
             Subject::Balancer(name) => {
                 is_running(name) || view.ready(&self.name).iter().any(|name| !alert.was_ready(name))
             }
@@ -483,13 +490,15 @@ impl Core {
         }
     }
 
-    /// Whether messages are due, and their list has not changed for [`PEER_TIMEOUT`].
+    /// Whether alert messages are waiting to be sent, and the list of them has not changed for [`PEER_TIMEOUT`]. This
+    /// balancer then stops waiting for its peers.
     fn is_stuck(&self, view: &View) -> bool {
         !self.waiting.due.is_empty() && view.now.uptime >= self.waiting.changed + PEER_TIMEOUT
     }
 
-    /// Whether this balancer is the sender: no peer comes before it by rank and name. Once the due messages are stuck,
-    /// a peer that has not learned of their alerts is skipped, because it cannot send them.
+    /// Whether this balancer is the one that sends the alerts: no peer sorts before it by rank and name. Once messages
+    /// have waited for too long, peers that have not learned of their alerts are skipped, because they cannot send
+    /// them.
     fn is_chosen(&self, view: &View) -> bool {
         let Some(rank) = self.state.rank else { return false };
 
@@ -502,8 +511,8 @@ impl Core {
         view.peers.iter().filter(comes_first).all(is_unaware)
     }
 
-    /// Whether the sender may start a post now. To avoid duplicates, it waits for each peer that may still be posting,
-    /// unless the messages are stuck.
+    /// Whether this balancer may post to the webhook now. To avoid duplicates, it waits for each peer that may still be
+    /// posting, unless the messages have already waited for too long.
     fn may_post(&self, view: &View) -> bool {
         let may_be_posting = |peer: &Peer| peer.state.as_ref().is_none_or(|state| state.is_sender);
 
@@ -552,7 +561,8 @@ impl Peer {
     }
 }
 
-/// Returns the subject of the overflow alert, which stands for all subjects that do not fit into the ledger.
+/// Returns the subject of the overflow alert: the single alert that stands for all further problems once the list of
+/// alerts is full.
 fn overflow() -> Subject {
     Subject::Shared("further problems".to_owned().into())
 }

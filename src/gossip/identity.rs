@@ -17,27 +17,28 @@ use scrimp_model::pass::PassDigest;
 pub(crate) struct Identity {
     /// The advertised address. IPv4 addresses are never in their IPv6-mapped form.
     pub(crate) addr: SocketAddr,
-    /// The start of this run in milliseconds of Unix time, plus 1 for each renewal. Of two runs in the same entry,
-    /// the one with the higher epoch wins.
+    /// When the node started, in milliseconds of Unix time, plus 1 for each time it has rejoined after being declared
+    /// down. Of two identities with the same `MemberKey`, the one with the higher epoch wins.
     pub(crate) epoch: u64,
     /// The random id of this run of the node.
     pub(crate) node: NodeId,
-    /// The pass of a backend. `None` for a balancer, and for a node that is not known yet.
+    /// The digest of a backend's pass (credential). `None` for a balancer, and for a node that is not known yet.
     pub(crate) pass: Option<PassDigest>,
 }
 
-/// The key of an entry in foca's list of members. An entry holds one identity, so a new run of a node replaces the last
-/// one.
+/// The key in the member list of the `foca` gossip library. The list holds one identity per key, so a restarted node
+/// replaces its previous identity.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub(crate) enum MemberKey {
     /// A balancer is known by its address.
     Address(SocketAddr),
-    /// A backend is known by its pass, because backends in two home networks may have the same private address.
+    /// A backend is identified by its pass (credential), because backends in two home networks may have the same
+    /// private address.
     Pass(PassDigest),
 }
 
-/// The random secret of one run of a node, from which its node id is derived. Only balancers see the secret, so a
-/// backend can use it to prove that an id is its own.
+/// A random secret that a node generates at each start, and from which its node id is derived. A backend reveals it
+/// only to balancers, so it can use it to prove that an id is its own.
 #[derive(Clone, Copy)]
 pub(crate) struct RunSecret(pub(crate) [u8; 16]);
 
@@ -80,7 +81,8 @@ impl foca::Identity for Identity {
         self.member_key()
     }
 
-    /// Orders all identities in one entry strictly. On a tie two nodes would replace each other forever.
+    /// Decides which of two identities with the same key stays in the member list. The order must be strict: on a tie,
+    /// two nodes would replace each other forever.
     fn win_addr_conflict(&self, adversary: &Self) -> bool {
         (self.epoch, self.node) > (adversary.epoch, adversary.node)
     }

@@ -8,15 +8,15 @@ use crate::alert::Line;
 use crate::backend::Section;
 use crate::name::{APP_NAME_BYTES_MAX, AppName, Port, Release};
 
-/// Maximum number of applications that a deploy watches or lists. With more, the node's gossip record might not fit
-/// into a datagram.
+/// Maximum number of applications in each list of a node's deploy state: those monitored for a rollback, and those of
+/// the last deploy. With more, the node's gossip record might not fit into a datagram.
 pub const DEPLOY_APPS_MAX: usize = 8;
 
 /// Maximum number of sections in a [`TrafficReport`], so that it fits into a datagram.
 pub const REPORTED_SECTIONS_MAX: usize = 8;
 
-/// How long a new program is on trial if `--watch` is not given. It must exceed the 3 s that a balancer may need to
-/// find that it cannot connect to the program.
+/// How long a deploy monitors the new program, and can still roll it back, if `--watch` is not given. It must exceed
+/// the 3 s that a balancer may need to find that it cannot connect to the program.
 pub const TRIAL: Duration = Duration::from_secs(4);
 
 /// Maximum length in bytes of the reason for a failed deploy.
@@ -30,8 +30,8 @@ pub struct Deploys {
     /// The last deploy that has finished.
     #[serde(with = "crate::wire::part")]
     pub last: Option<Deploy>,
-    /// Whether this node gets no response at a floating IP address, although the balancer that holds the address
-    /// responds at its own.
+    /// Whether this node cannot reach a floating IP address, although it reaches the balancer that holds it at that
+    /// balancer's own address.
     pub misses_floating: bool,
 }
 
@@ -43,12 +43,13 @@ impl Deploys {
         self.watched.len() <= DEPLOY_APPS_MAX && names <= DEPLOY_APPS_MAX
     }
 
-    /// Leaves out the details that do not fit into a datagram.
+    /// Drops the release name or the failure reason of the last deploy, if the value might otherwise not fit into a
+    /// datagram.
     #[must_use]
     pub fn shortened(mut self) -> Self {
         let Some(last) = &mut self.last else { return self };
 
-        // A release is shorter than the longest name, so reserving the space of one name is enough for it.
+        // Reserve the space of one application name for the release name, which is always shorter than that maximum.
         let budget = (DEPLOY_APPS_MAX - 1) * APP_NAME_BYTES_MAX;
         let name_bytes: usize = last.apps.iter().map(|app| app.as_str().len()).sum();
         if name_bytes > budget {
@@ -62,7 +63,7 @@ impl Deploys {
     }
 }
 
-/// The two ports of an application that a new program takes over.
+/// An application during a deploy, while its old and its new program run side by side on two ports.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Takeover {
     /// The port of the old program.
@@ -103,7 +104,7 @@ pub enum OnlyCheck {
 }
 
 impl OnlyCheck {
-    /// Returns the remark for messages and events.
+    /// Returns a phrase for messages and events that says how the deploy was checked.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
@@ -126,19 +127,19 @@ pub enum DeployOutcome {
     Failed,
 }
 
-/// The reply of one balancer to [`Deploys::watched`].
+/// One balancer's report to a deploying backend about the requests to the applications in [`Deploys::watched`].
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TrafficReport {
-    /// The balancer knows of no watch.
+    /// The balancer knows of no deploy whose traffic it should report.
     #[default]
     None,
     /// The balancer is in generate mode, so it sees no requests.
     Unseen,
-    /// The traffic of each watched application.
+    /// The request statistics of each application that is being deployed.
     Counted(Vec<TakeoverTraffic>),
 }
 
-/// One balancer's report about the two programs of a [`Takeover`].
+/// One balancer's comparison of the old and the new program of an application that is being deployed (a [`Takeover`]).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TakeoverTraffic {
     /// The port of the new program.
@@ -147,32 +148,36 @@ pub struct TakeoverTraffic {
     pub sequence: u32,
     /// The number of requests that the new program got.
     pub requests: u32,
-    /// The new program's score in all sections of its split.
+    /// The new program's failure score in the A/B test against the old one, over all sections (method and first path
+    /// segment) together. Higher is worse.
     pub score: i16,
     /// The state of the page checks.
     pub check: CheckState,
-    /// The sections with incidents, the worst first.
+    /// The counts for each section (method and first path segment) that had failed or slow requests, the worst first.
     pub sections: Vec<(Section, SectionCounts)>,
 }
 
 /// The state of the page checks of a new program, the best first.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum CheckState {
-    /// No page check is in progress that could roll back the deploy.
+    /// No page check (a comparison of one page on the old and the new program) is in progress that could roll back the
+    /// deploy.
     Normal,
-    /// A page check is running, or is about to start.
+    /// A page check is running, or is about to start: the balancer requests a failed or slow page from both programs to
+    /// compare them.
     Checked,
-    /// A page check has found the new program worse than the old one. The check continues while the old program gets
-    /// the visitors.
+    /// The new program has served a checked page worse than the old one. The comparison continues while the old program
+    /// gets the visitors.
     Avoided,
     /// A page check has proved that the new program is broken. The string is like `GET /cart returns 500`.
     Broken(Line<200>),
 }
 
-/// The incidents of one section during a watch. The counts saturate at 65,535.
+/// The failed and slow requests of one section (method and first path segment) while a deploy is monitored. The counts
+/// saturate at 65,535.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct SectionCounts {
-    /// The new program's score in the split.
+    /// The new program's failure score in the A/B test against the old one. Higher is worse.
     pub score: i16,
     /// The requests that the new program has failed.
     pub failed: u16,

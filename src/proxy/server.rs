@@ -132,8 +132,8 @@ async fn run(
                         worker.note_list_changes();
                         worker.upstreams.sweep();
                     }
-                    // An error means that the manager has exited and all ports are closed. The pattern then disables
-                    // this branch.
+                    // An error means that the task that manages the listen sockets has exited, and all ports are
+                    // closed. The `Ok` pattern then disables this branch.
                     Ok(()) = sockets.changed() => {}
         _ = sweep.tick() => worker.free_unused(),
                 }

@@ -17,7 +17,7 @@ use crate::local_address::{DISCARD_PORT, source_for};
 /// How a node chooses the address at which others reach it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub enum Advertise {
-    /// The address that reaches the other members.
+    /// Chooses automatically: the address from which this machine reaches the other members.
     #[default]
     Auto,
     /// This address, with the port that the gossip is bound to.

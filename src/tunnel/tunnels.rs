@@ -1,5 +1,5 @@
-//! The balancer's side of the tunnel: keeps the spare connections of all backends, and opens connections to
-//! applications.
+//! The balancer's side of the tunnel: keeps the idle connections ("spares") that backends have dialed, and uses them to
+//! connect to applications.
 
 mod link;
 mod spare;
@@ -31,17 +31,17 @@ use crate::socket::{Connection, InUse};
 use crate::tls::Accepted;
 use crate::wire::{self, Names, Open, Status};
 
-/// Maximum number of guests with a tunnel. A guest is a node that has a valid pass, but is not in the roster. A new
-/// member is a guest until the gossip reports it. If this limit closes its spares meanwhile, the balancer requests new
-/// ones.
+/// Maximum number of guests with a tunnel. A guest is a node that has a valid credential, but is not in the roster. A
+/// new member is a guest until the gossip reports it. If this limit closes its idle tunnel connections meanwhile, the
+/// balancer requests new ones.
 const GUESTS_MAX: usize = 16;
 
 /// Maximum number of spares of a guest (a node that is not in the roster). A backend dials at most 4 unless the
 /// balancer requests more.
 const GUEST_SPARES_MAX: usize = 4;
 
-/// Maximum number of spares that one connect tries. It exceeds the 4 spares that a backend usually has, because the
-/// backend may close all of them at the same moment.
+/// Maximum number of idle tunnel connections that one connect tries. It exceeds the 4 that a backend usually keeps
+/// open, because the backend may close all of them at the same moment.
 const ATTEMPTS_MAX: usize = 8;
 
 /// Interval of the search for connections in use whose packets a router drops, because it has lost their state.
@@ -56,9 +56,9 @@ const ROUND_TRIP_MAX: Duration = Duration::from_secs(2);
 pub struct Tunnels {
     state: Mutex<State>,
     connected: watch::Sender<Arc<HashSet<PassDigest>>>,
-    /// Wakes [`Tunnels::run`] when a node has no spare left.
+    /// Wakes [`Tunnels::run`] when a node has no idle tunnel connection left.
     shortage: Notify,
-    /// Wakes the tasks in [`Tunnels::wait_until_revoked`] when the keys or the removals change.
+    /// Wakes the tasks in [`Tunnels::wait_until_revoked`] when the cluster keys or the list of removed backends change.
     restricted: Notify,
     /// The channel to the [`Broker`](crate::Broker). It is unset until the broker runs.
     pub(crate) broker: OnceLock<mpsc::Sender<(Accepted, Names)>>,
@@ -68,17 +68,18 @@ pub struct Tunnels {
 struct State {
     /// The tunnels of members, of guests, and of other nodes that still have connections in use.
     links: HashMap<PassDigest, Link>,
-    /// The passes of the members in the roster, except for members that have left.
+    /// The credential digests of the members in the roster, except for members that have left.
     members: HashSet<PassDigest>,
-    /// `None` until the first call of [`Tunnels::restrict`]. All passes are accepted until then.
+    /// Decides which nodes may have a tunnel. `None` until the first call of [`Tunnels::restrict`], and all credentials
+    /// are accepted until then.
     rules: Option<AccessRules>,
     is_closed: bool,
     last_spare_id: u64,
 }
 
 impl State {
-    /// Whether a pass and its key are still valid. The handshake checks them too, but they may have been revoked since
-    /// it began.
+    /// Whether a backend's pass (credential) and key are still valid. The handshake checks them too, but they may have
+    /// been revoked since it began.
     fn accepts(&self, pass: &Pass, node: PassDigest, key: &BackendKey) -> bool {
         self.rules.as_ref().is_none_or(|rules| rules.accepts(pass, node, key))
     }
@@ -92,7 +93,8 @@ struct AccessRules {
 }
 
 impl AccessRules {
-    /// Whether `pass` is not revoked, and `key` is derived from a current cluster key. `node` is the digest of `pass`.
+    /// Whether the credential `pass` is not revoked, and `key` is derived from a current cluster key. `node` is the
+    /// digest of `pass`.
     fn accepts(&self, pass: &Pass, node: PassDigest, key: &BackendKey) -> bool {
         !self.removals.revokes(pass)
             && self.credentials.cluster_keys.iter().any(|cluster_key| BackendKey::of(node, cluster_key) == *key)
@@ -100,8 +102,8 @@ impl AccessRules {
 }
 
 impl Tunnels {
-    /// Keeps an accepted connection as a spare until [`Tunnels::open`] needs it. Spawns a task on the current runtime
-    /// that removes the spare if it is closed before then.
+    /// Keeps an accepted tunnel connection idle, as a spare, until [`Tunnels::open`] needs it. Spawns a task on the
+    /// current runtime that removes the connection if it is closed before then.
     pub fn add_spare(self: &Arc<Self>, accepted: Accepted) {
         let node = accepted.pass.digest();
         let Ok(spare) = Spare::new(accepted) else { return };
@@ -121,7 +123,8 @@ impl Tunnels {
         }
     }
 
-    /// Reads which internal applications a node wants, and passes its connection to the broker. Has no timeout.
+    /// Reads which internal applications a node wants to connect to, and passes its connection to the broker, which
+    /// relays it to a backend. Has no timeout.
     ///
     /// # Errors
     /// If the message is malformed, or the broker is not running, or its queue is full.
@@ -249,15 +252,15 @@ impl Tunnels {
         Err(self.no_tunnel())
     }
 
-    /// Takes a spare, or waits for the next one.
+    /// Takes an idle tunnel connection of `node`, or waits until the node dials one.
     async fn take(&self, node: PassDigest) -> io::Result<Spare> {
         let (sender, receiver) = oneshot::channel();
         self.with_link(node, |link| link.take(sender));
         receiver.await.map_err(|_| self.no_tunnel())
     }
 
-    /// Moves a spare to the current runtime, and adds it to the node's table of connections in use. Fails if the node's
-    /// tunnel is gone, or its pass or key was revoked.
+    /// Moves an idle tunnel connection to the current runtime, and adds it to the node's table of connections in use.
+    /// Fails if the node's tunnel is gone, or its credential or key was revoked.
     fn register(&self, node: PassDigest, spare: &mut Spare) -> io::Result<()> {
         let socket = spare.stream.get_mut().0.move_here()?;
 
@@ -310,8 +313,8 @@ impl Tunnels {
         self.restricted.notify_waiters();
     }
 
-    /// Closes all spares and rejects new ones, because a newer process has taken over. Connections in use stay open,
-    /// and [`Tunnels::connected`] keeps its last value.
+    /// Closes all idle tunnel connections and rejects new ones, because a newer process has taken over. Connections in
+    /// use stay open, and [`Tunnels::connected`] keeps its last value.
     pub fn close_spares(&self) {
         let mut state = self.state.lock();
         state.is_closed = true;
@@ -350,8 +353,8 @@ impl Tunnels {
         }
     }
 
-    /// Resets the connections in use whose packets a router drops because it has forgotten them, if their requests can
-    /// be retried.
+    /// Resets the tunnel connections in use whose packets go unacknowledged, as when a NAT router has lost their state.
+    /// Only resets those whose requests can be retried.
     fn cut_forgotten(&self) {
         let handles_by_node: Vec<(PassDigest, Vec<_>)> =
             self.state.lock().links.iter().map(|(node, link)| (*node, link.handles().collect())).collect();
@@ -363,7 +366,8 @@ impl Tunnels {
             }
             debug!("{} tunnel connections of {node} get no acknowledgement", handles.len());
 
-            // The router has probably forgotten the node's spares too. Drop them first, so that no retry uses one.
+            // The NAT router has probably lost the state of the node's idle connections too. Drop them first, so that
+            // no retry uses one.
             self.with_link(node, |link| link.record_loss(Loss::Broken, Instant::now()));
 
             // Check again: a connection may meanwhile have begun another request, which is not safe to retry.
@@ -371,8 +375,8 @@ impl Tunnels {
         }
     }
 
-    /// Updates each tunnel from the roster, and closes those that have been without a spare for too long. Returns the
-    /// requests for spares that are due at `now`, and when to call this again.
+    /// Updates each tunnel from the roster, and closes those that have had no idle connection for too long. Returns the
+    /// requests for new connections that are due to be sent to backends at `now`, and when to call this again.
     fn review(&self, members: &HashMap<PassDigest, Member>, now: Instant) -> (Vec<SpareRequest>, Option<Instant>) {
         let mut state = self.state.lock();
         if state.is_closed {
@@ -401,8 +405,8 @@ impl Tunnels {
         (requests, deadlines.into_iter().min())
     }
 
-    /// Applies `change` to the link of `node`, if there is one. After [`Tunnels::close_spares`], the result is not
-    /// published.
+    /// Applies `change` to the tunnel state of `node`, if it has one. After [`Tunnels::close_spares`], subscribers are
+    /// no longer told whether the node has a tunnel.
     fn with_link(&self, node: PassDigest, change: impl FnOnce(&mut Link)) {
         let mut state = self.state.lock();
         let is_closed = state.is_closed;
@@ -413,8 +417,8 @@ impl Tunnels {
         }
     }
 
-    /// Applies `change` to a link. Publishes whether the node still has a tunnel, and wakes [`Tunnels::run`] if the
-    /// node has no spare left.
+    /// Applies `change` to a node's tunnel state. Tells subscribers whether the node still has a tunnel, and wakes
+    /// [`Tunnels::run`] if it has no idle connection left.
     fn change(&self, node: PassDigest, link: &mut Link, change: impl FnOnce(&mut Link)) {
         let was_connected = link.is_connected();
         change(link);
@@ -442,8 +446,8 @@ impl Tunnels {
     }
 }
 
-/// Waits until a spare is closed or breaks, and removes it from its link. The task is aborted when a client takes the
-/// spare.
+/// Waits until an idle tunnel connection is closed or breaks, and removes it from the node's tunnel. The task is
+/// aborted when the connection is taken into use.
 async fn watch_spare(tunnels: Weak<Tunnels>, node: PassDigest, id: u64) {
     poll_fn(|cx| {
         let mut ended = Poll::Ready(());
@@ -463,7 +467,8 @@ fn members_with_apps(roster: &Roster) -> HashMap<PassDigest, Member> {
     let has_apps = |run: &Member| run.offer.as_ref().is_some_and(|offer| !offer.apps.is_empty());
     let mut runs: Vec<&Member> = roster.members.iter().filter(|run| is_reachable(run) && has_apps(run)).collect();
 
-    // Sort the preferred run last, because the map keeps the last entry for each pass.
+    // Several members can share a credential, for example after a restart. Sort the preferred one last, because the map
+    // keeps the last entry for each credential.
     runs.sort_by_key(|run| (run.reach != Reach::Silent, run.state == MemberState::Alive, run.since));
     runs.into_iter().filter_map(|run| Some((run.pass.as_ref()?.digest(), run.clone()))).collect()
 }

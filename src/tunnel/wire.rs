@@ -48,13 +48,14 @@ impl Message for Hello {
     }
 }
 
-/// Asks a backend to connect a spare to an application. `port` is the port in the backend's offer. It only serves to
-/// look up the application: the backend connects to the address in its own configuration.
+/// Asks a backend to connect an idle tunnel connection to an application. `port` is the port in the backend's offer. It
+/// only serves to look up the application: the backend connects to the address in its own configuration.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Open {
     pub(crate) app: AppName,
     pub(crate) port: Port,
-    /// Whether the backend only tests the connect, and closes the spare after its reply.
+    /// Whether the backend only tests that it can connect to the application, and closes the tunnel connection after
+    /// its reply.
     pub(crate) is_probe: bool,
 }
 
@@ -113,7 +114,7 @@ pub(crate) async fn receive_states(
 /// The one-byte reply to a [`Hello`] or an [`Open`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Status {
-    /// The pass is accepted, or the application is connected.
+    /// The node's credential is accepted (reply to `Hello`), or the application is connected (reply to `Open`).
     Connected = 0,
     /// The node was removed from the cluster, or the connect to the application has failed.
     Refused = 1,

@@ -29,7 +29,8 @@ const PLAIN_TCP_SHOWN: Duration = Duration::from_hours(1);
 /// Time that a backend gets to open its tunnel, after the backend or the balancer has started.
 const DIAL_TIME: Duration = Duration::from_secs(3);
 
-/// Sets the problems of the paths in `pools`.
+/// Updates the status with the problems of the network paths to the backends in `pools`: a missing tunnel, an exposed
+/// port, or unencrypted traffic.
 pub(super) fn set(board: &Board, roster: &Roster, pools: &Pools, now: Instant) {
     board.set(NO_TUNNEL, without_tunnel(roster, pools, now));
     board.set(EXPOSED, pools.exposed.iter().filter_map(|key| Some(exposed(key, pools.endpoints.get(key)?))));

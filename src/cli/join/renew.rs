@@ -94,8 +94,8 @@ async fn reload_backend(client: &args::Client, old: &Pass, new: &Pass) -> Result
     print(&reloaded.context("the backend uses its old key until `scrimp reload` succeeds")?)?;
     wait_until_joined(&node, new.node.name.as_str()).await?;
 
-    // A backend that is limited to domains must follow more rules, for example for its listen ports. Only the balancers
-    // can check those, so look for their feedback.
+    // A key that is restricted to certain domains puts more limits on the backend, for example on its listen ports.
+    // Only the balancers can check those, so look in the status for an application that they have rejected.
     let is_newly_limited = old.rights.domains.is_none() && new.rights.domains.is_some();
     if is_newly_limited {
         let status = node.status().await.map_err(anyhow::Error::new)?;
@@ -130,8 +130,8 @@ async fn apps_in_use(config: &Config, running: Option<&(Client, NodeView)>) -> a
     Ok(apps)
 }
 
-/// Checks that the `new` permissions still allow each of `apps` and `uses` that the `old` pass allows. The error
-/// suggests an invitation that does.
+/// Checks that the backend loses no permission that it needs: `new` must allow each application that it offers (`apps`)
+/// or connects to (`uses`), if its `old` credential does. The error suggests an invitation with enough permissions.
 fn check_kept(apps: &[App], uses: &[Use], old: &Pass, new: &Rights) -> anyhow::Result<()> {
     let mut wanted = new.clone();
     let mut lost = BTreeSet::new();
@@ -177,7 +177,8 @@ async fn running_node(args: &args::Client) -> anyhow::Result<Option<(Client, Nod
     }
 }
 
-/// Returns the credentials that prove the backend's name. Fails if the key file may be that of a balancer.
+/// Returns the backend's current credentials, with which it proves its name when it renews its key. Fails if the key
+/// file may be that of a balancer.
 fn old_credentials(keys: KeyFile, config: &Config, running: Option<&NodeView>) -> anyhow::Result<Credentials> {
     let is_backend =
         running.map_or_else(|| config.role == Some(Role::Backend), |node| node.role == Role::Backend.as_str());
@@ -191,7 +192,8 @@ fn old_credentials(keys: KeyFile, config: &Config, running: Option<&NodeView>) -
         }
         KeyFile::Cluster(keys) if is_backend && config.role != Some(Role::Balancer) => {
             let name = running.map_or_else(|| Ok(config.node.name.clone()), |node| node.name.parse())?;
-            // Use a placeholder address: any pass issued with the cluster key proves the name, whatever its address.
+            // Use a placeholder address: any credential issued with the cluster key proves the backend's name, whatever
+            // address it contains.
             Ok(Credentials::self_issued(&keys, &name, SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0))))
         }
         KeyFile::Cluster(_) => bail!(

@@ -104,7 +104,8 @@ impl SiteFiles {
         Ok(())
     }
 
-    /// Unlocks the candidate, which makes the backend abort its current step.
+    /// Unlocks the file with the site's new, unsaved version. This signals the backend to abort the current step of the
+    /// deploy.
     pub(super) fn release_candidate(&mut self) {
         self.candidate = None;
     }
@@ -137,8 +138,9 @@ impl SiteFiles {
         save().with_context(|| format!("cannot change {}", path.display()))
     }
 
-    /// Renames the staged variables of the saved site to their final name. Deletes the site's other temporary files,
-    /// and all candidates.
+    /// Cleans up after a deploy. Renames the saved site's staged file of environment variables to its final name, if
+    /// that is still pending. Deletes the site's other temporary files, and the unsaved versions (candidates) of all
+    /// sites.
     fn clean_up(&self) -> io::Result<()> {
         for entry in fs::read_dir(CANDIDATES)?.flatten().filter(|entry| entry.file_name() != LOCK) {
             fs::remove_file(entry.path())?;

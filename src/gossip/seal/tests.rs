@@ -1,4 +1,4 @@
-//! Tests of envelopes.
+//! Tests of the authenticated encryption of gossip messages.
 
 use scrimp_model::key::{ClusterKey, KeyId};
 use scrimp_model::pass::{Credentials, Removals};
@@ -30,7 +30,8 @@ fn open(cipher: &mut Cipher, envelope: &[u8]) -> Result<Sender, OpenError> {
     cipher.open(&mut envelope).inspect(|opened| assert_eq!(opened.message, b"hello")).map(|opened| opened.sender)
 }
 
-/// Returns for each kind of key a seal, an envelope, its receiver, and what the key proves there.
+/// Returns a test case for each kind of encryption key: the key's selector, a message encrypted with it, a cipher that
+/// can decrypt the message, and the sender that decryption must report.
 fn each_kind() -> Vec<(Seal, Vec<u8>, Cipher, Sender)> {
     let web = invited("web", 1).pass.digest();
     let cases = [

@@ -110,14 +110,14 @@ fn five_nodes_form_cluster_within_a_second() {
     }
 }
 
-/// The newcomer learns of the dead member from the other members, and never gets its record. It must not blame a
-/// firewall for that.
+/// A joining node hears of a dead member from the other members, but never gets a response from that member itself. It
+/// must not report this as a firewall problem.
 #[test]
 fn member_that_died_just_before_a_join_is_no_firewall_problem() {
     for seed in testing::seeds(100) {
         let mut sim = cluster(seed, 6);
-        // Use a constant delay, so that no change of a measured distance triggers a new roster. A suspicion can then
-        // come and go between two rosters.
+        // Use a constant network delay, so that changing round-trip times do not make the node publish new rosters. The
+        // dead member can then be suspected and declared down without any roster showing the suspicion.
         sim.network.delay = (MS / 10, MS / 10);
         sim.run(SECOND);
 
@@ -276,8 +276,8 @@ fn second_balancer(sim: &Simulation) -> &Member {
     members.iter().find(|member| member.address == address_of(4)).unwrap()
 }
 
-/// Returns a cluster whose second balancer had an application and routes, and has just crashed. Also returns the id of
-/// the crashed run.
+/// Returns a cluster whose second balancer had an application and routes, and has just crashed. Also returns the node
+/// id that it had before the crash.
 fn cluster_after_the_end_of_a_balancer(seed: u64) -> (Simulation, NodeId) {
     let mut sim = cluster(seed, 3);
     let old = start_second_balancer(&mut sim);
@@ -647,8 +647,8 @@ fn network_outage_empties_no_pool() {
     is_met(1, |setup| scenario::blackout(setup, 10));
 }
 
-/// Each extension of foca's protocol is needed: without it a case misses a goal. The other tests show that the same
-/// cases meet their goals with all extensions.
+/// Each of scrimp's extensions to the SWIM protocol of `foca` is needed: without it, some benchmark scenario misses its
+/// target. The other tests show that the same scenarios meet their targets with all extensions.
 #[test]
 #[ignore = "slow: 14 s of CPU time"]
 fn disabling_any_extension_breaks_a_goal() {

@@ -68,7 +68,8 @@ struct Election {
     /// Counts the changes of the primary. When balancers disagree, the later term wins.
     term: u64,
     primary: Option<NodeName>,
-    /// The previous primary. It may stay drained after the database has moved, without being reported as waiting.
+    /// The previous primary. If it stays drained after the database has moved, that is expected, so the status does not
+    /// report it as waiting for connections.
     former: Option<NodeName>,
     /// The machine that this balancer wants as the primary.
     vote: Option<NodeName>,
@@ -123,7 +124,8 @@ impl Election {
         let is_uncontested =
             self.former.is_none() && self.stale.iter().all(|name| *name == offer.name || has_given_up(name));
 
-        // A full list may lack some stale machines, so then only the former primary is known to have current data.
+        // If the list of machines with outdated data is full, some may be missing from it. Then only the former primary
+        // is known to have current data.
         let is_current = if self.stale.len() < STALE_MAX {
             is_uncontested || !self.stale.contains(&offer.name)
         } else {
@@ -133,8 +135,8 @@ impl Election {
         is_current || offer.app.settings.promotion != Promotion::None || offer.has_check()
     }
 
-    /// Adopts another balancer's state if it has a later term. If both have the same term but different primaries, both
-    /// machines become stale, and a term without a primary begins.
+    /// Adopts another balancer's election state if it has a later term. If both have the same term but different
+    /// primaries, marks both machines as possibly having outdated data, and begins a term without a primary.
     fn learn(&mut self, other: &Self) {
         if other.term > self.term {
             *self = Self { vote: other.primary.clone(), ..other.clone() };
@@ -215,7 +217,8 @@ impl Election {
         peers: &[Self],
         removed: &BTreeSet<NodeName>,
     ) -> Option<NodeName> {
-        // A balancer that reaches none of the machines follows a peer's vote for a change, so that it does not block it.
+        // Changing the primary needs a unanimous vote. So a balancer that reaches none of the database's machines
+        // copies a peer's vote for a change instead of blocking it.
         let proposal = peers.iter().find(|peer| peer.term == self.term && peer.vote != peer.primary);
         if let Some(peer) = proposal
             && offers.iter().all(Candidate::is_down)
@@ -223,8 +226,9 @@ impl Election {
             return peer.vote.clone();
         }
 
-        // Any vote for no primary in this term also gives the primary up. The reason may no longer be visible: a removal is
-        // reported only once, and a drained machine may leave before all balancers have voted.
+        // Give up the current primary if it was removed, or if any balancer has voted for having no primary in this
+        // term. That vote is trusted because its reason may no longer be visible: a removal is reported only once, and
+        // a drained machine may leave before all balancers have voted.
         let is_removed = self.primary.as_ref().is_some_and(|primary| removed.contains(primary));
         let has_empty_vote = peers.iter().chain([self]).any(|state| state.term == self.term && state.vote.is_none());
         self.choose(offers, roster, is_removed || has_empty_vote)
@@ -235,12 +239,14 @@ impl Election {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Elections(BTreeMap<AppName, Election>);
 
-/// The states of the databases at other balancers, and in the stores.
+/// What this balancer has heard about the elections of database primaries, from other balancers and from the seed
+/// stores.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Votes {
-    /// The states that have arrived since the last pools: from balancers, stores and the last process.
+    /// The election states that have arrived since the pools were last built: from other balancers, from seed stores,
+    /// and from this balancer's previous process.
     pub learned: Vec<Elections>,
-    /// The last state of each other running balancer.
+    /// The latest election state of each other running balancer.
     pub peers: Vec<Elections>,
     /// Whether a running balancer or a seed store has not been heard from yet. It may know a later term, so no primary
     /// may change.
@@ -254,7 +260,7 @@ pub struct Database {
     pub primary: Option<NodeName>,
     /// Whether the primary gets new connections.
     pub is_open: bool,
-    /// The offers that get no connections, although the user may expect that.
+    /// The offers of this database that get no connections, except for those that are down or idle on purpose.
     pub waiting: Vec<WaitingOffer>,
 }
 
@@ -288,8 +294,8 @@ impl Elections {
         Self(text.split_inclusive('\n').filter_map(read_line).collect())
     }
 
-    /// Runs one round of the elections. Returns the next state, and a [`Database`] for each offered application of
-    /// which only one machine may get connections.
+    /// Advances the election of each database's primary by one step. Returns the next state, and a [`Database`] for
+    /// each offered application of which only one machine may get connections.
     pub(super) fn next(
         &self,
         offers: &BTreeMap<AppName, Vec<Candidate>>,
@@ -314,8 +320,8 @@ impl Elections {
                 !votes.is_incomplete && peers.iter().all(|peer| (peer.term, &peer.vote) == (own.term, &own.vote))
             };
 
-            // Vote twice. So a balancer without peers can release the old primary and elect the new one in a single
-            // round.
+            // Vote twice, so that a balancer without peers can give up the old primary and elect the new one in a
+            // single call.
             for _ in 0..2 {
                 election.vote = election.next_vote(offers, roster, &peers, removed);
                 if election.vote != election.primary && agree(election) {
@@ -337,7 +343,8 @@ impl Elections {
 }
 
 impl Database {
-    /// Derives the use of a database's machines. `is_settled` says that all balancers vote for the current primary.
+    /// Decides from the election whether the primary gets connections, and which other machines wait. `is_settled` says
+    /// that all balancers vote for the current primary.
     fn new(election: &Election, offers: &[Candidate], is_settled: bool) -> Self {
         // A machine started from a copy of the primary's disk has the same name and key. If the primary is healthy at two
         // addresses, neither gets new connections.
@@ -395,7 +402,8 @@ mod tests {
     use crate::app::Protocol;
     use crate::tunnel::INTERNAL_LISTEN;
 
-    /// Lets a balancer see the offers of these machines. Returns the machine that gets its connections.
+    /// Runs one election step for a balancer that sees `machines` offer a database. Returns the machine to which it
+    /// would send the database's connections.
     fn step(own: &mut Elections, peer: &Elections, machines: &[u8]) -> Option<NodeName> {
         let app = App::new("db".parse().unwrap(), Protocol::Tcp, "5432".parse().unwrap(), INTERNAL_LISTEN);
         let offer = |number: &u8| Candidate {
@@ -433,13 +441,15 @@ mod tests {
         assert_eq!([alone(&mut own, &[1, 2]), alone(&mut own, &[2])], [None, None]);
         assert_eq!([alone(&mut own, &Vec::from_iter(10..40)), alone(&mut own, &[39])], [None, None]);
 
-        // The state after db-2 has replaced db-1 and was then drained: db-1 is stale, and only db-2 may return.
+        // The state after db-2 has replaced db-1 as the primary and was then drained. db-1 has outdated data, so only
+        // db-2 may become the primary again.
         let mut own = Elections::read("primary db 3 - db-2 - false db-1\n");
         assert_eq!([alone(&mut own, &[1]), alone(&mut own, &[1, 2])], [None, "db-2".parse().ok()]);
     }
 
     proptest! {
-        /// In each step, one of two balancers may learn of a new offer, and of the other balancer's state.
+        /// Two balancers never send a database's connections to different machines, however late they get information.
+        /// In each step, one of them may learn of a new offer, and of the other balancer's state.
         #[test]
         fn late_news_never_split_a_database(steps in prop::collection::vec((0..2_usize, 0..8_u8, any::<bool>()), 0..40)) {
             let mut states: [Elections; 2] = Default::default();

@@ -33,7 +33,7 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(60);
 /// Interval at which systemd is asked to extend its stop timeout. One request can extend it by at most 71 min.
 const EXTEND_INTERVAL: Duration = Duration::from_secs(30);
 
-/// The clients have moved to other balancers, and this one still runs.
+/// The status entry for a balancer that still runs after its clients have moved to other balancers.
 const LEFT: Kind = Kind::new("left", Alerting::Never).not_logged();
 
 /// The floating IP or DNS record was not moved to another balancer in time.
@@ -43,10 +43,11 @@ const LAST_TEXT: &str = "this balancer keeps its floating IP or DNS record, beca
 const STUCK_TEXT: &str = "clients may still come to this balancer: its address or DNS record was not moved in time";
 const GONE_TEXT: &str = "the floating IP or DNS record has moved away: no new clients come";
 
-/// Controls the leave of this balancer.
+/// A handle to the task that moves this balancer's clients to other balancers when it is drained or stopped.
 pub(super) struct Handle {
     stop: CancellationToken,
-    /// The stage of the leave after a stop signal. `None` until the task has noticed the signal.
+    /// How far the clients have moved to other balancers since a stop signal. `None` until the task has noticed the
+    /// signal.
     stopping: watch::Receiver<Option<Stage>>,
     drain: watch::Receiver<Option<Drain>>,
 }
@@ -114,7 +115,7 @@ pub(super) fn start(
     (handle, sender)
 }
 
-/// The channels of the task that carries out a leave.
+/// The channels of the task that moves this balancer's clients to other balancers when it is drained or stopped.
 struct Task {
     name: NodeName,
     gossip: Arc<Gossip>,
@@ -129,8 +130,8 @@ struct Task {
 }
 
 impl Task {
-    /// Updates the stage of the leave whenever a fact changes. When `shutdown` is cancelled, it announces the leave as
-    /// final.
+    /// Drives the handover of this balancer's clients to other balancers, and re-evaluates its stage whenever an input
+    /// changes. When `shutdown` is cancelled, it announces that this balancer is leaving for good.
     async fn run(
         mut self,
         mut leave: Leave,
@@ -148,8 +149,8 @@ impl Task {
             let facts = self.facts(reaction, &others.get_and_update());
             let stage = leave.update(&facts, Instant::now());
 
-            // Without a failover, a termination notice still makes the balancer not ready, so that an external health
-            // check sends the clients elsewhere.
+            // Even if scrimp manages no floating IP or DNS record, a cloud's termination notice makes the balancer
+            // report not ready, so that an external health check sends the clients elsewhere.
             let has_unmanaged_notice = stage == Stage::Unmanaged && reaction == Some(Reaction::Drain);
             let is_leaving = stage.is_leaving() || has_unmanaged_notice;
             if announced.replace(is_leaving) != Some(is_leaving) {
@@ -185,22 +186,24 @@ impl Task {
     }
 
     fn facts(&mut self, reaction: Option<Reaction>, others: &[OtherBalancer]) -> Facts {
-        // `ServeOn` counts as a notice too: it may only mean that this machine's applications must stay available. The
-        // clients can still move, because other balancers reach those applications.
+        // Hand the clients over after a termination notice even if the reaction is `ServeOn` (keep serving). That may
+        // only mean that this machine's applications must stay available, and other balancers reach those too.
         let has_notice = matches!(reaction, Some(Reaction::Drain | Reaction::ServeOn));
         Facts::new(self.assignment.get_and_update(), ttl(&self.settings.get()), has_notice, &self.name, others)
     }
 
-    /// Tells the other balancers whether this one is leaving. Its own readiness follows the flag in the gossip.
+    /// Tells the other balancers whether this one is leaving the cluster, by setting two flags.
     ///
-    /// There are two flags. The one in the gossip arrives at once, and distinguishes a planned exit from a crash. The
-    /// one in the balancer's state survives an upgrade, whose new process joins the gossip as a new member.
+    /// The flag in the gossip arrives at once, distinguishes a planned exit from a crash, and also determines whether
+    /// this balancer reports ready. The flag in the balancer's shared state survives an upgrade, whose new process
+    /// joins the gossip as a new member.
     async fn announce(&self, is_leaving: bool) {
         self.balancers.publish(|state| state.is_leaving = is_leaving);
         self.gossip.set_stopping(is_leaving).await;
     }
 
-    /// Logs a new stage, and shows it in the status.
+    /// Logs how far this balancer has got with handing its clients over to other balancers, and shows that in the
+    /// status.
     fn show(&self, stage: Stage) {
         let problem = |text: &str| Problem::new(&self.name, text);
         let progress = match stage {
@@ -271,7 +274,8 @@ impl super::Balancer {
     }
 }
 
-/// Returns how long resolvers may cache the DNS records of the failover. Returns `None` if it manages no records.
+/// Returns how long resolvers may cache the DNS records that scrimp updates for failover between balancers. Returns
+/// `None` if it manages no such records.
 fn ttl(settings: &Settings) -> Option<Duration> {
     settings.dns.as_ref().filter(|dns| !dns.names.is_empty()).map(|dns| dns.provider.cache_time())
 }

@@ -62,8 +62,8 @@ impl OldNode {
     }
 }
 
-/// A member that has vanished, or that had workers and has left. The status must keep showing it, but the new process
-/// would not learn about it from the gossip.
+/// A member that has disappeared unannounced, or that ran background workers and has left the cluster. The status must
+/// keep showing it after an upgrade, but the new process would not learn about it from the gossip.
 #[derive(Clone, Serialize, Deserialize)]
 pub(crate) struct Absent {
     id: NodeId,

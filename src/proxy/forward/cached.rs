@@ -1,4 +1,5 @@
-//! Phase 6 of a request, for an application with the key `cache`: serves it from the cache, or fills the cache.
+//! Serves a request from the cache, or fills the cache, if its application has the setting `cache`. This is phase 6 of
+//! handling a request.
 //!
 //! ```text
 //!  rules ──► anonymous? ──no──► retry ─────────────────────────────────► client
@@ -7,7 +8,7 @@
 //!               └── retry ──► fetch: fills the cache ──────────┘
 //! ```
 //!
-//! A fetch is an ordinary request, so the judge sees its result even if the client gets a stale response.
+//! A fetch is an ordinary request, so outlier detection sees its result even if the client gets a stale response.
 
 mod deliver;
 mod fetch;
@@ -87,7 +88,7 @@ impl Forwarding {
     }
 }
 
-/// Returns the fetch that a request performs for the cache, if it performs one.
+/// Returns the state of the cache fill, if the request was sent to a backend to fill the cache.
 pub(super) fn fetch_of(request: &Request) -> Option<&Fetch> {
     match request.rules.as_ref()?.forwarding.as_deref()? {
         Forwarding::Fetch(fetch) => Some(fetch),
@@ -142,8 +143,8 @@ pub(super) async fn respond<S: Server>(
     Box::pin(retry::until_response(client, others, server, request, None)).await
 }
 
-/// Serves an anonymous request that has found no fresh cached response. It either fetches one, or waits for another
-/// request's fetch.
+/// Handles a cache miss of a request that has no personalizing header or cookie. It either fetches the response from a
+/// backend, or waits for another request that is already fetching it.
 async fn miss<S: Server>(
     recipient: &Recipient<'_>,
     others: Option<OtherRequests<'_>>,
@@ -165,7 +166,8 @@ async fn miss<S: Server>(
             Turn::Hit(cached) => break (cached, CacheResult::Hit),
             Turn::Wait(fetched) => fetched,
             Turn::Fetch(fill) => {
-                // A response to HEAD has no body to store. Drop the fill now, so that no other request waits for it.
+                // A response to HEAD has no body to store. Give up the right to fill the cache entry now, so that no
+                // other request waits for this one.
                 let fill = if request.is_head {
                     drop(fill);
                     None
@@ -186,8 +188,8 @@ async fn miss<S: Server>(
             None => LONG_WAIT,
         };
 
-        // If the other request's fetch is abandoned or brings another variant, this request may wait for the next one.
-        // After an outage or a timeout, it waits no more.
+        // If the other request's fetch is abandoned, or its response does not match this request (`Vary`), this request
+        // may wait for the next fetch. After a backend failure or a timeout, it does not wait again.
         may_wait = tokio::select! {
             sent = fetched.changed() => sent.is_err() || fetched.get().is_some(),
             () = sleep_until(began + wait) => false,

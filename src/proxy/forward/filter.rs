@@ -50,11 +50,11 @@ pub(crate) trait BodyFilter {
 /// How much of its buffered bytes a filter must pass on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Drain {
-    /// The output that is ready. More input follows.
+    /// Pass on only the output that is already produced, because more input follows.
     Ready,
-    /// The output for all input so far, because the backend has nothing more to send for now.
+    /// Pass on the output for all input so far, because the backend has nothing more to send for now.
     Flush,
-    /// All output, because the body has ended.
+    /// Pass on all remaining output, because the body has ended.
     End,
 }
 

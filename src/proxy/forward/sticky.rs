@@ -13,7 +13,7 @@ use crate::http::request::Request;
 /// if no backend can take the request.
 ///
 /// Records in `request` whether the response must set a cookie, because the request's head may be freed before the
-/// response arrives. Also records whether a first attempt takes part in one of the judge's splits.
+/// response arrives. Also records whether a first attempt takes part in an A/B test of the outlier detection.
 #[inline(never)]
 pub(super) fn pick(pool: &Pool, request: &mut Request, tried: &[SocketAddr]) -> Option<Lease> {
     let cookie = request.header_values("cookie").find_map(|header| Cookie::find(header, &pool.app));

@@ -32,7 +32,8 @@ pub(crate) fn recognize(head: &ResponseHead<'_, '_>) -> Option<Box<Boundaries>> 
         Boundaries::opaque()
     } else {
         let protocol = rpc(content_type)?;
-        // An encoded body hides its messages. Without them, a stream cannot be told from the response to a unary call.
+        // A `Content-Encoding` hides the message boundaries. Without them, a streaming RPC cannot be told from a unary
+        // one, so treat it as an ordinary response.
         if protocol != Rpc::Grpc && is_encoded() {
             return None;
         }
@@ -65,15 +66,15 @@ pub(super) fn is_type(value: &[u8], wanted: &[u8]) -> bool {
 }
 
 impl Attempt<'_> {
-    /// Whether [`Self::poll_drain`] must be called.
+    /// Whether a drain may affect this request, so that [`Self::poll_drain`] must be called. This check is cheap.
     #[inline]
     pub(crate) fn is_drain_near(&self) -> bool {
         self.drain.is_needed(&self.client.worker, &self.lease.backend().load)
     }
 
-    /// Classifies the exchange for a drain: an ordinary request, a stream, or not known yet. A gRPC call counts as a
-    /// stream once it continues after a message. `quiet_since` is the time of the last progress, if the client is still
-    /// sending its request.
+    /// Tells a drain whether this is an ordinary request, an endless stream, or not known yet. A gRPC call counts as a
+    /// stream once its response continues after a complete message. `quiet_since` is the time of the last progress, if
+    /// the client is still sending its request.
     pub(crate) fn usage(&self, is_grpc: bool, quiet_since: Option<Instant>) -> Usage {
         match &self.stream {
             Some(stream) if !stream.may_be_unary() => Usage::Stream,
@@ -82,7 +83,8 @@ impl Attempt<'_> {
         }
     }
 
-    /// Returns the attempt's result if a drain closes its stream now, and `None` if the attempt continues.
+    /// Checks whether a drain requires closing this streaming response now. If so, returns the result with the final
+    /// message for the client. Returns `None` if forwarding continues.
     pub(crate) fn poll_drain(&mut self, cx: &mut Context<'_>, usage: Usage) -> Option<AttemptResult> {
         let demand = self.drain.poll(cx, &self.client.worker, self.lease.backend(), usage)?;
 

@@ -21,9 +21,9 @@ use crate::upstream::http1_pool::Upstream;
 /// How many bytes are read before other tasks get their turn.
 const TURN_BYTES: usize = 16 * 1024;
 
-/// The limit of `h2` for small DATA frames that are buffered but not yet read; each such frame counts 256 bytes. The
-/// tasks of the streams read their frames between two turns of [`TURN_BYTES`]. So the limit allows two turns that are
-/// full of the smallest frames, which have 10 bytes with their header.
+/// The limit that `h2` gets for small DATA frames that are buffered but not yet read. It charges 256 bytes for each.
+/// The connection's task yields after reading [`TURN_BYTES`], and the tasks of the streams then consume their frames.
+/// The limit has room for twice that many bytes of the smallest frames, which have 10 bytes with their header.
 pub(crate) const SMALL_FRAMES_BUDGET: usize = 2 * 256 * (TURN_BYTES / 10);
 
 /// A connection that is handed to `h2`. Clones refer to the same connection, so the proxy can still observe its state
@@ -108,7 +108,8 @@ impl Wire {
         self.0.header_blocks.take()
     }
 
-    /// See [`FrameReader::pinned_bytes`].
+    /// Returns the size of the read buffers that a client's HPACK table may keep alive: see
+    /// [`FrameReader::pinned_bytes`].
     pub(crate) fn pinned_bytes(&self) -> usize {
         self.0.reader.borrow().pinned_bytes()
     }

@@ -79,12 +79,13 @@ pub fn find_program(name: &Path, directory: &Path, path: &OsStr) -> io::Result<P
     Err(kind.into())
 }
 
-/// The checked settings of a program, with the variables and the release that were read during the check.
+/// The validated settings of a program, with the environment variables and the resolved working directory from the time
+/// of the validation.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct ProcessSpec {
     config: ProcessConfig,
-    /// The working directory with all links resolved. Pinning it keeps a restart after a crash from following a link to
-    /// a release that a deploy has rejected.
+    /// The working directory with all symbolic links resolved. A restart after a crash reuses it, because the link may
+    /// meanwhile point to a release that a deploy has rejected.
     release: Option<OsString>,
     /// `None` for the user of this process.
     pub(super) account: Option<Account>,
@@ -113,7 +114,8 @@ impl ProcessSpec {
             variables.push(("LOGNAME".into(), name.into()));
         }
 
-        // Use the first of the site's files that may exist, so that an inaccessible file is reported and not skipped.
+        // Use the first of the site's environment files that is not known to be missing, so that an inaccessible file
+        // is reported and not skipped.
         let site_file = || config.site_variables.iter().find(|file| !matches!(file.try_exists(), Ok(false)));
         if let Some(file) = config.environment_file.as_ref().or_else(site_file) {
             let read = environment::read(file, account.as_ref())?;

@@ -1,4 +1,5 @@
-//! Decides which processes of this machine may use the aliases.
+//! Decides which processes of this machine may connect to the loopback aliases: the local addresses that lead through a
+//! tunnel to an application.
 //!
 //! A connection to an alias bypasses `clients`, `users` and all other access rules, and the application trusts its
 //! `X-Forwarded-For`. So only the programs that apply those rules may connect: scrimp, and nginx or HAProxy. The kernel
@@ -24,7 +25,8 @@ pub struct ExternalProxy {
     pub serves_tcp: bool,
 }
 
-/// Checks the clients of all aliases. It holds the external proxy in generate mode, and `None` in proxy mode.
+/// Decides which local processes may connect to the loopback addresses (aliases) that lead into tunnels. Holds the
+/// nginx or HAProxy that scrimp configures, or `None` if scrimp proxies in-process.
 #[derive(Debug, Default)]
 pub(crate) struct Gate(Mutex<Option<ExternalProxy>>);
 
@@ -33,7 +35,8 @@ impl Gate {
         *self.0.lock() = proxy;
     }
 
-    /// Returns whether the socket at `client` may use `alias`, and reports a refusal.
+    /// Returns whether the socket at `client` may connect to the loopback address `alias`, which leads into a tunnel.
+    /// Decides by the socket's user, and reports a refusal in the status.
     ///
     /// The kernel reports no user for a socket that is already closed. nginx leaves such a socket if its own client
     /// only sends and closes. In generate mode such a socket is admitted if `is_open`, which means that any process of

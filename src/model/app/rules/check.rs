@@ -1,4 +1,5 @@
-//! Checks how the keys of an application fit together. The configuration and received offers get the same checks.
+//! Checks that the settings of an application are consistent with each other. The local configuration and the offers
+//! received from other nodes get the same checks.
 
 use std::fmt;
 use std::num::NonZeroU64;
@@ -23,13 +24,13 @@ pub(super) const CASES_MAX: usize = 512;
 /// Maximum number of extensions, and of methods, in one rule.
 const WORDS_MAX: usize = 64;
 
-/// A key whose value does not fit the rest of its application.
+/// An error about a setting whose value conflicts with the other settings of its application.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RuleError {
-    /// The position in [`AppSettings::rules`](crate::app::AppSettings::rules) of the rule that has the key. `None` for a key
-    /// of the application.
+    /// The index in [`AppSettings::rules`](crate::app::AppSettings::rules) of the rule with the invalid setting. `None`
+    /// if the setting belongs to the application itself.
     pub rule: Option<usize>,
-    /// The key as it is written in a file.
+    /// The name of the invalid setting, as it is written in a configuration file.
     pub key: &'static str,
     /// What is wrong, and how to fix it.
     pub message: String,
@@ -45,8 +46,8 @@ impl fmt::Display for RuleError {
 }
 
 impl App {
-    /// Returns an error for each key that does not fit the others. Call it after [`App::normalize`], which drops the
-    /// keys that the protocol cannot have, and keeps the order of the rules.
+    /// Returns an error for each setting that conflicts with the others. Call it after [`App::normalize`], which drops
+    /// the settings that do not apply to the protocol, and keeps the order of the rules.
     #[must_use]
     pub fn check(&self) -> Vec<RuleError> {
         let settings = &*self.settings;
@@ -101,8 +102,9 @@ impl App {
         }
     }
 
-    /// Checks the connection and bandwidth limits, that `challenge` has a connection limit, and the size of
-    /// `cache-ignore`. The first argument of `note` is [`RuleError::rule`].
+    /// Checks that the connection and bandwidth limits are in range, that `challenge` is only set together with a
+    /// connection limit, and that the list `cache-ignore` is not too long. Reports each error to `note`, whose first
+    /// argument is [`RuleError::rule`].
     fn check_limits(&self, mut note: impl FnMut(Option<usize>, &'static str, String)) {
         let settings = &*self.settings;
         let AppLimits { connections, connection_bandwidth, bandwidth } = settings.limits;
@@ -160,7 +162,8 @@ impl App {
         }
     }
 
-    /// Checks the combined values that one request inherits from several rules, for each kind of request.
+    /// Checks the effective settings of each kind of request that the rules distinguish. A request can match several
+    /// rules, whose settings are combined.
     fn check_cases(&self, errors: &mut Vec<RuleError>) {
         type HeadersOf = fn(&Rule) -> &FixedHeaders;
         const HEADER_KEYS: [(&str, HeadersOf); 2] =
@@ -180,7 +183,7 @@ impl App {
             return;
         }
 
-        // Many cases can have the same error, so report each key of a rule only once.
+        // Many kinds of requests can hit the same error, so report each setting of a rule only once.
         let mut note = |rule: Option<&Rule>, key, message| {
             let rule = settings.rules.iter().position(|other| rule.is_some_and(|rule| std::ptr::eq(rule, other)));
             if !errors.iter().any(|error| (error.rule, error.key) == (rule, key)) {
@@ -278,14 +281,16 @@ impl App {
             return None;
         }
 
-        // The backend gets the rule's path without the longest prefix that covers it.
+        // Compute the path that the backend would see: `strip-path` removes the longest matching path prefix of the
+        // application.
         let path = rule.path.as_str();
         let prefixes = || self.paths.iter().take(PATHS_MAX);
         let covering = prefixes().filter(|prefix| prefix.covers_any_case(path));
         let stripped_bytes = covering.map(|prefix| prefix.as_str().trim_end_matches('/').len()).max()?;
         let rest = path.get(stripped_bytes..)?;
 
-        // A rule for the alias counts only if it has no conditions, or the same ones as `rule`.
+        // A rule for the other path closes the gap only if it has no conditions (`extensions`, `methods`), or the same
+        // ones as `rule`.
         let decides_access = |other: &&Rule| {
             (other.clients.is_some() || other.users.is_some() || other.auth.is_some())
                 && (!other.has_conditions() || Rule { path: rule.path.clone(), ..other.selector() } == rule.selector())
@@ -396,7 +401,8 @@ impl Rule {
             ("request-headers", has_same_name(&self.request_headers, &other.request_headers)),
         ];
 
-        // Two exact rules for `/a` and `/A` can conflict only in their protections, because only those ignore case.
+        // Exact-match rules for `/a` and `/A` can conflict only in the settings that restrict access, because only
+        // those apply regardless of the path's case.
         let is_same_path = !self.exact || self.path == other.path;
         let other_keys: &[_] = if is_same_path { &other_keys } else { &[] };
         protections.iter().chain(other_keys).find(|(_, is_contested)| *is_contested).map(|(key, _)| *key)

@@ -11,10 +11,10 @@ use tokio::time::{sleep, timeout};
 
 const TEMPORARY_FILES: Kind = Kind::new("temporary-files", Alerting::Local("temporary files"));
 
-/// How long the problem stays after the last failure.
+/// How long the status keeps reporting a problem with temporary files after the last failure.
 const PROBLEM_TIME: Duration = Duration::from_secs(60);
 
-/// Minimum time between two updates of the problem.
+/// Minimum time between two updates of the status message about failing temporary files.
 const UPDATE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Why a temporary file cannot take more bytes.

@@ -130,7 +130,7 @@ impl OpenRequest {
         self.head == Head::Kept
     }
 
-    /// Records that the proxy does not have the head any more.
+    /// Records that the request's head was freed, so that its bytes no longer count against the connection's limits.
     pub(crate) fn head_freed(&mut self) {
         let session = &self.session;
         match std::mem::replace(&mut self.head, Head::Freed) {
