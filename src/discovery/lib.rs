@@ -88,13 +88,13 @@ pub struct Answer {
     pub lines: Vec<Line>,
     /// Whether the newest list is empty. The earlier backends in `lines` then stay in use only while they respond.
     pub is_empty: bool,
-    /// The problem of the source or of its newest list.
+    /// Why the last read of the backend list failed, or what is wrong with the newest list.
     pub problem: Option<Failure>,
-    /// When the last good list was read. `None` before the first one.
+    /// When a valid list of backends was last read. `None` before the first one.
     pub read_at: Option<SystemTime>,
 }
 
-/// The newest list of each source.
+/// The newest list of backends from each source of service discovery.
 pub type Answers = BTreeMap<Source, Arc<Answer>>;
 
 /// Reads `source` until `stop` is cancelled, and publishes the result of each read in `answers`. If `answers` already

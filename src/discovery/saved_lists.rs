@@ -1,4 +1,5 @@
-//! Keeps the last good lists in a file, so that a new process serves their backends while a source cannot be read.
+//! Saves the last valid backend lists of service discovery in a file, so that a new process can use these backends even
+//! while their source cannot be read.
 //!
 //! The backends in the file get health checks like those of any list.
 
@@ -11,7 +12,7 @@ use scrimp_sys::state_file::{StateDirectory, StateFile};
 
 use crate::{Answer, Answers, Line, Source};
 
-/// The file with the last good lists.
+/// The file that keeps the last valid backend lists of service discovery across restarts.
 #[derive(Debug)]
 pub struct SavedLists {
     file: StateFile,
@@ -42,7 +43,7 @@ impl SavedLists {
         lists
     }
 
-    /// Saves the non-empty lists in `answers`. Writes the file only if its content has changed.
+    /// Saves the non-empty backend lists in `answers`. Writes the file only if its content has changed.
     pub fn keep(&mut self, answers: &Answers) {
         let mut text = String::new();
         for (source, answer) in answers.iter().filter(|(_, answer)| !answer.lines.is_empty()) {

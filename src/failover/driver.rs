@@ -1,5 +1,5 @@
-//! Runs the [core](crate::core): feeds it the facts, makes its provider calls, and publishes its results. The driver
-//! decides nothing.
+//! Does the I/O for the failover's state machine, the [core](crate::core): gives it the state of the balancers, makes
+//! the API calls to the cloud or DNS provider that it requests, and publishes its results. The driver decides nothing.
 
 mod calls;
 mod problems;
@@ -31,27 +31,28 @@ use crate::{Assignment, Holders, Settings};
 pub struct Handle {
     /// The settings in use. A reload replaces them.
     pub settings: watch::Sender<Settings>,
-    /// The results of the probes of the ready path.
+    /// The results of probing the balancers' ready path (their readiness URL), by address.
     pub probes: watch::Sender<Arc<Probes>>,
     /// The addresses to which DNS records and floating addresses lead. They are probed even if they belong to no known
     /// balancer.
     pub suspects: watch::Sender<BTreeSet<IpAddr>>,
-    /// Whether new clients are led to this balancer.
+    /// Whether a floating IP address or a DNS record leads new clients to this balancer.
     pub assignment: watch::Sender<Assignment>,
-    /// The holders of the floating addresses.
+    /// Which balancer holds each floating IP address.
     pub holders: watch::Sender<Holders>,
-    /// Counts how often this balancer has lost its assignment without planning to.
+    /// Counts how often this balancer has unexpectedly lost its floating IP address or DNS record.
     pub losses: watch::Sender<u64>,
-    /// Counts the address records that this balancer has added.
+    /// Counts the DNS address records that this balancer has added.
     pub records_added: watch::Sender<u64>,
-    /// Where the floating address and the names lead, for the status.
+    /// Where the floating IP address and the DNS names point, for the status.
     pub reports: watch::Sender<Arc<Vec<FailoverReport>>>,
     /// The counters for the metrics.
     pub counters: Arc<FailoverCounters>,
 }
 
 impl Handle {
-    /// Creates the channels. Until the provider has been read, the balancer assumes that it has an assignment.
+    /// Creates the channels. Until the provider's API has been queried, the balancer assumes that a floating IP address
+    /// or DNS record points to it.
     #[must_use]
     pub fn new(settings: &Settings) -> Self {
         Self {
@@ -82,8 +83,8 @@ pub struct Driver {
 }
 
 impl Driver {
-    /// Keeps the floating address and the records at the ready balancers. While the settings have neither, it only
-    /// waits for a reload. Never returns. Dropping the future aborts all calls.
+    /// Keeps the floating IP address and the DNS records pointing to balancers that are ready. While neither is
+    /// configured, it only waits for a reload. Never returns. Dropping the future aborts all API calls.
     pub async fn run(self) {
         let mut settings = self.handle.settings.subscribe();
 
@@ -99,7 +100,7 @@ impl Driver {
         }
     }
 
-    /// Runs the core until a reload turns the failover off.
+    /// Runs the failover's state machine until a reload turns the failover off.
     async fn follow(&self, reloads: &mut watch::Receiver<Settings>) {
         let mut own = self.balancers.own();
         let mut others = self.balancers.others();
@@ -197,8 +198,9 @@ impl Driver {
         self.balancers.publish(|state| {
             state.failover.misses_provider = core.misses_provider();
 
-            // After an upgrade, keep the machine id of the old process until this one has looked it up. The other
-            // balancers need it to recognize the holder of the floating address.
+            // After an upgrade, keep announcing the provider's id of this machine that the old process found, until
+            // this process has looked it up. The other balancers need it to recognize which balancer holds the floating
+            // IP address.
             if core.machine().is_some() || settings.floating.is_empty() {
                 state.failover.machine = core.machine().map(|machine| machine.0.clone().into());
             }

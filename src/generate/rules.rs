@@ -78,7 +78,7 @@ pub struct RateModel {
     pub number: usize,
     /// A name that is stable as long as the rule is unchanged. nginx keeps counters across a reload by this name.
     pub name: String,
-    /// The application, its site, the rule and the limit. Equal keys share counters.
+    /// Identifies this rate limit by its application, site, rule and rate. Rate limits with equal keys share counters.
     #[serde(skip)]
     pub key: String,
     /// The number of requests that a client may send in a burst.
@@ -106,7 +106,7 @@ pub struct UserFile {
 /// Users with one password each.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct UserList {
-    /// Its number and file.
+    /// The number and the password file by which templates refer to this list.
     #[serde(flatten)]
     pub names: UserFile,
     /// The users, sorted.
@@ -165,21 +165,23 @@ pub struct HeaderModel {
     pub fits_nginx: bool,
 }
 
-/// The values that several rules can have, and that a file declares once.
+/// The client lists, rate limits and user lists that a generated file declares once, so that several rules can refer to
+/// them.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 pub struct Shared {
-    /// Whether any pool has rules.
+    /// Whether the generated file needs per-path rules for any pool.
     pub has_rules: bool,
-    /// The values of `clients`.
+    /// The lists of allowed client networks, from the `clients` settings of the rules.
     pub client_lists: Vec<ClientList>,
-    /// The values of `rate`.
+    /// The rate limits, from the `rate` settings of the rules.
     pub rates: Vec<RateModel>,
-    /// The values of `users`.
+    /// The lists of users for basic authentication, from the `users` settings of the rules.
     pub user_lists: Vec<UserList>,
 }
 
-/// Returns the rule table of a pool, or `None` if a template needs no rules for it. That includes a table with only the
-/// application's own `clients`, which the variable `access` already covers.
+/// Returns a pool's table of per-path settings, or `None` if a template need not generate anything for it. That
+/// includes a table whose only setting is the application-wide `clients` list, which the template variable `access`
+/// already covers.
 pub(crate) fn table(pool: &Pool) -> Option<&RuleTable> {
     let table = pool.rules.as_deref()?;
     let PathValues { clients, rate, redirect, max_body, .. } = &table.base;
@@ -195,7 +197,8 @@ pub(crate) fn table(pool: &Pool) -> Option<&RuleTable> {
     needs_rules.then_some(table)
 }
 
-/// Whether a template that ignores the rules of a pool would open a protected path, or send a backend wrong paths.
+/// Whether a pool's rules are unsafe to ignore in a template: that would expose a protected path, or not strip a path
+/// prefix that a backend expects to be stripped.
 pub(crate) fn is_guarded(pool: &Pool) -> bool {
     table(pool).is_some_and(|table| {
         table.has_users || has_stripping_backend(pool) || table.entries().any(|values| values.clients.is_some())
@@ -206,8 +209,8 @@ fn has_stripping_backend(pool: &Pool) -> bool {
     pool.all_backends().any(|backend| backend.settings.strip_path)
 }
 
-/// Returns the `strip-path` that applies to a whole pool. That is the value of most ready backends, unless none of the
-/// backends that get requests has it.
+/// Returns whether `strip-path` is on for a pool as a whole, even if its backends disagree. The majority of the ready
+/// backends decides, unless all backends that get requests have the opposite setting.
 pub(crate) fn strips_path(pool: &Pool) -> bool {
     let usual = pool.rules.as_ref().is_some_and(|table| table.strip_path);
     let is_used = pool.backends.iter().any(|backend| backend.settings.strip_path == usual);

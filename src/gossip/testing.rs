@@ -29,7 +29,7 @@ use super::seal::{Cipher, OVERHEAD_BYTES};
 use super::stream::{RESPONSE_BYTES_MAX, read_frame};
 use scrimp_model::key::ClusterKey;
 
-// ---- decoders
+// ---- fuzzing the decoders of gossip messages
 
 /// Feeds `bytes` to the decoder of everything that other nodes send: a message with its content, a record, applications
 /// and a frame of a stream. A value that can be decoded must survive a round trip through its encoder.
@@ -114,7 +114,7 @@ fn holder(keys: &[u8]) -> Arc<Keyring> {
     keyring(samples::holder("node-0", &samples::keys(keys)))
 }
 
-// ---- invitations
+// ---- fuzzing the protocol by which an invited machine joins
 
 /// Feeds `bytes` to everything that handles input from machines without a key: the parser of an invitation, a request
 /// to a balancer, its response, and the content of a response.
@@ -185,7 +185,7 @@ fn mutate(message: &[u8], bytes: &[u8]) -> Vec<u8> {
     changed
 }
 
-// ---- envelopes
+// ---- fuzzing the encryption of gossip messages
 
 /// The state for fuzzing the encryption. Three nodes seal envelopes: one with the cluster's keys, one invited backend,
 /// and one with foreign keys. A fourth node opens the envelopes and changes its keys.
@@ -277,7 +277,7 @@ impl Envelopes {
     }
 }
 
-// ---- a node
+// ---- fuzzing a running node
 
 /// Reads instructions from bytes. After the last byte it returns zeros.
 struct Script<'a>(&'a [u8]);
@@ -313,8 +313,8 @@ impl Script<'_> {
     }
 }
 
-/// The ids and passes of the 8 nodes that send most of the generated messages. The run secret of node `n` is 16 bytes
-/// of value `n`.
+/// The ids and passes (credentials) of the 8 nodes that send most of the generated messages. The id of node `n` is
+/// derived from a `RunSecret` of 16 bytes with the value `n`.
 static FEW: LazyLock<Vec<(NodeId, Arc<Pass>)>> = LazyLock::new(|| {
     let pass = |number| Arc::clone(&samples::invited(node_name(number).as_str(), 1).pass);
     (0..8).map(|number| (RunSecret([number; 16]).node(), pass(number))).collect()
@@ -681,8 +681,8 @@ fn state(number: u8) -> AppState {
     [AppState::Starting, AppState::Ready, AppState::Draining][usize::from(number % 3)]
 }
 
-/// Creates a sorted list of applications that an offer may contain. Some lists are too long for a record, which then
-/// only contains their digest.
+/// Generates a sorted list of applications for an offer. Some lists are too long for a gossiped member record, which
+/// then contains only their digest.
 fn apps(script: &mut Script<'_>) -> Vec<App> {
     let count = match script.byte() {
         255 => 256,

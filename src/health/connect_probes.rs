@@ -50,7 +50,8 @@ const TICK: Duration = Duration::from_millis(250);
 /// An endpoint is probed when it has sent nothing for this long.
 const SILENCE: Duration = Duration::from_secs(4);
 
-/// Like [`SILENCE`] for the tunnel. Each probe costs a TLS handshake, and the backend tests the same connect itself.
+/// Like [`SILENCE`], for endpoints behind the tunnel. It is longer because each probe costs a TLS handshake, and
+/// because the backend checks its own connection to the application anyway.
 const SILENCE_IN_TUNNEL: Duration = Duration::from_secs(60);
 
 /// Silence after which an endpoint with open requests is probed. A firewall may have cut their connections, or the
@@ -196,8 +197,8 @@ struct Probe {
     speaks_first: bool,
     /// When data last came from the application to a client.
     heard: Option<Instant>,
-    /// How many probe requests a TCP application has reacted to since it last sent data to a client, while clients
-    /// seemed to wait. This is the step of [`MUTE_BACKOFF`].
+    /// How many probe requests a TCP application has reacted to while it left its clients waiting. Resets when it sends
+    /// data to a client. The higher the count, the longer the delay from [`MUTE_BACKOFF`] before the next probe.
     mute_tests: u32,
 }
 
@@ -271,8 +272,8 @@ impl Probe {
     /// kernel knows the endpoint's requests.
     fn test_request(&self, endpoint: &Endpoint, is_by_kernel: bool, now: Instant) -> Option<TestRequest> {
         let has_failed = matches!(self.failing, Some((_, ConnectFailure::Silent)));
-        // A client may wait hours for an event. If only the kernel sees the client, send one probe request for each new
-        // wait, and do not repeat it.
+        // A client may legitimately wait hours for an event. So if only the kernel's socket statistics show the waiting
+        // clients, send one probe request when a client starts to wait, and do not repeat it.
         let is_needed = self.can_judge() && self.has_waiting_requests(now) && (self.has_new_requests || !is_by_kernel);
         if !has_failed && !is_needed && !self.must_learn(now) {
             return None;

@@ -1,4 +1,5 @@
-//! The page checks and the split of one backend. This module does no I/O.
+//! Tests whether one suspected backend is broken, by comparing it with another backend: with page checks (requests for
+//! the same page to both) and a split (an A/B test with visitors' requests). This module does no I/O.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -18,14 +19,17 @@ use crate::check::{Check, Conclusion, Plan};
 use crate::pages::{Pages, Reason};
 use crate::rules::{BROKEN_SCORE, CALM, DEADLINE, EJECTION, ROUNDS, SPLIT_TIME};
 
-/// The evidence against one backend: its page checks and its split (an A/B test with the visitors' requests).
+/// The evidence on whether one backend is broken. It comes from page checks (requests for the same page to this backend
+/// and another one) and a split (an A/B test with visitors' requests).
 #[derive(Debug)]
 pub(crate) struct Suspect {
     load: Arc<Load>,
     pub(crate) node: NodeName,
-    /// The old and the new program, if this backend is the new program of a watched deploy.
+    /// The old and the new program, if this backend is the new program of a deploy that may still be rolled back
+    /// automatically.
     pub(crate) watch: Option<ProgramPair>,
-    /// The incidents of the old and the new program during a watched deploy.
+    /// The numbers of failed and late requests of the old and the new program, while a deploy is watched for an
+    /// automatic rollback.
     counts: BTreeMap<Section, SectionCounts>,
     pub(crate) pages: Pages,
     pub(crate) check: Option<Check>,
@@ -35,12 +39,12 @@ pub(crate) struct Suspect {
 #[derive(Debug)]
 struct SplitState {
     split: Arc<Split>,
-    /// When the split begins. Until then, the backend stays ejected because of the previous split.
+    /// When this A/B test begins. Until then, the backend stays ejected because it failed the previous one.
     begins: Instant,
     ejection: Option<Outlier>,
-    /// The number of splits in a row that have ejected the backend.
+    /// The number of consecutive A/B tests that have ended with the ejection of the backend.
     ejections: u32,
-    /// When the split stops diverting requests, unless another request fails first.
+    /// When the A/B test stops diverting requests to other backends. Each failed request postpones this time.
     pauses_at: Instant,
 }
 
@@ -58,23 +62,26 @@ impl Suspect {
         Self { load, node, watch: watch.cloned(), counts: BTreeMap::new(), pages, check: None, split: None }
     }
 
-    /// Returns whether the evidence still applies: `endpoint` is the same program, and no watch has begun or ended.
+    /// Returns whether the collected evidence still applies to `endpoint`: it is the same program, and the watch period
+    /// of a deploy has neither begun nor ended since.
     pub(crate) fn is_about(&self, endpoint: &Endpoint, watch: Option<&ProgramPair>) -> bool {
         Arc::ptr_eq(&self.load, &endpoint.load) && self.watch.is_some() == watch.is_some()
     }
 
-    /// Returns whether `endpoint` serves the same site on the same machine as this suspect.
+    /// Returns whether `endpoint` serves the same site on the same machine as this suspected backend.
     pub(crate) fn is_same_site_and_node(&self, endpoint: &Endpoint) -> bool {
         self.node == endpoint.node_name && Arc::ptr_eq(self.load.app(), endpoint.load.app())
     }
 
-    /// Aborts the page check and the split. Call it while the backend is out of use.
+    /// Aborts the running tests of this backend: the page check and the split (A/B test). Call it while the backend is
+    /// out of use.
     pub(crate) fn suspend(&mut self) {
         self.check = None;
         self.split = None;
     }
 
-    /// Counts an incident for the report of a watch. `is_old` means that the old program had the incident.
+    /// Counts failed or late requests while a deploy is watched, for the report to the deploying backend. `is_old`
+    /// means that they went to the old program.
     pub(crate) fn count(&mut self, incident: &Incident, is_old: bool) {
         let section = Section::of(&incident.method, &incident.page.path).or_rest(&self.counts);
         let mut counts = self.counts.get(&section).copied().unwrap_or_default();
@@ -91,7 +98,8 @@ impl Suspect {
         self.counts.insert(section, counts);
     }
 
-    /// Starts the split and queues the page checks that an incident calls for.
+    /// Reacts to requests that went wrong at this backend. Depending on the `incident`, it starts a split (an A/B test
+    /// against other backends) and queues pages to check.
     pub(crate) fn investigate(&mut self, incident: &Incident, endpoint: &Endpoint, random: &mut Rng, now: Instant) {
         let Incident { kind, method, page, client, .. } = incident;
         if *kind == IncidentKind::Failed {
@@ -115,8 +123,8 @@ impl Suspect {
             self.pages.add(page, reason, now);
         }
 
-        // Also run the smoke test. In a watch, do so only after a late request: the new program has just passed the
-        // test, but hanging requests may have taken all its threads since.
+        // Also check the pages of the smoke test. While a deploy is watched, do so only after a slow request: the new
+        // program has just passed that test, but hanging requests may have taken all its threads since.
         if !is_watched || *kind == IncidentKind::Late {
             for page in &test.pages {
                 self.pages.add(page, Reason::MustWork, now);
@@ -130,8 +138,8 @@ impl Suspect {
         paths.contains(paths.hash(host.as_bytes(), format!("GET {target}").as_bytes()))
     }
 
-    /// Begins the next page check, unless one is running. `find_peer` returns another backend that should serve a page,
-    /// to be used as the reference.
+    /// Begins the next page check, which requests one page from this backend and from another one to compare them. Does
+    /// nothing while a check is running. `find_peer` chooses that other backend for a page.
     pub(crate) fn begin_check(
         &mut self,
         key: &EndpointKey,
@@ -167,8 +175,8 @@ impl Suspect {
         }
     }
 
-    /// Ejects the backend if its split has proved it broken, and drops a split whose time is over. Does nothing in a
-    /// watch, where the backend's node evaluates the scores.
+    /// Ejects the backend if its split (A/B test) has shown that it is broken, and drops a split that has expired. Does
+    /// nothing while a deploy is watched, because the deploying backend then evaluates the results itself.
     pub(crate) fn judge_split(&mut self, random: &mut Rng, now: Instant) {
         if self.watch.is_some() {
             return;
@@ -183,7 +191,8 @@ impl Suspect {
         let Some((section, score)) = scores.iter().max_by_key(|(_, score)| **score) else { return };
 
         if sum(&scores).max(*score) >= BROKEN_SCORE {
-            // Prepare the split that follows the ejection. It starts one failure short of the next ejection.
+            // Eject the backend, and prepare the A/B test that starts when the ejection ends. Its initial score is so
+            // high that one more failure ejects the backend again.
             let reason = format!("it fails requests for {section} that another backend serves");
             *state = SplitState {
                 ejection: Some(Outlier { severity: Severity::Requests, since: now, reason }),
@@ -202,8 +211,8 @@ impl Suspect {
         self.split.as_ref().filter(is_running).map(|state| &state.split)
     }
 
-    /// Returns why the pools should send this backend no visitors, or `None` if they may. Always `None` in a watch,
-    /// where the backend's node moves the visitors.
+    /// Returns why this backend should be ejected from its pools, or `None` if it should not. Always `None` while a
+    /// deploy is watched, because the deploying backend then shifts the traffic between its old and new program itself.
     pub(crate) fn outlier(&self) -> Option<Outlier> {
         if self.watch.is_some() {
             return None;
@@ -218,7 +227,8 @@ impl Suspect {
         proofs.cloned().chain(avoided).min()
     }
 
-    /// Returns the traffic report for the backend's node, or `None` unless the backend is the new program of a watch.
+    /// Returns the report from which a deploying backend learns how its new program handles requests. Returns `None`
+    /// unless this is the new program of a watched deploy.
     pub(crate) fn report(&self, sequence: u32) -> Option<TakeoverTraffic> {
         let port = self.watch.as_ref()?.takeover.new;
 

@@ -99,7 +99,8 @@ pub async fn run(config: Config, launcher: Option<Arc<Launcher>>, read: ReadWith
 
         let upgrade_reply = match event {
             NodeEvent::Stop => break (None, None),
-            // The programs still work, so drain and stop them as usual.
+            // One of the node's own tasks has failed. The programs still work, so drain and stop them as in a normal
+            // shutdown.
             NodeEvent::PartFailed(error) => {
                 error!("{error}");
                 break (None, Some(error));
@@ -163,11 +164,12 @@ struct Backend {
     offering: Offering,
     programs: Programs,
     file_servers: FileServers,
-    /// The listeners for the ports of `[[use]]`. They open before the first program starts, and close after the last
-    /// one exits.
+    /// The listeners at the local ports through which programs reach internal applications (`[[use]]` in the
+    /// configuration). They open before the first program starts, and close after the last one exits.
     uses: watch::Sender<UseListeners>,
     use_changes: watch::Receiver<UseListeners>,
-    /// Relays the connections on those ports to the internal applications, through a balancer.
+    /// Relays the connections that programs open to the local `[[use]]` ports to the internal applications, through a
+    /// balancer.
     user: User,
     /// The container engine whose containers this node offers, if any.
     engine: watch::Sender<Option<Engine>>,
@@ -203,7 +205,8 @@ impl Backend {
         offering.note_users(&node.config.programs);
         offering.continue_runs(handover.runs.clone());
 
-        // 3. Open the ports of `[[use]]` before any program can connect to them, and prepare the supervisors.
+        // 3. Open the local ports that lead to internal applications (`[[use]]`) before any program tries to connect to
+        //    them, and prepare the supervisors of the programs.
         let uses = watch::Sender::new(UseListeners::default().next(&node.config.uses));
         let listeners = uses.subscribe();
         let shared = Shared {
@@ -322,8 +325,8 @@ impl Backend {
         });
     }
 
-    /// Returns whether the configuration files add or remove a program. An upgrade cannot apply that, because only a reload
-    /// checks the new program and drains the old one.
+    /// Returns whether the configuration files add or remove a program. A binary upgrade cannot apply such a change,
+    /// because only a reload validates an added program and drains a removed one.
     fn adds_or_removes_program(&self) -> bool {
         (self.read_config)().is_ok_and(|mut new| {
             new.keep_program_name(&self.programs.configs());
@@ -389,7 +392,8 @@ impl Backend {
         remarks.extend(programs.apply(&new, &old_apps, &retired));
         let mut refusals = feedback::refusals(&node.gossip).await;
 
-        // Serve new directories only after the balancers have confirmed the offer, which has the rules that protect them.
+        // Start serving new directories of static files only after the balancers have confirmed the new offer, because
+        // it contains the access rules that protect these files.
         file_servers.replace(servers);
         if offering.publish_file_releases().await {
             refusals = feedback::refusals(&node.gossip).await;
@@ -452,11 +456,12 @@ impl Backend {
         executable.upgrade(start, reply).await
     }
 
-    /// Finishes the open connections, after another process has become this node.
+    /// Waits for the open connections to finish, after a new process has replaced this one in an upgrade.
     async fn finish_replaced(self) {
         let Self { mut node, programs, file_servers, uses, .. } = self;
 
-        // Close this process's copies of the `[[use]]` ports, so that a port is really free when the new process closes it.
+        // Close this process's copies of the listeners for internal applications (`[[use]]`). Otherwise a port would
+        // stay bound after the new process closes it.
         uses.send_replace(UseListeners::default());
         programs.abandon();
         let parts_stopped = node.step_down();
@@ -490,7 +495,9 @@ impl Backend {
             Some(status) => {
                 offering.set(&[], Some(AppState::Starting)).await;
 
-                // Without systemd, only this process keeps other users off the `[[use]]` ports while the program's children run.
+                // The program's child processes may still connect to the local ports of internal applications
+                // (`[[use]]`). Without systemd, another user could bind these ports once this process exits, so wait
+                // for the children.
                 let must_wait = !has_service_manager() && !uses.get().ports().is_empty();
                 let finished = async {
                     tokio::join!(node.gossip.wait_for_delivery(ANNOUNCE_TIMEOUT), programs.end_orphans(must_wait))
@@ -558,7 +565,7 @@ async fn offer_like_old_process(
     wait_for_balancers(&old.offered, offering, deadline).await
 }
 
-/// Waits until the balancers can use this new process like the `old` one.
+/// Waits, in an upgrade, until the balancers accept and reach this new process as they did the `old` one.
 async fn wait_for_balancers(old: &Offered, offering: &Offering, deadline: Instant) -> Result<(), String> {
     const INTERVAL: Duration = Duration::from_millis(10);
 

@@ -45,11 +45,13 @@ const CROWD_ADDRESSES: usize = 64;
 pub(super) struct Worker {
     pub(super) shared: Arc<Shared>,
     pub(super) ledger: Rc<Ledger>,
-    /// Counts the memory that belongs to no client connection. It cannot be evicted, so each part has its own limit.
+    /// Counts the memory that belongs to no client connection. Evicting clients cannot free it, so each user of this
+    /// account has its own limit.
     pub(super) account: Rc<Account>,
     pub(super) upstreams: UpstreamPool,
     pub(super) http2_connections: Connections,
-    /// Notified when new pools are published and the loads of their backends are updated, and when the proxy drains.
+    /// Notified when new pools have been published and the usage state (`Load`) of their backends is up to date, and
+    /// when the proxy drains.
     pub(super) changes: Rc<LocalNotify>,
     pub(super) list_changes: ListChanges,
     /// Notified when the proxy begins to drain.
@@ -61,7 +63,8 @@ pub(super) struct Worker {
     /// When the proxy began to drain, because it is shutting down or because the balancer is leaving. `None` if it does
     /// not drain.
     pub(super) draining_since: Cell<Option<Instant>>,
-    /// Whether the proxy drains because this process is about to exit. Unlike leaving, that cannot be undone.
+    /// Whether the proxy drains because this process is about to exit. Unlike a drain that only takes the balancer out
+    /// of service, this one cannot be cancelled.
     pub(super) is_ending: Cell<bool>,
     /// Whether the proxy drains because the balancer stops. `false` after an upgrade: the replaced process drains too,
     /// but keeps its long-lived streams open.
@@ -152,7 +155,8 @@ impl Worker {
     }
 
     /// Ready unless the memory budget is exceeded. In that case the task yields, so that evicted connections close
-    /// before other tasks take even more memory. See `Budget::make_room` for `at`.
+    /// before other tasks take even more memory. `at` is the index, in the table of clients, of the connection that the
+    /// task reads from.
     #[inline]
     pub(super) fn poll_memory(&self, cx: &Context<'_>, at: Option<u32>) -> Poll<()> {
         if self.shared.memory.make_room(&self.shared.admission.clients, at) {
@@ -208,8 +212,9 @@ impl Worker {
         let _turn = match timeout(idle::IDLE_MIN, &mut queued).await {
             Ok(turn) => turn,
             Err(_) => {
-                // Try once out of turn. The clients ahead may all come from the busiest address, which cannot evict
-                // anyone, whereas this client may be able to.
+                // After waiting for a while, try once to get a slot ahead of the queue. The clients in front may all
+                // come from the IP address with the most connections, and so may not evict anyone, whereas this client
+                // may.
                 if let Some(slot) = self.find_slot(address, true) {
                     return Some(slot);
                 }

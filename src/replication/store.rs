@@ -33,9 +33,11 @@ const REPAIR_INTERVAL: Duration = Duration::from_secs(30);
 pub trait Document: Send + Sync + 'static {
     /// The name in messages, such as "the certificates".
     const NAME: &'static str;
-    /// The kind of problem for a store that fails. Only this document may use it.
+    /// The kind of problem that the status shows if a store of this document fails. No other document may use the same
+    /// kind.
     const NOT_STORED: Kind;
-    /// The kind of problem for an object that cannot be read. Only this document may use it.
+    /// The kind of problem that the status shows if a stored copy of this document is unreadable. No other document may
+    /// use the same kind.
     const UNREADABLE: Kind;
     /// The backoff after a failed read or write.
     const RETRY: Backoff;
@@ -65,9 +67,9 @@ pub trait Document: Send + Sync + 'static {
 /// The way in which a store is updated after a change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Update {
-    /// Read and merge the objects of the store, and then write.
+    /// Read the stored copies and merge them into the document, and then write the result.
     ReadFirst,
-    /// Only write.
+    /// Write the document without reading the store first.
     WriteOnly,
 }
 
@@ -115,7 +117,7 @@ pub enum Store {
         url: SeedUrl,
         /// The cluster's name.
         cluster: ClusterName,
-        /// The collection with the objects.
+        /// The collection (group of objects) that holds the balancers' copies of the document.
         collection: Collection,
         /// The name of the object that this balancer writes.
         node: NodeName,
@@ -184,9 +186,10 @@ pub struct StoreState<V> {
     pub name: String,
     /// Whether the store has been read since the start.
     pub first_read: FirstRead,
-    /// The result of the last read. It is `Read` if at least one object was readable.
+    /// The result of the last read of the store: `Stored::Read` if at least one stored copy of the document was
+    /// readable.
     pub content: Stored<()>,
-    /// A problem for each object that was unreadable in the last read.
+    /// A problem to show in the status for each stored copy of the document that was unreadable in the last read.
     unreadable: Vec<Problem>,
     /// The document's version at the start of the last finished update, successful or not. `None` until one has
     /// finished.
@@ -198,7 +201,8 @@ pub struct StoreState<V> {
 /// The states of all stores of a document, in the order of the calls of [`keep`].
 pub type StoreStates<V> = watch::Sender<Vec<StoreState<V>>>;
 
-/// Adds a store to `states` at once. Returns the task that keeps `document` in that store. The task never returns.
+/// Returns the task that keeps `store` in sync with `document`, and never completes. Adds an entry for the store to
+/// `states` immediately, before the task runs.
 pub fn keep<D: Document>(
     document: D,
     store: Store,
@@ -233,7 +237,8 @@ struct Keeper<D: Document> {
 
     /// Whether the store must be read before the next write.
     must_read: bool,
-    /// The object that the next write would replace, if it is unreadable.
+    /// The bytes of this balancer's own stored copy of the document, if it is unreadable. They are backed up before the
+    /// next write replaces them.
     unreadable_own: Option<Vec<u8>>,
 }
 
@@ -278,7 +283,8 @@ impl<D: Document> Keeper<D> {
         if let Some(bytes) = &self.unreadable_own {
             self.store.keep_copy(bytes.clone()).await?;
             self.store.write(object).await?;
-            // Read again, so that the problem now reports the backup instead of the overwritten object.
+            // Read the store again, so that the status reports the backup as the unreadable object, instead of the one
+            // that was just overwritten.
             return self.read().await;
         }
 
@@ -297,7 +303,8 @@ impl<D: Document> Keeper<D> {
         let mut merge = |object: &[u8]| self.document.merge(object).map(|()| stored.push(digest_of(object)));
 
         match &self.store {
-            // An unreadable file needs no problem here: the node reports all its unreadable state files in one place.
+            // Do not report an unreadable file as a problem here: the node reports all its unreadable state files in
+            // one place.
             Store::File(file) => content = file.load(|text| merge(text.as_bytes())),
             Store::Collection { url, cluster, collection, node } => {
                 let store = SeedStore::open(url, cluster);
@@ -402,8 +409,8 @@ mod tests {
         }
 
         fn encode(&self) -> Option<Vec<u8>> {
-            // Write nothing if the store holds JSON, as in the pruning test. Pruning would stop if it saw an object in
-            // another format.
+            // Write nothing once this test document has merged JSON, as it does in the pruning test. An object that is
+            // not JSON would keep the store from being pruned.
             let letters = self.0.get();
             (!letters.contains(&b'{')).then(|| letters.into_iter().collect())
         }

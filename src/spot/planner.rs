@@ -11,23 +11,25 @@ use scrimp_report::Reaction;
 
 use super::{Event, Notice};
 
-/// How long before an event the node reacts. It waits until then, because some clouds announce events days ahead.
+/// How long before the event in a termination notice the node reacts. It does not react earlier, because some clouds
+/// announce events days ahead.
 const LEAD_TIME: Duration = Duration::from_mins(5);
 
-/// How long after the announced time a notice expires. If the machine still runs by then, the event has not happened.
+/// How long after its announced time a termination notice expires. If the machine still runs by then, the event has not
+/// happened.
 const OVERDUE: Duration = Duration::from_mins(5);
 
 /// Minimum increase of the suspended time that counts as a suspend. That time is the difference between two clocks, so
 /// a smaller increase is measurement noise.
 const SUSPEND_MIN: Duration = Duration::from_secs(1);
 
-/// Decides how the node reacts to notices, and remembers its earlier decisions.
+/// Decides how the node reacts to a cloud's termination notices, and remembers its earlier decisions.
 #[derive(Debug, Default)]
 pub struct Planner {
-    /// The notices of the previous call of [`Planner::decide`].
+    /// The termination notices that were passed to the previous call of [`Planner::decide`].
     previous: Vec<Notice>,
-    /// Notices that were active before the machine was suspended. They are ignored: it has resumed, so their event is
-    /// over.
+    /// Termination notices that were active before the machine was suspended. They are ignored: the machine has
+    /// resumed, so the announced event is over.
     outlived: Vec<Notice>,
     /// The total time that the machine had been suspended at the previous call of [`Planner::decide`].
     slept: Duration,
@@ -39,7 +41,7 @@ pub struct Planner {
 }
 
 impl Planner {
-    /// Returns the most urgent notice and the reaction to it. Returns `None` if no notice applies.
+    /// Returns the most urgent termination notice and the reaction to it. Returns `None` if no notice applies.
     ///
     /// `has_stand_in` says whether other nodes can take over this node's requests. `slept` is how long this machine has
     /// been suspended in total since it was started.
@@ -56,7 +58,8 @@ impl Planner {
         self.slept = slept;
         self.previous = notices.to_vec();
 
-        // Forget an outlived notice once it is withdrawn, so that an identical notice counts again later.
+        // Termination notices from before a suspend are ignored. Forget each one once the cloud withdraws it, so that
+        // an identical notice takes effect again later.
         self.outlived.retain(|old| notices.contains(old));
 
         let is_active = |notice: &&Notice| !self.outlived.contains(notice) && !is_overdue(notice, now);
@@ -90,12 +93,13 @@ impl Planner {
     }
 }
 
-/// Returns whether the event is more than 5 minutes overdue.
+/// Returns whether the time that a termination notice announces passed more than 5 minutes ago.
 fn is_overdue(notice: &Notice, now: SystemTime) -> bool {
     notice.at.is_some_and(|at| now.duration_since(at).is_ok_and(|late| late > OVERDUE))
 }
 
-/// Returns whether the event is at most 5 minutes ahead. An event without a time is always imminent.
+/// Returns whether the event in a termination notice is at most 5 minutes ahead. An event without a time is always
+/// imminent.
 fn is_imminent(notice: &Notice, now: SystemTime) -> bool {
     notice.at.is_none_or(|at| at.duration_since(now).map_or(true, |remaining| remaining <= LEAD_TIME))
 }

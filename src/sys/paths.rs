@@ -333,7 +333,8 @@ impl Part {
 #[derive(Debug, Clone)]
 struct UntrustedLink {
     path: Arc<Path>,
-    /// The user whose permissions apply after the link. Becomes `Anyone` if a link of a second user follows.
+    /// The user who may have created the link, and whose permissions therefore apply to the rest of the path. Becomes
+    /// `Anyone` if the path later has a link from a different user.
     maker: Maker,
     /// The directory that contains the link. The administrator has configured it, so the link's target may pass
     /// through it and its parents even if they are not accessible to `maker`.
@@ -488,7 +489,8 @@ impl Resolved {
 
         match (&mut self.link, maker) {
             (Some(first), Some(maker)) if first.maker != maker => first.maker = Maker::Anyone,
-            // For published files, even a trusted link restricts the path, because a release can contain any link.
+            // For files that are served to clients, even a trusted user's link restricts the rest of the path, because
+            // a deployed release can contain a link to anywhere.
             (None, _) if maker.is_some() || self.purpose == Purpose::Publish => {
                 self.link = Some(UntrustedLink {
                     path: link.path().into(),
@@ -528,8 +530,9 @@ impl Resolved {
         Ok(fstatfs(&self.last.file)?.f_type == PROC_SUPER_MAGIC)
     }
 
-    /// Checks that `part` grants the permission `needed` to all users, or belongs to the untrusted user who controls
-    /// the path. Passes if no such restriction applies.
+    /// Checks that the path component `part` grants the permission `needed` to all users, or belongs to the untrusted
+    /// user who controls the path. The check applies only after an untrusted link, and to files that are served to
+    /// clients.
     fn check(&self, part: &Part, needed: Mode) -> io::Result<()> {
         let is_published = self.purpose == Purpose::Publish && (self.base.is_some() || !part.metadata.is_dir());
         let user = match &self.link {

@@ -1,4 +1,5 @@
-//! The listeners at the aliases of tunnelled applications. Each relays its connections through the tunnel.
+//! The listeners at the aliases: the loopback addresses at which a balancer's machine reaches tunnelled applications.
+//! Each listener relays its connections through the tunnel.
 //!
 //! nginx and HAProxy connect to the aliases, and so does an old process after an upgrade. An alias listens only while
 //! its node has a tunnel. Otherwise the connect is refused, so that nginx can retry even a POST at another backend. An
@@ -44,12 +45,12 @@ use crate::relay::{self, reset_on_close};
 use crate::socket::KEEPALIVE;
 use crate::{Tunnels, udp};
 
-/// Timeout for the backend to connect to the application. The client's own connect timeout does not help, because it is
-/// already connected to the alias.
+/// Timeout for the backend to connect to the application at the far end of the tunnel. The client's own connect timeout
+/// does not cover this, because its connection to the loopback alias has already succeeded.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long an alias stays open after its endpoint has left the pools. That gives nginx time to check and reload its
-/// configuration.
+/// How long the loopback alias of a tunnelled endpoint stays open after that endpoint has left the pools. That gives
+/// nginx time to check and reload its configuration.
 const LINGER: Duration = Duration::from_secs(10);
 
 /// Interval of the checks whether the client of a relay is gone.
@@ -58,16 +59,17 @@ const CLIENT_CHECK_INTERVAL: Duration = Duration::from_secs(30);
 /// Delay before a failed bind or accept is retried.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 
-/// Interval of the checks whether another process has bound an alias at which this process does not listen.
+/// Interval for checking whether another process has bound one of the tunnel's loopback aliases at which this process
+/// is not listening.
 const TAKEN_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Time without data from an application after which its responses count as complete.
+/// If an application has sent no data for this long, its responses are assumed to be complete.
 const QUIET: Duration = Duration::from_secs(1);
 
 /// Length of the listen queue. The kernel's `somaxconn` may lower it.
 pub(crate) const BACKLOG: i32 = 4096;
 
-/// Size of the receive buffer of a UDP alias.
+/// Size of the receive buffer of a UDP socket at a loopback alias.
 const UDP_BUFFER_BYTES: usize = 1 << 20;
 
 /// One connection is allowed for every 4 file descriptors of the process. A connection takes 3, so a quarter remains
@@ -87,14 +89,15 @@ pub struct AliasListeners {
     relays: TaskTracker,
     udp_idle: watch::Sender<Duration>,
     gate: Arc<Gate>,
-    /// Limits the number of connections. It is created only for the first TCP alias, because that raises the limit of
-    /// file descriptors.
+    /// Limits the number of connections. It is created lazily, for the first TCP listener, because creating it raises
+    /// the process's limit of file descriptors.
     pub(crate) slots: Arc<OnceLock<Arc<Slots>>>,
-    /// How long an alias stays open after its endpoint has left the pools: [`LINGER`], except in tests.
+    /// How long a loopback alias stays open after its tunnelled endpoint has left the pools: [`LINGER`], except in
+    /// tests.
     pub(crate) linger: Duration,
 }
 
-/// An open alias, as [`AliasListeners::run`] publishes it to the other methods.
+/// The socket of an open loopback alias, which [`AliasListeners::run`] shares with the other methods of that type.
 #[derive(Debug, Clone)]
 struct Published {
     alias: SocketAddr,
@@ -127,19 +130,20 @@ impl AliasSocket {
     }
 }
 
-/// The address of an alias, and the protocol of its socket.
+/// The address of a tunnelled application's loopback alias, and the protocol of its socket.
 type Key = (SocketAddr, IpProtocol);
 
-/// An alias that accepts connections until it is dropped.
+/// The listener at a tunnelled application's loopback alias. It accepts connections until it is dropped.
 struct Listening {
     socket: AliasSocket,
     target: watch::Sender<Arc<TunnelTarget>>,
-    /// The id and the name of the target's node. They identify the node even after its key has changed.
+    /// The id and the name of the node at the far end of the tunnel. Unlike its credential, they stay the same when the
+    /// node gets a new backend key.
     node: (NodeId, NodeName),
     /// Whether any process of this machine can reach the application at its listen port anyway. See
     /// [`is_open_to_this_machine`].
     is_open: watch::Sender<bool>,
-    /// When the alias closes. `None` while its endpoint is in the pools.
+    /// When this listener closes. `None` while the tunnelled endpoint behind it is still in the pools.
     closes_at: Option<Instant>,
     /// The task that accepts TCP connections. `None` for UDP, whose task exits by itself when `target` is dropped.
     _task: Option<AbortOnDropHandle<()>>,
@@ -153,14 +157,15 @@ fn node_of(endpoint: &Endpoint) -> (NodeId, NodeName) {
 #[derive(Default)]
 struct Opened {
     listening: HashMap<Key, Listening>,
-    /// The aliases that could not be bound.
+    /// The loopback aliases that could not be bound, each with the problem to show in the status.
     failures: Vec<(Key, Problem)>,
-    /// The aliases that stay closed because their node has no tunnel, and that any user could therefore bind.
+    /// The loopback aliases that this process does not bind because their node has no tunnel. Any other user could
+    /// therefore bind them.
     closed: Vec<Key>,
 }
 
-/// Points each `former` alias to the `current` target for the same application of the same node. This keeps an old
-/// alias working after its node has got a new key, and with it a new alias.
+/// Points each `former` listener to the `current` tunnel target for the same application on the same node. A node that
+/// gets a new backend key also gets new loopback aliases, and this keeps its old ones working.
 fn follow_new_keys(former: &HashMap<Key, Listening>, current: &HashMap<Key, Listening>) {
     for old in former.values() {
         let last = old.target.get();
@@ -198,15 +203,16 @@ impl AliasListeners {
         self.gate.set(proxy);
     }
 
-    /// Listens at the aliases in `pools`, and publishes in `taken` the aliases that another process has bound. Dropping
-    /// the future closes the listeners, but not their connections.
+    /// Listens at the loopback aliases of the tunnelled endpoints in `pools`, and publishes in `taken` the aliases that
+    /// another process has bound. Dropping the future closes the listeners, but not their connections.
     pub async fn run(self, mut pools: watch::Receiver<Arc<Pools>>, taken: watch::Sender<Arc<HashSet<SocketAddr>>>) {
         let _sockets = ClearOnDrop(&self);
         let mut connected = self.tunnels.connected();
         let mut open = HashMap::<Key, Listening>::new();
-        // The sockets of this process. They may stay bound for a moment after they have left `open`.
+        // The sockets that this process has bound. A socket may stay bound for a moment after its listener is removed
+        // from `open`.
         let mut own = HashMap::new();
-        // The aliases that another process has bound.
+        // The loopback aliases that another process has bound.
         let mut foreign = HashSet::<Key>::new();
 
         loop {
@@ -218,14 +224,15 @@ impl AliasListeners {
             open = listening;
             own.extend(open.iter().map(|(key, listening)| (*key, listening.socket.downgrade())));
 
-            // Keep the aliases that have left the pools open for a while, unless their node has lost its tunnel.
+            // Keep listening for a while for endpoints that have left the pools, unless their node has lost its tunnel.
             let now = Instant::now();
             follow_new_keys(&former, &open);
             former.retain(|_, listening| nodes.contains(&listening.target.get().node));
             open.extend(self.lingering(former, now));
             self.publish(&open);
 
-            // Report the aliases that another process has bound, so that the pools choose different ones.
+            // Report the loopback aliases that another process has bound, so that the next pools give their endpoints
+            // different addresses.
             own.retain(|_, socket| socket.strong_count() > 0);
             foreign.extend(failures.iter().map(|(key, _)| key).chain(&closed));
             foreign.retain(|key| !own.contains_key(key) && is_taken(*key));
@@ -235,7 +242,8 @@ impl AliasListeners {
             let retry_at = (!failures.is_empty()).then(|| now + RETRY_DELAY);
             let due = open.values().filter_map(|listening| listening.closes_at).chain(retry_at).chain(check_at).min();
 
-            // An alias that another process has bound is not a problem, because the pools replace it.
+            // Do not show a problem in the status for a loopback alias that another process has bound, because its
+            // endpoint gets a different address.
             let unresolved = failures.into_iter().filter(|(key, _)| !foreign.contains(key));
             CANNOT_LISTEN.set(unresolved.map(|(_, problem)| problem));
 
@@ -247,8 +255,8 @@ impl AliasListeners {
         }
     }
 
-    /// Listens at the alias of each endpoint in `pools` whose node has a tunnel. A listener that already exists is
-    /// moved out of `former`, which is left with the listeners that are no longer needed.
+    /// Listens at the loopback alias of each endpoint in `pools` whose node has a tunnel. A listener that already
+    /// exists is moved out of `former`, which is left with the listeners that are no longer needed.
     fn open_aliases(
         &self,
         pools: &Pools,
@@ -261,8 +269,8 @@ impl AliasListeners {
             let key = (*alias, endpoint.protocol.transport().ip_protocol());
 
             if !connected.contains(&target.node) {
-                // nginx's configuration may still list a closed alias as a last resort, so the caller must check that
-                // no other user binds it.
+                // Without a tunnel, the loopback alias stays unbound. But nginx may still send requests there as a last
+                // resort, so the caller must check that no other user binds it.
                 if alias.port() >= FIRST_UNPRIVILEGED_PORT {
                     opened.closed.push(key);
                 }
@@ -290,8 +298,9 @@ impl AliasListeners {
         self.sockets.send_replace(sockets.collect());
     }
 
-    /// Returns those of the `former` aliases, whose endpoints have left the pools, that stay open for now. Each node
-    /// keeps at most its newest [`APPS_MAX`], the number of applications that one offer can have.
+    /// Returns those of the `former` listeners, whose endpoints have left the pools, that stay open for a grace period.
+    /// Keeps at most the newest [`APPS_MAX`] for each node, which is the number of applications that one offer can
+    /// have.
     fn lingering(&self, former: HashMap<Key, Listening>, now: Instant) -> Vec<(Key, Listening)> {
         let mut former = Vec::from_iter(former);
         former.retain_mut(|(_, listening)| now < *listening.closes_at.get_or_insert(now + self.linger));
@@ -344,8 +353,8 @@ impl AliasListeners {
             // response does not look complete.
             reset_on_close(&client);
 
-            // The gate identifies the client's user by its port. Check for a reset before and after that, because
-            // another user's socket may have taken the port of a reset connection.
+            // The access check finds the client's Unix user by looking up its source port. Check for a reset before and
+            // after that, because another user's socket may have taken the port of a reset connection.
             let is_reset = || client.peer_addr().is_err();
             if is_reset() || !self.gate.admits(IpProtocol::Tcp, from, alias, is_open.get()) || is_reset() {
                 continue;
@@ -373,7 +382,8 @@ impl AliasListeners {
     /// # Errors
     /// If all file descriptors are in use.
     pub fn sockets(&self) -> io::Result<Vec<PassedSocket>> {
-        // Skip the aliases that have left the pools: the new process would wait in vain for their endpoints.
+        // Skip the listeners whose endpoints have left the pools: the new process would wait in vain for these
+        // endpoints to appear.
         self.sockets
             .get()
             .iter()
@@ -382,8 +392,8 @@ impl AliasListeners {
             .collect()
     }
 
-    /// Waits until all aliases whose endpoints have left the pools are closed. An upgrade needs that, because
-    /// [`Self::sockets`] does not pass such aliases to the new process.
+    /// Waits until the loopback aliases of all endpoints that have left the pools are closed. An upgrade needs that,
+    /// because [`Self::sockets`] does not pass such aliases to the new process.
     pub async fn wait_until_none_lingers(&self) {
         let _ = self.sockets.subscribe().wait_for(|sockets| sockets.iter().all(|one| one.is_in_pools)).await;
     }
@@ -411,7 +421,8 @@ impl AliasListeners {
     }
 }
 
-/// Closes the published sockets when [`AliasListeners::run`] ends.
+/// Closes the listening sockets that [`AliasListeners::run`] has shared with the other methods, when its future is
+/// dropped.
 struct ClearOnDrop<'a>(&'a AliasListeners);
 
 impl Drop for ClearOnDrop<'_> {
@@ -426,16 +437,16 @@ fn slots_for_descriptors() -> Arc<Slots> {
     Arc::new(Slots::new(usize::try_from(connections).unwrap_or(usize::MAX)))
 }
 
-/// Whether every process of this machine can reach a TCP application at its listen port anyway, and the application
-/// trusts no client address sent with the PROXY protocol. Direct access to its alias then gives an attacker nothing
-/// new.
+/// Whether every process of this machine can reach a TCP application through the balancer's listen port anyway, and the
+/// application does not trust client addresses in PROXY protocol headers. An attacker then gains nothing by connecting
+/// directly to the application's loopback alias.
 fn is_open_to_this_machine(Endpoint { protocol, settings, .. }: &Endpoint, pools: &Pools) -> bool {
     let admits_localhost =
         settings.root.clients.as_ref().is_none_or(|clients| pools.is_listed(clients, Ipv4Addr::LOCALHOST.into()));
     protocol.transport() == Transport::Tcp && settings.proxy_protocol.is_none() && admits_localhost
 }
 
-/// Whether another socket is bound to an alias. A socket that this process has inherited in an upgrade does not count.
+/// Whether another socket is bound to a loopback alias. Ignores a socket that this process has inherited in an upgrade.
 fn is_taken((alias, protocol): Key) -> bool {
     let kind = if protocol == IpProtocol::Udp { Type::DGRAM } else { Type::STREAM };
     let bind = || {
@@ -447,7 +458,8 @@ fn is_taken((alias, protocol): Key) -> bool {
     !inherited::has(kind, &alias.into()) && bind().is_err_and(|error| error.kind() == io::ErrorKind::AddrInUse)
 }
 
-/// Listens at a TCP alias. Uses the socket inherited from the previous process, if there is one.
+/// Listens for TCP connections at a loopback alias. Uses the socket inherited from the previous process, if there is
+/// one.
 fn bind(alias: SocketAddr) -> io::Result<TcpListener> {
     let socket = match inherited::take(Type::STREAM, &alias.into()) {
         Some(passed) => passed.socket,
@@ -469,7 +481,7 @@ fn bind(alias: SocketAddr) -> io::Result<TcpListener> {
     TcpListener::from_std(socket.into())
 }
 
-/// Binds a UDP alias. Uses the socket inherited from the previous process, if there is one.
+/// Binds a UDP socket to a loopback alias. Uses the socket inherited from the previous process, if there is one.
 fn bind_udp(alias: SocketAddr) -> io::Result<UdpSocket> {
     let passed = inherited::take(Type::DGRAM, &alias.into());
     let socket = passed.map_or_else(|| std::net::UdpSocket::bind(alias), |passed| Ok(passed.socket.into()))?;
@@ -493,7 +505,8 @@ async fn serve(
     mut client: TcpStream,
     slot: &Slot,
 ) -> io::Result<()> {
-    // If the node gets a new key during the connect, switch to its new tunnel.
+    // If the backend node gets a new key, and so a new tunnel, while this connection is being opened, switch to that
+    // tunnel.
     let first = target.get();
     let renewed =
         async { target.wait_for(|newest| newest.node != first.node).await.ok().map(|newest| Arc::clone(&newest)) };
@@ -509,8 +522,8 @@ async fn serve(
             let copied = slot.hold(relay::copy_for_client(&mut tls, &mut client, CLIENT_CHECK_INTERVAL)).await;
             copied.inspect_err(|_| reset_on_close(&tls.get_ref().0.tcp))?;
         }
-        // A newer process has taken over the tunnels since the accept. It listens at the same alias, so relay the
-        // client there.
+        // Since this client was accepted, a new process has taken over the tunnels in an upgrade. It listens at the
+        // same loopback address, so relay the client to it.
         Err(error) if error.kind() == io::ErrorKind::NotConnected => {
             let mut successor = TcpStream::connect(client.local_addr()?).await?;
             successor.set_nodelay(true)?;

@@ -1,4 +1,4 @@
-//! Says for each site whether it works with the finished plan.
+//! Reports for each site of the old server whether it will work after the planned migration to scrimp.
 
 use scrimp_model::name::{HTTP_PORT, HTTPS_PORT};
 
@@ -10,7 +10,8 @@ use crate::probe::Shape;
 use crate::site::{Sample, Site};
 
 impl Plan {
-    /// Returns the lines of the summary for a site. `None` if the site served nothing, or if its hosts are not known.
+    /// Returns the lines of the migration summary that say whether a site will work with scrimp. `None` if the site
+    /// served nothing, or if its host names are not known.
     pub(super) fn verdict(&self, site: &Site) -> Option<String> {
         let is_empty = site.drafts.is_empty() && site.samples.iter().all(Sample::serves_nothing);
         if is_empty || (site.is_unserved && site.domains.is_empty()) {
@@ -25,8 +26,9 @@ impl Plan {
             return Some(format!("{name}: does not work: it is left out"));
         }
 
-        // Replay the usual requests. Keep one broken request for each line, and each line that has lost a limit or
-        // header.
+        // Compare how the old server and scrimp handle the ordinary sample requests. For each directive of the old
+        // configuration, collect at most one request that no longer works. Also collect the directives whose requests
+        // lose a limit or a header.
         let mut broken: Vec<&Sample> = Vec::new();
         let mut weaker: Vec<&Line> = site.weaker.iter().collect();
         for sample @ Sample { probe, old } in site.samples.iter().filter(|sample| is_usual(sample)) {
@@ -57,8 +59,8 @@ impl Plan {
 }
 
 impl Service {
-    /// Whether this application was made from `draft` of `site`, even if it has since been merged with other
-    /// applications.
+    /// Whether this planned application was made from `draft`, a preliminary application of `site`, even if it has
+    /// since been merged with other applications.
     fn stands_for(&self, site: &Site, draft: &Draft) -> bool {
         let app = &self.app;
         let upstream = &draft.target.upstream;
@@ -69,8 +71,8 @@ impl Service {
     }
 }
 
-/// Whether the old server served the request, and its path is spelled as in the configuration or lies below such a
-/// path.
+/// Whether a sample request is an ordinary one rather than an edge case: the old server served it, and its path is
+/// exactly a path of the old configuration, or lies below one.
 fn is_usual(sample: &Sample) -> bool {
     let probe = &sample.probe;
     !sample.serves_nothing() && !probe.has_other_case && (probe.is_mentioned || probe.shape == Shape::Below)

@@ -8,15 +8,15 @@
 pub(super) struct Random {
     /// One slot for each backend.
     slots: Vec<Slot>,
-    /// The sum of the weights: the number of tickets of a slot.
+    /// The sum of the weights. After choosing a slot, a draw picks a random number (a ticket) below this sum.
     total: u64,
 }
 
 #[derive(Debug, Clone, Copy)]
 struct Slot {
-    /// Tickets with a number below `bound` belong to the slot's own backend.
+    /// A draw selects this slot's own backend if its random number (ticket) is below `bound`.
     bound: u32,
-    /// The index of the backend that owns the tickets from `bound` on.
+    /// The index of the backend that a draw selects if its random number (ticket) is at least `bound`.
     alias: u32,
 }
 
@@ -25,13 +25,14 @@ impl Random {
         let total: u64 = weights.iter().map(|weight| u64::from(*weight)).sum();
         let count = weights.len() as u64;
 
-        // The tickets that each backend still has to get. It starts with its weight times the number of slots.
+        // Build the alias table. Each slot has `total` tickets (equally likely outcomes), and `owed` is the number of
+        // tickets that each backend has yet to receive: at first, its weight times the number of slots.
         let mut owed: Vec<u64> = weights.iter().map(|weight| u64::from(*weight) * count).collect();
         let mut slots: Vec<Slot> =
             (0..weights.len()).map(|at| Slot { bound: to_u32(total), alias: to_u32(at as u64) }).collect();
 
-        // A light backend is owed less than a whole slot. Give the rest of its slot to a heavy backend, which may then
-        // become light itself.
+        // A backend is light if it is owed fewer tickets than one slot has, and otherwise heavy. Fill the rest of each
+        // light backend's slot with tickets of a heavy backend, which may then become light itself.
         let backends = 0..owed.len();
         let (mut light, mut heavy): (Vec<usize>, Vec<usize>) = backends.partition(|at| owed[*at] < total);
         while let Some(owner) = light.pop()

@@ -35,36 +35,40 @@ pub(super) type RouteKey = (Port, Transport, Option<DomainPattern>, PathPrefix);
 /// The claims for one route by application.
 pub(super) type Claims = BTreeMap<AppName, Claim>;
 
-/// The claim of one application for one route.
+/// One application's claim on one route: the backends that offer to serve the route for that application, and their
+/// state.
 #[derive(Default)]
 pub(super) struct Claim {
-    /// The settings of all backends that make the claim, whatever their state.
+    /// The settings of all backends that claim the route for this application, whatever their state.
     pub(super) offered: Vec<Arc<AppSettings>>,
     /// The backends whose application is ready.
     pub(super) ready: Vec<ReadyBackend>,
     /// The backends that drain, but may still serve if no healthy or busy one is ready.
     pub(super) draining: Vec<ReadyBackend>,
-    /// The nodes that make the claim and are not down.
+    /// The nodes that claim the route for this application and are not down.
     pub(super) nodes: Vec<NodeId>,
-    /// The names of the nodes that make the claim and are not down.
+    /// The names of the nodes that claim the route for this application and are not down.
     pub(super) names: BTreeSet<NodeName>,
-    /// Whether at least one node that makes the claim is neither down nor drained by the user.
+    /// Whether at least one node that claims the route is neither down nor drained by the user.
     pub(super) is_in_service: bool,
-    /// Whether the claim comes from service discovery, or from a node whose pass is not limited to certain domains.
-    /// Nodes that are down count too.
+    /// Whether this claim on a route comes from service discovery, or from any node whose pass (credential) is not
+    /// limited to certain domains, even a node that is down.
     pub(super) has_unlimited: bool,
-    /// The alphabetically first domain for which limited nodes offer the application.
+    /// The alphabetically first domain for which the application is offered by nodes whose credentials are limited to
+    /// certain domains.
     pub(super) first_domain: Option<DomainPattern>,
-    /// The time since which the user has drained all backends: see [`Pool::drained_since`].
+    /// Since when all backends of the route have been drained by the user: see [`Pool::drained_since`].
     drained_since: Option<Instant>,
 }
 
-/// The precedence of a claim when HTTP and TCP applications compete for a port, the strongest first. It does not depend
-/// on the order of arrival, so a limited backend cannot take a port while the other backends restart.
+/// The priority of an application when HTTP and TCP applications compete for a port, the highest first. It does not
+/// depend on which came first. Otherwise a backend that was invited only for certain domains could take over a port
+/// while the other backends restart.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Rank {
     Unlimited,
-    /// An HTTP claim of limited backends, or an HTTP route that is kept after its members have left.
+    /// An HTTP application whose backends were invited only for certain domains, or an HTTP route that is kept after
+    /// its backends have left.
     LimitedHttp,
     LimitedTcp,
 }
@@ -73,9 +77,9 @@ enum Rank {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct TransportBid<'a> {
     rank: Rank,
-    /// Whether all nodes behind the bid are down or gone.
+    /// Whether all nodes that offer the application on this port are down or gone.
     is_inactive: bool,
-    /// Whether the port does not have this transport yet.
+    /// Whether this bid would change the port's current transport (HTTP or TCP).
     is_change: bool,
     app: &'a AppName,
     transport: Transport,
@@ -87,12 +91,13 @@ impl Claim {
         self.ready.iter().any(|ready| ready.health == BackendHealth::Healthy)
     }
 
-    /// Whether a node that is not down makes the claim. Such a claim beats those of down nodes.
+    /// Whether at least one node that claims the route is not down. Such a claim takes precedence over claims whose
+    /// nodes are all down.
     fn is_active(&self) -> bool {
         !self.nodes.is_empty()
     }
 
-    /// Whether the user has drained every backend that makes the claim.
+    /// Whether the user has drained every backend that claims the route for this application.
     fn is_drained(&self) -> bool {
         self.offered.iter().all(|settings| settings.stays_drained)
     }
@@ -133,7 +138,7 @@ struct RuleSources {
 #[derive(Debug)]
 pub struct MergedRules {
     sources: RuleSources,
-    /// The result of the merge. `None` if the sources have no rules.
+    /// The merged per-path settings. `None` if none of the backends has rules.
     table: Option<Arc<RuleTable>>,
 }
 
@@ -147,23 +152,26 @@ pub(super) struct Assigned {
     /// All refused offers, sorted.
     pub(super) refused: Vec<Refused>,
     pub(super) tables: Tables,
-    /// The next time at which a kept route expires, or the share of a new backend grows.
+    /// The next time at which the pools must be recomputed: a route without backends expires, or slow start raises the
+    /// share of a new backend.
     pub(super) recheck_at: Option<Instant>,
 }
 
-/// Turns claims into routes.
+/// Decides which application gets each route, when several claim the same port, host and path, and builds the pools of
+/// the routes.
 pub(super) struct Assignment<'a> {
     last: &'a Pools,
-    /// The routes of the last pools, and those that this balancer has learned since.
+    /// The routes of the previous computation of the pools, and those that this balancer has learned about since.
     known: BTreeMap<RouteKey, &'a Route>,
     inputs: &'a PoolInputs,
     now: Instant,
-    /// The distinct pools of each application in the last pools.
+    /// The distinct pools that each application had in the previous computation of the pools.
     last_pools: HashMap<&'a AppName, Vec<&'a Arc<Pool>>>,
-    /// The distinct pools of each application that this assignment has handed out so far.
+    /// The distinct pools that each application has received so far in this computation of the routes.
     pools: HashMap<AppName, Vec<Arc<Pool>>>,
     tables: Tables,
-    /// Each application with each node that claims a route for it, even if the application is not ready there.
+    /// All pairs of an application and a node that claims a route for it, even if the application is not ready on that
+    /// node.
     claimants: HashSet<(AppName, NodeName)>,
     /// The ports that the balancer needs for HTTP, even without a claim. No TCP route is kept there.
     pub(super) http_ports: Vec<Port>,
@@ -211,8 +219,8 @@ impl<'a> Assignment<'a> {
         }
     }
 
-    /// Removes and refuses the claims and local applications that would take port 80 or 443 from the ready path or from
-    /// automatic HTTPS.
+    /// Refuses the applications that would occupy port 80 or 443 although the balancer needs it for its readiness URL
+    /// or for automatic HTTPS. Removes them from `claims` and `local_ports`.
     pub(super) fn reserve_web_ports(&mut self, claims: &mut BTreeMap<RouteKey, Claims>, local_ports: &mut LocalPorts) {
         let PoolInputs { settings, secure_hosts, .. } = self.inputs;
         if settings.keeps_port_80 {
@@ -239,7 +247,8 @@ impl<'a> Assignment<'a> {
         Assigned { routes, refused, tables, recheck_at }
     }
 
-    /// Adds a route for each claim that this balancer can serve, and refuses the others.
+    /// Adds each claimed route that this balancer can serve. Refuses the claims on routes whose port is taken by a
+    /// local application or by another protocol.
     pub(super) fn add_routes(&mut self, claims: BTreeMap<RouteKey, Claims>, local_ports: &LocalPorts) {
         let transports = self.transports(&claims);
 
@@ -276,7 +285,8 @@ impl<'a> Assignment<'a> {
                 claim.ready.retain(|ready| database.uses(&ready.backend.node_name));
                 claim.draining.retain(|ready| database.uses(&ready.backend.node_name));
 
-                // A missing primary is an outage and not a maintenance, even if all remaining offers are drained.
+                // If the primary of a database is missing, treat that as an outage and not as planned maintenance, even
+                // if the user has drained all remaining machines.
                 let is_primary_missing = database.primary.as_ref().is_some_and(|node| !claim.names.contains(node));
                 if is_primary_missing {
                     claim.drained_since = None;
@@ -288,7 +298,7 @@ impl<'a> Assignment<'a> {
         pools
     }
 
-    /// Reports `refusal` for each node that makes one of the `claims` and is not down.
+    /// Records `refusal` for each node that takes part in one of these `claims` on a route and is not down.
     pub(super) fn refuse(&mut self, claims: &Claims, refusal: &Refusal) {
         for (app, claim) in claims {
             self.refused.extend(claim.nodes.iter().map(|node| refusal.clone().of(*node, app)));
@@ -297,7 +307,7 @@ impl<'a> Assignment<'a> {
 
     /// Chooses HTTP or TCP for each claimed port: the smallest [`TransportBid`] wins.
     fn transports(&self, claims: &BTreeMap<RouteKey, Claims>) -> BTreeMap<Port, Transport> {
-        // An HTTP route that has lost its members still bids for its port.
+        // An HTTP route that is kept after its backends have gone still competes for its port.
         let mut best_bids: BTreeMap<Port, TransportBid<'_>> = BTreeMap::new();
         for route in self.orphans().into_iter().filter(|route| route.transport == Transport::Http) {
             let bid = TransportBid {
@@ -354,7 +364,7 @@ impl<'a> Assignment<'a> {
             None => former,
         };
 
-        // The history of the route counts only if its owner stays the same.
+        // Use the previous state of the route only if it still belongs to the same application.
         let history = last.filter(|last| last.pool.app == owner);
         claim.drained_since = self.drained_since(&claim, history);
         let confirmed_at = match history {
@@ -362,8 +372,8 @@ impl<'a> Assignment<'a> {
             _ => Some(now),
         };
 
-        // Keep the names of lost machines. A balancer that never met them needs these names to distinguish an outage
-        // from a maintenance.
+        // If the route's machines are lost, keep their names. A balancer that learns the route but never met them needs
+        // the names to distinguish an outage from planned maintenance.
         let has_lost_nodes = !claim.is_in_service && claim.drained_since.is_none();
         let nodes = match history {
             Some(last) if claim.names.is_empty() || has_lost_nodes => Arc::clone(&last.nodes),
@@ -399,8 +409,8 @@ impl<'a> Assignment<'a> {
             return Some(since);
         }
 
-        // If the last serving backend has stopped, only drained ones are left. That is an outage and not a maintenance,
-        // unless the user has removed the missing machines.
+        // All remaining backends are drained. If that is because the last serving backend has disappeared, it is an
+        // outage and not planned maintenance, unless the user has removed the missing machines from the cluster.
         let is_outage = last
             .is_some_and(|last| last.nodes.difference(&claim.names).any(|gone| !self.inputs.removed.contains(gone)));
         if is_outage { None } else { Some(self.now) }
@@ -459,7 +469,8 @@ impl<'a> Assignment<'a> {
         self.routes.sort_by_cached_key(Route::key);
     }
 
-    /// Drops the `orphans` that a claimed route replaces, and those whose port already has another transport.
+    /// Filters `orphans`, the routes that no member claims any more. Drops those that a claimed route replaces, and
+    /// those whose port now has another transport.
     fn drop_conflicting(&self, orphans: &mut Vec<&Route>) {
         let claimed: HashSet<RouteKey> = self.routes.iter().map(Route::key).collect();
         let mut transports: HashMap<_, _> =
@@ -471,8 +482,9 @@ impl<'a> Assignment<'a> {
         });
     }
 
-    /// Drops all `orphans` of a node if they and its claimed routes exceed one memory budget. A route counts for the
-    /// first of its nodes. Without this limit, a node could multiply its budget by changing its offer again and again.
+    /// Drops all `orphans` (routes that no member claims any more) of a node if they and the node's current routes
+    /// together exceed its memory budget. A route with several nodes is charged to the first. Without this limit, a
+    /// node could use ever more memory by changing its offer again and again.
     fn drop_over_budget(&self, orphans: &mut Vec<&Route>) {
         let nodes: BTreeSet<_> = orphans.iter().map(|route| route.nodes.first()).collect();
         for node in nodes {
@@ -502,21 +514,25 @@ impl<'a> Assignment<'a> {
         };
         let pool = self.pool(route.pool.app.clone(), claim, route.pool.rules.clone(), Some(&route.pool));
 
-        // The route waits up to `lifetime` for its nodes, because a broader route would otherwise get its requests. It
-        // stops waiting when all of its nodes are in the set `accounted_for`.
+        // Keep the route for up to `lifetime` in case its nodes return, because a broader route would otherwise get its
+        // requests. Stop waiting for them once all of them are in the set `accounted_for`.
         let (accounted_for, lifetime) = match drained_since {
-            // A route in maintenance also waits for nodes that have left.
+            // During maintenance, keep the route even if its nodes have left the cluster, because they are expected
+            // back.
             Some(_) => (active, MAINTENANCE_KEPT),
-            // A spot instance leaves gracefully. Keep serving its cached responses until its replacement is there.
+            // Keep a route with a cache even if its nodes have left gracefully, as a reclaimed spot instance does. The
+            // cache can then serve its responses until a replacement is there.
             None if route.pool.has_cache() => (active, known::KEPT),
             None if route.nodes.iter().any(|node| heard.contains(node)) => (heard, known::KEPT),
-            // Do not keep a TCP or UDP route any longer: the roster has already kept its lost nodes for an hour.
+            // Drop a TCP or UDP route now. Its nodes are no longer in the roster, which has already kept them for an
+            // hour after they went down.
             None if route.ends_at.is_none() && !is_http => return,
             None => (heard, ROUTE_KEPT),
         };
         let end = route.ends_at.unwrap_or(now + lifetime);
 
-        // Drop the route at once if the user has removed all of its machines after they were gone.
+        // Drop the route at once if it was already waiting for its nodes, and the user has now removed all of them from
+        // the cluster.
         let removed = &self.inputs.removed;
         let nodes = if removed.is_empty() { Arc::clone(&route.nodes) } else { Arc::new(&*route.nodes - removed) };
         let are_all_removed = nodes.is_empty() && !route.nodes.is_empty();
@@ -534,8 +550,9 @@ impl<'a> Assignment<'a> {
         self.routes.push(Route { pool, nodes, ends_at, https: AutoHttps::None, ..route.clone() });
     }
 
-    /// Merges the rules of the backends that claim a route, or reuses an equal table. Returns `None` if they have no
-    /// rules. The rules of nodes that are down count as ready only if no other backend is ready.
+    /// Merges the per-path rules of the backends that claim a route into one table, or reuses an equal table. Returns
+    /// `None` if they have no rules. Where backends disagree, those that are down or not ready get a vote only if no
+    /// other backend is ready.
     fn rules(&mut self, app: &AppName, path: &PathPrefix, claim: &Claim) -> Option<Arc<RuleTable>> {
         if !claim.offered.iter().any(|settings| settings.needs_rule_table()) {
             return None;
@@ -558,9 +575,9 @@ impl<'a> Assignment<'a> {
         table
     }
 
-    /// Returns the pool for a claim. Routes of one application with the same backends and rules share one pool, and so one
-    /// balancer. An unchanged pool is reused. A changed one continues the balancer of `last`, the former pool of the
-    /// route.
+    /// Returns the pool of backends for an application's claim on a route. Routes of one application with the same
+    /// backends and rules share one pool, and so one load-balancing state. An unchanged pool is reused. A changed one
+    /// carries over the load-balancing state of `last`, the route's previous pool.
     fn pool(
         &mut self,
         app: AppName,

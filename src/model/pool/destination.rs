@@ -21,8 +21,8 @@ pub struct Machine {
     pub addresses: Vec<IpAddr>,
     /// The addresses that this node has bound for gossip and the admin API.
     pub sockets: Vec<(SocketAddr, IpProtocol)>,
-    /// The secret from which the aliases of tunnelled endpoints are derived. No backend may know it, or it could cause
-    /// collisions.
+    /// The secret from which the loopback aliases of tunnelled endpoints are derived. A backend that knew it could make
+    /// its alias collide with that of another endpoint.
     pub alias_secret: u128,
     /// Whether this balancer may open ports below 1024.
     pub has_low_ports: bool,
@@ -74,9 +74,10 @@ pub(super) struct ClusterMap<'a> {
     machine: &'a Machine,
     /// Addresses of all balancers.
     balancers: HashSet<IpAddr>,
-    /// The gossip sockets of the members, to which no offer may lead. A backend has one only for UDP. Members behind
-    /// NAT are left out. So are limited backends and members without a role, which could block another site's
-    /// application by announcing its address.
+    /// The addresses at which members listen for gossip, and which no offer may therefore use for an application.
+    /// Backends listen only on UDP. Members behind NAT are left out. So are less trusted members (backends invited only
+    /// for certain domains, and members without a role), which could otherwise block another site's application by
+    /// announcing its address as their own.
     gossip: HashSet<(SocketAddr, IpProtocol)>,
 }
 
@@ -124,8 +125,8 @@ impl<'a> ClusterMap<'a> {
 
     /// Whether the port of `app` at the [`plain`] address `ip` leads to a socket of this node.
     fn is_own_socket(&self, ip: IpAddr, app: &App) -> bool {
-        // If no interface has the advertised address, it belongs to a router, which may forward to any address of this
-        // machine.
+        // If no local interface has the address that this node advertises, that address belongs to a NAT router, which
+        // may forward its ports to any address of this machine.
         let is_forwarded = self.me == Some(ip) && !ip.is_loopback() && !self.machine.addresses.contains(&ip);
         let is_this_machine = ip.is_loopback() || self.is_here(ip);
         is_this_machine
@@ -150,8 +151,8 @@ impl<'a> ClusterMap<'a> {
             return refuse(format!("{ip} is a loopback address, which leads each machine to itself"), ADVERTISE);
         }
 
-        // A local-only application does not say at which address of its machine it listens. So on this machine, its
-        // port must differ from all ports that this node has bound.
+        // An application that only the tunnel reaches (`is_local_only`) may listen at any address of its machine. So if
+        // it is on this machine, its port must differ from all ports that this node has bound, at whatever address.
         let is_scrimp = self.gossip.contains(&(address, app.protocol.transport().ip_protocol()))
             || self.is_own_socket(ip, app)
             || (app.settings.is_local_only && self.is_here(ip) && self.own_binds(app).next().is_some());

@@ -31,7 +31,8 @@ use super::{Backend, Event};
 use crate::NodeEvent;
 use crate::reload::Refusal;
 
-/// Poll interval for the command's lock on the candidate, and for programs that are restarting or stopping.
+/// Interval for polling whether `scrimp deploy` still holds its lock on the new site file, and whether programs have
+/// finished restarting or stopping.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 const IN_PROGRESS: &str = "a deploy is in progress: try again when it has finished";
@@ -42,7 +43,8 @@ const INTERRUPTED: &str = "the command has exited";
 #[derive(Clone)]
 pub(super) struct Deployment {
     site: SiteFile,
-    /// The candidate site file. The command holds a lock on it, so a free lock means that the command has exited.
+    /// The new site file that is being deployed. `scrimp deploy` holds a lock on it, so a free lock means that the
+    /// command has exited.
     file: Arc<File>,
     /// The timeout of each drain and each wait for a health check.
     limit: Duration,
@@ -98,7 +100,8 @@ impl Backend {
         let _ = reply.send(outcome);
     }
 
-    /// If the command of the current deploy has exited, takes its last step, which rolls back to the saved site file.
+    /// If `scrimp deploy` has exited in the middle of a deploy, finishes that deploy by rolling back to the saved site
+    /// file.
     pub(super) async fn finish_abandoned(&mut self) {
         if let Some(Deployment { site, limit, .. }) = self.deployment.take_if(|deployment| deployment.is_abandoned()) {
             warn!("the deploy of {} was interrupted: the site follows its saved file again", site.name);
@@ -108,8 +111,8 @@ impl Backend {
         }
     }
 
-    /// Checks the candidate, and opens its new `[[use]]` ports. Returns [`UNCHANGED`] if the machine already runs it,
-    /// and otherwise an empty string.
+    /// Validates the new site file of a deploy, and opens its new local ports for internal applications (`[[use]]`).
+    /// Returns [`UNCHANGED`] if the machine already runs this configuration, and otherwise an empty string.
     async fn prepare(&mut self, name: &SiteName, limit: Duration) -> Result<String, String> {
         let deployment = Deployment::open(name, limit)?;
         self.deployment = Some(deployment.clone());
@@ -142,8 +145,8 @@ impl Backend {
         Ok(if is_same { UNCHANGED } else { "" }.to_owned())
     }
 
-    /// Restarts the programs that differ from the candidate, and then applies the rest of it. Returns one line for each
-    /// restarted program, and one for the rest.
+    /// Applies the new site file of a deploy: restarts the programs whose settings have changed, and then applies the
+    /// other settings. Returns one line of output for each restarted program, and one for the other settings.
     async fn apply_candidate(&mut self, deployment: &Deployment, watch: Option<Duration>) -> Result<String, String> {
         let Deployment { site, limit, .. } = deployment;
         let mut new = self.read_site(Some(site))?;
@@ -170,7 +173,8 @@ impl Backend {
             }
         }
 
-        // An application with a program is drained when that stops. Other removed applications need a drain of their own.
+        // An application that belongs to a program is drained when the program stops. Drain the other removed
+        // applications here.
         let is_removed =
             |old: &&AppConfig| old.program.is_none() && new.apps.iter().all(|app| app.app.name != old.app.name);
         let removed: Vec<AppName> = old_apps.iter().filter(is_removed).map(|old| old.app.name.clone()).collect();
@@ -334,8 +338,8 @@ impl Backend {
         Ok(new)
     }
 
-    /// Adds the `[[use]]` ports that are open now to `new`, because the old programs need them until the deploy's last
-    /// step.
+    /// Adds the open local ports for internal applications (`[[use]]`) to `new`, so that they stay open: the old
+    /// programs need them until the deploy has finished.
     fn keep_uses(&self, new: &mut Config) {
         let mut used = self.uses.get().uses();
         used.retain(|old| !new.uses.contains(old));
@@ -343,8 +347,8 @@ impl Backend {
     }
 }
 
-/// Returns the applications that a balancer refuses, each with the reason. Ignores a missing login server if it is
-/// among the `coming` applications, which this deploy adds.
+/// Returns the applications that a balancer refuses, each with the reason. Ignores a refusal for a missing login server
+/// if that server is among `coming`, the applications that this deploy adds.
 fn refusals(report: &JoinReport, coming: &[AppConfig]) -> BTreeMap<AppName, String> {
     let is_coming_login_server = |domain: &str| {
         let servers = coming.iter().filter(|app| app.app.settings.auth_path.is_some());

@@ -28,13 +28,14 @@ use super::pools::{self, InputChannels, Publisher, Updater, Verdict, WitnessedAd
 use crate::Node;
 use crate::upgrade::sockets;
 
-/// How long a reload waits for an update of the pools. A balancer that still waits for the removals computes none.
+/// Timeout for a reload to wait for recomputed pools. It is needed because a balancer computes no pools until it knows
+/// the list of removed backends.
 const UPDATE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Takes the aliases at which another process listens.
+/// The channel for reporting the loopback aliases of tunnelled applications that another process has bound.
 pub(super) type TakenAliases = watch::Sender<Arc<HashSet<SocketAddr>>>;
 
-/// The pools of a balancer, with those of their inputs that a reload changes.
+/// A balancer's current pools, and the channels through which a reload changes the inputs from which they are computed.
 pub(super) struct Routing {
     pub(super) pools: watch::Receiver<Arc<Pools>>,
     /// The applications on this balancer's own machine.
@@ -52,7 +53,8 @@ pub(super) struct Routing {
     listed_apps: watch::Sender<Arc<Vec<AppConfig>>>,
 }
 
-/// The channels of the parts that read the pools and report back to them. These parts start after the pools.
+/// The channels on which tasks such as health checks report their results to the computation of the pools. These tasks
+/// also read the pools, so they start later.
 pub(super) struct Observers {
     pub(super) backends: BackendFindings,
     pub(super) taken_aliases: TakenAliases,
@@ -67,14 +69,15 @@ pub(super) struct BackendFindings {
     pub(super) connect_failures: watch::Sender<Arc<ConnectFailures>>,
     pub(super) open_ports: watch::Sender<Arc<HashSet<EndpointKey>>>,
     pub(super) outliers: watch::Sender<Arc<Findings>>,
-    /// The traffic of the deploys that are being watched. It goes to their backends as feedback.
+    /// Reports on how new programs handle requests, while their deploys can still be rolled back automatically. Each
+    /// report is sent to the deploying backend.
     pub(super) watch_reports: watch::Sender<WatchReports>,
 }
 
-/// The channels between the pools and the takeover from an old process.
+/// The channels between the computation of the pools and the task that takes over from the old process in an upgrade.
 pub(super) struct TakeoverChannels {
     pub(super) verdict: watch::Receiver<Verdict>,
-    /// Takes the number of requests and connections that the old process still has open.
+    /// The channel for reporting how many requests and connections the old process still has open after an upgrade.
     pub(super) open_in_old_processes: watch::Sender<OpenInOldProcesses>,
 }
 
@@ -224,8 +227,9 @@ async fn start_offering(node: &mut Node) -> (Offering, watch::Sender<OwnFeedback
     (offering, own_feedback)
 }
 
-/// Creates the publisher of the pools, and starts to exchange the known routes with the other balancers. Also returns the
-/// channels of the pools and of the verdict on an upgrade.
+/// Creates the publisher of the pools, and starts to exchange the known routes with the other balancers. Also returns a
+/// channel with the pools, and one that says whether they reach all applications that the old process reached before an
+/// upgrade.
 fn start_publisher(node: &mut Node) -> (Publisher, watch::Receiver<Arc<Pools>>, watch::Receiver<Verdict>) {
     let known_routes = KnownRoutes::default();
     node.spawn_until_closed(known_routes.run(&node.gossip, &node.locations()));
@@ -239,8 +243,9 @@ fn start_publisher(node: &mut Node) -> (Publisher, watch::Receiver<Arc<Pools>>, 
     (publisher, pools, verdict)
 }
 
-/// Spawns the `updater`. After an upgrade or with sockets from systemd, clients may already be waiting, and incomplete pools
-/// would fail their requests. The first pools then wait until all applications are known.
+/// Spawns the task that computes the pools. After an upgrade or with sockets from systemd, clients may already be
+/// waiting, and incomplete pools would fail their requests. In these cases, the task first waits until all applications
+/// are known.
 fn start_updater(node: &mut Node, routing: &Routing, updater: Updater) {
     let old_members = node.old.as_ref().map(|(_, old)| old.members.clone());
     let list_count = listed_apps(&node.config).iter().map(|app| app.backends.len()).sum();

@@ -34,8 +34,8 @@ pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Timeout for the balancers to confirm that the applications are offered again.
 pub(super) const CONFIRM_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How long a drain waits for open requests, after all balancers have stopped using the last backend of a route. Balancers
-/// hold requests for 5 s by default, and generate mode may need 2 s of that for its reload.
+/// How long a drain waits for open requests once the balancers have stopped using a route's last backend, and so queue
+/// its new requests. They queue a request for only 5 s by default, and reloading nginx or HAProxy may take 2 s of that.
 const PAUSE_MAX: Duration = Duration::from_secs(2);
 
 /// Time before a drain's deadline at which balancers close the TCP connections that are still in use. Short drains use
@@ -219,7 +219,8 @@ impl Offering {
     pub async fn drain(&self, names: &[AppName], goal: AppState, limit: Duration) -> Result<String, BackendError> {
         info!("draining: the balancers have {limit:?} to finish open requests");
 
-        // Remember which applications serve now. Only these may step back to `Finishing`, in which they get requests.
+        // Remember which applications are not drained yet. If the drain has to retry, only these may return to
+        // `Finishing`, a state in which they can get requests again.
         let in_use: Vec<AppName> =
             self.names().into_iter().filter(|name| self.drains.current.get().of(name).is_none()).collect();
 
@@ -252,8 +253,9 @@ impl Offering {
         Ok(text)
     }
 
-    /// Takes `names` through the steps of a drain, up to `goal`. Only the applications in `in_use` may step back to
-    /// `Finishing`.
+    /// Moves the applications in `names` through the states of a drain, up to `goal`. If requests stay open for too
+    /// long, those that are also in `in_use` return to `Finishing`, in which they can get requests again, and the drain
+    /// retries.
     async fn take_steps(
         &self,
         names: &[AppName],
@@ -268,8 +270,8 @@ impl Offering {
         while self.wait_until_unused(names, schedule.closing).await.is_ok() {
             self.step(names, |state| if state == AppState::Draining { state } else { goal }).await;
 
-            // Wait until every balancer has applied the step, before the short wait for open requests starts. A slow
-            // reload of nginx would otherwise cause a step back, and each step needs another reload.
+            // Wait until every balancer has applied the new state, before the short wait for open requests starts.
+            // Otherwise a slow reload of nginx would use up that wait and cause a retry, which needs further reloads.
             let _ = self.wait_for_counts(names, schedule.closing, |open| open.is_some()).await;
             let pause_end = schedule.closing.min(Instant::now() + PAUSE_MAX);
             if self.wait_until_unused(names, pause_end).await.is_ok() {
@@ -279,8 +281,8 @@ impl Offering {
                 break;
             }
 
-            // Requests are still open, and balancers cannot hold new ones for much longer: serve again, and retry.
-            // Skip an empty list, which would mean all applications.
+            // Requests are still open, and the balancers cannot queue new ones for much longer. So let the applications
+            // serve again, and retry. Do not call `step` with an empty list, which would select all applications.
             if !in_use.is_empty() {
                 self.step(&in_use, |state| if state == goal { AppState::Finishing } else { state }).await;
             }

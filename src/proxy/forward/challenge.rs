@@ -30,8 +30,8 @@ const PAGE: &str = "<!doctype html>
 This site is busy, and your page will load in a moment if you allow cookies.\"></frameset>
 ";
 
-/// Whether a request without a visitor's cookie must queue, because one with a cookie is waiting. Otherwise a pipelined
-/// request would take a freed connection before the waiting visitor.
+/// Whether a request must queue because it lacks the challenge cookie, while a request with that cookie is waiting for
+/// a backend. Otherwise a pipelined request could take a freed backend connection ahead of the waiting one.
 #[inline]
 pub(super) fn must_wait(client: &Client, request: &mut Request, pool: &Pool) -> bool {
     let is_awaited =
@@ -39,15 +39,16 @@ pub(super) fn must_wait(client: &Client, request: &mut Request, pool: &Pool) -> 
     pool.backends.first().is_some_and(is_awaited) && rank(client, request, pool) == Rank::Second
 }
 
-/// Returns the rank of a waiting request: second if it lacks a required visitor's cookie. In that case, also stores a
-/// new cookie in `request`, for its response.
+/// Returns the priority of a request in the queue for a backend: `Second` if it lacks a required challenge cookie. In
+/// that case, also stores a new cookie in `request`, to be set in its response.
 #[cold]
 pub(super) fn rank(client: &Client, request: &mut Request, pool: &Pool) -> Rank {
     request.visitor_cookie = request.visitor_cookie.take().or_else(|| missing_cookie(client, request, pool));
     if request.visitor_cookie.is_some() { Rank::Second } else { Rank::First }
 }
 
-/// Returns a new cookie as the value of `Set-Cookie`, if the request needs one to go first.
+/// Returns the `Set-Cookie` value for a new challenge cookie, if the request lacks a valid one and needs it to get
+/// priority in the queue.
 fn missing_cookie(client: &Client, request: &Request, pool: &Pool) -> Option<Box<str>> {
     let method = str::from_utf8(request.method()?).ok()?;
     let path = request.read_path()?;
@@ -105,8 +106,8 @@ pub(super) fn is_for_all(head: &ResponseHead<'_, '_>) -> bool {
         && !cache_directives(head).iter().any(|directive| directive == b"no-cache")
 }
 
-/// Returns a private `Cache-Control` value for an HTML page, so that the page can safely set the visitor's cookie that
-/// the requests for its assets need. Returns `None` for other responses.
+/// Returns a `Cache-Control` value that keeps an HTML page out of shared caches, so that its response can safely set
+/// the challenge cookie. The browser needs that cookie for the page's assets. Returns `None` for other responses.
 pub(super) fn private_cache_control(request: &Request, head: &ResponseHead<'_, '_>) -> Option<Vec<u8>> {
     let is_html = match values(head, "content-type").next() {
         Some(value) => is_type(value, b"text/html"),

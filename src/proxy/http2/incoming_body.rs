@@ -29,7 +29,7 @@ pub(crate) const FIELD_BYTES: usize = 160;
 pub(crate) struct IncomingBody {
     stream: RecvStream,
     pieces: VecDeque<Bytes>,
-    /// Joined small frames that follow all `pieces`.
+    /// The data of small frames, copied into one buffer. In the body, it comes after all `pieces`.
     small: BytesMut,
     /// How the body ended, if it has.
     end: Option<Result<(), h2::Error>>,

@@ -28,7 +28,8 @@ pub(crate) trait Allowance: Default {
 /// The entries among which a key is searched, each with the hash of its key.
 type Set<A> = [(u64, A); WAYS];
 
-/// The allowances of all clients, shared by all workers. Each set has its own lock.
+/// A hash table with how much of its limit each client has used, shared by all workers. Each bucket (`Set`) has its own
+/// lock.
 #[derive(Debug)]
 pub(crate) struct Allowances<A> {
     hasher: RandomState,

@@ -12,7 +12,7 @@ use scrimp_model::name::AppName;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
-/// Interval between batches.
+/// Interval at which the collected request failures are logged as one batch.
 const INTERVAL: Duration = Duration::from_secs(1);
 
 /// Maximum number of failures that one batch describes. With one summary line for the remaining failures and one line
@@ -111,10 +111,11 @@ impl Batch {
         true
     }
 
-    /// Makes room for a line of an application that has `described` lines, by removing the last line of the application
-    /// with the most. Returns `false`, and removes nothing, unless that one has at least two more.
+    /// Makes room in this batch of log lines for an application that has `described` lines so far, by removing the last
+    /// line of the application with the most lines. Returns `false`, and removes nothing, unless that application has
+    /// at least `described + 2` lines.
     fn make_room(&mut self, described: usize) -> bool {
-        // Fast path for a flood of failures: the application already has its equal share of the lines.
+        // Fast path for a flood of failures: the application already has its fair share of the batch's log lines.
         if described * self.apps.len() >= DESCRIBED_MAX {
             return false;
         }

@@ -172,7 +172,7 @@ struct Relay<'a> {
     down: Direction<'a>,
     client: StreamRef<'a>,
     backend: StreamRef<'a>,
-    /// The load of the backend, which records when bytes arrive from it.
+    /// The backend's shared usage state, in which the relay records when bytes arrive from the backend.
     load: &'a Load,
     /// Whether the connection began as an HTTP request.
     is_upgraded: bool,
@@ -180,9 +180,9 @@ struct Relay<'a> {
     idle: Duration,
     /// When bytes last moved in either direction.
     moved_at: Instant,
-    /// Whether TCP keepalive needs no enabling on the backend's connection any more. It is enabled only after the first
-    /// 60 s of silence, since most connections close earlier, and never if `idle` is shorter. The client's connection
-    /// inherits keepalive from the listening socket.
+    /// `false` while TCP keepalive still has to be enabled on the backend's connection. That happens only after the
+    /// first 60 s of silence, since most connections close earlier, and never if `idle` is shorter. The client's
+    /// connection inherits keepalive from the listening socket.
     has_keepalive: bool,
     /// Whether the machine of the backend is down.
     is_backend_down: bool,
@@ -304,8 +304,9 @@ impl<'a> Relay<'a> {
     /// poll.
     #[inline]
     fn poll_reset(&mut self, cx: &mut Context<'_>, has_moved: bool) -> Poll<Outcome> {
-        // The client is not being read if it has closed its direction, or if the backend accepts no more bytes. Skip
-        // the check while bytes move and the watch is already registered, because it would take a lock for every piece.
+        // Watch for a reset by the client while no read would detect it: the client has half-closed, or the backend
+        // accepts no more bytes. Skip this while data flows and the waker is already registered, because each poll
+        // takes a lock.
         let is_watched = has_moved && self.client_reset.is_some();
         if let Some(client) = self.client.plain()
             && !(self.up.awaits_data() || is_watched)
@@ -465,7 +466,7 @@ impl<'a> Direction<'a> {
         self.is_waiting && self.readiness == Readiness::Registered
     }
 
-    /// Checks for new input, once at the beginning of each turn.
+    /// Checks whether new input has arrived. Call it once at the start of each poll.
     fn update_readiness(&mut self, from: &StreamRef<'_>) {
         if self.readiness == Readiness::Registered && from.plain().is_some_and(is_readable) {
             self.readiness = Readiness::Readable;
@@ -536,8 +537,9 @@ impl<'a> Direction<'a> {
                 self.moved += 1;
             }
 
-            // Set `is_drained` only if everything was written. Otherwise later bytes queue up behind these, and do not
-            // prove that the sender is alive.
+            // Set `is_drained`, which means that the next read returns fresh bytes, only if everything was written.
+            // Otherwise the next bytes may wait in the kernel for long, so reading them does not prove that the sender
+            // is still alive.
             if self.start == self.end {
                 self.is_drained = true;
                 self.is_waiting = true;
@@ -548,8 +550,8 @@ impl<'a> Direction<'a> {
         Ok(())
     }
 
-    /// Tracks the WebSocket frames in a buffer that was just filled. Once a drain ends the stream, drops the bytes
-    /// after the next boundary.
+    /// Tracks the WebSocket frames in a buffer that was just filled. If a drain is closing the connection, truncates
+    /// the buffer at the next message boundary.
     #[inline]
     fn follow_messages(&mut self) {
         if let (Some(boundaries), Some(buffer)) = (&mut self.boundaries, &self.buffer) {

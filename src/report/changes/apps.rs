@@ -69,7 +69,7 @@ struct AppLog {
 struct Reason {
     logged: Failure,
     newest: Failure,
-    /// When `newest` was first seen.
+    /// When the application first failed for the reason in `newest`.
     since: Instant,
 }
 
