@@ -43,7 +43,8 @@ impl KeySource {
 /// The keys that a cluster uses with one CA.
 pub(super) struct Keys {
     secret: ClusterKey,
-    /// The cluster and the directory of the CA, so that each pair has an account of its own.
+    /// The cluster's name and the CA's directory URL. They are inputs of the key derivation, so that each cluster has a
+    /// separate ACME account at each CA.
     scope: String,
     /// The URL of the CA's directory, without a password or a query.
     authority: String,

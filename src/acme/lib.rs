@@ -115,11 +115,12 @@ pub struct Https {
     passed: Vec<DomainPattern>,
     /// The current certificates. [`Inbox`] adds those from other balancers and from certificate stores.
     chains: watch::Sender<Arc<Chains>>,
-    /// The certificate indexes of the other balancers.
+    /// The certificate index (list of names and their certificates) of each other balancer.
     others: watch::Sender<Arc<Others>>,
     documents: watch::Sender<Arc<Documents>>,
     may_order: watch::Sender<bool>,
-    /// This balancer's open challenges that the other balancers cannot derive, and so must be sent.
+    /// This balancer's pending ACME challenges whose responses the other balancers cannot compute themselves, and so
+    /// must be sent to them.
     challenges: watch::Sender<Challenges>,
     dns_01: Arc<Dns01>,
     ca_date: LastCaDate,
@@ -241,7 +242,8 @@ impl Https {
             let pools = sources.pools.get_and_update();
             let has_conflict = https_port::conflict(&pools).is_some();
             if had_conflict && !has_conflict {
-                // No certificate was ordered during the conflict, so the results of the domain checks may be weeks old.
+                // No certificate was ordered while an application occupied port 443, so the results of the domain
+                // checks may be weeks old.
                 core.restart_domain_checks(now);
             }
             had_conflict = has_conflict;
@@ -319,8 +321,8 @@ impl Https {
         match action {
             Action::CheckDomain(name) => {
                 let is_public = self.authority.is_public();
-                // Take the thumbprint from `chains`: just after a change of the cluster key, `managed` still has the
-                // old one, and so does nginx.
+                // Take the ACME account's thumbprint from `chains`, which is always current. Just after a change of the
+                // cluster key, `managed` and nginx still have the old thumbprint.
                 let thumbprint = self.chains.get().keys().map(|keys| keys.thumbprint().to_owned()).unwrap_or_default();
                 let record = core.missing_record(&name);
                 let dns_01 = Arc::clone(&self.dns_01);
@@ -371,7 +373,8 @@ impl Https {
         });
     }
 
-    /// Spawns the checks whether port 443 serves the certificates of the names in `everywhere`.
+    /// Spawns tasks that check whether port 443 serves each name's certificate. `everywhere` has the names for which
+    /// all balancers have a certificate.
     fn check_tls(&self, everywhere: Vec<CertificateName>, redirects: &mut Redirects, tasks: &mut JoinSet<Done>) {
         let chains = self.chains.get();
         redirects.set_names(everywhere, |name| chains.document(name).is_some(), Instant::now());
@@ -465,7 +468,8 @@ impl Https {
         let text = format!("{name} has a new certificate");
         info!("{text}");
 
-        // A renewal needs no event here: each balancer adds one when it starts to serve the renewed certificate.
+        // Add only a name's first certificate to the event log. A renewal is logged elsewhere, by each balancer when it
+        // starts to serve the renewed certificate.
         if is_first {
             scrimp_report::problem::board().events().add(SystemTime::now(), false, None, &text);
         }
@@ -474,7 +478,8 @@ impl Https {
         core.set_certificates(self.chains.get().dates(), now);
     }
 
-    /// Publishes the certificates, and the names that wait for one. Port 80 may redirect the names in `everywhere`.
+    /// Publishes the certificates, and the names that wait for one. `everywhere` has the names for which all balancers
+    /// have a certificate, so that port 80 may redirect them to HTTPS.
     fn publish(&self, core: &Core, everywhere: Vec<CertificateName>, challenges: &Challenges) {
         let chains = self.chains.get();
         let certificates = chains.certificates();

@@ -43,13 +43,13 @@ const DOMAIN_CHECKS_MAX: usize = 16;
 /// Maximum number of orders at the same time.
 const ORDERS_MAX: usize = 8;
 
-/// Maximum number of the other balancers' challenges that this balancer confirms in its index.
+/// Maximum number of other balancers' ACME challenges for which this balancer confirms that it can respond to them.
 const ANSWERED_MAX: usize = 32 * ORDERS_MAX;
 
 /// CAs backdate a certificate's `notBefore` by at most this much.
 const BACKDATE_MAX: Duration = minutes(60);
 
-/// Initial backoff between domain checks. It doubles after each check.
+/// Initial backoff between the checks whether a domain points to this cluster. It doubles after each check.
 const BACKOFF_INITIAL: Duration = Duration::from_millis(100);
 
 /// Maximum backoff between domain checks.
@@ -94,7 +94,8 @@ const ARI_INTERVAL: Duration = minutes(12 * 60);
 /// certificate is allowed as a burst. Let's Encrypt allows five a week.
 const ISSUE_INTERVAL: Duration = minutes(42 * 60);
 
-/// Timeout for a balancer's first index. A balancer without an index owns no names.
+/// How long to wait for a new balancer's certificate index (its list of names and certificates). If none arrives, the
+/// other balancers order the names that it would be responsible for.
 const INDEX_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// How long one balancer may try to get a certificate that is missing or about to expire, before the next balancer
@@ -129,7 +130,7 @@ struct Outage {
     retry_at: Instant,
 }
 
-/// Returns the index entries of all other balancers.
+/// Returns the entries of all other balancers' certificate indexes: one for each balancer and name that it knows.
 fn entries(others: &Others) -> impl Iterator<Item = &Entry> {
     others.values().flat_map(|(_, index)| &index.entries)
 }
@@ -141,7 +142,7 @@ pub(super) struct Core {
     me: NodeId,
     /// The active balancers, and when this node first saw each.
     balancers: BTreeMap<NodeId, Instant>,
-    /// The balancers that get certificates, sorted. They share the names among themselves.
+    /// The balancers that can order certificates, sorted. Each name is assigned to one of them.
     owners: Vec<NodeId>,
     others: Arc<Others>,
     /// Whether an application occupies port 443, so that this balancer cannot serve HTTPS.
@@ -161,7 +162,7 @@ impl Core {
         self.may_order = may_order;
     }
 
-    /// Restarts the domain checks of all names without a certificate.
+    /// Checks again, for each name without a certificate, whether it points to this cluster.
     pub(super) fn restart_domain_checks(&mut self, now: Now) {
         for state in self.names.values_mut().filter(|state| state.held.is_none()) {
             state.is_ready = false;
@@ -197,7 +198,8 @@ impl Core {
         }
     }
 
-    /// Sets whether this balancer cannot serve HTTPS. Call [`Core::set_balancers`] afterwards, to reassign the names.
+    /// Sets whether this balancer cannot serve HTTPS, and so orders no certificates. Call [`Core::set_balancers`]
+    /// afterwards, to decide again which balancer orders each name.
     pub(super) fn set_no_https(&mut self, no_https: bool) {
         self.no_https = no_https;
     }
@@ -207,9 +209,10 @@ impl Core {
         if node == self.me { self.no_https } else { self.others.get(&node).is_some_and(|(_, index)| index.no_https) }
     }
 
-    /// Sets the active balancers and their indexes, and reassigns the names. A balancer owns no names if it sends no
-    /// index within `INDEX_TIMEOUT` or cannot serve HTTPS. A suspected balancer keeps only the orders that it has
-    /// started: it is probably dead, but failure detection needs two more seconds to confirm that.
+    /// Sets the active balancers and their certificate indexes, and decides again which balancer orders each name. A
+    /// balancer gets no names if it sends no index within `INDEX_TIMEOUT` or cannot serve HTTPS. One that the gossip
+    /// suspects keeps only the orders that it has started: it is probably dead, but failure detection needs two more
+    /// seconds to confirm that.
     pub(super) fn set_balancers(&mut self, roster: &Roster, others: Arc<Others>, now: Now) {
         let active = roster.members.iter().filter(|member| member.state.is_active());
         // A member counts as a balancer unless it is known to be a backend, because its role is unknown until its
@@ -252,7 +255,7 @@ impl Core {
         }
     }
 
-    /// Returns this balancer's index for the other balancers.
+    /// Builds this balancer's certificate index, which tells the other balancers the state of each name here.
     pub(super) fn index(&self) -> Index {
         let entry = |(name, state): (&CertificateName, &Name)| {
             let is_responsible = state.is_mine && state.backend.is_some();
@@ -270,7 +273,8 @@ impl Core {
         Index { entries: self.names.iter().map(entry).collect(), no_https: self.no_https, key: None, answered }
     }
 
-    /// Sets the names that are offered now. Certificates of other names stay in use until they expire.
+    /// Sets the names that need a certificate because a backend offers them. Certificates of other names stay in use
+    /// until they expire.
     pub(super) fn set_names(&mut self, mut offered: Names, now: Now) {
         for (name, state) in &mut self.names {
             state.backend = offered.remove(name);
@@ -290,7 +294,8 @@ impl Core {
         }
     }
 
-    /// Sets all certificates, each as name, `notBefore`, `notAfter`, and whether it fits the configuration.
+    /// Sets all certificates that this balancer has. Each item is the name, `notBefore`, `notAfter`, and whether the
+    /// certificate comes from the configured CA and the current cluster key.
     pub(super) fn set_certificates<'a>(
         &mut self,
         certificates: impl Iterator<Item = (&'a CertificateName, SystemTime, SystemTime, Fit)>,
@@ -346,7 +351,8 @@ impl Core {
         actions
     }
 
-    /// Picks the next domain check: the longest waiting name of the backend with the fewest checks in progress.
+    /// Picks the next name to check for whether it points to this cluster. Among the backends with waiting names, takes
+    /// the one with the fewest checks in progress, and its name that has waited longest.
     fn next_domain_check(&mut self, now: Now) -> Option<CertificateName> {
         let checking: Vec<Claimant> = self.in_progress(Task::CheckDomain).collect();
         if checking.len() >= DOMAIN_CHECKS_MAX {
@@ -390,7 +396,8 @@ impl Core {
     /// Records the result of an ARI request. The renewal moves into the suggested window, but at the latest to the
     /// start of the last tenth of the lifetime.
     pub(super) fn record_renewal_info(&mut self, name: &CertificateName, window: Option<Window>, now: Now) {
-        // The request has also tried to get the CA's time. Back off further if that is still unknown.
+        // An ARI request also fetches the CA's current time. If that time is still unknown, increase the backoff until
+        // the next attempt to fetch it.
         let date_delay = match self.date_requested {
             Some((_, last_delay)) if !now.is_from_ca => DATE_BACKOFF.after(last_delay),
             _ => DATE_BACKOFF.initial,
@@ -408,7 +415,8 @@ impl Core {
         }
     }
 
-    /// Chooses a name to order: a renewal, or else a new name of the backend with the fewest orders.
+    /// Chooses the name whose certificate is ordered next. Renewals go first, then the new names of the backend with
+    /// the fewest recent orders.
     fn next_order(&mut self, now: Now) -> Option<CertificateName> {
         if self.in_progress(Task::Order).count() >= ORDERS_MAX {
             return None;
@@ -419,7 +427,8 @@ impl Core {
         let writing = self.names.iter().filter(|(_, state)| state.task == Some(Task::Order) && state.uses_dns_01());
         let claimed: Vec<_> = writing.map(|(name, _)| name.domain()).collect();
 
-        // A regular renewal is charged to no backend. `None` sorts first, so renewals go before new names.
+        // A regular renewal is exempt from the CA's rate limit, so it counts against no backend's quota (`None`).
+        // `None` sorts first, so renewals go before new names.
         let charged_backend = |state: &Name| if state.is_limited() { state.backend } else { None };
         let candidates = self.names.iter().filter(|(_, state)| state.is_waiting());
         let (name, _) = candidates
@@ -437,19 +446,19 @@ impl Core {
         Some(name)
     }
 
-    /// Whether every balancer's index has arrived or timed out. A balancer that has just started must not order
-    /// certificates that the others have.
+    /// Returns whether every balancer's list of certificates (its index) has arrived or timed out. Until then, a
+    /// balancer that has just started might order certificates that the others already have.
     pub(super) fn has_all_indexes(&self, now: Now) -> bool {
         self.balancers.iter().filter_map(|balancer| self.index_deadline(balancer)).all(|end| now.instant >= end)
     }
 
-    /// Returns the deadline for a balancer's first index. `None` if it has arrived.
+    /// Returns until when to wait for the first certificate index of the balancer `node`, or `None` if it has arrived.
     fn index_deadline(&self, (node, since): (&NodeId, &Instant)) -> Option<Instant> {
         let has_index = *node == self.me || self.others.contains_key(node);
         (!has_index).then(|| *since + INDEX_TIMEOUT)
     }
 
-    /// Returns the backend of each name for which `task` is running, once per name.
+    /// Returns one item for each name for which `task` is running: the backend that offers the name.
     fn in_progress(&self, task: Task) -> impl Iterator<Item = Claimant> {
         self.names
             .values()
@@ -469,7 +478,8 @@ impl Core {
         let checks =
             self.names.values().filter_map(|state| state.check_due(now)).filter(|at| !is_full || *at > now.instant);
 
-        // A waiting name may be held back by the quota, which frees up as time passes.
+        // An order may be waiting for the quota that protects the CA's rate limit. That quota frees up as time passes,
+        // so wake up regularly.
         let has_waiting = self.may_order && self.names.values().any(Name::is_waiting);
         let quota = has_waiting.then(|| now.instant + BACKOFF_MAX);
 
@@ -507,7 +517,8 @@ impl Core {
         newest.or_else(|| state.failure.as_ref()?.unfinished.clone())
     }
 
-    /// Returns the TXT record that a name needs before the next order, as far as this balancer knows.
+    /// Returns the TXT record that the user must add to the DNS before `name` can be ordered again, if a failed order
+    /// has shown that one is missing.
     pub(super) fn missing_record(&self, name: &CertificateName) -> Option<Record> {
         match self.names.get(name)?.failure.as_ref()?.manual_step.as_ref()? {
             ManualStep::AddRecord(record) => Some(record.as_ref().clone()),
@@ -515,7 +526,7 @@ impl Core {
         }
     }
 
-    /// Returns the open challenges of the other balancers.
+    /// Returns the name and digest of each pending ACME challenge of the other balancers.
     pub(super) fn challenges_of_others(&self) -> impl Iterator<Item = (&CertificateName, [u8; 32])> {
         entries(&self.others).filter_map(|entry| Some((&entry.name, entry.challenge?)))
     }
@@ -528,15 +539,16 @@ impl Core {
         let backoff_max =
             if state.is_limited() || finding.has_unreachable() { BACKOFF_MAX } else { BACKOFF_MAX_WITH_CERTIFICATE };
         state.check_at = match outage {
-            // A name that points to this cluster cannot be ordered during an outage of the CA, so check it only
-            // afterwards.
+            // The name points to this cluster, but the CA is unavailable, so no order can follow. Delay the next check
+            // until the CA is tried again.
             Some(outage) if finding.is_ready() => outage.retry_at,
             _ => now.instant + Backoff::new(BACKOFF_INITIAL, backoff_max).delay(state.checks),
         };
         state.checks += 1;
         state.task = None;
 
-        // `dns-01` needs no manual step, so forget a failure that waits for one.
+        // If the last order failed because the user had to act, such as by adding a TXT record, forget that failure:
+        // `dns-01` needs no action from the user.
         if finding.uses_dns_01 {
             state.failure.take_if(|failure| failure.manual_step.is_some());
         }
@@ -554,8 +566,8 @@ impl Core {
             state.failing_since = (is_wanted && !finding.is_ready()).then_some(since);
         }
 
-        // Keep a failure of the DNS provider only if an order follows: the order shows whether the provider works
-        // again.
+        // Forget the DNS provider's last failure unless an order is about to start. Only an order would show whether
+        // the provider works again.
         if !state.is_ready {
             state.provider_failure = None;
         }
@@ -590,13 +602,13 @@ impl Core {
             return state.provider_failed(error, now);
         }
 
-        // If other balancers have already failed in their turns, start with a longer backoff: the CA counts the
-        // failures of all balancers together.
+        // If other balancers have already tried this name and failed, start with a longer backoff: the CA's limit
+        // counts the failures of all balancers together.
         let failed_turns = usize::try_from(state.turn).unwrap_or(usize::MAX).min(2);
         let mut count = state.failure.as_ref().map_or(failed_turns, |last| last.count);
 
-        // Two failures cause no backoff. An outage is not the name's fault. And a missing TXT record causes no further
-        // order until the domain check has found it in the DNS.
+        // Two kinds of failure do not increase the name's backoff. An outage of the CA is not the name's fault. And
+        // after a missing TXT record, the next order waits anyway until that record appears in the DNS.
         let lacks_record = matches!(error.manual_step, Some(ManualStep::AddRecord(_)));
         let mut delay = Duration::ZERO;
         if !error.is_outage && !lacks_record {
@@ -633,7 +645,8 @@ impl Core {
         }
     }
 
-    /// Returns the names that are offered and have no certificate. Names without a public address are left out.
+    /// Returns the names that a backend offers and that have no certificate yet. Names without a public address are
+    /// left out.
     pub(super) fn pending(&self) -> Vec<CertificateName> {
         let is_pending = |(_, state): &(&CertificateName, &Name)| {
             state.was_public && state.backend.is_some() && state.held.is_none()

@@ -24,7 +24,8 @@ const LOAD_TIMEOUT: Duration = Duration::from_secs(5);
 /// Delay from a change to the write, so that a burst of changes causes only one write.
 const WRITE_DELAY: Duration = Duration::from_secs(1);
 
-/// Reads the certificates, allows orders, and keeps the stores up to date. Never returns.
+/// Loads the stored certificates, and then lets the ACME client start ordering. From then on, writes each change to the
+/// state directory and the seed stores. Never returns.
 pub async fn run(locations: Locations, inbox: Inbox) {
     let states = StoreStates::default();
     let mut tasks = JoinSet::new();

@@ -68,9 +68,9 @@ struct World {
     is_authority_up: bool,
     /// Whether the CA can reach the names to validate them.
     is_reachable: bool,
-    /// How many of 256 orders are refused with `Retry-After`.
+    /// The probability, in 256ths, that the simulated CA refuses an order with `Retry-After`.
     refusals: u8,
-    /// Whether a balancer has done anything since the last exchange.
+    /// Whether a balancer has done anything since the balancers last exchanged their certificates.
     has_changed: bool,
     /// The moment since which nothing has prevented a renewal.
     fine_since: Instant,
@@ -266,7 +266,7 @@ impl World {
         Issued::new(&keys, name.clone(), order, wanted.self_signed(&key).unwrap().pem())
     }
 
-    /// Lets all balancers fetch what the others offer, and write their certificates.
+    /// Lets each balancer fetch the certificates of the others, and save its own.
     fn exchange(&mut self) {
         let offers: Vec<_> = self.balancers.iter().map(|one| (one.id, one.offer.clone())).collect();
         let indexes = offers.iter().map(|(id, documents)| (*id, documents.index)).collect::<BTreeMap<_, _>>();
@@ -321,7 +321,8 @@ impl World {
         }
     }
 
-    /// Restarts a balancer. It has the certificates of its disk and of the store.
+    /// Restarts the balancer at index `at`. It keeps only the certificates that it can load from its disk and from the
+    /// seed store.
     fn restart(&mut self, at: usize) {
         let old = &self.balancers[at];
         let mut new = Balancer::new(old.id.0);
@@ -366,8 +367,8 @@ impl World {
                 self.restart(at);
             }
             36..60 => self.balancers[at].error = 0,
-            // Restart only while validations succeed: a restarted balancer forgets its failures, and could exceed the
-            // CA's hourly limit.
+            // Restart only while the CA can validate the names. A restarted balancer forgets its failed validations,
+            // and could then exceed the CA's hourly limit on them.
             60..64 if self.is_reachable => self.restart(at),
             _ => {}
         }

@@ -64,8 +64,8 @@ pub struct ProcessConfig {
     pub directory: Option<PathBuf>,
     /// The file with the program's environment variables.
     pub environment_file: Option<PathBuf>,
-    /// The possible paths of the site's environment variables, used if `environment_file` is `None`. The first one that
-    /// exists is read: see [`VariableFiles`](crate::VariableFiles).
+    /// The paths at which the site's file of environment variables may be, used if `environment_file` is `None`. The
+    /// first one that exists is read: see [`VariableFiles`](crate::VariableFiles).
     pub site_variables: Vec<PathBuf>,
     /// The name of the user that runs the program.
     pub user: Option<String>,
@@ -79,7 +79,8 @@ impl ProcessConfig {
     }
 }
 
-/// A program as the launcher finds it in the configuration.
+/// A program's settings as written in the configuration files. The launcher (the parent process of all programs) checks
+/// a program against them before it starts it.
 #[derive(Debug)]
 pub struct WrittenProcess {
     /// The program's name, if the configuration has an explicit one.
@@ -342,8 +343,9 @@ impl ProgramTables {
         }
     }
 
-    /// Returns the index of the program that serves an application without the key `program`, or `None` if no program
-    /// does. Records an error if the application has the port `auto`, and it is clear that no program gets that port.
+    /// Returns the index of the program that serves an application whose `program` setting is missing, or `None` if no
+    /// program does. Records an error if the application has `port = "auto"`, but clearly no program will be told to
+    /// listen at that port.
     fn default_owner(
         &self,
         (position, app): &PositionedApp,
@@ -364,8 +366,8 @@ impl ProgramTables {
             |table: &Table| table.form != Form::List || table.name == name || (*has_auto_port && in_site.len() == 1);
         let owner = in_site.iter().find(|(_, table)| is_owner(table)).map(|(at, _)| *at);
 
-        // Report nothing for an application in the main file of a backend without programs: the backend may be started
-        // with a command after `--`.
+        // An automatic port without a program is an error, except in the main file of a backend that has no programs at
+        // all. Its program may be given later on the command line, after `--`.
         let may_get_program_later = site.is_none() && self.tables.is_empty();
         if owner.is_none() && *has_auto_port && !may_get_program_later {
             let message = if in_site.is_empty() {
@@ -394,7 +396,8 @@ impl ProgramTables {
                 config_errors.add(table.position.key("name"), message);
             }
 
-            // Only programs of the same site may share the default user.
+            // Programs that run as the same user can read each other's environment variables. So two programs may both
+            // omit `user` only if they belong to the same site.
             let is_in_same_site = |other: &Table| table.site.is_some() && other.site == table.site;
             if !table.has_user
                 && let Some(other) = earlier.iter().find(|other| !other.has_user && !is_in_same_site(other))

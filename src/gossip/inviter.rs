@@ -63,8 +63,8 @@ impl Inviter {
         self.handout.send_replace(Arc::new(handout));
     }
 
-    /// Begins to admit backends. Call it once the balancer has read the removals: before that, it might issue a pass
-    /// that is revoked already.
+    /// Starts to accept backends that join with an invitation. Call it once the balancer has read the list of removed
+    /// backends: before that, it might issue a credential that is already revoked.
     pub fn set_removals_known(&self) {
         self.knows_removals.store(true, Ordering::Release);
     }
@@ -127,8 +127,8 @@ impl Inviter {
 
     /// Calls `decide` with a snapshot of the balancer's state. `local` are this machine's addresses.
     fn with_facts<T>(&self, local: &[IpAddr], decide: impl FnOnce(&Facts<'_>) -> T) -> T {
-        // Read the flag before the removals. It is set after they are complete, so a set flag guarantees a complete
-        // list.
+        // Read the flag before the list of removed backends. The flag is set only after the list is loaded, so in this
+        // order a set flag guarantees a complete list.
         let knows_removals = self.knows_removals.load(Ordering::Acquire);
         let roster = self.roster.get();
         let removals = self.access.removals.get();
@@ -146,7 +146,7 @@ impl Inviter {
         })
     }
 
-    /// Locks the issuer, and gives it the current cluster keys.
+    /// Locks the `Issuer`, which keeps the invitations, and first updates it with the current cluster keys.
     fn lock(&self) -> MutexGuard<'_, Issuer> {
         let mut issuer = self.issuer.lock();
         for id in issuer.set_keys(&self.access.credentials.get().cluster_keys, Instant::now()) {

@@ -62,7 +62,7 @@ impl Class {
 }
 
 impl SmokeTrial {
-    /// Begins a trial. A program that is still starting has time until `deadline`.
+    /// Begins the smoke test of one page. A program that is still starting has until `deadline` to respond.
     #[must_use]
     pub fn new(deadline: Instant) -> Self {
         Self { deadline, has_retried: false, failure: None }
@@ -97,11 +97,13 @@ impl SmokeTrial {
 /// The state of `scrimp restart --watch`.
 #[derive(Debug, PartialEq, Eq)]
 pub enum WatchState {
-    /// The new program gets the visitors.
+    /// Requests go to the new program, which is being monitored for errors.
     Watching,
-    /// The old program gets the visitors until a page check has finished.
+    /// The new program seems worse, so requests go to the old one until a check that fetches the same page from both
+    /// has finished.
     OldServes,
-    /// The new program stays. The message has the request counts, and says what was not judged.
+    /// The deploy has passed, and the new program stays. The message has the request counts, and says which traffic
+    /// could not be evaluated.
     Kept(String),
     /// The new program is broken and must be rolled back. The message says which page fails.
     Undone(String),
@@ -112,18 +114,20 @@ pub enum WatchState {
 pub struct Watch {
     apps: Vec<WatchedApp>,
     ends: Instant,
-    /// Maximum time by which the watch is extended past `ends`.
+    /// Maximum time by which the monitoring of the new program continues past `ends`, while it is unclear whether the
+    /// program is broken.
     overtime: Duration,
-    /// When a split's score was last high enough to extend the watch. The time is kept because the score dips briefly
-    /// with each request in flight to the old program.
+    /// When the A/B test of the new program against the old one last had a score suspicious enough to extend the
+    /// monitoring. The current score is not enough, because it dips briefly with each request in flight to the old
+    /// program.
     scored_at: Option<Instant>,
-    /// The balancers that have reported at any time.
+    /// The balancers that have sent at least one report about the new program's traffic.
     counting: BTreeSet<NodeName>,
 }
 
 #[derive(Debug)]
 struct WatchedApp {
-    /// The application at the port of the new program.
+    /// The application, with the port at which the newly deployed program listens.
     app: App,
     /// The newest report of each balancer process, and when it arrived. It is kept when the balancer dies or is
     /// upgraded.
@@ -143,12 +147,13 @@ impl Watch {
         }
     }
 
-    /// Records the newest report of each active balancer, and returns the state of the watch.
+    /// Records each active balancer's newest report about the new program's traffic, and returns the state of the
+    /// deploy.
     pub fn update(&mut self, balancers: &BTreeMap<NodeId, (NodeName, TrafficReport)>, now: Instant) -> WatchState {
         for (run, (name, report)) in balancers {
             let TrafficReport::Counted(counted) = report else { continue };
             for traffic in counted {
-                // Skip a report about an unknown port: it is left over from an earlier watch.
+                // Skip a report about an unknown port: it is left over from an earlier deploy.
                 let Some(app) = self.apps.iter_mut().find(|watched| watched.app.port == traffic.port) else { continue };
                 if app.reports.get(run).is_none_or(|(last, _)| last.sequence < traffic.sequence) {
                     app.reports.insert(*run, (traffic.clone(), now));
@@ -184,7 +189,8 @@ impl Watch {
         self.apps.iter().map(WatchedApp::requests).sum()
     }
 
-    /// Returns the sum over all reported sections of the counter that `count` selects.
+    /// Returns the sum of the counter that `count` selects, over all applications and sections (groups of requests,
+    /// such as `GET /product`).
     pub fn sum(&self, count: fn(SectionCounts) -> u16) -> u64 {
         self.apps.iter().flat_map(WatchedApp::sections).map(|(_, counts)| u64::from(count(counts))).sum()
     }
@@ -220,7 +226,8 @@ impl WatchedApp {
         self.traffic().map(|traffic| u64::from(traffic.requests)).sum()
     }
 
-    /// Returns the counts of each section, summed over all balancers, the worst section first.
+    /// Returns the counts of each section (a group of requests, such as `GET /product`), summed over all balancers, the
+    /// worst section first.
     fn sections(&self) -> Vec<(&Section, SectionCounts)> {
         let mut sums: BTreeMap<&Section, SectionCounts> = BTreeMap::new();
         for (section, counts) in self.traffic().flat_map(|traffic| &traffic.sections) {
@@ -238,7 +245,8 @@ impl WatchedApp {
         sections
     }
 
-    /// Returns the score of the worst section, or that of all together if that is higher.
+    /// Returns the new program's score in the A/B test against the old one; higher is worse. It is the score of the
+    /// worst section (such as `GET /product`), or that of all requests if that is higher.
     fn score(&self) -> i32 {
         let total: i32 = self.traffic().map(|traffic| i32::from(traffic.score)).sum();
         self.sections().first().map_or(total, |(_, worst)| total.max(worst.score.into()))
@@ -276,7 +284,8 @@ impl WatchedApp {
         }
     }
 
-    /// Returns a line for each section in which the new program had incidents. Each begins with a line break.
+    /// Returns a line for each section (such as `GET /product`) in which the new program had failed, late or 404
+    /// responses. Each begins with a line break.
     fn lines(&self) -> String {
         let mut text = String::new();
         for (section, SectionCounts { failed, late, missing, old_failed, old_late, .. }) in self.sections() {

@@ -20,15 +20,16 @@ pub const ALERTS_MAX: usize = 24;
 /// Maximum number of messages in an hour, apart from the first one about each outage. ntfy.sh allows 250 a day.
 pub const MESSAGES_PER_HOUR: usize = 10;
 
-/// Maximum number of episodes in one alert. There can be several, because balancers that raise the same alert at the
-/// same time add one each.
+/// Maximum number of episodes (records that a balancer has raised the alert) in one alert. There can be several,
+/// because balancers that raise the same alert at the same time add one each.
 const EPISODES_MAX: usize = 5;
 
-/// Number of closed episodes that a ledger remembers. A balancer whose ledger is so outdated that it has an older
-/// episode may send that recovery message again.
+/// Number of tombstones of finished alert episodes that a balancer keeps. If another balancer is so outdated that it
+/// still has an older episode, that episode's recovery message may be sent again.
 const CLOSED_MAX: usize = 256;
 
-/// Maximum number of ready balancers that an alert remembers.
+/// Maximum number of balancers that an alert about an unresponsive balancer records as having been ready when it was
+/// raised.
 const READY_MAX: usize = 12;
 
 /// How far in the future the timestamp of a message may be and still count against [`MESSAGES_PER_HOUR`]. Another
@@ -86,11 +87,12 @@ pub enum Subject {
     Balancer(NodeName),
     /// A part of one balancer, such as its `ports`.
     Part(Line<30>, NodeName),
-    /// Something else that balancers share, such as `certificate example.com`.
+    /// Any other thing that concerns all balancers and not just one, such as `certificate example.com`.
     Shared(Line<100>),
 }
 
-/// The result of [`Route::site_name`](crate::pool::Route::site_name), or `application NAME` for an internal application.
+/// The name of a site in alerts, such as `example.com/blog`: see [`Route::site_name`](crate::pool::Route::site_name).
+/// For an internal application, it is `application NAME`.
 pub type SiteName = Line<100>;
 
 /// The ways in which a site can fail its visitors, the worst first.
@@ -125,7 +127,7 @@ impl fmt::Display for Subject {
     }
 }
 
-/// Identifies an episode in the whole cluster. It is random.
+/// A random, cluster-wide id for one episode: one balancer's record that it has raised an alert.
 pub type EpisodeId = u32;
 
 /// One balancer's record that a subject has a lasting problem. Its flags only ever change to `true`, so two copies
@@ -138,16 +140,17 @@ struct Episode {
     is_over: bool,
 }
 
-/// The state that a message reports for its subjects.
+/// Whether an alert message reports a problem or a recovery.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum News {
-    /// The subjects have a lasting problem.
+    /// The message reports a lasting problem.
     Problem,
-    /// The subjects have recovered.
+    /// The message reports that the problem has ended.
     Resolved,
 }
 
-/// A subject with a lasting problem, until its recovery is sent.
+/// An alert about a lasting problem of one subject, such as a site or a balancer. It exists until its recovery message
+/// is sent.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Alert {
     /// The subject.
@@ -158,8 +161,8 @@ pub struct Alert {
     /// raised.
     ready: BTreeSet<u32>,
     episodes: BTreeMap<EpisodeId, Episode>,
-    /// Whether the problem has returned before its recovery was sent. The user's last message, which reported the
-    /// problem, is then still accurate.
+    /// Whether the problem has returned before its recovery message was sent. The last message that the user got, which
+    /// reported the problem, is then still accurate.
     #[serde(default)]
     pub is_relapse: bool,
 }
@@ -219,7 +222,8 @@ impl Ledger {
         self.alerts.iter().find(|alert| alert.subject == *subject)
     }
 
-    /// Whether this ledger has heard of all episodes of an alert in another ledger.
+    /// Returns whether this ledger already has every episode (raised occurrence) of `alert`, either open or as a
+    /// tombstone. `alert` comes from another balancer's ledger.
     #[must_use]
     pub fn knows(&self, alert: &Alert) -> bool {
         let own = self.get(&alert.subject);
@@ -264,7 +268,7 @@ impl Ledger {
         }
     }
 
-    /// Removes the alert of a subject without a message.
+    /// Removes the alert about `subject` silently: no further message is sent for it.
     pub fn forget(&mut self, subject: &Subject) {
         if let Some(alert) = self.get(subject).cloned() {
             self.close(&alert);
@@ -278,8 +282,9 @@ impl Ledger {
             let is_over = alert.is_over() || self.get(&alert.subject).is_some_and(Alert::is_over);
             self.close(alert);
 
-            // Give an announced problem a new episode. During a network partition, another balancer may have closed the
-            // old episodes, but this message must still be followed by a recovery.
+            // After a message about a problem, track the alert under a new episode id. During a network partition,
+            // another balancer may have closed the old ids. A merge would then delete the alert, and no recovery
+            // message would follow this one.
             if news == News::Problem {
                 let episodes = BTreeMap::from([(new_id(), Episode { is_announced: true, is_over })]);
                 self.add(&Alert { episodes, ..alert.clone() });
@@ -306,7 +311,8 @@ impl Ledger {
         self.trim_messages(clock);
     }
 
-    /// Merges the open episodes of `alert` into this ledger. A new subject is dropped if the ledger is full.
+    /// Merges `alert` into this ledger, except for its episodes (raised occurrences) that are already closed here. An
+    /// alert about a new subject is dropped if the ledger is full.
     fn add(&mut self, alert: &Alert) {
         let episodes: Vec<_> = alert.episodes.iter().filter(|(id, _)| !self.closed.contains_key(*id)).collect();
         let known = self.alerts.iter().position(|own| own.subject == alert.subject);
@@ -331,8 +337,8 @@ impl Ledger {
             own.insert(*id, merged);
         }
 
-        // Drop excess episodes in a fixed order, so that all ledgers keep the same ones: first the announced episodes,
-        // then those with low ids.
+        // Limit the number of episodes in a deterministic way, so that all balancers keep the same ones. Prefer to keep
+        // those that the user was told about, then those with low ids.
         while own.len() > EPISODES_MAX {
             let last = own.iter().map(|(id, episode)| (!episode.is_announced, *id)).max();
             own.retain(|id, _| Some(*id) != last.map(|(_, id)| id));
@@ -368,9 +374,9 @@ impl Ledger {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct AlertState {
-    /// The balancer's ledger.
+    /// The cluster's alerts, as this balancer knows them.
     pub ledger: Ledger,
-    /// The subjects of the ledger for which this balancer currently sees a problem.
+    /// The subjects of the alerts in `ledger` for which this balancer itself currently sees a problem.
     #[serde(with = "crate::wire::parts")]
     pub present: BTreeSet<Subject>,
     /// The balancer's rank in the election of the sender of alerts. The lowest rank wins, and names break ties. The
@@ -378,7 +384,8 @@ pub struct AlertState {
     pub rank: Option<u32>,
     /// Whether the balancer currently sends the cluster's alerts. A successor waits until this is `false`.
     pub is_sender: bool,
-    /// The other balancers that this balancer can hear.
+    /// The other balancers with which this balancer is in contact. A balancer that lacks one of them knows that its own
+    /// view is incomplete.
     pub hears: BTreeSet<NodeId>,
 }
 

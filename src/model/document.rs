@@ -18,7 +18,7 @@ pub enum Topic {
     State = 0,
     /// The certificates from ACME.
     Certificates = 1,
-    /// The names that were removed from the cluster.
+    /// The list of backends that were removed with `scrimp remove`.
     Removals = 2,
     /// The routes that a balancer knows.
     Routes = 3,
@@ -32,7 +32,7 @@ impl Topic {
     }
 }
 
-/// The digest of the index document of each other active balancer, for one topic.
+/// For each other active balancer, the digest of its index: the document that lists all its documents on one topic.
 pub type Indexes = BTreeMap<NodeId, DocumentDigest>;
 
 /// Maximum length of a document in bytes.
@@ -48,7 +48,7 @@ pub struct Documents {
 }
 
 impl Documents {
-    /// Adds a document and makes it the index.
+    /// Adds `bytes` as the index: the document that lists all other documents.
     pub fn set_index(&mut self, bytes: Vec<u8>) {
         self.index = digest_of(&bytes);
         self.all.insert(self.index, bytes.into());

@@ -13,7 +13,7 @@ const TOML_BYTES_MAX: usize = 8000;
 /// Maximum length of a [`SharedValue::Toml`] in the result of [`SharedSetting::brief`], and in messages.
 const BRIEF_BYTES_MAX: usize = 300;
 
-/// One setting of a balancer.
+/// The name and value of a setting on which all balancers must agree.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SharedSetting {
     /// The setting's full name, such as `lb.https.authority`.

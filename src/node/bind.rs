@@ -33,8 +33,8 @@ pub(super) fn bind_admin(config: &Config) -> anyhow::Result<Option<Admin>> {
     }
 }
 
-/// Lists the addresses at which the balancer's own gossip and admin API listen. It refuses offers that would lead
-/// clients there.
+/// Lists the addresses at which the balancer's own gossip and admin API listen. The balancer refuses any application at
+/// one of them, so that clients cannot be proxied there.
 pub(super) fn own_sockets(gossip: SocketAddr, admin: Option<&Admin>) -> Vec<(SocketAddr, IpProtocol)> {
     let admin = admin.into_iter().flat_map(Admin::addresses).filter_map(|address| match address {
         AdminAddr::Tcp(address) => Some((address, IpProtocol::Tcp)),

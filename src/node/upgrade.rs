@@ -136,8 +136,8 @@ impl Node {
         self.save_history();
         let process = new.process();
 
-        // Feed the watchdog at each handover. A process first does so after 15 s, so rapid upgrades would otherwise
-        // starve it.
+        // Also reset systemd's watchdog timer. A new process sends its first keep-alive only after 15 s, so a series of
+        // quick upgrades would otherwise let the timer expire.
         notify_systemd(&[sd_notify::NotifyState::MainPid(process), sd_notify::NotifyState::Watchdog]);
         new.finish().await?;
         inherited::set_successor();
@@ -156,8 +156,9 @@ impl Node {
         self.gossip.tunnels.close_spares();
         self.closed.cancel();
 
-        // Closing the tracker stops no relay; it only lets the caller wait for them. Other balancers may still use this
-        // machine's applications through this process, and nginx its tunnels.
+        // Closing the task tracker does not stop the relayed connections; it only lets the caller wait for them. They
+        // must go on: other balancers may still reach this machine's applications through this process, and nginx may
+        // still use its tunnels.
         self.relays.close();
         std::mem::take(&mut self.parts).join()
     }
@@ -291,8 +292,9 @@ impl Successor {
         }
     }
 
-    /// Closes this process's connections to internal applications through each balancer that the new process reports as
-    /// lost. This process has left the gossip, so it cannot notice that by itself.
+    /// Waits for the new process to report balancers as lost, and closes this process's connections to internal
+    /// applications that go through them. This process has left the gossip, so it cannot notice a lost balancer by
+    /// itself.
     pub(super) async fn follow_losses(mut self) {
         while let Ok(Some((word, text))) = self.link.receive().await {
             if word == "lost"

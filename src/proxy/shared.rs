@@ -31,7 +31,7 @@ pub(super) struct Shared {
     pub(super) counters: Arc<ProxyCounters>,
     pub(super) tls: tls::Tls,
     pub(super) tunnels: Arc<Tunnels>,
-    /// The state of this balancer, for the ready path.
+    /// The state of this balancer, from which the proxy responds to readiness checks over HTTP.
     pub(super) state: watch::Receiver<Arc<BalancerState>>,
     pub(super) failures: FailureLog,
     /// Notified when the settings have changed.
@@ -49,7 +49,8 @@ pub(super) struct Shared {
     pub(super) listening: ArcSwap<Vec<SocketAddr>>,
     /// Addresses of the open UDP listen ports.
     pub(super) listening_udp: ArcSwap<Vec<SocketAddr>>,
-    /// Changes when new pools are published and the loads of their backends are updated.
+    /// Signals that new pools were published, and that each backend's `Load` (its counters and health) was updated to
+    /// match.
     pub(super) loads_updated: watch::Sender<()>,
     /// Whether the balancer is leaving: each connection closes after its next response. Unlike a drain, this can be
     /// undone.

@@ -130,7 +130,8 @@ pub struct GossipCounters {
     /// Datagrams dropped: addressed to an earlier process of this node, or captured before this process started and
     /// replayed.
     pub dropped_misaddressed: Counter,
-    /// Datagrams dropped: their sender reported too many members.
+    /// Datagrams dropped: their sender introduced more members than allowed, or exceeded its rate limit for forwarded
+    /// messages.
     pub dropped_excess: Counter,
     /// How often this node has started a new incarnation in the gossip. It does so when other members declare it down
     /// or mistake it for another node, and when it rejoins after a partition.
@@ -169,7 +170,8 @@ pub struct ProxyCounters {
     pub connections_closed: Counter,
     /// Failed accepts, for example without free file descriptors.
     pub accept_failures: Counter,
-    /// Client connections closed at once: no slot was free, and too many clients waited for one.
+    /// Client connections closed at once, because the connection limit was reached and the queue of waiting clients was
+    /// full.
     pub connections_refused: Counter,
     /// Client connections and TLS handshakes that were evicted to make room for another client.
     pub connections_ended: Counter,
@@ -253,7 +255,8 @@ pub struct ProxyCounters {
     pub udp_no_backend: Counter,
     /// Datagrams dropped: the network did not accept them, since they were too long or too many.
     pub udp_unsent: Counter,
-    /// Datagrams dropped: no reply could be sent to their source address.
+    /// Datagrams dropped: their source address must not get a reply, for example because it is the proxy's own and
+    /// would cause a loop.
     pub udp_unanswerable: Counter,
 }
 
@@ -290,7 +293,7 @@ pub enum RuleStep {
     Clients,
     /// Status 429 for a client that exceeds the rate limit.
     Rate,
-    /// Status 401, or 429 after too many wrong passwords.
+    /// Password protection: status 401, or 429 after too many wrong passwords.
     Users,
     /// The redirect or refusal of a login server, or status 503 if the login server does not respond.
     Auth,
@@ -302,9 +305,10 @@ pub enum RuleStep {
     Redirect,
     /// Status 413 for a request body that is too large.
     MaxBody,
-    /// The redirect that adds a slash, or status 400 for a path that leaves the prefix.
+    /// Stripping of a path prefix: the redirect from `/prefix` to `/prefix/`, or status 400 if the prefix cannot be
+    /// stripped safely.
     StripPath,
-    /// The waiting page, with status 503.
+    /// The page with status 503 that makes a browser retry later, sent while all backends are full.
     Challenge,
 }
 
@@ -395,7 +399,7 @@ pub enum Contact {
 }
 
 impl Contact {
-    /// Returns the phrase used in tables.
+    /// Returns the phrase that describes this result to the user.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
@@ -422,18 +426,20 @@ pub struct ContactReport {
     pub outcome: Failure,
 }
 
-/// Whether this node has joined others.
+/// This node's relation to the cluster: whether it has joined other members, and what the balancers report about its
+/// applications.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JoinReport {
     /// Whether no other member is known to be up.
     pub alone: bool,
-    /// Whether this is a backend whose balancers are all suspected and silent. They may not be marked as down yet.
+    /// Whether this is a backend that has lost contact with all its balancers. That can be true before the gossip marks
+    /// them as down.
     #[serde(skip)]
     pub misses_balancers: bool,
     /// The results for all seeds that were tried while alone.
     #[serde(default)]
     pub contacts: Vec<ContactReport>,
-    /// The addresses at which a node has responded to a join request, each with that member's own address.
+    /// Maps each address at which a member has responded to a join request to the address that this member advertises.
     #[serde(skip)]
     pub answered: BTreeMap<SocketAddr, SocketAddr>,
     /// Problems between this node and others.
@@ -446,8 +452,9 @@ pub struct JoinReport {
     /// balancers.
     #[serde(skip)]
     pub has_offer: BTreeSet<NodeName>,
-    /// The name and the [`OfferFeedback::traffic`] of each active balancer. Unlike `feedback`, it is keyed by node id
-    /// and not by name, because a balancer's new process counts from zero after an upgrade.
+    /// The name of each active balancer, and its traffic report during a deploy ([`OfferFeedback::traffic`]). Unlike
+    /// `feedback`, it is keyed by node id and not by name, because a balancer's new process counts from zero after an
+    /// upgrade.
     #[serde(skip)]
     pub traffic: BTreeMap<NodeId, (NodeName, TrafficReport)>,
 }
@@ -468,15 +475,17 @@ pub struct OfferFeedback {
     #[serde(serialize_with = "wire::parts::serialize", deserialize_with = "count_unknown")]
     pub problems: Vec<OfferProblem>,
     /// How many requests, connections and UDP flows are still open at a draining backend. `None` while the balancer may
-    /// send it new requests. In generate mode, this is the number of nginx workers that may still have some open. If
-    /// the backend still serves because it is the last of its route, only those are counted that would not finish soon.
+    /// send it new requests. With a generated nginx configuration, this is the number of nginx workers that may still
+    /// have some open. If the backend keeps getting requests because its route has no other backend, only the
+    /// long-lived ones are counted.
     pub open: Option<u32>,
-    /// The applications that contribute nothing to `open`.
+    /// The applications that have none of the open requests or connections counted in `open`.
     pub idle: IdleApps,
     /// The traffic of the applications that the backend watches during a deploy.
     #[serde(with = "wire::part")]
     pub traffic: TrafficReport,
-    /// The floating addresses that the backend should probe, each with the balancer's own address. At most two.
+    /// Up to two floating IP addresses that the backend should probe. Each is paired with the balancer's own address,
+    /// so that the backend can tell a broken floating IP from having no route to the balancer.
     pub floating: Vec<(IpAddr, IpAddr)>,
 }
 
@@ -487,8 +496,8 @@ fn count_unknown<'de, D: serde::Deserializer<'de>>(input: D) -> Result<Vec<Offer
 }
 
 impl OfferFeedback {
-    /// Returns [`OfferFeedback::open`], or 0 if all applications in `names` are idle. An empty `names` means all
-    /// applications.
+    /// Returns the number of open requests and connections ([`OfferFeedback::open`]), or 0 if none of them belongs to
+    /// an application in `names`. An empty `names` means all applications.
     #[must_use]
     pub fn open_at(&self, names: &[AppName]) -> Option<u32> {
         let are_idle = !names.is_empty() && names.iter().all(|name| self.idle.0 & IdleApps::bit(name) != 0);
@@ -531,10 +540,11 @@ pub enum OfferProblem {
     NotFetched(RemoteFailure),
     /// The number of further problems, which did not fit into the message.
     More(u32),
-    /// The application at this address does not respond. It may only be busy, so this does not roll back a restart.
+    /// The application at this address does not respond. It may only be busy, so this problem does not cause a deploy
+    /// to be rolled back.
     Silent(AppName, SocketAddr),
-    /// This database gets no connections here, because the balancers use the given machine for it. `None` means that
-    /// they have not chosen a machine.
+    /// This backend's instance of a database gets no connections, because the balancers send all of them to one other
+    /// machine, which is given. `None` means that they have not chosen a machine.
     Waits(AppName, Option<NodeName>),
     /// The balancer responds with 503 for this application, because no application offers its login server.
     NoLoginServer(AppName, scrimp_model::name::Hostname),
@@ -713,7 +723,7 @@ pub struct ConfigReport {
     pub refused_at: Option<Time>,
     /// Why the last reload was refused.
     pub error: Option<String>,
-    /// Whether the files would also keep the node from starting.
+    /// Whether the configuration files that the last reload refused would also make a restart fail.
     #[serde(default)]
     pub blocks_start: bool,
     /// The changed settings that only a restart applies.
@@ -790,7 +800,8 @@ impl CertificateReport {
         };
     }
 
-    /// Returns the problem for the board, or `None` if there is none. Its subject is the file, or else the names.
+    /// Returns the certificate's problem as it is shown in the status, or `None` if there is none. The problem is
+    /// listed under the certificate's file, or else under its DNS names.
     #[must_use]
     pub fn to_problem(&self) -> Option<Problem> {
         let subject = if self.state == CertificateState::File { self.file.clone() } else { self.names.join(", ") };
@@ -894,10 +905,11 @@ pub struct GenerateReport {
 /// without the tunnel.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct DirectBackends {
-    /// The passes of the backends in the current file and in the next one. `None` while the file is still from an
-    /// earlier scrimp process, so that its backends are unknown.
+    /// The passes (credentials) of the backends in the current generated configuration file and in the next one. `None`
+    /// while the file is still from an earlier scrimp process, so that its backends are unknown.
     pub in_file: Option<Vec<Arc<Pass>>>,
-    /// The passes that are only in earlier files, which old workers may still use.
+    /// The passes (credentials) of the backends that are only in earlier generated files. Old nginx or HAProxy workers
+    /// may still connect to them.
     pub in_old_workers: Vec<Arc<Pass>>,
 }
 
@@ -906,20 +918,20 @@ pub struct DirectBackends {
 pub enum Reaction {
     /// The node takes no new requests.
     Drain,
-    /// The node keeps serving, because no other node could take over.
+    /// The node keeps serving although its machine is about to stop or pause, because no other node could take over.
     ServeOn,
-    /// The node takes a tenth of its share of the requests.
+    /// The node lowers its load balancing weight to a tenth.
     ReduceWeight,
-    /// The node serves as before, because the event is more than five minutes away.
+    /// The node serves as before, because its machine's stop or pause is more than five minutes away.
     Wait,
 }
 
 /// The cloud's termination notices for this machine, which announce that it will stop or pause.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct NoticeReport {
-    /// A sentence about the most important notice and the reaction.
+    /// A sentence that describes the most important termination notice, and the node's reaction to it.
     pub text: Option<String>,
-    /// The reaction to the most important notice. `None` if there is no notice.
+    /// The node's reaction to the most important termination notice. `None` if there is no notice.
     pub reaction: Option<Reaction>,
     /// Whether the machine stops within seconds.
     pub stops_soon: bool,
@@ -930,7 +942,8 @@ pub struct NoticeReport {
 pub struct ProgramsReport {
     /// The state of each program, in the order in which they were started.
     pub programs: Vec<watch::Receiver<ProgramReport>>,
-    /// The version of the launcher, if an upgrade has left it running.
+    /// The version of the launcher (the parent process of the programs), if it still runs the binary from before an
+    /// upgrade.
     pub old_launcher: Option<String>,
 }
 
@@ -948,7 +961,7 @@ pub enum ProgramState {
 }
 
 impl ProgramState {
-    /// Returns the word for the status.
+    /// Returns the name of this state in the output of `scrimp status`.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
@@ -1032,13 +1045,13 @@ pub struct LocalAppReport {
 pub struct ListReport {
     /// The application. `None` for containers, whose labels specify their applications.
     pub app: Option<AppName>,
-    /// The source of the list.
+    /// The service discovery source from which the list of backends is read.
     pub source: String,
     /// Number of backends in the last good list.
     pub backends: usize,
-    /// When the last good list was read. `None` before the first one.
+    /// When a valid list of backends was last read. `None` before the first one.
     pub read_at: Option<Time>,
-    /// The problem of the source or of its newest list.
+    /// Why the service discovery source cannot be read, or what is wrong with its newest list of backends.
     pub problem: Option<Failure>,
 }
 

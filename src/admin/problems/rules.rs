@@ -29,7 +29,8 @@ const NO_LOGIN_SERVER: Kind =
 /// The problem that `max-body` allows larger request bodies than the balancer can buffer in temporary files.
 const BODY_LIMIT: Kind = Kind::new("body-limit", Alerting::Never);
 
-/// The problem that `challenge` has no effect: it prioritizes waiting requests, but no request ever waits.
+/// The problem that the setting `challenge` has no effect: it decides which queued requests go first, but the
+/// application's requests are never queued.
 const NO_QUEUE: Kind = Kind::new("no-queue", Alerting::Never);
 
 /// Sets the problems with the settings of the applications in `pools`.
@@ -42,7 +43,8 @@ pub(super) fn set(board: &Board, roster: &Roster, pools: &Pools) {
     board.set(NO_QUEUE, idle_challenges(pools));
 }
 
-/// Returns one problem for each application that has `challenge`, and whose requests never wait.
+/// Returns one problem for each application whose setting `challenge` has no effect. That setting prioritizes queued
+/// requests, but the application's requests are never queued.
 fn idle_challenges(pools: &Pools) -> Vec<Problem> {
     let problem = |pool: &Pool| {
         let app = &pool.app;

@@ -20,7 +20,7 @@ const RETRY: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_s
 /// invitation counts as invalid. One is not enough, because a balancer also closes connections during a flood.
 const REFUSALS_MAX: u32 = 4;
 
-/// How long a one-time invitation waits for a balancer that has just started.
+/// How long a machine with a one-time invitation keeps retrying while the balancer is still starting.
 const STARTING_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Redeems an invitation. The seeds of the result are valid, and begin with the address of the balancer that has

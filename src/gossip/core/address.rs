@@ -23,7 +23,8 @@ use super::{Core, Identity, NodeId, Role, Stamp, Timer};
 /// How long a node with several addresses waits for replies from all seeds before it chooses an address.
 const REPLIES_WAIT: Duration = Duration::from_millis(300);
 
-/// How long a backend tries its own seeds before it lets a member in a private network join it at a public address.
+/// How long a starting backend at a public address ignores join requests from members in a private network. Meanwhile
+/// it joins through its own seeds, which lets it switch to its private address.
 const OWN_JOIN_WAIT: Duration = Duration::from_secs(5);
 
 /// Maximum number of members whose replies are compared. Join requests go to fewer seeds than that.
@@ -133,7 +134,7 @@ impl ObservedAddresses {
         self.by_member.clear();
     }
 
-    /// Resets the choice after this node has joined.
+    /// Resets the count of address changes and forgets the NAT address, after this node has joined the cluster.
     pub(super) fn reset(&mut self) {
         self.changes = 0;
         self.foreign = None;
@@ -161,9 +162,10 @@ impl Core {
         addr == me || (self.settings.is_auto && addr.port() == me.port() && is_local())
     }
 
-    /// Returns whether this backend must ignore a join request from a member that advertises `member`, because it has
-    /// not chosen its own address yet. A balancer that is alone sends join requests to its former backends. A backend
-    /// that accepted one would stay at its public address, and never switch to its private one.
+    /// Returns whether this backend must ignore a join request from a member that advertises the address `member`,
+    /// because it has not chosen its own address yet. This happens when a balancer that is alone sends join requests to
+    /// its former backends. A backend stops choosing once it has joined, so by accepting it would keep its public
+    /// address instead of switching to its private one.
     pub(super) fn must_choose_first(&mut self, now: Instant, member: SocketAddr) -> bool {
         let is_choosing = self.settings.is_auto && self.settings.role == Role::Backend && !self.joining.has_joined;
         // Right after the start this machine's addresses may still be unknown. Assume then that one of them is private.
@@ -195,7 +197,8 @@ impl Core {
             return;
         }
 
-        // A reply over the public network must not replace a reply that the same member has sent before.
+        // A member may reply over both networks. Do not let its reply over the public network replace an earlier one,
+        // which may have come over the private network.
         let reply = JoinReply { advertised: stamp.addr, source: from };
         let is_worse = reply.is_detour() && self.observed.join_replies.contains_key(&stamp.node);
         if self.observed.join_replies.len() < MEMBERS_MAX && !is_worse {
@@ -240,7 +243,8 @@ impl Core {
         }
     }
 
-    /// Switches to the best address. If that is the current one, joins the members whose replies arrived there.
+    /// Chooses the address to advertise. If a better one than the current one is known, switches to it and sends new
+    /// join requests. Otherwise joins the members that have replied.
     pub(super) fn choose_address(&mut self, now: Instant) {
         self.observed.is_choice_scheduled = false;
         let current = self.foca.identity().addr;
@@ -294,7 +298,8 @@ impl Core {
         }
     }
 
-    /// Puts the address that a balancer has in the other IP family into its record.
+    /// Updates a balancer's gossiped member record with its second address: an IPv6 address if it advertises IPv4, and
+    /// vice versa.
     fn update_other_address(&mut self, now: Instant) {
         let me = self.foca.identity().addr;
         let other = if self.settings.role == Role::Balancer {

@@ -22,22 +22,23 @@ use crate::record::RECORD_BYTES_MAX;
 /// Time after which a backend forgets problems that the balancer has not repeated.
 const FORGET_AFTER: Duration = Duration::from_secs(15);
 
-/// Maximum length of a feedback message without its problems and its traffic, but with [`OfferProblem::More`].
+/// Maximum encoded length of the fixed part of a balancer's feedback to a backend. That excludes the problems and the
+/// traffic report, but includes a final [`OfferProblem::More`].
 const FRAME_BYTES_MAX: usize = 38;
 
-/// How many copies of its first feedback a balancer sends to a backend. The new process of an upgrade gives up if that
-/// feedback is lost.
+/// How many copies of its first feedback message a balancer sends to a backend, in case of packet loss. If none arrives
+/// during an upgrade, the backend's new process aborts the upgrade.
 const FIRST_FEEDBACK_COPIES: usize = 3;
 
-/// The body of a feedback message.
+/// The body of the message in which a balancer tells a backend the result of evaluating its offer.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Feedback {
-    /// The version of the backend's record that the balancer has evaluated.
+    /// The version of the backend's gossiped member record that this feedback is about.
     version: u32,
     offer: OfferFeedback,
 }
 
-/// Truncates the problems to those that fit into a datagram, and appends how many were left out.
+/// Truncates the list of problems so that the feedback fits into a datagram, and appends how many were left out.
 fn shorten(OfferFeedback { problems, traffic, floating, .. }: &mut OfferFeedback) {
     let floating_bytes: usize = floating.iter().map(|pair| wire::encode(pair).len()).sum();
     let mut bytes = FRAME_BYTES_MAX + wire::encode(traffic).len() + floating_bytes;
@@ -58,7 +59,7 @@ fn shorten(OfferFeedback { problems, traffic, floating, .. }: &mut OfferFeedback
     }
 }
 
-/// The feedback between this node and one peer.
+/// The feedback (a balancer's report about a backend's offer) that this node has sent to one peer or received from it.
 #[derive(Debug, Default)]
 pub(super) struct PeerFeedback {
     /// On a balancer: the last offer of the backend that it has evaluated, and its feedback about that offer.
@@ -144,7 +145,8 @@ impl Core {
             return Err(Dropped::Invalid);
         };
 
-        // Datagrams may arrive out of order, so ignore feedback about an older record than the last feedback.
+        // Datagrams may arrive out of order. So ignore feedback about an older version of this node's member record
+        // than the stored feedback is about.
         if peer.feedback.last_received().is_none_or(|last| last.version <= feedback.version) {
             peer.feedback.received = Some((now, feedback));
             self.schedule_publish(now);
@@ -152,8 +154,9 @@ impl Core {
         Ok(())
     }
 
-    /// Returns the feedback of each active balancer about the applications of this node. [`OfferFeedback::open`] counts
-    /// only if it is about the newest record, because an earlier one may have been about an earlier drain.
+    /// Returns the feedback of each active balancer about the applications of this node. The count of open requests
+    /// ([`OfferFeedback::open`]) is `None` unless the balancer has seen this node's newest member record, because an
+    /// older count may belong to an earlier drain.
     pub(super) fn feedback(&self) -> BTreeMap<NodeName, OfferFeedback> {
         let mut by_name: BTreeMap<NodeName, OfferFeedback> = BTreeMap::new();
         for peer in self.peers.values().filter(|peer| peer.is_active_balancer()) {
@@ -190,7 +193,8 @@ impl Core {
         balancers.filter_map(|peer| Some(peer.record.as_ref()?.name.clone())).collect()
     }
 
-    /// Returns the name and the last report about traffic of each active balancer.
+    /// Returns each active balancer's name, and its last report about the requests that this backend's programs got
+    /// during a deploy.
     pub(super) fn traffic(&self) -> BTreeMap<NodeId, (NodeName, TrafficReport)> {
         let report = |(node, peer): (&NodeId, &Peer)| {
             let traffic = peer.feedback.last_received().map(|last| last.offer.traffic.clone());

@@ -13,17 +13,19 @@ use foca::{Codec as _, State};
 use super::{Codec, Core, Dropped, Identity, Peer, Presence};
 use crate::keyring::Sender;
 
-/// A member's own message outweighs what others say about it for this long. Balancers hear backends at least once a
-/// second, and no member is marked as down sooner than 2 s after it has died.
+/// For this long after an authenticated message from a member, this node ignores claims by others that the member is
+/// down. That delays no real detection: no member is marked as down sooner than 2 s after it has died. And it is long
+/// enough, because balancers hear from backends at least once a second.
 const VERIFIED_FOR: Duration = Duration::from_secs(2);
 
-/// The highest epoch that is accepted without proof (the year 3084). A node can take a higher one itself, so a forged
-/// epoch cannot lock it out.
+/// Limit for a node's epoch (its start time in Unix milliseconds) when it is only reported by others. This is the year
+/// 3084. The higher epoch wins, and a node may exceed this limit itself, so it can always override a forged one.
 pub(super) const HINTED_EPOCH_MAX: u64 = 1 << 45;
 
 impl Core {
-    /// Returns a packet of foca without the updates that this node does not believe. `updates` is the part after the
-    /// header, and `src` the sender. Rejects the packet if its sender would replace another member.
+    /// Removes the membership updates that this node does not believe from a packet of foca (the SWIM library).
+    /// `updates` is the part after the header, and `src` the sender. Rejects the whole packet if its sender tries to
+    /// take another member's place in the member list.
     pub(super) fn filter_updates<'a>(
         &mut self,
         now: Instant,
@@ -31,14 +33,15 @@ impl Core {
         packet: &'a [u8],
         mut updates: &[u8],
     ) -> Result<Cow<'a, [u8]>, Dropped> {
-        // Let the limit grow with the time, so that a node can always exceed an epoch that an attacker has left in its
-        // entry.
+        // Of two identities for the same member, the one with the higher epoch wins. The limit for epochs grows with
+        // time, so that a node can always override an identity that an attacker has forged with the maximum epoch.
         let epoch_max = HINTED_EPOCH_MAX.saturating_add(self.clocks.unix_ms(now));
         if src.epoch > epoch_max {
             return Err(Dropped::Invalid);
         }
 
-        // Without a mesh all members have the cluster key, so their updates need no further checks.
+        // A mesh key (for messages between backends) exists only if some members lack the cluster key. Otherwise all
+        // members are trusted, and their updates need no further checks.
         let has_mesh = self.has_mesh();
         if has_mesh && !(self.is_entitled_to_entry(now, src) && self.grant_entry(src, src, &[])) {
             return Err(Dropped::Misaddressed);
@@ -67,7 +70,8 @@ impl Core {
         Ok(if kept_count == count { packet.into() } else { [header, &kept_count.to_be_bytes(), &kept].concat().into() })
     }
 
-    /// Returns whether the key of the message that is being handled allows its sender to use the identity `src`.
+    /// Returns whether the sender of the current message may use the identity `src`, judging by the key with which the
+    /// message was encrypted.
     fn is_entitled_to_entry(&self, now: Instant, src: &Identity) -> bool {
         match self.current_sender(src.node) {
             Some(Sender::Holder(_) | Sender::Balancer) => true,
@@ -84,8 +88,8 @@ impl Core {
             return true;
         }
 
-        // Reject another pass or address than the member itself has proved, unless the update only marks that identity
-        // as down.
+        // Reject an update that gives the member a different pass (credential) or address than its own messages have
+        // proved. An update that only marks such an identity as down is allowed.
         let contradicts = |peer: &Peer| {
             peer.trust.invited().is_some_and(|pass| Some(pass) != id.pass)
                 || peer.trust.address().is_some_and(|addr| addr != id.addr)
@@ -110,16 +114,17 @@ impl Core {
         let known: Vec<&Identity> = identities.filter(|known| known.node == id.node).collect();
         let has_known_entry = known.is_empty() || known.iter().any(|one| one.addr == id.addr && one.pass == id.pass);
 
-        // A node with a new pass, or a balancer with a new address, gets a new entry. Its former entry may be marked as
-        // down although the node is still heard.
+        // A node with a new pass (credential), or a balancer with a new address, gets a second entry in the member
+        // list. Allow its former entry to be marked as down, although the node itself is alive.
         let is_former = known.iter().any(|one| one.member_key() != id.member_key() && one.epoch > id.epoch);
         let declares_live_node_down = update.state() == State::Down && is_recently_verified && !is_former;
 
         has_known_entry && !declares_live_node_down
     }
 
-    /// Returns whether `id` may replace the identity that currently has its entry in foca's list. A member that is
-    /// still heard can be replaced only by its own next run, or by a holder of the cluster key.
+    /// Returns whether `id` may replace the identity that occupies the same entry in foca's member list. A member that
+    /// has just sent an authenticated message can be replaced only by its own restarted process, or by a node with the
+    /// cluster key.
     fn may_replace_entry(&self, now: Instant, id: &Identity) -> bool {
         let known = self.listed_identity(id.member_key());
         let owner = known.filter(|known| known.node != id.node).and_then(|known| self.peers.get(&known.node));

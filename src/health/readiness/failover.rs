@@ -29,7 +29,7 @@ const ADDRESS_AGE_MIN: Duration = Duration::from_secs(10);
 /// results are out of date for a moment.
 const REACHABLE_MIN: Duration = Duration::from_secs(5);
 
-/// The facts of the failover on which readiness depends.
+/// The state of the failover (floating IPs or DNS records) that affects whether this balancer is ready.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct FailoverFacts {
     /// The addresses at which other balancers probe this one: its public addresses, or the floating address while that
@@ -37,12 +37,12 @@ pub struct FailoverFacts {
     pub addresses: Vec<IpAddr>,
     /// The floating addresses that this balancer holds.
     pub held: Vec<IpAddr>,
-    /// Why this balancer could not serve at a floating address.
+    /// What would keep this balancer from serving clients at a floating IP address, if anything.
     pub obstacle: Option<Obstacle>,
     /// The addresses at which this balancer's latest probe has reached another balancer. Each has that balancer's name,
     /// and the time since which it has been reachable.
     pub answers: BTreeMap<SocketAddr, (NodeName, Instant)>,
-    /// Whether the last call to a provider's API got no response.
+    /// Whether the last call to the API of the DNS or floating IP provider got no response.
     pub misses_provider: bool,
 }
 
@@ -54,7 +54,8 @@ pub(super) struct FailoverCheck {
     /// The addresses and ports at which this balancer is probed, each with the time since which it has had that
     /// address.
     addresses: BTreeMap<SocketAddr, Instant>,
-    /// The next time at which failed probes may begin to count.
+    /// The next time at which other balancers' failed probes may start to make this balancer unready. They are ignored
+    /// for a while after an address is added or the prober becomes reachable.
     pub(super) due: Option<Instant>,
 }
 
@@ -96,7 +97,8 @@ impl FailoverCheck {
             return None;
         }
 
-        // A newcomer waits only for probes that can come: a ready balancer must probe the same IP family.
+        // A balancer that has not been ready yet must first be reached by a probe. Require that only for the IP
+        // families that some ready balancer can probe, because otherwise no probe would ever come.
         let probed_by_ready = || probers.iter().filter(|prober| prober.other.is_ready()).flat_map(Prober::addresses);
         if facts.addresses.is_empty() {
             return probed_by_ready().next().map(|_| Obstacle::NoPublicAddress);
@@ -107,7 +109,8 @@ impl FailoverCheck {
         waiting.map(|(address, _)| Obstacle::NotProbed(*address))
     }
 
-    /// Records since when this balancer has had each address, and computes when failed probes may next begin to count.
+    /// Records since when this balancer has had each address. Also updates `due`: the next time at which a grace period
+    /// ends, during which other balancers' failed probes are ignored.
     fn track_addresses(&mut self, facts: Option<&FailoverFacts>, serves_https: bool, now: Instant) {
         let since = |socket| (socket, self.addresses.get(&socket).copied().unwrap_or(now));
         let ips = facts.iter().flat_map(|facts| facts.addresses.iter().chain(&facts.held));
@@ -181,8 +184,8 @@ mod tests {
         other
     }
 
-    /// Returns the facts of a balancer that has been reaching `lb-2` since the second `reaches_since`. With `None`, it
-    /// does not reach `lb-2`.
+    /// Returns the failover state of a balancer whose probes have reached `lb-2` since second `reaches_since` of the
+    /// test. With `None`, they do not reach `lb-2`.
     fn own(reaches_since: Option<u64>) -> FailoverFacts {
         let answer = |second| (http([203, 0, 113, 2].into()), ("lb-2".parse().unwrap(), at(second)));
         let answers = reaches_since.map(answer).into_iter().collect();
@@ -198,7 +201,7 @@ mod tests {
         check.update(&Facts { failover: Some(own), others, ..FINE }, at(second))
     }
 
-    /// Returns the readiness of a newcomer after 3 s with these facts.
+    /// Returns the readiness of a balancer 3 s after its start, given its `own` failover state and the other balancers.
     fn newcomer(own: &FailoverFacts, others: &[OtherBalancer]) -> Result<(), Obstacle> {
         let mut check = ReadinessCheck::new(&BalancerState::default(), at(0));
         let _ = update(&mut check, own, others, 0);

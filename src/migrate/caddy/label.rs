@@ -3,8 +3,8 @@
 
 use crate::json::{Json, Value};
 
-/// Replaces the JSON path of all routes within `json` by a label. `site` and `paths` are the parts of the label that
-/// the matchers of the enclosing routes contribute.
+/// Labels each Caddy route within `json` for messages, such as `shop.test: reverse_proxy /api/*`, in place of its JSON
+/// path. `site` and `paths` are the hosts and paths that the enclosing routes match.
 pub(super) fn routes(json: &mut Json, site: &str, paths: &str) {
     match &mut json.value {
         Value::Table(entries) => {

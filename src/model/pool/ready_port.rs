@@ -10,7 +10,8 @@ use super::destination::Refusal;
 use crate::app::{IpProtocol, Transport};
 use crate::ready_path::PORT;
 
-/// Removes and refuses the TCP applications of port 80, and the application that runs at port 80 of this machine.
+/// Keeps port 80 free for the balancers' readiness checks. Refuses the TCP applications that claim it as their listen
+/// port, and a local application that itself runs on it.
 pub(super) fn refuse_rivals(
     assignment: &mut Assignment<'_>,
     claims: &mut BTreeMap<RouteKey, Claims>,

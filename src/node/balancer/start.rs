@@ -35,12 +35,14 @@ impl Balancer {
     /// Each stage needs the ones before it. All that can fail comes before the takeover, so that the old process keeps
     /// serving after a failed upgrade.
     pub(super) async fn start(config: Config) -> anyhow::Result<Self> {
-        // 1. Check the templates and certificates, so that a mistake in them stops the start before any socket is bound.
-        // The snapshot comes first: a certificate file that changes from here on is then loaded again.
+        // 1. Check the templates and certificates, so that a mistake in them stops the start before any socket is
+        //    bound. Take the snapshot of the certificate files before loading them, so that a file that changes in
+        //    between is noticed and reloaded.
         let certificate_files = Snapshot::take(&config.lb.proxy.certificates, &config.lb.proxy.backend_tls).await;
         let output = Output::prepare(&config)?;
 
-        // 2. Join the cluster. The removals come before the pools, which must not use the offer of a removed backend.
+        // 2. Join the cluster. Start the list of removed backends before the pools, which must not use the offer of a
+        //    removed backend.
         let mut node = Node::start(config, Role::Balancer).await?;
         let is_successor = node.old.is_some();
         let takeover_deadline = Instant::now() + CHECK_TIMEOUT;
@@ -53,20 +55,23 @@ impl Balancer {
         startup.check_backends(observers.backends);
         startup.serve_membership_commands(removals.invitations, removals.requests);
 
-        // 4. Serve the pools, with the proxy or a generated file. The output needs the channel of the ACME certificates.
+        // 4. Serve the pools, with the proxy or a generated nginx or HAProxy configuration. Both need the channel of
+        //    the ACME certificates, so create that first.
         let https = acme::prepare(&startup.node.config);
         let output = startup.start_output(output, https.as_ref())?;
         let leave = startup.start_leave(&routing.offering, &output);
         startup.confirm_removals(&removals.effect, &routing);
         startup.record_events();
 
-        // 5. Open the tunnel to nginx, HAProxy and the users of internal applications.
+        // 5. Let nginx and HAProxy reach backends through the tunnel, and relay the connections of backends to internal
+        //    applications.
         let tunnel = startup.start_tunnel(observers.taken_aliases);
 
         // 6. Watch the certificate files, and order certificates for the routes.
         let certificates = startup.start_certificates(certificate_files, https, observers.secure_hosts)?;
 
-        // 7. Publish this balancer's readiness, which depends on the pools, the output and the certificates.
+        // 7. Publish this balancer's readiness, which depends on the pools, the proxy or generator, and the
+        //    certificates.
         startup.start_readiness(&certificates, observers.witnessed);
 
         // 8. In an upgrade, take over as soon as this process can serve all that the old one does.
@@ -100,7 +105,8 @@ fn start_removals(node: &mut Node) -> removals::Handles {
 /// A balancer that has its pools, and is starting the parts that read them.
 struct Startup {
     node: Node,
-    /// The channels that the admin API will read. Each stage adds those of its parts.
+    /// The channels that the admin API will read. Each stage of the startup adds the channels of the parts that it
+    /// starts.
     sources: Sources,
     /// The channels of the failover. Other parts subscribe to them before the failover itself starts.
     failover: failover::Handle,
@@ -169,7 +175,8 @@ impl Startup {
         leave
     }
 
-    /// Shows the removals which backends the output still uses. A removal is confirmed only when its backend is not among them.
+    /// Tells the handler of `scrimp remove` which backends the proxy, nginx or HAProxy may still send requests to. It
+    /// confirms a removal only when the removed backend is not among them.
     fn confirm_removals(&self, effect: &removals::Effect, routing: &Routing) {
         let generate = self.sources.generate.clone().zip(routing.count_old_workers.clone());
         effect.follow(removals::Senders { pools: self.pools.clone(), generate });
@@ -189,7 +196,8 @@ impl Startup {
         node.spawn(changes::deploys::run(node.gossip.roster.clone(), Arc::clone(&node.events), node.closed.clone()));
     }
 
-    /// Starts to listen at the aliases of tunnelled backends, and to relay connections to internal applications.
+    /// Starts to listen at the loopback addresses through which nginx or HAProxy reaches tunnelled backends, and to
+    /// relay connections to internal applications.
     fn start_tunnel(&mut self, taken_aliases: TakenAliases) -> Tunnel {
         let node = &mut self.node;
 
@@ -268,9 +276,11 @@ impl Startup {
     }
 }
 
-/// Waits until the pools reach all applications that those of the old process do, or until the `deadline`.
+/// In an upgrade, waits until this process can reach all applications that the old process could. Fails with the reason
+/// if it still cannot at the `deadline`.
 async fn wait_for_verdict(mut verdict: watch::Receiver<Verdict>, deadline: Instant) -> anyhow::Result<()> {
-    // Wait for the first pools even past the deadline: without them, there is no reason to report.
+    // Wait for the first verdict even past the deadline. It comes with the first pools, and without it an error could
+    // not say what is missing.
     verdict.wait_for(Option::is_some).await?;
     let _ = timeout_at(deadline, verdict.wait_for(|verdict| *verdict == Some(Ok(())))).await;
 

@@ -70,7 +70,7 @@ impl<T> Flows<T> {
         self.index.len()
     }
 
-    /// Adds a group without flows.
+    /// Adds an empty group, which will hold the flows of one listening socket.
     pub(super) fn open_group(&mut self) -> Group {
         let at = self.groups.iter().position(Option::is_none).unwrap_or(self.groups.len());
         if at == self.groups.len() {
@@ -120,7 +120,8 @@ impl<T> Flows<T> {
         self.update(id, |entry| entry.last_active = now);
     }
 
-    /// Marks a flow as proven.
+    /// Marks a flow as proven: its client has sent another datagram after a reply, so its address is probably not
+    /// spoofed.
     pub(super) fn prove(&mut self, id: FlowId) {
         if self.table.get(id.0).is_some_and(|entry| !entry.is_proven) {
             self.update(id, |entry| entry.is_proven = true);
@@ -147,9 +148,10 @@ impl<T> Flows<T> {
         self.oldest_if_quiet(&lists.unproven, now, quiet)
     }
 
-    /// Finds a flow that a new flow of `newcomer` may evict if [`Flows::evictable`] finds none. The victim may be
-    /// proven, but its host has at least 1/16 of all flows, and at least 2 more than the newcomer. Hosts with fewer
-    /// flows lose none, because an attacker can spoof newcomers from any number of addresses.
+    /// Finds a flow to evict for a new flow from the host `newcomer`, if [`Flows::evictable`] finds none. The victim
+    /// may be a proven (established) flow, but its host must have at least 1/16 of all flows, and at least 2 more than
+    /// `newcomer`. Hosts with fewer flows lose none, because an attacker can spoof new flows from any number of
+    /// addresses.
     ///
     /// Compares a few random flows, so that the cost does not grow with their number. A host with a quarter of all
     /// flows is found nine times out of ten.
@@ -348,7 +350,8 @@ mod tests {
             }
 
             let unproven = |group| model.iter().filter(move |flow| flow.key.group == group && !flow.is_proven);
-            // Of two groups with the same size, `max_by_key` returns the later one, as it does in the table.
+            // If two groups have equally many unproven flows, `max_by_key` returns the later one. `Flows::evictable`
+            // breaks the tie in the same way.
             let largest = groups.into_iter().max_by_key(|group| unproven(*group).count()).unwrap();
             let quietest =
                 unproven(largest).min_by_key(|flow| flow.active_ms).filter(|flow| flow.active_ms + 10 <= now);

@@ -19,11 +19,12 @@ use tokio::task::JoinSet;
 use super::Ledger;
 use crate::store::{Document, Locations, Store, StoreState, StoreStates, Update, keep};
 
-/// Maximum number of names in the list of a deleted cluster key that the state directory keeps. A longer list is
-/// dropped, because only a stolen key would produce it.
+/// Each cluster key has its own list of removed backends, which the state directory keeps even after the key is
+/// deleted. This is the maximum length of such a leftover list. A longer one is dropped, because only a stolen key
+/// would produce it.
 const FORMER_NAMES_MAX: usize = 4096;
 
-/// The states of all stores: first the state directory, then the seed stores.
+/// The state of each place that stores the list of removed backends: first the state directory, then the seed stores.
 pub(super) type Stores = StoreStates<Arc<Removals>>;
 
 impl StoreState<Arc<Removals>> {
@@ -41,12 +42,12 @@ pub(super) fn parse(text: &str) -> Result<Removals, String> {
     StoredRemovals::from_json(text.as_bytes()).map(StoredRemovals::unproven)
 }
 
-/// Reads the removals from the state directory.
+/// Reads the list of removed backends from the state directory.
 pub(super) fn saved(state: &StateDirectory) -> Stored<Removals> {
     file(state).load(parse)
 }
 
-/// Starts a task for each store.
+/// Starts the tasks that keep the list of removed backends in the state directory and in each seed store.
 pub(super) fn start(tasks: &mut JoinSet<()>, locations: &Locations, ledger: &Ledger) -> Stores {
     let stores = Stores::default();
     let document = |form| List {
@@ -61,8 +62,8 @@ pub(super) fn start(tasks: &mut JoinSet<()>, locations: &Locations, ledger: &Led
     let has_copy = saved(&locations.state).content().is_some();
     let waiting = ledger.clone();
     tasks.spawn(async move {
-        // Create the file only after the removals are loaded. The next start takes an existing file as a valid list,
-        // and would then use invited backends without having read the real one.
+        // Create the file only after the list of removed backends has been loaded. Otherwise the next start would take
+        // the incomplete file for the real list, and might send requests to removed backends.
         if !has_copy {
             waiting.wait_until_known().await;
         }
@@ -75,7 +76,7 @@ pub(super) fn start(tasks: &mut JoinSet<()>, locations: &Locations, ledger: &Led
     stores
 }
 
-/// The removals, as a document in one store.
+/// The list of removed backends, as a document in one store (the state directory or a seed store).
 struct List {
     ledger: Ledger,
     changes: watch::Receiver<Arc<Removals>>,
@@ -83,11 +84,12 @@ struct List {
     form: Form,
 }
 
-/// The form in which a store has the removals.
+/// The format in which a store keeps the list of removed backends.
 enum Form {
-    /// In a seed store: the lists of the current cluster keys, with proofs.
+    /// For a seed store: one list of removed backends for each current cluster key, authenticated with an HMAC.
     Proven,
-    /// In the state directory: without proofs, and merged with the `former` content of the file.
+    /// For the state directory: the lists of removed backends without HMACs, merged with the `former` content of the
+    /// file.
     Local { former: Removals },
 }
 
@@ -120,8 +122,8 @@ impl Document for List {
         let removals = self.version();
         match &self.form {
             Form::Proven => (!removals.is_empty()).then(|| self.ledger.encode(&removals)),
-            // Write even an empty list: the file tells the next start that this balancer has loaded the removals
-            // before.
+            // Write the file even if no backend was removed. Its existence tells the next start that this balancer has
+            // loaded the list before.
             Form::Local { former } => {
                 let mut merged = former.clone();
                 merged.merge(&removals);
@@ -131,7 +133,7 @@ impl Document for List {
     }
 
     /// Waits for a change, and always asks to read the store before the write. A new balancer reads only the newest
-    /// objects, so each object must include the removals of the older ones.
+    /// objects in the store, so each object must also list the removed backends of the older ones.
     async fn changed(&mut self) -> Update {
         tokio::select! {
             _ = self.changes.changed() => {}

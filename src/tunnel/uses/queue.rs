@@ -20,29 +20,32 @@ const OPENING_MAX: usize = 16;
 /// joined the cluster.
 pub(super) const WAIT_MAX: Duration = Duration::from_secs(5);
 
-/// If no connection in the queue has opened for this time, a waiting connection proceeds without its turn, because the
-/// ones ahead of it may hang at a frozen balancer.
+/// If no connection in the queue has been opened for this long, a waiting connection skips the queue, because the ones
+/// ahead of it may hang at a frozen balancer.
 const STALL_MAX: Duration = Duration::from_secs(3);
 
 /// The longest time that a connection waits in the queue. Most programs have given up by then.
 const QUEUED_MAX: Duration = Duration::from_secs(30);
 
-/// The longest time in the queue for a connection that its program has closed without data. It is not zero, because a
-/// half close, as by `nc -N`, looks like a full close and must still get through a short queue.
+/// The longest time in the queue for a connection that the local program has closed without sending data. It is not
+/// zero, because a half close, as by `nc -N`, looks like a full close, and such a connection must still survive a short
+/// wait.
 const CLOSED_MAX: Duration = Duration::from_secs(1);
 
 /// The state of the program's end of a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Program {
-    /// The connection is open, so the program would see a reset.
+    /// The program still has the connection open, so it would notice if the node gave up and reset it.
     Waits,
     /// The program has closed the connection, and has left no unread data.
     LeftNothing,
-    /// The program has closed the connection. It has left unread data, which it believes to be delivered.
+    /// The program has sent data and closed the connection. The data is not forwarded yet, but the program believes
+    /// that it was delivered.
     LeftData,
 }
 
-/// The connections of one `[[use]]` that are not open yet, in the order of their arrival.
+/// A FIFO queue of the connections from local programs to one internal application (`[[use]]`) that wait to be opened
+/// through the tunnel.
 #[derive(Debug)]
 pub(super) struct Queue {
     turns: Semaphore,

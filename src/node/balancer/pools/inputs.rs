@@ -15,7 +15,8 @@ use scrimp_replication::removals::Trust;
 use scrimp_sys::watch::Watched as _;
 use tokio::sync::watch;
 
-/// The floating IP addresses that backends should probe for this balancer, each paired with one of its own addresses.
+/// The floating IP addresses that this balancer asks backends to probe. Each is paired with one of the balancer's own
+/// addresses, so that a backend can tell a broken floating IP from having no route to the balancer.
 pub(crate) type WitnessedAddresses = Vec<(IpAddr, IpAddr)>;
 
 /// The receiving ends of the channels that feed the pools.
@@ -30,9 +31,10 @@ pub(crate) struct InputChannels {
     pub(crate) connect_failures: watch::Receiver<Arc<ConnectFailures>>,
     /// The tunnelled applications whose port is also reachable without the tunnel.
     pub(crate) open_ports: watch::Receiver<Arc<HashSet<EndpointKey>>>,
-    /// The backends that have a tunnel to this balancer, each identified by the digest of its pass.
+    /// The backends that have a tunnel to this balancer, each identified by the digest of its pass (credential).
     pub(crate) tunnels: watch::Receiver<Arc<HashSet<PassDigest>>>,
-    /// The aliases at which another process listens, so that their backends need other ones.
+    /// The loopback aliases (local addresses that stand for tunnelled backends) at which another process already
+    /// listens. Their backends need different aliases.
     pub(crate) taken_aliases: watch::Receiver<Arc<HashSet<SocketAddr>>>,
     /// The applications on this balancer's own machine, as their health checks found them.
     pub(crate) local_apps: watch::Receiver<Arc<LocalApps>>,
@@ -40,7 +42,8 @@ pub(crate) struct InputChannels {
     pub(crate) findings: watch::Receiver<Arc<Findings>>,
     /// The hosts that are served over HTTPS although their applications claim port 80.
     pub(crate) secure_hosts: watch::Receiver<SecureHosts>,
-    /// The floating IP addresses that backends should probe. They go into the feedback, not into the pools.
+    /// The floating IP addresses that this balancer asks backends to probe. They are only passed on in the feedback to
+    /// the backends, and do not affect the pools.
     pub(crate) witnessed: watch::Receiver<WitnessedAddresses>,
     /// The backends that service discovery has found.
     pub(crate) listed: watch::Receiver<Arc<Vec<ListedApp>>>,

@@ -22,9 +22,9 @@ const BLOCK_FACTOR: usize = 8;
 
 /// The events of one turn (one poll) of a connection's task, and the connection's state afterwards.
 pub(crate) struct Turn {
-    /// Number of frames that were read in this turn.
+    /// Number of frames that were read during this poll of the connection's task.
     pub(crate) frames: usize,
-    /// Number of header blocks that began in this turn.
+    /// Number of header blocks that began during this poll of the connection's task.
     pub(crate) header_blocks: usize,
     /// Number of requests in progress.
     pub(crate) open: usize,
@@ -51,11 +51,11 @@ pub(crate) struct Footprint {
     charge: Charge,
     /// The most memory that one header block can take.
     block_bytes: usize,
-    /// The most frames and streams that `h2` has had at once.
+    /// The peak number of frames plus streams that `h2` has held at the same time.
     entries: Cell<usize>,
     /// Number of header blocks that may wait in `h2`.
     blocks: Cell<usize>,
-    /// Number of requests that were accepted in this turn.
+    /// Number of requests that were accepted during the current poll of the connection's task.
     accepted: Cell<usize>,
     unsent: Cell<UnsentHeads>,
 }
@@ -84,11 +84,12 @@ impl Footprint {
         self.unsent.set(UnsentHeads { count: unsent.count + 1, largest_bytes: unsent.largest_bytes.max(bytes) });
     }
 
-    /// Updates the connection's memory charge at the end of a turn.
+    /// Updates the amount that the connection counts against the memory budget, after each poll of its task.
     pub(crate) fn update(&self, turn: &Turn) {
         let streams_max = STREAMS_MAX as usize;
 
-        // Header blocks pile up in `h2` only while accepting is paused. Otherwise at most one is incomplete.
+        // Header blocks pile up in `h2` only while the proxy has paused accepting requests. Otherwise `h2` holds at
+        // most one: the block that is still arriving.
         let waiting = (self.blocks.get() + turn.header_blocks).saturating_sub(self.accepted.take());
         self.blocks.set(if turn.is_paused { waiting.min(streams_max) } else { usize::from(turn.is_in_block) });
 
