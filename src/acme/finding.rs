@@ -22,12 +22,12 @@ pub(super) struct DomainCheck {
     pub(super) uses_dns_01: bool,
 }
 
-/// The results of earlier attempts that decide whether a name uses `dns-01`. Both flags are `false` unless an order is
-/// due.
+/// The results of earlier attempts to get a certificate, which decide whether a name uses the `dns-01` challenge. Both
+/// flags are `false` unless a certificate order is due.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct History {
-    /// Whether the domain checks have failed for long enough: for 3 s, or for up to an hour if the name still has a
-    /// valid certificate.
+    /// Whether the checks that the domain points to this cluster have failed for long enough to switch to `dns-01`: for
+    /// 3 s, or for up to an hour if the name still has a valid certificate.
     pub(super) is_failure_lasting: bool,
     /// Whether the DNS provider did not fail in the last attempt.
     pub(super) is_provider_usable: bool,
@@ -49,8 +49,9 @@ pub(super) enum ProbeResult {
 }
 
 impl DomainCheck {
-    /// Whether the CA can validate the name: it reaches a balancer of this cluster, and finds the record for a
-    /// wildcard. An unreachable address does not prevent that, because the CA may choose another one.
+    /// Whether the CA can validate the name: either it uses `dns-01`, or it points only to this cluster and has the TXT
+    /// record that a wildcard needs. An unreachable address does not prevent that, because the CA may choose another
+    /// one.
     pub(super) fn is_ready(&self) -> bool {
         let is_wrong = |result: &ProbeResult| matches!(result, ProbeResult::Other(_) | ProbeResult::Private);
         let points_here = self.reaches_us() && !self.probes.iter().any(|(_, result)| is_wrong(result));

@@ -23,13 +23,13 @@ impl Reason {
         Self { remedy: Some(remedy.into().into()), ..self }
     }
 
-    /// Makes this reason the problem of a report.
+    /// Shows this reason and its suggested fix as the problem in a certificate's status report.
     pub(super) fn set_problem(&self, report: &mut CertificateReport) {
         report.set_problem(self.text.to_string(), self.remedy.clone().map(String::from));
     }
 
-    /// Sets the problem of a report to `effect`, followed by this reason. If the name has no certificate, this reason
-    /// also goes into the report's state.
+    /// Shows `EFFECT: REASON` as the problem in a certificate's status report. If the report's state is `Failed`, this
+    /// also becomes the reason of that state.
     pub(super) fn set_cause_of(&self, effect: &str, report: &mut CertificateReport) {
         report.set_problem(format!("{effect}: {}", self.text), self.remedy.clone().map(String::from));
         if let CertificateState::Failed { reason } = &mut report.state {

@@ -14,8 +14,8 @@ use scrimp_report::CertificateReport;
 
 use crate::reason::Reason;
 
-/// Maximum number of names that are checked at the same time. It is low, because the work for new certificates has
-/// priority.
+/// Maximum number of domain names whose HTTPS port is checked at the same time. It is low, because the work for new
+/// certificates has priority.
 const CHECKS_MAX: usize = 2;
 
 /// Backoff between the checks of a name until the first success.
@@ -25,15 +25,15 @@ const CHECK_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration
 /// plain HTTP, whose requests would be redirected in a loop.
 const RECHECK: Duration = Duration::from_secs(45);
 
-/// With many names, the time between two checks of a name grows to this value times the number of names. So there are
-/// at most 120 checks a minute.
+/// Limits the rate of HTTPS checks to 120 a minute: the interval between two checks of a domain name is at least this
+/// value times the number of names.
 const RECHECK_PER_NAME: Duration = Duration::from_millis(500);
 
-/// Minimum time between failed checks while port 80 redirects.
+/// Minimum delay before a failed HTTPS check is repeated, while port 80 still redirects that name to HTTPS.
 const CONFIRM_DELAY: Duration = Duration::from_secs(5);
 
-/// Number of failed checks in a row that turn the redirect off again. One is not enough, because a renewed certificate
-/// needs a moment to reach all balancers.
+/// Number of failed HTTPS checks in a row after which port 80 stops redirecting a name to HTTPS. One is not enough,
+/// because a renewed certificate needs a moment to reach all balancers.
 const FAILURES_MIN: u32 = 3;
 
 /// The result of a check of all addresses of a name.
@@ -43,7 +43,8 @@ pub(super) enum TlsCheck {
     Secure,
     /// No address has responded, so the earlier result stays in effect.
     Unreachable,
-    /// Clients may not be reaching a balancer, for the given reason.
+    /// The check cannot tell whether HTTPS works for clients, for example because the address serves a CDN's
+    /// certificate. Holds the reason.
     Uncertain(String),
     /// Clients reach port 80 but not port 443.
     Closed(Reason),
@@ -57,7 +58,7 @@ pub(super) struct Redirects {
 
 #[derive(Debug)]
 struct Check {
-    /// The result that decides about the redirect.
+    /// The last confirmed result. Port 80 redirects the name to HTTPS only while this is `Secure`.
     result: TlsCheck,
     /// Number of checks since the last success.
     failures: u32,
@@ -66,8 +67,9 @@ struct Check {
 }
 
 impl Redirects {
-    /// Adds the names whose certificate every balancer has. A known name is kept as long as this balancer has its
-    /// certificate, even if it is not in `everywhere`: a balancer that has just started gets the certificate soon.
+    /// Starts checking HTTPS for the names in `everywhere`, whose certificate every balancer has. A name stays as long
+    /// as this balancer has its certificate, even if it drops out of `everywhere`: that happens briefly whenever
+    /// another balancer starts without the certificate.
     pub(super) fn set_names(
         &mut self,
         everywhere: Vec<CertificateName>,
@@ -136,7 +138,8 @@ impl Redirects {
         }
     }
 
-    /// Returns the names in `everywhere` whose clients may be redirected.
+    /// Returns the names that port 80 may redirect to HTTPS: those whose certificate every balancer has (`everywhere`),
+    /// and whose HTTPS check has passed.
     pub(super) fn filter(&self, everywhere: Vec<CertificateName>) -> Vec<CertificateName> {
         let secure = self.names.iter().filter(|(_, check)| check.result == TlsCheck::Secure);
         let secure: BTreeSet<&CertificateName> = secure.map(|(name, _)| name).collect();

@@ -44,7 +44,7 @@ const EJECTED_OUTLOOK: &str = "it returns when that works again";
 /// The note that tells the user why an outlier is not ejected.
 const NOT_EJECTED_OUTLOOK: &str = "it still gets requests, because at most half of the backends are ejected";
 
-/// Returns the state of an outlier, and the reason.
+/// Returns the state that the status shows for a backend that outlier detection has flagged, and an explanation.
 pub(super) fn state(outlier: &Outlier, is_ejected: bool) -> (&'static str, Option<String>) {
     let (state, outlook) = match outlier.severity {
         _ if !is_ejected => ("ready", NOT_EJECTED_OUTLOOK),

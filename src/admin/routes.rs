@@ -272,8 +272,9 @@ async fn readyz(State(shared): Node) -> Response {
     let notice = shared.sources.notices.get();
 
     match lifecycle {
-        // Clients choose balancers by this response, so a balancer with a termination notice must fail it. A backend
-        // need not, because it notifies the balancers directly that it drains.
+        // Clients are sent to the balancers that pass this check, so a balancer must fail it once its cloud has
+        // announced that the machine will stop. A backend need not, because it notifies the balancers directly that it
+        // drains.
         Lifecycle::Ready if shared.sources.node.role == Role::Balancer && notice.reaction == Some(Reaction::Drain) => {
             (StatusCode::SERVICE_UNAVAILABLE, notice.text.clone().unwrap_or_default() + "\n").into_response()
         }

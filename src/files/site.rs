@@ -24,8 +24,8 @@ pub struct Site {
     pub stripped: Vec<String>,
     /// The settings of the application. Its rules say which files only some clients or users may get.
     pub settings: Arc<AppSettings>,
-    /// The next release during a deploy. Missing files are looked up there, because the pages of the new program
-    /// already refer to them.
+    /// During a deploy, the directory of the new release. Missing files are looked up there, because the pages of the
+    /// new program already refer to them.
     pub next: Option<Arc<Self>>,
 }
 

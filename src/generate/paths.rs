@@ -45,8 +45,8 @@ pub fn rules(mut paths: Vec<String>, inner: &BTreeSet<String>, depth: usize) -> 
     let mut refused = vec![unclear(depth)];
     refused.extend(inner.iter().flat_map(|path| evasions(path)));
     if !inner.is_empty() {
-        // After a path parameter or an escaped slash, a rule's path can continue beyond the first `depth` segments. So
-        // reject escaped letters anywhere in such a path.
+        // Path parameters (`;x`) and escaped slashes make servers count segments differently, so a rule's path may
+        // extend beyond the first `depth` segments. In such a request, reject percent-encoded letters at any depth.
         refused.push(format!(r"(?is)^[^\n]*\n(?=(?:/[^/]*){{1,{depth}}}[;%\x5c]).*{ESCAPED_WORD}"));
     }
     let refused = refused.into_iter().map(|pattern| PathRule { pattern, path: String::new() });
@@ -58,7 +58,8 @@ pub fn rules(mut paths: Vec<String>, inner: &BTreeSet<String>, depth: usize) -> 
     refused.chain(named).collect()
 }
 
-/// Returns a pattern for the paths for which `RequestPath::is_unclear` is true.
+/// Returns a pattern for request paths that are malformed, or that a backend may split into other segments than the
+/// balancer does. It mirrors `RequestPath::is_unclear`.
 fn unclear(depth: usize) -> String {
     // A fast path: this lookahead fails early for ordinary paths without special characters. Repeated slashes at the
     // start do not count as special.
@@ -74,7 +75,8 @@ fn unclear(depth: usize) -> String {
     format!("(?i)^{is_odd}(?:{has_bad_byte}|{climbs}|{escaped_word}|{hidden_dot_dot})")
 }
 
-/// Returns a pattern for the paths for which `RequestPath::names` is true.
+/// Returns a pattern for the requests that a backend could match against the prefix `path`, such as `/a;x/b` for
+/// `/a/b`. It mirrors `RequestPath::names`.
 fn named(path: &str) -> String {
     format!(r"^(?:{}(?i:[/;?\n]|{ESCAPED_END})|[^\n]*+\n{}\n)", written(path), literal(path))
 }
@@ -138,9 +140,9 @@ fn folded(path: &str) -> String {
     literal(path).chars().map(piece).collect()
 }
 
-/// Defines a named group for each ASCII letter of `path` that is the case folding of a non-ASCII letter. The group
-/// matches both letters, even with nested percent-encoding. The quantifier `{0}` defines a group without matching it at
-/// that position.
+/// Returns regex definitions of a named group for each ASCII letter of `path` that a non-ASCII letter case-folds to, as
+/// the Kelvin sign does to `k`. The group matches both letters, even with nested percent-encoding. The quantifier `{0}`
+/// defines a group without matching it at that position.
 fn letter_groups(path: &str) -> String {
     let mut spellings = BTreeMap::<char, String>::new();
     for (other, ascii) in FOLDED_LETTERS.iter().filter(|(_, ascii)| path.to_ascii_lowercase().contains(*ascii)) {

@@ -26,22 +26,25 @@ pub const KEYS_MAX: usize = 4;
 pub(crate) enum Seal {
     /// The cluster key with this id.
     Cluster(KeyId),
-    /// This node's backend key.
+    /// The key of this node, an invited backend, for its messages to a balancer.
     ToBalancer,
-    /// The key of the backend with this pass, derived from this cluster key.
+    /// The key of the invited backend whose credential has this digest. It is derived from the cluster key with this
+    /// id.
     ToBackend(PassDigest, KeyId),
     /// The mesh key in use.
     Mesh,
 }
 
-/// What the key of an opened message proves about its sender.
+/// What is known about the sender of a message, given the key that has decrypted it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Sender {
     /// The sender holds the cluster key with this id.
     Holder(KeyId),
-    /// The sender is the invited backend with this pass. Its key is derived from the cluster key with this id.
+    /// The sender is the invited backend whose credential has this digest. Its key is derived from the cluster key with
+    /// this id.
     Invited(PassDigest, KeyId),
-    /// The sender is a balancer, because it has the key of this node, an invited backend.
+    /// The sender is a balancer. It has used the key of this node, an invited backend, and balancers can derive that
+    /// key.
     Balancer,
     /// The sender is some backend. The mesh key does not prove which one, so it can claim to be any other backend.
     Mesh,
@@ -58,8 +61,8 @@ impl Sender {
         }
     }
 
-    /// Returns whether the sender has the cluster key. Invited backends are trusted only about themselves, and senders
-    /// under the mesh key not at all.
+    /// Returns whether the sender is fully trusted, because it has the cluster key. An invited backend is trusted only
+    /// about itself. A sender that has used the mesh key, which all backends share, is not trusted at all.
     pub(crate) fn is_trusted(self) -> bool {
         matches!(self, Self::Holder(_) | Self::Balancer)
     }
@@ -70,7 +73,8 @@ impl Sender {
 pub(crate) struct MeshKey(pub(crate) [u8; 32]);
 
 impl MeshKey {
-    /// Derives the mesh key. Each removal changes it, and so does adding or deleting a cluster key.
+    /// Derives the key that all backends share. It changes whenever a backend is removed, or a cluster key is added or
+    /// deleted.
     pub(crate) fn of(cluster_keys: &[ClusterKey], removals: &Removals) -> Self {
         let mut secrets: Vec<[u8; 32]> = cluster_keys.iter().map(|key| key.0).collect();
         secrets.sort_unstable();
@@ -90,11 +94,11 @@ impl fmt::Debug for MeshKey {
 pub(crate) struct Keyring {
     pub(crate) cluster: ClusterName,
     pub(crate) credentials: Arc<Credentials>,
-    /// The digest of this node's pass.
+    /// The digest of this node's pass (credential).
     pub(crate) pass: PassDigest,
     /// The cluster keys without duplicates, the preferred one first.
     cluster_keys: Vec<(KeyId, ClusterKey)>,
-    /// The accepted mesh keys, the one in use first. Empty on a balancer.
+    /// The accepted keys for messages between backends, the one in use first. Empty on a balancer.
     pub(crate) mesh: Vec<MeshKey>,
 }
 
@@ -157,7 +161,7 @@ pub(crate) mod samples {
     use scrimp_model::key::ClusterKey;
     use scrimp_model::pass::{Credentials, Origin, Pass, Removals};
 
-    /// Returns one cluster key for each byte.
+    /// Returns a test cluster key for each of `bytes`, which consists of that byte repeated.
     pub(crate) fn keys(bytes: &[u8]) -> Vec<ClusterKey> {
         bytes.iter().map(|byte| ClusterKey([*byte; 32])).collect()
     }
@@ -179,7 +183,7 @@ pub(crate) mod samples {
         Arc::new(Credentials::invited(pass, &ClusterKey([key; 32])))
     }
 
-    /// Returns a list of removals with only this name, under the cluster key that repeats the byte 1.
+    /// Returns a list of removed backends that contains only `name`. It belongs to the test cluster key `[1; 32]`.
     pub(crate) fn removal(name: &str) -> Removals {
         Removals::of(ClusterKey([1; 32]).id(), [(name.parse().expect("a valid name"), 1)])
     }

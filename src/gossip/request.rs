@@ -18,9 +18,10 @@ pub(super) enum Request<'a> {
     /// name and the sender's version of scrimp, separated by a space. The response is the receiver's version. Further
     /// words in the request or the response are ignored.
     Hello(&'a str, &'a str),
-    /// Delivers encoded applications that do not fit into a record.
+    /// Delivers the sender's encoded applications, if they are too large for its member record in the gossip.
     Apps(&'a [u8]),
-    /// Requests a document by its digest. Without a digest, requests the newest index about the topic.
+    /// Requests a piece of the data that balancers share, such as routes, by its digest. Without a digest, requests the
+    /// topic's newest index, which lists those digests.
     Document(Topic, Option<DocumentDigest>),
 }
 

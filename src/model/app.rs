@@ -282,11 +282,12 @@ pub enum AppState {
     /// Like `Draining`, but the last backend of a route still gets new requests.
     #[serde(rename(serialize = "draining"))]
     Finishing,
-    /// Like `Draining`, for the time of a restart. nginx and HAProxy cannot hold requests, so they keep the last backend
-    /// of a route.
+    /// Like `Draining`, while the application restarts. The built-in proxy can queue requests meanwhile. nginx and
+    /// HAProxy cannot, so they keep sending them to the last backend of a route.
     #[serde(rename(serialize = "draining"))]
     Pausing,
-    /// Like `Pausing`, at the deadline of the drain: balancers also close the TCP connections that are still in use.
+    /// The deadline of the drain has passed. Like `Pausing`, but balancers also close the TCP connections that are
+    /// still in use.
     #[serde(rename(serialize = "draining"))]
     Closing,
 }
@@ -319,16 +320,17 @@ impl AppState {
     }
 }
 
-/// The request of `scrimp undrain NAME` to make its machine the primary of a database.
+/// Whether `scrimp undrain NAME` is asking the balancers to make this machine the primary of a database, and which
+/// primary it may replace.
 // Gossip encodes a variant by its index, so never reorder them.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Promotion {
     /// No `scrimp undrain` is in progress.
     #[default]
     None,
-    /// The machine may replace a primary that runs, but no longer offers the database.
+    /// This machine may take over only from a primary whose node is up but no longer offers the database.
     Asked,
-    /// The command has `--force`: the machine may also replace a primary that is down.
+    /// `scrimp undrain --force` is running: this machine may also take over from a primary that is down.
     Forced,
 }
 
@@ -337,7 +339,7 @@ pub enum Promotion {
 pub struct Offer {
     /// The applications and their states, sorted by application.
     pub apps: Vec<(App, AppState)>,
-    /// The workers, sorted by name. Only balancers receive the workers of other nodes.
+    /// The background programs that serve no application, sorted by name. Only balancers receive those of other nodes.
     pub workers: Vec<Worker>,
 }
 
@@ -409,8 +411,8 @@ impl App {
         }
     }
 
-    /// Returns the application with each field set that its node may add to the offer at run time, so that callers can
-    /// check the offer's largest possible size. The release is set only with `has_program`.
+    /// Returns a copy in which all fields that a node may add at run time are set, so that callers can check the
+    /// offer's largest possible size. A release name is included only if `has_program`.
     #[must_use]
     pub fn with_all_labels(&self, has_program: bool) -> Self {
         let mut app = self.clone();

@@ -97,7 +97,7 @@ pub async fn run(config: Config, read_config: ReadConfig) -> anyhow::Result<()> 
 struct Balancer {
     node: Node,
     routing: Routing,
-    /// The proxy or the generator.
+    /// The part that serves the routes: the built-in proxy, or the generator of nginx or HAProxy configuration.
     output: Running,
     tunnel: Tunnel,
     certificates: Certificates,
@@ -109,7 +109,8 @@ struct Balancer {
     is_successor: bool,
 }
 
-/// The parts that open the tunnel to users other than the built-in proxy.
+/// The listeners through which other processes and nodes reach backends over this balancer's tunnels. The built-in
+/// proxy does not need them.
 struct Tunnel {
     /// Lets nginx, HAProxy and this balancer's older processes reach tunnelled backends.
     aliases: AliasListeners,
@@ -181,13 +182,15 @@ impl Balancer {
     async fn start_successor(&self, executable: &Executable) -> anyhow::Result<(u32, Successor)> {
         let Self { node, routing, tunnel, .. } = self;
 
-        // A backend that has just got a new key has new aliases. The new process would not listen at the old ones, so wait
-        // until nginx or HAProxy has loaded a file without them.
+        // nginx or HAProxy reaches a tunnelled backend at loopback aliases, which change when the backend gets a new
+        // key. The new process would not listen at the old aliases, so wait until a configuration without them is
+        // loaded.
         if node.config.lb.mode == Mode::Generate {
             let _ = timeout(RELOAD_TIMEOUT, tunnel.aliases.wait_until_none_lingers()).await;
         }
 
-        // Rewrite the file of drains in case it is damaged: the new process would then drain all databases.
+        // Rewrite the state file that lists the drained applications. If it were damaged, the new process would drain
+        // all databases.
         let _ = routing.offering.save_drains();
 
         let mut sockets = self.output.sockets()?;
@@ -211,18 +214,20 @@ impl Balancer {
         let parts_stopped = node.step_down();
         let relays = node.relays.clone();
 
-        // Keep applying removals to the open connections, and report those to the successor.
+        // Keep cutting the connections to backends that get removed from the cluster, and report the open requests to
+        // the new process.
         let state = node.config.state.clone();
         let removals = node.gossip.removals.clone();
         tokio::spawn(removals::follow_successor(state, removals, routing.pools.clone(), output.drain_notifier()));
         tokio::spawn(successor.report_open(routing.pools, open_in_older.clone(), output.drain_notifier()));
 
-        // The successor learns about the connections of still older processes only through this one, so outlive them.
+        // Processes from earlier upgrades may still have open connections. The new process learns about them only
+        // through this one, so do not exit before they have closed.
         let older_finished = async {
             let _ = open_in_older.wait_for(|open| open.as_ref().is_some_and(HashMap::is_empty)).await;
         };
         let relays_finished = async {
-            // Wait for the parts to stop first: until then, they can accept more connections.
+            // Wait for this node's tasks to stop first: until then, they can accept more connections.
             parts_stopped.await;
             timeout(FINISH_TIMEOUT, async { tokio::join!(relays.wait(), tunnel.broker.wait_until_idle()) }).await
         };
@@ -271,7 +276,8 @@ fn share_settings(node: &Node) {
     node.gossip.inviter.set_handout(scrimp_gossip::Handout { seeds, settings });
 }
 
-/// Describes the nginx or HAProxy that uses the aliases. Returns `None` in proxy mode.
+/// Describes the nginx or HAProxy that connects to the loopback aliases of tunnelled backends. Returns `None` if the
+/// built-in proxy is used.
 fn external_proxy(lb: &LbConfig) -> Option<ExternalProxy> {
     if lb.mode != Mode::Generate {
         return None;

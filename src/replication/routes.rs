@@ -47,15 +47,15 @@ enum Source {
     Store(usize),
 }
 
-/// A handle to the shared routes of this balancer.
+/// A handle to the route lists that this balancer exchanges with other balancers and keeps in the stores.
 #[derive(Debug, Clone, Default)]
 pub struct KnownRoutes {
     /// This balancer's route list. `None` until its pools have published one.
     own: watch::Sender<Option<Arc<str>>>,
     documents: watch::Sender<Arc<Documents>>,
-    /// The newest route list from each source, until the pools take it.
+    /// The newest route list from each other balancer and each store, until the task that computes the pools takes it.
     unread: watch::Sender<BTreeMap<Source, String>>,
-    /// The digest of the last index that was fetched from each other balancer.
+    /// Identifies the route list that was last fetched from each other balancer, by the digest of its page index.
     fetched: watch::Sender<Indexes>,
     /// Which machine each other balancer has chosen for each database, from its last route list.
     elections: watch::Sender<BTreeMap<NodeId, Elections>>,
@@ -149,8 +149,8 @@ impl KnownRoutes {
         let _ = self.unread.subscribe().wait_for(|texts| !texts.is_empty()).await;
     }
 
-    /// Waits until the routes of each active balancer and each store were read. A store that fails is skipped only if
-    /// another balancer was read.
+    /// Waits until the route lists of all other active balancers and all stores have been read. A store that fails is
+    /// skipped only if another balancer has supplied its list.
     pub async fn wait_until_heard(&self, gossip: &Gossip) {
         loop {
             let roster = gossip.roster.get();
@@ -180,7 +180,8 @@ struct Index {
 impl Reader for KnownRoutes {
     const TOPIC: Topic = Topic::Routes;
 
-    /// Returns the balancers whose index must be fetched. Also forgets the balancers that are not in `announced`.
+    /// Returns the balancers that announce another route list than the one last fetched from them, each with the digest
+    /// to fetch. Also forgets the balancers that are not in `announced`.
     fn outdated(&self, announced: &Indexes) -> Vec<(NodeId, DocumentDigest)> {
         self.fetched.send_modify(|fetched| fetched.retain(|node, _| announced.contains_key(node)));
         self.elections.send_modify(|heard| heard.retain(|node, _| announced.contains_key(node)));
@@ -192,8 +193,8 @@ impl Reader for KnownRoutes {
     async fn accept(&self, gossip: &Gossip, node: NodeId, bytes: &[u8]) -> Result<(), String> {
         let index: Index = serde_json::from_slice(bytes).map_err(|error| format!("the index is malformed: {error}"))?;
 
-        // If the other balancer's route list equals this one's, skip the fetch. Only its votes for the databases are
-        // needed then.
+        // If the other balancer's route list equals this one's, skip the fetch. Only its choice of a primary for each
+        // database must be recorded, and the local list has the same.
         let text = if digest_of(bytes) == self.documents.get().index {
             Elections::read(&self.own.get().unwrap_or_default()).to_string()
         } else {
@@ -216,8 +217,8 @@ impl Reader for KnownRoutes {
     }
 }
 
-/// A route list in a seed store. Without the proofs, an attacker who can write to the bucket could open ports and block
-/// paths.
+/// A route list in a seed store. It is authenticated with HMACs (`proofs`), because otherwise an attacker who can write
+/// to the bucket could open ports and block paths.
 #[derive(Serialize, Deserialize)]
 struct Object {
     version: u64,
@@ -226,7 +227,7 @@ struct Object {
     proofs: Vec<[u8; 32]>,
 }
 
-/// The routes, as a document in one store.
+/// Keeps a copy of this balancer's route list in one store.
 struct StoredCopy {
     routes: KnownRoutes,
     /// The position of this store in [`KnownRoutes::stores`].
@@ -241,7 +242,7 @@ struct StoredCopy {
 }
 
 impl StoredCopy {
-    /// Derives the HMAC key for the proofs from each cluster key.
+    /// Derives, from each cluster key, an HMAC key that authenticates the stored route list.
     fn keys(&self) -> Vec<hmac::Key> {
         let derived =
             |key| hmac::Key::new(hmac::HMAC_SHA256, &derive(key, "routes", &[self.cluster.as_str().as_bytes()]));
@@ -249,7 +250,7 @@ impl StoredCopy {
         credentials.cluster_keys.iter().map(|key| key.0.as_slice()).map(derived).collect()
     }
 
-    /// Whether the pools have yet to take the route list that was read from this store.
+    /// Whether the route list that was read from this store still waits to be merged into the pools.
     fn is_unread(&self) -> bool {
         self.routes.unread.get().contains_key(&Source::Store(self.index))
     }
@@ -270,8 +271,8 @@ impl Document for StoredCopy {
         self.routes.own.get().filter(|text| !text.is_empty())
     }
 
-    /// Passes the first object with a valid proof to the pools, and only in the first read. A store returns its newest
-    /// object first.
+    /// Queues a stored route list for merging into the pools, if its HMAC is valid. Uses only the first valid list of
+    /// the first read after startup, which is the newest one in the store.
     fn merge(&mut self, object: &[u8]) -> Result<(), String> {
         let Object { routes, proofs, .. } = scrimp_model::wire::decode_stored(object, 1)?;
         if self.is_unread() || self.routes.stores.get()[self.index].first_read == FirstRead::Done {
@@ -289,8 +290,8 @@ impl Document for StoredCopy {
         Ok(())
     }
 
-    /// Encodes this balancer's routes with their proofs. Returns `None` until the pools have taken the list that was
-    /// read from this store, so that its routes are not overwritten.
+    /// Encodes this balancer's route list with its HMACs. Returns `None` while the list that was read from this store
+    /// still waits to be merged, so that its routes are not overwritten.
     fn encode(&self) -> Option<Vec<u8>> {
         let routes = self.routes.own.get()?;
         if self.is_unread() {
@@ -307,7 +308,8 @@ impl Document for StoredCopy {
         if self.is_unread() {
             let source = Source::Store(self.index);
             let _ = self.routes.unread.subscribe().wait_for(|texts| !texts.contains_key(&source)).await;
-            // Give the pools a moment to merge the list that they have just taken, so that the write includes it.
+            // The task that computes the pools has just taken the stored route list. Give it a moment to merge those
+            // routes, so that the next write includes them.
             sleep(Self::RETRY.initial).await;
         } else if !self.is_due {
             tokio::select! {

@@ -36,7 +36,7 @@ use crate::OfferProblem;
 use crate::changes::{self, ChangeLog, Line};
 use crate::events::EventLog;
 
-/// Maximum number of problems of one kind on the board. Further ones are only counted.
+/// Maximum number of problems of one kind that a node keeps. Further ones are only counted.
 const KEPT_MAX: usize = 4096;
 
 /// Maximum number of problems of one kind in a [`Summary`].
@@ -48,7 +48,7 @@ const TEXT_BYTES_MAX: usize = 2000;
 /// How long the status shows a problem of [`Kind::note`].
 const NOTE_SHOWN: Duration = Duration::from_secs(60);
 
-/// Returns the board of this node.
+/// Returns the global registry of this node's current problems.
 #[must_use]
 pub fn board() -> &'static Arc<Board> {
     static BOARD: LazyLock<Arc<Board>> = LazyLock::new(Arc::default);
@@ -93,7 +93,7 @@ impl Kind {
         Self { log_delay: None, ..self }
     }
 
-    /// Replaces the problems of this kind on the board of this node. See [`Board::set`].
+    /// Replaces this node's current problems of this kind. See [`Board::set`].
     pub fn set(self, problems: impl IntoIterator<Item = Problem>) {
         board().set(self, problems);
     }
@@ -105,7 +105,7 @@ impl Kind {
         board().note_at(self, &subject.to_string(), problem, Instant::now());
     }
 
-    /// Resolves all problems of this kind on the board of this node.
+    /// Marks all of this node's problems of this kind as resolved.
     pub fn clear(self) {
         self.set(None);
     }
@@ -122,7 +122,7 @@ pub struct Problem {
     subject: String,
     text: String,
     remedy: Option<String>,
-    /// A hash of the value given to [`Problem::logged_again_with`].
+    /// A hash of the value given to [`Problem::logged_again_with`]. The problem is logged again when it changes.
     revision: u64,
     impact: Option<Impact>,
     reporter: Option<NodeName>,
@@ -162,8 +162,8 @@ impl Problem {
         Self { impact: Some(impact), ..self }
     }
 
-    /// Sets the name used in the subject of the problem's alert, if it differs from the problem's subject: `web` for
-    /// `web on port 80`. See [`Alerting`].
+    /// Sets the name under which alerts refer to the problem, instead of its subject: for example `web` instead of `web
+    /// on port 80`. See [`Alerting`].
     #[must_use]
     pub fn alerts_as(self, name: impl fmt::Display) -> Self {
         Self { alert_name: Some(cut(name.to_string())), ..self }
@@ -236,11 +236,11 @@ fn cut(mut text: String) -> String {
     text
 }
 
-/// How a problem of a balancer affects backends. The balancer notifies them in its feedback.
+/// How a problem of a balancer affects backends. The balancer sends this to the affected backends.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Impact {
-    /// The offer of one node is not served. The node is notified at once, because its reload waits for the balancer's
-    /// reply.
+    /// The balancer does not serve what this node offers. The node is notified at once, because a configuration reload
+    /// there waits for the balancer's reply.
     Offer(NodeId, OfferProblem),
     /// A listen port is not open. The nodes that offer applications on it are notified once the problem has lasted long
     /// enough to be logged.
@@ -267,7 +267,7 @@ pub struct ProblemView {
     pub since: Time,
 }
 
-/// The content of the board. The kind that has had problems for the longest time comes first.
+/// A snapshot of a node's current problems. The kind that has had problems for the longest time comes first.
 #[derive(Debug, Default)]
 pub struct Summary {
     /// One sentence for each problem in `details`. A kind with further problems gets another sentence that counts them.
@@ -283,7 +283,7 @@ pub struct Summary {
 pub struct Board {
     /// One section for each kind. The kind that has had problems for the longest time comes first.
     sections: Mutex<Vec<Section>>,
-    /// The problems of [`Kind::note`].
+    /// One-off events that are shown as problems for a minute: see [`Kind::note`].
     notes: Mutex<Vec<Note>>,
     impacts: watch::Sender<Arc<Vec<Impact>>>,
     events: Arc<EventLog>,
@@ -372,7 +372,8 @@ impl Board {
         self.announce(self.sections.lock(), now)
     }
 
-    /// Logs the lines that are due, and publishes the impacts for the backends. Returns when the next line is due.
+    /// Writes the log lines that are due, and publishes how the current problems affect backends. Returns when the next
+    /// line is due.
     fn announce(&self, mut sections: MutexGuard<'_, Vec<Section>>, now: Instant) -> Option<Instant> {
         let is_due = |section: &Section| section.due.is_some_and(|due| due <= now);
         let mut lines = Vec::new();
@@ -434,20 +435,21 @@ impl Board {
         self.impacts.subscribe()
     }
 
-    /// Returns the events of the node. The board adds its log lines to them.
+    /// Returns the node's event log, which also receives each line that is logged about a problem.
     #[must_use]
     pub fn events(&self) -> &Arc<EventLog> {
         &self.events
     }
 }
 
-/// Returns the first [`KEPT_MAX`] problems with distinct sentences, and the number of further problems.
+/// Drops problems with duplicate messages. Returns the first [`KEPT_MAX`] of the rest, and the number of further
+/// problems.
 fn distinct(problems: impl IntoIterator<Item = Problem>) -> (Vec<Problem>, usize) {
     let mut problems = problems.into_iter().fuse();
     let mut seen = HashSet::new();
 
-    // Also compare the affected node: two nodes with the same name cause equal messages, and each must get its
-    // feedback.
+    // Also compare the id of the affected node: two nodes with the same name cause equal messages, and each must be
+    // notified of its problem.
     let node = |problem: &Problem| match problem.impact {
         Some(Impact::Offer(node, _)) => Some(node),
         _ => None,
@@ -461,7 +463,7 @@ fn distinct(problems: impl IntoIterator<Item = Problem>) -> (Vec<Problem>, usize
 /// Identifies a problem within its kind: its subject, and its index among the problems with that subject.
 type Key = (String, usize);
 
-/// A problem on the board.
+/// A current problem, with the time at which it appeared.
 #[derive(Debug)]
 struct Entry {
     key: Key,
@@ -538,8 +540,8 @@ impl Section {
             None => Some(Line::good(self.endings.get(key)?.0.clone())),
         });
 
-        // Keep the lines of resolved problems only while the rate limit may still delay them, which is for at most one
-        // window.
+        // Keep the "resolved" log lines only while the log's rate limit may still delay them, which is for at most one
+        // rate limit window.
         self.endings.retain(|_, (_, ended)| held_until.is_some() && now <= *ended + changes::WINDOW);
 
         let delayed_until = new.iter().filter_map(|entry| Some(entry.began + self.kind.log_delay?));

@@ -260,7 +260,7 @@ struct Location {
     directory: String,
 }
 
-/// A location and the client that accesses it.
+/// An S3 bucket and key prefix, with the client that accesses it.
 #[derive(Debug)]
 struct Bucket {
     location: Location,

@@ -89,7 +89,8 @@ struct Pair {
     credentials: watch::Sender<Arc<Credentials>>,
     /// The roster of the balancer.
     roster: watch::Sender<Arc<Roster>>,
-    /// The highest number of waiting clients in a request for spares.
+    /// The highest number of waiting clients that the balancer has reported when it asked the backend for more tunnel
+    /// connections.
     most_waiting: Arc<AtomicUsize>,
     /// The number of connections that the backend has dialed.
     dials: Arc<AtomicUsize>,
@@ -169,7 +170,8 @@ impl Pair {
         patiently(self.tunnels.open(target)).await.unwrap_err().kind()
     }
 
-    /// Adds a spare without the agent, and returns the backend's end of it.
+    /// Opens an idle tunnel connection to the balancer by hand, bypassing the backend's tunnel agent. Returns the
+    /// backend's end of it.
     async fn add_spare(&self) -> relay::Stream {
         self.add_spare_of("web-1").await
     }
@@ -447,7 +449,8 @@ async fn open_with_far_end(pair: &Pair) -> (Connection, TcpStream, socket2::Sock
         let far_end = SockRef::from(spare.get_ref().0).try_clone().unwrap();
         tokio::spawn(relay::serve(Box::new(spare), scrimp_sys::watch::Watched::get(&pair.apps)));
         let (client, app) = pair.open().await;
-        // Retry if the balancer has used a newer spare from the agent instead of the one added here.
+        // Retry if the balancer has used a newer idle tunnel connection, dialed by the backend, instead of the one
+        // added here.
         if client.get_ref().0.tcp.peer_addr().ok() == far_end.local_addr().unwrap().as_socket() {
             return (client, app, far_end);
         }
@@ -515,8 +518,8 @@ async fn connect_outlasts_its_timeout_while_the_tunnel_delivers() {
     let limit = Duration::from_millis(10);
     let (mut before, mut app) = pair.open().await;
 
-    // Give the agent time to replace the used spare. The slow spare added next is then the newest, which the balancer
-    // uses first.
+    // Give the backend time to replace the idle tunnel connection that was just used. The slow connection added next is
+    // then the newest, which the balancer uses first.
     tokio::time::sleep(Duration::from_millis(200)).await;
     let slow = Box::new(pair.add_spare().await);
     exchange(&mut before, &mut app).await;
@@ -544,8 +547,8 @@ async fn removal_and_deleted_key_cut_connections() {
         assert_eq!(pair.open_error(&pair.target).await, ErrorKind::HostUnreachable);
         pair.wait_until_connected(false).await;
 
-        // The balancer has requested spares five times a second for up to 5 s, and has closed each one after its
-        // handshake. The backend must not have dialed much more often than that.
+        // The balancer has asked for new tunnel connections five times a second for up to 5 s, and has closed each one
+        // after its handshake. The backend must not have dialed much more often than that.
         let dials = pair.dials.load(Ordering::Relaxed);
         assert!(dials < 100, "the backend has dialed {dials} times, without a backoff");
     }

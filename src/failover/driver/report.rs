@@ -1,4 +1,4 @@
-//! Describes the state of the core for the status, and its events for the log.
+//! Turns the state of the failover (floating IPs and DNS records) into status reports, and its events into log lines.
 
 use std::collections::BTreeMap;
 use std::time::SystemTime;
@@ -13,12 +13,13 @@ use super::problems;
 use crate::Settings;
 use crate::core::{Call, Event, Observation, Request, Target, Warning};
 
-/// When each target was last read.
+/// When each floating IP or DNS name was last read from its provider.
 #[derive(Default)]
 pub(super) struct Reads(BTreeMap<Target, Time>);
 
 impl Reads {
-    /// Records the time of a successful call, if it was the read with which a round completes its view of the target.
+    /// Records the time of a successful provider API call, if it has read a DNS name's A records or the machine that
+    /// has a floating IP. These calls are the last step of reading their target.
     pub(super) fn note(&mut self, call: &Call) {
         if matches!(call.request, Request::List(RecordSet::A(_)) | Request::Holder) {
             self.0.insert(call.target.clone(), SystemTime::now().into());
@@ -64,7 +65,8 @@ pub(super) fn targets(
     configured(settings).map(report).collect()
 }
 
-/// Describes an event for the log and the list of events. `node` is this balancer.
+/// Formats a failover event, such as a moved floating IP, as a line for the log and the event list. `node` is this
+/// balancer.
 pub(super) fn line(event: &Event, node: &NodeName) -> Line {
     let line = match event {
         Event::Added { name, address } => Line::good(format!("added {address} to {name}, because {node} is ready")),

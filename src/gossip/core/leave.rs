@@ -1,11 +1,11 @@
-//! Leaves the cluster on graceful shutdown: first sends the node's last record, which members acknowledge, then foca's
-//! own leave message. This module does no I/O.
+//! Leaves the cluster on graceful shutdown. The node first sends a final member record, which says that it leaves, and
+//! waits for acknowledgements. Then it sends the leave message of foca, the SWIM library. This module does no I/O.
 
 use std::time::{Duration, Instant};
 
 use super::{Core, Effect, Presence, Timer};
 
-/// Timeout for the acknowledgements of the last record.
+/// How long a leaving node waits for the members to acknowledge its final member record, which says that it leaves.
 const LAST_RECORD_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How often foca's leave message is sent, in case a datagram is lost.
@@ -19,7 +19,7 @@ const ROUND_INTERVAL: Duration = Duration::from_millis(60);
 pub(super) enum Lifecycle {
     /// The node is not leaving.
     Running,
-    /// The node waits for the members to acknowledge its last record.
+    /// The node has announced in its member record that it leaves, and waits for the members to acknowledge that.
     SendingLastRecord,
     /// The node has sent foca's leave message, and ignores all messages.
     Left,
@@ -40,7 +40,7 @@ impl Core {
         }
     }
 
-    /// Sends the last record of this node, which says that it leaves.
+    /// Starts to leave the cluster, by announcing that in a final update of this node's member record.
     pub(super) fn start_leaving(&mut self, now: Instant) {
         if self.is_leaving() {
             return;
@@ -66,8 +66,9 @@ impl Core {
         self.schedule(now, ROUND_INTERVAL, Timer::Leave(1));
     }
 
-    /// Takes the next step of leaving. Round 0 stops waiting for acknowledgements of the last record. The following
-    /// rounds repeat foca's leave message, and the last one emits [`Effect::Left`].
+    /// Handles the timer for step `round` of leaving the cluster. Step 0 stops waiting for the members to acknowledge
+    /// this node's final member record. The following steps repeat the SWIM leave message, and the last one emits
+    /// [`Effect::Left`].
     pub(super) fn continue_leaving(&mut self, now: Instant, round: u8) {
         match round {
             0 if self.is_alone() && self.lifecycle == Lifecycle::SendingLastRecord => {

@@ -47,7 +47,7 @@ pub(crate) enum Claim {
     Renewal(Pass),
 }
 
-/// A request, as it is sent after the version.
+/// The request of a machine to join with an invitation. On the wire, it follows the version byte.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Request {
     pub(super) ticket: Ticket,
@@ -82,13 +82,13 @@ impl Request {
             noise::Handshake::new(&pre_shared_key(secret), &encode(&self.ticket)).accept(&self.message)?;
         let claim = wire::decode(&payload)?;
 
-        // A renewal must come with a proof, and any other claim without one.
+        // A request to renew a backend key must include a proof of the old key. Any other request must not include one.
         let is_renewal = matches!(claim, Claim::Renewal(_));
         (is_renewal == self.proof.is_some()).then_some((responder, claim))
     }
 
-    /// Returns whether the request proves that its sender has the backend key of this pass, under one of these cluster
-    /// keys.
+    /// Returns whether the request proves that its sender has the backend key for the credential `pass`. That key may
+    /// be derived from any of the cluster `keys`.
     pub(super) fn proves(&self, pass: &Pass, keys: &[ClusterKey]) -> bool {
         let is_equal = |a: [u8; 32], b: [u8; 32]| aws_lc_rs::constant_time::verify_slices_are_equal(&a, &b).is_ok();
         let mut expected = keys.iter().map(|key| proof(&BackendKey::of(pass.digest(), key), &self.message));
@@ -144,7 +144,7 @@ pub enum Grant {
         /// The settings in which balancers must agree. They are not validated yet.
         settings: Vec<SharedSetting>,
     },
-    /// The machine is a backend with this pass and key.
+    /// The machine joins as a backend, with these credentials.
     Backend(Credentials),
 }
 
@@ -157,11 +157,14 @@ pub enum Refusal {
     Removed(NodeName),
     /// Another member has the name that a renewal wants to keep.
     NameTaken(NodeName),
-    /// The balancer does not know the members or the removals yet, or has admitted too many machines just now.
+    /// The balancer has not loaded the members or the list of removed backends yet, or has admitted too many machines
+    /// just now.
     TryLater,
-    /// The invitation renews the backend with this name, and the request does not prove that backend's key.
+    /// The invitation can only renew the key of the backend with this name, and the sender has not proven that it has
+    /// that backend's current key.
     OnlyRenewalOf(NodeName),
-    /// The request does not prove the old key, and the invitation does not specify the domains for the new key.
+    /// The balancer cannot tell which domains a renewed backend key should allow: the sender has not proven that it has
+    /// the old key, and the invitation lists no domains.
     UnknownDomains,
     /// The machine at this address has used the invitation, and has got this role and name.
     Used(IpAddr, Role, NodeName),

@@ -183,8 +183,8 @@ fn homes_outlive_one_of_two_balancers() {
     }
 }
 
-/// SWIM's indirect probes cannot replace forwarding through a balancer: their three helpers may not reach the target
-/// either, and they carry no records.
+/// Backends that cannot reach each other need a balancer to forward their gossip. SWIM's indirect probes are not
+/// enough: the three members asked to probe may not reach the target either, and probes carry no member records.
 #[test]
 fn backends_that_cannot_reach_each_other_need_forwarding() {
     let homes = [Site::Open, HOME, HOME, HOME, HOME, HOME, HOME];

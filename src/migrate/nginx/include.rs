@@ -27,8 +27,8 @@ const STANDARD_FILES: [&str; 7] = [
     "options-ssl-nginx.conf",
 ];
 
-/// Parses all inputs and expands each `include`. An `include` whose files cannot be read stays in the result, where it
-/// counts as access control.
+/// Parses all inputs and expands each `include`. An `include` whose files cannot be read stays in the result. Later
+/// steps treat it as access control, because the files might deny requests.
 pub(super) fn expand(inputs: &[Input], disk: &dyn Disk, notes: &mut Notes) -> Result<Vec<Directive>, MigrateError> {
     let mut files = BTreeMap::new();
     let mut roots = Vec::new();

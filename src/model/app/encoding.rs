@@ -58,7 +58,7 @@ pub(super) struct Field<'a> {
     pub(super) is_required: bool,
     /// Whether the value requires any action from a balancer. The default does not, and neither does `"off"`.
     pub(super) is_on: bool,
-    /// Whether the setting has an effect in generate mode only if the template applies it.
+    /// Whether the setting takes effect with nginx or HAProxy only if the configuration template implements it.
     pub(super) is_for_templates: bool,
     /// Whether a rule can have the setting, but not the application itself.
     pub(super) is_only_in_rules: bool,
@@ -86,14 +86,16 @@ impl<'a> Field<'a> {
         Self { is_required: true, ..Self::optional(tag, name, value, protocols) }
     }
 
-    /// Describes the list of rules. It is required, and each rule has tagged fields of its own.
+    /// Describes the setting that holds an application's path rules. A balancer must understand it to serve the
+    /// application. Each rule is encoded as tagged fields of its own.
     pub(super) fn rules(
         tag: u16,
         name: &'static str,
         rules: &'a mut Vec<Rule>,
         protocols: &'static [Protocol],
     ) -> Self {
-        // A template need not support the list as such: the keys inside the rules are checked one by one.
+        // `is_for_templates` is false, because support by the nginx or HAProxy template is checked for each setting
+        // inside the rules, not for the list.
         Self {
             tag,
             name,
@@ -106,7 +108,8 @@ impl<'a> Field<'a> {
         }
     }
 
-    /// If `is_off`, marks the value as one like `"off"`: gossip carries it, but it requires no action from a balancer.
+    /// If `is_off`, marks the setting as explicitly turned off, as by `"off"`. Gossip still carries the value, but it
+    /// requires no action from a balancer.
     pub(super) fn off_if(self, is_off: bool) -> Self {
         Self { is_on: self.is_on && !is_off, ..self }
     }

@@ -9,8 +9,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 /// weight of 100 and one with 77 still fit exactly.
 const SCHEDULE_MAX: usize = 4096;
 
-/// Maximum average number of turns for each backend, in pools that are too large for [`SCHEDULE_MAX`]. Rounding errors
-/// then stay below a sixteenth of the average weight.
+/// In pools that are too large for [`SCHEDULE_MAX`], the round-robin schedule has at most this many slots per backend
+/// on average. The error from rounding the weights then stays below a sixteenth of the average weight.
 const TURNS_MAX: usize = 8;
 
 /// Pools of up to this many backends use [`smooth_schedule`]. Larger ones do not, because its time is quadratic in the

@@ -63,7 +63,8 @@ pub(super) fn start(
     node.spawn_until_closed(scrimp_replication::exchange(Arc::clone(&node.gossip), documents, inbox.clone()));
     node.spawn_until_closed(store::run(node.locations(), inbox));
 
-    // The ACME client gets two of the failover's settings, each on a channel of its own, and must see their reloads.
+    // The ACME client needs the DNS provider and the public addresses, which are failover settings. Forward each on a
+    // channel of its own, and update it after a reload.
     let mut settings = failover.settings.subscribe();
     let (provider, dns) = watch::channel(settings.get().dns.map(|dns| dns.provider));
     let (public, addresses) = watch::channel(settings.get().public_addresses.unwrap_or_default());

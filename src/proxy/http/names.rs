@@ -79,7 +79,7 @@ const fn key(name: &[u8]) -> (u64, u64) {
     (first | CASE, last | CASE)
 }
 
-/// Names up to this length are compared by their key alone.
+/// Header names up to this length are fully covered by their first and last 8 bytes, so comparing those is enough.
 const KEY_BYTES: usize = 16;
 
 /// The names, grouped by length: the index is the length.
@@ -105,8 +105,8 @@ static NAMES: [&[Name]; 20] = [
         Name::new(b"keep-alive", FieldKind::HopByHop),
         Name::new(b"set-cookie", FieldKind::Protected),
     ],
-    // gunicorn strips the value of `script_name` from the path, so a client could use it to bypass a path rule.
-    // gunicorn also trusts `path_info`, so both headers are removed.
+    // gunicorn strips the value of a `script_name` header from the path, so a client could use it to bypass a path
+    // rule. gunicorn also trusts a `path_info` header. The proxy removes both, as if they were hop-by-hop.
     &[Name::new(b"script_name", FieldKind::HopByHop)],
     &[Name::new(b"content-type", FieldKind::ContentType), Name::new(b"x-request-id", FieldKind::XRequestId)],
     &[Name::new(b"authorization", FieldKind::Authorization)],
@@ -134,10 +134,10 @@ pub(crate) fn field_kind(name: &str) -> FieldKind {
     }
 
     match name.first().map_or(0, u8::to_ascii_lowercase) {
-        // A name that begins with `r?m` may be an identity header such as `Remote-User`.
+        // A name whose first and third letters are `r` and `m` may be an identity header such as `Remote-User`.
         b'r' if name.get(2).is_some_and(|third| third.eq_ignore_ascii_case(&b'm')) => kind_by_likeness(name),
-        // Skip the lookalike check for these first letters: no other header with punctuation that the proxy sets or
-        // removes begins with one of them.
+        // Fast path: a name with one of these first letters cannot be a respelling, such as `X_Real_IP`, of a header
+        // that the proxy sets or removes.
         b'a' | b'b' | b'd'..=b'j' | b'l'..=b'o' | b'q'..=b's' | b'u'..=b'w' | b'y' | b'z' => FieldKind::Other,
         _ => kind_by_likeness(name),
     }
@@ -199,7 +199,8 @@ fn is_like(name: &[u8], first: &[u8], second: &[u8]) -> bool {
         return true;
     }
 
-    // Also match any byte between the two words, and a name whose end is cut off or replaced by symbols.
+    // Also match if any byte replaces the hyphen, as in `TransferXEncoding`, or if the end of the name is cut off or
+    // replaced by symbols, as in `Content-Lengt#`.
     let mut rest = skip_common(name, first);
     let has_first_word = rest.len() + first.len() == name.len();
     if has_first_word {

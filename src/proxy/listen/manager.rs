@@ -39,7 +39,8 @@ const LAST_ACCEPT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Identifies a listen port at one address.
 type PortKey = (Port, IpProtocol, SocketAddr);
 
-/// The data that the manager publishes.
+/// The channels on which the manager of the listen ports publishes the pools, the open sockets and the status of each
+/// port.
 pub(crate) struct ManagerOutput {
     pub(crate) pools: watch::Receiver<Arc<Pools>>,
     pub(crate) sockets: watch::Receiver<Sockets>,
@@ -145,8 +146,8 @@ impl Manager {
             self.open_ports();
             self.publish_ports();
 
-            // Report the revision as live without waiting for the workers: they read the newest pools for each request,
-            // and the kernel queues the clients of a new port.
+            // Report this revision of the pools as in use without waiting for the worker threads: they read the newest
+            // pools for each request, and the kernel queues the clients of a new port.
             self.shared.counters.revision.set(self.pools.get().revision);
         }
 
@@ -185,10 +186,11 @@ impl Manager {
         self.shared.tls.server.replace_managed(self.managed.get_and_update());
     }
 
-    /// Publishes new pools to the workers, and then updates the backends' loads and the wanted ports.
+    /// Publishes new pools to the worker threads. Then signals the backends' new states to their open requests, and
+    /// updates which ports should be open.
     ///
-    /// The order matters. A worker that has picked a removed backend from the old pools finds its token cancelled or
-    /// the backend suspected, and no worker can pick it after the update.
+    /// The order matters. A request that has picked a removed backend from the old pools still gets the signal, and no
+    /// request can pick that backend after the signal.
     fn publish_pools(&mut self) {
         // Install pending certificates first: the new pools may open port 443, which needs them.
         if self.managed.has_changed().unwrap_or(false) {

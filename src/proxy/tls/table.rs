@@ -124,7 +124,7 @@ fn signed(SelfSigned { leaf, key }: SelfSigned) -> Option<Arc<CertifiedKey>> {
 pub(super) struct Table {
     /// Certificates from files, then the self-signed one, then the managed ones.
     keys: Vec<Arc<CertifiedKey>>,
-    /// The number of `keys` from files.
+    /// How many entries at the start of `keys` were loaded from files.
     file_count: usize,
     names: Names,
     /// Certificates for IP addresses of this balancer.
@@ -234,7 +234,8 @@ impl Table {
         !self.everywhere.find(host).is_empty() || is_in_file()
     }
 
-    /// See [`Names::covers`]. Clients without `sni` that got a self-signed certificate may request any host.
+    /// Whether a request for `host` may use a TLS connection that was opened for `sni`: see [`Names::covers`]. A client
+    /// without SNI may request any host.
     pub(super) fn covers(&self, sni: Option<&str>, host: &str) -> bool {
         (sni.is_none() && !self.has_files()) || self.names.covers(sni, host)
     }

@@ -1,7 +1,8 @@
-//! Keeps invited backends unused after a start, until the balancer has loaded the removals. `facts` decides how long.
+//! After a balancer starts, keeps requests away from invited backends until it has loaded the list of removed backends.
+//! The module `facts` decides how long to wait.
 //!
-//! The wait is over when the balancer has read a seed store or another balancer. Until then, its own saved list
-//! decides:
+//! The wait is over when the balancer has read the list from a seed store or another balancer. Until then, its own
+//! saved list decides:
 //!
 //! - Without a saved list, it waits as long as it takes.
 //! - With a saved list, it waits for a few seconds, because it may have missed a removal while it was down. If it knew
@@ -34,8 +35,8 @@ use super::stores::{Stores, saved};
 use super::{Inputs, Ledger, is_removable};
 use crate::store::{FirstRead, StoreState};
 
-/// Longest time for which the [`OUTDATED`] problem is shown. It is limited because the balancer that could clear it may
-/// be gone for good.
+/// Longest time for which the status warns that the list of removed backends may be [`OUTDATED`]. It is limited because
+/// the balancer that could supply a newer list may be gone for good.
 const OUTDATED_MAX: Duration = Duration::from_secs(3600);
 
 /// Invited backends get no requests, because this balancer cannot tell whether they were removed.
@@ -44,7 +45,8 @@ const UNKNOWN: Kind = Kind::new("removals-unknown", Alerting::Local("removals"))
 /// Invited backends get requests, although this balancer may have missed their removal.
 const OUTDATED: Kind = Kind::new("removals-outdated", Alerting::Local("removals"));
 
-/// Returns the task that waits for the removals, and then allows the use of invited backends.
+/// Returns the task that waits until the list of removed backends is loaded, and then allows the use of invited
+/// backends.
 pub(super) fn run(
     inputs: &Inputs,
     ledger: &Ledger,
@@ -70,20 +72,21 @@ pub(super) fn run(
     wait.run()
 }
 
-/// The inputs of the wait for the removals.
+/// The inputs of the task that waits at startup for the list of removed backends.
 struct Wait {
     roster: watch::Receiver<Arc<Roster>>,
     seeds: watch::Receiver<Arc<SeedReport>>,
     peers: watch::Receiver<BTreeMap<NodeId, PeerList>>,
     /// The states of all stores: first the state directory, then the seed stores.
     stores: watch::Receiver<Vec<StoreState<Arc<Removals>>>>,
-    /// Whether the removals are loaded. This task sets it, and so does `scrimp admit`.
+    /// Whether the list of removed backends counts as loaded, so that invited backends may be used. This task sets it,
+    /// and so does `scrimp admit`.
     is_known: watch::Sender<bool>,
     balancers: Balancers,
     began: Instant,
     /// The entries of `cluster.seeds` that are the address of a node, not a seed store.
     fixed_seeds: Vec<String>,
-    /// Whether the last run of this node knew another balancer.
+    /// Whether this node knew another balancer before it was restarted.
     knew_peer: bool,
     /// The list of removals in the state directory, as it was at the start.
     saved: Stored<Removals>,
@@ -92,7 +95,8 @@ struct Wait {
 
 impl Wait {
     async fn run(mut self) {
-        // The new process of an upgrade starts with `is_known` set: it has inherited the removals, and so missed none.
+        // The new process of an upgrade starts with `is_known` set: it has inherited the list of removed backends, so
+        // it cannot have missed a removal.
         let may_have_missed = self.knew_peer && !self.is_known.get();
 
         self.wait_for_removals().await;
@@ -118,7 +122,8 @@ impl Wait {
             let seed_stores = &stores[1..];
             let other_seeds = other_seeds(&self.fixed_seeds, &self.seeds.get_and_update(), &members);
 
-            // Never reset this flag: deleting an unreadable object must not admit the backends that it may have listed.
+            // Never reset this flag. Otherwise deleting an unreadable list of removed backends from a store would
+            // readmit the backends on it.
             has_unreadable |= seed_stores.iter().any(|store| matches!(store.content, Stored::Unreadable(_)));
 
             let copy = match self.saved {
@@ -162,8 +167,9 @@ impl Wait {
         }
     }
 
-    /// Summarizes the first reads of the seed stores. If any list of removals was unreadable, a store without removals
-    /// counts as failed, because it cannot replace that list.
+    /// Summarizes the first attempts to read the list of removed backends from the seed stores. If any copy of that
+    /// list was unreadable, a store with an empty or missing list counts as failed, because it cannot replace that
+    /// copy.
     fn state_of_stores(&self, seed_stores: &[StoreState<Arc<Removals>>], has_unreadable: bool) -> Option<FirstRead> {
         let has_removals = |store: &StoreState<_>| store.content == Stored::Read(()) && !self.removals.get().is_empty();
         let read = |store: &StoreState<_>| match store.first_read {
@@ -198,7 +204,8 @@ impl Wait {
     }
 }
 
-/// Summarizes whether the other balancers can supply the removals. `lists` are the lists that were fetched from them.
+/// Summarizes whether the other balancers can supply the list of removed backends. `lists` are the copies that were
+/// fetched from them.
 fn state_of_peers(roster: &Roster, lists: &BTreeMap<NodeId, PeerList>) -> Peers {
     let is_peer =
         |member: &&Member| member.id != roster.me && member.role == Some(Role::Balancer) && member.state.is_active();
@@ -215,7 +222,7 @@ fn state_of_peers(roster: &Roster, lists: &BTreeMap<NodeId, PeerList>) -> Peers 
     }
 }
 
-/// Returns the fixed seeds that are not known to be this node.
+/// Returns the seed addresses in `fixed`, except those that are known to point to this node.
 fn other_seeds(fixed: &[String], report: &SeedReport, roster: &Arc<Roster>) -> Vec<String> {
     let me = roster.this_node().map(|me| me.address);
     let local = local_addresses().unwrap_or_default();
@@ -231,8 +238,8 @@ fn other_seeds(fixed: &[String], report: &SeedReport, roster: &Arc<Roster>) -> V
     fixed.iter().filter(|url| !report.stores.iter().any(|store| store.url == **url && is_me(store))).cloned().collect()
 }
 
-/// Returns the problem to report while the removals are not loaded, or `None` if there is no invited backend. `sources`
-/// are the seeds from which they could be loaded.
+/// Returns the problem that the status shows while the list of removed backends is not loaded, or `None` if there is no
+/// invited backend. `sources` are the seeds from which the list could be loaded.
 fn problem(roster: &Roster, copy: OwnCopy, sources: Vec<String>) -> Option<Problem> {
     if !has_invited_backend(roster) {
         return None;
@@ -252,8 +259,8 @@ fn problem(roster: &Roster, copy: OwnCopy, sources: Vec<String>) -> Option<Probl
     Some(Problem::new("this balancer", text).with_remedy(remedy))
 }
 
-/// Returns the problem to report while this balancer has only its own saved list of removals, or `None` if there is no
-/// invited backend.
+/// Returns the problem that the status shows while this balancer has only its own saved, possibly outdated list of
+/// removed backends. Returns `None` if there is no invited backend.
 fn outdated(roster: &Roster) -> Option<Problem> {
     if !has_invited_backend(roster) {
         return None;

@@ -86,7 +86,8 @@ pub(super) enum Request {
     /// Returns whether a process of the program has a socket at the port.
     HasPort(u32, Port),
     /// Sends SIGTERM to each process group of the program that has not received it yet, and returns a [`Remaining`].
-    /// With `spares_jobs`, it skips groups whose parent still runs.
+    /// With `spares_jobs`, it skips child groups whose parent still runs, so that a queue worker can finish its current
+    /// job.
     Terminate { id: u32, spares_jobs: bool },
     /// Sends SIGKILL to all processes of the program, and returns whether there were any.
     Kill(u32),
@@ -94,7 +95,8 @@ pub(super) enum Request {
     Release(u32),
     /// Keeps the sockets that are attached to the packet open, and closes those of the previous `Hold`.
     Hold,
-    /// Returns whether the last `Read` has found the same settings, release and variables as those in use.
+    /// Returns whether the last `Read` request for this program has found the same settings, release and environment
+    /// variables as those in use.
     IsUnchanged(ProgramName),
 }
 
@@ -239,8 +241,8 @@ impl Launcher {
         let _ = self.request::<()>(&Request::Keep(name.clone()));
     }
 
-    /// Returns the release that the program would run: the configured one, or else the name of its directory. With
-    /// `is_next`, it uses the directory from the last [`Launcher::read`].
+    /// Returns the name of the release that the program would run: the configured one, or else the name of its working
+    /// directory. With `is_next`, it uses the pending settings from the last [`Launcher::read`].
     pub(crate) fn release(&self, program: &ProgramConfig, is_next: bool) -> Option<Release> {
         let request = Request::DirectoryName { name: program.name.clone(), is_next };
         program.release.clone().or_else(|| self.request::<Option<String>>(&request).ok()??.parse().ok())
@@ -263,8 +265,8 @@ impl Launcher {
         }
     }
 
-    /// Makes the launcher keep the listening sockets of `[[use]]` open until it has killed the programs. If this
-    /// process dies, no other user can then take these ports while the programs still run.
+    /// Makes the launcher keep these listening sockets open until it has killed the programs. Programs reach internal
+    /// applications through them (`[[use]]`), so no other user must be able to take the ports if this process dies.
     pub fn hold(&self, sockets: &[BorrowedFd<'_>]) {
         let _ = self.request_with::<()>(&Request::Hold, sockets);
     }
@@ -304,7 +306,8 @@ fn receive_result<T: DeserializeOwned>(socket: &OwnedFd, id: u64) -> Option<Resu
         let (packet, _) = receive(socket)?;
         let (response_id, outcome): Response = serde_json::from_slice(&packet).ok()?;
 
-        // Skip responses to other requests. A new process may have left one behind in an upgrade that failed.
+        // Skip responses to other requests. After a failed upgrade, the socket may still hold a response that the new
+        // process never read.
         if response_id != id {
             continue;
         }

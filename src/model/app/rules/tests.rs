@@ -59,7 +59,7 @@ fn app(words: &str) -> App {
     app
 }
 
-/// Merges backends of which the first `ready` are ready, and checks that their order does not matter.
+/// Merges the path rules of `backends`, of which the first `ready` are ready. Asserts that their order does not matter.
 fn merge(backends: &[&str], ready: usize) -> RuleTable {
     let mut all: Vec<Arc<AppSettings>> = backends.iter().map(|words| app(words).settings).collect();
     let mut ready = all[..ready].to_vec();
@@ -71,8 +71,8 @@ fn merge(backends: &[&str], ready: usize) -> RuleTable {
     table
 }
 
-/// Describes the values for a request target, separated by spaces. The method is GET, unless the target has a prefix as
-/// in `POST:/a`.
+/// Returns the settings that `table` applies to a request target, separated by spaces. The method is GET, unless the
+/// target has a prefix as in `POST:/a`.
 fn values(table: &RuleTable, target: &str) -> String {
     let (method, target) = target.split_once(':').unwrap_or(("GET", target));
     let found @ Found { guard, values } = table.find(method, &RequestPath::read(target), false);
@@ -182,7 +182,8 @@ fn redirect_keeps_rest_query_and_escapes() {
 fn backends_that_disagree_open_nothing() {
     let old = "max-body=5 rate=60/m rule=/admin users=ann rule=/lan client=private";
     let new = "max-body=7 rate=2/s rule=/admin users=bob rule=/admin/up users=off rule=/lan client=any";
-    // Only the first backend, which sets no key, is ready. The protections of the other two must still apply.
+    // Only the first backend, which has no settings, is ready. The access restrictions and limits of the other two must
+    // still apply.
     let table = merge(&["", old, new], 1);
     assert_eq!(values(&table, "/admin"), "60/m+2@/ ann, bob 5B");
     assert_eq!(values(&table, "/admin/up"), "60/m+2@/ ann 5B");

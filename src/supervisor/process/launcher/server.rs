@@ -32,14 +32,15 @@ use crate::process::output::Output;
 use crate::process::spec::ProcessSpec;
 use crate::process::{CommandError, status_number};
 
-/// Maximum number of simultaneous runs of one program. After each restart, the old run stays until it has finished its
-/// requests.
+/// Maximum number of simultaneous instances of one program. After each restart, the old instance stays until it has
+/// finished its requests.
 const RUNS_MAX: usize = 16;
 
 /// Maximum number of programs whose settings the launcher keeps. Removed programs count until they have exited.
 const NAMES_MAX: usize = 2 * PROGRAMS_MAX;
 
-/// Timeout for the request in progress after the node has exited. It may be starting a program that must be killed too.
+/// How long the launcher waits for the request in progress after the node has exited. That request may be starting a
+/// program, which must be killed along with the others.
 const LAST_REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Maximum number of attempts to kill the programs when the launcher exits. One may not be enough, because a process
@@ -65,7 +66,8 @@ pub fn serve(read: ReadProcesses) -> io::Result<()> {
     // Give up the controlling terminal, so that a program cannot inject input into a terminal of root.
     setsid()?;
 
-    // A program with the same user can suspend this process. Resume when the node dies, to kill the programs anyway.
+    // A program that runs as the same user can suspend this process. Have the kernel send SIGCONT when the node dies,
+    // so that this process can still kill the programs.
     set_parent_process_death_signal(Some(Signal::CONT))?;
 
     // Ignore these signals, so that `pkill scrimp` reaches only the node, which stops the programs gracefully.
@@ -73,7 +75,8 @@ pub fn serve(read: ReadProcesses) -> io::Result<()> {
     let kinds = kinds.into_iter().chain([SignalKind::user_defined1(), SignalKind::user_defined2()]);
     let _ignored = kinds.map(signal).collect::<io::Result<Vec<_>>>()?;
 
-    // Keep a reference to the held sockets, so that they close only after the programs have been killed.
+    // Keep a reference to the listening sockets that the node hands over (`ports`), so that they close only after the
+    // programs have been killed.
     let server = Server::new(read, oom_score);
     let runs = server.runs.clone();
     let _ports = Arc::clone(&server.ports);
@@ -100,9 +103,10 @@ struct Server {
     oom_score: OomScore,
     programs: BTreeMap<ProgramName, ProgramEntry>,
     runs: Runs,
-    /// The released runs that may still have a process to kill or to reap.
+    /// The program instances that the node no longer tracks, but that may still have a process to kill or to reap.
     dying: Vec<Run>,
-    /// The sockets of the last [`Request::Hold`]. They stay open until the programs have been killed.
+    /// The listening sockets from the node's last [`Request::Hold`]. They stay open until the programs have been
+    /// killed, so that no other user can take ports that the programs connect to.
     ports: Arc<Mutex<Vec<OwnedFd>>>,
 }
 
@@ -111,7 +115,7 @@ struct Server {
 struct ProgramEntry {
     /// The settings in use.
     current: Option<ProcessSpec>,
-    /// The settings that a restart is trying.
+    /// The new settings for a restart. They replace `current` if the node decides to keep them.
     next: Option<ProcessSpec>,
     /// The last output of the process that the latest restart has started.
     output: Output,
@@ -124,7 +128,8 @@ impl ProgramEntry {
     }
 }
 
-/// The runs by process id. Never block while holding the lock: the main thread needs it to kill the programs.
+/// The started program instances by process id. Never block while holding the lock: the main thread needs it to kill
+/// the programs.
 type Runs = Arc<Mutex<BTreeMap<u32, Run>>>;
 
 /// A started program that the node has not released yet. Its main process is not reaped until then, so that the id of
@@ -154,7 +159,8 @@ impl Run {
         remaining
     }
 
-    /// Sends SIGKILL to all processes of the run. Returns `true` if there were any, or if the attempt has failed.
+    /// Sends SIGKILL to all processes of this program instance. Returns `true` if there were any, or if the attempt has
+    /// failed.
     fn kill(&self) -> bool {
         Task::Kill(self.family).run(self.account.as_ref()).unwrap_or(true)
     }
@@ -172,7 +178,8 @@ impl Server {
         }
     }
 
-    /// Returns a clone of the run `id`, so that the caller does not hold the lock while it uses the run.
+    /// Returns a clone of the program instance with the process id `id`, so that the caller can use it without holding
+    /// the lock.
     fn find(&self, id: u32) -> Option<Run> {
         self.runs.lock().get(&id).cloned()
     }
@@ -262,7 +269,8 @@ impl Server {
                 json!(remaining)
             }
             Request::Kill(id) => json!(self.find(id)?.kill()),
-            // Releasing also kills the program. Otherwise a compromised node could bypass the limit on runs.
+            // Kill the program before forgetting it. Otherwise a compromised node could bypass the limit on the number
+            // of running instances.
             Request::Release(id) => {
                 let run = self.find(id)?;
                 self.dying.push(run);
@@ -274,7 +282,8 @@ impl Server {
         Some(Ok(value))
     }
 
-    /// Returns whether the node may start another run of the program `name`, with the variables in `ports`.
+    /// Returns whether the node may start another instance of the program `name`, with the environment variables in
+    /// `ports`.
     fn may_start(&self, name: &ProgramName, ports: &[(String, Port)]) -> bool {
         // Allow only port variables. With others, such as `LD_PRELOAD`, the node could run its own code as the user.
         let is_port_variable =
@@ -328,8 +337,8 @@ impl Server {
     }
 }
 
-/// Fails if the node, which has the same user and groups as this process, could change the configuration `file`. Skips
-/// the check for root, which could not gain any privileges that way.
+/// Fails if the unprivileged node, which has the same user and groups as this process, could change the configuration
+/// `file` and so run commands as other users. Skips the check for root, which has nothing to gain.
 fn check_protected(file: &Path) -> Result<(), CommandError> {
     if geteuid().is_root() {
         return Ok(());
