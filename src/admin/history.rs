@@ -83,7 +83,8 @@ pub struct History {
 /// The part of the history that is saved, so that the next process of this node can continue it.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(super) struct Record {
-    /// For each of [`Range::ALL`]: how many milliseconds of each step the balancer was running, and so counting.
+    /// How many milliseconds of each time step the balancer was running and counting traffic. There is one time series
+    /// for each of [`Range::ALL`].
     counted: [Steps<u32>; 3],
     series: Vec<Series>,
 }
@@ -98,7 +99,8 @@ impl History {
             Some(_) => STEP,
         };
 
-        // Assign the sample to the step in which its period began, so that a late sample leaves no gap.
+        // Add the new traffic to the time step in which the measured period began, so that a late reading of the
+        // counters leaves no step empty.
         let began = before(now, elapsed);
         for (counted, range) in self.record.counted.iter_mut().zip(Range::ALL) {
             let millis = counted.entry(range.axis().step(began));
@@ -186,7 +188,8 @@ impl Record {
             missing.map(|(app, address, node)| Series::new((app.clone(), address), node.cloned())).collect();
         self.series.extend(new);
 
-        // At the limit, prefer series that are still in the pools, then applications to backends, then old to new.
+        // If there are too many time series, keep those that are still in the pools first. Then prefer applications to
+        // single backends, and older series to newer ones.
         self.series.sort_by_key(|series| Reverse((series.is_present, series.is_application())));
         self.series.truncate(SERIES_MAX);
 

@@ -1,5 +1,5 @@
-//! Does the I/O for the core: feeds it the problems and the states of the other balancers, shares and saves its ledger,
-//! and posts its messages.
+//! Does the I/O for the alerting state machine (`Core`). Feeds it this balancer's problems and the other balancers'
+//! states, shares and saves its list of alerts (the ledger), and posts its messages to the webhook.
 
 use std::future::pending;
 use std::sync::Arc;
@@ -35,16 +35,16 @@ const BUSY_INTERVAL: Duration = Duration::from_millis(250);
 /// Interval of updates while there is neither a problem nor an alert.
 const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Maximum time that a stopping balancer waits for the other balancers to learn which messages it has sent.
+/// Maximum time that a stopping balancer waits for the other balancers to learn which alerts it has sent.
 const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How often a stopping balancer checks whether the other balancers have learned which messages it has sent.
+/// How often a stopping balancer checks whether the other balancers have learned which alerts it has sent.
 const HAND_OVER_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Delay before a failed write of the ledger is retried.
+/// Delay before a failed write of the alerts to the state file is retried.
 const SAVE_RETRY: Duration = Duration::from_secs(2);
 
-/// Maximum time that a stopping balancer waits for the last write of the ledger.
+/// Maximum time that a stopping balancer waits for the last write of its alerts to the state file.
 const SAVE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The parts of a balancer that alerts need.
@@ -64,14 +64,14 @@ pub struct Inputs {
     pub roster: watch::Receiver<Arc<Roster>>,
     /// The pools of this balancer.
     pub pools: watch::Receiver<Arc<Pools>>,
-    /// The file that keeps the ledger for the next process.
+    /// The file in which the known alerts are saved, so that they survive a restart or an upgrade.
     pub file: StateFile,
-    /// Cancelled when the graceful shutdown begins. Another balancer sends from then on.
+    /// Cancelled when the graceful shutdown begins. From then on, another balancer sends the alerts.
     pub stopping: CancellationToken,
 }
 
-/// Sends alerts until `closed` is cancelled. Then it finishes the post in flight within 10 s, and saves the ledger
-/// within 5 s. While no balancer has a webhook, it does nothing.
+/// Sends alerts until `closed` is cancelled. Then it finishes the webhook request in flight within 10 s, and saves the
+/// known alerts within 5 s. While no balancer has a webhook, it does nothing.
 pub async fn run(inputs: Inputs, closed: CancellationToken) {
     let mut settings = inputs.settings.clone();
     let mut others = inputs.balancers.others();
@@ -116,8 +116,8 @@ pub async fn run(inputs: Inputs, closed: CancellationToken) {
     let _ = timeout(SAVE_TIMEOUT, writer).await;
 }
 
-/// Waits for at most 5 s until this balancer is no longer the sender, and the other balancers know which messages it
-/// has sent. Call this during a graceful shutdown, before leaving the cluster.
+/// Waits for at most 5 s until this balancer is no longer the one that sends the cluster's alerts, and the other
+/// balancers know which alerts it has sent. Call this during a graceful shutdown, before leaving the cluster.
 pub async fn hand_over(balancers: &Balancers) {
     let is_done = || {
         let own = balancers.own().get();
@@ -144,7 +144,7 @@ struct Driver {
     inputs: Inputs,
     core: Core,
     started: Instant,
-    /// Passes each new ledger to the task [`keep_saved`], which writes it to the state file.
+    /// Passes each new version of the known alerts to the task [`keep_saved`], which writes it to the state file.
     saved: watch::Sender<Ledger>,
     /// The message in flight, and the task that posts it.
     post: Option<(Message, JoinHandle<Result<(), String>>)>,
@@ -168,12 +168,12 @@ impl Driver {
         Now { uptime: self.started.elapsed(), clock: clock() }
     }
 
-    /// Updates the core, publishes its state, and starts a post if one is due. Returns the time of the next update, or
-    /// `None` if no balancer has a webhook.
+    /// Updates the alerting state machine, shares its state with the other balancers, and starts a webhook request if a
+    /// message is due. Returns the time of the next update, or `None` if no balancer has a webhook.
     fn update(&mut self, others: &[OtherBalancer], probe: &Probe) -> Option<Instant> {
         let Settings { webhook, after, .. } = self.inputs.settings.get();
 
-        // A balancer without a webhook takes part as long as another one can send, so that its problems are sent too.
+        // A balancer without a webhook still shares its alerts as long as another balancer can send them.
         let can_another_send = others.iter().filter_map(state_of).any(|state| state.rank.is_some());
         if webhook.is_none() && !can_another_send {
             self.inputs.balancers.publish(|state| state.alerts = None);
@@ -181,7 +181,8 @@ impl Driver {
             return None;
         }
 
-        // The replaced process, or a balancer that has gone since, may have sent messages that must not be repeated.
+        // Merge the alerts of the process that this one replaces, and of balancers that are gone. They may have sent
+        // messages that must not be repeated.
         if self.core.is_settling() {
             self.core.merge(&read(&self.inputs.file), clock());
         }
@@ -257,14 +258,14 @@ impl Driver {
         }
     }
 
-    /// Passes the ledger to [`keep_saved`] if it has changed.
+    /// Passes the known alerts to the task [`keep_saved`] if they have changed.
     fn save(&self) {
         self.saved.send_if_new(self.core.state().ledger.clone());
     }
 }
 
-/// Writes each new ledger so that it survives a power failure, and retries a failed write. Returns when the sender of
-/// `ledgers` is dropped.
+/// Writes each new version of the known alerts to `file`, so that it survives a power failure, and retries a failed
+/// write. Returns when the sender of `ledgers` is dropped.
 async fn keep_saved(file: StateFile, mut ledgers: watch::Receiver<Ledger>) {
     let mut is_open = ledgers.changed().await.is_ok();
     while is_open {
@@ -280,13 +281,13 @@ async fn keep_saved(file: StateFile, mut ledgers: watch::Receiver<Ledger>) {
         is_open = if is_written {
             ledgers.changed().await.is_ok()
         } else {
-            // Retry after a delay, or as soon as there is a newer ledger.
+            // Retry after a delay, or as soon as the alerts have changed again.
             !matches!(timeout(SAVE_RETRY, ledgers.changed()).await, Ok(Err(_)))
         };
     }
 }
 
-/// Reads a saved ledger. It is empty if the file is missing or damaged.
+/// Reads the saved alerts. The result is empty if the file is missing or damaged.
 fn read(file: &StateFile) -> Ledger {
     file.load(|text| serde_json::from_str(text).map_err(|_| scrimp_model::wire::DAMAGED.to_owned()))
         .content()

@@ -43,8 +43,8 @@ pub(super) async fn run(args: &args::Invite) -> Result<(), End> {
         log::complain("The machine may claim any domain, and get its requests. --domain DOMAIN limits that.");
     }
 
-    // For a renewal, print the invitation without a command. It should be pasted, because the programs on that backend
-    // can read command lines.
+    // For the renewal of a backend's key, print the invitation without the `scrimp join` command. The user should paste
+    // it instead of passing it as an argument, because the programs on that backend can read command lines.
     print(&format!("{}{invitation}", if args.renew.is_some() { "" } else { "scrimp join " }))
 }
 
@@ -139,8 +139,9 @@ async fn create_offline(args: &args::Invite, name: &NodeName, rights: Rights) ->
     Ok(Invitation::reusable(&keys[0], cluster, seeds, name, rights).map_err(anyhow::Error::msg)?)
 }
 
-/// Returns the removals from the seed stores that this machine can read now. They determine the generation of a name in
-/// a new invitation. If a removal is missed, the balancers reject the invitation and report why.
+/// Reads the list of removed backends from the seed stores that this machine can reach now. A new invitation must state
+/// how often its name was removed (its generation). If that number is too low, the balancers reject the invitation and
+/// report why.
 async fn stored_removals(seeds: &[String], cluster: &ClusterName, keys: &[ClusterKey]) -> Removals {
     let mut removals = Removals::default();
     for store in seeds.iter().filter_map(|seed| Some(SeedStore::open(&seed.parse().ok()?, cluster))) {

@@ -28,7 +28,7 @@ pub struct ClusterConfig {
     /// The cluster keys. The first one is in use, and the others are accepted too. An invited backend has none. Keys
     /// are not read for [`crate::Purpose::Inspect`].
     pub keys: Vec<ClusterKey>,
-    /// The pass and the key of an invited backend.
+    /// The credential and the backend key of this node, if it is an invited backend.
     pub invited: Option<Credentials>,
     /// The file that holds the keys.
     pub key_path: Option<PathBuf>,
@@ -157,7 +157,7 @@ fn check_without_key(section: &Section<'_>, node: &NodeConfig, file: &Path) {
         Advertise::Ip(ip) => (!is_local(ip)).then(|| ip.to_string()),
         Advertise::Addr(address) => (!is_local(&address.ip())).then(|| address.to_string()),
         Advertise::Ec2 => Some("ec2".to_owned()),
-        // These addresses are known only at run time. The node checks them then.
+        // With these settings, the advertised address is known only at run time, so the node checks it then.
         Advertise::Auto | Advertise::Interface(_) | Advertise::Ipv6 => None,
     };
 

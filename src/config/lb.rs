@@ -44,7 +44,7 @@ pub struct LbConfig {
     pub generate: Option<scrimp_generate::Config>,
     /// The ACME settings. `None` if automatic HTTPS is off.
     pub https: Option<scrimp_acme::Settings>,
-    /// The webhook for alerts, and the heartbeat.
+    /// The webhook for alerts, and the heartbeat URL that a ready balancer requests regularly.
     pub alerts: scrimp_alert::Settings,
     /// The public addresses, the floating IP address and the DNS records.
     pub failover: scrimp_failover::Settings,

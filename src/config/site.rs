@@ -100,7 +100,8 @@ pub struct VariableFiles {
 }
 
 impl VariableFiles {
-    /// Returns the files for a site in the directory `sites`, whose variables have this id.
+    /// Returns the paths of the environment file of the site `name` in the directory `sites`. `id` identifies the
+    /// version of its variables.
     #[must_use]
     pub fn new(sites: &Path, name: &SiteName, id: Option<&str>) -> Self {
         let hidden = format!(".{name}.{}.env", id.unwrap_or_default());
@@ -224,7 +225,7 @@ fn resolve_paths(list: &mut Node, release: &Path) {
         let Value::Table(entries) = &mut table.value else { continue };
         for entry in entries {
             match &mut entry.node.value {
-                // These values are not paths, so they stay as they are.
+                // An empty string and `users = "off"` are not paths, so leave them unchanged.
                 Value::Text(text) if text.is_empty() || (entry.key == "users" && text == "off") => {}
                 Value::Text(text) if PATH_KEYS.contains(&entry.key.as_str()) => {
                     *text = release.join(&*text).components().collect::<PathBuf>().to_string_lossy().into_owned();

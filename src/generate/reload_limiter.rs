@@ -47,8 +47,8 @@ impl ReloadLimiter {
     pub fn due(&self) -> Option<Instant> {
         let debounced = self.first? + DEBOUNCE;
 
-        // If the changes have stopped, any token will do. If they keep coming, wait until the bucket is full or has
-        // gained a whole token.
+        // If the changes have stopped, reload as soon as one token is available. If they keep coming, wait until the
+        // token bucket is full or has gained a whole token.
         let if_quiet = (self.last + DEBOUNCE).max(self.available_at(1.0));
         let if_busy = self.counted_at + REFILL.mul_f64((TOKENS_MAX - self.tokens).clamp(0.0, 1.0));
         Some(debounced.max(if_quiet.min(if_busy)))

@@ -16,7 +16,8 @@ use tokio_util::sync::CancellationToken;
 
 use crate::smoke::{self, Destination};
 
-/// Judges the backends of `pools` until `closed`, and publishes each change of the `findings` and the `reports`.
+/// Runs outlier detection on the backends of `pools` until `closed` is cancelled. Publishes its results in `findings`,
+/// and the traffic statistics of recent deploys in `reports`.
 pub async fn run(
     pools: watch::Receiver<Arc<Pools>>,
     findings: watch::Sender<Arc<Findings>>,

@@ -1,5 +1,5 @@
-//! A page check requests one page from a reference and then from the suspect, round after round.
-//! This module does no I/O.
+//! A page check tests a backend that is suspected of failing (the suspect). It repeatedly requests one page, first from
+//! another backend (the reference) and then from the suspect, and compares the results. This module does no I/O.
 //!
 //! Once the suspect has done worse, its visitors go to the reference. This lets a mere backlog drain, and makes the
 //! reference prove that it can carry the same load.
@@ -18,27 +18,31 @@ pub(crate) struct Plan {
     pub(crate) page: Arc<Page>,
     pub(crate) suspect: EndpointKey,
     pub(crate) reference: Option<EndpointKey>,
-    /// Whether the page is expected to work. If no reference serves such a page, it is requested from the suspect
-    /// alone.
+    /// Whether the page is expected to work. If so, the suspected backend is tested even if no other backend serves the
+    /// page for comparison.
     pub(crate) must_work: bool,
-    /// Whether the suspect is the new program of a watched deploy. It then loses its visitors after any worse result,
-    /// while other suspects lose them only if they are slow.
+    /// Whether the suspected backend is a newly deployed program that can still be rolled back. If so, it stops getting
+    /// visitors after any result that is worse than the reference backend's. Other backends stop getting them only if
+    /// they are slow.
     pub(crate) is_watched: bool,
-    /// The suspect is broken after doing worse in this many rounds.
+    /// The suspected backend is declared broken after doing worse than the reference backend this many times in a row.
     pub(crate) rounds: u32,
-    /// The suspect is also broken after doing worse for this long.
+    /// The suspected backend is declared broken after doing worse than the reference backend for this long, even if
+    /// `rounds` is not reached.
     pub(crate) deadline: Duration,
 }
 
-/// The result of a check.
+/// The result of a page check, which tests a suspected backend by requesting a page from it.
 #[derive(Debug)]
 pub(crate) enum Conclusion {
     Works,
-    /// The suspect is worse than the reference. The message says how, as in `GET /cart returns 500`.
+    /// The suspected backend does worse than the backend that it is compared with. The message says how, as in `GET
+    /// /cart returns 500`.
     Broken(String),
-    /// The suspect fails the page, and no reference has proved to be better.
+    /// The suspected backend fails to serve the page, but no other backend was shown to do better.
     Fails(Answer),
-    /// The check has proved nothing, for example because the reference did not serve the page.
+    /// The check has proved nothing, for example because the backend chosen for comparison did not serve the page
+    /// either.
     Unknown,
 }
 
@@ -47,27 +51,27 @@ pub(crate) struct Check {
     plan: Plan,
     pub(crate) began: Instant,
     step: Step,
-    /// When the request of this step is due.
+    /// When the next test request is due.
     due: Instant,
     /// When the request of this step was sent. `None` if no request is in flight.
     sent: Option<Instant>,
-    /// The rounds in which the suspect was worse.
+    /// The consecutive comparisons in which the suspected backend did worse than the reference backend.
     worse: Option<Streak>,
-    /// Whether the suspect must get no visitors.
+    /// Whether visitors' requests must be kept away from the suspected backend.
     pub(crate) avoids: bool,
 }
 
-/// Where the next request of a check goes.
+/// Which backend gets the next request of a page check: the suspected one, or the reference that it is compared with.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Step {
     Reference,
-    /// The request goes to the suspect, which counts as slow if it takes longer than this.
+    /// The request goes to the suspected backend, which is considered slow if it takes longer than this.
     Suspect(Duration),
-    /// The request goes to the suspect, and there is no reference to compare with.
+    /// The request goes to the suspected backend, and there is no other backend to compare it with.
     Alone,
 }
 
-/// Consecutive rounds in which the suspect did worse than the reference.
+/// Consecutive comparisons in which the suspected backend did worse than the reference backend.
 #[derive(Debug)]
 struct Streak {
     since: Instant,
@@ -85,7 +89,8 @@ impl Check {
         &self.plan.page
     }
 
-    /// Returns whether the check still compares with a reference, which it needs to prove the suspect broken.
+    /// Returns whether the check still has a reference backend to compare with. Without one, it cannot prove that the
+    /// suspected backend is broken.
     pub(crate) fn has_reference(&self) -> bool {
         self.step != Step::Alone
     }
@@ -98,8 +103,9 @@ impl Check {
         }
     }
 
-    /// Returns the time since which the next request is due, or `None` if it is not. `has_visitors` says whether the
-    /// suspect still gets visitors: once it is avoided, the check waits until it gets none.
+    /// Returns the time since which the next test request is due, or `None` if it is not due. `has_visitors` says
+    /// whether the suspected backend still gets visitors' requests. If the check has asked to divert them, it waits
+    /// until that has happened.
     pub(crate) fn due_since(&self, has_visitors: bool, now: Instant) -> Option<Instant> {
         let must_wait = self.sent.is_some() || (self.avoids && has_visitors);
         (!must_wait && now >= self.due).then_some(self.due)
@@ -118,11 +124,11 @@ impl Check {
     /// Handles the timers of the check. Returns the conclusion if the check has finished.
     pub(crate) fn tick(&mut self, now: Instant) -> Option<Conclusion> {
         match (self.step, self.sent) {
-            // Avoid a suspect whose response is overdue. The network latency is not known before the response, so allow
-            // a distant backend at least the reference's timeout.
+            // Divert visitors from a suspected backend whose response is overdue. The network latency is not known
+            // before the response, so allow a distant backend at least `REFERENCE_TIMEOUT`.
             (Step::Suspect(slow), Some(sent)) => self.avoids |= now >= sent + slow.max(REFERENCE_TIMEOUT),
-            // Give up comparing if the request could not be sent for too long: the reference is busy with a long check
-            // of its own, or the suspect cannot be ejected.
+            // Give up comparing the two backends if the request could not be sent for too long: the reference backend
+            // is busy with a long check of its own, or the suspected one cannot be ejected.
             (Step::Reference | Step::Suspect(_), None) if now >= self.due + 2 * REFERENCE_TIMEOUT => {
                 return self.continue_alone();
             }
@@ -165,7 +171,8 @@ impl Check {
         if rounds >= self.plan.rounds { self.proof() } else { None }
     }
 
-    /// Continues without a reference. That finishes the check, unless the page must work.
+    /// Continues without a reference backend to compare with. That ends the check without a result, unless the page is
+    /// expected to work.
     fn continue_alone(&mut self) -> Option<Conclusion> {
         self.step = Step::Alone;
         self.avoids = false;
@@ -177,7 +184,8 @@ impl Check {
         (since + self.plan.deadline).saturating_duration_since(now)
     }
 
-    /// Returns the conclusion that the suspect is broken, or `None` if it has not done worse yet.
+    /// Returns the conclusion that the suspected backend is broken, or `None` if it has not done worse than the
+    /// reference backend yet.
     fn proof(&self) -> Option<Conclusion> {
         let page = &self.plan.page;
         Some(Conclusion::Broken(match &self.worse.as_ref()?.last {

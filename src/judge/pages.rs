@@ -1,4 +1,4 @@
-//! The pages of one backend that wait for a check, and what the last checks have found. This module does no I/O.
+//! The queue of pages (URL paths) to test at one backend, and the results of the last tests. This module does no I/O.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,8 +11,8 @@ use scrimp_model::smoke::{Answer, Page, SmokeTest};
 use crate::check::Conclusion;
 use crate::rules::{ALARM_TIME_MAX, FAILURES_ALONE, REST};
 
-/// Identifies an entry of the queue. Each page of the smoke test has its own entry, while the pages that visitors
-/// request share one entry per section.
+/// Identifies an entry in the queue of pages to check. Each page of the smoke test has its own entry. The pages that
+/// visitors request share one entry per section (method and first path segment).
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 enum PageKey {
     SmokeTest(String),
@@ -31,25 +31,26 @@ impl PageKey {
 /// The reason for a page check, the most urgent first. An attacker who makes up paths can cause only `Late`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Reason {
-    /// The new program has failed the page, and the old one has served it.
+    /// A newly deployed program has failed to serve the page, while the previous version has served it.
     Regressed,
     /// The page has worked before, or belongs to the smoke test.
     MustWork,
-    /// The new program has responded late to a request for the page.
+    /// A newly deployed program has responded late to a request for the page.
     Late,
 }
 
 #[derive(Debug, Clone)]
 pub(crate) struct Entry {
     pub(crate) page: Arc<Page>,
-    /// `None` if no check is due.
+    /// Why the page must be checked, or `None` if it need not be.
     pub(crate) reason: Option<Reason>,
-    /// When a visitor last caused a check.
+    /// When a visitor's request last caused a check of this page to be queued.
     reported: Instant,
     /// The earliest time for the next check.
     rests_until: Instant,
     pub(crate) broken: Option<Outlier>,
-    /// The number of failed checks in which no reference served the page, and the result of the latest.
+    /// The number of checks in which the page failed and no other backend served it either, and the result of the
+    /// latest.
     failures: Option<(u32, Answer)>,
 }
 
@@ -75,8 +76,8 @@ impl Entry {
 pub(crate) struct Pages(BTreeMap<PageKey, Entry>);
 
 impl Pages {
-    /// Queues a check of `page`. It replaces a less urgent page of the same section. If the queue is full, it evicts a
-    /// less urgent page, or is dropped if there is none.
+    /// Queues a check of `page`. It replaces a less urgent page with the same method and first path segment. If the
+    /// queue is full, it evicts a less urgent page, or is dropped if there is none.
     pub(crate) fn add(&mut self, page: &Page, reason: Reason, now: Instant) {
         let key = PageKey::of(page);
         if !self.0.contains_key(&key) && !page.is_smoke_test() && self.0.len() >= SECTIONS_MAX {
@@ -104,8 +105,8 @@ impl Pages {
         });
     }
 
-    /// Returns the pages that the next program on the same machine inherits, so that their problems are resolved by a
-    /// successful check and not by a mere deploy.
+    /// Returns the queued page checks that carry over to the next program deployed on this machine. A failing page then
+    /// remains a problem until a check succeeds, and is not cleared by a mere deploy.
     pub(crate) fn for_next_program(&self) -> Self {
         let mut pages = self.0.clone();
         pages.retain(|_, entry| entry.reason == Some(Reason::MustWork));
@@ -162,12 +163,12 @@ impl Pages {
         }
     }
 
-    /// Returns the worst proof that the backend is broken.
+    /// Returns the most severe finding of the page checks that have shown the backend to be broken, if any.
     pub(crate) fn outlier(&self) -> Option<&Outlier> {
         self.0.values().filter_map(|entry| entry.broken.as_ref()).min()
     }
 
-    /// Returns the symptoms of the pages that fail at this backend, and that no reference serves.
+    /// Returns a symptom for each page that fails at this backend and that no other backend was found to serve.
     pub(crate) fn symptoms(&self) -> impl Iterator<Item = Symptom> {
         self.0.values().filter_map(Entry::symptom)
     }

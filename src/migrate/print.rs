@@ -277,9 +277,11 @@ enum Key {
     Text(&'static str, String),
     /// A value without quotes, such as a number or a flag.
     Word(&'static str, String),
-    /// The key's name in a file, its singular name that `--app` repeats for each value, and the values.
+    /// A setting with several values: its name in a TOML file, its singular name that `--app` repeats for each value,
+    /// and the values.
     List(&'static str, &'static str, Vec<String>),
-    /// The key's singular name, which a file has with an `s`, and the names and values of the headers.
+    /// A setting that lists HTTP headers: its singular name, to which a TOML file appends an `s`, and the names and
+    /// values of the headers.
     Headers(&'static str, Vec<(String, String)>),
 }
 
@@ -311,7 +313,7 @@ impl Key {
     }
 }
 
-/// Returns the keys of an application that a rule cannot have.
+/// Returns the configuration keys of `app` that can be set only for a whole application, and not in one of its rules.
 fn own_keys(app: &App) -> Vec<Key> {
     let settings = &app.settings;
     let word = |key, value: bool| Key::Word(key, value.to_string());

@@ -115,13 +115,13 @@ impl Reach {
 pub struct Member {
     /// Identifies this run of the node.
     pub id: NodeId,
-    /// The name, or `None` until the member's record has arrived.
+    /// The name, or `None` until the gossip has delivered the member's metadata.
     pub name: Option<NodeName>,
-    /// The role, or `None` until the member's record has arrived.
+    /// The role, or `None` until the gossip has delivered the member's metadata.
     pub role: Option<Role>,
     /// The address for gossip. The member's applications have the same IP address.
     pub address: SocketAddr,
-    /// The state in gossip.
+    /// The member's state according to the gossip protocol, such as alive or down.
     pub state: MemberState,
     /// Time of the last change of `state`, by this machine's clock.
     pub since: SystemTime,
@@ -133,12 +133,12 @@ pub struct Member {
     pub distance: Option<Duration>,
     /// Whether the member is a balancer that still serves, but is about to stop.
     pub is_stopping: bool,
-    /// The member's version of scrimp, or `None` until its record has arrived.
+    /// The member's version of scrimp, or `None` until the gossip has delivered its metadata.
     pub version: Option<Release>,
     /// The deploys of the member's programs.
     pub deploys: Deploys,
-    /// The member's pass, or `None` until it has proved that it has the matching key. Backends from service discovery
-    /// or a static list have none.
+    /// The member's credential, or `None` until it has proved that it has the matching key. Backends from service
+    /// discovery or a static list have none.
     pub pass: Option<Arc<Pass>>,
     /// Whether `address` belongs to a NAT router, so that other machines may share it.
     pub is_behind_nat: bool,
@@ -146,13 +146,13 @@ pub struct Member {
     pub offer: Option<Arc<Offer>>,
 }
 
-/// The identity against which a member's memory budget and rate limit are counted. All runs of a node with the same key
-/// share them, so a restart resets neither.
+/// The identity against which a member's memory budget and rate limit are counted. All processes of a node with the
+/// same key have the same identity, so a restart resets neither limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Owner {
-    /// A member with a verified key, identified by its pass.
+    /// A member with a verified key, identified by the digest of its credential.
     Key(crate::pass::PassDigest),
-    /// A member whose key is not known.
+    /// A member whose key is not verified, identified by the id of its current process.
     Run(NodeId),
 }
 
@@ -189,8 +189,8 @@ impl Member {
         self.state.is_active() || (self.state == MemberState::Down && self.reach == Reach::Answers)
     }
 
-    /// Whether the member's pass allows only certain domains. Such a backend is not trusted with the sites of other
-    /// domains.
+    /// Whether the member's credential allows only certain domains. Such a backend is not trusted with the sites of
+    /// other domains.
     #[must_use]
     pub fn is_limited(&self) -> bool {
         self.pass.as_ref().is_some_and(|pass| pass.rights.domains.is_some())
@@ -233,14 +233,15 @@ impl Roster {
         })
     }
 
-    /// Returns the members that are down without having left, and do not respond to this node. A member is not listed
-    /// if another run with its name and role is running or has left since, whatever that run's id and address are.
+    /// Returns the members that are down without having left, and do not respond to this node. A member is omitted if
+    /// another process with its name and role is running or has left since, even with a different id and address.
     #[must_use]
     pub fn vanished(&self) -> Vec<&Member> {
         self.last_runs().filter(|run| run.state == MemberState::Down && !run.is_running()).collect()
     }
 
-    /// Returns one run for each name and role: a live run, or else the newest.
+    /// Returns one member for each name and role. A node that has restarted is in the roster several times, so this
+    /// picks its running process, or else its newest.
     pub fn last_runs(&self) -> impl Iterator<Item = &Member> {
         let rank = |run: &Member| (run.is_running(), run.since, run.state);
         let mut last_runs = BTreeMap::new();

@@ -56,7 +56,8 @@ pub enum Symptom {
     Full {
         /// The percentage of requests in the last 5 s that found all backends at their limit.
         percent: u64,
-        /// Whether a backend has `challenge`.
+        /// Whether a backend has enabled the setting `challenge`, which gives clients without scrimp's visitor cookie a
+        /// lower priority in the queue.
         has_challenge: bool,
     },
     /// The machine responds to fewer than half of its requests.

@@ -44,12 +44,13 @@ pub struct Feedback {
     open_in_old_processes: watch::Receiver<OpenInOldProcesses>,
     /// The effects of this balancer's problems on backends.
     impacts: watch::Receiver<Arc<Vec<Impact>>>,
-    /// The traffic statistics of watched deploys.
+    /// The traffic statistics of recent deploys that can still be rolled back.
     watch_reports: watch::Receiver<WatchReports>,
 }
 
 impl Feedback {
-    /// Creates the feedback of a balancer about the problems on `board`. `old_workers` is `None` in proxy mode.
+    /// Creates a balancer's feedback to its backends. `board` lists the balancer's current problems. `old_workers` is
+    /// `None` in proxy mode.
     pub fn new(
         old_workers: Option<CountOldWorkers>,
         open_in_old_processes: watch::Receiver<OpenInOldProcesses>,
@@ -65,7 +66,8 @@ impl Feedback {
         }
     }
 
-    /// Waits until a problem that affects backends appears or is resolved, or a watched deploy has new statistics.
+    /// Waits until a problem that affects backends appears or is resolved, or there are new traffic statistics for a
+    /// recent deploy.
     pub async fn changed(&mut self) {
         tokio::select! {
             Ok(()) = self.impacts.changed() => {}
@@ -74,8 +76,8 @@ impl Feedback {
         }
     }
 
-    /// Returns the feedback for each backend, and whether it must be computed again soon because a drain is in
-    /// progress. Call it after the problems of `pools` have been put on the board.
+    /// Returns this balancer's feedback for each backend, and whether it must be computed again soon because a drain is
+    /// in progress. Call it after the problems of `pools` have been added to the balancer's list of problems (`Board`).
     pub fn compute(&mut self, roster: &Roster, pools: &Pools, now: Instant) -> (HashMap<NodeId, OfferFeedback>, bool) {
         let mut by_node = self.problems_by_node(pools);
         let previous = std::mem::take(&mut self.in_effect_since);
@@ -115,7 +117,8 @@ impl Feedback {
                 }
             }
 
-            // A `Finishing` application still serves, so its count can rise again after it has reached zero.
+            // An application in the state `Finishing` may still get new requests, so its number of open requests can
+            // rise again after it has reached zero.
             let is_finishing = offer.apps.iter().any(|(_, state)| *state == AppState::Finishing);
             needs_recount |= feedback.open != Some(0) || is_finishing;
         }
@@ -123,11 +126,13 @@ impl Feedback {
         (by_node, needs_recount)
     }
 
-    /// Returns feedback with the problems that the pools and the board report for each backend.
+    /// Returns feedback for each backend with the problems that affect it, taken from `pools` and from this balancer's
+    /// list of problems.
     fn problems_by_node(&mut self, pools: &Pools) -> HashMap<NodeId, OfferFeedback> {
         let mut by_node: HashMap<NodeId, OfferFeedback> = HashMap::new();
 
-        // Put waiting databases first: the backend must react to them, and a datagram may cut off later problems.
+        // First list the databases that get no connections at this backend, because the balancers have not chosen it
+        // for them. The backend must react to that, and later problems may not fit into the datagram.
         for (app, database) in &pools.databases {
             for offer in &database.waiting {
                 let problem = OfferProblem::Waits(app.clone(), offer.behind.clone());
@@ -175,8 +180,8 @@ impl Feedback {
 
     /// Counts the requests and connections at `apps` of `member` that their drain must wait for.
     fn count_open(&self, member: &Member, apps: &[&App], pools: &Pools, now: Instant) -> u32 {
-        // In generate mode, this process relays only internal applications. The requests to all other applications are
-        // invisible to it, so each old worker of nginx or HAProxy counts as one.
+        // In generate mode, this process relays only internal applications, and cannot see the requests to the others.
+        // So count each old worker process of nginx or HAProxy as one open request.
         let (relayed_here, relayed_by_workers): (Vec<&App>, Vec<&App>) =
             apps.iter().partition(|app| app.is_internal() || self.old_workers.is_none());
         let old_workers = match &self.old_workers {
@@ -187,8 +192,8 @@ impl Feedback {
         let count = |((name, address), load): (&EndpointKey, &Arc<Load>)| {
             let app = relayed_here.iter().find(|app| app.name == *name && pools.address_of(member, app) == *address)?;
 
-            // The last backend of a route keeps getting requests, so only its long-lived ones count. UDP flows cannot
-            // be classified that way, so all of them count until the grace period is over.
+            // The last backend of a route keeps getting requests while it drains, so count only its long-lived ones.
+            // UDP flows cannot be classified that way, so count all of them until the drain's grace period is over.
             let is_in_udp_grace =
                 |drain: &Drain| app.protocol == Protocol::Udp && now < drain.since + app.settings.drain_grace();
             let counts_only_lasting = load.drain().is_some_and(|drain| drain.is_last && !is_in_udp_grace(&drain));
@@ -219,8 +224,9 @@ fn endpoints<'a>(member: &Member, apps: &[&App], pools: &'a Pools) -> Vec<&'a En
     apps.iter().filter_map(|app| pools.endpoints.get(&(app.name.clone(), pools.address_of(member, app)))).collect()
 }
 
-/// Returns whether the proxy or the generated file already applies the current drain step of `endpoint`. The last
-/// backend of a route may keep getting requests only while it is `Finishing` or `Pausing`.
+/// Returns whether the proxy, or the generated nginx or HAProxy configuration, already reflects the current drain state
+/// of `endpoint`. It must get no new requests, unless it is the last backend of a route and its state is `Finishing` or
+/// `Pausing`.
 fn is_in_effect(endpoint: &Endpoint, pools: &Pools) -> bool {
     let is_last = |drain: Option<Drain>| drain.is_some_and(|drain| drain.is_last);
     let is_serving = is_last(pools.drain_of(endpoint));

@@ -1,4 +1,4 @@
-//! Keeps the [`Removals`] of a balancer, and takes removed backends out of its pools.
+//! Keeps a balancer's list of removed backends ([`Removals`]), and takes these backends out of its pools.
 //!
 //! ```text
 //!  scrimp remove (command) ──┐                       ┌──► gossip and tunnel refuse the pass; pools cut its connections
@@ -52,13 +52,13 @@ const LOGGED_MAX: usize = 10;
 /// Longest time that connected clients wait for the list of removals to load after a start.
 const CLIENT_WAIT_MAX: Duration = Duration::from_secs(3);
 
-/// Interval at which the old process of an upgrade checks for new removals.
+/// Interval at which the old process of an upgrade checks for newly removed backends.
 const SUCCESSOR_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The list of removals of a cluster key is full, so no more backends can be removed under that key.
 const FULL: Kind = Kind::new("removals-full", Alerting::Local("removals"));
 
-/// A handle to the removals of this balancer.
+/// A handle to this balancer's list of removed backends.
 #[derive(Clone)]
 struct Ledger {
     removals: watch::Sender<Arc<Removals>>,
@@ -72,7 +72,7 @@ struct Ledger {
 }
 
 impl Ledger {
-    /// Merges `other` into this balancer's removals, and logs the names that are new.
+    /// Merges `other` into this balancer's list of removed backends, and logs the names that are new.
     fn merge(&self, other: &Removals) {
         let mut added = BTreeSet::new();
         self.removals.send_if_modified(|own| {
@@ -89,19 +89,19 @@ impl Ledger {
         }
     }
 
-    /// Returns the JSON of `removals` with their proofs.
+    /// Encodes the lists of removed backends as JSON, each with an HMAC under its cluster key.
     fn encode(&self, removals: &Removals) -> Vec<u8> {
         StoredRemovals::new(removals, &self.cluster, &self.credentials.get().cluster_keys).to_json().into_bytes()
     }
 
-    /// Returns the lists in `json` that belong to the current cluster keys. Fails if it is malformed, or one of their
-    /// proofs is wrong.
+    /// Decodes the lists of removed backends in `json` that belong to the current cluster keys. Fails if the JSON is
+    /// malformed, or the HMAC of one of these lists is wrong.
     fn decode(&self, json: &[u8]) -> Result<Removals, String> {
         StoredRemovals::from_json(json)?.verified(&self.cluster, &self.credentials.get().cluster_keys)
     }
 
-    /// Follows changes of the cluster keys: drops the list of a deleted key, and reloads the list of a re-added key
-    /// from the state directory. Also reports lists that are full.
+    /// Follows changes of the cluster keys, each of which has its own list of removed backends. Drops the list of a
+    /// deleted key, and reloads that of a re-added key from the state directory. Also reports lists that are full.
     async fn follow_keys(self, state: StateDirectory) {
         let mut credentials = self.credentials.clone();
         let mut changes = self.removals.subscribe();
@@ -133,29 +133,29 @@ impl Ledger {
     }
 }
 
-/// Returns only those lists in `removals` that belong to the cluster keys in `credentials`.
+/// Returns only those lists of removed backends that belong to the cluster keys in `credentials`.
 fn of_keys(removals: &Removals, credentials: &Credentials) -> Removals {
     let keys = credentials.key_ids();
     removals.only(|key| keys.contains(&key))
 }
 
-/// Gives a newly started gossip the removals from the state directory, merged with those `inherited` from the old
-/// process of an upgrade.
+/// Gives a newly started gossip the list of removed backends from the state directory, merged with the one `inherited`
+/// from the old process of an upgrade.
 pub fn restore(gossip: &Gossip, state: &StateDirectory, inherited: Option<StoredRemovals>) {
     let mut saved = saved(state).content().unwrap_or_default();
     saved.merge(&inherited.map(StoredRemovals::unproven).unwrap_or_default());
     gossip.removals.send_replace(Arc::new(of_keys(&saved, &gossip.credentials.get())));
 }
 
-/// The parts of a balancer that the removals use.
+/// The parts of a balancer that are needed to maintain its list of removed backends.
 pub struct Inputs {
-    /// The gossip, after [`restore`].
+    /// The gossip. [`restore`] must already have given it the saved list of removed backends.
     pub gossip: Arc<Gossip>,
     /// The states of this balancer and of the others.
     pub balancers: Balancers,
     /// The state of the seed stores, with the addresses of fixed seeds.
     pub seeds: watch::Receiver<Arc<SeedReport>>,
-    /// The stores for the removals.
+    /// Where the list of removed backends is stored: the state directory and the seed stores.
     pub locations: Locations,
 }
 
@@ -163,16 +163,17 @@ pub struct Inputs {
 pub struct Handles {
     /// The channel for the requests of `scrimp remove` and `scrimp admit`.
     pub requests: mpsc::Sender<RemovalRequest>,
-    /// Tells the pools which members they may use.
+    /// Keeps removed backends out of the pools.
     pub trust: Trust,
     /// Records the names of new reusable invitations, so that `scrimp remove` accepts them without `--force`.
     pub invitations: SeenInvitations,
-    /// Must be given the [`Senders`] once they have started. No removal is confirmed before that.
+    /// Tells whether this balancer has stopped sending requests to removed backends. It must be given the [`Senders`]
+    /// of requests once they have started. Until then, the balancer confirms no removal.
     pub effect: Effect,
 }
 
-/// Starts to store and exchange the removals. Dropping the returned future stops the tasks. It panics if one of them
-/// panics.
+/// Starts the tasks that store the list of removed backends and exchange it with other balancers. Dropping the returned
+/// future stops the tasks. The future panics if one of them panics.
 pub fn start(inputs: &Inputs) -> (Handles, impl Future<Output = ()> + use<>) {
     let ledger = Ledger {
         removals: inputs.gossip.removals.clone(),
@@ -200,18 +201,19 @@ pub fn start(inputs: &Inputs) -> (Handles, impl Future<Output = ()> + use<>) {
     (Handles { requests, trust, invitations, effect }, running)
 }
 
-/// Tells the pools which members they may use.
+/// Keeps removed backends out of a balancer's pools, by filtering the roster from which they are built.
 pub struct Trust {
     removals: watch::Receiver<Arc<Removals>>,
     is_known: watch::Receiver<bool>,
     /// The roster of the last call of [`Trust::apply`].
     last: Option<Arc<Roster>>,
-    /// The removals at the last call of [`Trust::newly_removed`].
+    /// The list of removed backends at the last call of [`Trust::newly_removed`].
     reported: Option<Arc<Removals>>,
 }
 
 impl Trust {
-    /// Creates a handle that follows `removals`. `is_known` says whether the balancer has loaded them since its start.
+    /// Creates a handle that follows `removals`, the list of removed backends. `is_known` says whether the balancer has
+    /// loaded that list since its start.
     #[must_use]
     pub fn new(removals: watch::Receiver<Arc<Removals>>, is_known: watch::Receiver<bool>) -> Self {
         Self { removals, is_known, last: None, reported: None }
@@ -219,7 +221,8 @@ impl Trust {
 
     /// Cuts the connections of `pools` to removed nodes. Returns the roster without the offers that must not be used.
     pub fn apply(&mut self, mut roster: Arc<Roster>, pools: &Pools) -> Arc<Roster> {
-        // Read `is_known` first. The removals are complete before it becomes true, so this order misses none.
+        // Read `is_known` first. It becomes true only after the list of removed backends is complete, so this order
+        // misses no removal.
         let is_known = self.is_known.get_and_update();
         let removals = self.removals.get_and_update();
 
@@ -227,7 +230,7 @@ impl Trust {
         let dropped = last.as_ref().map(|last| dropped_passes(last, &roster)).unwrap_or_default();
         pools.expel(|pass| removals.revokes(pass) || dropped.contains(&pass));
 
-        // Until the removals are loaded, any invited backend may be a removed one.
+        // Until the list of removed backends is loaded, exclude all invited backends, because any of them may be on it.
         let is_barred = |member: &Member| {
             member.pass.as_ref().is_some_and(|pass| if is_known { removals.revokes(pass) } else { is_removable(pass) })
         };
@@ -268,15 +271,15 @@ impl Trust {
         self.is_known.get()
     }
 
-    /// Waits until invited backends may be used, but at most 3 s.
+    /// Waits at most 3 s until the list of removed backends is loaded. Invited backends get no requests before that.
     pub async fn wait_until_known(&self) {
         let mut is_known = self.is_known.clone();
         let _ = timeout(CLIENT_WAIT_MAX, is_known.wait_for(|is_known| *is_known)).await;
     }
 }
 
-/// Returns the passes of the members that were active in `last` and are missing from `next`. The gossip drops a member
-/// in this way only when its cluster key was deleted: a member that leaves or dies stays in the roster.
+/// Returns the credentials of the members that were active in `last` and are missing from `next`. The gossip drops a
+/// member in this way only when its cluster key was deleted: a member that leaves or dies stays in the roster.
 fn dropped_passes<'a>(last: &'a Roster, next: &Roster) -> Vec<&'a Pass> {
     let ids: HashSet<_> = next.members.iter().map(|member| member.id).collect();
     let missing = last.members.iter().filter(|member| member.state.is_active() && !ids.contains(&member.id));

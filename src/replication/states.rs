@@ -1,4 +1,5 @@
-//! Exchanges the [`BalancerState`] with the other balancers. The state is the only document of its topic.
+//! Exchanges the [`BalancerState`] with the other balancers. Each balancer publishes its state as a single document,
+//! which the others fetch.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,8 +15,8 @@ use tokio::sync::watch;
 
 use crate::{Reader, exchange};
 
-/// Another balancer responds over UDP, but its state cannot be fetched over TCP. Or this balancer's state is too large
-/// to share.
+/// The problem that another balancer responds over UDP but its state cannot be fetched over TCP, or that this
+/// balancer's state is too large to share.
 const STATE_EXCHANGE: Kind =
     Kind::new("balancer-state", Alerting::Local("gossip")).logged_after(Duration::from_secs(5));
 

@@ -34,7 +34,8 @@ use crate::Remark;
 use crate::failover::FailoverState;
 use crate::problem::{Alerting, Kind};
 
-/// A balancer is silent and has not left. The subject is its name.
+/// The problem that another balancer has stopped responding without leaving the cluster. The problem's subject is that
+/// balancer's name.
 pub const SILENT_BALANCER: Kind = Kind::new("silent-balancer", Alerting::Balancer);
 
 /// Time after [`Silence::since`] at which a [`SILENT_BALANCER`] problem expires, even though the balancer has not
@@ -131,7 +132,7 @@ impl Default for Readiness {
 /// node id.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Silences {
-    /// The balancers that fell silent without leaving, and that nothing has replaced.
+    /// The balancers that have stopped responding without leaving the cluster, and have not been replaced.
     pub silent: BTreeMap<NodeName, Silence>,
     /// When each other balancer was first seen. This distinguishes a new balancer from one that has only restarted.
     pub joined: BTreeMap<NodeName, SystemTime>,

@@ -41,18 +41,18 @@ pub enum Setting {
     From(Source),
 }
 
-/// Where notices about this machine come from.
+/// Where termination notices for this machine come from.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Source {
     /// A cloud's metadata service.
     Cloud(Cloud, Endpoint),
     /// A metadata service whose cloud is detected by probing it.
     AnyCloud(Endpoint),
-    /// A file. A notice is active while the file exists.
+    /// A file whose existence acts as a termination notice.
     File(PathBuf),
 }
 
-/// A cloud whose notices scrimp understands.
+/// A cloud whose termination notices scrimp understands.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Cloud {
     /// Amazon EC2.
@@ -114,7 +114,7 @@ pub struct Notice {
     pub reason: String,
 }
 
-/// An event that a notice announces.
+/// What a termination notice says will happen to this machine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Event {
     /// The machine stops, restarts or moves. All its processes are terminated.

@@ -28,7 +28,7 @@ pub struct PublicAddress {
 }
 
 impl PublicAddress {
-    /// Creates a client. Returns `None` if the source of notices is not a metadata service.
+    /// Creates a client for the metadata service in `source`. Returns `None` if `source` is a file.
     #[must_use]
     pub fn new(source: Source) -> Option<Self> {
         let (cloud, endpoint) = match source {

@@ -83,7 +83,7 @@ pub enum CommandError {
     Config(String),
     /// No program may start now. See [`Shared::obstacle`](crate::program::Shared::obstacle).
     Obstacle(Failure),
-    /// The configuration file has changed between the reads of the node and the launcher.
+    /// The configuration file was edited after the node read it and before the launcher process read it.
     Edited,
     /// The user in `program.user` does not exist, is not allowed, or this process cannot change to it.
     User(String),
@@ -177,8 +177,8 @@ impl CommandError {
             Self::Empty => 2,
             Self::NotFound(_) => 127,
             Self::NoInterpreter(_) | Self::NotAllowed(..) | Self::Other(..) => 126,
-            // Not 78, which would stop a service manager from retrying: a deploy or a mount may still create these
-            // files.
+            // Do not use exit status 78 (invalid configuration), which would stop a service manager from retrying. A
+            // deploy or a mount may still create the directory or the environment file.
             Self::Directory(_) | Self::Variables(_) => 126,
             Self::Config(_) | Self::User(_) => EXIT_CONFIG,
             Self::FromLauncher(status, _) => *status,
@@ -230,8 +230,8 @@ pub(crate) struct Program {
 }
 
 impl Program {
-    /// Starts a program with the environment variables in `ports`. With `is_next`, it gets the settings from the last
-    /// [`Launcher::read`] instead of those in use, and the launcher keeps its last output.
+    /// Starts a program with the environment variables in `ports`. With `is_next`, it gets the new settings from the
+    /// last [`Launcher::read`] instead of those in use, and the launcher keeps the last lines that it prints.
     pub(crate) fn start(
         launcher: &Arc<Launcher>,
         name: &ProgramName,
@@ -302,7 +302,8 @@ impl Program {
         let mut round = 0;
 
         loop {
-            // Always spare jobs after the first round: a new child may be a cleanup command that SIGTERM has triggered.
+            // From the second iteration on, always spare jobs (children in their own process group) whose parent still
+            // runs. A new child may be a cleanup command that SIGTERM has triggered.
             let request = Request::Terminate { id: self.id, spares_jobs: spares_jobs || round > 0 };
             let remaining = self.launcher.request(&request).unwrap_or(Remaining::None);
             if remaining == Remaining::None || Instant::now() >= deadline {

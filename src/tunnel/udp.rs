@@ -1,4 +1,5 @@
-//! UDP applications through the tunnel.
+//! Forwards UDP applications through the tunnel. On the balancer, each of them has a loopback address of its own, its
+//! alias.
 //!
 //! The balancer has a UDP socket at the application's alias. The proxy and nginx send there as to any backend, each
 //! flow from its own socket. One tunnel connection carries all flows in frames. On the backend, each flow has its own
@@ -59,11 +60,12 @@ const OPEN_TIMEOUT: Duration = Duration::from_secs(3);
 /// flows, and keepalive does not notice a dead path while data is unacknowledged.
 const ACK_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long an alias refuses datagrams after the application has refused one, or the tunnel has failed.
+/// How long the balancer's loopback socket for a tunnelled application refuses datagrams, after the application has
+/// refused one or the tunnel has failed.
 const REFUSAL_TIME: Duration = Duration::from_millis(250);
 
-/// How long responses are still delivered after an alias has lost its target. New datagrams wait in the socket
-/// meanwhile.
+/// How long responses are still delivered after the backend behind a loopback alias has changed or is gone. New
+/// datagrams wait in the socket meanwhile.
 const LAST_RESPONSES_TIME: Duration = Duration::from_secs(1);
 
 /// Time after which the balancer checks again which local user owns the socket of a flow. The socket may have been
@@ -172,8 +174,8 @@ async fn connect_and_forward(
     Ok(())
 }
 
-/// Reads datagrams at an alias, and queues those of clients that `gate` admits for the tunnel. For each flow, `link`
-/// stores when the gate last admitted it.
+/// Reads datagrams from `alias`, the loopback socket that stands for a tunnelled application. Queues them for the
+/// tunnel if `gate` admits their sender. For each flow, `link` stores when it was last admitted.
 async fn read_alias(alias: &UdpSocket, gate: &Gate, link: &Link<Instant>) -> io::Result<()> {
     let mut buffer = vec![0; DATAGRAM_BYTES];
     let own = alias.local_addr()?;
@@ -196,8 +198,9 @@ async fn read_alias(alias: &UdpSocket, gate: &Gate, link: &Link<Instant>) -> io:
     }
 }
 
-/// While this guard exists, the kernel rejects datagrams to an alias with "port unreachable", as the application's
-/// machine would without the tunnel. The proxy and nginx then choose another backend.
+/// While this guard exists, the kernel rejects datagrams to the loopback socket of a tunnelled application with "port
+/// unreachable", as the application's machine would without the tunnel. The proxy and nginx then choose another
+/// backend.
 struct Refusing<'a>(&'a UdpSocket);
 
 impl<'a> Refusing<'a> {

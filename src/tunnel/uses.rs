@@ -45,10 +45,11 @@ use crate::tls::{self, Purpose};
 use crate::wire::{self, Names};
 use crate::{DIALS_MAX, raise_descriptor_limit};
 
-/// Time after which a watch connection is replaced, so that the round trip to its balancer is measured again.
+/// Time after which a watch connection, on which a balancer reports the availability of applications, is replaced. That
+/// measures the round trip to the balancer again.
 pub(crate) const WATCH_LIFE: Duration = Duration::from_secs(60);
 
-/// The backoff before a watch connection to a balancer is dialed again.
+/// The backoff before reopening a watch connection, on which a balancer reports the availability of applications.
 const WATCH_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(5));
 
 /// Time without a reply from a balancer after which the next balancer is tried in parallel.
@@ -119,7 +120,7 @@ pub struct User {
     /// Tracks one task for each connection. These tasks keep running after [`User::run`] is dropped.
     relays: TaskTracker,
     balancers: watch::Sender<Balancers>,
-    /// Counts the connections of programs.
+    /// Counts the open connections from local programs to internal applications.
     open: TaskTracker,
     drops: Drops,
 }
@@ -171,7 +172,8 @@ impl User {
                 }
             }
 
-            // Any change restarts the accept tasks and the watches.
+            // Any change of the listeners or the credentials restarts the accept tasks and the connections that watch
+            // the balancers.
             let names: BTreeSet<AppName> = current.uses().into_iter().map(|entry| entry.app).collect();
             tokio::select! {
                 biased;
@@ -185,7 +187,8 @@ impl User {
         }
     }
 
-    /// Keeps a watch connection to each balancer, and reports unavailable applications as problems. Never returns.
+    /// Keeps a connection to each balancer, on which it reports the availability of the applications in `names`.
+    /// Reports unavailable applications as problems. Never returns.
     async fn watch_balancers(&self, names: Names, mut roster: watch::Receiver<Arc<Roster>>) {
         let mut watches = HashMap::new();
         let mut changes = self.balancers.subscribe();
@@ -247,10 +250,12 @@ impl User {
         });
     }
 
-    /// Keeps a watch connection to one balancer, and records the availability of the applications that it reports.
+    /// Keeps a connection to one balancer, and records what it reports about the availability of the applications in
+    /// `names`.
     async fn watch(self, address: SocketAddr, names: Names, recheck: Arc<Notify>) {
         let mut failures = 0;
-        // Keep the previous watch open until the next one is, so that the balancer lists this node without a gap.
+        // Keep the previous connection open until the next one is established, so that the balancer lists this node
+        // without a gap.
         let mut _last = None;
         let record_states = |states: Vec<Availability>| {
             self.change(address, |balancer| balancer.states = names.0.iter().cloned().zip(states).collect());
@@ -368,8 +373,9 @@ impl User {
                 let mut state = state_of(&program);
                 drop((program, stream));
 
-                // A missing response alone does not mean that data was lost: a session may end with the client's QUIT
-                // and a reset by the server. Require a second sign of a failure.
+                // A missing response alone does not mean that data was lost: a session may end normally with a client's
+                // command such as QUIT, after which the server resets the connection. Require a second sign of a
+                // failure.
                 if is_unanswered && (is_cut || is_one_way || Box::pin(self.has_just_died(balancer)).await) {
                     state = Program::LeftData;
                 }
@@ -443,7 +449,7 @@ impl User {
         None
     }
 
-    /// Makes a balancer the last choice until it has responded to a new watch connection.
+    /// Makes a balancer the last choice for new connections, until this node has reconnected to it and got a response.
     fn doubt(&self, address: SocketAddr) {
         self.change(address, |balancer| {
             if balancer.round_trip.take().is_some() {
@@ -467,7 +473,7 @@ fn state_of(socket: &impl AsFd) -> Program {
     }
 }
 
-/// A connection to a balancer, with the balancer's reply.
+/// A new connection to a balancer, with the availability of the requested applications that it has reported.
 struct Dialed {
     stream: Box<Stream>,
     states: Vec<Availability>,

@@ -21,7 +21,7 @@ pub(super) struct Traffic {
     pub(super) times: ResponseTimes,
 }
 
-/// Remembers the counters of the last reading.
+/// Remembers the proxy's traffic counters from the last reading, to compute how much they have grown.
 #[derive(Debug, Default)]
 pub(super) struct Meter {
     /// The backends, keyed by the memory address of their [`Load`]. A backend that is removed and added again has a new

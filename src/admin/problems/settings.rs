@@ -32,8 +32,9 @@ pub(super) fn set(board: &Board, me: &NodeName, balancers: &Balancers) {
     );
 }
 
-/// Returns a problem that lists the balancers' values of one setting, or `None` if they are equal. A balancer without
-/// the key is ignored: it runs an older version, or has a configuration in which the key does not apply.
+/// Returns a problem that lists each balancer's value of the setting `key`, or `None` if the values are equal. A
+/// balancer without that setting is ignored: it runs an older version, or has a configuration in which the setting does
+/// not apply.
 fn difference(key: &str, balancers: &[(&NodeName, &[SharedSetting])]) -> Option<Problem> {
     let mut values: BTreeMap<&SharedValue, BTreeSet<&str>> = BTreeMap::new();
     for (name, settings) in balancers {

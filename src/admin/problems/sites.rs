@@ -34,7 +34,7 @@ const MAINTENANCE_MAX: Duration = Duration::from_hours(1);
 pub(crate) struct Site<'a> {
     /// The route with the shortest name.
     pub(crate) route: &'a Route,
-    /// The names of the other routes.
+    /// The names of the site's routes other than `route`.
     aliases: Vec<String>,
 }
 
@@ -72,7 +72,8 @@ pub(super) fn set<'a>(
     let mut reported_nodes = Vec::new();
 
     for site in sites {
-        // Blame the vanished machines only if the site has no other. If one still runs, the cause is on that machine.
+        // Blame the machines that are down only if the site has no other machine. If one of its machines still runs,
+        // the cause is on that one.
         let down: Vec<&NodeName> = vanished.iter().filter_map(|member| site.name_if_backend(member)).collect();
         let are_all_down = !down.is_empty() && site.route.nodes.iter().all(|node| down.contains(&node));
 

@@ -1,5 +1,5 @@
-//! Transfers applications that do not fit into a record. The record has their digest instead, and only balancers need
-//! them.
+//! Transfers a backend's list of applications if it is too large for the backend's member record in the gossip. The
+//! record then has only the digest of the list. Only balancers need the list itself.
 //!
 //! A backend listens on no TCP port. So a balancer requests the applications in a datagram, with retries, and the
 //! backend connects to the balancer and sends them. The digest in the record authenticates them, whichever member has
@@ -25,13 +25,13 @@ const OVERDUE_DELAY: Duration = Duration::from_secs(3);
 pub(super) struct AppsFetch {
     /// The backoff before the applications are requested again. `None` if no request is scheduled.
     pub(super) delay: Option<Duration>,
-    /// Why the applications are still missing.
+    /// Why the peer's list of applications has not been fetched yet.
     pub(super) error: Option<Failure>,
 }
 
 impl Core {
-    /// Begins to request the applications of a node, if its new record has a digest that this balancer has not fetched
-    /// yet.
+    /// Begins to request a node's list of applications, if its new member record has the digest of a list that this
+    /// balancer has not fetched yet.
     pub(super) fn begin_requesting_apps(&mut self, now: Instant, node: NodeId) {
         let Some(peer) = self.peers.get_mut(&node) else { return };
 
@@ -79,7 +79,8 @@ impl Core {
         }
     }
 
-    /// Stores applications that arrived over TCP for each peer whose record has their digest.
+    /// Stores a list of applications that arrived over TCP, for each peer whose member record has the digest of that
+    /// list.
     pub(super) fn handle_apps(&mut self, now: Instant, bytes: &[u8]) {
         let digest = digest_of(bytes);
         let owners = self.peers.iter().filter(|(_, peer)| peer.missing_apps() == Some(digest));

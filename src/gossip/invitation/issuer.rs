@@ -33,17 +33,19 @@ pub(super) const REFUSED_MAX: usize = 10;
 /// How long the status reports a refused invitation as a problem.
 pub(super) const REFUSAL_SHOWN: Duration = Duration::from_secs(600);
 
-/// Maximum length of a seed in a welcome. The largest welcome must fit into one Noise message of 65,535 bytes.
+/// Maximum length of a seed address in a `Welcome`, the response to an invited machine. The largest such response must
+/// fit into one Noise message of 65,535 bytes.
 pub(super) const SEED_BYTES_MAX: usize = 500;
 
-/// Maximum size of the encoded settings in a welcome.
+/// Maximum size of the encoded settings in a `Welcome`, the response to an invited machine.
 pub(super) const SETTINGS_BYTES_MAX: usize = 32_000;
 
 /// Time after the balancer's start in which it admits no machine with a reusable invitation, because it must first
 /// learn which names are taken.
 pub(super) const WARM_UP: Duration = Duration::from_secs(2);
 
-/// How long the name in a new pass is reserved. By then its machine is in the roster, which keeps the name taken.
+/// How long the node name in a newly issued credential is reserved. By then the node is in the roster, which keeps the
+/// name taken.
 const RESERVED_FOR: Duration = Duration::from_secs(60);
 
 /// Maximum number of machines that one reusable invitation admits within [`RESERVED_FOR`].
@@ -57,7 +59,7 @@ pub(crate) struct Facts<'a> {
     pub(crate) now: Instant,
     pub(crate) wall: SystemTime,
     pub(crate) roster: &'a Roster,
-    /// The removed names. `None` until the balancer has read them.
+    /// The list of removed backends. `None` until the balancer has loaded it.
     pub(crate) removals: Option<&'a Removals>,
     /// The addresses of this balancer.
     pub(crate) addresses: &'a [SocketAddr],
@@ -88,7 +90,8 @@ struct Open {
     invitation: Invitation,
     ticket: Ticket,
     role: Role,
-    /// The backend whose key the invitation renews. No other machine can use it then.
+    /// If the invitation is for renewing a backend's key, the name of that backend. No other machine can use such an
+    /// invitation.
     renews: Option<NodeName>,
     until: Instant,
     report: InvitationReport,
@@ -96,7 +99,7 @@ struct Open {
 
 /// Why a one-time invitation is no longer valid.
 enum End {
-    /// The request with this id has used it. Later requests get this refusal.
+    /// The join request with this id has used the invitation. Later requests get this refusal.
     Used([u8; 16], Refusal),
     Expired,
     Revoked,
@@ -111,14 +114,15 @@ struct Refused {
     until: Instant,
 }
 
-/// A pass that was issued recently. Its name counts as taken, and a replay of its request gets the same pass.
+/// A credential (pass) that was issued recently. Its node name is reserved, and a replay of the join request gets the
+/// same credential.
 struct Reserved {
     request: [u8; 16],
     pass: Pass,
     until: Instant,
 }
 
-/// The terms of the invitation that a request has proved.
+/// The terms of an invitation whose secret a join request has proved to know.
 struct Proved {
     /// The id of the invitation, from [`Invitation::id`].
     id: String,
@@ -126,7 +130,8 @@ struct Proved {
     origin: Origin,
     /// The permissions that the invitation gives. `None` if it specifies none.
     rights: Option<Rights>,
-    /// The backend whose key the invitation renews. No other machine can use it then.
+    /// If the invitation is for renewing a backend's key, the name of that backend. No other machine can use such an
+    /// invitation.
     renews: Option<NodeName>,
     /// The refusal to send, if the invitation is no longer valid.
     ended: Option<Refusal>,
@@ -137,7 +142,8 @@ struct Proved {
 }
 
 impl Proved {
-    /// Creates a pass under this invitation, for the current generation of `name`.
+    /// Creates a credential (pass) for `name` under this invitation. It states how often the name was removed so far,
+    /// so that only a later removal revokes it.
     fn issue_pass(&self, id: [u8; 16], name: &NodeName, rights: Rights, removals: &Removals) -> Pass {
         Pass { id, node: removals.issue(self.key.id(), name), origin: self.origin.clone(), rights }
     }
@@ -314,12 +320,13 @@ impl Issuer {
         }
     }
 
-    /// Returns the secrets that a request may have, each with the terms that it would prove.
+    /// Returns the invitation secrets that a join request may have been made with, each with the terms of its
+    /// invitation.
     fn candidates(&self, request: &Request, facts: &Facts<'_>) -> Vec<([u8; 16], Proved)> {
         match &request.ticket {
             Ticket::Once(_) => self.one_time_candidates(request, facts.now),
             Ticket::Reusable(name, rights) => {
-                // The ticket does not say from which cluster key the invitation is derived, so each is a candidate.
+                // The request does not say from which cluster key the reusable invitation is derived, so try each key.
                 let candidate = |key: &ClusterKey| {
                     let proved = Proved {
                         id: name.name.to_string(),
@@ -366,13 +373,14 @@ impl Issuer {
         vec![(open.invitation.secret, proved)]
     }
 
-    /// Returns the pass that was issued for this request before, if the request is a replay.
+    /// Returns the credential that was already issued for this join request, if the request is a replay.
     fn replayed(&self, request: &Request) -> Option<&Pass> {
         let id = request.id();
         self.reserved.iter().find(|reserved| reserved.request == id).map(|reserved| &reserved.pass)
     }
 
-    /// Decides which name and keys the sender of a request gets under the invitation that it has proved.
+    /// Decides which name and keys the sender of a join request gets. `proved` is the invitation whose secret the
+    /// sender knows.
     fn grant(&self, request: &Request, claim: Claim, proved: &Proved, facts: &Facts<'_>) -> Result<Grant, Refusal> {
         if let Some(refusal) = &proved.ended {
             return Err(refusal.clone());
@@ -414,7 +422,7 @@ impl Issuer {
         Ok(Grant::Backend(Credentials::invited(pass, &proved.key)))
     }
 
-    /// Issues a new pass, with the same name, to a backend that claims to have the pass `old`.
+    /// Issues a new credential (pass), with the same name, to a backend that claims to have the credential `old`.
     fn renew_pass(
         &self,
         request: &Request,
@@ -427,11 +435,12 @@ impl Issuer {
         let is_valid = !removals.revokes(old) && !is_superseded(old, roster);
         let proves = |keys: &[ClusterKey]| is_valid && request.proves(old, keys);
 
-        // A deleted cluster key may be stolen, so it never takes the name of an active member.
+        // A deleted cluster key may be stolen, so a credential issued under it cannot take over the name of an active
+        // member.
         let may_reclaim_name = || proves(&self.retired) && !is_active_member(roster, name);
         let id = if proves(&self.keys) {
-            // An invited backend keeps the id of its pass. If its terms and the cluster key stay too, it stays the same
-            // member.
+            // An invited backend keeps the id of its credential. If the rest of the credential and the cluster key are
+            // unchanged too, it remains the same member.
             if old.origin == Origin::ClusterKey { request.id() } else { old.id }
         } else if !self.is_taken(name, &proved.origin, roster, removals) || may_reclaim_name() {
             request.id()
@@ -442,13 +451,14 @@ impl Issuer {
         let rights = match &proved.rights {
             Some(rights) => rights.clone(),
             None if self.proves_old_key(request, old) => old.rights.clone(),
-            // Never copy the permissions of an unproved pass, because the machine could have made them up.
+            // The machine has not proved that it owns the old credential. Do not copy the permissions from it, because
+            // they could be made up.
             None => return Err(Refusal::UnknownDomains),
         };
         let mut pass = proved.issue_pass(id, name, rights, removals);
 
-        // Keep the origin of a backend that joined with a reusable invitation, so that `scrimp remove` with the name of
-        // that invitation still expels it.
+        // If the backend originally joined with a reusable invitation, keep that in its new credential, so that `scrimp
+        // remove` with the name of that invitation still expels it.
         if let (Origin::Reusable(invitation), Origin::Invitation) = (&old.origin, &proved.origin)
             && is_valid
             && self.proves_old_key(request, old)
@@ -458,7 +468,8 @@ impl Issuer {
         Ok(pass)
     }
 
-    /// Returns whether a request proves the key of the pass `old`, under a current or a deleted cluster key.
+    /// Returns whether a request proves that its sender has the backend key for the credential `old`, derived from a
+    /// current or a deleted cluster key.
     fn proves_old_key(&self, request: &Request, old: &Pass) -> bool {
         request.proves(old, &self.keys) || request.proves(old, &self.retired)
     }
@@ -495,8 +506,8 @@ impl Issuer {
     }
 }
 
-/// Returns the permissions of the backend with this name: those of its active runs, or else of its last one. Fails if
-/// they are unknown or differ between its runs.
+/// Returns the permissions of the backend with this name: those of the active members with the name, or else of the
+/// last such member. Fails if they are unknown or differ between these members.
 fn current_rights(name: &NodeName, Facts { roster, removals, .. }: &Facts<'_>) -> Result<Rights, String> {
     let removals = removals.ok_or(NO_REMOVALS)?;
     let runs = roster.members.iter().filter(|member| member.state.is_active()).chain(roster.last_runs());
@@ -504,7 +515,8 @@ fn current_rights(name: &NodeName, Facts { roster, removals, .. }: &Facts<'_>) -
         runs.filter(|run| run.role == Some(Role::Backend) && has_name(run, name)).filter_map(|run| run.pass.as_ref());
     let mut rights = passes.filter(|pass| !removals.revokes(pass)).map(|pass| &pass.rights);
 
-    // Require all runs to agree, because an attacker may run with a stolen earlier key that has more permissions.
+    // Require all members with this name to have the same permissions. One of them may be an attacker with a stolen
+    // earlier key that has more permissions.
     match rights.next() {
         Some(first) if rights.all(|other| other == first) => Ok(first.clone()),
         _ => Err(format!(
@@ -533,8 +545,9 @@ fn is_active_member(roster: &Roster, name: &NodeName) -> bool {
     roster.members.iter().any(|member| member.state.is_active() && has_name(member, name))
 }
 
-/// Returns whether invited backends run under the name in `old`, but none with this pass. Then `old` may be an earlier
-/// pass with more permissions, or one that an attacker has forged with a stolen cluster key.
+/// Returns whether active invited backends have the name in the credential `old`, but none of them uses that
+/// credential. Then `old` may be an earlier one with more permissions, or one that an attacker has forged with a stolen
+/// cluster key.
 fn is_superseded(old: &Pass, roster: &Roster) -> bool {
     let passes =
         roster.members.iter().filter(|member| member.state.is_active()).filter_map(|member| member.pass.as_deref());

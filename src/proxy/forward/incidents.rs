@@ -1,4 +1,4 @@
-//! Reports the outcomes of requests to the judge, which is in the crate `scrimp-judge`.
+//! Reports the outcomes of requests to outlier detection (the "judge"), which is in the crate `scrimp-judge`.
 
 use std::borrow::Cow;
 
@@ -18,8 +18,8 @@ const PATH_BYTES_MAX: usize = 512;
 const HEAD_BYTES_MAX: usize = 8 * 1024;
 
 impl Attempt<'_> {
-    /// Records the outcome of a request whose response has `status`, for the judge and the statistics. Call it once per
-    /// attempt.
+    /// Records the outcome of a request whose response has `status`, for outlier detection and the statistics. Call it
+    /// once per attempt.
     #[inline]
     pub(crate) fn record_outcome(&self, status: u16, is_error: bool, now: Instant) {
         self.status.set(status);
@@ -53,7 +53,7 @@ impl Attempt<'_> {
         }
     }
 
-    /// Reports to the judge that the backend has kept the request waiting for about 2 s.
+    /// Reports to outlier detection that the backend has kept the request waiting for about 2 s.
     #[cold]
     pub(super) fn report_late(&self) {
         report(self.lease.backend(), IncidentKind::Late, self.request);
@@ -79,8 +79,8 @@ impl Attempt<'_> {
 }
 
 impl AttemptError {
-    /// Returns the kind of incident to report to the judge. `None` for errors that it does not evaluate, such as failed
-    /// connects, which the health checks cover.
+    /// Returns the kind of incident to report to outlier detection. `None` for errors that it does not evaluate, such
+    /// as failed connects, which the health checks cover.
     pub(crate) fn incident(self) -> Option<IncidentKind> {
         match self {
             Self::ServerError(_) | Self::ConnectionLost | Self::ConnectionFailed | Self::InvalidResponse(_) => {
@@ -92,7 +92,7 @@ impl AttemptError {
     }
 }
 
-/// Reports a request that has gone wrong at `backend` to the judge.
+/// Reports a request that has gone wrong at `backend` to outlier detection.
 #[cold]
 pub(crate) fn report(backend: &Backend, kind: IncidentKind, request: &Request) {
     report_page(backend, kind, request, false);

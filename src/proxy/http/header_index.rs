@@ -3,10 +3,11 @@
 //! The index precedes the head in the same buffer, and so needs no allocation. Each entry holds the lengths of one name
 //! and its value. The lines follow each other as `name: value` and CR LF, so the lengths give all positions.
 
-/// Size of an entry: two little-endian `u32`. Unused entries are zero.
+/// Size of one header's entry in the index: the lengths of its name and value, as little-endian `u32`. Unused entries
+/// are zero.
 const ENTRY_BYTES: usize = 8;
 
-/// Fills the index of a head that is being written.
+/// Records the lengths of each header's name and value in an index, while a request head is being written.
 pub(crate) struct IndexWriter {
     /// Position of the next entry.
     at: usize,

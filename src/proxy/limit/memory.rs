@@ -75,12 +75,12 @@ pub(crate) struct Budget {
     last_eviction: Mutex<Option<Eviction>>,
     /// The shared state of each client network, as `hosts::network` defines it.
     shares: Mutex<HashMap<IpAddr, Arc<Share>>>,
-    /// Number of shares, including those of trusted proxies' connections.
+    /// Number of `Share` values: one for each client network in `shares`, plus those of trusted proxies' connections.
     share_count: AtomicUsize,
     counters: Arc<ProxyCounters>,
 }
 
-/// One round of evictions.
+/// One occasion on which connections were closed to free memory.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Eviction {
     pub(crate) at: Instant,
@@ -119,7 +119,7 @@ impl Budget {
         self.limit.store(limit, Relaxed);
         self.counters.memory_limit.set(limit as u64);
 
-        // An empty report checks the current usage against the new limit.
+        // Report a change of zero bytes, which checks the current usage against the new limit.
         self.report(0, 0);
     }
 
@@ -160,7 +160,7 @@ impl Budget {
         let limit = self.limit();
 
         if used > limit {
-            // Let the previous victims close and free their memory before evicting more.
+            // Let the connections that were evicted last close and free their memory before evicting more.
             if self.leaving.load(Relaxed) > 0 && eviction_within(PAUSE_MAX).is_some() {
                 return false;
             }
@@ -193,8 +193,8 @@ impl Budget {
         }
     }
 
-    /// Returns how many bytes one address may hold and still get optional memory: whatever is free of the first three
-    /// quarters of the budget.
+    /// Returns how many bytes one client address may hold and still get optional memory, such as for compression. That
+    /// is the unused part of the first three quarters of the budget.
     ///
     /// The minimum is a quarter of the budget, divided by the number of competing addresses. It is safe to grant even
     /// when the budget is full, because the addresses that filled it hold more and are evicted first.

@@ -1,4 +1,5 @@
-//! Exchanges the removals with the other balancers. They are split into pages, because a document has at most 64 KiB.
+//! Exchanges the list of removed backends with the other balancers. It is split into pages, because one transferred
+//! document has at most 64 KiB.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -21,25 +22,26 @@ use super::Ledger;
 use super::stores::Stores;
 use crate::{Reader, exchange};
 
-/// Number of names in a page. With the longest names, a page has 40 KB.
+/// Number of names in one page of the list of removed backends. With the longest names, a page has 40 KB.
 const PAGE_NAMES: usize = 512;
 
-/// The backoff between two checks whether the removals are in effect.
+/// The backoff between checks whether this balancer has stopped sending requests to removed backends.
 const RECHECK: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(1));
 
-/// The index that a balancer publishes. The removals themselves are in the documents that `pages` lists.
+/// The index of a balancer's list of removed backends, which it publishes for the other balancers. The names themselves
+/// are in separate documents, whose digests are in `pages`.
 #[derive(Serialize, Deserialize)]
 struct Index {
     is_known: bool,
     has_lost_copy: bool,
-    /// Why the balancer may still use a removed backend. `None` confirms the removals.
+    /// Why the balancer may still send requests to a removed backend. `None` confirms that it no longer does.
     obstacle: Option<Remark>,
     /// The cluster keys of the balancer.
     keys: Vec<KeyId>,
     pages: Vec<DocumentDigest>,
 }
 
-/// The list of removals that was fetched from another balancer.
+/// The list of removed backends that was fetched from another balancer.
 #[derive(Debug, Clone)]
 pub(super) struct PeerList {
     digest: DocumentDigest,
@@ -48,19 +50,20 @@ pub(super) struct PeerList {
     read_with: Vec<KeyId>,
     /// The cluster keys of the balancer that sent the list.
     pub(super) keys: Vec<KeyId>,
-    /// Whether the sender has loaded the list of removals since its start.
+    /// Whether the other balancer has loaded the list of removed backends since its start.
     pub(super) is_known: bool,
-    /// Whether the list in the sender's state directory was unreadable at its start.
+    /// Whether the other balancer's saved list of removed backends was unreadable when it started.
     pub(super) has_lost_copy: bool,
     pub(super) removals: Arc<Removals>,
-    /// Why the sender may still use a backend in `removals`. `None` confirms the removals.
+    /// Why the other balancer may still send requests to a removed backend in `removals`. `None` confirms that it no
+    /// longer does.
     pub(super) obstacle: Option<Remark>,
 }
 
-/// The lists of the other balancers. All of them are merged into this balancer's.
+/// Each other balancer's list of removed backends. All of them are merged into this balancer's list.
 pub(super) type PeerLists = watch::Sender<BTreeMap<NodeId, PeerList>>;
 
-/// Starts to exchange the removals with the other balancers. Returns their lists.
+/// Starts to exchange the list of removed backends with the other balancers. Returns a handle to their lists.
 pub(super) fn start(tasks: &mut JoinSet<()>, gossip: &Arc<Gossip>, ledger: &Ledger, stores: &Stores) -> PeerLists {
     let inbox = Inbox { ledger: ledger.clone(), lists: PeerLists::default() };
     let removals = ledger.removals.get();
@@ -72,8 +75,9 @@ pub(super) fn start(tasks: &mut JoinSet<()>, gossip: &Arc<Gossip>, ledger: &Ledg
     inbox.lists
 }
 
-/// Publishes each new list of removals after it is written to the disk. The other balancers treat a list without an
-/// obstacle as this balancer's confirmation that the removals are in effect.
+/// Publishes each new version of the list of removed backends after it is written to disk. It includes the reason why
+/// this balancer may still use one of these backends, if there is one. The other balancers treat a list without such a
+/// reason as confirmation that the removals are in effect.
 async fn offer(ledger: Ledger, stores: Stores, documents: watch::Sender<Arc<Documents>>) {
     let mut changes = ledger.removals.subscribe();
     let mut known = ledger.is_known.subscribe();
@@ -83,7 +87,7 @@ async fn offer(ledger: Ledger, stores: Stores, documents: watch::Sender<Arc<Docu
         let is_known = known.get_and_update();
         let removals = changes.get_and_update();
         if is_known {
-            // The first store is the state directory.
+            // Wait for the attempt to write the list to the state directory, which is `stores[0]`.
             let _ = stores.subscribe().wait_for(|stores| stores[0].has_tried(&removals)).await;
         }
 
@@ -119,7 +123,7 @@ fn encode(ledger: &Ledger, removals: &Removals, is_known: bool, obstacle: Option
     documents
 }
 
-/// Splits the lists into pages, each with its proof.
+/// Splits the lists of removed backends into pages, and encodes each with its own HMAC.
 fn pages(ledger: &Ledger, removals: &Removals) -> BTreeMap<DocumentDigest, Vec<u8>> {
     let mut pages = BTreeMap::new();
     for (key, names) in removals.lists() {
@@ -140,7 +144,8 @@ struct Inbox {
 impl Reader for Inbox {
     const TOPIC: Topic = Topic::Removals;
 
-    /// Returns the balancers whose index must be fetched. Also forgets the balancers that are not in `announced`.
+    /// Returns the balancers whose list of removed backends must be fetched, each with the digest of that list's index.
+    /// Also forgets the balancers that are not in `announced`.
     fn outdated(&self, announced: &Indexes) -> Vec<(NodeId, DocumentDigest)> {
         self.lists.send_if_modified(|lists| {
             lists.retain(|node, _| announced.contains_key(node));

@@ -76,7 +76,7 @@ type MemberLog = ChangeLog<NodeId, Status>;
 
 /// Returns the lines about other members to log now, and when to call this again at the latest.
 fn update_members(log: &mut MemberLog, roster: &Roster, now: Instant) -> (Vec<Line>, Option<Instant>) {
-    // Skip members without a name. They are logged once their record, which has the name, has arrived.
+    // Skip members without a name. They are logged once the gossip has delivered their name.
     let others = || roster.members.iter().filter(|member| member.id != roster.me && member.name.is_some());
     log.update(others().map(|member| (member.id, Status::of(member))).collect(), now, |id, change| {
         let member = others().find(|member| member.id == *id)?;
@@ -205,7 +205,7 @@ mod tests {
         assert!(logged.len() <= 10 * usize::from(LINES_MAX) + 2, "{} lines: {logged:?}", logged.len());
         assert!(logged.iter().any(|text| text.contains(" changes since the last message about it)")), "{logged:?}");
 
-        // The last state of n1 is logged when the window is over.
+        // The last state of member n1 is logged once the log's rate limit allows it.
         let members = roster(&[(1, MemberState::Alive, last), (2, MemberState::Alive, Reach::Answers)]);
         if let Some(due) = due {
             logged.extend(texts(&update_members(&mut known, &members, due).0));

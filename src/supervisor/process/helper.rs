@@ -28,8 +28,9 @@ use super::family::Family;
 use super::spec::ProcessSpec;
 use super::{CommandError, Outcome, environment, with_huge_pages};
 
-/// Timeout of a task, which takes milliseconds unless a file system hangs. It is half of the node's timeout for the
-/// launcher, so a hanging task does not make the launcher count as lost.
+/// Timeout for a helper process's task, which takes milliseconds unless a file system hangs. It is half of the time
+/// that the node waits for the launcher process, so the node does not give up on the launcher because of a hanging
+/// task.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Interval at which the launcher checks whether a program has suspended the helper.
@@ -60,8 +61,8 @@ pub(super) enum Task {
 type HelperRequest = (Account, Task);
 
 impl Task {
-    /// Returns whether the helper must change its real user id too, and not only the effective one. The other tasks
-    /// keep the real id, so that a program cannot signal the helper to avoid being stopped.
+    /// Returns whether the helper process must change its real user id for this task, and not only the effective one.
+    /// For all other tasks it keeps the real id, so that a program cannot send it a signal to avoid being stopped.
     fn needs_real_user(&self) -> bool {
         matches!(self, Self::Verify(_) | Self::Directory(_) | Self::Start(..))
     }
@@ -111,7 +112,8 @@ pub(super) fn start(
         return spawned.and_then(|child| child).map_err(|error| spec.explain(error));
     };
 
-    // The helper becomes the program. That closes its socket without a reply, which means success here.
+    // The helper process calls `exec` to become the program. That closes its socket without a reply, so no reply means
+    // success.
     let task = Task::Start(spec.clone(), ports.to_vec());
     let (child, reply) = spawn_helper(account, &task, streams.map(Stdio::from))?;
     if let Some(Err(error)) = reply {

@@ -54,7 +54,7 @@ impl Case {
     }
 }
 
-/// The cases of one path.
+/// Divides the requests for one path into cases, so that the same rules apply to all requests of a case.
 pub(super) struct Cases<'a> {
     pub(super) path: PathPrefix,
     /// A sample path below `path` that is not the path of any rule. It represents [`Place::Any`].
@@ -109,8 +109,8 @@ impl<'a> Cases<'a> {
         self.places.len().saturating_mul(self.extensions.len()).saturating_mul(self.methods.len())
     }
 
-    /// Calls `visit` with each case and a sample request for it, the most general case first. The sample belongs to
-    /// none of the later, more specific cases.
+    /// Calls `visit` with each case (a set of requests with the same rules) and a sample request from it, the most
+    /// general case first. The sample request belongs to none of the later, more specific cases.
     pub(super) fn for_each(&self, mut visit: impl FnMut(Case, &RuleInput<'_>)) {
         let owned = |words: &[&str]| words.iter().map(|word| (*word).to_owned()).collect();
         for place in &self.places {
@@ -132,8 +132,8 @@ impl<'a> Cases<'a> {
     }
 }
 
-/// Groups the words that occur in exactly the same lists. The first group is empty, and stands for the words of no
-/// list.
+/// Groups the words in `lists`, so that two words share a group if they occur in exactly the same lists. The first
+/// group is empty, and stands for all words that are in no list.
 fn groups<'a>(lists: impl Iterator<Item = impl Iterator<Item = &'a str>>) -> Vec<Vec<&'a str>> {
     let mut lists_by_word: BTreeMap<&str, Vec<usize>> = BTreeMap::new();
     for (at, list) in lists.enumerate() {
@@ -149,7 +149,8 @@ fn groups<'a>(lists: impl Iterator<Item = impl Iterator<Item = &'a str>>) -> Vec
     groups.into_values().collect()
 }
 
-/// Returns how many entries the table of a route with these rules can have, or `None` if that is more than `most`.
+/// Returns into how many cases (sets of requests with the same rules) these rules can divide a route, or `None` if that
+/// is more than `most`. Each case is an entry in the route's lookup table.
 ///
 /// Counting compares each path with all rules. It stops at `most`, which therefore also bounds the CPU time.
 pub(crate) fn count_cases(prefix: &PathPrefix, rules: &[&Rule], most: usize) -> Option<usize> {
