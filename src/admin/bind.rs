@@ -90,7 +90,7 @@ impl Listener {
 pub(super) struct SocketFile {
     path: PathBuf,
     inode: (u64, u64),
-    /// Whether systemd keeps the socket open, so that the file must stay.
+    /// Whether systemd keeps the socket open after this process exits, so that its file must not be deleted on drop.
     is_kept: bool,
 }
 

@@ -32,16 +32,18 @@ const TIMEOUT: Duration = Duration::from_mins(1);
 /// Delay before each step, so that the user can follow. With `--for`, it is at most a tenth of that time.
 const STEP_DELAY: Duration = Duration::from_secs(2);
 
-/// The value of `--watch` for the good version. It is short, because the deploy waits that long on each backend.
+/// How long the demo's deploy of the working version is monitored for a rollback (`--watch`). It is short, because the
+/// deploy waits that long on each backend.
 const GOOD_WATCH: Duration = Duration::from_secs(1);
 
-/// The value of `--watch` for the bad version. It can be long, because the rollback cuts it short.
+/// How long the demo's deploy of the faulty version is monitored for a rollback (`--watch`). It can be long, because
+/// the rollback cuts it short.
 const BAD_WATCH: Duration = Duration::from_secs(30);
 
 /// Interval at which the request counts are printed after the last step, if `--for` is not given.
 const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 
-/// The backend that is killed, and that gets the bad versions.
+/// The backend that the demo kills, and to which it deploys the faulty versions of its application.
 const VICTIM: &str = "web-1";
 
 const FIRST: Release = Release { version: 1, fault: None };
@@ -162,7 +164,7 @@ struct Tour<'a> {
 }
 
 impl Tour<'_> {
-    /// Takes all steps, and returns the backends that got the good version.
+    /// Runs all steps of the demo. Returns the names of the backends to which the working new version was deployed.
     async fn run(mut self, has_nginx: bool) -> anyhow::Result<Vec<String>> {
         self.begin("1. Failover: a machine dies, and comes back").await?;
         self.kill_and_restart(VICTIM).await?;
@@ -220,7 +222,7 @@ impl Tour<'_> {
         self.print_counts()
     }
 
-    /// Deploys the good version to all backends, and returns their names.
+    /// Deploys the working new version of the demo application to all backends, and returns their names.
     async fn deploy(&self) -> anyhow::Result<Vec<String>> {
         let backends = self.processes.backend_names();
         for name in &backends {
@@ -235,7 +237,7 @@ impl Tour<'_> {
         Ok(backends)
     }
 
-    /// Deploys the bad version to one backend, and waits until the good one serves there again.
+    /// Deploys a faulty version to one backend, and waits until scrimp has rolled it back.
     async fn deploy_bad(&self, name: &str, fault: Fault) -> anyhow::Result<()> {
         self.processes.install(name, Release { version: BAD_VERSION, fault: Some(fault) })?;
         self.printer.print(&format!("{name}: scrimp restart --watch {BAD_WATCH:?}"))?;
@@ -270,7 +272,8 @@ impl Tour<'_> {
         self.print_counts()
     }
 
-    /// Waits until the balancer has no problem, and prints its counts of failed and saved requests.
+    /// Waits until the balancer's status lists no problems. Then, unless nginx is the proxy, prints how many requests
+    /// failed, and how many were rescued by a retry or by the old version.
     async fn report(&self, has_nginx: bool) -> anyhow::Result<()> {
         self.wait_for_status(|status| status.problem_count == 0).await.context("the balancer still has a problem")?;
         self.printer.print("scrimp status: no problems")?;

@@ -22,9 +22,11 @@ const NAME_CHARS_MAX: usize = 64;
 /// The settings of `[node]`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NodeConfig {
-    /// The node's name. The default is the host's name. An invited backend has the name in its pass.
+    /// The node's name. The default is the host name. A backend that joined by invitation takes the name from its
+    /// credential.
     pub name: NodeName,
-    /// The configured name, if it is ignored because the pass of an invited backend has another name.
+    /// The configured name, if it is ignored because this backend joined by invitation and its credential has another
+    /// name.
     pub ignored_name: Option<NodeName>,
     /// The address to bind for the gossip, for both UDP and TCP. With port 0 the system chooses a port.
     pub bind: SocketAddr,
@@ -62,7 +64,8 @@ impl RestartPolicy {
 }
 
 impl NodeConfig {
-    /// Replaces the name with the one that was `issued` in the node's pass. Remembers a configured name that differs.
+    /// Replaces the name with the one that was `issued` in the node's credential. Remembers a configured name that
+    /// differs.
     pub(super) fn take_name(&mut self, issued: &NodeName) {
         let configured = std::mem::replace(&mut self.name, issued.clone());
         let is_ignored = configured != *issued && configured != host_name();
@@ -147,7 +150,7 @@ fn read_restart(
     policy
 }
 
-/// The value of `node.notices`.
+/// The value of `node.notices`: where to look for termination notices, which warn that this machine will stop soon.
 enum Notices {
     Off,
     Auto,

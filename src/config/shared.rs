@@ -148,8 +148,8 @@ fn dns(lb: &LbConfig) -> Option<&DnsSettings> {
     lb.failover.dns.as_ref().map(|dns| &dns.provider)
 }
 
-/// Formats the name of a provider. `exec` counts as a secret and is not copied, because the path of its program may
-/// differ between machines.
+/// Formats the name of a DNS or cloud provider, so that balancers can compare and copy the setting. The provider `exec`
+/// is treated like a secret, so it is not copied: the path of its program may differ between machines.
 fn provider(name: Option<&str>) -> SharedValue {
     match name {
         None => SharedValue::Unset,

@@ -1,4 +1,4 @@
-//! A source with a single backend, which is written directly in the configuration.
+//! A service discovery source that always returns one backend, whose address is written in the configuration.
 
 use super::provider::{Listing, Provider, Work};
 

@@ -66,7 +66,8 @@ pub(crate) async fn respond(site: &Site, tags: &Arc<Tags>, request: Request<()>)
     let mut response = send(found, tags, request).await?;
     let has_extension_rules = || site.settings.rules.iter().any(|rule| !rule.extensions.is_empty());
     if is_html && has_extension_rules() {
-        // The URL may lack `.html`, so tell the balancer that its rules for that extension apply.
+        // An HTML file can be served at a URL without `.html`. Mark the response, so that the balancer still applies
+        // the application's rules for that extension.
         response.headers_mut().insert(HeaderName::from_static(HTML_FILE_HEADER), HeaderValue::from_static("1"));
     }
 

@@ -70,7 +70,8 @@ impl Server {
         let (running, running_guard) = watch::channel(());
 
         std::thread::Builder::new().name("files".to_owned()).spawn(move || {
-            // Logging an error is enough: it closes the port, so the health check reports the application as down.
+            // On an error, logging is enough. The listener is dropped, which closes the port, so the health check
+            // reports the application as down.
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
             if let Err(error) = runtime.and_then(|runtime| runtime.block_on(serve_site(listener, sites))) {
                 tracing::error!("cannot serve files at {address}: {error}: restart scrimp");

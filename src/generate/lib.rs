@@ -201,12 +201,13 @@ pub struct Generator {
     counters: Arc<GenerateCounters>,
     /// A hash of the other files that nginx reads: certificates, keys and CA bundles.
     files_hash: u64,
-    /// Whether other members offered applications before this start, as far as is known. If not, all backends come from
-    /// service discovery, and the first file does not wait for members.
+    /// Whether other members are known to have offered applications before scrimp was restarted. If not, and service
+    /// discovery supplies the backends, the first configuration file is written without waiting for members to join.
     pub expects_members: bool,
 }
 
-/// Renders pools. Separate from [`Generator`] so that it can run on another thread.
+/// Renders the nginx or HAProxy configuration for the pools. Separate from [`Generator`] so that it can run on another
+/// thread.
 #[derive(Debug)]
 struct Renderer {
     source: TemplateSource,
@@ -274,8 +275,9 @@ impl Renderer {
                     return Ok(Rendered { omitted: warnings, text, user_lists: model.shared.user_lists });
                 }
                 (model, _) => {
-                    // The file is too large, so try again without the largest nodes. Also drop the routes that they
-                    // share with other nodes, for the reason given at `rejected::routes`.
+                    // The file is too large, so try again without the nodes whose routes take the most space. Also drop
+                    // the routes that they share with other nodes, which could otherwise receive requests that the
+                    // dropped routes protect.
                     let nodes = oversize::largest(&routes, model.as_ref()).ok_or_else(|| self.template.too_large())?;
                     routes.retain(|route| *route.nodes != *nodes && route.nodes.is_disjoint(nodes));
                     warnings.push(oversize::warning(nodes));
@@ -375,7 +377,8 @@ impl Generator {
             return false;
         }
 
-        // A template can pass on ACME challenges only for domains that have a configured certificate file.
+        // The setting that forwards ACME challenges to the application has an effect only for domains with a configured
+        // certificate file.
         key != "https.pass-challenges"
             || environment.lb.pass_challenges.iter().all(|domain| environment.is_in_file(domain))
     }
@@ -440,7 +443,8 @@ struct Run {
     /// When the pools last changed.
     changed_at: Instant,
     rejected: Rejected,
-    /// Whether this run wrote the file in place. The file of an earlier run may refer to certificates that are gone.
+    /// Whether the current configuration file was written since scrimp started. An older file may refer to certificates
+    /// that no longer exist.
     has_written: bool,
 }
 
@@ -516,7 +520,8 @@ impl Run {
                 // Without automatic HTTPS the channel is closed. The pattern then fails, which disables this branch.
                 Ok(()) = managed.changed() => self.limiter.changed(Instant::now()),
                 () = sleep_until(due) => {
-                    // Steps 2 to 7. `select!` never cancels a handler, so a shutdown cannot interrupt them.
+                    // Steps 2 to 7 of the module documentation: render, check, install and reload. `select!` never
+                    // cancels a handler, so a shutdown cannot interrupt them.
                     self.update(pools.get_and_update(), managed.get_and_update()).await;
                 }
             }
@@ -558,9 +563,10 @@ impl Run {
         Some(if is_discovered { hold_until.min(self.changed_at + START_QUIET) } else { hold_until })
     }
 
-    /// Whether enough of the cluster is known for `pools` to replace the file of an earlier run.
+    /// Whether enough of the cluster is known for `pools` to replace the configuration file from before scrimp's
+    /// restart.
     ///
-    /// A route alone does not show this. Routes with a discovery source, and routes remembered from an earlier run,
+    /// Having a route is not enough. Routes that use service discovery, and routes restored from before the restart,
     /// exist from the start, even before any backend or member is known.
     fn is_discovered(&self, pools: &Pools) -> bool {
         let is_listed = |route: &&Route| pools.listed.iter().any(|listed| listed.app.name == route.pool.app);
@@ -579,7 +585,8 @@ impl Run {
         let for_acme = self.ports_for_acme(pools, managed);
         self.rejected.retry_ports(pools, &for_acme, &in_use, Instant::now());
 
-        // Probe the ports before the swap: `ports_in_use` ignores ports that the file in place listens on.
+        // Probe the ports before the new configuration file is installed: `ports_in_use` ignores the ports that the
+        // installed file listens on.
         let taken = self.ports_in_use(for_acme).await;
         self.generator.apply.foreign_ports.clone_from(&taken);
         taken
@@ -596,17 +603,18 @@ impl Run {
     }
 
     /// Records that nginx may start to use the backends of `pools`, and forces a reload if a drain needs one. Returns
-    /// the passes of the backends that the file reaches without the tunnel.
+    /// the credentials of the backends to which nginx will connect directly, not through the tunnel.
     fn before_loading(&mut self, pools: &Pools) -> Vec<Arc<Pass>> {
-        // nginx may use the ready backends as soon as it reloads, so publish their condition before the reload.
+        // nginx may use the ready backends as soon as it reloads, so publish their health and readiness before the
+        // reload.
         let public = || pools.public_endpoints().map(|(_, endpoint)| endpoint);
         for endpoint in public().filter(|endpoint| endpoint.condition.app_state == AppState::Ready) {
             endpoint.load.set_condition(&endpoint.condition);
         }
         let direct_backends = direct::note_loading(&self.report, pools);
 
-        // The last backend of a pool stays in the file while it drains, so the file may not change. Reload anyway: that
-        // leaves its open requests to the old workers, whose exit then shows that the requests have finished.
+        // The last backend of a pool stays in the file while it drains, so the file may be unchanged. Reload anyway:
+        // its open requests then stay with nginx's old worker processes, whose exit shows that they have finished.
         let is_last = |drain: Option<Drain>| drain.is_some_and(|drain| drain.is_last);
         if public().any(|endpoint| is_last(pools.drain_of(endpoint)) && !is_last(endpoint.load.drain())) {
             self.generator.apply.force_reload();
@@ -631,8 +639,8 @@ impl Run {
             attempt = self.write(pools, managed).await;
         }
 
-        // A port in use normally fails only the reload. But port 443 can also fail the check, or keep a stopped nginx
-        // from starting, so try without the ports after any kind of error.
+        // A port that another program uses normally fails only the reload. But port 443 can also fail the configuration
+        // check, or keep a stopped nginx from starting. So retry without the occupied ports after any kind of error.
         if matches!(attempt.outcome, Err(Error::Reload(_))) {
             taken_ports.extend(self.ports_in_use(rejected::claimed_ports(pools)).await);
         }
@@ -653,7 +661,8 @@ impl Run {
         attempt
     }
 
-    /// Charges the attempt to the reload limiter, and sets the time of the next one: a recheck or a retry.
+    /// Counts this attempt against the rate limit for reloads, unless nothing changed. Schedules the next attempt: a
+    /// periodic recheck, or a retry after a failure.
     fn schedule_next(&mut self, outcome: &Result<Outcome, Error>) {
         if *outcome != Ok(Outcome::Unchanged) {
             self.limiter.take_token(Instant::now());
@@ -668,7 +677,8 @@ impl Run {
         self.backoff = if outcome.is_ok() { BACKOFF.initial } else { BACKOFF.after(self.backoff) };
     }
 
-    /// Publishes the result of an attempt: in the counters, the loads of the backends, and the report.
+    /// Publishes the result of an attempt to apply the configuration: updates the metrics, the shared state of each
+    /// backend, and the status report.
     fn finish(&mut self, mut attempt: Attempt, pools: &Pools, direct_backends: Vec<Arc<Pass>>) {
         if attempt.outcome.is_ok() {
             self.generator.counters.revision.set(pools.revision);
@@ -679,8 +689,8 @@ impl Run {
         }
 
         if attempt.is_installed() {
-            // Only now has nginx stopped using the backends that are not ready, so publish the condition of all
-            // backends.
+            // Only now has nginx stopped using the backends that are not ready, so their health and readiness can be
+            // published too.
             Pools::default().update_loads(pools);
             direct::note_loaded(&self.report, direct_backends, self.generator.apply.program());
             self.has_written = true;
@@ -689,7 +699,8 @@ impl Run {
         self.report(attempt.outcome, attempt.warnings);
     }
 
-    /// Renders the file for the pools without the rejected backends and ports, then checks, installs and loads it.
+    /// Renders the configuration file, leaving out the backends and ports that made earlier attempts fail. Then checks,
+    /// installs and loads it.
     async fn write(&mut self, pools: &Arc<Pools>, managed: &Arc<Managed>) -> Attempt {
         // Steps 2 and 3: compute the variables, and render.
         let (Rendered { text, omitted, user_lists }, acme) =
@@ -714,8 +725,9 @@ impl Run {
         self.generator.apply.ports_in_use(ports, self.report.get().is_down).await
     }
 
-    /// Returns port 443 if only automatic HTTPS and backends invited with `--domain` need it, and otherwise no port.
-    /// The file may then leave the port out, because the sites are still served over HTTP.
+    /// Returns port 443 if the configuration may omit it when it is unavailable, and otherwise an empty set. It may if
+    /// only automatic HTTPS and backends invited with `--domain` need the port, because the sites are then still served
+    /// over HTTP.
     fn ports_for_acme(&self, pools: &Pools, managed: &Managed) -> BTreeSet<Port> {
         let has_names = !managed.certificates.is_empty() || !managed.pending.is_empty();
         let has_files = !self.generator.renderer.environment.certificates.is_empty();
@@ -734,7 +746,8 @@ impl Run {
         let without = self.rejected.without_ports(taken, Instant::now())?;
         let before = std::mem::replace(&mut self.rejected, without);
 
-        // Reload even if the file does not change: only a successful reload shows that the ports were the cause.
+        // Reload even if the file does not change: only a successful reload shows that the occupied ports caused the
+        // failure.
         self.generator.apply.force_reload();
         let attempt = self.write(pools, managed).await;
         if !attempt.is_installed() {
@@ -784,13 +797,15 @@ impl Run {
         }
     }
 
-    /// Searches for the backends whose offers make the file fail its check, and returns all that must be left out.
-    /// Returns `None` if the last good file should stay: no offer is the cause, or no other site would be left.
+    /// Searches for the backends whose offers make the generated configuration fail its check, and returns all that
+    /// must be left out of it. Returns `None` if the last good file should stay: either no offer is the cause, or
+    /// leaving those backends out would leave no site to serve.
     async fn search(&mut self, pools: &Arc<Pools>, managed: &Arc<Managed>) -> Option<Rejected> {
         let mut search = Search::new(pools, self.rejected.clone())?;
 
         if self.has_written {
-            // If even the file in use fails the check, no offer is to blame: the user's own configuration has changed.
+            // If even the file in use now fails the check, no backend's offer is to blame: the user's own nginx or
+            // HAProxy configuration has changed.
             self.generator.apply.check_current_file().await.ok()?;
         }
 

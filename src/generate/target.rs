@@ -209,8 +209,8 @@ impl Target {
             Err(_) => fs::read(&self.path)?,
         };
 
-        // Use the path of `rejected` as the temporary file. Its content is not needed now: the new candidate has passed
-        // its check, or has not been checked yet.
+        // Borrow the path of the `rejected` file for the temporary copy. That file keeps the last configuration that
+        // failed its check, which is of no interest now that there is a newer one.
         let mode = fs::metadata(&self.path).map_or(MODE, |metadata| metadata.mode() & 0o777);
         let copied =
             write_whole(&self.rejected, &content, mode).and_then(|()| fs::rename(&self.rejected, &self.previous));

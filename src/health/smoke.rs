@@ -52,7 +52,8 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin + 'static> Connection for T {}
 pub enum Destination<'a> {
     /// An application of this machine.
     Local(&'a Location),
-    /// A backend of this balancer. The address is the one in the endpoint's key.
+    /// A backend to which this balancer sends requests: its address, its endpoint, and the tunnels in case it is
+    /// reached through one.
     Backend(SocketAddr, &'a Endpoint, &'a Tunnels),
 }
 

@@ -190,7 +190,7 @@ impl Default for Limits {
         Self {
             connections: None,
             app_connections: None,
-            // This many flows take about 40 MB of memory, most of it in the kernel.
+            // 10,000 UDP flows take about 40 MB of memory, most of it in the kernel.
             udp_flows: 10_000,
             memory: None,
             cache: 32 << 20,

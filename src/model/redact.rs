@@ -1,4 +1,5 @@
-//! Hides the secrets in a URL. Each URL from a setting, a list or a client passes through here before it is shown.
+//! Hides the secrets in a URL. Each URL from the configuration, service discovery or a client passes through here
+//! before it is shown.
 
 /// The placeholder that replaces a secret.
 const HIDDEN: &str = "***";

@@ -76,21 +76,24 @@ const ABORT_DELAY: Duration = Duration::from_millis(100);
 struct Node {
     config: Config,
     gossip: Arc<Gossip>,
-    /// The state that this node shares with the other balancers, and their states. A backend does not use it.
+    /// The state that this balancer publishes to the other balancers, and the state that each of them publishes. Unused
+    /// on a backend.
     balancers: Balancers,
     /// The tasks without which the node must exit.
     parts: Supervisor,
 
     /// The address at which the gossip listens.
     bind: SocketAddr,
-    /// The address that this node advertised at its start. A node with the cluster key derives its own pass from it.
+    /// The address that this node advertised at its start. A node with the cluster key issues its own credential, and
+    /// derives that credential's id from this address.
     first_address: SocketAddr,
     /// The floating IP addresses, which this node never advertises. A reload can change them.
     floating: watch::Sender<Vec<IpAddr>>,
     /// The bound addresses of the gossip and the admin API. A balancer refuses offers that would lead clients there.
     own_sockets: Vec<(SocketAddr, IpProtocol)>,
 
-    /// One task for each tunnel connection to an application of this node, and for each connection to an alias.
+    /// The tasks that relay tunnel traffic: one for each tunnel connection to an application of this node, and one for
+    /// each connection to a loopback alias (where nginx or HAProxy enters the tunnel).
     relays: TaskTracker,
     /// The thread that runs the tunnel. On a balancer it does nothing else, so that processing a large offer cannot delay a database query.
     relay_thread: Handle,
@@ -297,7 +300,8 @@ impl Node {
         offering
     }
 
-    /// Returns the sources of the admin API that both roles have. The caller adds those of its role.
+    /// Collects the state from which the admin API builds its responses, as far as both roles have it. The caller adds
+    /// the state that is specific to a balancer or a backend.
     fn sources(&self, role: Role) -> Sources {
         Sources {
             node: NodeInfo { name: self.config.node.name.clone(), role, started: self.started },
@@ -336,7 +340,8 @@ impl Node {
         }
     }
 
-    /// Starts the admin API. Even without one, it starts to derive problems from the reports, because they are also logged.
+    /// Starts the admin API, if there is one. In any case, starts the task that finds the problems for the status,
+    /// because these are also logged.
     fn serve_admin(&mut self, sources: Sources) {
         self.start_recorder(sources.clone());
         self.spawn_until_closed(unreadable::report(self.config.state.clone()));
@@ -350,8 +355,8 @@ impl Node {
         }
     }
 
-    /// Restores the traffic history and the events of the previous process, and keeps recording. In an upgrade, call this
-    /// after the takeover, because the old process saves them just before it.
+    /// Restores the traffic history and the events that the previous process saved, and keeps recording. In an upgrade,
+    /// call this only after taking over from the old process, because that saves them just before it hands over.
     fn start_recorder(&mut self, sources: Sources) {
         let is_upgrade = self.first_started != self.started;
         let recorder = Arc::new(Recorder::restore(sources, &self.config.state, is_upgrade));
@@ -381,8 +386,8 @@ impl Node {
         }
     }
 
-    /// Begins the graceful shutdown: the node reports that it is not ready, and removes its object from the seed stores.
-    /// A further stop signal makes the process exit immediately, unless it comes within [`SAME_STOP`].
+    /// Begins the graceful shutdown: the node reports that it is not ready, and removes its address from the seed
+    /// stores. A further stop signal makes the process exit immediately, unless it comes within [`SAME_STOP`].
     fn begin_shutdown(&mut self) {
         self.lifecycle.send_replace(Lifecycle::Draining);
         notify_systemd(&[sd_notify::NotifyState::Stopping]);
@@ -422,7 +427,8 @@ impl Node {
     }
 }
 
-/// Restores what the node knew about its cluster: the removals, and in an upgrade the members and its own shared state.
+/// Restores what the node knew about its cluster: the list of removed backends and, in an upgrade, the members and the
+/// state that it published to other balancers.
 async fn restore_cluster_state(gossip: &Gossip, config: &Config, old_node: Option<&OldNode>) -> Balancers {
     let inherited_removals = old_node.and_then(|old_node| old_node.removals.clone());
     scrimp_replication::removals::restore(gossip, &config.state, inherited_removals);

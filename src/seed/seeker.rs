@@ -31,24 +31,27 @@ pub struct Pace {
     /// Maximum backoff (±20 %) between reads for a backend that has lost all its balancers. It is short, because the
     /// site is down until the backend finds a balancer.
     pub lost_max: Duration,
-    /// Number of reads for which a backend that has lost all balancers polls at `lost_max`, and a lone balancer polls a
-    /// bucket at `alone_max`. Both then slow down, because stores charge for each read.
+    /// How many reads of a seed store use the fast interval: `lost_max` on a backend that has lost all balancers, and
+    /// `alone_max` on a balancer that is alone and polls a bucket. Both then slow down, because stores charge for each
+    /// read.
     pub lost_reads: u32,
     /// Average poll interval of a balancer that knows other members. It keeps polling so that two clusters that started
     /// separately find each other and merge.
     pub balancer: Duration,
-    /// Maximum poll interval of a balancer for an S3 bucket. The interval starts at `balancer` and doubles after each
-    /// read. At the default, two balancers make 960 listings a day, within Backblaze's free 2,500. A new balancer does
-    /// not have to wait to be found, because it reads the store itself.
+    /// Maximum interval at which a balancer polls an S3 seed store. The interval starts at the value of `balancer` and
+    /// doubles after each read. At the default, two balancers make 960 list requests a day, within Backblaze's free
+    /// 2,500. The long interval does not delay a new balancer, which reads the store and contacts the others itself.
     pub settled: Duration,
     /// Average poll interval of a backend that knows other members. It is long, because a cluster can have a thousand
     /// backends and stores charge for each read.
     pub backend: Duration,
-    /// Average interval between writes of a balancer's object.
+    /// Average interval at which a balancer rewrites the object with its addresses in a seed store.
     pub refresh: Duration,
-    /// Average interval between searches for stale objects to remove. Only balancers that know other members do this.
+    /// Average interval between searches for stale objects, which vanished balancers have left in a seed store. Only
+    /// balancers that know other members search for them and remove them.
     pub prune: Duration,
-    /// An object is stale, and is pruned, if it is this much older than the newest object in the store.
+    /// A balancer's object in a seed store is stale, and is removed, if it is this much older than the newest object
+    /// there.
     pub forget_after: Duration,
     /// Average delay of the first retry after a failed read or write. Later retries add a quarter of the length of the
     /// outage so far, up to the usual interval. Retrying early lets the status show soon that a store works again.
@@ -61,7 +64,8 @@ impl Default for Pace {
             alone_first: Duration::from_millis(250),
             alone_max: Duration::from_secs(15),
             lost_max: Duration::from_millis(2500),
-            // This gives about 10 minutes of fast polling, which is the time in which a cloud replaces a machine.
+            // 256 reads give about 10 minutes of fast polling, long enough for a cloud to replace a lost balancer's
+            // machine.
             lost_reads: 256,
             balancer: Duration::from_secs(15),
             settled: Duration::from_secs(180),
@@ -134,7 +138,8 @@ fn full_jitter(first: Duration, longest: Duration, tries: u32, rng: &mut fastran
     Backoff::new(first, longest).delay(tries).mul_f64(rng.f64())
 }
 
-/// Reads the seed stores for as long as the node runs. On a balancer it also keeps the node's object in them.
+/// Polls the seed stores for the addresses of other members, for as long as the node runs. On a balancer it also
+/// publishes the node's own addresses there.
 #[derive(Debug)]
 pub struct Seeker {
     /// The URLs of the stores.
@@ -143,7 +148,7 @@ pub struct Seeker {
     pub cluster: ClusterName,
     /// This node's name.
     pub me: NodeName,
-    /// The id of this run of the node. It seeds the random jitter, so that nodes do not poll in step.
+    /// The node's id, which changes with each start. It seeds the random jitter, so that nodes do not poll in step.
     pub id: NodeId,
     /// This node's role.
     pub role: Role,
@@ -215,13 +220,16 @@ const FIRST_WRITE_TIMEOUT: Duration = Duration::from_millis(500);
 /// Timeout for removing the stale objects of one store. Any that remain are removed in the next round.
 const PRUNE_TIMEOUT: Duration = Duration::from_secs(8);
 
-/// How many of the newest addresses always lead the list for the gossip. Older addresses take turns behind them.
+/// How many of the newest addresses from a seed store always come first in the list that the gossip tries to contact.
+/// The older ones rotate through the later positions, so that each is tried eventually.
 const LEADING_ADDRESSES: usize = 8;
 
-/// Timeout for removing this node's object. At shutdown, a write in progress may take half of it.
+/// Timeout for removing this node's object from a seed store at shutdown. A write in progress first gets half as long
+/// to finish.
 const REMOVE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// 2^64 divided by the golden ratio. Multiplying by it spreads the index of a store over all bits of a random seed.
+/// 2^64 divided by the golden ratio. Multiplying a seed store's index by it spreads the index over all bits of the
+/// random number generator's seed for that store.
 const GOLDEN_RATIO: u64 = 0x9e37_79b9_7f4a_7c15;
 
 /// Reads and writes one store.
@@ -324,7 +332,8 @@ impl StoreTask {
         let mut next_prune = Instant::now() + jittered(self.pace.prune, &mut rng);
 
         while !self.shutdown.is_cancelled() && !found.is_closed() {
-            // Check this before the read: a listing that began before the first write cannot prove a name conflict.
+            // Read this flag before listing the store. If the listing began before this node's first write, an object
+            // with this node's name may be left from before a restart, and proves no name conflict.
             let was_written = self.status.lock().was_written;
             let listing = tokio::select! {
                 listing = self.store.list() => listing,
@@ -344,7 +353,8 @@ impl StoreTask {
                     let _ = found.try_send(addresses);
                 }
 
-                // Do not prune while alone: this node may be the broken one.
+                // Do not remove other balancers' stale objects while this node knows no other member: the fault may be
+                // its own.
                 if own.is_some() && !alone.get() && Instant::now() >= next_prune {
                     self.prune(listing).await;
                     next_prune = Instant::now() + jittered(self.pace.prune, &mut rng);
@@ -392,8 +402,8 @@ impl StoreTask {
         }
     }
 
-    /// Logs a warning if another balancer uses this node's name. Both write the same object, so other nodes find only
-    /// one of them at a time.
+    /// Logs a warning if another balancer uses this node's name. Both then write the same object in the seed store, so
+    /// other nodes find only one of them at a time.
     fn check_name_conflict(&self, listing: &Listing, own: Option<&SeedObject>) {
         let Some(own) = own else { return };
         let mut objects = listing.objects.iter().map(|stored| &stored.object);
@@ -408,7 +418,7 @@ impl StoreTask {
         }
     }
 
-    /// Removes the objects of balancers that vanished long ago.
+    /// Removes from the seed store the objects of balancers that vanished long ago.
     async fn prune(&self, listing: &Listing) {
         let is_stale =
             |stored: &ListedObject| stored.object.node != self.me && listing.lag(stored) > self.pace.forget_after;
@@ -465,8 +475,9 @@ impl StoreTask {
         }
     }
 
-    /// Writes the object once and returns whether that succeeded. At shutdown, a write in progress gets time to finish:
-    /// if it finished after the removal that follows, the object would stay in the store.
+    /// Writes this node's object to the seed store once, and returns whether that succeeded. At shutdown, a write in
+    /// progress gets time to finish. Otherwise it could land after the shutdown has deleted the object, and recreate
+    /// it.
     async fn write(&self, object: &SeedObject) -> bool {
         let object = SeedObject { written_at: SystemTime::now(), ..object.clone() };
         let write = self.store.publish(&object);
@@ -542,7 +553,8 @@ impl StoreTask {
         self.update_report(&status, None);
     }
 
-    /// Updates the store's part of the report. `seeds` is the number of seeds if a read has just succeeded.
+    /// Updates this seed store's entry in the status report. `seeds` is the number of seeds found, if a read has just
+    /// succeeded.
     fn update_report(&self, status: &StoreStatus, seeds: Option<usize>) {
         let error = status.read_error.as_ref().or(status.write_error.as_ref());
         self.change_report(|store| {
@@ -677,7 +689,7 @@ mod tests {
 
     #[test]
     fn newest_addresses_stay_first_and_others_rotate() {
-        /// How many addresses of a list the gossip tries.
+        /// The gossip tries to contact only this many addresses from the start of a list of seeds.
         const TRIED: usize = 16;
 
         for count in [1, 7, 8, 9, 16, 17, 23, 24, 25, 100, 256] {
@@ -716,7 +728,8 @@ mod tests {
         assert!((499..=500).contains(&listing.lag(&listing.objects[1]).as_secs()));
         assert_eq!(listing.lag(&listing.objects[0]), Duration::ZERO);
 
-        // The object looks old only by its writer's clock, which is behind.
+        // Give both objects the same time stamp in the store. The second then looks old only by the clock of the node
+        // that wrote it, which must not count as lag.
         listing.objects[1].stored_at = listing.objects[0].stored_at;
         assert_eq!(listing.lag(&listing.objects[1]), Duration::ZERO);
 
@@ -742,7 +755,7 @@ mod tests {
                 time += pace.after_metered_read(is_alone, *reads, &mut rng);
                 time < day
             });
-            // Add the hourly listings of the three other collections: certificates, removals and routes.
+            // Add the hourly list requests for the other data in the bucket: certificates, removed backends and routes.
             polls.count() as u64 + 3 * 24
         };
 

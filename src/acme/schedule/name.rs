@@ -19,8 +19,9 @@ use crate::quota::Claimant;
 use crate::reason::Reason;
 use crate::rotation::KEEP_OLD_KEY;
 
-/// Number of domain checks after which a wrong response is reported, or leads to `dns-01`. These checks take at least
-/// 3.1 s. Before that, the response may come from a balancer that has not learned the name or the new cluster key yet.
+/// Number of pre-checks (probes of a domain before ordering its certificate) after which a wrong response is reported,
+/// or the order falls back to the `dns-01` challenge. These checks take at least 3.1 s. Before that, the response may
+/// come from a balancer that has not learned the domain or the new cluster key yet.
 const CHECKS_BEFORE_REPORT: u32 = 6;
 
 /// How long the domain checks must fail before a valid certificate is renewed with `dns-01`. The wait is long because
@@ -28,8 +29,9 @@ const CHECKS_BEFORE_REPORT: u32 = 6;
 /// from matching the name.
 const RENEWAL_WAIT: Duration = minutes(60);
 
-/// How long the domain checks must fail before a certificate from another CA or an old cluster key is replaced with
-/// `dns-01`. It is shorter than [`RENEWAL_WAIT`], but longer than a restart of the balancers.
+/// How long the probes of a domain must fail before the `dns-01` challenge is used to replace an outdated certificate:
+/// one from another CA, or whose key derives from an old cluster key. It is shorter than [`RENEWAL_WAIT`], but longer
+/// than a restart of the balancers, during which the probes also fail.
 const REPLACEMENT_WAIT: Duration = minutes(2);
 
 /// A task in progress.
@@ -40,16 +42,16 @@ pub(super) enum Task {
     FetchRenewalInfo,
 }
 
-/// The scheduling state of one name.
+/// The state from which the certificate orders and renewals for one domain name are scheduled.
 #[derive(Debug)]
 pub(super) struct Name {
-    /// A backend that offers the name, or `None` if none does any more.
+    /// A backend that offers an application for this domain name, or `None` if none does any more.
     pub(super) backend: Option<Claimant>,
     /// Whether this balancer orders the certificate.
     pub(super) is_mine: bool,
     /// How many balancers have already tried to get the certificate, without success. It selects the next owner.
     pub(super) turn: u64,
-    /// When this balancer first saw the name.
+    /// When this balancer first learned that this domain name needs a certificate.
     pub(super) since: Instant,
     pub(super) task: Option<Task>,
     /// The dates of the name's current certificate. `None` if it has none.
@@ -66,11 +68,12 @@ pub(super) struct Name {
     /// Whether any balancer has found a public address for the name. This stays true if that balancer stops: the
     /// remaining ones must keep responding to the CA, which may be validating the name.
     pub(super) was_public: bool,
-    /// Number of domain checks since the name was added or got a certificate. It is the exponent of the backoff.
+    /// How often the domain was probed since it was added or last got a certificate. It is the exponent of the backoff
+    /// between probes.
     pub(super) checks: u32,
     pub(super) check_at: Instant,
-    /// Since when the domain checks have failed while an order was due. A check that chooses `dns-01` does not reset
-    /// it.
+    /// Since when the probes of the domain have failed while a certificate order was due. Falling back to the `dns-01`
+    /// challenge does not reset it.
     pub(super) failing_since: Option<Instant>,
     /// Whether the name has passed its domain check and waits to be ordered.
     pub(super) is_ready: bool,
@@ -93,7 +96,7 @@ pub(super) struct Failure {
     pub(super) count: usize,
     pub(super) at: Instant,
     pub(super) retry_at: Instant,
-    /// The addresses of the name when the order failed.
+    /// The IP addresses to which the domain resolved when its certificate order failed.
     pub(super) addresses: Vec<IpAddr>,
     pub(super) reason: Reason,
     /// The URL of the order, if it may still lead to a certificate.
@@ -160,8 +163,9 @@ impl Name {
         }
     }
 
-    /// Whether this state must be kept: a backend offers the name, it has a task or a certificate, or a backoff is
-    /// running. Keeping the backoff stops a flapping backend from causing an order each time it returns.
+    /// Whether this domain's state must be kept: a backend offers the domain, it has a running task or a certificate,
+    /// or a retry backoff is running. Keeping the backoff stops a flapping backend from causing a certificate order
+    /// each time it returns.
     pub(super) fn is_needed(&self, now: Now) -> bool {
         let must_wait = self.failure.as_ref().is_some_and(|failure| now.instant < failure.retry_at)
             || self.provider_failure.is_some() && now.instant < self.check_at;
@@ -200,9 +204,9 @@ impl Name {
         self.check_at = now.instant + delay;
     }
 
-    /// Returns how many balancers have had their turn to get a certificate. Balancers take turns because one of them
-    /// may be unable to reach the CA, or have a wrong clock. A turn lasts an hour. For a renewal it lasts a tenth of
-    /// the certificate's lifetime, until the last tenth begins.
+    /// Returns how many balancers have had their turn to order this domain's certificate. Balancers take turns because
+    /// one of them may be unable to reach the CA, or have a wrong clock. For a first certificate, a turn lasts an hour.
+    /// For a renewal it lasts a tenth of the certificate's lifetime, and an hour once the last tenth has begun.
     pub(super) fn turn(&self, now: Now) -> u64 {
         let Some(held) = self.held else {
             return now.instant.saturating_duration_since(self.since).as_secs() / TURN.as_secs();
@@ -215,7 +219,7 @@ impl Name {
         }
     }
 
-    /// Whether the name waits to be ordered by this balancer.
+    /// Whether this balancer is ready to order the domain's certificate, and has not started yet.
     pub(super) fn is_waiting(&self) -> bool {
         self.is_mine && self.is_ready && self.task.is_none()
     }
@@ -230,7 +234,8 @@ impl Name {
         let held = self.held?;
         match self.suggested {
             Some(suggested) if held.fit == Fit::Current => Some(suggested),
-            // Ignore the CA's suggestion after a change of the cluster key or the CA, which it cannot know about.
+            // Ignore the renewal time that the CA suggests if the cluster key or the configured CA has changed. The
+            // certificate must then be replaced at once, which its CA cannot know.
             _ => Some(held.renew_at),
         }
     }
@@ -240,14 +245,15 @@ impl Name {
         let wait = self.renew_at()?.duration_since(now.clock).unwrap_or_default();
         let fit = self.held?.fit;
 
-        // A certificate from an old cluster key skips the rate limit, because that key may be stolen.
+        // Do not wait for the rate limit if the certificate's key derives from an old cluster key, which may be stolen.
         let until_free = match self.free_at {
             Some(free_at) if fit != Fit::OldKey => free_at.saturating_duration_since(now.instant),
             _ => Duration::ZERO,
         };
 
         Some(match fit {
-            // A certificate from another CA is replaced whatever the date is, so the CA's time is not needed.
+            // A certificate from another CA than the configured one is replaced regardless of its dates. So, unlike a
+            // normal renewal, this need not wait to learn the current time from the CA.
             Fit::OtherCa => until_free,
             _ if now.is_from_ca => wait.max(until_free),
             _ => wait.max(CLOCK_INTERVAL),
@@ -265,26 +271,28 @@ impl Name {
         }
     }
 
-    /// Returns when the next request for ACME renewal information (ARI) is due, at the latest at `date_at`. `None` if
-    /// there is no certificate, or if this balancer needs no such request.
+    /// Returns when the next request for ACME renewal information (ARI) is due. Its response also tells the CA's time,
+    /// so `date_at`, the retry time for learning that time, can bring it forward. `None` if there is no certificate, or
+    /// if this balancer needs no such request.
     pub(super) fn ari_due(&self, date_at: Option<Instant>, now: Now) -> Option<Instant> {
         let can_request = self.backend.is_some() && self.task.is_none() && self.held.is_some() && !self.is_ready;
-        // A balancer that does not own the name still needs the CA's time from the response, to know when its turn
-        // comes.
+        // A balancer that is not responsible for this certificate still needs the CA's time from the response's `Date`
+        // header, to know when it is its turn to try the renewal.
         let is_needed = self.is_mine || !now.is_from_ca;
 
         (can_request && is_needed).then(|| date_at.map_or(self.ari_at, |at| at.min(self.ari_at)))
     }
 
-    /// Returns when the next domain check is due. `None` if the name belongs to another balancer, is not offered, has a
-    /// running task, or already waits for its order.
+    /// Returns when to probe next whether the domain leads to this cluster. `None` if another balancer is responsible
+    /// for its certificate, no backend offers it, a task is running, or it is ready for its certificate order.
     pub(super) fn check_due(&self, now: Now) -> Option<Instant> {
         if !self.is_mine || self.backend.is_none() || self.task.is_some() || self.is_ready {
             return None;
         }
 
         match self.until_renewal(now) {
-            // An unreachable address also harms clients, so keep checking until it is fixed, even if no renewal is due.
+            // If an IP address of the domain is unreachable, that also harms clients. So keep probing until it is
+            // fixed, even if no renewal is due.
             Some(wait) if !wait.is_zero() && self.finding.as_ref().is_some_and(DomainCheck::has_unreachable) => {
                 Some(self.check_at.min(now.instant + wait))
             }
@@ -298,7 +306,7 @@ impl Name {
         self.finding.as_ref().is_some_and(|finding| finding.uses_dns_01)
     }
 
-    /// Returns the results of earlier attempts that decide whether the next domain check may choose `dns-01`.
+    /// Summarises the earlier failures that decide whether the next certificate order may use the `dns-01` challenge.
     pub(super) fn history(&self, now: Now) -> History {
         let is_due = self.until_renewal(now).is_none_or(|wait| wait.is_zero());
         let is_urgent = self.held.is_none_or(|held| held.not_after < now.clock);
@@ -365,8 +373,9 @@ impl Name {
         report
     }
 
-    /// Whether the missing certificate is reported as a problem. It is not if the name points only to other servers,
-    /// where another proxy may serve it, or if a wildcard waits for a manual step.
+    /// Whether the lack of a certificate should appear as a problem in the status. It should not if the domain points
+    /// only to other servers, where another proxy may serve it, or if a wildcard certificate waits for a manual step by
+    /// the user.
     fn has_failed(&self) -> bool {
         let is_partly_here = || self.finding.as_ref().is_some_and(DomainCheck::reaches_us);
         let has_order_failed =

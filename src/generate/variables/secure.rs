@@ -22,9 +22,10 @@ pub(super) struct Secure<'a> {
 struct HttpsOnlyKey {
     /// See [`HttpServer::otherwise`].
     otherwise: &'static str,
-    /// The path map of `locations`, or 0.
+    /// The number of the `PathMap` that matches undecoded request paths against `locations`, or 0 if none is needed.
     path_map: usize,
-    /// The locations of port 443, if port 80 must serve them to a trusted proxy.
+    /// The host's `location` blocks on port 443, if port 80 must also serve them to a trusted proxy that has terminated
+    /// TLS.
     locations: Vec<Location>,
 }
 
@@ -38,8 +39,8 @@ impl<'a> Secure<'a> {
         Self { table, redirected: redirected.filter_map(|route| route.domain.as_ref()).filter(is_exact).collect() }
     }
 
-    /// Whether port 80 must redirect the clients of `domain` to HTTPS. The host must be marked for it, and port 443
-    /// must serve all `locations` that the host has on port 80.
+    /// Whether port 80 must redirect the clients of `domain` to HTTPS. A route of the host must have
+    /// `AutoHttps::Redirect`, and port 443 must serve all `locations` that the host has on port 80.
     pub(super) fn redirects(&self, domain: &DomainPattern, locations: &[Location]) -> bool {
         let serves_all = |table: &HttpTable<'_>| {
             let routes: Vec<_> = table.layers(domain).into_iter().flatten().collect();
@@ -91,7 +92,8 @@ impl<'a> Secure<'a> {
         let is_redirected = self.redirected.contains(domain);
 
         if environment.is_managed(domain) {
-            // An application for any host keeps serving this host until it is marked for the redirect.
+            // If port 80 has a catch-all application, let it keep serving this host until automatic HTTPS turns on the
+            // host's redirect.
             if !is_redirected && !port_80.any.is_empty() {
                 return None;
             }
@@ -100,16 +102,17 @@ impl<'a> Secure<'a> {
             return Some(if redirects { "redirect" } else { "not-found" });
         }
 
-        // If no route of port 80 matches the host, the default server already redirects it. The host then needs its own
-        // server only to serve its locations to a trusted proxy.
+        // If no route of port 80 matches the host, the default server already redirects it to HTTPS. The host then
+        // needs its own server only to serve, instead of redirect, the requests of a trusted proxy that has terminated
+        // TLS.
         let is_unrouted = port_80.layers(domain).iter().all(|layer| layer.is_empty());
         let needs_server =
             if is_unrouted { environment.lb.trusts_headers_at_80() && environment.has_files() } else { is_redirected };
         (environment.lb.https_redirect && needs_server).then_some("redirect")
     }
 
-    /// If the default `server` only redirects to HTTPS, lets it serve port 443's applications for any host to a trusted
-    /// proxy: see [`behind_proxy`]. Returns any other server unchanged.
+    /// If port 80's default `server` only redirects to HTTPS, makes it serve port 443's catch-all applications to a
+    /// trusted proxy that has terminated TLS: see [`behind_proxy`]. Returns any other server unchanged.
     pub(super) fn default_server(
         &self,
         server: HttpServer,
@@ -162,8 +165,8 @@ pub(super) fn pass_challenges(servers: &mut Vec<HttpServer>, environment: &Envir
     }
 
     let default = servers.iter().position(|server| server.default);
-    // A listed domain may have no server of its own. It then copies the server of the best wildcard, or the default
-    // server.
+    // A domain in `pass-challenges` may have no `server` block of its own. It then gets a copy of the block of the best
+    // matching wildcard, or of the default server.
     let of_listed = listed.iter().copied().filter_map(|domain| {
         let matching = named.iter().filter(|(host, _)| host.covers(domain));
         let first = matching.min_by_key(|(host, _)| super::host_order(&host.to_string()));

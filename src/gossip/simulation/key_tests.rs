@@ -51,8 +51,8 @@ fn problems(sim: &Simulation, host: u32) -> String {
     format!("{:?}", sim.host(host).unwrap().join.as_ref().unwrap().problems)
 }
 
-/// Lets the thief send a message that claims to come from `from`: under the mesh key, and under its backend key both
-/// directly and through a balancer.
+/// Makes the attacker send `message` with the forged sender `from`, in three ways: encrypted with the key that all
+/// invited backends share, and with its own backend key both directly and through a balancer.
 fn forge(sim: &mut Simulation, from: Identity, to: u32, message: Message<'_>) {
     let to = identity(sim, to);
     let stamp = Stamp { node: from.node, to: Tag::of(to.node), addr: from.addr, version: 1000 };
@@ -195,7 +195,8 @@ fn unverified_update_cannot_kill_move_or_replace_a_member() {
     assert_eq!(sim.false_removals, 0);
 }
 
-/// The victims are an invited backend, a backend with the cluster key and a balancer.
+/// An attacker claims that a paused member has moved to another address. The victim is in turn an invited backend, a
+/// backend with the cluster key, and a balancer.
 #[test]
 fn unverified_update_cannot_move_a_member_that_is_silent_for_a_moment() {
     for (victim, other_pass) in [(VICTIM, false), (VICTIM, true), (6, false), (6, true), (1, false)] {
@@ -239,7 +240,8 @@ fn flood_of_false_members_is_bounded_and_keeps_no_backend_out() {
         ..Identity::new(address_of(number), 1, NodeId(number.into()))
     };
 
-    // The mesh key does not prove who is sending, so the thief can claim a new identity in each packet.
+    // All invited backends share the mesh key, so it does not prove who is sending. The attacker can therefore claim a
+    // new identity in each packet.
     for first in (1000..4000).step_by(20) {
         let lies: Vec<_> = (first + 1..first + 20).map(|number| (made_up(number), State::Alive)).collect();
         for (src, to) in [(made_up(first), 4), (identity(&sim, THIEF), 0)] {
@@ -382,8 +384,8 @@ fn epoch_of_a_thief_locks_no_balancer_out() {
     for ahead in [1 << 45, (1 << 46) - 1_800_000_100_000, 1 << 47].map(Duration::from_millis) {
         let mut sim = cluster(9);
 
-        // Simulate a thief with the cluster key at the address of balancer 1, with an epoch far in the future. Then
-        // start the real balancer there again.
+        // Simulate an attacker who has the cluster key and runs at the address of balancer 1, with an epoch (start
+        // time) far in the future. Then start the real balancer there again.
         for wall in [sim.wall + ahead, sim.wall] {
             sim.crash(1);
             sim.wall = wall;
@@ -396,7 +398,8 @@ fn epoch_of_a_thief_locks_no_balancer_out() {
     }
 }
 
-/// A balancer must not stay hidden, because `scrimp remove` waits only for the balancers in the roster.
+/// An attacker who impersonates a balancer must not keep the real one out of the roster for good: `scrimp remove` waits
+/// for confirmation only from the balancers in the roster.
 #[test]
 fn thief_at_the_address_of_a_balancer_hides_it_only_until_its_key_is_deleted() {
     for (seed, ahead) in testing::seeds(12).zip([1000, 1 << 45].into_iter().cycle()) {
@@ -432,7 +435,8 @@ fn old_backend_returns_when_a_copy_of_it_stops() {
     for stop in [Simulation::leave, Simulation::crash] {
         let mut sim = cluster(8);
 
-        // Host 6 has the epoch of a backend that has run for a day. Host 7 is a clone of it, with the same credentials.
+        // Host 6 looks like a backend that started a day ago. Host 7 is a newly started clone of it, with the same
+        // credentials.
         for (host, clock_back) in [(6, 24 * 60 * MINUTE), (7, Duration::ZERO)] {
             sim.start(Start { clock_back, ..Start::new(host, Role::Backend, Seeds::Fixed(vec![0]), offer(1, 1, 1)) });
             sim.input(host, Input::Credentials(samples::invited("original", 1)));
@@ -471,8 +475,9 @@ fn rumour_of_a_dead_node_blames_no_firewall() {
     let sender = identity(&sim, THIEF);
     let dead = Identity::new(address_of(9), 0, NodeId(999));
 
-    // Each higher incarnation refutes the suspicion. So the dead node stays listed as alive for long enough that its
-    // silence could be blamed on a firewall.
+    // Keep spreading a rumour that a nonexistent node is alive, each time with a higher SWIM incarnation number, which
+    // overrides any suspicion. The node thus stays listed for so long that its silence could be mistaken for a firewall
+    // problem.
     for incarnation in 0..100 {
         let mut rumour = packet(sender, identity(&sim, VICTIM), &[]);
         rumour.truncate(rumour.len() - size_of::<u16>());

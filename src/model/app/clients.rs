@@ -106,31 +106,31 @@ impl TryFrom<Vec<ClientRange>> for Clients {
     }
 }
 
-/// How much of the internet a list admits.
+/// How much of the internet a client allowlist admits.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 enum Width {
-    /// At most as many public addresses as a /8 of IPv4 or a /16 of IPv6.
+    /// The allowlist admits at most as many public addresses as a /8 of IPv4 or a /16 of IPv6.
     Narrow,
     /// More public addresses than a /8 of IPv4 or a /16 of IPv6.
     Wide,
-    /// The list `any`.
+    /// The allowlist is `any`, which admits all clients.
     Any,
 }
 
 impl Clients {
-    /// Returns the list `any`.
+    /// Returns the allowlist `any`, which admits all clients.
     #[must_use]
     pub fn any() -> Self {
         Self(vec![ClientRange::Any])
     }
 
-    /// Returns the list `none`.
+    /// Returns the allowlist `none`, which admits no client.
     #[must_use]
     pub fn none() -> Self {
         Self(vec![ClientRange::None])
     }
 
-    /// Returns the list `private`, `members`.
+    /// Returns the allowlist that admits only private networks and the members of the cluster.
     #[must_use]
     pub fn internal() -> Self {
         Self(vec![ClientRange::Private, ClientRange::Members])
@@ -142,7 +142,7 @@ impl Clients {
         &self.0
     }
 
-    /// Whether this is the list `any`.
+    /// Whether this is the allowlist `any`, which admits all clients.
     #[must_use]
     pub fn is_any(&self) -> bool {
         self.0 == [ClientRange::Any]
@@ -174,11 +174,12 @@ impl Clients {
         IpNet::aggregate(&self.0.iter().flat_map(networks).collect())
     }
 
-    /// Merges the lists of the backends of one route. Returns `None` if the route is open to all clients.
+    /// Merges the client allowlists of the backends of one route. Returns `None` if the route is open to all clients.
     ///
-    /// One backend with a list protects the route for all. If several have one, a client needs to be in only one of
-    /// them, so that old and new clients work during a change. But a wide list, such as `0.0.0.0/0`, never extends a
-    /// narrow one: a single backend cannot open what the others protect. The union is truncated to 256 entries.
+    /// If one backend has an allowlist, it applies to the whole route. If several have one, a client needs to be in
+    /// only one of them, so that old and new clients work during a change. But a wide list, such as `0.0.0.0/0`, never
+    /// extends a narrow one: a single backend cannot open what the others protect. The union is truncated to 256
+    /// entries.
     pub fn merge<'a>(lists: impl Iterator<Item = &'a Self>) -> Option<Self> {
         let lists: BTreeSet<&Self> = lists.collect();
         let narrowest = lists.iter().map(|list| list.width()).min().filter(|width| *width != Width::Any)?;

@@ -1,4 +1,5 @@
-//! Applies the findings of outlier detection to a pool: ejects outliers, and assigns requests to splits.
+//! Applies the findings of outlier detection to a pool: ejects outliers, and assigns requests to splits (A/B tests that
+//! compare a suspected outlier with another backend).
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -13,11 +14,11 @@ use crate::outlier::{Findings, Split, SplitRequest};
 /// The effect of outlier detection on one pool.
 #[derive(Debug, Default, PartialEq)]
 pub struct Ejection {
-    /// The outliers that get no requests. They are at most half of the healthy backends with the smallest priority
-    /// number, so the last one stays unless a backup can take its place.
+    /// The outliers that get no requests. At most half of the serving backends are ejected, unless backups take their
+    /// place. So a pool never loses its last backend.
     pub ejected: Vec<Arc<Backend>>,
-    /// The running splits, each with the address of its suspect. A split sends some of a suspect's requests to a
-    /// reference backend, to compare their errors.
+    /// The running splits (A/B tests), each with the address of the suspected outlier that it tests. A split diverts
+    /// some of that backend's requests to another backend, to compare their errors.
     splits: Vec<(SocketAddr, Arc<Split>)>,
     /// Whether the pool's policy gives clients sticky sessions. Always `false` if the pool has neither outliers nor
     /// splits.
@@ -31,7 +32,8 @@ pub struct Choice {
     pub lease: Lease,
     /// Whether the response must set the backend's cookie, so that the client stays there.
     pub sets_cookie: bool,
-    /// The side that the request takes in a split, or `None` if it takes part in no split.
+    /// The request's part in a split (an A/B test of a suspected outlier against another backend), or `None` if it
+    /// takes part in none.
     pub split: Option<SplitRequest>,
 }
 
@@ -48,8 +50,8 @@ impl Ejection {
             return Self::default();
         }
 
-        // Outliers with a better priority than the last serving one are all replaced by backups. Of the other backends, at
-        // most half may be ejected.
+        // If backups are serving too, they replace all outliers with a better priority, so those may all be ejected. Of
+        // the backends with the worst priority, at most half may be.
         let last_priority = ready.iter().map(|ready| ready.backend.priority).max();
         let replaced = ready.iter().filter(|ready| Some(ready.backend.priority) < last_priority).count();
         let ejected_max = replaced + (ready.len() - replaced) / 2;
@@ -60,8 +62,8 @@ impl Ejection {
         Self { ejected, splits, is_sticky: policy.is_sticky() }
     }
 
-    /// Whether the pool has a running split. The caller must then pass the request's section to
-    /// [`Pool::pick_for_request`].
+    /// Whether the pool has a running split (an A/B test of a suspected outlier). The caller must then pass the
+    /// request's `Section` (method and first path segment) to [`Pool::pick_for_request`].
     #[inline]
     #[must_use]
     pub fn has_splits(&self) -> bool {
@@ -74,11 +76,12 @@ impl Ejection {
 }
 
 impl Pool {
-    /// Like [`Pool::pick`], but prefers the backend that `cookie` identifies. With a `section`, the request can take
-    /// part in the split of the chosen backend.
+    /// Like [`Pool::pick`], but prefers the backend that `cookie` identifies. If that choice is a suspected outlier
+    /// under an A/B test, and `section` (the request's method and first path segment) is given, the request may be
+    /// diverted to another backend for comparison.
     ///
-    /// The normal choice comes first. So a split never gives a suspect more than its share, and moves no client
-    /// permanently.
+    /// The normal choice is made first. So the test never gives the suspected backend more than its share of requests,
+    /// and moves no client permanently.
     pub fn pick_for_request(
         &self,
         client: IpAddr,
@@ -99,15 +102,17 @@ impl Pool {
         Some(Choice { lease, sets_cookie, split: None })
     }
 
-    /// Sends a request to `suspect` or to a reference backend, at random. Returns `None` if the request takes part in
-    /// no split. Both backends must be below their connection limits, so that load does not bias the comparison.
+    /// Assigns a request to one side of an A/B test, at random: the suspected outlier `suspect`, or another backend for
+    /// comparison. Returns `None` if the request takes part in no test. Both backends must be below their connection
+    /// limits, so that load does not bias the comparison.
     fn pick_in_split(&self, suspect: &Arc<Backend>, client: IpAddr, section: &Section) -> Option<Choice> {
         let split = self.ejection.split_of(suspect)?;
         if !suspect.has_room() {
             return None;
         }
 
-        // Compare with the other program of a watched restart. Otherwise prefer a peer that is neither a suspect nor far.
+        // While `scrimp restart --watch` runs an old and a new program side by side, compare those two. Otherwise
+        // prefer a backend that is neither under suspicion itself nor far away.
         let peers = self.backends.iter().filter(|peer| peer.address != suspect.address);
         let peer = || peers.min_by_key(|peer| (self.ejection.split_of(peer).is_some(), peer.is_far, fastrand::u32(..)));
         let reference =

@@ -10,8 +10,9 @@ use tokio::sync::watch;
 
 use crate::Node;
 
-/// Starts the failover. In an upgrade, call this after the takeover: only one process of a balancer may call the
-/// providers. The failover runs until the node closes, so that it can move the clients during a planned leave.
+/// Starts the failover, which moves the floating IP or DNS records to a ready balancer. In an upgrade, call this only
+/// after taking over from the old process, so that the two never both call the provider's API. The failover runs until
+/// the node closes, so that it can direct clients to another balancer during a graceful shutdown.
 pub(super) fn start(
     node: &mut Node,
     handle: &Handle,

@@ -545,7 +545,8 @@ impl<'x, 'a, F: Downstream + ?Sized> Exchange<'x, 'a, F> {
 
             if turn_bytes >= TURN_BYTES {
                 cx.waker().wake_by_ref();
-                // This only yields to other connections. Set the flag so that the delay is not blamed on a slow client.
+                // This only yields to other connections. Record it as waiting for the backend, so that the delay is not
+                // blamed on a slow client.
                 progress.waits_for_backend = true;
                 return Poll::Pending;
             }

@@ -260,8 +260,9 @@ impl FrameReader {
 
         self.pinned.add_bytes(HEAD_BYTES + head.length as usize);
         if head.kind == CONTINUATION {
-            // A CONTINUATION frame may begin in the middle of a header, so it cannot be parsed alone. Assume that it
-            // adds a pseudo-header to the HPACK table.
+            // A CONTINUATION frame may begin in the middle of a header, so it cannot be parsed alone. For the memory
+            // estimate, assume the worst: that it adds a pseudo-header to the HPACK table, which keeps a read buffer
+            // alive.
             self.pinned.add_entry();
         }
 

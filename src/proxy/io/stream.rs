@@ -432,7 +432,8 @@ mod tests {
         assert!(!has_input(&tcp));
 
         drop(backend);
-        // The task has not yielded since the close, so the kernel knows of it but the runtime does not.
+        // This task has not yielded since the peer closed the connection, so the kernel has seen the EOF but tokio has
+        // not.
         assert!(has_input(&tcp) && !is_readable(&tcp));
     }
 }

@@ -9,9 +9,10 @@ use scrimp_model::smoke::{Answer, Page, SmokeTest};
 use scrimp_offer::offering::Offering;
 use tokio::time::sleep;
 
-/// A page whose smoke test the new program fails, while no old program passes it either.
+/// A page that fails its smoke test on the new program, but is no regression: the old program fails it too, or none is
+/// running.
 pub(super) struct Remark {
-    /// A message that reports the page and its response.
+    /// A message for the user that says which page failed the smoke test, and how it responded.
     pub(super) text: String,
     /// Whether the status is 4xx. That is often harmless: many APIs respond so at `/`.
     pub(super) is_client_error: bool,
@@ -40,8 +41,8 @@ pub(super) async fn compare(
     Ok(remarks)
 }
 
-/// Tests one page at the `new` application, and at the `old` one if that fails. Returns `None` if the page passes, a
-/// remark if both fail, and an error if only the new one fails.
+/// Smoke-tests one page on the `new` application, and on the `old` one if that fails. Returns `None` if the page
+/// passes, a `Remark` that describes the failure if both fail, and an error if only the new one fails.
 async fn try_page(
     offering: &Offering,
     new: &AppConfig,

@@ -1,4 +1,5 @@
-//! The tunnel of one node, as a balancer sees it: spares, waiting clients and connections in use.
+//! The tunnel of one node, as a balancer sees it: its idle connections ("spares"), the clients that wait for one, and
+//! the connections in use.
 
 use std::collections::VecDeque;
 use std::net::IpAddr;
@@ -16,67 +17,67 @@ use crate::DIALS_MAX;
 use crate::shared_time::SharedTime;
 use crate::socket::{Handle, Source};
 
-/// Number of spares that a node may have without a request from the balancer. During an upgrade it needs 8: 4 for each
-/// of its two processes.
+/// Number of idle tunnel connections that a node may keep open without the balancer asking for them. During an upgrade
+/// it needs 8: 4 for each of its two processes.
 const UNASKED_SPARES_MAX: usize = 16;
 
-/// Time without received data after which a tunnel counts as silent. A silent tunnel without a spare is closed. The
-/// value allows for two lost SYNs, or for retransmissions behind a long queue.
+/// Time without received data after which a tunnel counts as silent. A silent tunnel that has no idle connection is
+/// closed. The value allows for two lost SYNs, or for retransmissions behind a long queue.
 const SILENCE_MAX: Duration = Duration::from_secs(5);
 
 /// The longest wait for a new tunnel connection while existing ones still deliver data. It needs a limit, because a
 /// firewall may block only new connections.
 pub(super) const WAIT_MAX: Duration = Duration::from_secs(30);
 
-/// Interval at which a request for spares is repeated while clients wait, in case the request was lost.
+/// Interval at which a node is asked again to open tunnel connections while clients wait, in case the request was lost.
 const URGENT_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Interval at which a request for spares is repeated while no client waits.
+/// Interval at which a node without idle tunnel connections is asked again to open some, while no client waits.
 const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Time after the start of a backend's new process during which its old process may still dial spares.
+/// Time after the start of a backend's new process during which its old process may still open tunnel connections.
 const TAKEOVER_MAX: Duration = Duration::from_secs(15);
 
-/// The connections of one node.
+/// The tunnel connections from one node to this balancer.
 #[derive(Debug, Default)]
 pub(super) struct Link {
-    /// `None` until the first spare has arrived.
+    /// The node's credential. `None` until its first tunnel connection has arrived.
     pass: Option<Arc<Pass>>,
     /// The idle connections, oldest first.
     spares: VecDeque<Watched>,
     /// The clients that wait for a spare, the oldest first.
     waiters: VecDeque<oneshot::Sender<Spare>>,
     in_use: Vec<Weak<Handle>>,
-    /// When a connection in use last delivered data, or a waiting client got a spare.
+    /// When a connection in use last delivered data, or a waiting client got a new tunnel connection.
     last_data: Arc<SharedTime>,
     supply: Supply,
-    /// The last request for spares. `None` makes a request due at once.
+    /// When the node was last asked to open more tunnel connections. `None` makes such a request due at once.
     last_request: Option<LastRequest>,
-    /// The highest number of waiting clients that a request for spares has reported. The node may have that many spares
-    /// in addition to [`UNASKED_SPARES_MAX`].
+    /// The highest number of waiting clients for which the node was asked to open tunnel connections. It may keep that
+    /// many idle connections in addition to [`UNASKED_SPARES_MAX`].
     allowance: usize,
-    /// The round trips of the two newest spares.
+    /// The round-trip times measured in the handshakes of the two newest tunnel connections.
     round_trips: [Duration; 2],
-    /// The key of the newest spare.
+    /// The backend key with which the newest tunnel connection was authenticated.
     key: Option<BackendKey>,
     /// The node's address in the roster.
     address: Option<IpAddr>,
     /// The node's previous address, until the connections from there have been reset.
     former_address: Option<IpAddr>,
-    /// The node's newest run, which changes with each start of its process.
+    /// The id of the node's newest process. It changes with each restart or upgrade.
     run: Option<NodeId>,
-    /// When the newest run replaced an older one. Cleared after [`TAKEOVER_MAX`].
+    /// When a new process of the node replaced an older one. Cleared after [`TAKEOVER_MAX`].
     replaced_at: Option<Instant>,
 }
 
-/// When a node was last asked for spares, and for how many waiting clients.
+/// When a node was last asked to open more tunnel connections, and for how many waiting clients.
 #[derive(Debug, Clone, Copy)]
 struct LastRequest {
     at: Instant,
     waiting: usize,
 }
 
-/// A spare, with the task that removes it when its connection closes.
+/// An idle tunnel connection, with the task that removes it when it closes.
 #[derive(Debug)]
 struct Watched {
     id: u64,
@@ -84,15 +85,15 @@ struct Watched {
     _watcher: AbortOnDropHandle<()>,
 }
 
-/// Whether a node delivers spares.
+/// Whether a node keeps this balancer supplied with idle tunnel connections.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 enum Supply {
     /// The node has no tunnel.
     #[default]
     Down,
-    /// The node has a spare.
+    /// At least one idle tunnel connection from the node is available.
     Stocked,
-    /// The node has had no spare since this time, but is expected to dial a new one.
+    /// The node has had no idle tunnel connection since this time, but is expected to open a new one.
     EmptySince(Instant),
 }
 
@@ -109,12 +110,12 @@ impl Link {
         self.pass.as_deref()
     }
 
-    /// Returns the id of the newest spare. Later spares have larger ids.
+    /// Returns the id of the newest idle tunnel connection. Later ones have larger ids.
     pub(super) fn newest_spare(&self) -> Option<u64> {
         self.spares.back().map(|watched| watched.id)
     }
 
-    /// Closes all spares but the newest `count`, which must not be 0.
+    /// Closes all idle tunnel connections but the newest `count`, which must not be 0.
     pub(super) fn keep_spares(&mut self, count: usize) {
         self.spares.drain(..self.spares.len().saturating_sub(count));
     }
@@ -124,8 +125,8 @@ impl Link {
         !self.is_connected() && self.handles().next().is_none()
     }
 
-    /// Gives a new spare to the client that has waited longest, or stores it if no client waits. For a stored spare, it
-    /// calls `watcher` to spawn the task that notices when the connection closes.
+    /// Gives a new tunnel connection to the client that has waited longest, or stores it if no client waits. For a
+    /// stored connection, it calls `watcher` to spawn the task that notices when it closes.
     pub(super) fn add(&mut self, mut spare: Spare, id: u64, watcher: impl FnOnce() -> AbortOnDropHandle<()>) {
         let now = spare.arrived;
         self.pass = Some(Arc::clone(&spare.pass));
@@ -159,8 +160,8 @@ impl Link {
         self.round_trips[0].min(self.round_trips[1])
     }
 
-    /// Retires the connections in use that have become outdated, if a new spare shows that the node has a new key or
-    /// address.
+    /// Retires the connections in use that are outdated, if a new tunnel connection shows that the node has a new
+    /// backend key or IP address.
     fn follow_source(&mut self, new: &Source) {
         let has_new_key = self.key.replace(new.key.clone()).is_some_and(|old| old != new.key);
         if has_new_key {
@@ -168,8 +169,8 @@ impl Link {
             self.handles().for_each(|handle| handle.mark_stale());
         }
 
-        // If both the gossip and the new spare show the node's new address, the node has really moved. Reset the
-        // connections to its former address, which would only hang.
+        // If both the gossip and the new tunnel connection show the node's new address, the node has really moved.
+        // Reset the connections to its former address, which would only hang.
         if self.address == Some(new.ip)
             && let Some(former) = self.former_address.take()
         {
@@ -177,7 +178,8 @@ impl Link {
         }
     }
 
-    /// Sends the newest spare to a client, now or when it arrives. Drops `client` if the node has no tunnel.
+    /// Sends the newest idle tunnel connection to `client`, or queues the client until one arrives. Drops `client` if
+    /// the node has no tunnel.
     pub(super) fn take(&mut self, client: oneshot::Sender<Spare>) {
         if let Some(Watched { spare, .. }) = self.spares.pop_back() {
             let _ = client.send(spare);
@@ -187,8 +189,8 @@ impl Link {
         }
     }
 
-    /// Records that the node has run out of spares, if it just has. If no client waits, the next request for spares is
-    /// delayed, because the node replaces a used spare by itself.
+    /// Records that the node has run out of idle tunnel connections, if it just has. If no client waits, delays asking
+    /// for more, because the node replaces a used connection by itself.
     fn note_shortage(&mut self, now: Instant) {
         if self.has_spare() || self.supply != Supply::Stocked {
             return;
@@ -199,8 +201,8 @@ impl Link {
         if waiting == 0 {
             self.last_request = Some(LastRequest { at: now, waiting });
         } else if let Some(last) = &mut self.last_request {
-            // Keep the time of the last request. Otherwise a trickle of single spares would keep postponing the next
-            // request while clients wait.
+            // Keep the time at which the node was last asked for connections. Otherwise connections that trickle in one
+            // by one would keep postponing the next request while clients wait.
             last.waiting = waiting;
         }
     }
@@ -230,8 +232,8 @@ impl Link {
         self.in_use.iter().filter_map(Weak::upgrade)
     }
 
-    /// Returns `Ready` when the spare with this id is gone. Removes the spare if its connection has closed, or if the
-    /// node has sent unexpected data on it.
+    /// Returns `Ready` when the idle tunnel connection with this id is gone. Removes the connection if it has closed,
+    /// or if the node has sent unexpected data on it.
     pub(super) fn poll_spare(&mut self, id: u64, cx: &mut Context<'_>) -> Poll<()> {
         if let Some(index) = self.spares.iter().position(|watched| watched.id == id) {
             let loss = ready!(self.spares[index].spare.poll_input(cx)).err().unwrap_or(Loss::Broken);
@@ -241,8 +243,8 @@ impl Link {
         Poll::Ready(())
     }
 
-    /// Updates the link after a spare was lost. If the connection broke, the other spares that arrived before `time`
-    /// are presumed dead too.
+    /// Updates the link after an idle tunnel connection was lost. If it broke instead of closing normally, the other
+    /// idle connections that arrived before `time` are presumed dead too.
     pub(super) fn record_loss(&mut self, loss: Loss, time: Instant) {
         match loss {
             Loss::Exited if self.spares.is_empty() => self.close(),
@@ -251,25 +253,25 @@ impl Link {
         }
     }
 
-    /// Handles a possible change of the network path: drops the spares that arrived before `time`, and keeps the
-    /// connections in use from being reused.
+    /// Handles a possible change of the network path: drops the idle tunnel connections that arrived before `time`, and
+    /// keeps the connections in use from being reused.
     fn distrust(&mut self, time: Instant) {
         self.spares.retain(|watched| watched.spare.arrived > time);
         self.handles().for_each(|handle| handle.mark_stale());
         self.note_shortage(Instant::now());
 
-        // Request new spares at once, because the node may not know that its old ones are dead.
+        // Ask for new tunnel connections at once, because the node may not know that its old ones are dead.
         self.last_request = None;
     }
 
-    /// Closes the spares, and fails the waiting clients.
+    /// Closes the idle tunnel connections, and fails the clients that wait for one.
     pub(super) fn close(&mut self) {
         self.spares.clear();
         self.waiters.clear();
         self.supply = Supply::Down;
     }
 
-    /// Closes the spares, and resets the connections in use, for which `is_cut` returns true.
+    /// Closes the tunnel connections for which `is_cut` returns true. Those in use are reset.
     pub(super) fn cut(&mut self, is_cut: impl Fn(&Pass, &Source) -> bool) {
         let Some(pass) = self.pass.clone() else { return };
         self.handles().filter(|handle| is_cut(&pass, &handle.source)).for_each(|handle| handle.cut());
@@ -277,8 +279,8 @@ impl Link {
         self.note_shortage(Instant::now());
     }
 
-    /// Records the node's address in the roster, and drops its spares if the address has changed. A switch between IPv4
-    /// and IPv6 does not count as a change, because the node may have both addresses.
+    /// Records the address that the roster lists for the node, and drops its idle tunnel connections if that has
+    /// changed. A switch between IPv4 and IPv6 does not count as a change, because the node may have both addresses.
     pub(super) fn follow_address(&mut self, address: IpAddr, now: Instant) {
         let address = address.to_canonical();
         let former = self.address.replace(address);
@@ -290,7 +292,7 @@ impl Link {
         }
     }
 
-    /// Records the node's newest run (start of its process). Call this every second.
+    /// Records the id of the node's newest process, to detect a restart or upgrade. Call this every second.
     ///
     /// After an upgrade, the node's old process exits only when its connections have closed, so they must not be
     /// reused. The balancer cannot tell which process a connection belongs to, so it marks all as stale for
@@ -308,7 +310,8 @@ impl Link {
         }
     }
 
-    /// Returns the number of waiting clients if a request for spares is due, and records the request as sent.
+    /// If it is time to ask the node for more tunnel connections, returns the number of waiting clients and records the
+    /// request as sent.
     pub(super) fn request(&mut self, now: Instant) -> Option<u16> {
         self.waiters.retain(|waiter| !waiter.is_closed());
         let waiting = self.waiters.len().min(DIALS_MAX);
@@ -324,7 +327,7 @@ impl Link {
         u16::try_from(waiting).ok()
     }
 
-    /// Returns when the last request for spares must be repeated, or `None` if no request is pending.
+    /// Returns when to ask the node again for more tunnel connections, or `None` if no such request is pending.
     pub(super) fn next_request(&self) -> Option<Instant> {
         if self.has_spare() {
             return None;
@@ -334,8 +337,8 @@ impl Link {
         self.last_request.map(|last| last.at + interval)
     }
 
-    /// Closes the tunnel if it has had no spare for too long. Returns when to call this again, or `None` if no timeout
-    /// is running.
+    /// Closes the tunnel if it has had no idle connection for too long. Returns when to call this again, or `None` if
+    /// no timeout is running.
     pub(super) fn expire(&mut self, now: Instant) -> Option<Instant> {
         let Supply::EmptySince(since) = self.supply else { return None };
         let silent_since = self.last_data.get().map_or(since, |last_data| last_data.max(since));

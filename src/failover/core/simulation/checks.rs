@@ -10,14 +10,14 @@ use super::world::{Kind, Machine, World};
 use crate::Assignment;
 use crate::core::{Request, Warning};
 
-/// Milliseconds after which all balancers know that one of them is ready: a probe and the gossip take less than 1.5 s
-/// each.
+/// Milliseconds after which all balancers know that one of them has become ready. They learn it from a probe or from
+/// the gossip, and each takes less than 1.5 s.
 const SPREAD_TIME: u64 = 3000;
 
-/// Milliseconds within which an emptied record set must have a record again.
+/// Milliseconds within which a DNS record set that a balancer has emptied must have a record again.
 const REFILL_TIME: u64 = 10_000;
 
-/// Returns the address in a TXT mark of the simulated cluster, or `None` for any other value.
+/// Returns the IP address in an ownership TXT record of the simulated cluster, or `None` for any other TXT value.
 fn marked(text: &str) -> Option<IpAddr> {
     text.strip_prefix("shop ")?.parse().ok()
 }
@@ -27,7 +27,7 @@ fn is_ready(machine: &Machine) -> bool {
 }
 
 impl World {
-    /// Checks a call that the balancer on machine `index` has decided on.
+    /// Asserts that the balancer on machine `index` is allowed to send `request` to the DNS or floating IP provider.
     pub(super) fn check_request(&self, index: usize, request: &Request) {
         let machine = &self.machines[index];
         let run = self.run(index);
@@ -54,8 +54,8 @@ impl World {
                 assert_eq!(*id, machine.id);
                 assert!(run.seen_holder.as_ref().is_none_or(|holder| holder.0 != "stranger") || !self.has_stranger());
 
-                // Protect the holder only if the balancer has read it, has had time to hear of it, and does not reach
-                // more applications.
+                // Taking the floating IP from a ready balancer is only a violation if this balancer knows who has it,
+                // has had time to hear from that balancer, and does not reach more applications than it does.
                 let is_settled = self.provider.changes.last().is_none_or(|moved| self.now >= moved + SPREAD_TIME);
                 let victim = self.holder().filter(|holder| {
                     let holder = &self.machines[*holder];
@@ -92,7 +92,8 @@ impl World {
             machine.addresses.iter().any(|own| [set, &ipv4].iter().any(|set| has_seen(set, &own.to_string())));
         assert!(has_added, "{index} removes {value} before it has added itself");
 
-        // A machine without IPv6 cannot probe an IPv6 address, so it can only learn its owner from the gossip.
+        // A machine without IPv6 cannot probe an IPv6 address. So it can only be expected to know that the balancer at
+        // that address is ready if the two can gossip.
         let can_probe = machine.addresses.iter().any(|own| own.is_ipv4() == address.is_ipv4());
         let victim = self.machines.iter().position(|other| other.addresses.contains(&address));
         self.check_replacement(index, victim.filter(|victim| can_probe || self.links[index][*victim].gossip));
@@ -102,8 +103,8 @@ impl World {
         self.provider.holder.as_ref().is_some_and(|holder| holder.machine.0 == "stranger")
     }
 
-    /// Asserts that the balancer on machine `index` may replace `victim`. Only a ready balancer replaces another, and
-    /// never a ready one that it can hear or probe.
+    /// Asserts that the balancer on machine `index` may take the floating IP or DNS record away from `victim`. Only a
+    /// ready balancer may do so, and never to a ready one that it reaches by gossip or by a probe.
     fn check_replacement(&self, index: usize, victim: Option<usize>) {
         assert!(is_ready(&self.machines[index]), "{index} replaces another and is not ready");
 
@@ -111,14 +112,16 @@ impl World {
         let Some(ready_since) = self.machines[victim].run.as_ref().and_then(|run| run.ready_since) else { return };
 
         let link = self.links[index][victim];
-        // Until a balancer has looked up its machine id at the provider, only probes can identify it as the holder.
+        // Gossip shows that a balancer has the floating IP only once that balancer has looked up its machine id at the
+        // provider. Until then, only probes can show it.
         let is_known = self.kind.is_dns() || self.run(victim).state.failover.machine.is_some();
         let is_heard =
             (link.http || (link.gossip && is_known)) && self.now >= link.since.max(ready_since) + SPREAD_TIME;
         assert!(!is_heard, "{index} replaces {victim}, which is ready");
     }
 
-    /// Checks a change that the provider has made for machine `index`.
+    /// Checks a DNS change that the provider has carried out for machine `index`, and records whether it has left a
+    /// name without A records.
     pub(super) fn check_change(&mut self, index: usize, request: &Request) {
         let (Request::Add(set, _) | Request::Remove(set, ..)) = request else { return };
         self.emptied.remove(set);
@@ -144,19 +147,20 @@ impl World {
         sets.iter().flat_map(|set| self.provider.values(set)).map(|value| value.parse().unwrap()).collect()
     }
 
-    /// Returns the addresses that this cluster has marked.
+    /// Returns the IP addresses for which this cluster has an ownership TXT record under `name`.
     pub(super) fn marks(&self, name: &Hostname) -> BTreeSet<IpAddr> {
         self.provider.values(&RecordSet::Marks(name.clone())).iter().filter_map(|text| marked(text)).collect()
     }
 
-    /// Returns the records that were made by hand, and that no balancer has ever adopted.
+    /// Returns the addresses in the DNS records of `name` that were made by hand: no balancer has ever added an
+    /// ownership TXT record for them.
     fn foreign(&self, name: &Hostname) -> BTreeSet<IpAddr> {
         let was_marked =
             |one: &IpAddr| self.provider.added.contains(&(RecordSet::Marks(name.clone()), format!("shop {one}")));
         self.records(name).into_iter().filter(|one| !was_marked(one)).collect()
     }
 
-    /// Returns whether any TXT mark lacks its address record.
+    /// Returns whether any ownership TXT record lacks the A or AAAA record that it refers to.
     pub(super) fn has_stray_mark(&self) -> bool {
         self.names.iter().any(|name| !self.marks(name).is_subset(&self.records(name)))
     }

@@ -1,4 +1,4 @@
-//! The rules of applications in routes.
+//! Tests that routes carry and enforce the per-path rules of their applications.
 
 use super::*;
 use crate::app::{Clients, RawField, Rule};
