@@ -27,15 +27,16 @@ const REJECTION_HINT: &str = "check [lb.dns], and the records of the name at the
 /// Maximum number of names whose zone is cached.
 const ZONES_MAX: usize = 256;
 
-/// Maximum age of a cached zone while an address record in it has a longer TTL than configured. That TTL may be the
-/// zone's default, so the zone is read again to notice when the user lowers it.
+/// Maximum age of a cached zone while one of its A or AAAA records has a longer TTL than configured. The record may
+/// inherit the zone's default TTL, which is cached with the zone, so the cache must expire to show when the user lowers
+/// that default.
 const LONG_TTL_KEPT: Duration = Duration::from_mins(10);
 
-/// Time within which a provider must list the change that a write check has made. The propagation delay of the
-/// provider's name servers is added to it.
+/// Time within which the provider's API must show the test write that checks the token's permissions. The propagation
+/// delay of the provider's name servers is added to it.
 const READ_BACK_TIME: Duration = Duration::from_secs(4);
 
-/// Interval at which a write check reads the records, until the provider lists its change.
+/// Interval at which the records are polled after a test write, until the provider's API shows the change.
 const READ_BACK_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Maximum length of one string in a TXT record.
@@ -55,7 +56,7 @@ pub struct DnsSettings {
 pub enum DnsProvider {
     /// A name server that accepts dynamic updates.
     Rfc2136(NameServer),
-    /// A program of the user.
+    /// A user-supplied program that scrimp runs to read and change the records (`exec:PROGRAM`).
     Program(Program),
     /// Amazon Route 53, accessed with the machine's IAM role. An endpoint, if given, replaces Amazon's URL.
     Route53(Option<Endpoint>),
@@ -77,7 +78,7 @@ impl DnsSettings {
         }
     }
 
-    /// Returns the value of `provider`, without the path of a program: `rfc2136`, `exec`.
+    /// Returns the provider's name in the configuration, such as `rfc2136`. For `exec:PROGRAM` it is just `exec`.
     #[must_use]
     pub fn provider_name(&self) -> &'static str {
         match &self.provider {
@@ -120,7 +121,7 @@ impl DnsSettings {
     }
 }
 
-/// The records of one name and type that scrimp uses.
+/// Identifies a DNS record set (all records of one name and type) that scrimp reads or writes.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum RecordSet {
     /// The A records of the name.
@@ -160,7 +161,7 @@ impl RecordSet {
         }
     }
 
-    /// Returns the name to which the set belongs, without a label such as `_scrimp`.
+    /// Returns the host name that this record set is for, without the prefix `_scrimp.` or `_acme-challenge.`.
     #[must_use]
     pub fn host(&self) -> &Hostname {
         let (Self::A(name) | Self::Aaaa(name) | Self::Marks(name) | Self::Challenges(name)) = self;
@@ -226,7 +227,8 @@ pub struct Listing {
     pub ttl: Option<u32>,
 }
 
-/// A value that is to be written. It prints in the form of [`Values`].
+/// The value of a DNS record that is to be written. It displays like an element of [`Values`]: TXT values have no
+/// quotes.
 enum Value {
     V4(Ipv4Addr),
     V6(Ipv6Addr),
@@ -263,12 +265,13 @@ impl Zone {
 /// A client of a DNS provider.
 ///
 /// The zone of a name is the longest suffix of the name that the provider hosts as a zone. It is cached, and looked up
-/// again after a failed call. While a set has a longer TTL than configured, which may be the default of its zone, the
-/// zone is also looked up every 10 min.
+/// again after a failed call. While a record set has a longer TTL than configured, its zone is also looked up every 10
+/// min: that TTL may be the zone's default, which the user may lower.
 pub struct Dns {
     settings: DnsSettings,
     client: Client,
-    /// The measured speed of an RFC 2136 name server. The clients of HTTP APIs keep their own [`Pace`].
+    /// The adaptive write timeout for an RFC 2136 name server. Unused with other providers: the clients of HTTP APIs
+    /// keep their own [`Pace`].
     pace: Pace,
     /// The cached zones with the time of their lookup, keyed by the name that was looked up.
     zones: Mutex<BTreeMap<String, (Zone, Instant)>>,
@@ -338,7 +341,8 @@ impl Dns {
         };
         let listed = listed.inspect_err(|error| self.forget_zone(set, error))?;
 
-        // A long TTL may be the default of the cached zone. Let the zone expire, to notice when the user lowers it.
+        // A TTL above the configured one may be the zone's default TTL, which is cached with the zone. Evict the zone
+        // once it is old, to notice when the user lowers that default.
         let has_long_ttl = listed.ttl.is_some_and(|ttl| u64::from(ttl) > self.settings.ttl.as_secs());
         if has_long_ttl && set.has_addresses() && matches!(self.client, Client::Hosted(_)) {
             let key = self.zone_key(set);
@@ -392,9 +396,9 @@ impl Dns {
         removed.inspect_err(|error| self.forget_zone(set, error))
     }
 
-    /// Makes a trial write to the TXT records at `_scrimp.NAME`, and leaves them as they were. This detects a read-only
-    /// token before a failover needs it. `mark` is a TXT value with which this balancer marks an address. It need not
-    /// exist.
+    /// Makes a test write to the TXT records at `_scrimp.NAME`, and leaves them as they were. This detects a read-only
+    /// token before a failover needs it. `mark` is the value of an ownership TXT record of this balancer, which need
+    /// not exist yet.
     ///
     /// # Errors
     /// If the token cannot write to the zone of `name`, or if a read does not show a write.
@@ -403,12 +407,14 @@ impl Dns {
         let trial = format!("write check by {mark}");
 
         let (value, must_stay) = match self.client {
-            // Removing a value that does not exist is enough: a name server checks the key even if nothing changes.
+            // An RFC 2136 server checks the TSIG key even if an update changes nothing, so it is enough to remove a
+            // value that does not exist.
             Client::Rfc2136(_) => return self.remove(&set, &trial, None).await,
-            // The user's program only expects marks and challenges as TXT values, so write the real mark. If that
-            // exists already, it must not be removed afterwards.
+            // The only TXT values that the user's `exec:` program expects are ownership records and ACME challenges, so
+            // test with the real ownership record `mark`. If that exists already, it must not be removed afterwards.
             Client::Program(_) => (mark, self.list(&set).await?.contains(mark)),
-            // These clients skip a write that would change nothing, so a trial value must really be added and removed.
+            // The clients of HTTP APIs skip a write that would change nothing, so a test value must really be added and
+            // removed.
             Client::Route53(_) | Client::Hosted(_) => (trial.as_str(), false),
         };
 

@@ -22,7 +22,8 @@ pub enum ErrorKind {
     Unavailable,
     /// The provider's rate limit was hit. Holds the delay that the provider requests, if any, capped at one hour.
     RateLimited(Option<Duration>),
-    /// A conditional write found other values, or another action is in progress. Nothing was changed.
+    /// A conditional DNS write found other values than expected, or the provider is still busy with another operation
+    /// on the floating IP address. Nothing was changed.
     Conflict,
     /// The call cannot succeed until the user acts: a wrong, expired or read-only token, or an unknown zone or address.
     Refused,

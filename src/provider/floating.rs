@@ -21,7 +21,7 @@ const NAME_BYTES_MAX: usize = 253;
 /// The address, the provider and its credentials, from `[lb.floating-ip]`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FloatingSettings {
-    /// The address that moves.
+    /// The floating IP address, which the provider moves between the balancers.
     pub address: IpAddr,
     /// The provider whose API moves the address.
     pub provider: FloatingProvider,
@@ -62,11 +62,13 @@ impl FloatingSettings {
             && !bind.iter().any(may_be_anchor)
     }
 
-    /// Returns whether the Droplet's anchor address must be known to decide if a balancer that listens on `bind`
-    /// receives the packets for the floating address.
+    /// Returns whether it depends on the anchor address whether a balancer that listens on `bind` receives the packets
+    /// for the floating address. The anchor is the private address of a Droplet to which DigitalOcean delivers these
+    /// packets.
     #[must_use]
     pub fn needs_anchor(&self, bind: &[IpAddr]) -> bool {
-        // True if `bind` has a private address that may be the anchor, but no wildcard address that matches any anchor.
+        // True if `bind` has a private address, which may or may not be DigitalOcean's anchor address, and lacks
+        // `0.0.0.0`, which would cover any anchor address.
         !self.misses_anchor(bind, None) && self.misses_anchor(bind, Some(Ipv4Addr::UNSPECIFIED))
     }
 
@@ -115,7 +117,7 @@ pub struct MachineId(pub String);
 pub struct Holder {
     /// The provider's id of the machine.
     pub machine: MachineId,
-    /// An address at which a probe reaches the holder, if one is known.
+    /// An address at which other balancers can probe the machine that has the floating address, if one is known.
     pub address: Option<IpAddr>,
 }
 

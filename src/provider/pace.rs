@@ -23,15 +23,17 @@ const RESEND_COST: Duration = Duration::from_secs(20);
 /// Maximum number of resent requests in one burst, after a period without any.
 const RESEND_BURST: u32 = 32;
 
-/// The measured speed of one provider, which sets the timeout of writes, and the rate limit for resent requests.
+/// Timing state for the requests to one provider: a write timeout that adapts to the provider's measured speed, and a
+/// rate limiter for resent requests.
 #[derive(Debug, Default)]
 pub(crate) struct Pace(Mutex<State>);
 
 #[derive(Debug, Default)]
 struct State {
-    /// A longer timeout for writes, and when it was set.
+    /// The write timeout after a slow request has raised it, and the time at which it was raised.
     extended: Option<(Duration, Instant)>,
-    /// The time until which the budget for resends is used up. Each resend moves it forward by [`RESEND_COST`].
+    /// The time at which the token bucket for resent requests is full again. Each resend moves it forward by
+    /// [`RESEND_COST`].
     paid_at: Option<Instant>,
 }
 
@@ -54,7 +56,8 @@ impl Pace {
         outcome.map_err(|_| limit)
     }
 
-    /// Returns whether the rate limit allows another resend. If so, charges that resend to the budget.
+    /// Returns whether the rate limit allows resending another slow request. If so, counts that resend against the
+    /// limit.
     pub(crate) fn may_resend(&self) -> bool {
         let mut state = self.0.lock();
         let now = Instant::now();

@@ -18,7 +18,7 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum size of a program's standard output. It matches the maximum size of a DNS message.
 const OUTPUT_BYTES_MAX: usize = 64 * 1024;
 
-/// A program of the user that stands in for a provider's API.
+/// The path of a user-supplied program that scrimp runs instead of calling a provider's API.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Program(pub PathBuf);
 

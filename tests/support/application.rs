@@ -29,7 +29,7 @@ pub const FAIL_EVERY: &str = "TEST_APPLICATION_FAIL_EVERY";
 /// its value.
 pub const CLOSE_EVERY: &str = "TEST_APPLICATION_CLOSE_EVERY";
 
-/// An application, running or not.
+/// An HTTP server in a child process, which a test can start and kill. It logs the id of each request that it executes.
 pub struct Application {
     pub port: u16,
     pub log: PathBuf,

@@ -69,13 +69,13 @@ pub enum Fault {
     ResetIn(u64),
     /// Each request gets status 200 with this body.
     Body(&'static str),
-    /// An assignment is refused because another action is in progress.
+    /// A request to move the floating address is refused, because another operation on it is in progress.
     Locked,
-    /// An assignment gets status 201, and then its action fails.
+    /// A request to move the floating address gets status 201, but the asynchronous move then fails.
     ActionFails,
-    /// An assignment gets status 201, and its action never completes.
+    /// A request to move the floating address gets status 201, but the asynchronous move never completes.
     ActionHangs,
-    /// An assignment works, but a request for its action gets status 404.
+    /// Moving the floating address works, but a request for the status of that move gets 404.
     ActionUnknown,
 }
 
@@ -183,13 +183,14 @@ impl Cloud {
         (FIRST_SERVER_ID + state.servers.len() - 1).to_string()
     }
 
-    /// Sets a callback that gets the name of each new holder before the API shows the move. A test can change network
-    /// routes in it.
+    /// Sets a callback that runs whenever the floating address moves, before the API shows the move. It gets the name
+    /// of the new server. A test can change network routes in it.
     pub fn on_assign(&self, callback: impl Fn(&str) + Send + Sync + 'static) {
         self.state().on_assign = Arc::new(callback);
     }
 
-    /// Assigns the address like a user in the provider's console. [`Cloud::moves`] does not list such an assignment.
+    /// Moves the floating address to the server `name`, as a user would in the provider's console. [`Cloud::moves`]
+    /// does not list such a move.
     pub fn assign(&self, name: &str) {
         let callback = Arc::clone(&self.state().on_assign);
         callback(name);
@@ -204,7 +205,7 @@ impl Cloud {
         state.holder.map(|index| state.servers[index].0.clone())
     }
 
-    /// Sets the time that an assignment takes. The default is 100 ms.
+    /// Sets the time that moving the floating address takes. The default is 100 ms.
     pub fn set_action_time(&self, time: Duration) {
         self.state().action_time = time;
     }
@@ -218,7 +219,7 @@ impl Cloud {
         self.state().calls.clone()
     }
 
-    /// Returns the assignments that have succeeded: when each was requested, and the name of the server.
+    /// Returns the successful moves of the floating address: when each was requested, and the name of the new server.
     pub fn moves(&self) -> Vec<(Instant, String)> {
         self.state().moves.clone()
     }
@@ -430,7 +431,8 @@ impl State {
             json!({ "ip_address": ip, "netmask": netmask, "gateway": "nil", "type": kind })
         };
 
-        // All Droplets have the same private address, as in separate VPCs. The holder lists the reserved address too.
+        // All Droplets have the same private address, as in separate VPCs. The Droplet that has the reserved IP also
+        // lists that among its public addresses.
         let mut v4 = vec![entry([10, 114, 0, 2].into(), "private")];
         let mut v6 = Vec::new();
         if is_holder {

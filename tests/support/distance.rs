@@ -39,11 +39,11 @@ pub fn distant(server: SocketAddr) -> SocketAddr {
     address
 }
 
-/// The result of one read, on its way to the other side.
+/// The result of one read from a socket, which the relay delays before it forwards it.
 struct Piece {
     /// The time at which the piece is delivered.
     due: Instant,
-    /// `None` if the read has failed, which is passed on as a reset.
+    /// The bytes that were read. `None` if the read has failed, in which case the relay resets the other connection.
     bytes: Option<Vec<u8>>,
 }
 
@@ -93,7 +93,8 @@ fn deliver(pieces: Receiver<Piece>, from: &TcpStream, mut to: &TcpStream) {
             return;
         };
         if to.write_all(&bytes).is_err() {
-            // The reset has to travel the distance back.
+            // The receiver has reset its connection. Apply the simulated latency before resetting the sender's
+            // connection too.
             thread::sleep(DELAY);
             let _ = connect_unspec(from);
             return;

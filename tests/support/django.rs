@@ -18,7 +18,7 @@ pub struct Django {
 }
 
 impl Django {
-    /// Starts the site at 127.0.0.1, and waits until it responds.
+    /// Starts the Django test site at 127.0.0.1, and waits until it responds.
     pub fn start() -> Self {
         let port = free_port();
         let requests = NamedTempFile::new().unwrap();

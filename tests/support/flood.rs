@@ -13,7 +13,7 @@ const COUNTER_AT: usize = 18;
 /// Offset of the ciphertext in an encrypted gossip datagram.
 const SEALED_AT: usize = 22;
 
-/// The first byte of an encrypted gossip datagram, which is the version of its format.
+/// The first byte of a gossip datagram that is encrypted with a cluster key.
 const VERSION_BYTE: u8 = 0x58;
 
 /// Maximum number of datagrams that a [`Relay`] records.
@@ -69,16 +69,16 @@ impl Relay {
 pub enum Kind {
     /// A recorded datagram, unchanged.
     Replayed,
-    /// A recorded header with an unused counter, and random bytes in place of the ciphertext. Half of the headers have
-    /// a random session.
+    /// The header of a recorded gossip datagram with an unused message counter, followed by random bytes in place of
+    /// the ciphertext. In half of these datagrams, the header's session id is random too.
     Forged,
-    /// A valid datagram of another key or another cluster.
+    /// A valid datagram that was encrypted with another key, or for another cluster.
     Foreign,
     /// A recorded datagram with one bit flipped.
     Flipped,
     /// A recorded datagram, cut short.
     Cut,
-    /// Random bytes of random length. Half of these datagrams begin with the valid version byte.
+    /// Random bytes of random length. Half of these datagrams have a valid first byte.
     Noise,
 }
 
@@ -87,7 +87,7 @@ pub struct Flood<'a> {
     pub to: SocketAddr,
     /// Recorded datagrams of the node's cluster.
     pub ours: &'a [Vec<u8>],
-    /// Recorded datagrams of another key or cluster.
+    /// Recorded datagrams that were encrypted with another key, or for another cluster.
     pub foreign: &'a [Vec<u8>],
     /// The number of datagrams that are sent at once. They must fit into the receiver's socket buffer.
     pub batch: u64,

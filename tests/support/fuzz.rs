@@ -19,7 +19,7 @@ use scrimp_model::ready_path::Identity;
 
 pub type Target = fn(&[u8]);
 
-/// The targets, by the name of their corpus.
+/// All fuzz targets, each with the name of its corpus directory.
 pub const TARGETS: [(&str, Target); 16] = [
     ("chunked", chunked::check),
     ("datagrams", scrimp_tunnel::udp::check_frames),
@@ -39,8 +39,8 @@ pub const TARGETS: [(&str, Target); 16] = [
     ("tunnel", scrimp_tunnel::check_messages),
 ];
 
-/// Parses a response of a service registry or a container engine, as service discovery does. The first byte selects the
-/// kind of source.
+/// Fuzzes service discovery's parsers for the responses of service registries and container engines. The first byte
+/// selects the parser.
 fn directories(bytes: &[u8]) {
     if let Some((kind, response)) = bytes.split_first() {
         scrimp_discovery::testing::read_answer(*kind, response);
@@ -55,8 +55,8 @@ fn envelope(bytes: &[u8]) {
     ENVELOPES.with_borrow_mut(|envelopes| envelopes.open(bytes));
 }
 
-/// Feeds the bytes to the gossip. If the first byte is 0, the rest goes to the decoders of messages, records,
-/// applications and frames. Otherwise it goes to a running node.
+/// Fuzzes the gossip protocol. If the first byte is 0, the rest goes to the decoders of its wire formats. Otherwise the
+/// rest goes to a running node.
 fn gossip(bytes: &[u8]) {
     match bytes.split_first() {
         Some((0, bytes)) => gossip_testing::decode(bytes),
@@ -70,7 +70,8 @@ fn hello(bytes: &[u8]) {
     let _ = scrimp_proxy::tls::testing::name_in_hello(bytes);
 }
 
-/// Runs the parsers of `scrimp migrate`. The result must always be valid TOML, whatever the input names are.
+/// Fuzzes `scrimp migrate`, which translates another server's configuration. Its output must be valid TOML, whatever
+/// names the input contains.
 fn migrate(bytes: &[u8]) {
     let text = String::from_utf8_lossy(bytes).into_owned();
     match scrimp_migrate::migrate(&[(Arc::from("input"), text)], &std::collections::BTreeMap::new()) {
@@ -85,8 +86,8 @@ fn migrate(bytes: &[u8]) {
     }
 }
 
-/// Parses a response of a balancer's ready path, and checks that it survives a round trip. The first byte selects the
-/// status.
+/// Fuzzes the parser for the responses of a balancer's readiness endpoint: what it accepts must be unchanged after
+/// serializing and parsing it again. The first byte selects status 200 or 503.
 fn ready(bytes: &[u8]) {
     let Some((kind, body)) = bytes.split_first() else { return };
     let status = if kind % 2 == 0 { 200 } else { 503 };

@@ -17,7 +17,8 @@ pub struct Haproxy {
 }
 
 impl Haproxy {
-    /// Creates directory and files without starting HAProxy. The generated file has only a comment.
+    /// Creates the directory and the configuration files without starting HAProxy. The file that scrimp will generate
+    /// initially contains only a comment.
     pub fn prepare() -> Self {
         require::program("haproxy");
         let haproxy = Self { directory: tempfile::tempdir().unwrap(), child: None };
@@ -60,13 +61,14 @@ impl Haproxy {
         fs::read_to_string(self.path("log")).unwrap_or_default()
     }
 
-    /// Returns the command that checks the generated file together with the main one.
+    /// Returns the `haproxy -c` command that validates a configuration file from scrimp together with the main
+    /// configuration file.
     pub fn check(&self) -> Vec<String> {
         let main = self.path("haproxy.cfg").display().to_string();
         ["haproxy", "-c", "-f", &main, "-f", "{candidate}"].map(str::to_owned).to_vec()
     }
 
-    /// Returns settings of generate mode for this HAProxy.
+    /// Returns the settings with which scrimp generates the configuration of this HAProxy.
     pub fn config(&self) -> Config {
         Config {
             template: TemplateSource::Haproxy,

@@ -41,7 +41,7 @@ pub struct Lab {
     network: Network,
 }
 
-/// The addresses of the hosts on the switch.
+/// The kind of IP addresses that the simulated hosts get.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Network {
     Private,
@@ -350,7 +350,7 @@ pub struct MemberView {
 }
 
 impl MemberView {
-    /// Returns whether the member counts as part of the cluster.
+    /// Returns whether gossip considers the member alive, or only suspects that it has failed.
     pub fn is_active(&self) -> bool {
         matches!(self.state.as_str(), "alive" | "suspect")
     }

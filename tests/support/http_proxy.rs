@@ -107,7 +107,7 @@ impl HttpProxy {
         proxy
     }
 
-    /// Returns a node with the application for each of these backends.
+    /// Returns one `Node` for each address in `backends`, which offers the application `web` at that address.
     pub fn nodes(&self, backends: &[SocketAddr]) -> Vec<Node> {
         let app = |backend: &SocketAddr| http_app("web", self.port, *backend, &[], "/");
         (1..).zip(backends).map(|(id, backend)| Node::new(id, vec![app(backend)])).collect()

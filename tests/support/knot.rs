@@ -20,13 +20,13 @@ pub const ZONE: &str = "example.com";
 /// A TSIG key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Key {
-    /// May change all zones.
+    /// A key that may update all zones.
     Writer,
-    /// May only read.
+    /// A key that may only read.
     Reader,
-    /// Has the name of [`Key::Writer`], but another secret.
+    /// A key with the name of [`Key::Writer`], but the wrong secret.
     Wrong,
-    /// Has a name that the server does not know.
+    /// A key whose name the server does not know.
     Unknown,
 }
 

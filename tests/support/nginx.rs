@@ -24,9 +24,9 @@ use tokio_util::sync::CancellationToken;
 
 use crate::{repository, require, until_ok};
 
-// ---- rosters --------------------------------------------------------------------------------------------------------
+// ---- applications, members and pools as input for the configuration generator ---------------------------------------
 
-/// Creates an application for any host.
+/// Creates an application without domains, which matches any `Host` header.
 pub fn app(name: &str, protocol: Protocol, port: u16, listen: u16) -> App {
     App::new(name.parse().unwrap(), protocol, Port::new(port).unwrap(), Port::new(listen).unwrap())
 }
@@ -37,7 +37,7 @@ pub fn web(name: &str, port: u16, listen: u16, domains: &[&str]) -> App {
     App { domains, ..app(name, Protocol::Http, port, listen) }
 }
 
-/// Changes the path of an application.
+/// Returns `app` with `path` as the only URL path prefix that is routed to it.
 pub fn at_path(app: App, path: &str) -> App {
     App { paths: vec![path.parse().unwrap()], ..app }
 }
@@ -77,7 +77,7 @@ pub fn balancer() -> Member {
     Member { role: Some(Role::Balancer), ..member(0, "127.255.255.254", Vec::new()) }
 }
 
-/// Computes the pools for some members, without earlier pools.
+/// Computes the pools for `members` from scratch, with round robin and default settings.
 pub fn pools(members: Vec<Member>) -> Pools {
     pools_with(members, PolicyName::RoundRobin)
 }
@@ -90,7 +90,7 @@ pub fn pools_with(members: Vec<Member>, policy: PolicyName) -> Pools {
     )
 }
 
-/// Computes pools as [`pools`] does, with other inputs.
+/// Computes the pools for `members` like [`pools`], but with the settings and state in `inputs`.
 pub fn pools_by(members: Vec<Member>, inputs: &PoolInputs) -> Pools {
     let members = std::iter::once(balancer()).chain(members).collect();
     let roster = Roster { cluster: "test".parse().unwrap(), me: NodeId(0), members };
@@ -102,9 +102,9 @@ pub fn pools_by(members: Vec<Member>, inputs: &PoolInputs) -> Pools {
     Pools::default().next(&roster, &inputs, Instant::now())
 }
 
-// ---- the generator --------------------------------------------------------------------------------------------------
+// ---- running the configuration generator ----------------------------------------------------------------------------
 
-/// A generator that runs on its own thread. Stopped on drop.
+/// The generator of nginx or HAProxy configuration, running on its own thread. Stopped on drop.
 pub struct Running {
     pools: watch::Sender<Arc<Pools>>,
     pub managed: watch::Sender<Arc<Managed>>,
@@ -137,7 +137,8 @@ impl Running {
         GenerateReport::clone(&self.report.get())
     }
 
-    /// Waits until the total number of reloads is at least `count`.
+    /// Waits until the generator has reloaded the server at least `count` times in total, and nginx's old workers
+    /// accept no more clients.
     pub fn await_reloads(&self, count: u64) {
         until_ok("reloads", || match self.counters.reloads.get() {
             reloads if reloads >= count => Ok(()),
@@ -146,7 +147,7 @@ impl Running {
         wait_for_old_workers();
     }
 
-    /// Waits for an error that contains `part`, and returns it.
+    /// Waits until the generator reports an error that contains `part`, and returns the error's message.
     pub fn await_error(&self, part: &str) -> String {
         until_ok(part, || match self.report().error.map(|error| error.to_string()) {
             Some(error) if error.contains(part) => Ok(error),
@@ -210,7 +211,7 @@ impl Script {
     }
 }
 
-// ---- nginx ----------------------------------------------------------------------------------------------------------
+// ---- running a real nginx -------------------------------------------------------------------------------------------
 
 const STREAM_MODULE: &str = "/usr/lib/nginx/modules/ngx_stream_module.so";
 
@@ -302,7 +303,7 @@ impl Nginx {
         Some(words.chain(self.options()).collect())
     }
 
-    /// Returns settings of generate mode for this nginx.
+    /// Returns the settings with which scrimp generates the configuration of this nginx from `template`.
     pub fn config(&self, template: TemplateSource) -> Config {
         let directory = if template == TemplateSource::NginxStream { "stream.d" } else { "conf.d" };
         Config {
@@ -347,7 +348,7 @@ impl Nginx {
     }
 }
 
-// ---- clients --------------------------------------------------------------------------------------------------------
+// ---- HTTP clients ---------------------------------------------------------------------------------------------------
 
 /// An HTTP response.
 #[derive(Debug, Clone)]
@@ -426,8 +427,8 @@ pub fn get(port: u16, host: &str, path: &str) -> std::io::Result<Response> {
 /// keep accepting for a moment. So one response from the new configuration does not prove that the next request will
 /// use it too.
 pub fn wait_for_old_workers() {
-    // Outside the sandbox, any nginx would be the machine's own, so do not wait for it. Tests of the built-in proxy get
-    // here through helpers that they share with the tests of nginx.
+    // Outside the test sandbox, a running nginx was not started by this test, so do not wait for it. This case occurs
+    // because tests of the built-in proxy share helpers with the tests of nginx.
     if !require::is_in_sandbox() {
         return;
     }

@@ -104,8 +104,8 @@ impl Cluster {
         self.write_backend_key(&self.invited(name, domains))
     }
 
-    /// Issues the credentials of an invited backend, limited to `domains`. Its pass has generation 0, and derives from
-    /// the first key in this cluster's key file.
+    /// Issues the credentials of an invited backend that may serve only `domains`. They derive from the first key in
+    /// this cluster's key file, and have generation 0, as for a name that was never removed from the cluster.
     pub fn invited(&self, name: &str, domains: &[&str]) -> Credentials {
         self.invited_with(name, &domains.iter().map(|domain| format!("--domain {domain} ")).collect::<String>())
     }
@@ -206,7 +206,8 @@ pub fn scrimp() -> Command {
     scrimp_under(&[], program().as_ref())
 }
 
-/// Like [`scrimp`], for `program`, started by the wrapper command in `words` if that is not empty.
+/// Like [`scrimp`], but runs the binary `program`. If `words` is not empty, it is a wrapper command that starts the
+/// binary, such as `prlimit --nofile=256`.
 fn scrimp_under(words: &[String], program: &Path) -> Command {
     let mut command = match words {
         [] => Command::new(program),
@@ -278,8 +279,8 @@ pub fn wrong_clock(seconds: i64) -> Vec<(String, String)> {
     pairs.map(|(name, value)| (name.to_owned(), value.to_owned())).to_vec()
 }
 
-/// The path on which a balancer reaches its backends. A test scenario takes it as a parameter, so that it can run once
-/// for each path.
+/// How a balancer reaches its backends: directly or through the tunnel. A test scenario takes it as a parameter, so
+/// that it can run once for each.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Via {
     Direct,
@@ -287,7 +288,7 @@ pub enum Via {
 }
 
 impl Via {
-    /// Returns the value of the field `via` in `/v1/apps`.
+    /// Returns the name by which the admin API reports this kind of connection, in the field `via` of `/v1/apps`.
     pub fn name(self) -> &'static str {
         match self {
             Self::Direct => "direct",
@@ -295,7 +296,8 @@ impl Via {
         }
     }
 
-    /// Returns the lines of `[lb]` that select this path on a private network.
+    /// Returns the lines of `[lb]` that make a balancer reach backends on a private network in this way: directly or
+    /// through the tunnel.
     pub fn setting(self) -> &'static str {
         match self {
             Self::Direct => "",
@@ -319,7 +321,8 @@ impl Node {
         fs::read_to_string(&self.log).unwrap_or_default()
     }
 
-    /// Returns the admin address of a node from [`Cluster::start_with_page`].
+    /// Returns the TCP address of the admin API and the status page. The node must have been started by
+    /// [`Cluster::start_with_page`].
     pub fn page_address(&self) -> SocketAddr {
         let log = self.log();
         let (_, rest) = log.split_once("admin API listens at 127.0.0.1:").expect("the log names the admin port");
@@ -349,11 +352,11 @@ impl Node {
         self.get(path).and_then(|(_, body)| serde_json::from_str(&body).ok()).unwrap_or(Value::Null)
     }
 
-    /// Waits until requests use a routing table with all changes that the admin API has shown so far. The `wait_`
-    /// methods for a condition in the admin API call this too.
+    /// Waits until the balancer routes requests by a table that includes all changes that its admin API has shown so
+    /// far. The other `wait_` methods that poll the admin API call this too.
     ///
-    /// Returns at once if this node is a backend, if it has exited, or while its generated file has an error. After
-    /// fixing such an error, call [`Node::wait_no_problem`].
+    /// Returns at once if this node is a backend, if it has exited, or while it reports an error in generating the
+    /// nginx or HAProxy configuration. After fixing such an error, call [`Node::wait_no_problem`].
     pub fn wait_in_use(&self) {
         let mut wanted = u64::MAX;
 
@@ -366,8 +369,8 @@ impl Node {
             let revision: Value = serde_json::from_str(&body).ok()?;
             let Some(newest) = revision["newest"].as_u64() else { return Some(()) };
 
-            // Wait for the revision that was the newest at the first poll, not for later ones. Only an upgrade, which
-            // restarts the count, can lower it.
+            // Wait for the revision of the routing table that was the newest at the first poll, not for later ones.
+            // `min` lowers that target only after an in-place upgrade, whose new process restarts the revision numbers.
             wanted = wanted.min(newest);
             let has_failed = || self.json("/v1/status")["generate"]["error"].is_string();
             (revision["in_use"].as_u64() >= Some(wanted) || has_failed()).then_some(())
@@ -382,8 +385,8 @@ impl Node {
     /// state.
     fn wait<T>(&self, what: &str, context: impl Fn() -> String, condition: impl FnMut() -> Option<T>) -> T {
         let context = || format!("{}\nthe log of {}:\n{}", context(), self.name, self.log());
-        // Allow twice the usual time: some states appear only after a timer of the node, such as its wait of 10 s for
-        // nginx.
+        // Allow twice the usual time, because some conditions hold only after a timer in the node has expired, such as
+        // its wait of 10 s for nginx.
         let value = eventually_within(2 * PATIENCE, what, context, condition);
 
         if self.json("/v1/revision")["in_use"] != 0 {
@@ -440,7 +443,8 @@ impl Node {
         problems.iter().filter_map(Value::as_str).collect::<Vec<_>>().join("\n")
     }
 
-    /// Waits until a problem contains all `fragments`. Prints how long that took, and returns the problem.
+    /// Waits until the node's status lists a problem whose message contains all `fragments`. Prints how long that took,
+    /// and returns the message.
     #[track_caller]
     pub fn wait_problem(&self, fragments: &[&str]) -> String {
         let start = Instant::now();
@@ -455,8 +459,8 @@ impl Node {
         problem
     }
 
-    /// Waits until the node has no problem. It tolerates that a balancer which has never seen another member reports
-    /// being alone. That report appears 5 s after the start, and a test must not race that timer.
+    /// Waits until the node's status lists no problem. Ignores "this node is alone" from a balancer that has never seen
+    /// another member: that appears 5 s after the start, so a test would otherwise depend on timing.
     #[track_caller]
     pub fn wait_no_problem(&self) {
         let context = || self.problems();
@@ -515,7 +519,8 @@ impl Node {
         self.wait_in_use();
     }
 
-    /// Like [`Node::wait_ready_backends`], and then waits until each ready backend of `app` has the path `via`.
+    /// Like [`Node::wait_ready_backends`], and then waits until the balancer reaches each ready backend of `app` as
+    /// `via` says: directly or through the tunnel.
     pub fn wait_ready_via(&self, app: &str, count: usize, via: Via) {
         self.wait_ready_backends(app, count);
         let word = via.name();
@@ -607,8 +612,9 @@ impl Successor {
         successor
     }
 
-    /// Like [`Successor::of`], for when the backend of `app` has gone silent. First waits until the old process has
-    /// noticed that, because the upgrade is rejected before.
+    /// Upgrades a balancer like [`Successor::of`], while the backend of `app` does not respond. First waits until the
+    /// old process no longer considers that backend ready. Until then the upgrade would be rejected, because the new
+    /// process must serve all that the old one does.
     pub fn without_backend(node: &mut Node, app: &str) -> Self {
         node.wait_ready_backends(app, 0);
         Self::of(node)

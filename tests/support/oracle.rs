@@ -98,7 +98,8 @@ impl RequestFlaws {
     }
 }
 
-/// Checks a request's head and records its flaw, if it has one. Does nothing if this thread belongs to no origin.
+/// Checks a request's head, and records it if it is invalid or ambiguous. Does nothing unless this thread serves a
+/// connection of an `Origin` (a test's backend server).
 pub fn check(head: &[u8]) {
     if CURRENT.with_borrow(Option::is_some)
         && let Some(flaw) = flaw(head)
@@ -107,7 +108,8 @@ pub fn check(head: &[u8]) {
     }
 }
 
-/// Records a flaw in a request to this thread's origin.
+/// Records `flaw`, a defect in a received request, for the `Origin` (a test's backend server) that this thread belongs
+/// to, if any.
 pub fn record(flaw: &str) {
     CURRENT.with_borrow(|current| {
         if let Some(flaws) = current {

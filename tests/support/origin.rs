@@ -38,8 +38,8 @@ impl Origin {
 
     /// Like [`Origin::start`]. `handle` also gets the number of the connection, from 0.
     pub fn start_numbered(handle: impl Fn(usize, TcpStream) + Send + Sync + 'static) -> Self {
-        // Use `free_port` instead of port 0: a proxy may still connect after the origin is dropped, so no other test
-        // may get this port.
+        // Use `free_port`, which never returns a port twice, instead of port 0. A proxy may still connect after this
+        // server is dropped, and must not reach another test's server then.
         Self::start_at(&format!("127.0.0.1:{}", free_port()), handle)
     }
 
@@ -188,7 +188,7 @@ impl Origin {
     /// Makes the accepting thread close the port.
     fn stop(&self) {
         if !self.is_stopped.swap(true, Ordering::SeqCst) {
-            // Connect once to wake the accepting thread, so that it sees the flag.
+            // Connect once to wake the thread that is blocked in `accept`, so that it sees `is_stopped`.
             let _ = TcpStream::connect(self.address);
         }
     }

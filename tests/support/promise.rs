@@ -14,14 +14,15 @@ use crate::{PATIENCE, repository};
 /// The environment variable with the path of the file in which the benchmark collects measurements.
 pub const FIGURES_VARIABLE: &str = "SCRIMP_TEST_FIGURES";
 
-/// Promises that `what` takes at most `limit`. The test itself fails only if it took [`PATIENCE`] longer than that.
+/// Records the duration `took` of `what`, so that the benchmark can enforce `limit`. The test itself fails only if the
+/// limit is exceeded by more than [`PATIENCE`].
 #[track_caller]
 pub fn time(what: &str, took: Duration, limit: Duration) {
     at_most(what, took.as_secs_f64() * 1000.0, limit.as_secs_f64() * 1000.0, "ms");
     assert!(took <= limit + PATIENCE, "{what}: {took:?}, far above the limit of {limit:?}");
 }
 
-/// Promises that an idle node has at most 24 MB of resident memory (RSS).
+/// Records the resident memory (RSS) of an idle node, so that the benchmark can enforce the limit of 24 MB.
 ///
 /// About 90 % of that memory is pages of the binary, which the kernel maps in blocks of 64 KiB. Their number depends on
 /// the order of the code in the file. So to find the cost of a feature, compare only anonymous memory.
@@ -30,15 +31,15 @@ pub fn idle_memory(what: &str, kib: f64) {
     at_most(what, kib, 24e6 / 1024.0, "KiB");
 }
 
-/// Promises that the measured `value` is at most `limit`. Only the benchmark enforces this. `unit` is the unit of both
-/// numbers, such as `KiB`.
+/// Records the measured `value`, so that the benchmark can enforce that it is at most `limit`. The test itself does not
+/// enforce that. `unit` is the unit of both numbers, such as `KiB`.
 #[track_caller]
 pub fn at_most(what: &str, value: f64, limit: f64, unit: &str) {
     assert!(value.is_finite(), "{what}: {value} is not a measurement");
     assert!(limit > 0.0, "{what}: assert a count that must be zero, so that each run judges it");
     println!("{what}: {value:.2} {unit}; the promise is at most {limit:.2}");
 
-    // Only nextest passes the test's name, without which the measurement cannot be recorded.
+    // Recording a measurement needs the test's name, which only nextest provides. Skip it under other test runners.
     let Ok(test) = env::var("NEXTEST_TEST_NAME") else { return };
     assert!(tests().contains(&test), "the benchmark must judge this promise. Add {test} to tests/bench/promises.txt.");
 
@@ -50,7 +51,8 @@ pub fn at_most(what: &str, value: f64, limit: f64, unit: &str) {
     }
 }
 
-/// Returns the names of the tests that make promises.
+/// Returns the names of the tests whose measurements the benchmark checks against limits, from
+/// `tests/bench/promises.txt`.
 pub fn tests() -> Vec<String> {
     let list = fs::read_to_string(repository("tests/bench/promises.txt")).unwrap();
     list.lines().filter(|line| !line.is_empty() && !line.starts_with('#')).map(str::to_owned).collect()

@@ -111,7 +111,7 @@ pub struct TestProxy {
     pub ip: IpAddr,
     pub counters: Arc<ProxyCounters>,
     pub listeners: watch::Receiver<Arc<Vec<ListenReport>>>,
-    /// `None` after [`TestProxy::drain`].
+    /// The running proxy. `None` after [`TestProxy::drain`].
     proxy: Option<Proxy>,
     pools: watch::Sender<Arc<Pools>>,
     /// The certificates that the balancer would obtain by ACME. A test can publish its own here.

@@ -58,9 +58,9 @@ pub enum Step {
     Send(Vec<u8>),
     /// Sends these bytes again and again, until the proxy stops reading.
     Flood(Vec<u8>),
-    /// Waits until a gate is open.
+    /// Blocks until the `Gate` is opened, which lets a test control when the script continues.
     Wait(Gate),
-    /// Opens a gate.
+    /// Opens the `Gate`, which wakes all threads that wait for it.
     Open(Gate),
     /// Reads until the proxy closes the connection.
     UntilEnd,
@@ -132,7 +132,7 @@ struct Shared {
 
 type Script = Box<dyn Fn(&ReceivedRequest) -> Vec<Step> + Send + Sync>;
 
-/// A scripted, recording [`Origin`].
+/// A backend server for tests ([`Origin`]) that records all it receives, and responds according to a script.
 pub struct Recorder {
     pub address: SocketAddr,
     origin: Origin,
@@ -153,7 +153,7 @@ impl Recorder {
         Self { address: origin.address, origin, shared }
     }
 
-    /// Like [`Recorder::new`], with a gate. `script` gets a step that waits until the gate is open.
+    /// Like [`Recorder::new`], but `script` also gets a step that blocks until the test opens the returned `Gate`.
     pub fn gated(script: impl Fn(&ReceivedRequest, Step) -> Vec<Step> + Send + Sync + 'static) -> (Self, Gate) {
         let gate = Gate::new();
         let wait = Step::Wait(gate.clone());
@@ -180,8 +180,8 @@ impl Recorder {
         self.shared.log.lock().unwrap()
     }
 
-    /// Returns the recorded requests, except for the balancer's own page checks. A balancer sends such a check whenever
-    /// a test delays a response for 2 s.
+    /// Returns the recorded requests, except for those that the balancer sends on its own to check whether a backend is
+    /// broken. It sends such a check whenever a test delays a response for 2 s.
     pub fn requests(&self) -> Vec<ReceivedRequest> {
         let is_from_client =
             |seen: &&ReceivedRequest| seen.message.fields.iter().all(|(_, value)| value != "scrimp-smoke-test");

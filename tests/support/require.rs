@@ -127,7 +127,8 @@ pub fn descriptors(count: u64) {
     assert!(limit >= count, "this test needs {count} file descriptors. Raise `ulimit -Hn`, which is {limit}.");
 }
 
-/// Fails a test that needs `needed`, but runs in plain `cargo test` because it lacks `#[ignore]`.
+/// Fails the test if it runs in plain `cargo test`. A test with an external requirement, which `needed` describes, must
+/// have `#[ignore]`.
 #[track_caller]
 fn assert_is_ignored(needed: &str) {
     let is_plain_test = !env::args().any(|word| ["--ignored", "--include-ignored", "--bench"].contains(&word.as_str()));
@@ -137,8 +138,8 @@ fn assert_is_ignored(needed: &str) {
     );
 }
 
-/// Fails if a test of the tier `cluster` uses a package that only the tier `interop` installs. `tests/run` lists the
-/// tests that may use such a package in `SCRIMP_TEST_INTEROP`.
+/// Fails the test if `package` is installed only for the test tier `interop`, but the test belongs to the tier
+/// `cluster`. `tests/run` lists the tests that may use such a package in `SCRIMP_TEST_INTEROP`.
 #[track_caller]
 fn assert_is_in_tier(package: &str) {
     let Ok(allowed) = env::var("SCRIMP_TEST_INTEROP") else { return };

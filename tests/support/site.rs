@@ -22,7 +22,8 @@ pub const OFFICE_V6: &str = "2001:db8:1::1";
 pub const NEIGHBOUR: &str = "192.168.0.9";
 pub const PROXY: &str = "10.0.0.6";
 
-/// The program that serves the clients.
+/// The program that proxies the clients' requests: scrimp's built-in proxy, or nginx or HAProxy with a generated
+/// configuration.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Mode {
     Proxy,
@@ -31,7 +32,7 @@ pub enum Mode {
     Haproxy,
 }
 
-/// One balancer and its backends. Most sites have one application, which is named `web`.
+/// A test setup of one balancer and its backends. Most tests use one application, which is named `web`.
 pub struct Site {
     pub lb: Node,
     pub backends: Vec<Node>,
@@ -39,11 +40,11 @@ pub struct Site {
     pub listen: SocketAddr,
     /// Application servers that keep running until the site is dropped.
     pub origins: Vec<Origin>,
-    /// The generated file, if [`Site::start`] has started nginx or HAProxy.
+    /// The path of the configuration file that the balancer generates, if [`Site::start`] has started nginx or HAProxy.
     pub target: Option<PathBuf>,
     _servers: (Option<Nginx>, Option<Haproxy>),
-    /// Must be the last field: it is dropped after the nodes, so that those of a failed test can still print their
-    /// logs.
+    /// Must be the last field, so that the cluster's directory is deleted after the nodes are dropped. The nodes of a
+    /// failed test print their logs from there on drop.
     pub cluster: Cluster,
 }
 
@@ -61,22 +62,22 @@ impl Site {
         Self::around(lb, listen, cluster)
     }
 
-    /// Like [`Site::new`], but the balancer also serves its status page, at [`Node::page_url`]. `{port}` is not
-    /// replaced.
+    /// Like [`Site::new`], but the balancer also serves its status page, at [`Node::page_url`]. The placeholder
+    /// `{port}` is not supported in the TOML `lb`.
     pub fn with_page(lb: &str) -> Self {
         let cluster = Cluster::new();
         let lb = cluster.start_with_page("lb", "lb", &format!("[lb]\nbind = [\"{}\"]\n{lb}", cluster.ip), &[]);
         Self::around(lb, cluster.listen(), cluster)
     }
 
-    /// Makes a site of a balancer that the test has started.
+    /// Creates a `Site` without backends from a balancer that the test has already started.
     pub fn around(lb: Node, listen: SocketAddr, cluster: Cluster) -> Self {
         Self { lb, backends: Vec::new(), listen, origins: Vec::new(), target: None, _servers: (None, None), cluster }
     }
 
-    /// Starts a site for clients at the sandbox's addresses, such as [`STRANGER`]. The balancer listens at all
-    /// addresses, and `lb` is the TOML of its section `[lb]`. One backend is started, whose applications `apps` defines
-    /// in TOML.
+    /// Starts a balancer and one backend, and adds client addresses such as [`STRANGER`] to the sandbox's loopback
+    /// interface. The balancer listens at all addresses, and `lb` is the TOML of its section `[lb]`. `apps` defines the
+    /// backend's applications in TOML.
     pub fn start(mode: Mode, lb: &str, apps: &str) -> Self {
         require::sandbox();
 
@@ -110,7 +111,8 @@ impl Site {
         Self { backends: vec![backend], target, _servers: (nginx, haproxy), ..site }
     }
 
-    /// Returns the argument of `--app` for `web`. `app` is its port and what follows it, such as `8000/h2c,health=/up`.
+    /// Returns the value of a backend's `--app` flag for the application `web`, with this site's listen port. `app` is
+    /// the application's port and options, such as `8000/h2c,health=/up`.
     pub fn web(&self, app: impl Display) -> String {
         let app = app.to_string();
         let (settings, rules) = app.split_at(app.find(",rule=").unwrap_or(app.len()));

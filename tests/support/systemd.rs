@@ -51,7 +51,7 @@ impl Lab {
         lab
     }
 
-    /// Returns the directory with the files of the release.
+    /// Returns the directory with the files of the scrimp release that the lab serves to its machines.
     pub fn release(&self) -> PathBuf {
         self.directory.path().join("lab/release")
     }

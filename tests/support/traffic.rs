@@ -49,7 +49,8 @@ impl Default for Load {
 }
 
 impl Load {
-    /// Returns about a third of the default load, to save CPU time. In a full-size test run, returns the default load.
+    /// Returns about a third of the default request rate, to save CPU time. If `SCRIMP_TEST_FULL` is set, returns the
+    /// default.
     pub fn light() -> Self {
         let full = Self::default();
         Self { pause: short_or_full(Duration::from_millis(40), full.pause), ..full }
@@ -71,7 +72,7 @@ pub struct Request {
     pub id: u64,
     pub is_post: bool,
     is_http2: bool,
-    /// The time that the application is to take for this request.
+    /// The time for which the application is asked to delay its response to this request.
     milliseconds: u128,
     pub began: Instant,
     pub ended: Instant,
@@ -307,7 +308,7 @@ struct Http2 {
     open: BTreeMap<u32, Request>,
 }
 
-/// The requests that one read has taken off an HTTP/2 connection.
+/// The requests that were finished or refused during one read from an HTTP/2 connection.
 #[derive(Default)]
 struct Progress {
     /// The requests that have an outcome.
@@ -424,7 +425,7 @@ fn run_http2(shared: &Shared, client: usize) -> Vec<Request> {
             let Progress { finished, refused } = connection.read();
             requests.extend(finished);
 
-            // Retry under a new id, so that an execution of the refused attempt can be detected.
+            // Retry under a new id, so that the application's log shows if it has wrongly executed the refused attempt.
             for mut request in refused {
                 request.refused.push(std::mem::replace(&mut request.id, shared.new_id()));
                 if request.refused.len() < REFUSALS_MAX {

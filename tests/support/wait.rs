@@ -25,7 +25,7 @@ pub fn eventually(what: &str, condition: impl FnMut() -> bool) {
     until_within(what, PATIENCE, condition);
 }
 
-/// Like [`until`], with another limit.
+/// Like [`until`], but fails after the timeout `limit`.
 pub fn until_within(what: &str, limit: Duration, mut condition: impl FnMut() -> bool) {
     eventually_within(limit, what, String::new, || condition().then_some(()));
 }
@@ -78,8 +78,8 @@ pub fn eventually_within<T>(
         }
         assert!(start.elapsed() < limit, "not within {limit:?}: {what}\n{}", context());
 
-        // Poll less often as the wait gets longer, to save CPU time. That prolongs a wait by at most 10 %, or by 2 % in
-        // full-size runs, which enforce time limits.
+        // Poll less often as the wait gets longer, to save CPU time. That prolongs a wait by at most 10 %, or by 2 %
+        // with `SCRIMP_TEST_FULL`, because such runs enforce limits on the measured times.
         let delay = start.elapsed() / crate::short_or_full(10, 50);
         thread::sleep(delay.clamp(Duration::from_millis(2), Duration::from_millis(100)));
     }

@@ -31,7 +31,8 @@ const PAGES_MAX: u64 = 40;
 struct Listed {
     /// The provider's id of the record. `None` if there is no id that is safe to put into a URL.
     id: Option<String>,
-    /// The value in the form of [`super::Values`].
+    /// The record's value, normalized like an element of [`super::Values`]: an IP address, or a TXT value without
+    /// quotes.
     value: String,
     /// The TTL in seconds, if it is known.
     ttl: Option<u32>,

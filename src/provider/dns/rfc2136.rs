@@ -114,8 +114,9 @@ impl NameServer {
             Some(expected) if set.has_addresses() => {
                 expected.iter().map(|text| data_of(&set.value(text)?)).collect::<Result<_, _>>()?
             }
-            // A prerequisite must match the records exactly, but `expected` does not show how each TXT value is split
-            // into strings. So read the records, and compare them here first.
+            // The update's prerequisite must repeat the existing records exactly, but `expected` does not show how each
+            // TXT value is split into strings. So read the records, compare them with `expected` here, and use them as
+            // the prerequisite.
             Some(expected) => {
                 let current: Vec<RData> = self.read(zone, set).await?.into_iter().map(|record| record.data).collect();
                 if current.iter().filter_map(text_of).collect::<Values>() != *expected {
@@ -147,8 +148,9 @@ impl NameServer {
 
         let answer = self.query(&name, record_type).await?.ok_or_else(|| self.not_primary(zone))?;
         if has_cname(&answer, &name) {
-            // The CNAME may come from a wildcard, and then the name itself has no records. An empty update tells the
-            // two apart: its prerequisite ignores wildcards, so it fails only for a real CNAME.
+            // The CNAME may be synthesized from a wildcard, in which case the name itself has no records. To find out,
+            // send an empty DNS update with the prerequisite "no CNAME". Prerequisites ignore wildcards, so it fails
+            // only for a real CNAME.
             self.update(zone, set, vec![without_cname(&name)], Vec::new()).await?;
             return Ok(Vec::new());
         }
@@ -164,8 +166,9 @@ impl NameServer {
         Ok(records)
     }
 
-    /// Returns whether the answer for `name` comes from a wildcard (RFC 4592). Only the prerequisite of an update can
-    /// reveal that, but servers log each update. So one is sent only if a wildcard exists next to the name.
+    /// Returns whether the answer for `name` is synthesized from a wildcard (RFC 4592). Only a DNS update with a
+    /// prerequisite can reveal that, but servers log each update. So one is sent only if a query for `*.PARENT` finds
+    /// records.
     async fn is_synthesized(
         &self,
         zone: &str,

@@ -22,7 +22,8 @@ use crate::api::{Api, Endpoint, quote, retry_after};
 use crate::aws::{self, Signer};
 use crate::{ErrorKind, ProviderError};
 
-/// The time in which a change reaches all name servers, according to the reference of `ChangeResourceRecordSets`.
+/// The time until a change reaches all name servers of Route 53, according to AWS's documentation of
+/// `ChangeResourceRecordSets`.
 pub(super) const PROPAGATION: Duration = Duration::from_secs(60);
 
 const ENDPOINT: &str = "https://route53.amazonaws.com";
@@ -181,8 +182,8 @@ impl Route53 {
         };
 
         match self.change(zone, set, ATTEMPTS_MAX, edit).await? {
-            // Wait for propagation only for ACME challenges. For addresses and marks, waiting would delay the caller's
-            // next repair of the records by a minute.
+            // Wait for propagation only for ACME challenges. For A, AAAA and ownership TXT records, waiting would block
+            // the caller for a minute, and delay its next correction of the records.
             Some(change) if matches!(set, RecordSet::Challenges(_)) => self.await_sync(change).await,
             _ => Ok(()),
         }
@@ -277,7 +278,8 @@ impl Route53 {
                 return Err(cname_error(set));
             }
 
-            // Reject a routing policy on any record type: its many sets may fill the page, and hide the wanted set.
+            // Reject a Route 53 routing policy even on another record type. A policy can have so many record sets that
+            // they fill the one page that is read, and the wanted set would then seem to be missing.
             let is_wanted = listed.r#type == set.record_type();
             let has_routing_policy = listed.set_identifier.is_some();
             if has_routing_policy || (is_wanted && listed.alias_target.is_some()) {

@@ -47,9 +47,9 @@ pub(super) enum Zones {
 
 /// The way in which an API represents DNS records.
 pub(super) enum Layout {
-    /// Each record is an object with an id.
+    /// The API represents each DNS record as a JSON object with its own id.
     Records(Records),
-    /// Each set is one object, as at Hetzner.
+    /// The API represents all records of one name and type as one JSON object, as Hetzner's does.
     Sets,
 }
 
@@ -74,7 +74,7 @@ pub(super) struct Records {
 
 /// How an API signals that a listing has another page. Each variant holds the JSON pointer to that signal.
 pub(super) enum Pages {
-    /// The API has no pages.
+    /// The API does not paginate: one response has all records.
     One,
     /// The response has the total number of pages.
     Count(&'static str),

@@ -18,7 +18,7 @@ use crate::{ErrorKind, ProviderError, TokenFile};
 pub(super) const REJECTION_HINT: &str =
     "check [lb.floating-ip], and that the address and this machine are in the same project and region";
 
-/// Maximum number of pages of one list. That is enough for at least 2,000 machines.
+/// Maximum number of pages to read from a paginated API response. That is enough for at least 2,000 machines.
 pub(super) const PAGES_MAX: u32 = 40;
 
 /// Interval at which the status of an action, such as moving the address, is polled.

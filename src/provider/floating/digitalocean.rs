@@ -86,8 +86,8 @@ impl DigitalOcean {
         let Some(droplet) = self.reserved_ip().await?.droplet else { return Ok(None) };
         let machine = droplet.machine();
 
-        // Fall back to probing the reserved address. No balancer has it on a local interface, so the probe reaches the
-        // holder.
+        // If the Droplet has no other public address, report the reserved IP as the address to probe. No balancer has
+        // that on a local interface, so a probe reaches the Droplet to which it is assigned.
         let address = machine.own_address(self.address).unwrap_or(self.address);
         Ok(Some(Holder { machine: machine.id, address: Some(address) }))
     }
@@ -113,8 +113,8 @@ impl DigitalOcean {
             return Ok(());
         }
 
-        // The API did not find the action, which happens for an address that the customer has brought along (BYOIP).
-        // Poll the address itself instead.
+        // The API responded with 404 for the status of the move, which happens for an address that the customer owns
+        // (BYOIP). Poll the address itself instead, until it is at this Droplet.
         while !self.is_at(id).await? {
             deadline.wait_for_next_poll(&self.json.api).await?;
         }

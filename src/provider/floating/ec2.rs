@@ -137,7 +137,8 @@ impl Ec2 {
     pub(super) async fn holder(&self) -> Result<Option<Holder>, ProviderError> {
         let Address { instance_id, network_interface_id, .. } = self.describe().await?;
 
-        // Fall back to the id of the network interface: a holder such as a NAT gateway has no instance id.
+        // Fall back to the id of the network interface: the Elastic IP may be attached to something without an instance
+        // id, such as a NAT gateway.
         let id = [instance_id, network_interface_id].into_iter().find(|id| !id.is_empty());
         Ok(id.map(|id| Holder { machine: MachineId(quote(&id, &[])), address: Some(self.address) }))
     }

@@ -31,7 +31,7 @@ pub(super) struct Hetzner {
     cache: Mutex<Cache>,
 }
 
-/// The results of earlier calls, which save requests while the address and its holder stay the same.
+/// The cached id of the floating address, and the server that has it. They save API requests until either changes.
 #[derive(Debug, Default)]
 struct Cache {
     /// The id of the floating address.

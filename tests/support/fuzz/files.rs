@@ -29,7 +29,8 @@ const PIECES: [&str; 16] = [
     ".well-known",
 ];
 
-/// Creates a tree of files and symlinks, of which `site` is served. Each file's content says who may read it.
+/// Creates a tree of files and symlinks, whose subdirectory `site` is the document root. Each file contains its access
+/// class: `public`, `admin`, `hidden` or `outside`.
 fn directory() -> TempDir {
     let root = tempfile::tempdir().unwrap();
     let files = [
@@ -61,8 +62,8 @@ fn directory() -> TempDir {
     root
 }
 
-/// Requests the path that `bytes` encode, and checks which file it opens. The first byte says whether the site has a
-/// fallback page.
+/// Requests the path that `bytes` encode from the static file server, and panics if that opens a forbidden file. The
+/// first byte selects whether `/index.html` is the fallback for missing files.
 pub(super) fn check(bytes: &[u8]) {
     thread_local! {
         static ROOT: TempDir = directory();
@@ -94,7 +95,8 @@ pub(super) fn check(bytes: &[u8]) {
         Err(Miss::Failed(error)) => panic!("{path:?}: {error}"),
     }
 
-    // An admin file may only be opened by a path in which the balancer recognizes the rule for `/admin` too.
+    // The file server may open an admin file only if the request path also matches the balancer's access rule for
+    // `/admin`. Otherwise the path would bypass that rule.
     let routed = scrimp_model::path::RequestPath::read(&path);
     let meets_rule = routed.resolved().split('/').nth(1).is_some_and(|first| first.eq_ignore_ascii_case("admin"));
     assert!(text == "public" || (text == "admin" && meets_rule), "{path:?} opens a file that is {text}");

@@ -49,19 +49,21 @@ const PARTS: [&str; 31] = [
     "?_method=x",
 ];
 
-/// The protected paths. The application at `/app` has `strip-path`.
+/// The path prefixes that access rules deny to all clients. Those below `/app` belong to an application with
+/// `strip-path`, whose backend gets the path without `/app`.
 const PROTECTED: [&str; 4] = ["/admin", "/a/b", "/app/admin", "/app/app"];
 
-/// A path below a protected one that is open to all clients.
+/// A path that an access rule allows for all clients, although its parent `/admin` is denied.
 const OPEN: &str = "/admin/pub";
 
-/// A path below a protected one that an exact rule opens, in this spelling only.
+/// A path that an exact-match access rule allows, although its parent `/admin` is denied. Other spellings of it stay
+/// denied.
 const HOOK: &str = "/admin/hook";
 
-/// A path that an exact rule protects.
+/// A path that an exact-match access rule denies. The paths below it stay allowed.
 const ONE: &str = "/one";
 
-/// A protected path that is open for OPTIONS.
+/// A path prefix that an access rule denies for all methods except OPTIONS.
 const API: &str = "/api";
 
 static ROUTES: LazyLock<Arc<HttpRoutes>> = LazyLock::new(|| {
@@ -125,7 +127,8 @@ pub fn passes(bytes: &[u8]) -> bool {
     let overrides_method = target.split_once('?').is_some_and(|(_, query)| query.starts_with("_method="));
     let is_preflight = method == "OPTIONS" && !overrides_method;
 
-    // Simulate every server: each bit of `server` says whether it applies one of the normalization steps.
+    // Try every combination of the path normalization steps that a backend server might apply. Each bit of `server`
+    // enables one step.
     for server in 0..1 << STEPS.len() {
         let steps = STEPS.iter().enumerate().filter(|(at, _)| server >> at & 1 == 1);
         let path = steps.fold(sent.clone(), |path, (_, step)| step(&path));
@@ -155,8 +158,9 @@ fn target_of(bytes: &[u8]) -> String {
     if target.starts_with('/') { target } else { format!("/{target}") }
 }
 
-/// Returns whether a rule protects `path`, which is normalized and ends with a slash. `prefix` is the part that the
-/// proxy has stripped, and is empty for the application at `/`. Only the rules of the request's own application count.
+/// Returns whether an access rule denies `path`, which is normalized and ends with a slash. Only the rules of the
+/// application that got the request apply. `prefix` is that application's path, which the proxy has stripped, or empty
+/// for the application at `/`.
 fn is_protected(path: &str, prefix: &str, is_preflight: bool) -> bool {
     let is_stripped = !prefix.is_empty();
     let mut own_rules = PROTECTED.iter().filter(|rule| rule.starts_with("/app/") == is_stripped);
@@ -164,7 +168,8 @@ fn is_protected(path: &str, prefix: &str, is_preflight: bool) -> bool {
         return true;
     }
 
-    // Only the application at `/` has rules for a method, an exact path or an extension.
+    // The remaining access rules (by method, exact path or file extension) exist only in the application at `/`, which
+    // strips no prefix.
     if is_stripped {
         return false;
     }

@@ -46,9 +46,9 @@ impl Lab {
         let link = self.start_link(hosts, &[&round_trip_ms.to_string()]);
 
         for (number, (host, address)) in hosts.into_iter().zip(DISTANT_ENDS).enumerate() {
-            // Use the same MTU for direct connections as for the tunnel, because the script that simulates the link is
-            // too slow for many small packets. So a comparison on this link does not show the cost of the tunnel's
-            // smaller packets.
+            // Lower the link's MTU, so that direct connections send packets as small as the tunnel's. The script that
+            // simulates the link is too slow for many small packets, which would otherwise slow down only the tunnel.
+            // So measurements on this link omit the cost of the tunnel's smaller packets.
             let up = format!("link set far{number} mtu 1280 txqueuelen 5000 up");
             self.ip(host, &format!("address add {address}/24 dev far{number}\n{up}\n"));
         }
