@@ -199,7 +199,7 @@ fn run_of_evil(number: u64, offer: Offer) -> Member {
     let own = Credentials::self_issued(&[], &name, ([10, 0, 0, 1], 7377).into()).pass;
     let pass = Pass {
         origin: Origin::Invitation,
-        rights: scrimp_model::invitation::Rights::for_domains(vec!["*.evil.test".parse().unwrap()]),
+        permissions: scrimp_model::invitation::Permissions::for_domains(vec!["*.evil.test".parse().unwrap()]),
         ..Pass::clone(&own)
     };
     let member = member(number + 10, &format!("10.0.1.{}", number + 1), Vec::new());

@@ -239,7 +239,7 @@ mod tests {
                 id: [run; 16],
                 node,
                 origin: Origin::Invitation,
-                rights: scrimp_model::invitation::Rights { domains: allowed, ..Default::default() },
+                permissions: scrimp_model::invitation::Permissions { domains: allowed, ..Default::default() },
             });
 
             let apps = vec![app("a.shop.de", AppState::Ready)];

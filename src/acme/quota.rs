@@ -29,7 +29,7 @@ impl Claimant {
     /// each restart, and each use of a reusable invitation, would give an attacker a new share of the quota.
     pub(super) fn of(backend: &Backend) -> Self {
         let pass = backend.load.pass();
-        let domains = pass.as_ref().and_then(|pass| pass.rights.domains.as_ref());
+        let domains = pass.as_ref().and_then(|pass| pass.permissions.domains.as_ref());
         Self(domains.map_or(backend.node.0, |domains| BuildHasherDefault::<DefaultHasher>::new().hash_one(domains)))
     }
 }

@@ -117,7 +117,7 @@ pub enum Verdict {
 /// listens on port 443.
 #[must_use]
 pub fn decide(pools: &Pools, target: &Target, serves_tls: bool) -> Verdict {
-    let Some(PortRoutes::Http(routes)) = pools.stream(target.port) else { return Verdict::NoHttp };
+    let Some(PortRoutes::Http(routes)) = pools.tcp_port_routes(target.port) else { return Verdict::NoHttp };
 
     if serves_tls
         && target.port == HTTP_PORT
@@ -279,7 +279,7 @@ fn next_backend(pool: &Pool) -> String {
 /// Returns the sentence that says what happens to a request for which no HTTP route matches.
 fn not_served(pools: &Pools, target: &Target, certificates: &[CertificateReport], serves_tls: bool) -> String {
     let Target { host, port, path, .. } = target;
-    let is_served_on_443 = match pools.stream(HTTPS_PORT) {
+    let is_served_on_443 = match pools.tcp_port_routes(HTTPS_PORT) {
         Some(PortRoutes::Http(routes)) if *port == HTTP_PORT => {
             matches!(routes.route(host, &RequestPath::read(path)), Ok(Some(_)))
         }
@@ -296,7 +296,7 @@ fn not_served(pools: &Pools, target: &Target, certificates: &[CertificateReport]
         return format!("{target}: clients are sent to https://{host}{path}");
     }
 
-    match pools.stream(*port) {
+    match pools.tcp_port_routes(*port) {
         _ if is_served_on_443 => format!("nothing is served for {host} at port 80, only at port 443 (https)"),
         Some(PortRoutes::Http(_)) => format!("nothing is served for {host}{path} at port {port}: a request gets 404"),
         Some(PortRoutes::Tcp(routes)) => explain_tcp(routes, target),

@@ -8,7 +8,7 @@ use axum::body::Bytes;
 use axum::extract::{RawQuery, State};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse as _, Response};
-use scrimp_model::invitation::{Rights, Terms};
+use scrimp_model::invitation::{Permissions, Terms};
 use scrimp_report::InvitationReport;
 use tokio::sync::oneshot;
 
@@ -70,7 +70,7 @@ fn parse_terms(query: Option<&str>) -> Result<Terms, String> {
         _ => return Err("an invitation is valid for a duration such as 1h, at most 24h".to_owned()),
     };
     let values = |prefix: &str| -> Vec<&str> { parts.clone().filter_map(|part| part.strip_prefix(prefix)).collect() };
-    let permissions = Rights::parse(&values("domain="), &values("offer="), &values("use="))?;
+    let permissions = Permissions::parse(&values("domain="), &values("offer="), &values("use="))?;
     let lb = parameter(query, "lb");
     let reusable = parameter(query, "reusable");
 

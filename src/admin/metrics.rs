@@ -413,7 +413,11 @@ fn internal(sources: &Sources, pools: &Pools) -> Vec<Family> {
     }
 
     let open = |app: &AppName| {
-        pools.open().filter(|((name, at), _)| name == app && is_internal(*at)).map(|(_, count)| count).sum::<u32>()
+        pools
+            .open_counts()
+            .filter(|((name, at), _)| name == app && is_internal(*at))
+            .map(|(_, count)| count)
+            .sum::<u32>()
     };
     let open = pools.internal.keys().take(BACKENDS_MAX).map(|app| (vec![("app", app.to_string())], open(app).into()));
     let usable = uses.iter().take(BACKENDS_MAX).map(|report| {

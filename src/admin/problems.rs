@@ -340,7 +340,7 @@ fn set_refused(board: &Board, roster: &Roster, pools: &Pools) {
     let name = show::node_names(roster, pools);
     let problem = |Refused { node, app, reason, remedy }: &Refused| {
         let subject = format!("{app} of {}", name(*node));
-        let needs_upgrade = *remedy == scrimp_model::pool::UPGRADE;
+        let needs_upgrade = *remedy == scrimp_model::pool::UPGRADE_HINT;
         let reason = if needs_upgrade { format!("{reason}{}", versions_suffix(roster, *node)) } else { reason.clone() };
 
         let feedback = OfferProblem::Refused(app.clone(), Failure::new(&reason, *remedy).into());

@@ -15,7 +15,7 @@ pub(super) fn seed_stores(report: &SeedReport, join: &JoinReport, roster: &Roste
     let me = roster.members.iter().find(|member| member.id == roster.me).map(|member| member.address);
     let has_responded = |address: &SocketAddr| {
         let mut active = roster.members.iter().filter(|member| member.state.is_active());
-        active.any(|member| member.address == *address || join.answered.get(address) == Some(&member.address))
+        active.any(|member| member.address == *address || join.reply_sources.get(address) == Some(&member.address))
     };
     let is_own = |address: &SocketAddr| {
         let is_own_port_on_loopback =
@@ -79,9 +79,9 @@ mod tests {
         let members = vec![member(1, "10.0.0.1:7377"), member(2, "10.0.0.2:7377"), retired];
         let roster = Roster { cluster: "c".parse().unwrap(), me: NodeId(1), members };
 
-        let answered =
+        let reply_sources =
             [(3, 2), (5, 4)].map(|(seed, member)| (([10, 0, 0, seed], 7377).into(), ([10, 0, 0, member], 7377).into()));
-        let join = JoinReport { answered: answered.into(), ..JoinReport::default() };
+        let join = JoinReport { reply_sources: reply_sources.into(), ..JoinReport::default() };
 
         let store = StoreReport { addresses: vec![seed.parse().unwrap()], ..StoreReport::default() };
         seed_stores(&SeedReport { stores: vec![store] }, &join, &roster).remove(0).contact.unwrap().as_str()

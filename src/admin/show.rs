@@ -8,7 +8,7 @@ use std::time::{Instant, SystemTime};
 
 use scrimp_model::app::{App, AppState, Clients, Protocol, Transport};
 use scrimp_model::backend::{BackendHealth, HealthReason, Load};
-use scrimp_model::invitation::Rights;
+use scrimp_model::invitation::Permissions;
 use scrimp_model::member::{Member, MemberState, NodeId, Reach, Role, Roster};
 use scrimp_model::name::{AppName, DomainPattern, NodeName, PathPrefix, Port};
 use scrimp_model::outlier::Severity;
@@ -666,7 +666,8 @@ fn local_app(report: &LocalAppReport) -> LocalAppView {
 }
 
 fn member_view(member: &Member) -> MemberView {
-    let Rights { domains, offers, uses } = member.pass.as_ref().map(|pass| pass.rights.clone()).unwrap_or_default();
+    let Permissions { domains, offers, uses } =
+        member.pass.as_ref().map(|pass| pass.permissions.clone()).unwrap_or_default();
 
     MemberView {
         id: member.id.to_string(),

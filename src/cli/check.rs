@@ -65,10 +65,10 @@ fn check_invitation(config: &Config) -> Result<(), End> {
     let internal_apps = config.apps.iter().filter(|entry| entry.app.is_internal()).cloned().collect();
     let internal = Config { apps: internal_apps, ..config.clone() };
 
-    if scrimp_config::check_rights(&[], &[], &internal).is_err() {
+    if scrimp_config::check_permissions(&[], &[], &internal).is_err() {
         // Report the error for the whole configuration, so that the invitation that it suggests also has any missing
         // domains.
-        scrimp_config::check_rights(&[], &[], config).map_err(End::Invalid)?;
+        scrimp_config::check_permissions(&[], &[], config).map_err(End::Invalid)?;
     }
 
     Ok(())
@@ -181,7 +181,7 @@ fn summary(config: &Config, roles: &[Role], generator: Option<&Generator>) -> St
     }
 
     // A domain that the invitation does not allow is only a note, because the backend can still start.
-    if let Err(reason) = scrimp_config::check_rights(&[], &[], config) {
+    if let Err(reason) = scrimp_config::check_permissions(&[], &[], config) {
         text += &format!("note: {reason}\n");
     }
 

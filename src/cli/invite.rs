@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::anyhow;
 use scrimp_config::{KeyFile, args};
 use scrimp_gossip::{Invitation, InvitationKind};
-use scrimp_model::invitation::Rights;
+use scrimp_model::invitation::Permissions;
 use scrimp_model::key::ClusterKey;
 use scrimp_model::member::Role;
 use scrimp_model::name::{ClusterName, NodeName};
@@ -21,24 +21,24 @@ use crate::client::Client;
 const STORE_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(super) async fn run(args: &args::Invite) -> Result<(), End> {
-    let rights = Rights::parse(&args.domains, &args.offers, &args.uses).map_err(anyhow::Error::msg)?;
+    let permissions = Permissions::parse(&args.domains, &args.offers, &args.uses).map_err(anyhow::Error::msg)?;
 
     let invitation = match (ask::client(&args.client).await, &args.reusable) {
         (Ok(node), _) if args.list => return list(&node).await,
         (Ok(node), _) if let Some(id) = &args.revoke => return revoke(&node, id).await,
-        (Ok(node), None) => create(&node, args, rights.as_ref()).await?,
+        (Ok(node), None) => create(&node, args, permissions.as_ref()).await?,
         (Ok(node), Some(_)) if !args.is_offline() && node.is_running().await => {
-            create(&node, args, rights.as_ref()).await?
+            create(&node, args, permissions.as_ref()).await?
         }
-        (_, Some(name)) => create_offline(args, name, rights.clone().unwrap_or_default()).await?,
+        (_, Some(name)) => create_offline(args, name, permissions.clone().unwrap_or_default()).await?,
         (Err(error), None) => return Err(error),
     };
 
-    let rights = invitation.rights().cloned().or(rights);
+    let permissions = invitation.permissions().cloned().or(permissions);
     // Print the instructions to standard error, so that scripts find only the command on standard output.
-    log::complain(instructions(&invitation, args, rights.as_ref()));
+    log::complain(instructions(&invitation, args, permissions.as_ref()));
     let is_new_backend = !args.lb && args.renew.is_none();
-    let may_claim_any_domain = rights.map_or(is_new_backend, |rights| rights.domains.is_none());
+    let may_claim_any_domain = permissions.map_or(is_new_backend, |permissions| permissions.domains.is_none());
     if may_claim_any_domain {
         log::complain("The machine may claim any domain, and get its requests. --domain DOMAIN limits that.");
     }
@@ -78,7 +78,7 @@ async fn revoke(node: &Client, given: &str) -> Result<(), End> {
 }
 
 /// Requests an invitation from a running balancer.
-async fn create(node: &Client, args: &args::Invite, rights: Option<&Rights>) -> anyhow::Result<Invitation> {
+async fn create(node: &Client, args: &args::Invite, permissions: Option<&Permissions>) -> anyhow::Result<Invitation> {
     let mut query = vec![format!("for={}s", args.valid_for.as_secs().max(1))];
     if args.lb {
         query.push("lb=true".to_owned());
@@ -94,13 +94,13 @@ async fn create(node: &Client, args: &args::Invite, rights: Option<&Rights>) -> 
     }
 
     // The values need no percent-encoding, because validated names contain only characters that are safe in a query.
-    query.extend(rights.into_iter().flat_map(Rights::flags).map(|(flag, value)| format!("{flag}={value}")));
+    query.extend(permissions.into_iter().flat_map(Permissions::flags).map(|(flag, value)| format!("{flag}={value}")));
 
     node.post(&format!("/v1/invite?{}", query.join("&"))).await?.parse().map_err(anyhow::Error::msg)
 }
 
 /// Derives a reusable invitation from the key file, without a balancer.
-async fn create_offline(args: &args::Invite, name: &NodeName, rights: Rights) -> Result<Invitation, End> {
+async fn create_offline(args: &args::Invite, name: &NodeName, permissions: Permissions) -> Result<Invitation, End> {
     let flags = args::Common {
         seeds: args.seeds.clone(),
         key: args.key.clone(),
@@ -136,7 +136,7 @@ async fn create_offline(args: &args::Invite, name: &NodeName, rights: Rights) ->
 
     let cluster = config.cluster.name.clone();
     let name = removals.issue(keys[0].id(), name);
-    Ok(Invitation::reusable(&keys[0], cluster, seeds, name, rights).map_err(anyhow::Error::msg)?)
+    Ok(Invitation::reusable(&keys[0], cluster, seeds, name, permissions).map_err(anyhow::Error::msg)?)
 }
 
 /// Reads the list of removed backends from the seed stores that this machine can reach now. A new invitation must state
@@ -157,20 +157,22 @@ async fn stored_removals(seeds: &[String], cluster: &ClusterName, keys: &[Cluste
 }
 
 /// Explains how to use an invitation, and how to revoke it.
-fn instructions(invitation: &Invitation, args: &args::Invite, rights: Option<&Rights>) -> String {
+fn instructions(invitation: &Invitation, args: &args::Invite, permissions: Option<&Permissions>) -> String {
     const HIDE: &str = "If a program runs there already, it can read a command line. Then write - in place of the \
         invitation (scrimp1-...), and paste the invitation when `scrimp join` asks for it.";
 
-    let apps = example_app_flags(rights);
+    let apps = example_app_flags(permissions);
     let id = invitation.id();
     let time = humantime::format_duration(args.valid_for);
 
     if let Some(name) = &args.renew {
-        let rights = rights
-            .map_or_else(|| "keeps its permissions".to_owned(), |rights| format!("then {rights}, and nothing else"));
+        let permissions = permissions.map_or_else(
+            || "keeps its permissions".to_owned(),
+            |permissions| format!("then {permissions}, and nothing else"),
+        );
         return format!(
             "Run `scrimp join --renew` as root on {name} within {time}, and paste this invitation. It works once, and \
-             only with the old key of {name}. The backend {rights}. `scrimp invite --revoke {id}` revokes it."
+             only with the old key of {name}. The backend {permissions}. `scrimp invite --revoke {id}` revokes it."
         );
     }
 
@@ -212,8 +214,8 @@ fn instructions(invitation: &Invitation, args: &args::Invite, rights: Option<&Ri
 }
 
 /// Returns example flags of `scrimp join` for the applications that an invitation allows.
-fn example_app_flags(rights: Option<&Rights>) -> String {
-    let Rights { domains, offers, uses } = rights.cloned().unwrap_or_default();
+fn example_app_flags(permissions: Option<&Permissions>) -> String {
+    let Permissions { domains, offers, uses } = permissions.cloned().unwrap_or_default();
 
     let mut flags: Vec<String> = uses.iter().map(|app| format!("--use {app}:PORT")).collect();
     flags.extend(offers.iter().map(|app| format!("--app {app}:PORT/tcp,internal=true")));

@@ -74,19 +74,19 @@ pub(super) async fn run(args: &args::Join) -> Result<(), End> {
 
 /// Checks that the invitation allows the internal applications of this machine, and that their ports are free.
 fn check_internal(given: &Config, invitation: &Invitation, role: Role) -> Result<(), End> {
-    let rights = invitation.rights().cloned().unwrap_or_default();
+    let permissions = invitation.permissions().cloned().unwrap_or_default();
     let invalid = |reason: String| End::Invalid(format!("{reason}. The invitation was not used"));
     let apps = || given.apps.iter().map(|config| &config.app);
 
-    if let Some(public) = apps().find(|app| rights.lacks_internal(app)) {
+    if let Some(public) = apps().find(|app| permissions.lacks_internal(app)) {
         return Err(invalid(format!(
             "the invitation allows {} only as an internal application: add ,internal=true to its --app",
             public.name
         )));
     }
 
-    let offers = apps().filter(|app| app.is_internal() && !rights.offers.contains(&app.name));
-    let uses = given.uses.iter().filter(|used| !rights.uses.contains(&used.app));
+    let offers = apps().filter(|app| app.is_internal() && !permissions.offers.contains(&app.name));
+    let uses = given.uses.iter().filter(|used| !permissions.uses.contains(&used.app));
     let flags = offers.map(|app| format!("--offer {}", app.name)).chain(uses.map(|used| format!("--use {}", used.app)));
     let missing = flags.collect::<Vec<_>>().join(" ");
     if role == Role::Backend && !missing.is_empty() {
@@ -105,7 +105,7 @@ fn check_internal(given: &Config, invitation: &Invitation, role: Role) -> Result
 
 /// Describes a backend's name, and what it may offer and use.
 fn describe(pass: &Pass) -> String {
-    format!("This machine is the backend {}, and {}.", pass.node.name, pass.rights)
+    format!("This machine is the backend {}, and {}.", pass.node.name, pass.permissions)
 }
 
 /// Prints the settings that the user must copy by hand. Fails if the balancer cannot start without them.

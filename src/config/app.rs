@@ -195,7 +195,7 @@ pub(super) fn read(mut section: Section<'_>) -> Option<PositionedApp> {
 /// Normalizes an application. That can reorder its domains and paths, but health checks and smoke tests must keep using
 /// the first ones that the user wrote. So these are saved in the settings if they have moved.
 fn normalize(app: &mut App) {
-    let host = app.check_host();
+    let host = app.probe_host();
     let path = app.paths.first().cloned();
 
     app.normalize();
@@ -203,7 +203,7 @@ fn normalize(app: &mut App) {
         return;
     }
 
-    if app.check_host() != host {
+    if app.probe_host() != host {
         app.settings_mut().first_domain = host.and_then(|host| host.parse().ok());
     }
     if app.settings.smoke_test.is_none() && app.paths.first() != path.as_ref() {
@@ -559,7 +559,7 @@ fn check_offer_limits(apps: &[PositionedApp], config_errors: &ErrorCollector) {
 
     let offered = |app: &AppConfig| {
         let is_run_by_scrimp = app.program.is_some() || app.has_auto_port || app.files.is_some();
-        (app.app.with_all_labels(is_run_by_scrimp), AppState::Ready)
+        (app.app.with_largest_settings(is_run_by_scrimp), AppState::Ready)
     };
     let offer = Offer::new(apps.iter().map(|(_, app)| offered(app)).collect());
 

@@ -245,8 +245,12 @@ mod tests {
     #[test]
     fn backend_key_is_read_back_and_stands_alone() {
         let node = scrimp_model::pass::Removals::default().issue(ClusterKey([7; 32]).id(), &"web-1".parse().unwrap());
-        let pass =
-            Pass { id: [1; 16], node, origin: Origin::Invitation, rights: scrimp_model::invitation::Rights::default() };
+        let pass = Pass {
+            id: [1; 16],
+            node,
+            origin: Origin::Invitation,
+            permissions: scrimp_model::invitation::Permissions::default(),
+        };
         let credentials = Credentials::invited(pass, &ClusterKey([7; 32]));
 
         let text = backend_key_text(&credentials);

@@ -54,7 +54,7 @@ pub use lb::{LbConfig, Mode};
 pub use log::LogConfig;
 pub use node::{GOSSIP_PORT, NodeConfig, RestartPolicy, host_name};
 pub use program::{Form, PROGRAMS_MAX, ProcessConfig, ProgramConfig, WrittenProcess};
-pub use reload::{check_deploy, check_moves, check_reload, check_rights, restart_needed};
+pub use reload::{check_deploy, check_moves, check_permissions, check_reload, restart_needed};
 pub use scrimp_discovery::Engine;
 use scrimp_model::member::Role;
 use scrimp_model::tunnel::Use;

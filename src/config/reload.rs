@@ -36,9 +36,9 @@ pub fn check_reload(old: &Config, new: &Config) -> Result<(), &'static str> {
 ///
 /// # Errors
 /// The first part that balancers would reject, with a suggestion for one invitation that allows all rejected parts.
-pub fn check_rights(running: &[AppConfig], used: &[Use], new: &Config) -> Result<(), String> {
+pub fn check_permissions(running: &[AppConfig], used: &[Use], new: &Config) -> Result<(), String> {
     let Some(pass) = new.cluster.invited.as_ref().map(|invited| &invited.pass) else { return Ok(()) };
-    let mut needed_rights = pass.rights.clone();
+    let mut needed_permissions = pass.permissions.clone();
     let mut refusals = Vec::new();
 
     for AppConfig { app, .. } in &new.apps {
@@ -50,19 +50,19 @@ pub fn check_rights(running: &[AppConfig], used: &[Use], new: &Config) -> Result
             continue;
         }
 
-        if pass.rights.lacks_internal(app) {
+        if pass.permissions.lacks_internal(app) {
             return Err(format!(
                 "{}: this backend may offer it only as an internal application: add internal = true",
                 app.name
             ));
         }
 
-        needed_rights.allow(app);
+        needed_permissions.allow(app);
         refusals.push(format!(
             "{}: this backend was invited only for {}, not for {}, so balancers would refuse the whole \
              application: change it",
             app.name,
-            pass.rights.offers_text(),
+            pass.permissions.offers_text(),
             newly_forbidden.join(", "),
         ));
     }
@@ -70,12 +70,12 @@ pub fn check_rights(running: &[AppConfig], used: &[Use], new: &Config) -> Result
     let is_newly_forbidden = |app: &&AppName| !pass.may_use(app) && used.iter().all(|old| old.app != **app);
     let forbidden_uses: BTreeSet<&AppName> = new.uses.iter().map(|one| &one.app).filter(is_newly_forbidden).collect();
     for app in forbidden_uses {
-        needed_rights.uses.push(app.clone());
+        needed_permissions.uses.push(app.clone());
         refusals.push(format!("[[use]]: this backend is not allowed to use {app}: remove that"));
     }
 
     match refusals.first() {
-        Some(first) => Err(format!("{first}, or {}", needed_rights.renewal(&pass.node.name))),
+        Some(first) => Err(format!("{first}, or {}", needed_permissions.renewal(&pass.node.name))),
         None => Ok(()),
     }
 }

@@ -34,7 +34,7 @@ pub(crate) fn is_forgeable(route: &Route, pools: &Pools) -> bool {
 
     // There is nothing to bypass if `clients` admits this machine anyway.
     let mut own_addresses = pools.own_address.into_iter().chain([Ipv4Addr::LOCALHOST.into()]);
-    !own_addresses.any(|ip| pools.is_listed(clients, ip))
+    !own_addresses.any(|ip| pools.list_admits(clients, ip))
 }
 
 /// Returns the warning for a route that is not served because local users could bypass its `clients` restriction: see

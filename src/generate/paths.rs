@@ -76,7 +76,7 @@ fn unclear(depth: usize) -> String {
 }
 
 /// Returns a pattern for the requests that a backend could match against the prefix `path`, such as `/a;x/b` for
-/// `/a/b`. It mirrors `RequestPath::names`.
+/// `/a/b`. It mirrors `RequestPath::may_match`.
 fn named(path: &str) -> String {
     format!(r"^(?:{}(?i:[/;?\n]|{ESCAPED_END})|[^\n]*+\n{}\n)", written(path), literal(path))
 }

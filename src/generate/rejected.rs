@@ -49,7 +49,8 @@ pub(crate) type Groups = BTreeSet<Group>;
 /// Returns the backends that may be left out: those that were invited with `--domain`.
 pub(crate) fn limited_backends(pools: &Pools) -> Groups {
     let endpoints = pools.public_endpoints().map(|(_, endpoint)| endpoint);
-    let limited = endpoints.filter(|endpoint| endpoint.load.pass().is_some_and(|pass| pass.rights.domains.is_some()));
+    let limited =
+        endpoints.filter(|endpoint| endpoint.load.pass().is_some_and(|pass| pass.permissions.domains.is_some()));
     let routes = pools.routes.iter().filter(|route| route.pool.site.is_some());
     routes.flat_map(backends_of).chain(limited.map(|endpoint| Group::Backend(endpoint.node_name.clone()))).collect()
 }

@@ -19,7 +19,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine as _};
 use scrimp_model::document::digest_of;
-use scrimp_model::invitation::Rights;
+use scrimp_model::invitation::Permissions;
 use scrimp_model::key::{ClusterKey, derive};
 use scrimp_model::member::Role;
 use scrimp_model::name::ClusterName;
@@ -61,7 +61,7 @@ pub enum InvitationKind {
         /// The expiry in Unix seconds, by the balancer's clock.
         until: u64,
         /// The permissions that the invitation gives. `None` if it specifies none.
-        rights: Option<Rights>,
+        permissions: Option<Permissions>,
     },
     /// An invitation that any number of backends can use, at any balancer.
     Reusable {
@@ -72,7 +72,7 @@ pub enum InvitationKind {
         /// The name of the invitation, for `scrimp remove`.
         name: IssuedName,
         /// The permissions of the machines that use the invitation.
-        rights: Rights,
+        permissions: Permissions,
     },
 }
 
@@ -81,7 +81,7 @@ pub enum InvitationKind {
 enum Ticket {
     /// A digest of the secret.
     Once([u8; 16]),
-    Reusable(IssuedName, Rights),
+    Reusable(IssuedName, Permissions),
 }
 
 impl Ticket {
@@ -97,11 +97,11 @@ impl Invitation {
         addresses: Vec<SocketAddr>,
         role: Role,
         until: SystemTime,
-        rights: Option<Rights>,
+        permissions: Option<Permissions>,
         secret: [u8; 16],
     ) -> Self {
         let until = until.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
-        Self { kind: InvitationKind::Once { addresses, role, until, rights }, secret }
+        Self { kind: InvitationKind::Once { addresses, role, until, permissions }, secret }
     }
 
     /// Creates a reusable invitation. It is valid while the balancers accept `key`, until its name is removed.
@@ -113,10 +113,10 @@ impl Invitation {
         cluster: ClusterName,
         seeds: Vec<String>,
         name: IssuedName,
-        rights: Rights,
+        permissions: Permissions,
     ) -> Result<Self, String> {
-        let secret = Ticket::Reusable(name.clone(), rights.clone()).secret(&cluster, key);
-        let invitation = Self { kind: InvitationKind::Reusable { cluster, seeds, name, rights }, secret };
+        let secret = Ticket::Reusable(name.clone(), permissions.clone()).secret(&cluster, key);
+        let invitation = Self { kind: InvitationKind::Reusable { cluster, seeds, name, permissions }, secret };
 
         if invitation.to_string().len() > TEXT_BYTES_MAX {
             return Err("the seeds are too long for an invitation: list fewer with --seed".to_owned());
@@ -133,10 +133,10 @@ impl Invitation {
     /// Returns the permissions that the invitation gives. Returns `None` if it specifies none: a renewed backend then
     /// keeps its own.
     #[must_use]
-    pub fn rights(&self) -> Option<&Rights> {
+    pub fn permissions(&self) -> Option<&Permissions> {
         match &self.kind {
-            InvitationKind::Once { rights, .. } => rights.as_ref(),
-            InvitationKind::Reusable { rights, .. } => Some(rights),
+            InvitationKind::Once { permissions, .. } => permissions.as_ref(),
+            InvitationKind::Reusable { permissions, .. } => Some(permissions),
         }
     }
 
@@ -160,7 +160,7 @@ impl Invitation {
     fn ticket(&self) -> Ticket {
         match &self.kind {
             InvitationKind::Once { .. } => Ticket::Once(digest_of(&derive(&self.secret, "invitation id", &[]))),
-            InvitationKind::Reusable { name, rights, .. } => Ticket::Reusable(name.clone(), rights.clone()),
+            InvitationKind::Reusable { name, permissions, .. } => Ticket::Reusable(name.clone(), permissions.clone()),
         }
     }
 }

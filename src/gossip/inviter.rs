@@ -35,12 +35,12 @@ pub struct Inviter {
     access: Access,
     knows_removals: AtomicBool,
     roster: watch::Receiver<Arc<Roster>>,
-    handout: watch::Sender<Arc<Handout>>,
+    join_settings: watch::Sender<Arc<JoinSettings>>,
 }
 
 /// The parts of a balancer's configuration that new machines get.
 #[derive(Debug, Default)]
-pub struct Handout {
+pub struct JoinSettings {
     /// The configured seeds.
     pub seeds: Vec<String>,
     /// The settings in which balancers must agree. Only balancers get them.
@@ -54,13 +54,13 @@ impl Inviter {
             access,
             knows_removals: AtomicBool::new(false),
             roster,
-            handout: watch::Sender::default(),
+            join_settings: watch::Sender::default(),
         }
     }
 
     /// Replaces the seeds and settings that new machines get.
-    pub fn set_handout(&self, handout: Handout) {
-        self.handout.send_replace(Arc::new(handout));
+    pub fn set_handout(&self, join_settings: JoinSettings) {
+        self.join_settings.send_replace(Arc::new(join_settings));
     }
 
     /// Starts to accept backends that join with an invitation. Call it once the balancer has read the list of removed
@@ -132,7 +132,7 @@ impl Inviter {
         let knows_removals = self.knows_removals.load(Ordering::Acquire);
         let roster = self.roster.get();
         let removals = self.access.removals.get();
-        let handout = self.handout.get();
+        let join_settings = self.join_settings.get();
         let addresses = own_addresses(&roster, local);
 
         decide(&Facts {
@@ -141,8 +141,8 @@ impl Inviter {
             roster: &roster,
             removals: knows_removals.then_some(&removals),
             addresses: &addresses,
-            seeds: &seeds(&addresses, &roster, &handout.seeds),
-            settings: &handout.settings,
+            seeds: &seeds(&addresses, &roster, &join_settings.seeds),
+            settings: &join_settings.settings,
         })
     }
 

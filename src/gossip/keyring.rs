@@ -178,7 +178,7 @@ pub(crate) mod samples {
             id: [key; 16],
             node,
             origin: Origin::Invitation,
-            rights: scrimp_model::invitation::Rights::default(),
+            permissions: scrimp_model::invitation::Permissions::default(),
         };
         Arc::new(Credentials::invited(pass, &ClusterKey([key; 32])))
     }

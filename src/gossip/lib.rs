@@ -49,7 +49,7 @@ use std::time::Duration;
 use anyhow::Context as _;
 pub use invitation::wire::{Applicant, Grant, Refusal, Welcome};
 pub use invitation::{Invitation, InvitationKind};
-pub use inviter::{Handout, Inviter};
+pub use inviter::{Inviter, JoinSettings};
 pub use keyring::KEYS_MAX;
 pub use redeem::{JoinFailure, redeem};
 use scrimp_model::app::Offer;
@@ -168,7 +168,7 @@ pub struct Pause(Option<oneshot::Sender<()>>);
 
 impl Pause {
     /// Stops the gossip without notifying the other members, because the new process has taken over as this node.
-    pub fn end_gossip(mut self) {
+    pub fn stop_gossip(mut self) {
         self.0 = None;
     }
 }
@@ -322,7 +322,7 @@ impl Bound {
 
 impl Gossip {
     /// Replaces the seeds: the addresses of possible members, as read from the seed stores.
-    pub async fn seeds(&self, found: Vec<SocketAddr>) {
+    pub async fn set_seeds(&self, found: Vec<SocketAddr>) {
         self.command(Command::Input(Input::Seeds(found))).await;
     }
 
@@ -338,7 +338,7 @@ impl Gossip {
     }
 
     /// Replaces the offer of this node. The caller must have checked it with [`Offer::check`].
-    pub async fn offer(&self, offer: Offer) {
+    pub async fn set_offer(&self, offer: Offer) {
         self.command(Command::Input(Input::Offer(offer))).await;
     }
 
@@ -394,13 +394,13 @@ impl Gossip {
 
     /// Sends each backend in `roster` this balancer's feedback about its applications. A backend without an entry in
     /// `feedback` gets empty feedback, which means that there are no problems.
-    pub async fn offer_feedback(&self, roster: Arc<Roster>, feedback: HashMap<NodeId, OfferFeedback>) {
+    pub async fn send_feedback(&self, roster: Arc<Roster>, feedback: HashMap<NodeId, OfferFeedback>) {
         self.command(Command::Input(Input::OfferFeedback { roster, feedback })).await;
     }
 
     /// Replaces the documents about a topic that other balancers can fetch from this one, and announces the new index
     /// to them.
-    pub async fn offer_documents(&self, topic: Topic, documents: Arc<Documents>) {
+    pub async fn publish_documents(&self, topic: Topic, documents: Arc<Documents>) {
         self.command(Command::Documents(topic, documents)).await;
     }
 
@@ -423,7 +423,7 @@ impl Gossip {
     }
 
     /// Sets the addresses of this machine that other nodes may reach, the preferred one first.
-    pub async fn local_addresses(&self, addresses: Vec<IpAddr>) {
+    pub async fn set_local_addresses(&self, addresses: Vec<IpAddr>) {
         self.command(Command::Input(Input::LocalAddresses(addresses))).await;
     }
 

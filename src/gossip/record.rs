@@ -13,7 +13,7 @@ use std::sync::Arc;
 use scrimp_model::app::{App, AppState, OFFER_BYTES_MAX, Offer, Protocol};
 use scrimp_model::deploy::Deploys;
 pub(crate) use scrimp_model::document::digest_of;
-use scrimp_model::invitation::Rights;
+use scrimp_model::invitation::Permissions;
 use scrimp_model::key::KeyId;
 use scrimp_model::member::{NodeId, Role};
 use scrimp_model::name::{AppName, NodeName, Port, Release, Weight};
@@ -115,7 +115,7 @@ impl Holder {
     /// Returns whether this received value lists at most [`KEYS_MAX`] cluster keys, and its credential has the default
     /// permissions, as every self-issued one does.
     fn is_valid(&self) -> bool {
-        self.keys.len() <= KEYS_MAX && self.pass.rights == Rights::default()
+        self.keys.len() <= KEYS_MAX && self.pass.permissions == Permissions::default()
     }
 }
 

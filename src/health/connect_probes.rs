@@ -398,7 +398,7 @@ impl Probes {
         let tested = self.by_endpoint.iter().filter_map(|(key, probe)| Some((key.clone(), probe.failure()?)));
 
         let is_refused =
-            |endpoint: &Endpoint| endpoint.protocol == Protocol::Udp && endpoint.load.refusals.is_paused(now);
+            |endpoint: &Endpoint| endpoint.protocol == Protocol::Udp && endpoint.load.refusals.is_backing_off(now);
         let refused = pools.endpoints.iter().filter(|(_, endpoint)| is_refused(endpoint));
         tested.chain(refused.map(|(key, _)| (key.clone(), ConnectFailure::Refused))).collect()
     }

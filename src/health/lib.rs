@@ -548,7 +548,7 @@ pub fn check_php(directory: &Path, app: &App) -> Result<(), Failure> {
     // `/assets` serves only the subdirectory `assets`.
     let tops = app.paths.iter().filter(|path| path.is_root() || app.settings.strip_path);
     let lacks_rule = |top: &PathPrefix, extension: &str| {
-        !app.settings.answers(&format!("{}/script.{extension}", top.as_str().trim_end_matches('/')))
+        !app.settings.is_handled_by_balancer(&format!("{}/script.{extension}", top.as_str().trim_end_matches('/')))
     };
 
     match scripts.find(|(_, extension)| tops.clone().any(|top| lacks_rule(top, extension))) {
@@ -582,7 +582,7 @@ async fn check_directory(directory: &Path, app: &App) -> Result<(), ProbeError> 
 /// Fails if the program at `location` accepts connections, but sends no HTTP response. Tries `OPTIONS *` first, and
 /// requests a real page only if that fails.
 async fn check_speaks_http(app: &App, location: &Location) -> Result<(), ProbeError> {
-    let host = &app.check_host().unwrap_or_else(|| "localhost".to_owned());
+    let host = &app.probe_host().unwrap_or_else(|| "localhost".to_owned());
     let send = |request: http::request::Builder| async move {
         let request = request.header(HOST, host).header(USER_AGENT, "scrimp-health").body(Full::default());
         let (Ok(stream), Ok(request)) = (peer::connect(location, None).await, request) else { return Ok(()) };
@@ -634,7 +634,7 @@ async fn check_path(
         return get(stream, target, address, path).await;
     }
 
-    let name = target.app.check_host().unwrap_or_else(|| match address {
+    let name = target.app.probe_host().unwrap_or_else(|| match address {
         LocalAddress::Ip(address) => address.ip().to_string(),
         LocalAddress::Unix(_) => "localhost".to_owned(),
     });
@@ -669,7 +669,7 @@ async fn get(
     let shown = redact::url(path);
     let request = Request::get(path)
         // Send one of the application's domains, because many applications reject requests for other hosts.
-        .header(HOST, target.app.check_host().unwrap_or_else(|| address.host()))
+        .header(HOST, target.app.probe_host().unwrap_or_else(|| address.host()))
         .header("x-forwarded-proto", "https")
         .header(USER_AGENT, "scrimp-health")
         .header(CONNECTION, "close")

@@ -7,7 +7,7 @@ use std::time::Instant;
 use scrimp_judge::{INTERVAL, Judge, Question, WatchReports};
 use scrimp_model::outlier::Findings;
 use scrimp_model::pool::{Endpoint, Pools};
-use scrimp_model::smoke::Answer;
+use scrimp_model::smoke::PageResult;
 use scrimp_sys::watch::{SendIfNew as _, Watched as _};
 use scrimp_tunnel::Tunnels;
 use tokio::sync::watch;
@@ -53,9 +53,9 @@ pub async fn run(
 }
 
 /// Sends one request of a page check to `target`, and returns it together with its result.
-async fn send_request(target: Option<Endpoint>, question: Question, tunnels: Arc<Tunnels>) -> (Question, Answer) {
+async fn send_request(target: Option<Endpoint>, question: Question, tunnels: Arc<Tunnels>) -> (Question, PageResult) {
     let Some(endpoint @ Endpoint { smoke_test: Some(test), .. }) = &target else {
-        return (question, Answer::NotSent("page checks are off".to_owned()));
+        return (question, PageResult::NotSent("page checks are off".to_owned()));
     };
 
     let destination = Destination::Backend(question.target.1, endpoint, &tunnels);

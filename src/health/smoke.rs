@@ -8,7 +8,7 @@ use http::header::{CONNECTION, CONTENT_LENGTH, HOST, LOCATION, TRANSFER_ENCODING
 use http::{Request, Response, StatusCode, request};
 use http_body_util::Full;
 use scrimp_model::pool::Endpoint;
-use scrimp_model::smoke::{Answer, Page, SmokeTest};
+use scrimp_model::smoke::{Page, PageResult, SmokeTest};
 use scrimp_model::tunnel::{LocalAddress, Location};
 use scrimp_sys::{http_client, peer, tls_client};
 use scrimp_tunnel::Tunnels;
@@ -79,7 +79,7 @@ impl Destination<'_> {
 
 /// Requests a page over a new connection, with the timeout `limit`. A smoke test follows redirects within its
 /// application.
-pub async fn ask(test: &SmokeTest, page: &Page, destination: Destination<'_>, limit: Duration) -> Answer {
+pub async fn ask(test: &SmokeTest, page: &Page, destination: Destination<'_>, limit: Duration) -> PageResult {
     let configured_host = page.host.as_ref().filter(|host| !host.is_empty()).or(test.host.as_ref());
     let (host, server_name) = configured_host.map_or_else(|| destination.host(), |host| (host.clone(), host.clone()));
 
@@ -90,16 +90,16 @@ pub async fn ask(test: &SmokeTest, page: &Page, destination: Destination<'_>, li
 
         loop {
             let began = Instant::now();
-            let mut stream = destination.connect().await.map_err(|error| Answer::NotSent(error.to_string()))?;
+            let mut stream = destination.connect().await.map_err(|error| PageResult::NotSent(error.to_string()))?;
             let round_trip = began.elapsed();
             if test.protocol.is_tls() {
                 let handshake =
                     tls_client::connect_with_alpn(stream, &server_name, test.protocol.is_http2().then_some("h2"));
-                stream = Box::new(handshake.await.map_err(Answer::Broken)?);
+                stream = Box::new(handshake.await.map_err(PageResult::Broken)?);
             }
 
             let sent = Instant::now();
-            let response = get(stream, test, page, &host, &target).await.map_err(Answer::Broken)?;
+            let response = get(stream, test, page, &host, &target).await.map_err(PageResult::Broken)?;
             // Measure only the application's time: subtract the network round trip, estimated from the connect.
             took += (*response.body() - sent).saturating_sub(round_trip);
 
@@ -107,13 +107,13 @@ pub async fn ask(test: &SmokeTest, page: &Page, destination: Destination<'_>, li
             let may_follow = page.is_smoke_test() && redirects < REDIRECTS_MAX;
             match next {
                 Some(next) if may_follow => target = next,
-                _ => return Ok(Answer::Status(response.status().as_u16(), took)),
+                _ => return Ok(PageResult::Status(response.status().as_u16(), took)),
             }
             redirects += 1;
         }
     };
 
-    let (Ok(answer) | Err(answer)) = timeout(limit, work).await.unwrap_or(Err(Answer::TimedOut(limit)));
+    let (Ok(answer) | Err(answer)) = timeout(limit, work).await.unwrap_or(Err(PageResult::TimedOut(limit)));
     answer
 }
 

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use scrimp_model::pool::EndpointKey;
-use scrimp_model::smoke::{Answer, Page};
+use scrimp_model::smoke::{Page, PageResult};
 
 use crate::rules::{REFERENCE_TIMEOUT, ROUND_PAUSE, SLOW_FACTOR, SLOW_MIN};
 
@@ -40,7 +40,7 @@ pub(crate) enum Conclusion {
     /// /cart returns 500`.
     Broken(String),
     /// The suspected backend fails to serve the page, but no other backend was shown to do better.
-    Fails(Answer),
+    Fails(PageResult),
     /// The check has proved nothing, for example because the backend chosen for comparison did not serve the page
     /// either.
     Unknown,
@@ -76,7 +76,7 @@ enum Step {
 struct Streak {
     since: Instant,
     rounds: u32,
-    last: Answer,
+    last: PageResult,
 }
 
 impl Check {
@@ -138,7 +138,7 @@ impl Check {
     }
 
     /// Records the result of the request in flight. Returns the conclusion if the check has finished.
-    pub(crate) fn answer(&mut self, answer: Answer, now: Instant) -> Option<Conclusion> {
+    pub(crate) fn answer(&mut self, answer: PageResult, now: Instant) -> Option<Conclusion> {
         let sent = self.sent.take()?;
         self.due = now;
 
@@ -146,21 +146,21 @@ impl Check {
         // program works.
         let served_below = if self.plan.page.is_smoke_test() { 500 } else { 400 };
         match (self.step, answer) {
-            (Step::Reference, Answer::Status(status, took)) if status < served_below => {
+            (Step::Reference, PageResult::Status(status, took)) if status < served_below => {
                 self.step = Step::Suspect(SLOW_MIN.max(took * SLOW_FACTOR));
                 if self.time_left(now).is_zero() { self.proof() } else { None }
             }
             (Step::Reference, _) => self.continue_alone(),
-            (_, Answer::NotSent(_)) => Some(Conclusion::Unknown),
-            (Step::Alone, Answer::Status(..500, _)) => Some(Conclusion::Works),
+            (_, PageResult::NotSent(_)) => Some(Conclusion::Unknown),
+            (Step::Alone, PageResult::Status(..500, _)) => Some(Conclusion::Works),
             (Step::Alone, failure) => Some(Conclusion::Fails(failure)),
-            (Step::Suspect(slow), Answer::Status(..500, took)) if took <= slow => Some(Conclusion::Works),
+            (Step::Suspect(slow), PageResult::Status(..500, took)) if took <= slow => Some(Conclusion::Works),
             (Step::Suspect(_), worse) => self.record_worse(worse, sent),
         }
     }
 
-    fn record_worse(&mut self, last: Answer, sent: Instant) -> Option<Conclusion> {
-        self.avoids |= self.plan.is_watched || matches!(last, Answer::Status(..500, _) | Answer::TimedOut(_));
+    fn record_worse(&mut self, last: PageResult, sent: Instant) -> Option<Conclusion> {
+        self.avoids |= self.plan.is_watched || matches!(last, PageResult::Status(..500, _) | PageResult::TimedOut(_));
 
         let (since, rounds) = self.worse.as_ref().map_or((sent, 1), |streak| (streak.since, streak.rounds + 1));
         self.worse = Some(Streak { since, rounds, last });
@@ -189,8 +189,8 @@ impl Check {
     fn proof(&self) -> Option<Conclusion> {
         let page = &self.plan.page;
         Some(Conclusion::Broken(match &self.worse.as_ref()?.last {
-            Answer::Status(..500, _) => format!("GET {page} is over {SLOW_FACTOR} times slower"),
-            Answer::TimedOut(_) => format!("GET {page} gets no response in time"),
+            PageResult::Status(..500, _) => format!("GET {page} is over {SLOW_FACTOR} times slower"),
+            PageResult::TimedOut(_) => format!("GET {page} gets no response in time"),
             failure => format!("GET {page} {failure}"),
         }))
     }

@@ -14,7 +14,7 @@ use scrimp_model::backend::Section;
 use scrimp_model::deploy::{CheckState, SectionCounts, TakeoverTraffic, TrafficReport};
 use scrimp_model::member::NodeId;
 use scrimp_model::name::NodeName;
-use scrimp_model::smoke::Answer;
+use scrimp_model::smoke::PageResult;
 
 use crate::rules::{BROKEN_SCORE, OVERTIME, OVERTIME_SCORE, REPORT_TIMEOUT, ROUND_PAUSE};
 
@@ -24,7 +24,7 @@ pub struct SmokeTrial {
     deadline: Instant,
     has_retried: bool,
     /// The failed result of the new program. It is set while the old program is tested for comparison.
-    failure: Option<Answer>,
+    failure: Option<PageResult>,
 }
 
 /// The next step after a response in a [`SmokeTrial`].
@@ -32,15 +32,15 @@ pub struct SmokeTrial {
 pub enum SmokeStep {
     /// Request the page from the new program again, after this delay.
     Retry(Duration),
-    /// Request the page from the old program. If there is none, pass [`Answer::NotSent`] as the result.
+    /// Request the page from the old program. If there is none, pass [`PageResult::NotSent`] as the result.
     AskOld,
     /// The page works, or both programs respond with 4xx.
     Passed,
     /// The new program fails with this result, but the old one fails too. The deploy continues, because it may be the
     /// fix.
-    NoWorse(Answer),
+    NoWorse(PageResult),
     /// The new program fails with this result, and the old one does better. The deploy must stop.
-    Refused(Answer),
+    Refused(PageResult),
 }
 
 /// The classes of results in a smoke test, the best first.
@@ -52,10 +52,10 @@ enum Class {
 }
 
 impl Class {
-    fn of(answer: &Answer) -> Self {
+    fn of(answer: &PageResult) -> Self {
         match answer {
-            Answer::Status(..400, _) => Self::Served,
-            Answer::Status(400..500, _) => Self::ClientError,
+            PageResult::Status(..400, _) => Self::Served,
+            PageResult::Status(400..500, _) => Self::ClientError,
             _ => Self::Failure,
         }
     }
@@ -69,9 +69,9 @@ impl SmokeTrial {
     }
 
     /// Records the result of the last request, and returns the next step.
-    pub fn answer(&mut self, answer: Answer, now: Instant) -> SmokeStep {
+    pub fn answer(&mut self, answer: PageResult, now: Instant) -> SmokeStep {
         let class = Class::of(&answer);
-        let is_starting = matches!(answer, Answer::Status(503, _) | Answer::TimedOut(_));
+        let is_starting = matches!(answer, PageResult::Status(503, _) | PageResult::TimedOut(_));
 
         match self.failure.take() {
             // `answer` comes from the old program.

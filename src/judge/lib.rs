@@ -41,7 +41,7 @@ use scrimp_model::member::NodeId;
 use scrimp_model::outlier::Findings;
 use scrimp_model::path::RequestPath;
 use scrimp_model::pool::{Endpoint, EndpointKey, Pools, PortRoutes};
-use scrimp_model::smoke::{Answer, Page};
+use scrimp_model::smoke::{Page, PageResult};
 use suspect::Suspect;
 
 /// Interval at which [`Judge::update`] must be called.
@@ -122,7 +122,7 @@ impl Judge {
     }
 
     /// Records the result of a page check request. Call [`Judge::update`] afterwards.
-    pub fn answer(&mut self, question: &Question, answer: Answer, now: Instant) {
+    pub fn answer(&mut self, question: &Question, answer: PageResult, now: Instant) {
         self.in_flight.remove(&question.target);
         if let Some(suspect) = self.suspects.get_mut(&question.suspect) {
             suspect.advance_check(|check| check.answer(answer, now), now);
@@ -283,7 +283,7 @@ fn is_judged(pools: &Pools, endpoint: &Endpoint, suspect: &Suspect) -> bool {
 /// Returns the healthiest other backend whose response to `page` can be compared with that of `suspect`, or `None` if
 /// there is none. It must be in the pool that serves the page, so that a visitor's path does not leak to another site.
 fn find_peer(pools: &Pools, suspect: &Endpoint, page: &Page, random: &mut Rng, now: Instant) -> Option<EndpointKey> {
-    let Some(PortRoutes::Http(routes)) = pools.stream(suspect.listen) else { return None };
+    let Some(PortRoutes::Http(routes)) = pools.tcp_port_routes(suspect.listen) else { return None };
     let host = page.host.as_deref().or(suspect.smoke_test.as_ref()?.host.as_deref());
     let pool = routes.route(host.unwrap_or_default(), &RequestPath::read(&page.path)).ok()??;
 

@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use scrimp_model::backend::Section;
 use scrimp_model::outlier::{Outlier, SECTIONS_MAX, Severity, Symptom};
-use scrimp_model::smoke::{Answer, Page, SmokeTest};
+use scrimp_model::smoke::{Page, PageResult, SmokeTest};
 
 use crate::check::Conclusion;
 use crate::rules::{ALARM_TIME_MAX, FAILURES_ALONE, REST};
@@ -51,7 +51,7 @@ pub(crate) struct Entry {
     pub(crate) broken: Option<Outlier>,
     /// The number of checks in which the page failed and no other backend served it either, and the result of the
     /// latest.
-    failures: Option<(u32, Answer)>,
+    failures: Option<(u32, PageResult)>,
 }
 
 impl Entry {
@@ -61,7 +61,7 @@ impl Entry {
 
     fn symptom(&self) -> Option<Symptom> {
         let (count, answer) = self.failures.as_ref()?;
-        let timed_out = matches!(answer, Answer::TimedOut(_));
+        let timed_out = matches!(answer, PageResult::TimedOut(_));
         let symptom = match (timed_out, self.page.is_smoke_test()) {
             (false, _) if *count < FAILURES_ALONE => return None,
             (_, false) => Symptom::PageFails,

@@ -100,7 +100,7 @@ impl Draft {
         // `strip-path` redirects only GET and HEAD to add a missing slash. Other methods reach the backend, so assume
         // the worst case: that the request is forwarded.
         let is_slash_redirect = self.settings.strip_path
-            && !self.settings.answers(&probe.path)
+            && !self.settings.is_handled_by_balancer(&probe.path)
             && matches!(new.action, Action::Redirect(..));
         if is_slash_redirect {
             new.action = Action::Pass(self.target.clone());

@@ -414,7 +414,7 @@ impl App {
     /// Returns a copy in which all fields that a node may add at run time are set, so that callers can check the
     /// offer's largest possible size. A release name is included only if `has_program`.
     #[must_use]
-    pub fn with_all_labels(&self, has_program: bool) -> Self {
+    pub fn with_largest_settings(&self, has_program: bool) -> Self {
         let mut app = self.clone();
         let settings = app.settings_mut();
         settings.is_local_only = true;

@@ -18,7 +18,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 pub use app_load::{AppLoad, Queued, Rank};
-pub use bandwidth::{Pace, Transfer, Way, piece_bytes};
+pub use bandwidth::{Direction, Pace, Transfer, piece_bytes};
 pub use client_bucket::ClientBucket;
 pub use condition::{BackendHealth, CONNECT_PROBE_TIMEOUT, Condition, ConnectFailure, Drain, HealthReason};
 pub use incidents::{GoodPaths, Incident, IncidentKind, LATE, PathHash, Section};
@@ -70,8 +70,8 @@ pub struct Load {
     pub removed: CancellationToken,
     /// Copy of `removed` for frequent checks: the token takes a lock that all threads share.
     is_removed: AtomicBool,
-    /// Cancelled by [`Load::expel`]: the node is no longer trusted, so its connections must be cut instead of drained.
-    pub expelled: CancellationToken,
+    /// Cancelled by [`Load::revoke`]: the node is no longer trusted, so its connections must be cut instead of drained.
+    pub revoked: CancellationToken,
     /// The credential (pass) of the last node that has offered the application.
     pass: Mutex<Option<Arc<Pass>>>,
     /// Whether the application is starting or draining.
@@ -222,9 +222,9 @@ impl Load {
 
     /// Removes the backend and cuts its connections, whatever `lb.on-removal` says. Requests that can be retried go to
     /// another backend.
-    pub fn expel(&self) {
+    pub fn revoke(&self) {
         self.health.store(EXPELLED, Ordering::SeqCst);
-        self.expelled.cancel();
+        self.revoked.cancel();
         self.mark_removed();
     }
 

@@ -8,14 +8,14 @@ use serde::{Deserialize, Serialize};
 use crate::app::App;
 use crate::name::{AppName, DomainPattern, NodeName};
 
-/// Maximum size in bytes of encoded [`Rights`]. They must fit into a node's credential of at most 648 bytes, whose
+/// Maximum size in bytes of encoded [`Permissions`]. They must fit into a node's credential of at most 648 bytes, whose
 /// other fields take up to 160.
-const RIGHTS_BYTES_MAX: usize = 481;
+const PERMISSIONS_BYTES_MAX: usize = 481;
 
 /// The permissions of a backend. The default allows all public applications, and no internal one.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(from = "EncodedRights", into = "EncodedRights")]
-pub struct Rights {
+#[serde(from = "EncodedPermissions", into = "EncodedPermissions")]
+pub struct Permissions {
     /// The domains that the backend's public applications may have. `None` allows all public applications.
     pub domains: Option<Vec<DomainPattern>>,
     /// The internal applications that the backend may offer.
@@ -24,17 +24,17 @@ pub struct Rights {
     pub uses: Vec<AppName>,
 }
 
-/// The wire format of [`Rights`]. Backend keys are derived from these bytes, so they must never change. The first two
+/// The wire format of [`Permissions`]. Backend keys are derived from these bytes, so they must never change. The first two
 /// variants are encoded like an `Option` of the domains.
 #[derive(Serialize, Deserialize)]
-enum EncodedRights {
+enum EncodedPermissions {
     AnyDomain,
     Domains(Vec<DomainPattern>),
     WithInternal(Option<Vec<DomainPattern>>, Vec<AppName>, Vec<AppName>),
 }
 
-impl From<Rights> for EncodedRights {
-    fn from(Rights { domains, offers, uses }: Rights) -> Self {
+impl From<Permissions> for EncodedPermissions {
+    fn from(Permissions { domains, offers, uses }: Permissions) -> Self {
         match domains {
             _ if !offers.is_empty() || !uses.is_empty() => Self::WithInternal(domains, offers, uses),
             Some(domains) => Self::Domains(domains),
@@ -43,17 +43,17 @@ impl From<Rights> for EncodedRights {
     }
 }
 
-impl From<EncodedRights> for Rights {
-    fn from(encoded: EncodedRights) -> Self {
+impl From<EncodedPermissions> for Permissions {
+    fn from(encoded: EncodedPermissions) -> Self {
         match encoded {
-            EncodedRights::AnyDomain => Self::default(),
-            EncodedRights::Domains(domains) => Self::for_domains(domains),
-            EncodedRights::WithInternal(domains, offers, uses) => Self { domains, offers, uses },
+            EncodedPermissions::AnyDomain => Self::default(),
+            EncodedPermissions::Domains(domains) => Self::for_domains(domains),
+            EncodedPermissions::WithInternal(domains, offers, uses) => Self { domains, offers, uses },
         }
     }
 }
 
-impl Rights {
+impl Permissions {
     /// Returns the permission to offer these domains, and nothing else.
     #[must_use]
     pub fn for_domains(domains: Vec<DomainPattern>) -> Self {
@@ -115,7 +115,7 @@ impl Rights {
     }
 
     fn within_limit(self) -> Result<Self, String> {
-        if !postcard::to_allocvec(&self).is_ok_and(|bytes| bytes.len() <= RIGHTS_BYTES_MAX) {
+        if !postcard::to_allocvec(&self).is_ok_and(|bytes| bytes.len() <= PERMISSIONS_BYTES_MAX) {
             return Err(
                 "the domains and applications have more than 480 characters: name fewer, or use a wildcard, like \
                         *.example.com"
@@ -209,7 +209,7 @@ impl Rights {
 }
 
 /// Continues a sentence about a backend: `may offer example.com, and may use db`.
-impl fmt::Display for Rights {
+impl fmt::Display for Permissions {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let uses = self.uses.iter().map(AppName::as_str).collect::<Vec<_>>().join(", ");
         let offers_nothing = self.offers.is_empty() && self.domains.as_ref().is_some_and(Vec::is_empty);
@@ -231,14 +231,14 @@ pub enum Terms {
     Balancer(Duration),
     /// One machine can become a backend within this time. With `None`, a new backend gets the default permissions, and
     /// a renewed one keeps its own.
-    Backend(Duration, Option<Rights>),
+    Backend(Duration, Option<Permissions>),
     /// The backend with this name can get a new key within this time, if it proves that it has its old one. With
     /// `None`, it keeps its permissions.
-    Renewal(Duration, NodeName, Option<Rights>),
+    Renewal(Duration, NodeName, Option<Permissions>),
     /// Like `Renewal`, but adds these permissions to those that the backend already has.
-    Extension(Duration, NodeName, Rights),
+    Extension(Duration, NodeName, Permissions),
     /// Any number of machines can become backends, until the invitation's name is removed with `scrimp remove`.
-    Reusable(NodeName, Rights),
+    Reusable(NodeName, Permissions),
 }
 
 #[cfg(test)]
@@ -248,8 +248,8 @@ mod tests {
 
     #[test]
     fn longest_rights_fit_into_a_pass() {
-        let rights = |count| Rights::parse(&vec!["a"; count], &["db"], &["db"]);
-        let count = (1..1000).take_while(|count| rights(*count).is_ok()).last().unwrap();
+        let permissions = |count| Permissions::parse(&vec!["a"; count], &["db"], &["db"]);
+        let count = (1..1000).take_while(|count| permissions(*count).is_ok()).last().unwrap();
 
         let node = IssuedName {
             name: "n".repeat(64).parse().unwrap(),
@@ -257,29 +257,32 @@ mod tests {
             generation: u32::MAX,
         };
         let origin = Origin::Reusable(node.clone());
-        let pass = Pass { id: [255; 16], node, origin, rights: rights(count).unwrap().unwrap() };
+        let pass = Pass { id: [255; 16], node, origin, permissions: permissions(count).unwrap().unwrap() };
 
         assert_eq!(Pass::decode(&pass.encode()), Some(pass));
     }
 
     #[test]
     fn star_stands_alone() {
-        assert_eq!(Rights::parse(&["*"], &[], &[]), Ok(Some(Rights::default())));
-        assert!(Rights::parse(&["*", "example.com"], &[], &[]).is_err() && Rights::parse(&[""], &[], &[]).is_err());
+        assert_eq!(Permissions::parse(&["*"], &[], &[]), Ok(Some(Permissions::default())));
+        assert!(
+            Permissions::parse(&["*", "example.com"], &[], &[]).is_err()
+                && Permissions::parse(&[""], &[], &[]).is_err()
+        );
     }
 
     #[test]
     fn internal_right_alone_allows_no_domain() {
-        for rights in [Rights::parse(&[], &["db"], &[]), Rights::parse(&[], &[], &["db"])] {
-            assert_eq!(rights.unwrap().unwrap().domains, Some(Vec::new()));
+        for permissions in [Permissions::parse(&[], &["db"], &[]), Permissions::parse(&[], &[], &["db"])] {
+            assert_eq!(permissions.unwrap().unwrap().domains, Some(Vec::new()));
         }
     }
 
     #[test]
     fn rights_without_internal_applications_keep_the_bytes_of_their_domains() {
         for domains in [None, Some(vec!["example.com".parse().unwrap()])] {
-            let rights = Rights { domains: domains.clone(), ..Rights::default() };
-            assert_eq!(postcard::to_allocvec(&rights), postcard::to_allocvec(&domains));
+            let permissions = Permissions { domains: domains.clone(), ..Permissions::default() };
+            assert_eq!(postcard::to_allocvec(&permissions), postcard::to_allocvec(&domains));
         }
     }
 }

@@ -193,7 +193,7 @@ impl Member {
     /// other domains.
     #[must_use]
     pub fn is_limited(&self) -> bool {
-        self.pass.as_ref().is_some_and(|pass| pass.rights.domains.is_some())
+        self.pass.as_ref().is_some_and(|pass| pass.permissions.domains.is_some())
     }
 }
 

@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::app::App;
 use crate::document::digest_of;
-use crate::invitation::Rights;
+use crate::invitation::Permissions;
 use crate::key::{ClusterKey, KeyId, derive};
 use crate::name::{AppName, NodeName};
 
@@ -32,7 +32,7 @@ pub struct Pass {
     pub origin: Origin,
     /// The domains and internal applications that the node's invitation allows. Ignored for a node with the cluster
     /// key, which may do everything.
-    pub rights: Rights,
+    pub permissions: Permissions,
 }
 
 /// How a node got its pass (credential).
@@ -60,16 +60,16 @@ pub struct IssuedName {
 }
 
 impl Pass {
-    /// See [`Rights::forbidden`].
+    /// See [`Permissions::forbidden`].
     #[must_use]
     pub fn forbidden(&self, app: &App) -> Vec<String> {
-        if self.origin == Origin::ClusterKey { Vec::new() } else { self.rights.forbidden(app) }
+        if self.origin == Origin::ClusterKey { Vec::new() } else { self.permissions.forbidden(app) }
     }
 
     /// Whether the node may connect to an internal application.
     #[must_use]
     pub fn may_use(&self, app: &AppName) -> bool {
-        self.origin == Origin::ClusterKey || self.rights.uses.contains(app)
+        self.origin == Origin::ClusterKey || self.permissions.uses.contains(app)
     }
 
     /// Encodes this credential for the network and the key file.
@@ -159,7 +159,7 @@ impl Credentials {
 
         let node = IssuedName { name: name.clone(), key: KeyId::default(), generation: 0 };
         let id = digest_of(address.to_string().as_bytes());
-        let pass = Arc::new(Pass { id, node, origin: Origin::ClusterKey, rights: Rights::default() });
+        let pass = Arc::new(Pass { id, node, origin: Origin::ClusterKey, permissions: Permissions::default() });
 
         Self { key: BackendKey::of(pass.digest(), &cluster_keys[0]), pass, cluster_keys: cluster_keys.to_vec() }
     }

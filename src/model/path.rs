@@ -3,7 +3,7 @@
 //! Servers do not agree on where a path leads: `/public/..%2fadmin` is `/admin` for one that decodes first, and a file
 //! below `/public` for another. If the path selects among the applications of a host, a request is routed by the path
 //! as most servers read it: percent-decoded, `//` as one slash, dot segments resolved. The request is rejected if
-//! another server could find another application's path in it ([`RequestPath::is_unclear`], [`RequestPath::names`]).
+//! another server could find another application's path in it ([`RequestPath::is_unclear`], [`RequestPath::may_match`]).
 //!
 //! A *reading* is one server's interpretation of a path. A *parameter* is the part of a segment after a `;`.
 //!
@@ -207,7 +207,7 @@ impl<'t> RequestPath<'t> {
     /// - The decoded path is `prefix` followed by a line feed, as in `/a%0a`. The regular expression `^/a$` can match
     ///   that.
     #[must_use]
-    pub fn names(&self, prefix: &PathPrefix) -> bool {
+    pub fn may_match(&self, prefix: &PathPrefix) -> bool {
         let rest = self.resolved().strip_prefix(prefix.as_str().trim_end_matches('/'));
         rest.is_some_and(|rest| rest.starts_with('\n')) || self.strip_prefix(prefix, str::eq).is_some()
     }

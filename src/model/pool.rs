@@ -93,13 +93,13 @@ pub use allow::{Allow, AllowRule};
 use budget::Prices;
 use claims::{Assignment, Tables};
 use destination::ClusterMap;
-pub use destination::{Machine, forbidden, plain, receives};
+pub use destination::{Machine, forbidden, receives, unwrap_ipv4};
 pub use ejection::{Choice, Ejection};
 pub use endpoint::{ConnectFailures, EVIDENCE, Endpoint, EndpointKey, Unreachable};
 pub use https::{AutoHttps, SecureHosts};
 use ipnet::IpNet;
 pub use known::read_known_routes;
-pub use local_ports::{LocalApp, LocalPorts, RESTART};
+pub use local_ports::{LocalApp, LocalPorts, PORT_RESERVATION};
 use offers::Offers;
 pub use offers::ProgramPair;
 pub use origin::{Origin, Validity};
@@ -108,7 +108,7 @@ pub use paths::{Addresses, Path};
 pub use primary::{Database, Elections, Votes, WaitingOffer};
 pub use routes::{HttpRoutes, PathRoutes, PortRoutes, Route, TcpRoutes};
 pub use snapshot::{MissingPool, Snapshot};
-pub use verdicts::UPGRADE;
+pub use verdicts::UPGRADE_HINT;
 use verdicts::Verdicts;
 
 use crate::app::{App, AppKey, AppSettings, AppState, IpProtocol, PRIVATE_NETWORKS, PolicyName, RuleTable, Transport};
@@ -286,7 +286,7 @@ impl Pool {
 
     /// Returns how many requests and connections of the application are open, at all its addresses.
     #[must_use]
-    pub fn app_uses(&self) -> u32 {
+    pub fn open_requests(&self) -> u32 {
         self.backends.first().map_or(0, |backend| backend.load.app().open())
     }
 
@@ -389,7 +389,7 @@ pub struct Pools {
     /// All refused offers, sorted.
     pub refused: Vec<Refused>,
     /// Ports of this machine that this balancer does not open, because a local application uses them, or has used them
-    /// within the last [`RESTART`].
+    /// within the last [`PORT_RESERVATION`].
     pub local_ports: LocalPorts,
     /// The address that this balancer advertises.
     pub own_address: Option<IpAddr>,
@@ -455,7 +455,9 @@ impl Pools {
     /// and path, with a certificate that every balancer has.
     #[must_use]
     pub fn redirects(&self, clear: Port, tls: Port, host: &str, path: &RequestPath<'_>) -> bool {
-        let (Some(PortRoutes::Http(from)), Some(PortRoutes::Http(to))) = (self.stream(clear), self.stream(tls)) else {
+        let (Some(PortRoutes::Http(from)), Some(PortRoutes::Http(to))) =
+            (self.tcp_port_routes(clear), self.tcp_port_routes(tls))
+        else {
             return false;
         };
 
@@ -511,7 +513,7 @@ impl Pools {
 
     /// Returns the routes of a listen port for HTTP or TCP.
     #[must_use]
-    pub fn stream(&self, port: Port) -> Option<&PortRoutes> {
+    pub fn tcp_port_routes(&self, port: Port) -> Option<&PortRoutes> {
         self.ports.get(&(port, IpProtocol::Tcp))
     }
 
@@ -644,7 +646,7 @@ impl Pools {
 
     /// Returns the number of open requests and connections at each endpoint. An endpoint can appear several times: its
     /// counters may have been replaced while connections that use the old ones are still open.
-    pub fn open(&self) -> impl Iterator<Item = (&EndpointKey, u32)> {
+    pub fn open_counts(&self) -> impl Iterator<Item = (&EndpointKey, u32)> {
         self.all_loads().map(|(key, load)| (key, load.active.load(Ordering::SeqCst)))
     }
 
@@ -656,11 +658,11 @@ impl Pools {
     }
 
     /// Cuts the connections to all nodes whose credential `is_revoked`, including nodes that have left: see
-    /// [`Load::expel`].
-    pub fn expel(&self, is_revoked: impl Fn(&Pass) -> bool) {
+    /// [`Load::revoke`].
+    pub fn revoke(&self, is_revoked: impl Fn(&Pass) -> bool) {
         for (_, load) in self.all_loads() {
             if load.pass().is_some_and(|pass| is_revoked(&pass)) {
-                load.expel();
+                load.revoke();
             }
         }
     }

@@ -22,7 +22,7 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 pub struct SmokeTest {
     /// The protocol that the application speaks.
     pub protocol: Protocol,
-    /// See [`App::check_host`].
+    /// See [`App::probe_host`].
     pub host: Option<String>,
     /// The pages. At least one.
     pub pages: Vec<Page>,
@@ -65,7 +65,7 @@ impl fmt::Display for Page {
 
 /// The result of requesting a [`Page`].
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Answer {
+pub enum PageResult {
     /// A response with this status, and the time that the application took for it.
     Status(u16, Duration),
     /// A broken response, with the error.
@@ -77,7 +77,7 @@ pub enum Answer {
 }
 
 /// Formats the result as the predicate of a sentence whose subject is the request, as in `GET /cart returns 500`.
-impl fmt::Display for Answer {
+impl fmt::Display for PageResult {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Status(status, _) => write!(f, "returns {status}"),
@@ -122,7 +122,7 @@ impl App {
 
         let mut test = SmokeTest {
             protocol: self.protocol,
-            host: self.check_host(),
+            host: self.probe_host(),
             pages: Vec::new(),
             prefixes: self.paths.clone(),
             strips_prefix: self.settings.strip_path,
@@ -142,7 +142,7 @@ impl App {
     /// Returns the `Host` of health checks and smoke tests: `canonical`, or else the first exact domain in the
     /// configuration. If there are only wildcards, it is a subdomain of the first. `None` without domains.
     #[must_use]
-    pub fn check_host(&self) -> Option<String> {
+    pub fn probe_host(&self) -> Option<String> {
         if let Some(host) = self.settings.canonical.as_ref().or(self.settings.first_domain.as_ref()) {
             return Some(host.to_string());
         }

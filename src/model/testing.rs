@@ -67,7 +67,7 @@ pub fn backend() -> Credentials {
             id: [2; 16],
             node,
             origin: Origin::Invitation,
-            rights: crate::invitation::Rights { domains, ..Default::default() },
+            permissions: crate::invitation::Permissions { domains, ..Default::default() },
         },
         &CLUSTER_KEY,
     )

@@ -79,7 +79,7 @@ impl WorkerInstance<'_> {
         self.is_present()
             && self.worker.name == other.worker.name
             && self.worker.site.as_ref().zip(other.worker.site.as_ref()).is_none_or(|(own, theirs)| own == theirs)
-            && own.zip(theirs).is_none_or(|(own, theirs)| own.rights.overlaps(&theirs.rights))
+            && own.zip(theirs).is_none_or(|(own, theirs)| own.permissions.overlaps(&theirs.permissions))
     }
 }
 

@@ -34,7 +34,7 @@ pub(super) async fn watch_addresses(
             && addresses != *local.get()
         {
             local.send_replace(addresses.clone());
-            gossip.local_addresses(addresses).await;
+            gossip.set_local_addresses(addresses).await;
         }
 
         if closed.run_until_cancelled(tokio::time::sleep(INTERVAL)).await.is_none() {

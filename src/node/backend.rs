@@ -11,7 +11,7 @@ use std::time::Duration;
 use anyhow::Context as _;
 use deploy::Deployment;
 use scrimp_admin::{ReloadAnswer, read_regular, same_except_programs};
-use scrimp_config::{AppConfig, Config, ConfigErrors, Engine, Form, SiteFile, check_rights};
+use scrimp_config::{AppConfig, Config, ConfigErrors, Engine, Form, SiteFile, check_permissions};
 use scrimp_failover::probes::witness::Witness;
 use scrimp_model::app::AppState;
 use scrimp_model::member::Role;
@@ -348,7 +348,7 @@ impl Backend {
         let Self { offering, programs, file_servers, uses, .. } = self;
 
         let used = uses.get().uses();
-        check_rights(&offering.apps(), &used, &new).map_err(Refusal::only_of_reload)?;
+        check_permissions(&offering.apps(), &used, &new).map_err(Refusal::only_of_reload)?;
         let listeners = uses.get().next(&new.uses);
         if let Some(error) = listeners.error(&used) {
             return Err(Refusal::only_of_reload(error.to_string()));

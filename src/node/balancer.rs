@@ -273,7 +273,7 @@ fn share_settings(node: &Node) {
     node.balancers.publish(|state| state.settings = settings.iter().map(SharedSetting::brief).collect());
 
     let seeds = node.config.cluster.seeds.clone();
-    node.gossip.inviter.set_handout(scrimp_gossip::Handout { seeds, settings });
+    node.gossip.inviter.set_handout(scrimp_gossip::JoinSettings { seeds, settings });
 }
 
 /// Describes the nginx or HAProxy that connects to the loopback aliases of tunnelled backends. Returns `None` if the

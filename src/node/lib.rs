@@ -437,7 +437,7 @@ async fn restore_cluster_state(gossip: &Gossip, config: &Config, old_node: Optio
     if let Some(old_node) = old_node {
         balancers.publish(|state| state.clone_from(&old_node.state));
         gossip.remember(old_node.absent.iter().cloned().map(Into::into).collect()).await;
-        gossip.seeds(old_node.members.clone()).await;
+        gossip.set_seeds(old_node.members.clone()).await;
     }
     balancers
 }

@@ -74,7 +74,7 @@ impl Node {
         let (local, local_rx) = watch::channel(Vec::new());
         if self.config.node.finds_address() {
             local.send_replace(reachable_addresses(bind, &self.floating.get()).unwrap_or_default());
-            self.gossip.local_addresses(local.get()).await;
+            self.gossip.set_local_addresses(local.get()).await;
 
             let floating = self.floating.subscribe();
             self.spawn(watch_addresses(Arc::clone(&self.gossip), bind, floating, local, self.closed.clone()));
@@ -139,6 +139,6 @@ async fn watch_isolation(
 /// Forwards the addresses that are found in the seed stores to the gossip.
 async fn forward_seeds(gossip: Arc<Gossip>, mut found: mpsc::Receiver<Vec<SocketAddr>>, closed: CancellationToken) {
     while let Some(Some(seeds)) = closed.run_until_cancelled(found.recv()).await {
-        gossip.seeds(seeds).await;
+        gossip.set_seeds(seeds).await;
     }
 }

@@ -249,7 +249,7 @@ impl Successor {
 
         self.process = None;
         if let Some(pause) = self.pause.take() {
-            pause.end_gossip();
+            pause.stop_gossip();
         }
         Ok(())
     }

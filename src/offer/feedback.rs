@@ -240,7 +240,7 @@ fn is_in_effect(endpoint: &Endpoint, pools: &Pools) -> bool {
 /// process.
 pub fn count_all(pools: &Pools, in_old_processes: &OpenInOldProcesses) -> OpenInOldProcesses {
     let mut open = in_old_processes.clone()?;
-    for ((_, address), count) in pools.open() {
+    for ((_, address), count) in pools.open_counts() {
         *open.entry(*address).or_default() += count;
     }
 

@@ -192,7 +192,7 @@ impl Apps {
     fn check_size(&self) -> Result<(), String> {
         let entry = |config: &AppConfig| {
             let is_run_by_scrimp = config.program.is_some() || config.files.is_some();
-            (config.app.with_all_labels(is_run_by_scrimp), AppState::Ready)
+            (config.app.with_largest_settings(is_run_by_scrimp), AppState::Ready)
         };
         Offer::new(self.all().map(entry).collect()).check().map_err(|error| error.to_string())
     }
@@ -496,7 +496,7 @@ impl Offering {
         let workers = apps.workers.into_values().take(WORKERS_MAX).collect();
         let offer = Offer { workers, ..offer_of(&reports) };
         self.published.reports.send_replace(Arc::new(reports));
-        self.gossip.offer(offer).await;
+        self.gossip.set_offer(offer).await;
     }
 
     /// Overrides the health states in `reports` for applications that drain, whether on request or because of the

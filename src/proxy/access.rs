@@ -33,19 +33,19 @@ impl Worker {
     /// line, for example "TCP port 5432".
     #[inline]
     pub(crate) fn admits(&self, pool: &Pool, client: IpAddr, context: impl fmt::Display) -> bool {
-        pool.settings.root.clients.as_ref().is_none_or(|clients| self.is_listed(&pool.app, clients, client, context))
+        pool.settings.root.clients.as_ref().is_none_or(|clients| self.list_admits(&pool.app, clients, client, context))
     }
 
     /// Whether `clients`, the allowlist of an application or of one of its rules, admits a client. A rejection is
     /// counted and logged like in [`Worker::admits`].
-    pub(crate) fn is_listed(
+    pub(crate) fn list_admits(
         &self,
         app: &AppName,
         clients: &Clients,
         client: IpAddr,
         context: impl fmt::Display,
     ) -> bool {
-        if self.with_pools(|pools| pools.is_listed(clients, client)) {
+        if self.with_pools(|pools| pools.list_admits(clients, client)) {
             return true;
         }
 

@@ -389,7 +389,7 @@ impl Worker {
         let at = guard.slot.at();
 
         // Copy only the protocol out of the pools. A connection can last for hours, and must not keep old pools alive.
-        match self.with_pools(|pools| PortProtocol::of(pools.stream(port))) {
+        match self.with_pools(|pools| PortProtocol::of(pools.tcp_port_routes(port))) {
             PortProtocol::Tcp { is_by_name } => {
                 self.spawn(at, tcp::serve(worker, client, peer, port, is_by_name, since, guard));
             }

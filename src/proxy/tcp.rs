@@ -207,7 +207,9 @@ fn admits(worker: &Worker, pool: &Arc<Pool>, peer: SocketAddr, port: Port) -> bo
 
 /// Whether `port` has an application without a domain, which takes the clients that no other application matches.
 fn has_app_without_domain(worker: &Worker, port: Port) -> bool {
-    worker.with_pools(|pools| matches!(pools.stream(port), Some(PortRoutes::Tcp(routes)) if routes.any.is_some()))
+    worker.with_pools(
+        |pools| matches!(pools.tcp_port_routes(port), Some(PortRoutes::Tcp(routes)) if routes.any.is_some()),
+    )
 }
 
 /// Puts a PROXY protocol header before the client's bytes in `ahead`, if the backend of `lease` expects one.
@@ -267,7 +269,7 @@ async fn pick(
 
 /// Returns the current pool of `port` for a client whose SNI is `name`.
 fn current_pool(worker: &Worker, port: Port, name: Option<&Hostname>) -> Option<Arc<Pool>> {
-    worker.with_pools(|pools| match pools.stream(port) {
+    worker.with_pools(|pools| match pools.tcp_port_routes(port) {
         Some(PortRoutes::Tcp(routes)) => routes.find(name.map(Hostname::as_str)).cloned(),
         _ => None,
     })
@@ -295,7 +297,7 @@ fn log_failure(worker: &Worker, pool: &Pool, peer: SocketAddr, port: Port, reaso
 
 /// Logs that no application on `port` matches the client. `name` is the client's SNI.
 fn log_unserved(worker: &Worker, peer: SocketAddr, port: Port, name: Option<&Hostname>) {
-    let app = worker.with_pools(|pools| match pools.stream(port) {
+    let app = worker.with_pools(|pools| match pools.tcp_port_routes(port) {
         Some(PortRoutes::Tcp(routes)) => {
             Some(routes.exact.values().chain(routes.wildcard.values()).next()?.app.clone())
         }

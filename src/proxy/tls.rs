@@ -131,9 +131,9 @@ impl Tls {
         let https = &config.https;
         let table = self.server.table();
 
-        let has_site = matches!(pools.stream(https.tls_port), Some(PortRoutes::Http(_)));
+        let has_site = matches!(pools.tcp_port_routes(https.tls_port), Some(PortRoutes::Http(_)));
         let is_needed = table.has_managed() || (has_site && https.redirect && table.has_files());
-        let is_free = pools.stream(https.clear_port).is_none()
+        let is_free = pools.tcp_port_routes(https.clear_port).is_none()
             && !pools.local_ports.contains_key(&(https.clear_port, IpProtocol::Tcp));
 
         (is_needed && is_free && !pools.is_provisional).then_some(https.clear_port)

@@ -276,5 +276,5 @@ impl Drop for ConnectionGuard {
 /// Whether an application has reached its `limit` of connections and flows. Workers check this without a lock, so the
 /// limit may be exceeded by a few.
 pub(super) fn is_full(pool: &Pool, limit: Option<u32>) -> bool {
-    limit.is_some_and(|limit| limit <= pool.app_uses())
+    limit.is_some_and(|limit| limit <= pool.open_requests())
 }

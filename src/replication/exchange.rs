@@ -80,7 +80,7 @@ pub async fn exchange<R: Reader>(gossip: Arc<Gossip>, mut documents: watch::Rece
                 }
             }
             changed = documents.changed() => match changed {
-                Ok(()) => gossip.offer_documents(R::TOPIC, documents.get_and_update()).await,
+                Ok(()) => gossip.publish_documents(R::TOPIC, documents.get_and_update()).await,
                 Err(_) => return,
             },
             changed = indexes.changed() => if changed.is_err() { return },

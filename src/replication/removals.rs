@@ -228,7 +228,7 @@ impl Trust {
 
         let last = self.last.replace(Arc::clone(&roster));
         let dropped = last.as_ref().map(|last| dropped_passes(last, &roster)).unwrap_or_default();
-        pools.expel(|pass| removals.revokes(pass) || dropped.contains(&pass));
+        pools.revoke(|pass| removals.revokes(pass) || dropped.contains(&pass));
 
         // Until the list of removed backends is loaded, exclude all invited backends, because any of them may be on it.
         let is_barred = |member: &Member| {
@@ -310,7 +310,7 @@ pub async fn follow_successor(
         removals.send_modify(|own| {
             Arc::make_mut(own).merge(&saved);
         });
-        pools.get().expel(|pass| saved.revokes(pass));
+        pools.get().revoke(|pass| saved.revokes(pass));
         if let Some(notify) = &notify {
             notify();
         }

@@ -441,7 +441,7 @@ pub struct JoinReport {
     pub contacts: Vec<ContactReport>,
     /// Maps each address at which a member has responded to a join request to the address that this member advertises.
     #[serde(skip)]
-    pub answered: BTreeMap<SocketAddr, SocketAddr>,
+    pub reply_sources: BTreeMap<SocketAddr, SocketAddr>,
     /// Problems between this node and others.
     #[serde(skip)]
     pub problems: Vec<Problem>,

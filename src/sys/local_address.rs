@@ -4,7 +4,7 @@
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 
-use scrimp_model::pool::plain;
+use scrimp_model::pool::unwrap_ipv4;
 use scrimp_model::tunnel::alias_port;
 
 /// The port of the discard service (RFC 863). Route lookups use it where they need some port.
@@ -54,7 +54,7 @@ impl OwnAddresses {
     /// addresses, and the unspecified address.
     #[must_use]
     pub fn contains(&self, ip: IpAddr) -> bool {
-        let ip = plain(ip);
+        let ip = unwrap_ipv4(ip);
         // Check the interfaces too. `is_local` misses a second address in the same subnet, because packets to it have
         // the first address as their source.
         ip.is_loopback() || ip.is_unspecified() || self.interfaces.contains(&ip) || is_local(ip)

@@ -442,7 +442,7 @@ fn slots_for_descriptors() -> Arc<Slots> {
 /// directly to the application's loopback alias.
 fn is_open_to_this_machine(Endpoint { protocol, settings, .. }: &Endpoint, pools: &Pools) -> bool {
     let admits_localhost =
-        settings.root.clients.as_ref().is_none_or(|clients| pools.is_listed(clients, Ipv4Addr::LOCALHOST.into()));
+        settings.root.clients.as_ref().is_none_or(|clients| pools.list_admits(clients, Ipv4Addr::LOCALHOST.into()));
     protocol.transport() == Transport::Tcp && settings.proxy_protocol.is_none() && admits_localhost
 }
 

@@ -35,7 +35,7 @@ pub(crate) fn invited(name: &str) -> Credentials {
         id: [7; 16],
         node,
         origin: Origin::Invitation,
-        rights: scrimp_model::invitation::Rights::default(),
+        permissions: scrimp_model::invitation::Permissions::default(),
     });
     Credentials { key: BackendKey::of(pass.digest(), &KEY), pass, cluster_keys: Vec::new() }
 }

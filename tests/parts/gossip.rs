@@ -5,7 +5,7 @@ use std::net::{SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::sync::Arc;
 use std::time::Duration;
 
-use scrimp_gossip::{Applicant, Bound, Config, Gossip, Grant, Handout, redeem};
+use scrimp_gossip::{Applicant, Bound, Config, Gossip, Grant, JoinSettings, redeem};
 use scrimp_model::app::{App, AppState, Offer, Protocol};
 use scrimp_model::invitation::Terms;
 use scrimp_model::key::ClusterKey;
@@ -82,12 +82,12 @@ fn apps_of(roster: &Roster, name: &str) -> usize {
 async fn small_and_large_offers_and_goodbye_arrive() {
     let (lb, lb_address) = start("lb", Role::Balancer, key(1));
     let (web, _) = start("web", Role::Backend, key(1));
-    web.offer(offer(2, 1)).await;
-    web.seeds(vec![lb_address]).await;
+    web.set_offer(offer(2, 1)).await;
+    web.set_seeds(vec![lb_address]).await;
     wait_for(&lb, "two applications are known", |roster| apps_of(roster, "web") == 2).await;
     let large = offer(200, 4);
     assert_eq!(lb.counters.offers_pulled.get(), 0, "the first offer fits a datagram");
-    web.offer(large.clone()).await;
+    web.set_offer(large.clone()).await;
     let roster = wait_for(&lb, "200 applications are known", |roster| apps_of(roster, "web") == 200).await;
     assert_eq!(*backend(&roster, "web").unwrap().offer.clone().unwrap(), large);
     assert!(lb.counters.offers_pulled.get() > 0);
@@ -99,7 +99,7 @@ async fn small_and_large_offers_and_goodbye_arrive() {
 async fn node_with_other_key_stays_outside_and_learns_why() {
     let (lb, lb_address) = start("lb", Role::Balancer, key(1));
     let (stranger, _) = start("stranger", Role::Backend, key(2));
-    stranger.seeds(vec![lb_address]).await;
+    stranger.set_seeds(vec![lb_address]).await;
     let mut join = stranger.join.clone();
     let report =
         join.wait_for(|join| join.contacts.iter().any(|contact| contact.outcome.to_string().contains("cluster key")));
@@ -126,7 +126,7 @@ async fn nodes_with_one_common_key_communicate() {
     let both = [key(2), key(1)].concat();
     let (old, old_address) = start("old", Role::Balancer, [key(1), key(2)].concat());
     let (new, _) = start("new", Role::Backend, both);
-    new.seeds(vec![old_address]).await;
+    new.set_seeds(vec![old_address]).await;
     wait_for(&old, "the node that prefers the other key has joined", |roster| backend(roster, "new").is_some()).await;
 }
 
@@ -139,17 +139,17 @@ async fn forged_and_replayed_datagrams_change_nothing() {
     let relay = Relay::start(Some(lb_address));
     let lb = bound.start(relay.address, Arc::default()).unwrap();
     let (web, _) = start("web", Role::Backend, key(1));
-    web.offer(offer(1, 1)).await;
-    web.seeds(vec![relay.address]).await;
+    web.set_offer(offer(1, 1)).await;
+    web.set_seeds(vec![relay.address]).await;
     wait_for(&lb, "the backend has joined", |roster| apps_of(roster, "web") == 1).await;
     // Record foreign datagrams: some with another key, some for another cluster.
     let sink = Relay::start(None);
     let (stranger, _) = start("stranger", Role::Backend, key(2));
-    stranger.seeds(vec![sink.address]).await;
+    stranger.set_seeds(vec![sink.address]).await;
     let other_cluster = Bound::bind(config("other", "x", Role::Backend, key(1))).unwrap();
     let address = other_cluster.address();
     let other_cluster = other_cluster.start(address, Arc::default()).unwrap();
-    other_cluster.seeds(vec![sink.address]).await;
+    other_cluster.set_seeds(vec![sink.address]).await;
     let (ours, foreign) = (relay.recorded(50), sink.recorded(6));
     stranger.leave().await;
     other_cluster.leave().await;
@@ -194,7 +194,7 @@ async fn forged_and_replayed_datagrams_change_nothing() {
     let grown = resident_kib().saturating_sub(resident);
     promise::at_most("growth of memory during a flood of datagrams", grown as f64, 4096.0, "KiB");
     assert_eq!(members(), before);
-    web.offer(offer(2, 1)).await;
+    web.set_offer(offer(2, 1)).await;
     wait_for(&lb, "the backend can still change its offer", |roster| apps_of(roster, "web") == 2).await;
 }
 
@@ -216,7 +216,7 @@ async fn recorded_invitation_gives_nothing_away() {
     let middle = TcpListener::bind("127.0.0.1:0").unwrap();
     let (lb, addresses) = (bound.start(lb_address, Arc::default()).unwrap(), [middle.local_addr().unwrap()]);
     let (seed, applicant) = ("10.0.0.1:7377".to_owned(), Applicant::Balancer("lb-2".parse().unwrap()));
-    lb.inviter.set_handout(Handout { seeds: vec![seed.clone()], settings: Vec::new() });
+    lb.inviter.set_handout(JoinSettings { seeds: vec![seed.clone()], settings: Vec::new() });
     let invite = || lb.inviter.create(Terms::Balancer(Duration::from_secs(3600)), &[]).unwrap();
     let invitation = invite();
     let recorder = std::thread::spawn(move || {
@@ -256,8 +256,8 @@ async fn cluster_keys_change_without_losing_members() {
     let (a, _) = start("a", Role::Backend, key(1));
     let (b, _) = start("b", Role::Backend, key(1));
     for node in [&a, &b] {
-        node.offer(offer(1, 1)).await;
-        node.seeds(vec![lb_address]).await;
+        node.set_offer(offer(1, 1)).await;
+        node.set_seeds(vec![lb_address]).await;
     }
     let nodes = [&lb, &a, &b];
     for node in nodes {
@@ -293,7 +293,7 @@ async fn cluster_keys_change_without_losing_members() {
         assert_eq!(node.keys.get().own, [new]);
     }
     // A large offer is fetched over TCP, now with the new key.
-    a.offer(offer(200, 4)).await;
+    a.set_offer(offer(200, 4)).await;
     wait_for(&lb, "200 applications are known", |roster| apps_of(roster, "a") == 200).await;
     for node in nodes {
         let counters = &node.counters;
@@ -319,11 +319,11 @@ async fn replay_for_another_run_does_not_change_known_keys() {
     let relay = Relay::start(Some(other.address()));
     let other = other.start(relay.address, Arc::default()).unwrap();
     let (web, _) = start("web", Role::Backend, key(1));
-    web.offer(offer(1, 1)).await;
-    web.seeds(vec![relay.address]).await;
+    web.set_offer(offer(1, 1)).await;
+    web.set_seeds(vec![relay.address]).await;
     // Record join requests and other messages to the other balancer, before the first balancer knows it.
     let recorded = relay.recorded(20);
-    lb.seeds(vec![relay.address]).await;
+    lb.set_seeds(vec![relay.address]).await;
     wait_for(&lb, "the backend is known", |roster| apps_of(roster, "web") == 1).await;
     // The first balancer lags behind in the key rotation: it prefers the old key as long as the receiver has it.
     rekey(&lb, [key(1), key(2)].concat()).await.unwrap();
@@ -340,7 +340,7 @@ async fn replay_for_another_run_does_not_change_known_keys() {
     }
     let mut known_keys = lb.keys.clone();
     // Wait until everything has arrived that was sent before the balancer knew the new keys.
-    lb.offer(offer(0, 0)).await;
+    lb.set_offer(offer(0, 0)).await;
     assert!(lb.wait_for_delivery(TIMEOUT).await);
     known_keys.mark_unchanged();
     let (refused, misaddressed) = (&web.counters.dropped_unknown_key, &lb.counters.dropped_misaddressed);
@@ -360,7 +360,7 @@ async fn replay_for_another_run_does_not_change_known_keys() {
     let for_other_runs = misaddressed.get() - before.1;
     assert!(for_other_runs > 5, "only {for_other_runs} datagrams were for another run");
     assert!(!known_keys.has_changed().unwrap(), "{:?}", lb.keys.get());
-    lb.offer(offer(0, 0)).await;
+    lb.set_offer(offer(0, 0)).await;
     assert!(lb.wait_for_delivery(TIMEOUT).await);
     // Each recorded join request gets one reply, sealed with the key of the request. Nothing else may use the removed
     // key.
@@ -375,13 +375,13 @@ async fn replay_for_another_run_does_not_change_known_keys() {
 async fn backend_with_address_of_another_is_reached_at_its_source() {
     let (lb, lb_address) = start("lb", Role::Balancer, key(1));
     let (web, web_address) = start("web", Role::Backend, key(1));
-    web.offer(offer(1, 1)).await;
-    web.seeds(vec![lb_address]).await;
+    web.set_offer(offer(1, 1)).await;
+    web.set_seeds(vec![lb_address]).await;
     wait_for(&lb, "the backend has joined", |roster| apps_of(roster, "web") == 1).await;
     let copy = Bound::bind(config("test", "copy", Role::Backend, key(1))).unwrap();
     let copy = copy.start(web_address, Arc::default()).unwrap();
-    copy.offer(offer(2, 1)).await;
-    copy.seeds(vec![lb_address]).await;
+    copy.set_offer(offer(2, 1)).await;
+    copy.set_seeds(vec![lb_address]).await;
     wait_for(&lb, "the copy has joined", |roster| apps_of(roster, "copy") == 2).await;
     let roster = lb.roster.get();
     assert!(roster.members.iter().all(|member| member.state.is_active()), "{roster:?}");

@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process, waitid};
-use scrimp_model::invitation::Rights;
+use scrimp_model::invitation::Permissions;
 use scrimp_model::key::ClusterKey;
 use scrimp_model::pass::{Credentials, IssuedName, Origin, Pass};
 use serde_json::Value;
@@ -120,13 +120,13 @@ impl Cluster {
     pub fn invited_with(&self, name: &str, flags: &str) -> Credentials {
         let words: Vec<&str> = flags.split_whitespace().collect();
         let values = |flag| words.chunks(2).filter(|pair| pair[0] == flag).map(|pair| pair[1]).collect::<Vec<_>>();
-        let permissions = Rights::parse(&values("--domain"), &values("--offer"), &values("--use")).unwrap();
+        let permissions = Permissions::parse(&values("--domain"), &values("--offer"), &values("--use")).unwrap();
 
         let pass = Pass {
             id: crate::seeded_bytes(),
             node: IssuedName { name: name.parse().unwrap(), key: self.cluster_key().id(), generation: 0 },
             origin: Origin::Invitation,
-            rights: permissions.unwrap_or_default(),
+            permissions: permissions.unwrap_or_default(),
         };
         Credentials::invited(pass, &self.cluster_key())
     }

@@ -11,7 +11,7 @@ use scrimp_admin::view::NodeView;
 use scrimp_config::{Config, KeyFile, args};
 use scrimp_gossip::{Applicant, Grant, Invitation};
 use scrimp_model::app::{App, Protocol};
-use scrimp_model::invitation::Rights;
+use scrimp_model::invitation::Permissions;
 use scrimp_model::member::Role;
 use scrimp_model::name::HTTP_PORT;
 use scrimp_model::pass::{Credentials, Pass};
@@ -47,8 +47,8 @@ pub(super) async fn run(args: &args::Join, invitation: &Invitation) -> Result<()
     // Check everything on this machine before redeeming the invitation, because it may work only once.
     check_writable(path.parent().unwrap_or(&path))?;
     let in_use = apps_in_use(&config, running.as_ref()).await?;
-    let check_rights = |new: &Rights| check_kept(&in_use, &config.uses, &old.pass, new);
-    check_rights(invitation.rights().unwrap_or(&old.pass.rights))
+    let check_permissions = |new: &Permissions| check_kept(&in_use, &config.uses, &old.pass, new);
+    check_permissions(invitation.permissions().unwrap_or(&old.pass.permissions))
         .map_err(|error| anyhow!("{error}. The invitation was not used"))?;
 
     let welcome = redeem(invitation, &Applicant::Renewal(old.clone())).await?;
@@ -63,7 +63,7 @@ pub(super) async fn run(args: &args::Join, invitation: &Invitation) -> Result<()
         )
         .into());
     }
-    check_rights(&new.pass.rights)?;
+    check_permissions(&new.pass.permissions)?;
 
     write_key(&path, new)?;
     reload_backend(&client, &old.pass, &new.pass).await
@@ -96,7 +96,7 @@ async fn reload_backend(client: &args::Client, old: &Pass, new: &Pass) -> Result
 
     // A key that is restricted to certain domains puts more limits on the backend, for example on its listen ports.
     // Only the balancers can check those, so look in the status for an application that they have rejected.
-    let is_newly_limited = old.rights.domains.is_none() && new.rights.domains.is_some();
+    let is_newly_limited = old.permissions.domains.is_none() && new.permissions.domains.is_some();
     if is_newly_limited {
         let status = node.status().await.map_err(anyhow::Error::new)?;
         if status.problem_details.iter().any(|problem| problem.kind == scrimp_admin::FEEDBACK_NAME) {
@@ -132,7 +132,7 @@ async fn apps_in_use(config: &Config, running: Option<&(Client, NodeView)>) -> a
 
 /// Checks that the backend loses no permission that it needs: `new` must allow each application that it offers (`apps`)
 /// or connects to (`uses`), if its `old` credential does. The error suggests an invitation with enough permissions.
-fn check_kept(apps: &[App], uses: &[Use], old: &Pass, new: &Rights) -> anyhow::Result<()> {
+fn check_kept(apps: &[App], uses: &[Use], old: &Pass, new: &Permissions) -> anyhow::Result<()> {
     let mut wanted = new.clone();
     let mut lost = BTreeSet::new();
 

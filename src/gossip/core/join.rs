@@ -515,7 +515,7 @@ impl Core {
             alone,
             misses_balancers: self.joining.misses_balancers,
             contacts: if alone { self.seed_reports() } else { Vec::new() },
-            answered: self.joining.reply_sources.clone(),
+            reply_sources: self.joining.reply_sources.clone(),
             problems: self.problems(),
             feedback: self.feedback(),
             traffic: self.traffic(),

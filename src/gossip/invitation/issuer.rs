@@ -8,7 +8,7 @@ use std::collections::VecDeque;
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use scrimp_model::invitation::{Rights, Terms};
+use scrimp_model::invitation::{Permissions, Terms};
 use scrimp_model::key::ClusterKey;
 use scrimp_model::member::{Member, Role, Roster};
 use scrimp_model::name::NodeName;
@@ -129,7 +129,7 @@ struct Proved {
     role: Role,
     origin: Origin,
     /// The permissions that the invitation gives. `None` if it specifies none.
-    rights: Option<Rights>,
+    permissions: Option<Permissions>,
     /// If the invitation is for renewing a backend's key, the name of that backend. No other machine can use such an
     /// invitation.
     renews: Option<NodeName>,
@@ -144,8 +144,8 @@ struct Proved {
 impl Proved {
     /// Creates a credential (pass) for `name` under this invitation. It states how often the name was removed so far,
     /// so that only a later removal revokes it.
-    fn issue_pass(&self, id: [u8; 16], name: &NodeName, rights: Rights, removals: &Removals) -> Pass {
-        Pass { id, node: removals.issue(self.key.id(), name), origin: self.origin.clone(), rights }
+    fn issue_pass(&self, id: [u8; 16], name: &NodeName, permissions: Permissions, removals: &Removals) -> Pass {
+        Pass { id, node: removals.issue(self.key.id(), name), origin: self.origin.clone(), permissions }
     }
 }
 
@@ -194,19 +194,25 @@ impl Issuer {
     /// Creates an invitation. `random` becomes the secret of a one-time invitation. The error says what to do.
     pub(crate) fn create(&mut self, terms: Terms, random: [u8; 16], facts: &Facts<'_>) -> Result<Invitation, String> {
         let key = self.keys.first().ok_or(NO_KEY)?;
-        let (role, valid_for, rights, renews) = match terms {
-            Terms::Reusable(name, rights) => {
+        let (role, valid_for, permissions, renews) = match terms {
+            Terms::Reusable(name, permissions) => {
                 let name = facts.removals.ok_or(NO_REMOVALS)?.issue(key.id(), &name);
-                return Invitation::reusable(key, facts.roster.cluster.clone(), facts.seeds.to_vec(), name, rights);
+                return Invitation::reusable(
+                    key,
+                    facts.roster.cluster.clone(),
+                    facts.seeds.to_vec(),
+                    name,
+                    permissions,
+                );
             }
             Terms::Balancer(_) if encode(&facts.settings).len() > SETTINGS_BYTES_MAX => {
                 return Err("the settings of [lb] are too long for an invitation: copy the files by hand".to_owned());
             }
             Terms::Balancer(valid_for) => (Role::Balancer, valid_for, None, None),
-            Terms::Backend(valid_for, rights) => (Role::Backend, valid_for, rights, None),
-            Terms::Renewal(valid_for, name, rights) => (Role::Backend, valid_for, rights, Some(name)),
+            Terms::Backend(valid_for, permissions) => (Role::Backend, valid_for, permissions, None),
+            Terms::Renewal(valid_for, name, permissions) => (Role::Backend, valid_for, permissions, Some(name)),
             Terms::Extension(valid_for, name, more) => {
-                (Role::Backend, valid_for, Some(current_rights(&name, facts)?.and(more)?), Some(name))
+                (Role::Backend, valid_for, Some(current_permissions(&name, facts)?.and(more)?), Some(name))
             }
         };
 
@@ -219,7 +225,7 @@ impl Issuer {
 
         let ends = facts.now.checked_add(valid_for).zip(facts.wall.checked_add(valid_for));
         let (until, expires) = ends.ok_or("this time is too long")?;
-        let invitation = Invitation::once(facts.addresses.to_vec(), role, expires, rights, random);
+        let invitation = Invitation::once(facts.addresses.to_vec(), role, expires, permissions, random);
         let report = InvitationReport { id: invitation.id(), expires: expires.into() };
 
         self.open.push(Open {
@@ -325,14 +331,14 @@ impl Issuer {
     fn candidates(&self, request: &Request, facts: &Facts<'_>) -> Vec<([u8; 16], Proved)> {
         match &request.ticket {
             Ticket::Once(_) => self.one_time_candidates(request, facts.now),
-            Ticket::Reusable(name, rights) => {
+            Ticket::Reusable(name, permissions) => {
                 // The request does not say from which cluster key the reusable invitation is derived, so try each key.
                 let candidate = |key: &ClusterKey| {
                     let proved = Proved {
                         id: name.name.to_string(),
                         role: Role::Backend,
                         origin: Origin::Reusable(name.clone()),
-                        rights: Some(rights.clone()),
+                        permissions: Some(permissions.clone()),
                         renews: None,
                         ended: None,
                         key: key.clone(),
@@ -365,7 +371,7 @@ impl Issuer {
             id: open.report.id.clone(),
             role: open.role,
             origin: Origin::Invitation,
-            rights: open.invitation.rights().cloned(),
+            permissions: open.invitation.permissions().cloned(),
             renews: open.renews.clone(),
             ended,
             key: key.clone(),
@@ -415,7 +421,7 @@ impl Issuer {
             (None, None) => {
                 let is_taken = |name: &NodeName| self.is_taken(name, &proved.origin, facts.roster, removals);
                 let name = free_name(&wanted, request.id(), is_taken);
-                proved.issue_pass(request.id(), &name, proved.rights.clone().unwrap_or_default(), removals)
+                proved.issue_pass(request.id(), &name, proved.permissions.clone().unwrap_or_default(), removals)
             }
             (None, Some(old)) => self.renew_pass(request, &old, proved, facts.roster, removals)?,
         };
@@ -448,14 +454,14 @@ impl Issuer {
             return Err(Refusal::NameTaken(name.clone()));
         };
 
-        let rights = match &proved.rights {
-            Some(rights) => rights.clone(),
-            None if self.proves_old_key(request, old) => old.rights.clone(),
+        let permissions = match &proved.permissions {
+            Some(permissions) => permissions.clone(),
+            None if self.proves_old_key(request, old) => old.permissions.clone(),
             // The machine has not proved that it owns the old credential. Do not copy the permissions from it, because
             // they could be made up.
             None => return Err(Refusal::UnknownDomains),
         };
-        let mut pass = proved.issue_pass(id, name, rights, removals);
+        let mut pass = proved.issue_pass(id, name, permissions, removals);
 
         // If the backend originally joined with a reusable invitation, keep that in its new credential, so that `scrimp
         // remove` with the name of that invitation still expels it.
@@ -508,17 +514,17 @@ impl Issuer {
 
 /// Returns the permissions of the backend with this name: those of the active members with the name, or else of the
 /// last such member. Fails if they are unknown or differ between these members.
-fn current_rights(name: &NodeName, Facts { roster, removals, .. }: &Facts<'_>) -> Result<Rights, String> {
+fn current_permissions(name: &NodeName, Facts { roster, removals, .. }: &Facts<'_>) -> Result<Permissions, String> {
     let removals = removals.ok_or(NO_REMOVALS)?;
     let runs = roster.members.iter().filter(|member| member.state.is_active()).chain(roster.last_runs());
     let passes =
         runs.filter(|run| run.role == Some(Role::Backend) && has_name(run, name)).filter_map(|run| run.pass.as_ref());
-    let mut rights = passes.filter(|pass| !removals.revokes(pass)).map(|pass| &pass.rights);
+    let mut permissions = passes.filter(|pass| !removals.revokes(pass)).map(|pass| &pass.permissions);
 
     // Require all members with this name to have the same permissions. One of them may be an attacker with a stolen
     // earlier key that has more permissions.
-    match rights.next() {
-        Some(first) if rights.all(|other| other == first) => Ok(first.clone()),
+    match permissions.next() {
+        Some(first) if permissions.all(|other| other == first) => Ok(first.clone()),
         _ => Err(format!(
             "this balancer does not know the current permissions of {name}: check the name in `scrimp members`, or \
              list all its permissions and add --only"

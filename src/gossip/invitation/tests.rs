@@ -27,8 +27,8 @@ fn backend(text: &str) -> Applicant {
     Applicant::Backend(name(text))
 }
 
-fn shop() -> Rights {
-    Rights::parse(&["shop.example"], &[], &["db"]).unwrap().unwrap()
+fn shop() -> Permissions {
+    Permissions::parse(&["shop.example"], &[], &["db"]).unwrap().unwrap()
 }
 
 /// A balancer named `lb` whose roster has one other member, `n1`.
@@ -131,7 +131,7 @@ fn first_valid_request_gets_a_backend_key_and_the_second_learns_who_has_it() {
 
     assert_eq!(second.open(&response), None, "another holder of the invitation cannot read the response");
     let Grant::Backend(got) = pending.open(&response).unwrap().unwrap().grant else { panic!() };
-    assert_eq!((&got.pass.node.name, &got.pass.rights), (&name("web"), &shop()));
+    assert_eq!((&got.pass.node.name, &got.pass.permissions), (&name("web"), &shop()));
     assert_eq!((got.key, got.cluster_keys), (BackendKey::of(got.pass.digest(), &OLD), Vec::new()));
 }
 
@@ -279,10 +279,12 @@ fn terms_of_a_reusable_invitation_cannot_be_changed() {
     let mut lb = Balancer::new();
     let Invitation { secret, .. } = lb.reusable();
     lb.remove("fleet");
-    for (text, generation, rights) in [("fleet", 1, shop()), ("other", 0, shop()), ("fleet", 0, Rights::default())] {
+    for (text, generation, permissions) in
+        [("fleet", 1, shop()), ("other", 0, shop()), ("fleet", 0, Permissions::default())]
+    {
         let cluster = lb.roster.cluster.clone();
         let name = IssuedName { name: name(text), key: OLD.id(), generation };
-        let kind = InvitationKind::Reusable { cluster, seeds: Vec::new(), name, rights };
+        let kind = InvitationKind::Reusable { cluster, seeds: Vec::new(), name, permissions };
         assert_eq!(lb.ask(&Invitation { kind, secret }, &backend("web")), None);
     }
 }
@@ -312,7 +314,7 @@ fn balancer_that_knows_too_little_admits_no_backend() {
 
     let removals = lb.removals.take();
     assert_eq!(lb.ask(&once, &backend("web")), Some(Err(Refusal::TryLater)));
-    assert!(lb.create(Terms::Reusable(name("fleet"), Rights::default())).is_err());
+    assert!(lb.create(Terms::Reusable(name("fleet"), Permissions::default())).is_err());
 
     lb.removals = removals;
     lb.admit(&once, &backend("web"));
@@ -334,7 +336,7 @@ fn reusable_invitation_of_an_old_key_gives_no_new_key() {
 fn replays_and_a_flood_crowd_out_no_other_invitation() {
     let mut lb = Balancer::new();
     let flooded = lb.reusable();
-    let other = lb.create(Terms::Reusable(name("other"), Rights::default())).unwrap();
+    let other = lb.create(Terms::Reusable(name("other"), Permissions::default())).unwrap();
 
     let (_, request) = Request::create(&flooded, &backend("web"));
     for _ in 0..10 {
@@ -372,11 +374,13 @@ fn renewed_backend_still_ends_with_its_reusable_invitation() {
 
 #[test]
 fn renewal_with_a_star_allows_all_domains() {
-    for terms in [Terms::Backend(HOUR, Some(Rights::default())), Terms::Reusable(name("fleet"), Rights::default())] {
+    for terms in
+        [Terms::Backend(HOUR, Some(Permissions::default())), Terms::Reusable(name("fleet"), Permissions::default())]
+    {
         let mut lb = Balancer::new();
         let old = lb.join("web");
         let invitation = lb.create(terms).unwrap();
-        assert_eq!(lb.admit(&invitation, &Applicant::Renewal(old)).pass.rights, Rights::default());
+        assert_eq!(lb.admit(&invitation, &Applicant::Renewal(old)).pass.permissions, Permissions::default());
     }
 }
 
@@ -410,15 +414,17 @@ fn line_for_a_renewal_needs_the_key_of_its_backend() {
         lb.issuer.set_keys(keys, lb.now);
         let invitation = lb.renewal("web");
 
-        let widened =
-            Credentials { pass: Pass { rights: Rights::default(), ..Pass::clone(&old.pass) }.into(), ..old.clone() };
+        let widened = Credentials {
+            pass: Pass { permissions: Permissions::default(), ..Pass::clone(&old.pass) }.into(),
+            ..old.clone()
+        };
         let balancer = Applicant::Balancer(name("web"));
         for thief in [backend("web"), balancer, Applicant::Renewal(other), Applicant::Renewal(widened)] {
             assert_eq!(lb.ask(&invitation, &thief), Some(Err(Refusal::OnlyRenewalOf(name("web")))), "{thief:?}");
         }
 
         let new = lb.admit(&invitation, &Applicant::Renewal(old));
-        assert_eq!((&new.pass.rights, new.key), (&shop(), BackendKey::of(new.pass.digest(), &NEW)));
+        assert_eq!((&new.pass.permissions, new.key), (&shop(), BackendKey::of(new.pass.digest(), &NEW)));
     }
 }
 
@@ -442,7 +448,7 @@ fn unproved_renewal_gets_only_the_domains_of_its_line() {
     let limited = lb.create(Terms::Backend(HOUR, Some(shop()))).unwrap();
 
     assert_eq!(lb.ask(&plain, &unknown), Some(Err(Refusal::UnknownDomains)));
-    assert_eq!(lb.admit(&limited, &unknown).pass.rights, shop());
+    assert_eq!(lb.admit(&limited, &unknown).pass.permissions, shop());
 }
 
 #[test]
@@ -468,7 +474,7 @@ fn invitations_match_the_vectors() {
     assert_eq!(vector_bytes("welcome"), wire::encode_response(Ok(welcome)));
 
     let fleet = Removals::default().issue(CLUSTER_KEY.id(), &name("fleet"));
-    let domains = web.pass.rights.clone();
+    let domains = web.pass.permissions.clone();
     let reusable = Invitation::reusable(&CLUSTER_KEY, cluster, vec![address.to_owned()], fleet, domains).unwrap();
     assert_eq!(vector("reusable invitation"), reusable.to_string());
 }

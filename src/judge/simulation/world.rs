@@ -13,7 +13,7 @@ use scrimp_model::member::{Member, NodeId, Role, Roster};
 use scrimp_model::name::{NodeName, Port};
 use scrimp_model::outlier::{Severity, SplitRequest, Symptom};
 use scrimp_model::pool::{PoolInputs, Pools};
-use scrimp_model::smoke::{Answer, Page};
+use scrimp_model::smoke::{Page, PageResult};
 
 use super::{Reply, Scenario, Visit, WARM_UP};
 use crate::deploy::{SmokeStep, SmokeTrial, Watch, WatchState};
@@ -357,7 +357,7 @@ impl<'a> World<'a> {
 
         match job {
             Job::Check(index, question) => {
-                let answer = status.map_or(Answer::TimedOut(took), |status| answer_of(status, took));
+                let answer = status.map_or(PageResult::TimedOut(took), |status| answer_of(status, took));
                 self.balancers[index].asked.remove(&program_at(question.target.1.port()));
                 self.balancers[index].judge.answer(&question, answer, now);
                 self.judge(index);
@@ -464,7 +464,8 @@ impl<'a> World<'a> {
             let reply = self.scenario.reply(&Visit { line: "GET /".to_owned(), program, time, ..Visit::default() });
             let took = Duration::from_secs_f64(reply.seconds.min(PATIENCE));
             time += took.as_secs_f64();
-            let answer = if reply.seconds > PATIENCE { Answer::TimedOut(took) } else { answer_of(reply.status, took) };
+            let answer =
+                if reply.seconds > PATIENCE { PageResult::TimedOut(took) } else { answer_of(reply.status, took) };
 
             match trial.answer(answer, self.at(time)) {
                 SmokeStep::Retry(pause) => time += pause.as_secs_f64(),
@@ -493,8 +494,8 @@ impl<'a> World<'a> {
 }
 
 /// Converts a status to the result of a page check. In this model, 502 stands for a broken response.
-fn answer_of(status: u16, took: Duration) -> Answer {
-    if status == 502 { Answer::Broken("connection closed".to_owned()) } else { Answer::Status(status, took) }
+fn answer_of(status: u16, took: Duration) -> PageResult {
+    if status == 502 { PageResult::Broken("connection closed".to_owned()) } else { PageResult::Status(status, took) }
 }
 
 impl Request {

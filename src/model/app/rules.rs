@@ -316,7 +316,7 @@ impl AppSettings {
     /// Whether no backend gets a GET of this decoded path, because a rule redirects it, sends a fixed response or
     /// rejects all clients.
     #[must_use]
-    pub fn answers(&self, path: &str) -> bool {
+    pub fn is_handled_by_balancer(&self, path: &str) -> bool {
         let request = RuleInput::get(path);
         let chain = self.chain(&request);
         chain.responding_rule(&request).is_some_and(|rule| rule.respond != Some(Switch::Off))

@@ -110,7 +110,7 @@ pub struct AppSettings {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub smoke_test: Option<Vec<SmokePath>>,
     /// The first configured domain that is not a wildcard, which health checks send as `Host` by default: see
-    /// [`App::check_host`](super::App::check_host). Set only if sorting the domains has put another one first.
+    /// [`App::probe_host`](super::App::probe_host). Set only if sorting the domains has put another one first.
     #[serde(skip)]
     pub first_domain: Option<Hostname>,
     /// The release that serves the application: the last component of `program.directory`, after symlinks are resolved.

@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use super::GoodPaths;
-use super::bandwidth::{SharedPace, Way};
+use super::bandwidth::{Direction, SharedPace};
 use super::last_minute::LastMinute;
 
 /// The retry budget grows by this fraction of a retry for each request. Failed retries can thus add at most 20 % to the
@@ -170,10 +170,10 @@ impl AppLoad {
     }
 
     /// Returns the rate limiter that all transfers in one direction share.
-    pub(super) fn pace(&self, way: Way) -> &SharedPace {
-        match way {
-            Way::Up => &self.uploads,
-            Way::Down => &self.downloads,
+    pub(super) fn pace(&self, direction: Direction) -> &SharedPace {
+        match direction {
+            Direction::Up => &self.uploads,
+            Direction::Down => &self.downloads,
         }
     }
 

@@ -33,7 +33,7 @@ const PIECE_MAX: u64 = 16 * 1024;
 
 /// The direction of a transfer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Way {
+pub enum Direction {
     /// From the client to the backend.
     Up,
     /// From the backend to the client.
@@ -82,7 +82,7 @@ pub(super) struct SharedPace {
 #[derive(Debug)]
 pub struct Transfer {
     app: Arc<AppLoad>,
-    way: Way,
+    direction: Direction,
     client: Option<IpAddr>,
     /// The number of this client's transfers that wait to send a piece. All transfers of the client share it.
     waiting: Arc<AtomicU32>,
@@ -93,11 +93,11 @@ pub struct Transfer {
 impl Transfer {
     /// Begins a transfer. Without a `client`, it is treated as the only transfer of a separate client.
     #[must_use]
-    pub fn new(app: &Arc<AppLoad>, way: Way, client: Option<IpAddr>) -> Self {
+    pub fn new(app: &Arc<AppLoad>, direction: Direction, client: Option<IpAddr>) -> Self {
         let waiting = client
-            .map(|client| Arc::clone(app.pace(way).clients.lock().entry(client).or_default()))
+            .map(|client| Arc::clone(app.pace(direction).clients.lock().entry(client).or_default()))
             .unwrap_or_default();
-        Self { app: Arc::clone(app), way, client, waiting, is_waiting: false }
+        Self { app: Arc::clone(app), direction, client, waiting, is_waiting: false }
     }
 
     /// Reserves time for the next piece, at `rate` bytes per second for the whole application. Returns when it may be
@@ -111,7 +111,7 @@ impl Transfer {
         // bandwidth.
         let waiting = self.waiting.load(Ordering::Relaxed).max(1) as usize;
         let bytes = (piece_bytes(rate) / waiting).max(PIECE_MIN as usize).min(wanted);
-        (self.app.pace(self.way).pace.reserve(bytes, rate, now), bytes)
+        (self.app.pace(self.direction).pace.reserve(bytes, rate, now), bytes)
     }
 
     /// Records that the bytes for which `reserve` was called have been sent, so this transfer no longer waits.
@@ -127,7 +127,7 @@ impl Drop for Transfer {
         self.finish_piece();
 
         if let Some(client) = self.client {
-            let mut clients = self.app.pace(self.way).clients.lock();
+            let mut clients = self.app.pace(self.direction).clients.lock();
             // Remove the client's entry with its last transfer. Only the map and this transfer then hold a reference.
             if Arc::strong_count(&self.waiting) <= 2 {
                 clients.remove(&client);
@@ -147,7 +147,7 @@ mod tests {
     fn transferred(clients: &[u8], time: Duration) -> Vec<usize> {
         let app = Arc::<AppLoad>::default();
         let start = Instant::now();
-        let transfer = |client: u8| Transfer::new(&app, Way::Down, Some(IpAddr::from([127, 0, 0, client])));
+        let transfer = |client: u8| Transfer::new(&app, Direction::Down, Some(IpAddr::from([127, 0, 0, client])));
         let mut all: Vec<(usize, Transfer, Instant, usize)> = Vec::new();
         for (at, count) in clients.iter().enumerate() {
             all.extend((0..*count).map(|_| (at, transfer(at as u8), start, 0)));
@@ -163,7 +163,7 @@ mod tests {
         }
 
         drop(all);
-        assert!(app.pace(Way::Down).clients.lock().is_empty(), "ended transfers leave nothing");
+        assert!(app.pace(Direction::Down).clients.lock().is_empty(), "ended transfers leave nothing");
         bytes
     }
 

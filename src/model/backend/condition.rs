@@ -59,7 +59,7 @@ pub enum HealthReason {
     /// The backend's node is suspected in gossip, but this balancer's probes have not failed.
     SuspectedByMember,
     /// The backend's node is down in gossip, but responds to this balancer's probes.
-    AnswersProbes,
+    RespondsToProbes,
     /// The backend's node is down or does not respond to probes, but the backend has sent data within the last second.
     ServedRecently,
     /// The application's health check times out.
@@ -127,7 +127,7 @@ impl HealthReason {
             (MemberState::Alive, Reach::Unknown | Reach::Answers) => Self::Alive,
             (MemberState::Suspect, Reach::Unknown | Reach::Answers) => Self::SuspectedByMember,
             (MemberState::Alive | MemberState::Suspect, Reach::Silent) => Self::NoAnswer,
-            (MemberState::Down | MemberState::Left, Reach::Answers) => Self::AnswersProbes,
+            (MemberState::Down | MemberState::Left, Reach::Answers) => Self::RespondsToProbes,
             (MemberState::Down | MemberState::Left, Reach::Unknown | Reach::Silent) => Self::NodeDown,
         }
     }
@@ -143,7 +143,7 @@ impl HealthReason {
     #[must_use]
     pub fn health(self) -> BackendHealth {
         match self {
-            Self::Alive | Self::SuspectedByMember | Self::AnswersProbes | Self::ServedRecently => {
+            Self::Alive | Self::SuspectedByMember | Self::RespondsToProbes | Self::ServedRecently => {
                 BackendHealth::Healthy
             }
             Self::CheckTimesOut | Self::CannotConnect { failure: ConnectFailure::Silent, .. } => BackendHealth::Busy,
@@ -158,7 +158,9 @@ impl HealthReason {
         match self {
             Self::Alive => None,
             Self::SuspectedByMember => Some("another member did not hear from its node; it still gets requests"),
-            Self::AnswersProbes => Some("the gossip reports its node as down, but it responds: it still gets requests"),
+            Self::RespondsToProbes => {
+                Some("the gossip reports its node as down, but it responds: it still gets requests")
+            }
             Self::ServedRecently => {
                 Some("it does not respond to this balancer's probes, but has served within the last second")
             }

@@ -33,7 +33,7 @@ impl Refusals {
     /// datagrams that were sent before it.
     pub fn record(&self, now: Instant) {
         let was_trial = self.is_trial.swap(false, Ordering::Relaxed);
-        if self.is_paused(now) && !was_trial {
+        if self.is_backing_off(now) && !was_trial {
             return;
         }
 
@@ -56,7 +56,7 @@ impl Refusals {
 
     /// Returns whether new flows skip the backend at `now`.
     #[must_use]
-    pub fn is_paused(&self, now: Instant) -> bool {
+    pub fn is_backing_off(&self, now: Instant) -> bool {
         self.backoffs.load(Ordering::Relaxed) > 0 && clock_ms(now) < self.until_ms.load(Ordering::Relaxed)
     }
 
@@ -66,7 +66,7 @@ impl Refusals {
         if self.backoffs.load(Ordering::Relaxed) == 0 {
             return true;
         }
-        if self.is_paused(now) {
+        if self.is_backing_off(now) {
             return false;
         }
 

@@ -69,7 +69,7 @@ impl Pools {
 
     /// Whether the list `clients`, such as that of a rule, admits the address `client`.
     #[must_use]
-    pub fn is_listed(&self, clients: &Clients, client: IpAddr) -> bool {
+    pub fn list_admits(&self, clients: &Clients, client: IpAddr) -> bool {
         clients.admits(client, &self.members)
     }
 
@@ -98,7 +98,7 @@ impl Pools {
     /// Whether the per-path `rules` still allow `client` to continue its open request for `path`. If `path` is `None`,
     /// it is enough that any rule allows the client.
     fn rules_admit(&self, rules: &RuleTable, path: Option<&RequestPath<'_>>, client: IpAddr) -> bool {
-        let admits = |values: &PathValues| values.clients.as_ref().is_none_or(|list| self.is_listed(list, client));
+        let admits = |values: &PathValues| values.clients.as_ref().is_none_or(|list| self.list_admits(list, client));
         let Some(path) = path else { return rules.entries().any(admits) };
 
         // The rules may have been added after the request began, so its path may be ambiguous without having been

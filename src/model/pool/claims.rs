@@ -326,7 +326,7 @@ impl<'a> Assignment<'a> {
                 continue;
             }
 
-            let is_change = match self.last.stream(listen) {
+            let is_change = match self.last.tcp_port_routes(listen) {
                 Some(PortRoutes::Http(_)) => transport != Transport::Http,
                 Some(PortRoutes::Tcp(_)) => transport != Transport::Tcp,
                 _ => true,

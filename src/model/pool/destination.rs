@@ -83,7 +83,7 @@ pub(super) struct ClusterMap<'a> {
 
 impl<'a> ClusterMap<'a> {
     pub(super) fn new(roster: &Roster, machine: &'a Machine) -> Self {
-        let ip = |member: &Member| plain(member.address.ip());
+        let ip = |member: &Member| unwrap_ipv4(member.address.ip());
         // Count a balancer that is down, because it may come back at any time. Do not count one that has left.
         let is_balancer = |member: &&Member| member.role == Some(Role::Balancer) && member.state != MemberState::Left;
 
@@ -107,23 +107,23 @@ impl<'a> ClusterMap<'a> {
 
     /// Whether an address is one of this balancer's machine.
     pub(super) fn is_here(&self, ip: IpAddr) -> bool {
-        let ip = plain(ip);
+        let ip = unwrap_ipv4(ip);
         self.me == Some(ip) || self.machine.addresses.contains(&ip)
     }
 
     /// Whether a balancer runs at an address.
     pub(super) fn has_balancer(&self, ip: IpAddr) -> bool {
-        self.is_here(ip) || self.balancers.contains(&plain(ip))
+        self.is_here(ip) || self.balancers.contains(&unwrap_ipv4(ip))
     }
 
     /// Returns the addresses at which this node has bound the port of `app`, for its protocol.
     fn own_binds(&self, app: &App) -> impl Iterator<Item = IpAddr> {
         let port = (app.port.get(), app.protocol.transport().ip_protocol());
         let sockets = self.machine.sockets.iter().filter(move |(bound, protocol)| (bound.port(), *protocol) == port);
-        sockets.map(|(bound, _)| plain(bound.ip()))
+        sockets.map(|(bound, _)| unwrap_ipv4(bound.ip()))
     }
 
-    /// Whether the port of `app` at the [`plain`] address `ip` leads to a socket of this node.
+    /// Whether the port of `app` at the [`unwrap_ipv4`] address `ip` leads to a socket of this node.
     fn is_own_socket(&self, ip: IpAddr, app: &App) -> bool {
         // If no local interface has the address that this node advertises, that address belongs to a NAT router, which
         // may forward its ports to any address of this machine.
@@ -138,7 +138,7 @@ impl<'a> ClusterMap<'a> {
     /// # Errors
     /// If this balancer must not connect to that address.
     pub(super) fn destination(&self, member: &Member, app: &App) -> Result<Destination, Refusal> {
-        let ip = plain(member.address.ip());
+        let ip = unwrap_ipv4(member.address.ip());
         let address = SocketAddr::new(ip, app.port.get());
         let refuse = |reason: String, remedy| Err(Refusal { reason, remedy });
 
@@ -181,7 +181,7 @@ impl<'a> ClusterMap<'a> {
     /// # Errors
     /// If the address leads to a cloud's metadata service, to scrimp itself, or back to this balancer.
     pub(super) fn listed_destination(&self, member: &Member, app: &App) -> Result<Destination, Refusal> {
-        let ip = plain(member.address.ip());
+        let ip = unwrap_ipv4(member.address.ip());
         let is_own = ip.is_loopback() || self.is_here(ip);
 
         let reason = match forbidden(ip) {
@@ -204,7 +204,7 @@ impl<'a> ClusterMap<'a> {
 /// the address in a message.
 #[must_use]
 pub fn forbidden(ip: IpAddr) -> Option<&'static str> {
-    let ip = plain(ip);
+    let ip = unwrap_ipv4(ip);
     let (is_unspecified, is_link_local) = match ip {
         IpAddr::V4(ip) => (ip.octets()[0] == 0, ip.is_link_local()),
         IpAddr::V6(ip) => (ip.is_unspecified(), ip.is_unicast_link_local()),
@@ -268,7 +268,7 @@ pub fn receives(bound: IpAddr, ip: IpAddr) -> bool {
 /// Returns the IPv4 address that an IPv6 address stands for: mapped, compatible, or translated by NAT64. Any other
 /// address is returned as it is.
 #[must_use]
-pub fn plain(ip: IpAddr) -> IpAddr {
+pub fn unwrap_ipv4(ip: IpAddr) -> IpAddr {
     let IpAddr::V6(v6) = ip else { return ip };
     match v6.segments() {
         _ if v6.is_loopback() || v6.is_unspecified() => ip,

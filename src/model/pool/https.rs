@@ -195,7 +195,7 @@ impl SecureHosts {
     /// restarted balancer does not know that order. Before its first certificate, it does only if the port does not
     /// serve TCP yet.
     fn beats_unlimited(&self, site: &Site, port: Port, last: &Pools) -> bool {
-        let serves_tcp = matches!(last.stream(port), Some(PortRoutes::Tcp(_)));
+        let serves_tcp = matches!(last.tcp_port_routes(port), Some(PortRoutes::Tcp(_)));
         !site.is_limited && (self.is_issued(site.domain()) || !serves_tcp)
     }
 

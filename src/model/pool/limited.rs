@@ -11,7 +11,7 @@
 
 use std::collections::HashSet;
 
-use super::destination::{ClusterMap, Refusal, plain};
+use super::destination::{ClusterMap, Refusal, unwrap_ipv4};
 use super::{Allow, PoolInputs};
 use crate::app::{App, IpProtocol};
 use crate::member::Member;
@@ -54,7 +54,7 @@ impl<'a> LimitedOffers<'a> {
         let Some(pass) = &member.pass else { return Ok(()) };
         let refuse = |what: &str, remedy| {
             Err(Refusal {
-                reason: format!("its node was invited only for {}, {what}", pass.rights.offers_text()),
+                reason: format!("its node was invited only for {}, {what}", pass.permissions.offers_text()),
                 remedy,
             })
         };
@@ -62,7 +62,7 @@ impl<'a> LimitedOffers<'a> {
         if let Some(part) = pass.forbidden(app).first() {
             let remedy = if app.is_internal() {
                 INVITE_TO_OFFER
-            } else if pass.rights.lacks_internal(app) {
+            } else if pass.permissions.lacks_internal(app) {
                 "add internal = true to the application"
             } else {
                 INVITE
@@ -74,7 +74,7 @@ impl<'a> LimitedOffers<'a> {
             return Ok(());
         }
 
-        let ip = plain(member.address.ip());
+        let ip = unwrap_ipv4(member.address.ip());
         let is_listed = |domain| self.allow.lists_port(ip, app.listen, domain);
         if !self.web_ports.contains(&app.listen) && !app.domains.iter().all(is_listed) {
             return refuse(&format!("and lb.allow does not list port {} for that", app.listen), LIST_PORT);

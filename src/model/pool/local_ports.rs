@@ -16,7 +16,7 @@ use crate::member::{Member, MemberState, NodeId, Roster};
 use crate::name::{AppName, Port};
 
 /// Time for which the port of a local application stays reserved after its backend is gone, so that it can restart.
-pub const RESTART: Duration = Duration::from_secs(30);
+pub const PORT_RESERVATION: Duration = Duration::from_secs(30);
 
 /// The local application at each port.
 pub type LocalPorts = BTreeMap<(Port, IpProtocol), LocalApp>;
@@ -37,7 +37,7 @@ pub struct LocalApp {
 impl LocalApp {
     /// Returns the time at which the port becomes free, or `None` while the backend is there.
     pub(super) fn free_at(&self) -> Option<Instant> {
-        self.gone_since.map(|since| since + RESTART)
+        self.gone_since.map(|since| since + PORT_RESERVATION)
     }
 }
 

@@ -311,7 +311,7 @@ impl OfferReader<'_> {
     /// discovery are exempt.
     fn check_port(&self, offered: OfferedApp<'_>) -> Result<(), Refusal> {
         let OfferedApp { member, app, source, .. } = offered;
-        let ip = destination::plain(member.address.ip());
+        let ip = destination::unwrap_ipv4(member.address.ip());
         if source.is_listed() || app.is_internal() || self.allow.allows_port(ip, app.listen) {
             return Ok(());
         }
@@ -323,7 +323,7 @@ impl OfferReader<'_> {
     /// discovery are exempt.
     fn check_host(&self, offered: OfferedApp<'_>, host: Option<&DomainPattern>) -> Result<(), Refusal> {
         let OfferedApp { member, app, source, .. } = offered;
-        let ip = destination::plain(member.address.ip());
+        let ip = destination::unwrap_ipv4(member.address.ip());
         if source.is_listed() || self.allow.allows(ip, app.listen, host) {
             return Ok(());
         }

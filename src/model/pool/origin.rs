@@ -56,7 +56,7 @@ impl Origin {
         let Backend { node, node_name, settings, load, .. } = &*self.backend;
         let of_machine = pools.endpoints.values().filter(|endpoint| endpoint.node_name == *node_name);
         let is_removed =
-            of_machine.map(|endpoint| &endpoint.load).chain([load]).any(|load| load.expelled.is_cancelled());
+            of_machine.map(|endpoint| &endpoint.load).chain([load]).any(|load| load.revoked.is_cancelled());
         if is_removed {
             return Validity::Purged;
         }

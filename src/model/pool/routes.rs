@@ -133,7 +133,7 @@ impl HttpRoutes {
             self.layers(host).find_map(|routes| routes.0.iter().find(|(prefix, _)| selects(prefix)))
         };
         let route = best(&|prefix| prefix.covers(path.resolved()));
-        let as_written = best(&|prefix| path.names(prefix));
+        let as_written = best(&|prefix| path.may_match(prefix));
         if path.is_unclear(depth) || as_written.map(ptr::from_ref) != route.map(ptr::from_ref) {
             return Err(UnclearPath);
         }

@@ -75,7 +75,7 @@ impl Node {
             id: crate::document::digest_of(self.ip.to_string().as_bytes()),
             node: IssuedName { name: self.name.parse().unwrap(), key: crate::key::KeyId::default(), generation: 0 },
             origin: Origin::Invitation,
-            rights: crate::invitation::Rights::parse(self.domains.unwrap_or_default(), &[], &[])
+            permissions: crate::invitation::Permissions::parse(self.domains.unwrap_or_default(), &[], &[])
                 .unwrap()
                 .unwrap_or_default(),
         }
@@ -160,7 +160,7 @@ fn pools(nodes: &[Node]) -> Pools {
 }
 
 fn found<'a>(pools: &'a Pools, host: &str, path: &str) -> Option<&'a Arc<Pool>> {
-    match pools.stream(port(80)) {
+    match pools.tcp_port_routes(port(80)) {
         Some(PortRoutes::Http(routes)) => routes.find(host, path),
         _ => None,
     }
@@ -180,7 +180,7 @@ fn shown(pool: &Pool) -> String {
 }
 
 fn tcp(pools: &Pools, number: u16) -> String {
-    match pools.stream(port(number)) {
+    match pools.tcp_port_routes(port(number)) {
         Some(PortRoutes::Tcp(routes)) => routes.find(None).map_or_else(|| "nobody".to_owned(), |pool| shown(pool)),
         Some(_) => "not tcp".to_owned(),
         None => "nobody".to_owned(),

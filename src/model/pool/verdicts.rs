@@ -12,7 +12,7 @@ use crate::name::{AppName, Port};
 use crate::tunnel::SOCKET_PORT;
 
 /// The hint for an application that requires a setting of a newer version.
-pub const UPGRADE: &str = "upgrade scrimp on the balancer, or remove the newer setting from the application";
+pub const UPGRADE_HINT: &str = "upgrade scrimp on the balancer, or remove the newer setting from the application";
 
 /// The hint for an application whose settings contradict each other.
 const CORRECT: &str = "run `scrimp check` on that node, and use the same version of scrimp there and on the balancer";
@@ -128,7 +128,7 @@ fn has_slow_hash(app: &App) -> bool {
 pub(super) fn unusable(app: &App) -> Option<Refusal> {
     if let Some(tag) = app.settings.unknown_tags(true).next() {
         let reason = format!("it requires a setting that this balancer's version does not know (tag {tag})");
-        return Some(Refusal { reason, remedy: UPGRADE });
+        return Some(Refusal { reason, remedy: UPGRADE_HINT });
     }
 
     app.check()

@@ -179,7 +179,7 @@ impl Updater {
         // Send no feedback during an upgrade until this process has published its pools. The old process still forwards
         // the requests, so this one could wrongly tell a draining backend that none are open.
         if !self.publisher.is_withholding() {
-            self.gossip.offer_feedback(Arc::clone(members), by_node).await;
+            self.gossip.send_feedback(Arc::clone(members), by_node).await;
         }
 
         has_open_requests.then(|| Instant::now() + COUNT_INTERVAL)

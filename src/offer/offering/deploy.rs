@@ -9,7 +9,7 @@ use scrimp_health::smoke::{self, Destination};
 use scrimp_model::app::AppState;
 use scrimp_model::deploy::{DEPLOY_APPS_MAX, Deploy, Deploys, Takeover};
 use scrimp_model::name::{Port, ProgramName};
-use scrimp_model::smoke::{Answer, Page, SmokeTest};
+use scrimp_model::smoke::{Page, PageResult, SmokeTest};
 use scrimp_model::worker::Worker;
 use scrimp_report::events::EventLog;
 use scrimp_report::{JoinReport, LocalAppReport, changes};
@@ -59,12 +59,12 @@ impl Offering {
     }
 
     /// Requests one page of a smoke test from an application on this machine.
-    pub async fn smoke_test(&self, app: &AppConfig, test: &SmokeTest, page: &Page) -> Answer {
+    pub async fn smoke_test(&self, app: &AppConfig, test: &SmokeTest, page: &Page) -> PageResult {
         let reports = self.health.reports.get();
         let report = reports.iter().find(|report| contains_app(std::slice::from_ref(app), &report.app));
         match report.and_then(|report| report.location.as_ref()) {
             Some(location) => smoke::ask(test, page, Destination::Local(location), page.timeout).await,
-            None => Answer::NotSent(format!("the program does not listen at port {}", app.app.port)),
+            None => PageResult::NotSent(format!("the program does not listen at port {}", app.app.port)),
         }
     }
 

@@ -6,7 +6,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::rc::Rc;
 use std::sync::Arc;
 
-use scrimp_model::backend::{Backend, Pace, Way};
+use scrimp_model::backend::{Backend, Direction, Pace};
 use scrimp_model::name::{AppName, Port};
 use scrimp_model::pool::PortRoutes;
 
@@ -93,7 +93,8 @@ impl Client {
         // If the address is a trusted proxy's, it stands for many clients, so no limit per client applies to it.
         let client = if self.config.trusts(address) { None } else { Some(address) };
         let [up, down] = self.paces.get_or_init(Default::default);
-        [(Way::Up, up), (Way::Down, down)].map(|(way, pace)| Throttle::new(backend, way, client, Arc::clone(pace)))
+        [(Direction::Up, up), (Direction::Down, down)]
+            .map(|(direction, pace)| Throttle::new(backend, direction, client, Arc::clone(pace)))
     }
 
     /// Creates a temporary file for the body of `request` or of its response. Behind a trusted proxy, the file counts
@@ -131,7 +132,7 @@ impl Client {
     /// Whether this balancer serves HTTPS on port 443. It does not while another program has bound the port.
     pub(crate) fn serves_https(&self) -> bool {
         let port = self.config.https.tls_port;
-        self.worker.with_pools(|pools| matches!(pools.stream(port), Some(PortRoutes::Http(_))))
+        self.worker.with_pools(|pools| matches!(pools.tcp_port_routes(port), Some(PortRoutes::Http(_))))
             && self.worker.shared.listening.load().iter().any(|address| address.port() == port.get())
     }
 

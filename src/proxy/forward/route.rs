@@ -100,7 +100,7 @@ pub(super) fn current_pool(client: &Client, request: &Request) -> Option<Arc<Poo
 }
 
 fn find_on_port<'p>(pools: &'p Pools, port: Port, host: &str, path: &RequestPath<'_>) -> Result<&'p Arc<Pool>, Page> {
-    let Some(PortRoutes::Http(routes)) = pools.stream(port) else {
+    let Some(PortRoutes::Http(routes)) = pools.tcp_port_routes(port) else {
         return Err(if pools.is_provisional { Page::NoBackend } else { Page::NoRoute });
     };
 
@@ -114,12 +114,12 @@ fn find_on_port<'p>(pools: &'p Pools, port: Port, host: &str, path: &RequestPath
 fn awaits_https_routes(client: &Client, pools: &Pools, host: &str) -> bool {
     let https = &client.config.https;
     let has_host =
-        |port| matches!(pools.stream(port), Some(PortRoutes::Http(routes)) if routes.exact.contains_key(host));
+        |port| matches!(pools.tcp_port_routes(port), Some(PortRoutes::Http(routes)) if routes.exact.contains_key(host));
     has_host(https.clear_port) && !has_host(https.tls_port) && client.worker.shared.tls.has_certificate_for(host)
 }
 
 fn has_path_rules(client: &Client, host: &str) -> bool {
-    client.worker.with_pools(|pools| match pools.stream(client.port) {
+    client.worker.with_pools(|pools| match pools.tcp_port_routes(client.port) {
         Some(PortRoutes::Http(routes)) => routes.has_path_rules(host),
         _ => false,
     })

@@ -5,7 +5,7 @@ use std::num::NonZeroU64;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
-use scrimp_model::backend::{Backend, Pace, Transfer, Way, piece_bytes};
+use scrimp_model::backend::{Backend, Direction, Pace, Transfer, piece_bytes};
 use tokio::time::{Instant, Sleep};
 
 use crate::io::alarm::Alarm;
@@ -26,11 +26,11 @@ pub(crate) struct Throttle {
 impl Throttle {
     /// Creates the throttle for a transfer with `backend`. `connection` is the rate limiter of the client's connection.
     /// Transfers with the same `client` share one part of the application's bandwidth.
-    pub(crate) fn new(backend: &Backend, way: Way, client: Option<IpAddr>, connection: Arc<Pace>) -> Self {
+    pub(crate) fn new(backend: &Backend, direction: Direction, client: Option<IpAddr>, connection: Arc<Pace>) -> Self {
         let limits = &backend.limits;
         Self {
             connection: limits.connection_bandwidth.map(|rate| (rate, connection)),
-            app: limits.bandwidth.map(|rate| (rate, Transfer::new(backend.load.app(), way, client))),
+            app: limits.bandwidth.map(|rate| (rate, Transfer::new(backend.load.app(), direction, client))),
             reserved: None,
             permitted: 0,
             alarm: Alarm::boxed(Instant::now()),

@@ -42,7 +42,7 @@ fn location(request: &RequestContext<'_>) -> Option<String> {
     let Target { host, path, .. } = request.target;
     let port = client.config.https.tls_port;
 
-    let has_route = client.worker.with_pools(|pools| match pools.stream(port) {
+    let has_route = client.worker.with_pools(|pools| match pools.tcp_port_routes(port) {
         // Also redirect a request whose path the router rejects as ambiguous. The client then gets that error over
         // HTTPS.
         Some(PortRoutes::Http(routes)) => !matches!(routes.route(host, path), Ok(None)),

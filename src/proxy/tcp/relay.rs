@@ -18,7 +18,7 @@ use bytes::Bytes;
 use ending::Ending;
 pub(crate) use ending::Payload;
 use rustix::net::SendFlags;
-use scrimp_model::backend::{Backend, BackendHealth, Lease, Load, Way};
+use scrimp_model::backend::{self, Backend, BackendHealth, Lease, Load};
 use scrimp_report::Counter;
 use socket2::SockRef;
 use tokio::io::Interest;
@@ -234,9 +234,9 @@ impl<'a> Relay<'a> {
         // A trusted proxy forwards many clients, so its connections do not share the bandwidth of one address.
         let client = if shared.config.load().trusts(client) { None } else { Some(client) };
 
-        for (direction, way) in [(&mut self.up, Way::Up), (&mut self.down, Way::Down)] {
-            direction.bulk.disable();
-            direction.throttle = Some(Box::new(Throttle::new(backend, way, client, Arc::default())));
+        for (half, direction) in [(&mut self.up, backend::Direction::Up), (&mut self.down, backend::Direction::Down)] {
+            half.bulk.disable();
+            half.throttle = Some(Box::new(Throttle::new(backend, direction, client, Arc::default())));
         }
     }
 

@@ -13,7 +13,7 @@ use crate::shared::Shared;
 
 /// Whether the backend was removed and its connections must be aborted.
 pub(crate) fn must_abort(shared: &Shared, load: &Load) -> bool {
-    load.is_removed() && (shared.config.load().on_removal == OnRemoval::Kill || load.expelled.is_cancelled())
+    load.is_removed() && (shared.config.load().on_removal == OnRemoval::Kill || load.revoked.is_cancelled())
 }
 
 /// Runs `work` to completion. Returns `None` if the backend of `lease` is removed first and its connections must be
@@ -45,7 +45,7 @@ pub(crate) struct RemovalWatch<'a, 'l> {
     waker: Option<Waker>,
     /// Waits for the backend's node to be expelled from the cluster. Set once the backend is removed but its
     /// connections may finish, because expelling the node still aborts them.
-    expelled: Option<Pin<Box<WaitForCancellationFutureOwned>>>,
+    revoked: Option<Pin<Box<WaitForCancellationFutureOwned>>>,
 }
 
 impl<'a, 'l> RemovalWatch<'a, 'l> {
@@ -56,13 +56,13 @@ impl<'a, 'l> RemovalWatch<'a, 'l> {
         load: &'l Load,
         cancelled: Pin<&'a mut WaitForCancellationFuture<'l>>,
     ) -> Self {
-        Self { shared, load, cancelled, waker: None, expelled: None }
+        Self { shared, load, cancelled, waker: None, revoked: None }
     }
 
     /// Returns `Ready` once the backend was removed and its connections must be aborted.
     pub(crate) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        if let Some(expelled) = &mut self.expelled {
-            return expelled.as_mut().poll(cx);
+        if let Some(revoked) = &mut self.revoked {
+            return revoked.as_mut().poll(cx);
         }
 
         ready!(self.poll_removed(cx));
@@ -70,8 +70,8 @@ impl<'a, 'l> RemovalWatch<'a, 'l> {
             return Poll::Ready(());
         }
 
-        let expelled = Box::pin(self.load.expelled.clone().cancelled_owned());
-        self.expelled.insert(expelled).as_mut().poll(cx)
+        let revoked = Box::pin(self.load.revoked.clone().cancelled_owned());
+        self.revoked.insert(revoked).as_mut().poll(cx)
     }
 
     fn poll_removed(&mut self, cx: &mut Context<'_>) -> Poll<()> {

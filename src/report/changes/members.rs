@@ -54,7 +54,7 @@ enum Status {
     /// The member does not respond to this node's probes.
     Silent,
     /// The member is down according to the gossip, but responds to this node's probes.
-    DownButAnswers,
+    DownButResponsive,
     Down,
     Left,
 }
@@ -63,7 +63,7 @@ impl Status {
     fn of(member: &Member) -> Self {
         match (member.state, member.reach) {
             (MemberState::Left, _) => Self::Left,
-            (MemberState::Down, Reach::Answers) => Self::DownButAnswers,
+            (MemberState::Down, Reach::Answers) => Self::DownButResponsive,
             (MemberState::Down, _) => Self::Down,
             (_, Reach::Silent) => Self::Silent,
             (MemberState::Suspect, _) => Self::Suspect,
@@ -97,7 +97,7 @@ fn member_line(member: &Member, last: Option<Status>, now: Status) -> Line {
         (_, Status::Silent) => {
             "does not respond to this node's probes: new requests go to other backends if there are any"
         }
-        (_, Status::DownButAnswers) => {
+        (_, Status::DownButResponsive) => {
             "is down according to the gossip, but responds to this node's probes: it stays in use"
         }
         (_, Status::Down) => "is down",
@@ -106,7 +106,7 @@ fn member_line(member: &Member, last: Option<Status>, now: Status) -> Line {
 
     let role = member.role.map_or("member", Role::as_str);
     let name = member.name.as_ref().map_or("?", |name| name.as_str());
-    let is_bad = matches!(now, Status::Silent | Status::DownButAnswers | Status::Down);
+    let is_bad = matches!(now, Status::Silent | Status::DownButResponsive | Status::Down);
     Line { is_bad, text: format!("{role} {name} ({}) {change}", member.address), node: Some(name.to_owned()) }
 }
 

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use futures_util::future::try_join_all;
 use scrimp_config::AppConfig;
 use scrimp_judge::deploy::{SmokeStep, SmokeTrial};
-use scrimp_model::smoke::{Answer, Page, SmokeTest};
+use scrimp_model::smoke::{Page, PageResult, SmokeTest};
 use scrimp_offer::offering::Offering;
 use tokio::time::sleep;
 
@@ -59,7 +59,7 @@ async fn try_page(
     loop {
         let response = match tested_app {
             Some(app) => offering.smoke_test(app, test, page).await,
-            None => Answer::NotSent("no old program runs".to_owned()),
+            None => PageResult::NotSent("no old program runs".to_owned()),
         };
 
         match trial.answer(response, Instant::now()) {
@@ -67,7 +67,7 @@ async fn try_page(
             SmokeStep::AskOld => tested_app = old,
             SmokeStep::Passed => return Ok(None),
             SmokeStep::NoWorse(response) => {
-                let is_client_error = matches!(response, Answer::Status(..500, _));
+                let is_client_error = matches!(response, PageResult::Status(..500, _));
                 let excuse = if old.is_some() { "the old program fails too" } else { "no old program runs" };
                 return Ok(Some(Remark { text: format!("{}, but {excuse}", describe(response)), is_client_error }));
             }

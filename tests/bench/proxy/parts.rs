@@ -126,7 +126,7 @@ fn pick_ns(pools: &Pools) -> f64 {
     let mut picks = 0;
     // Stop after 100 ms: all picks of the hash policy with many backends would take a minute.
     while picks < PICKS && began.elapsed() < Duration::from_millis(100) {
-        let Some(PortRoutes::Http(routes)) = pools.stream(port) else { return f64::NAN };
+        let Some(PortRoutes::Http(routes)) = pools.tcp_port_routes(port) else { return f64::NAN };
         let client = [192, 0, 2, picks as u8].into();
         let lease = routes.find("www.example.com", "/").and_then(|pool| pool.pick(client, &[]));
         assert!(std::hint::black_box(lease).is_some(), "no backend was picked");

@@ -18,9 +18,9 @@ use support::node::{Cluster, Node, Successor, http_get, run};
 use support::recorder::Recorder;
 use support::{Origin, PATIENCE, eventually, free_port, promise, require};
 
-/// Starts an invited backend. `rights` are the arguments of `scrimp invite` that set the permissions of its key.
-fn start(cluster: &Cluster, name: &str, rights: &str, config: &str) -> Node {
-    cluster.start("backend", name, config, &["--key", &cluster.key_with(name, rights), "--bind", &bind()])
+/// Starts an invited backend. `permissions` are the arguments of `scrimp invite` that set the permissions of its key.
+fn start(cluster: &Cluster, name: &str, permissions: &str, config: &str) -> Node {
+    cluster.start("backend", name, config, &["--key", &cluster.key_with(name, permissions), "--bind", &bind()])
 }
 
 /// Returns a gossip address with a fixed port. Unlike port 0, a fixed port survives an upgrade.
@@ -127,10 +127,10 @@ fn only_invited_machines_offer_and_use() {
 fn balancer_refuses_a_connection_without_the_right() {
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
     let trio = Trio::start("");
-    let ask = |rights: &str, message: &[u8]| {
+    let ask = |permissions: &str, message: &[u8]| {
         support::nginx::block_on(async {
             let tcp = tokio::net::TcpStream::connect(trio.lb.gossip_address()).await.unwrap();
-            let (credentials, mut answer) = (trio.cluster.invited_with("thief", rights), Vec::new());
+            let (credentials, mut answer) = (trio.cluster.invited_with("thief", permissions), Vec::new());
             let mut tls =
                 scrimp_tunnel::tls::connect(tcp, &credentials, scrimp_tunnel::tls::Purpose::Use).await.unwrap();
             tls.write_all(&[&[0, message.len() as u8], message].concat()).await.unwrap();
@@ -140,8 +140,8 @@ fn balancer_refuses_a_connection_without_the_right() {
         })
     };
     assert_eq!(ask("--use db", b"db"), b"\0one");
-    for rights in ["", "--domain example.com", "--offer db", "--use cache"] {
-        assert_eq!([ask(rights, b"db"), ask(rights, b"unknown")], [[6], [6]], "{rights}");
+    for permissions in ["", "--domain example.com", "--offer db", "--use cache"] {
+        assert_eq!([ask(permissions, b"db"), ask(permissions, b"unknown")], [[6], [6]], "{permissions}");
     }
     for malformed in [&b"cache,db"[..], b"127.0.0.1:22", b""] {
         assert_eq!(ask("--use db --use cache", malformed), b"");

@@ -318,7 +318,7 @@ fn backend_is_renewed_after_the_old_key_was_deleted() {
     assert!(succeed(lb, "members").contains("web: may claim shop.example"));
     renew(&backend, &cluster.path("web.key").display().to_string(), &invite(lb, "--renew web --domain *"));
     let key = scrimp_config::read_key_file(&cluster.path("web.key"));
-    assert!(matches!(key, Ok(scrimp_config::KeyFile::Backend(new)) if new.pass.rights.domains.is_none()));
+    assert!(matches!(key, Ok(scrimp_config::KeyFile::Backend(new)) if new.pass.permissions.domains.is_none()));
 }
 
 #[test]

@@ -122,8 +122,8 @@ fn unknown_required_setting_refuses_only_its_application() {
         let bound = Bound::bind(config).unwrap();
         let address = bound.address();
         let newer = bound.start(address, Arc::default()).unwrap();
-        newer.offer(Offer::new(vec![app("optional", false), app("required", true)])).await;
-        newer.seeds(vec![status["node"]["address"].as_str().unwrap().parse().unwrap()]).await;
+        newer.set_offer(Offer::new(vec![app("optional", false), app("required", true)])).await;
+        newer.set_seeds(vec![status["node"]["address"].as_str().unwrap().parse().unwrap()]).await;
         newer
     });
 

@@ -549,9 +549,9 @@ impl Machine {
         let install = format!("install -d -o {user} -g scrimp -m 0755 /run/{directory} {state}");
         let made = self.command(&install).status().unwrap();
         assert!(made.success());
-        let rights = "--inh-caps=+net_bind_service --ambient-caps=+net_bind_service";
+        let capabilities = "--inh-caps=+net_bind_service --ambient-caps=+net_bind_service";
         let start = directive(&unit, "ExecStart");
-        let user = format!("setpriv --reuid={user} --regid=scrimp --init-groups {rights} {start}");
+        let user = format!("setpriv --reuid={user} --regid=scrimp --init-groups {capabilities} {start}");
         Service(Running(self.command(&user).env("STATE_DIRECTORY", state).spawn().unwrap()))
     }
 

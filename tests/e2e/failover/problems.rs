@@ -95,7 +95,7 @@ fn assert_hidden(site: &FailoverSite, secrets: &[&str]) {
         let (_, welcome) = runtime.block_on(async {
             let (address, bound) = (config.bind, Bound::bind(config).unwrap());
             let gossip = Arc::new(bound.start(address, Arc::default()).unwrap());
-            gossip.seeds(vec![seed]).await;
+            gossip.set_seeds(vec![seed]).await;
             tokio::spawn(exchange_states(gossip, balancers.clone()));
             scrimp_gossip::redeem(&invitation, &applicant, addresses).await.unwrap()
         });

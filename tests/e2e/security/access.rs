@@ -354,8 +354,8 @@ fn application_with_an_unknown_protection_keeps_its_path() {
         let bound = Bound::bind(config).unwrap();
         let address = bound.address();
         let newer = bound.start(address, Arc::default()).unwrap();
-        newer.offer(Offer::new(vec![(admin, AppState::Ready), (site, AppState::Ready)])).await;
-        newer.seeds(vec![status["node"]["address"].as_str().unwrap().parse().unwrap()]).await;
+        newer.set_offer(Offer::new(vec![(admin, AppState::Ready), (site, AppState::Ready)])).await;
+        newer.set_seeds(vec![status["node"]["address"].as_str().unwrap().parse().unwrap()]).await;
         newer
     });
     lb.wait_ready_backends("site", 1);

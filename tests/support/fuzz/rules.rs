@@ -93,7 +93,7 @@ static ROUTES: LazyLock<Arc<HttpRoutes>> = LazyLock::new(|| {
     stripped.settings_mut().strip_path = true;
 
     let roster = roster(&[Node::new(1, vec![site, stripped])]);
-    match Pools::default().next(&roster, &PoolInputs::default(), Instant::now()).stream(port) {
+    match Pools::default().next(&roster, &PoolInputs::default(), Instant::now()).tcp_port_routes(port) {
         Some(PortRoutes::Http(routes)) => Arc::clone(routes),
         other => panic!("no routes: {other:?}"),
     }

@@ -81,7 +81,7 @@ fn older_pools_do_not_revive_an_expelled_backend() {
     let older = pools(&[node(1, &[app("a", &[], "/")])]);
     let load = &older.routes[0].pool.backends[0].load;
 
-    load.expel();
+    load.revoke();
     older.update_loads(&older);
     assert_eq!(load.health(), BackendHealth::Down);
 }

@@ -415,7 +415,7 @@ fn load_is_kept_until_its_endpoint_is_gone() {
     // Nodes that come back get new `Load` counters, which start at zero.
     let back = next(&none, &nodes);
     assert_eq!((back.endpoints.len(), open(&back)), (2, 0));
-    let all = |pools: &Pools| pools.open().map(|(_, open)| open).sum::<u32>();
+    let all = |pools: &Pools| pools.open_counts().map(|(_, open)| open).sum::<u32>();
     assert_eq!([&none, &back].map(all), [2, 2], "their connections may still be open");
     assert!(back.loads().all(|load| !load.removed.is_cancelled()));
 

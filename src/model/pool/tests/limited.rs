@@ -51,10 +51,10 @@ fn other_ports_must_be_listed() {
         }
 
         for inputs in [listing(9100, &["evil.com"]), listing(9100, &[])] {
-            assert!(after(&[&nodes], &inputs).stream(port(9100)).is_some());
+            assert!(after(&[&nodes], &inputs).tcp_port_routes(port(9100)).is_some());
         }
 
-        assert!(pools(&[thief(&[evil(protocol, 443)])]).stream(port(443)).is_some());
+        assert!(pools(&[thief(&[evil(protocol, 443)])]).tcp_port_routes(port(443)).is_some());
     }
 }
 
@@ -72,7 +72,10 @@ fn tcp_claim_keeps_no_port_from_a_site() {
 
         let all = [site, thief(&[evil(Protocol::Tcp, 443)])];
         let waiting = after(&[&all[1..], &all], &with_certificates(&[]));
-        assert!(matches!(waiting.stream(port(443)), Some(PortRoutes::Http(_))), "before the first certificate");
+        assert!(
+            matches!(waiting.tcp_port_routes(port(443)), Some(PortRoutes::Http(_))),
+            "before the first certificate"
+        );
     }
 }
 
@@ -92,7 +95,7 @@ fn http_claim_keeps_no_port_from_an_unlimited_backend() {
 
     let local = node(1, &[App { port: port(443), ..stream("mail", Protocol::Tcp, 4430) }]);
     let all = [balancer(0, "10.0.0.1"), local, thief(&[evil(Protocol::Http, 80)])];
-    assert!(after(&[&all], &inputs).stream(port(443)).is_none());
+    assert!(after(&[&all], &inputs).tcp_port_routes(port(443)).is_none());
 }
 
 #[test]
@@ -134,10 +137,10 @@ fn same_name_shares_a_load_only_within_a_site() {
             let pools = after(&[before, &all], &PoolInputs::default());
             let site = found(&pools, "h.com", "/").unwrap();
             let stolen = found(&pools, "evil.com", "/").unwrap().pick(client(), &[]).unwrap();
-            assert!(site.app_uses() == 0 && !pools.has_healthy_besides(stolen.backend()));
+            assert!(site.open_requests() == 0 && !pools.has_healthy_besides(stolen.backend()));
 
             let _leases = [(); 3].map(|()| site.pick(client(), &[]).unwrap());
-            assert_eq!(site.app_uses(), 3);
+            assert_eq!(site.open_requests(), 3);
         }
     }
 }

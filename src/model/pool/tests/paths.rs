@@ -137,7 +137,7 @@ fn blocked_port_uses_the_tunnel_until_it_opens() {
     let alias = only(&blocked).0.clone();
     assert_eq!((&only(&blocked).1.path, blocked.unhealthy()), (&Path::Blocked, 0));
     assert_eq!(lease.backend().load.health(), BackendHealth::Suspected);
-    assert!(blocked.open().any(|open| open == (&alias, 1)), "a drain still waits for the open request");
+    assert!(blocked.open_counts().any(|open| open == (&alias, 1)), "a drain still waits for the open request");
     assert_eq!(only(&next(&blocked, &nodes)).1.path, Path::Blocked, "also without a tunnel");
 
     let new_port = [node(1, &[App { port: port(8081), ..web() }])];

@@ -286,6 +286,6 @@ fn failover_keeps_port_80_from_tcp_and_local_applications() {
     let reason = "port 80 is needed for the readiness checks of balancers, because [lb.dns] or [lb.floating-ip] is set";
     assert_eq!(refused(&pools), [format!("1 raw: {reason}"), format!("2 local: {reason}")]);
     for pools in [pools.snapshot().restore().unwrap(), pools] {
-        assert!(matches!(pools.stream(port(80)), Some(PortRoutes::Http(_))) && pools.local_ports.is_empty());
+        assert!(matches!(pools.tcp_port_routes(port(80)), Some(PortRoutes::Http(_))) && pools.local_ports.is_empty());
     }
 }

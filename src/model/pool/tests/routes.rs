@@ -230,7 +230,7 @@ fn tcp_applications_share_a_port_by_server_name() {
     };
     let apps = [named("exact", &["db.a.com"]), named("wide", &["*.a.com", "b.com"])];
     let by_name = pools(&[node(1, &apps)]);
-    let found = |pools: &Pools, name: Option<&str>| match pools.stream(port(5000)) {
+    let found = |pools: &Pools, name: Option<&str>| match pools.tcp_port_routes(port(5000)) {
         Some(PortRoutes::Tcp(routes)) => routes.find(name).map(|pool| shown(pool)).unwrap_or_default(),
         _ => "not tcp".to_owned(),
     };
@@ -248,10 +248,10 @@ fn tcp_applications_share_a_port_by_server_name() {
 
     let clash = next(&by_name, &[node(1, &apps), node(2, &[named("late", &["b.com"])])]);
     assert_eq!(refused(&clash), ["2 late: b.com on TCP port 5000 belongs to application wide"]);
-    assert!(matches!(with_any.stream(port(5000)), Some(PortRoutes::Tcp(routes)) if routes.is_by_name()));
+    assert!(matches!(with_any.tcp_port_routes(port(5000)), Some(PortRoutes::Tcp(routes)) if routes.is_by_name()));
 
     let alone = pools(&[node(1, &[stream("any", Protocol::Tcp, 5000)])]);
-    assert!(matches!(alone.stream(port(5000)), Some(PortRoutes::Tcp(routes)) if !routes.is_by_name()));
+    assert!(matches!(alone.tcp_port_routes(port(5000)), Some(PortRoutes::Tcp(routes)) if !routes.is_by_name()));
 }
 
 #[test]
@@ -436,7 +436,9 @@ fn site_with_a_certificate_keeps_both_ports_in_any_order() {
                 let kept = next_at(&pools, &both[1..], &issued(), now);
                 assert_eq!(refused_apps(&kept), ["mail"]);
                 let later = next_at(&kept, &both[1..], &issued(), now + Duration::from_secs(61));
-                let Some(PortRoutes::Tcp(routes)) = later.stream(port(listen)) else { panic!("no TCP on {listen}") };
+                let Some(PortRoutes::Tcp(routes)) = later.tcp_port_routes(port(listen)) else {
+                    panic!("no TCP on {listen}")
+                };
                 assert_eq!(shown(routes.find(Some("mail.com")).unwrap()), "mail 2");
             }
         }

@@ -34,7 +34,7 @@ fn each_path_is_a_route_and_a_kept_route_keeps_its_rules() {
 #[test]
 fn host_with_rules_refuses_unclear_paths() {
     let pools = pools(&[node(1, &[App { paths: vec![crate::name::PathPrefix::root()], ..shop() }])]);
-    let Some(PortRoutes::Http(routes)) = pools.stream(port(80)) else { panic!("port 80 is closed") };
+    let Some(PortRoutes::Http(routes)) = pools.tcp_port_routes(port(80)) else { panic!("port 80 is closed") };
 
     let is_refused = ["/a/%61dmin", "/a/x/../admin", "/a\\admin", "/a/x%20y"]
         .map(|path| routes.route("h", &RequestPath::read(path)).is_err());

@@ -257,7 +257,7 @@ fn is_routes_line(line: &str) -> bool {
 /// routes ignores such a route if a peer sends it: the peer's saved routes may be stale, and the route would send
 /// requests that work today to a pool without backends.
 fn shadows_route(route: &Route, pools: &Pools) -> bool {
-    let Some(PortRoutes::Http(routes)) = pools.stream(route.listen) else { return false };
+    let Some(PortRoutes::Http(routes)) = pools.tcp_port_routes(route.listen) else { return false };
 
     let host = route.domain.as_ref().map(ToString::to_string).unwrap_or_default();
     let is_same = |own: &Route| own.listen == route.listen && own.domain == route.domain && own.path == route.path;

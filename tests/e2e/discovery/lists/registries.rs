@@ -361,8 +361,8 @@ impl ZooKeeper {
 
     fn create(&self, path: &str, data: &str) {
         // Give all clients all permissions, and make the node persistent.
-        let rights = [&[0, 0, 0, 1, 0, 0, 0, 31][..], &text("world"), &text("anyone"), &[0; 4]].concat();
-        let request = [text(path), text(data), rights].concat();
+        let acl = [&[0, 0, 0, 1, 0, 0, 0, 31][..], &text("world"), &text("anyone"), &[0; 4]].concat();
+        let request = [text(path), text(data), acl].concat();
         // Retry, because ZooKeeper refuses sessions until it is ready. Error -110 means that the node exists already.
         until_ok("ZooKeeper takes a change", || match self.ask(1, &request) {
             Ok(0 | -110) => Ok(()),

@@ -94,7 +94,7 @@ fn leaked_line_of_a_renewal_gives_no_key() {
     ]);
     assert!(renew(&site, &line, 0).contains("the backend web, and may offer shop.example."));
     let new = credentials(&site);
-    assert!((new.pass.id, &new.pass.rights) == (old.pass.id, &old.pass.rights) && new.key != old.key);
+    assert!((new.pass.id, &new.pass.permissions) == (old.pass.id, &old.pass.permissions) && new.key != old.key);
     assert!(!site.lb.problems().contains("invitation"));
     wait_served(&site);
 }
