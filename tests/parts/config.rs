@@ -506,7 +506,7 @@ fn mistakes_name_their_source() {
         "SCRIMP_NAME: node name \"a b\" is not valid",
         "SCRIMP_SEED: \"ftp://x\" is no seed",
         "SCRIMP_APP \"web\": expected NAME:PORT, found \"web\"",
-        &format!("{}:2:8: node.name: expected a text", file.display()),
+        &format!("{}:2:8: node.name: expected a string", file.display()),
         "6 errors in the configuration",
     ] {
         assert!(text.contains(expected), "{expected:?} is not in:\n{text}");
