@@ -173,11 +173,12 @@ impl ProgramSupervisor {
         self.check_obstacle()?;
 
         let apps = self.apps();
-        let program = Program::start(&self.launcher, &config.name, port_variables(&apps), false)?;
+        let is_next = false;
+        let program = Program::start(&self.launcher, &config.name, port_variables(&apps), is_next)?;
 
         // The symbolic link to the release directory may have changed since the program last started. Warn in that
         // case, because no deploy has checked the new release.
-        let release = self.launcher.release(&config, false);
+        let release = self.launcher.release(&config, is_next);
         let runs = self.shared.offering.runs();
         if let Some(last) = apps.iter().find_map(|app| runs.get(&app.app.port)?.release.as_ref())
             && let Some(release) = &release

@@ -14,7 +14,7 @@ const COUNTER_AT: usize = 18;
 const SEALED_AT: usize = 22;
 
 /// The first byte of a gossip datagram that is encrypted with a cluster key.
-const VERSION_BYTE: u8 = 0x58;
+const CLUSTER_KEY_BYTE: u8 = 0x58;
 
 /// Maximum number of datagrams that a [`Relay`] records.
 const RECORDED_MAX: usize = 200;
@@ -152,9 +152,9 @@ impl Flood<'_> {
             Kind::Noise => {
                 bytes = vec![0; random.usize(..1400)];
                 random.fill(&mut bytes);
-                let has_valid_version = random.bool();
-                if has_valid_version && let Some(first) = bytes.first_mut() {
-                    *first = VERSION_BYTE;
+                let has_valid_first_byte = random.bool();
+                if has_valid_first_byte && let Some(first) = bytes.first_mut() {
+                    *first = CLUSTER_KEY_BYTE;
                 }
             }
         }
