@@ -48,7 +48,7 @@ pub enum AdminError {
     /// The TCP port cannot be opened.
     #[error("cannot listen on admin address {address}: {source}; choose another with --admin")]
     Port {
-        /// The address.
+        /// The TCP address that could not be bound.
         address: SocketAddr,
         /// The error of the system.
         source: io::Error,

@@ -203,7 +203,7 @@ pub struct KeyView {
 pub struct RefusedView {
     /// The name of the node that makes the offer, or its id if the name is not known.
     pub node: String,
-    /// The application.
+    /// The name of the refused application.
     pub app: String,
     /// Why the offer is not served in full.
     pub reason: String,
@@ -495,7 +495,7 @@ pub struct OverviewView {
     /// See [`AppsView::workers`].
     #[serde(default)]
     pub workers: Vec<WorkerView>,
-    /// The members.
+    /// The members of the cluster, as in `/v1/members`.
     pub members: Vec<MemberView>,
     /// The number of machines with active members. A balancer and a backend on the same machine count once.
     #[serde(default)]
@@ -531,7 +531,7 @@ pub struct HistoryView {
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct TrafficView {
-    /// The application.
+    /// The name of the application that got this traffic.
     pub app: String,
     /// The address of the backend, or `None` for the whole application.
     pub address: Option<String>,

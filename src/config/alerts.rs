@@ -52,7 +52,8 @@ pub(super) fn read(mut section: Section<'_>, needs_files: bool) -> Settings {
     }
 }
 
-/// Reads a URL, or the path of a file whose first line is the URL. Returns `None` for a path without `needs_files`.
+/// Reads a URL, or the path of a file whose first line is the URL. If the value is a path and `needs_files` is false,
+/// the file is not read, and the result is `None`.
 fn secret_url(node: &Node, needs_files: bool) -> Result<Option<SecretUrl>, String> {
     const EXPECTED: &str = "a URL that begins with https://, or the path of a file with the URL";
     let given = value::text(node, EXPECTED)?;

@@ -35,7 +35,7 @@ pub struct ProgramConfig {
     pub process: ProcessConfig,
     /// The time from SIGTERM to SIGKILL.
     pub stop_timeout: Duration,
-    /// The site that has the program. `None` in the main file.
+    /// The site whose file in `sites.d` defines this program. `None` if the main configuration file defines it.
     pub site: Option<SiteName>,
     /// The release of the program's site, if that was deployed. With `None`, the release is named after the program's
     /// directory.

@@ -121,7 +121,7 @@ fn shown(text: &str) -> String {
 /// A parsed list of backends.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct List<H = IpAddr> {
-    /// The backends.
+    /// The backends in the list, one for each line that gives an address.
     pub(super) lines: Vec<Line<H>>,
     /// Describes the first invalid line, and how many more there are. `None` if all lines are valid.
     pub(super) problem: Option<Failure>,

@@ -90,7 +90,7 @@ pub use crate::variables::Model;
 /// Settings of generate mode (`[lb.generate]`, `[[lb.certificate]]` and `[lb.backend-tls]`).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Config {
-    /// The template.
+    /// The template from which the file is rendered.
     pub template: TemplateSource,
     /// The file to write.
     pub target: PathBuf,

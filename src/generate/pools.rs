@@ -23,7 +23,7 @@ use crate::settings::networks_text;
 pub struct PoolModel {
     /// The unique name, `scrimp-PORT-APP-HASH`. It does not change while the first route of the pool exists.
     pub name: String,
-    /// The application.
+    /// The name of the application that these backends serve.
     pub app: String,
     /// The application's name and site, as the key for tables that count its clients. See [`Pool::scope`].
     pub scope: String,

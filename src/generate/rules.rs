@@ -116,7 +116,7 @@ pub struct UserList {
 /// A user for basic authentication.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize)]
 pub struct UserModel {
-    /// The name.
+    /// The user name.
     pub name: String,
     /// The bcrypt hash.
     #[serde(serialize_with = "expose")]

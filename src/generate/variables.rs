@@ -107,7 +107,7 @@ pub struct BackendTlsModel {
 /// One HTTP listen port.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct HttpPort {
-    /// The port.
+    /// The port at which nginx or HAProxy accepts clients.
     pub listen: u16,
     /// Whether clients use TLS. True for port 443 if there is any certificate, and for all ports except 80 if there is
     /// a configured certificate file. Without any certificate, port 443 rejects all requests.
@@ -169,7 +169,7 @@ pub struct Location {
     pub path: String,
     /// The arguments for nginx's `location`. Together they match this prefix, only at whole segments.
     pub matches: Vec<String>,
-    /// The application.
+    /// The name of the application that serves this path.
     pub app: String,
     /// The name of its pool. Empty if no backend is ready, or if the pool is restricted to certain clients.
     pub pool: String,
@@ -183,9 +183,9 @@ pub struct Location {
 /// One TCP or UDP listen port.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 pub struct StreamPort {
-    /// The port.
+    /// The port at which nginx or HAProxy accepts clients.
     pub listen: u16,
-    /// The application.
+    /// The name of the application that serves this port.
     pub app: String,
     /// The name of its pool. Empty if no backend is ready, or if the pool is restricted to certain clients.
     pub pool: String,
@@ -208,7 +208,7 @@ pub struct StreamName {
     pub name: String,
     /// The arguments of HAProxy's `-m`, as in [`HostRule`].
     pub pattern: String,
-    /// The application.
+    /// The name of the application that serves this host name.
     pub app: String,
     /// The name of its pool. Empty if no backend is ready, or if the pool is restricted to certain clients.
     pub pool: String,

@@ -58,7 +58,7 @@ pub(crate) struct Record {
     /// The state of each application, in the order of the applications.
     #[serde(deserialize_with = "states_or_starting")]
     pub(crate) states: Vec<AppState>,
-    /// The applications.
+    /// The applications that the node offers.
     pub(crate) apps: Apps,
 }
 

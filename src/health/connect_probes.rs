@@ -268,8 +268,8 @@ impl Probe {
         now.saturating_duration_since(ended) >= interval
     }
 
-    /// Returns the request for the next probe, or `None` if a connect is enough. `is_by_kernel` means that only the
-    /// kernel knows the endpoint's requests.
+    /// Returns the request for the next probe, or `None` if a connect is enough. `is_by_kernel` means that the proxy
+    /// does not see this endpoint's requests, so that only the kernel's socket statistics show whether clients wait.
     fn test_request(&self, endpoint: &Endpoint, is_by_kernel: bool, now: Instant) -> Option<TestRequest> {
         let has_failed = matches!(self.failing, Some((_, ConnectFailure::Silent)));
         // A client may legitimately wait hours for an event. So if only the kernel's socket statistics show the waiting
@@ -495,7 +495,8 @@ mod tests {
         bench.run(BACKOFF_MAX, Duration::ZERO, None);
         assert_eq!(bench.failure(), None);
 
-        // One timed-out probe is enough, because TCP has already retransmitted a dropped packet after 1 s.
+        // One timed-out probe is enough to suspect the backend. A single lost packet cannot cause it, because TCP
+        // retransmits after 1 s, before the probe's timeout.
         let mut bench = Bench::new(Protocol::Http, Reach::Answers);
         assert_eq!(bench.run(SECOND, CONNECT_PROBE_TIMEOUT, Some(io::ErrorKind::TimedOut)), [0]);
         assert_eq!(bench.failure(), Some(ConnectFailure::NoAnswer));

@@ -453,8 +453,9 @@ impl<'s> Layout<'s> {
     }
 }
 
-/// Returns a rule without settings that matches the requests for which the sample request `probe` stands. `None` if no
-/// rule can match them.
+/// Returns a rule without settings that matches the path, extensions and methods of the sample request `probe`. With
+/// `exact`, it does not match the paths below. Returns `None` for a kind of path that rules cannot express, such as any
+/// hidden file.
 fn selector(probe: &Probe, exact: bool) -> Option<Rule> {
     if matches!(probe.shape, Shape::Hidden | Shape::Suffixed) {
         return None;

@@ -153,7 +153,7 @@ pub enum News {
 /// is sent.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Alert {
-    /// The subject.
+    /// What the alert is about.
     pub subject: Subject,
     /// The subject's problems at the time when the alert was raised.
     pub text: Text,

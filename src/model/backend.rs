@@ -337,7 +337,7 @@ fn clock_ms(now: Instant) -> u64 {
 /// One application at one address. Pools hold these.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Backend {
-    /// The application.
+    /// The name of the application that this backend serves.
     pub app: AppName,
     /// The node that runs it.
     #[serde(skip)]

@@ -50,7 +50,7 @@ pub enum Origin {
 /// issued.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct IssuedName {
-    /// The name.
+    /// The name of the node.
     pub name: NodeName,
     /// The cluster key under which the name was issued. It has no meaning for a node that has the cluster key.
     pub key: KeyId,

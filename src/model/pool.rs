@@ -367,7 +367,7 @@ impl Pool {
 pub struct Refused {
     /// The node that makes the offer.
     pub node: NodeId,
-    /// The application.
+    /// The name of the refused application.
     pub app: AppName,
     /// The reason, as text for the user.
     pub reason: String,

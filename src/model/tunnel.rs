@@ -64,7 +64,7 @@ pub fn is_alias(address: SocketAddr) -> bool {
 pub struct TunnelTarget {
     /// The node that offers the application.
     pub node: PassDigest,
-    /// The application.
+    /// The name of the application to which the tunnel connects.
     pub app: AppName,
     /// The port in the offer. It distinguishes the old and the new program of an application during a restart.
     pub port: Port,
@@ -105,7 +105,7 @@ impl fmt::Display for LocalAddress {
 /// An internal application that the programs of this machine connect to: one `[[use]]`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Use {
-    /// The application.
+    /// The name of the internal application.
     pub app: AppName,
     /// The local address at which this node accepts its programs' connections to the internal application.
     pub address: LocalAddress,

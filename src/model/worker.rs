@@ -53,7 +53,7 @@ impl WorkerState {
 /// A worker on one machine.
 #[derive(Debug, Clone, Copy)]
 pub struct WorkerInstance<'a> {
-    /// The worker.
+    /// The worker as its machine has offered it.
     pub worker: &'a Worker,
     /// The name of the worker's node.
     pub node: &'a NodeName,

@@ -33,7 +33,7 @@ const SETTLE: Duration = Duration::from_millis(500);
 pub struct Line {
     /// Whether this is a warning.
     pub is_bad: bool,
-    /// The sentence.
+    /// The message to log.
     pub text: String,
     /// The name of the member that the line is about.
     pub node: Option<String>,

@@ -39,7 +39,7 @@ pub struct EventView {
 /// The outcome of a deploy of one application.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DeployView {
-    /// The application.
+    /// The name of the deployed application.
     pub app: AppName,
     /// How the deploy has finished.
     pub outcome: DeployOutcome,

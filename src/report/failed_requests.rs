@@ -39,9 +39,9 @@ pub enum RequestOutcome {
 pub struct FailedRequest {
     /// When it failed.
     pub at: Time,
-    /// Its application.
+    /// The name of the application to which the request was routed.
     pub app: AppName,
-    /// Its method.
+    /// The HTTP method of the request.
     pub method: String,
     /// Its host, without the port.
     pub host: String,

@@ -460,7 +460,7 @@ pub struct JoinReport {
 }
 
 impl JoinReport {
-    /// Returns the problems of balancers with the applications of this node, each with the name of the balancer.
+    /// Returns the problems that balancers have reported about this node's applications, each with the balancer's name.
     pub fn offer_problems(&self) -> impl Iterator<Item = (&NodeName, &OfferProblem)> {
         self.feedback
             .iter()
@@ -471,7 +471,7 @@ impl JoinReport {
 /// A balancer's report to a backend about that backend's offer.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OfferFeedback {
-    /// The problems of the balancer with the applications.
+    /// The problems that the balancer has found with the offered applications.
     #[serde(serialize_with = "wire::parts::serialize", deserialize_with = "count_unknown")]
     pub problems: Vec<OfferProblem>,
     /// How many requests, connections and UDP flows are still open at a draining backend. `None` while the balancer may
@@ -694,7 +694,7 @@ pub struct MemberKeys {
 /// One listen port of the proxy.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ListenReport {
-    /// The port.
+    /// The number of the listen port.
     pub port: Port,
     /// `http`, `tcp` or `udp`.
     pub transport: Transport,
@@ -975,12 +975,12 @@ impl ProgramState {
 /// A program that a backend runs.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ProgramReport {
-    /// Its name.
+    /// The name of the program in the configuration.
     pub name: String,
     /// The first word of the command. The arguments are left out, because they may contain secrets.
     #[serde(default)]
     pub command: String,
-    /// Its state.
+    /// Whether the program runs, or why it does not.
     #[serde(default, with = "wire::part")]
     pub state: ProgramState,
     /// The status with which the program last exited on its own.
@@ -1024,7 +1024,7 @@ impl ProgramReport {
 /// An application of this node and its health.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LocalAppReport {
-    /// The application.
+    /// The application with its settings, as this node offers it.
     pub app: App,
     /// The address for its health checks, if it is configured.
     pub address: Option<IpAddr>,

@@ -245,7 +245,7 @@ pub enum Impact {
     /// A listen port is not open. The nodes that offer applications on it are notified once the problem has lasted long
     /// enough to be logged.
     ClosedPort {
-        /// The port.
+        /// The listen port that is closed.
         port: Port,
         /// `http`, `tcp` or `udp`.
         transport: Transport,

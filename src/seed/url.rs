@@ -23,7 +23,7 @@ pub enum SeedUrl {
 /// The parts of an `s3://` URL.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct S3Url {
-    /// The bucket.
+    /// The name of the S3 bucket.
     pub bucket: String,
     /// The key prefix under which scrimp keeps its objects, without slashes at its ends. It may be empty.
     pub prefix: String,

@@ -167,6 +167,8 @@ impl ProgramSupervisor {
             if !has_own_user {
                 info!("the program {} has scrimp's user, so it can read this node's key: set its user", config.name);
             }
+
+            // Make the launcher use these checked settings for all later starts.
             self.launcher.keep(&config.name);
             self.is_checked = true;
         }

@@ -37,7 +37,7 @@ pub enum Advertise {
 pub struct LocalAddress {
     /// The network interface that has it.
     pub interface: String,
-    /// The address.
+    /// The IP address, without a prefix length.
     pub ip: IpAddr,
 }
 

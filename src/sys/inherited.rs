@@ -31,7 +31,7 @@ const END: u8 = b'.';
 /// A socket that one process passes to another.
 #[derive(Debug)]
 pub struct PassedSocket {
-    /// The socket.
+    /// The open socket, as a file descriptor.
     pub socket: Socket,
     /// Whether systemd keeps the socket open too. If so, closing it here does not refuse clients: they wait in its
     /// listen queue.

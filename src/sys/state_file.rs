@@ -42,7 +42,7 @@ impl<T> Stored<T> {
 /// the first write.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StateDirectory {
-    /// The directory.
+    /// The path of the directory that holds the state files.
     pub path: PathBuf,
     /// The prefix of this node's file names, such as `default.backend`. It is unique among the nodes of a machine.
     pub prefix: String,

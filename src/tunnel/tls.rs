@@ -53,7 +53,7 @@ pub enum Purpose {
 /// A TLS connection from a node that has authenticated with its pass.
 #[derive(Debug)]
 pub struct Accepted {
-    /// The connection.
+    /// The TLS stream, after its handshake.
     pub stream: server::TlsStream<Socket>,
     /// The node's credential. It was not revoked at the time of the handshake.
     pub pass: Arc<Pass>,

@@ -239,7 +239,7 @@ impl Schedule {
         let regular = self.budget.earliest_round(ended_at + interval, uses_reserve);
 
         // A pending correction of the floating IP or DNS records waits only for the backoff, not for the polling
-        // interval or the rate limit.
+        // interval or the rate limit. `clamp` cannot panic: every interval is at least as long as the backoff.
         let repair = self.next_repair(detector, now);
         Some(repair.map_or(regular, |due| due.clamp(ended_at + backoff, regular)))
     }

@@ -1174,8 +1174,8 @@ pub(super) fn key_rotation(setup: &Setup, size: u32) -> Vec<Measure> {
         let mut order: Vec<u32> = (0..size).filter(|host| *host != late).collect();
         order.shuffle(&mut sim.rng);
         if keys.len() == 1 {
-            // Before the old key is removed, give the late node the new one. All other nodes have preferred the new key
-            // for a minute by now.
+            // One node has not got the new key yet, although all others prefer it. Give it that key before the old one
+            // is removed.
             sim.change_keys(late, &[2, 1]);
             sim.run(MINUTE);
             order.push(late);

@@ -81,7 +81,7 @@ pub struct Incident {
     /// The hash of the requests' method, host and path. It is their key in [`GoodPaths`], the cache of paths that have
     /// worked.
     pub path: PathHash,
-    /// The method.
+    /// The HTTP method of the requests.
     pub method: String,
     /// The first of the failed or slow requests, in a form in which scrimp can repeat it.
     pub page: Page,

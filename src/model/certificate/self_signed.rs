@@ -6,7 +6,7 @@ use rustls_pki_types::{CertificateDer, PrivatePkcs8KeyDer};
 /// A self-signed certificate with its key. Clients reject it, whatever name it has.
 #[derive(Debug)]
 pub struct SelfSigned {
-    /// The certificate.
+    /// The certificate in DER encoding.
     pub leaf: CertificateDer<'static>,
     /// Its private key. Its `Debug` output hides it.
     pub key: PrivatePkcs8KeyDer<'static>,

@@ -127,9 +127,10 @@ impl SplitRequest {
 
     /// Records a complete response, or a failure that the backend has caused.
     pub fn finish(self, has_failed: bool) {
-        // A request to the reference backend was scored as a failure in advance: `toss` has lowered the suspected
-        // backend's score, and `record_late` may have raised the reference's. A real failure keeps these changes, and a
-        // success undoes them.
+        // In this A/B test, a failure raises the failure score of its backend, and lowers that of the other one. A
+        // request to the reference backend was already scored as a failure, in case it never completes: at its start
+        // for the suspected backend's score, and in `record_late` for the reference's. So only a success, or a missing
+        // part, changes the scores now.
         let counted_as_late = i32::from(self.is_late.get());
         match (self.is_at_reference, has_failed) {
             (true, true) => self.add(0, 1 - counted_as_late),

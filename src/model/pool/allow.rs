@@ -10,7 +10,7 @@ use crate::name::{DomainPattern, Port};
 /// The allowlist of listen ports and domains that backends may claim for their applications on this balancer.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Allow {
-    /// The rules. A backend's claim on a route is allowed only if a single rule matches its address, the port and the
+    /// The rules. A backend may claim a route if at least one rule matches all three: its address, the port and the
     /// domain.
     pub rules: Vec<AllowRule>,
 }

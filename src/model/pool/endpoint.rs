@@ -120,7 +120,7 @@ impl Endpoint {
 /// An application to which this balancer cannot connect.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Unreachable {
-    /// The application.
+    /// The name of the unreachable application.
     pub app: AppName,
     /// The application's real address, never the loopback alias of a tunnel.
     pub address: SocketAddr,

@@ -22,7 +22,7 @@ pub(crate) struct Handshakes(Mutex<Table>);
 struct Table {
     /// Dropping a sender evicts its handshake.
     handshakes: FairTable<Owner, oneshot::Sender<()>>,
-    /// Number of handshakes begun so far. It provides the numbers for [`Owner::Alone`].
+    /// Number of handshakes begun so far. It provides a unique ID for each [`Owner::Alone`].
     begun: u64,
 }
 

@@ -301,6 +301,7 @@ async fn open(upstream: Upstream, load: &Arc<Load>, account: &Rc<Account>) -> Op
         idle_since: Cell::new(Instant::now()),
         load: Arc::clone(load),
         bytes,
+        // The client that opens the connection pays for its memory, until that client's request has finished.
         charge: account.charge(0),
     })
 }

@@ -58,8 +58,8 @@ impl PrivateConnections {
         Lease::within_limit(backend)
     }
 
-    /// Takes an open connection of `owner` to `backend`. Unlike in the shared pool, its idle time is ignored, because
-    /// no other connection is authenticated as this user.
+    /// Takes an open connection to `backend` on which the client at `owner` has authenticated. Unlike the shared pool,
+    /// it also takes one that has been idle for long, because a new connection would lose that login.
     pub(crate) fn take(&self, owner: IpAddr, backend: &Backend, server_name: Option<&str>) -> Option<Box<Upstream>> {
         let mut connections = self.0.borrow_mut();
         connections.retain_mut(|idle| idle.upstream.is_silent(true));

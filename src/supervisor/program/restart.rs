@@ -188,8 +188,10 @@ impl ProgramSupervisor {
             return reject(reply, &message);
         }
 
-        // Only one program restarts at a time. A deploy waits for its turn, while `scrimp restart` fails at once.
+        // Holding this receiver marks the supervisor as busy, so that deploys and upgrades wait for the restart.
         let _busy = self.busy.subscribe();
+
+        // Only one program restarts at a time. A deploy waits for its turn, while `scrimp restart` fails at once.
         let turn = Arc::clone(&self.shared.turn);
         let turn = if is_deploy { Ok(turn.lock_owned().await) } else { turn.try_lock_owned() };
         let Ok(turn) = turn else { return reject(reply, OTHER_IN_PROGRESS) };

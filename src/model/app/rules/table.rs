@@ -93,7 +93,7 @@ pub struct PathValues {
     pub auth: Option<LoginServer>,
     /// The fixed response. It takes precedence over `redirect`.
     pub respond: Option<FixedResponse>,
-    /// The redirect.
+    /// The key `redirect`: where requests for this path are sent instead.
     pub redirect: Option<RuleRedirect>,
     /// The largest body of a request, in bytes.
     pub max_body: Option<NonZeroU64>,
@@ -170,9 +170,9 @@ pub struct RuleRedirect {
 /// The values that depend on the chosen backend.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct BackendValues {
-    /// The headers of responses, with the inherited ones.
+    /// The headers to set on responses, including those inherited from the rules for parent paths.
     pub headers: FixedHeaders,
-    /// The headers of requests, with the inherited ones.
+    /// The headers to set on requests, including those inherited from the rules for parent paths.
     #[serde(default)]
     pub request_headers: FixedHeaders,
     /// The key `response-timeout`. With `None`, the balancer's default applies.

@@ -126,7 +126,7 @@ impl fmt::Debug for PasswordHash {
 /// One line of a file of users.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct User {
-    /// The name.
+    /// The user name for basic authentication.
     pub name: UserName,
     /// The hash of the password.
     pub hash: PasswordHash,

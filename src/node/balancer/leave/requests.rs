@@ -37,7 +37,8 @@ impl Requests {
         Self { offering, apps, balancers, waiting: VecDeque::new() }
     }
 
-    /// Continues a drain that was waiting in the old process at an upgrade. No command waits for its reply.
+    /// Continues a `scrimp drain` that was still waiting for the clients to move when an upgrade happened. The command
+    /// was connected to the old process, so the reply is discarded.
     pub(super) fn resume(&mut self) {
         self.waiting.push_back(BackendRequest {
             is_forced: false,
