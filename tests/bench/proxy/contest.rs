@@ -89,6 +89,46 @@ pub struct Results {
     pub values: Vec<(String, f64)>,
 }
 
+/// The quartiles of our value divided by that of another entrant, over all rounds.
+struct Ratio {
+    low: f64,
+    median: f64,
+    high: f64,
+}
+
+impl Ratio {
+    /// Compares the samples of two entrants round by round.
+    fn between(unit: Unit, ours: &[Sample], theirs: &[Sample]) -> Self {
+        let pairs = ours.iter().zip(theirs);
+        let mut ratios: Vec<f64> = pairs.map(|(ours, theirs)| unit.value(ours) / unit.value(theirs)).collect();
+        ratios.sort_by(f64::total_cmp);
+
+        let [low, high] = [0.25, 0.75].map(|share| ratios[((ratios.len() - 1) as f64 * share).round() as usize]);
+        Self { low, median: median(ratios), high }
+    }
+}
+
+/// The summary of the samples of a row.
+#[derive(Default)]
+struct Summary<'a> {
+    /// The name and the median value of each entrant.
+    values: Vec<(String, f64)>,
+    /// Our ratio to each other entrant, by its name.
+    ratios: BTreeMap<&'a str, Ratio>,
+}
+
+impl Summary<'_> {
+    /// Returns the median value of an entrant, or NaN if it was not measured.
+    fn value_of(&self, name: &str) -> f64 {
+        self.values.iter().find(|(entrant, _)| entrant == name).map_or(f64::NAN, |(_, value)| *value)
+    }
+
+    /// Returns our median ratio to an entrant, or NaN if there is none.
+    fn ratio_to(&self, name: &str) -> f64 {
+        self.ratios.get(name).map_or(f64::NAN, |ratio| ratio.median)
+    }
+}
+
 pub struct Bench {
     /// The proxies, started when a row first needs them.
     pub running: BTreeMap<Profile, Vec<Peer>>,
@@ -163,16 +203,33 @@ impl Bench {
         });
     }
 
-    /// Measures all entrants in turns, each round beginning with another one, and prints a table.
+    /// Measures all entrants in turns, prints a table, and compares the results with the goals.
     pub fn in_turns(&self, unit: Unit, goals: &[Goal], entrants: &[Entrant<'_>]) -> anyhow::Result<Results> {
-        let row = self.row.name;
         if self.options.traces {
             return trace(entrants).map(|()| Results::default());
         }
+
+        let samples = self.measure(entrants)?;
+        let summary = self.summarize(unit, entrants, &samples);
+
+        let verdicts: Vec<Verdict> = goals.iter().map(|goal| self.verdict(unit, goal, &summary)).collect();
+        for verdict in &verdicts {
+            println!("  {verdict}");
+        }
+        if verdicts.iter().any(|verdict| verdict.is_met == Some(false)) {
+            self.explain_missed_goal(unit, entrants, &summary);
+        }
+
+        Ok(Results { verdicts, values: summary.values })
+    }
+
+    /// Returns the samples of each entrant, one per round. Each round begins with another entrant.
+    fn measure(&self, entrants: &[Entrant<'_>]) -> anyhow::Result<Vec<Vec<Sample>>> {
         // Warm up: the first load is slower.
         for entrant in entrants {
             entrant.sample()?;
         }
+
         let mut samples: Vec<Vec<Sample>> = entrants.iter().map(|_| Vec::new()).collect();
         for round in 0..self.options.rounds {
             for turn in 0..entrants.len() {
@@ -180,8 +237,14 @@ impl Bench {
                 samples[at].push(entrants[at].sample()?);
             }
         }
+        Ok(samples)
+    }
+
+    /// Computes the medians and ratios from the samples of each entrant, and prints them as a table.
+    fn summarize<'a>(&self, unit: Unit, entrants: &'a [Entrant<'_>], samples: &[Vec<Sample>]) -> Summary<'a> {
         let ours = self.options.scrimps[0].name();
         let our_samples = entrants.iter().position(|entrant| entrant.name == ours).map(|at| &samples[at]);
+
         println!(
             "  {:14} {:>14} {:>22} {:>9} {:>10} {:>8} {:>8} {:>8}",
             "",
@@ -193,90 +256,101 @@ impl Bench {
             "p99 µs",
             "MB"
         );
-        let mut ratios: BTreeMap<&str, [f64; 3]> = BTreeMap::new();
-        let mut values = Vec::new();
-        for (entrant, samples) in entrants.iter().zip(&samples) {
-            let of = |value: &dyn Fn(&Sample) -> f64| median(samples.iter().map(value).collect());
-            let ratio = our_samples.filter(|_| entrant.name != ours).map(|our_samples| {
-                let pairs = our_samples.iter().zip(samples);
-                let mut all: Vec<f64> = pairs.map(|(ours, its)| unit.value(ours) / unit.value(its)).collect();
-                all.sort_by(f64::total_cmp);
-                let [low, high] = [0.25, 0.75].map(|share| all[((all.len() - 1) as f64 * share).round() as usize]);
-                let middle = median(all);
-                ratios.insert(&entrant.name, [low, middle, high]);
-                format!("{middle:.2} ({low:.2} to {high:.2})")
-            });
-            let value = of(&|sample| unit.value(sample));
-            values.push((entrant.name.clone(), value));
-            let per_second = of(&|sample| {
+
+        let mut summary = Summary::default();
+        for (entrant, samples) in entrants.iter().zip(samples) {
+            let mut ratio_text = String::new();
+            if let Some(our_samples) = our_samples
+                && entrant.name != ours
+            {
+                let ratio = Ratio::between(unit, our_samples, samples);
+                ratio_text = format!("{:.2} ({:.2} to {:.2})", ratio.median, ratio.low, ratio.high);
+                summary.ratios.insert(&entrant.name, ratio);
+            }
+
+            let median_of = |value: &dyn Fn(&Sample) -> f64| median(samples.iter().map(value).collect());
+            let value = median_of(&|sample| unit.value(sample));
+            summary.values.push((entrant.name.clone(), value));
+
+            let per_second = median_of(&|sample| {
                 let count =
                     if unit == Unit::Bytes { sample.outcome.bytes as f64 / 1e6 } else { sample.outcome.units as f64 };
                 count / sample.outcome.took.as_secs_f64()
             });
             println!(
-                "  {:14} {:>14} {:>22} {:>9} {per_second:>10.0} {:>8} {:>8} {:>8}",
+                "  {:14} {:>14} {ratio_text:>22} {:>9} {per_second:>10.0} {:>8} {:>8} {:>8}",
                 entrant.name,
                 number(value),
-                ratio.unwrap_or_default(),
-                number(of(&|sample| sample.kernel_share * 100.0)),
-                number(of(&|sample| micros(sample.outcome.p50))),
-                number(of(&|sample| micros(sample.outcome.p99))),
-                number(of(&|sample| sample.memory_bytes as f64 / 1e6)),
+                number(median_of(&|sample| sample.kernel_share * 100.0)),
+                number(median_of(&|sample| micros(sample.outcome.p50))),
+                number(median_of(&|sample| micros(sample.outcome.p99))),
+                number(median_of(&|sample| sample.memory_bytes as f64 / 1e6)),
             );
         }
-        let value_of = |name: &str| values.iter().find(|(its, _)| its == name).map_or(f64::NAN, |(_, value)| *value);
-        let ratio_to = |name: &str| ratios.get(name).map_or(f64::NAN, |[_, middle, _]| *middle);
-        // The best peer is the one against which our ratio is worst.
-        let badness = |name: &str| if unit == Unit::Bytes { -ratio_to(name) } else { ratio_to(name) };
+        summary
+    }
+
+    /// Returns the name of the other proxy against which our ratio is worst, or `None` if there is no ratio to any.
+    fn best_peer(&self, unit: Unit, summary: &Summary<'_>) -> Option<&str> {
+        let badness = |name: &str| if unit == Unit::Bytes { -summary.ratio_to(name) } else { summary.ratio_to(name) };
         let peers = self.kinds.iter().filter(|kind| !kind.is_scrimp()).map(Kind::name);
-        let best = peers.filter(|name| ratios.contains_key(name)).max_by(|a, b| badness(a).total_cmp(&badness(b)));
-        let verdicts = goals.iter().map(|goal| {
-            let against = match goal.against {
-                BEST_PEER => best.unwrap_or(BEST_PEER).to_owned(),
-                name => name.replace("scrimp", ours),
-            };
-            let ratio = ratio_to(&against);
-            let is_met = if unit == Unit::Bytes { ratio >= goal.limit } else { ratio <= goal.limit };
-            let sign = if unit == Unit::Bytes { "≥" } else { "≤" };
-            let spread = ratios.get(against.as_str()).map(|[low, _, high]| format!(" ({low:.2} to {high:.2})"));
-            let whose = if goal.against == BEST_PEER { BEST_PEER } else { &against };
-            Verdict {
-                row,
-                work: self.row.title.to_owned(),
-                ours: format!("{} {}", number(value_of(ours)), unit.title()),
-                other: format!("{against}: {}", number(value_of(&against))),
-                ratio: number(ratio) + &spread.unwrap_or_default(),
-                goal: if goal.limit.is_finite() {
-                    format!("{sign} {:.2} × {whose}", goal.limit)
-                } else {
-                    "none".to_owned()
-                },
-                is_met: (goal.limit.is_finite() && !ratio.is_nan()).then_some(is_met),
-            }
-        });
-        let verdicts: Vec<Verdict> = verdicts.collect();
-        verdicts.iter().for_each(|verdict| println!("  {verdict}"));
-        let is_missed = verdicts.iter().any(|verdict| verdict.is_met == Some(false));
-        // If a goal is missed, report at least whether scrimp is worse than nginx.
-        if let (true, Some([low, ratio, high])) = (is_missed, ratios.get("nginx")) {
-            let (is_worse, may_be_equal) =
-                if unit == Unit::Bytes { (*ratio < 1.0, *high >= 1.0) } else { (*ratio > 1.0, *low <= 1.0) };
+        peers.filter(|name| summary.ratios.contains_key(name)).max_by(|a, b| badness(a).total_cmp(&badness(b)))
+    }
+
+    /// Compares the results of the current row with one goal.
+    fn verdict(&self, unit: Unit, goal: &Goal, summary: &Summary<'_>) -> Verdict {
+        let ours = self.options.scrimps[0].name();
+        let against = match goal.against {
+            BEST_PEER => self.best_peer(unit, summary).unwrap_or(BEST_PEER).to_owned(),
+            name => name.replace("scrimp", ours),
+        };
+
+        let ratio = summary.ratio_to(&against);
+        let is_met = if unit == Unit::Bytes { ratio >= goal.limit } else { ratio <= goal.limit };
+
+        let sign = if unit == Unit::Bytes { "≥" } else { "≤" };
+        let spread =
+            summary.ratios.get(against.as_str()).map(|Ratio { low, high, .. }| format!(" ({low:.2} to {high:.2})"));
+        let whose = if goal.against == BEST_PEER { BEST_PEER } else { &against };
+        Verdict {
+            row: self.row.name,
+            work: self.row.title.to_owned(),
+            ours: format!("{} {}", number(summary.value_of(ours)), unit.title()),
+            other: format!("{against}: {}", number(summary.value_of(&against))),
+            ratio: number(ratio) + &spread.unwrap_or_default(),
+            goal: if goal.limit.is_finite() {
+                format!("{sign} {:.2} × {whose}", goal.limit)
+            } else {
+                "none".to_owned()
+            },
+            is_met: (goal.limit.is_finite() && !ratio.is_nan()).then_some(is_met),
+        }
+    }
+
+    /// Prints what helps to understand a missed goal: whether scrimp is worse than nginx, the known analysis of the
+    /// current row, and the system calls of each entrant.
+    fn explain_missed_goal(&self, unit: Unit, entrants: &[Entrant<'_>], summary: &Summary<'_>) {
+        let row = self.row.name;
+        if let Some(ratio) = summary.ratios.get("nginx") {
+            let is_worse = if unit == Unit::Bytes { ratio.median < 1.0 } else { ratio.median > 1.0 };
+            let may_be_equal = if unit == Unit::Bytes { ratio.high >= 1.0 } else { ratio.low <= 1.0 };
             let verdict = match (is_worse, may_be_equal) {
                 (false, _) => "no worse",
                 (true, true) => "not clearly worse: the middle half of the ratios includes 1.00",
                 (true, false) => "worse",
             };
-            println!("  {row} compared with nginx: {ratio:.2}, {verdict}");
+            println!("  {row} compared with nginx: {:.2}, {verdict}", ratio.median);
         }
-        let tried = TRIED.iter().find(|(name, _)| *name == row).filter(|_| is_missed);
-        tried.iter().for_each(|(_, tried)| println!("  analysis: {tried}"));
-        if is_missed
-            && unit != Unit::P99
+
+        if let Some((_, tried)) = TRIED.iter().find(|(name, _)| *name == row) {
+            println!("  analysis: {tried}");
+        }
+
+        if unit != Unit::P99
             && let Err(problem) = trace(entrants)
         {
             println!("  the system calls could not be counted: {problem:#}");
         }
-        Ok(Results { verdicts, values })
     }
 }
 

@@ -88,7 +88,10 @@ fn key_change_node_by_node_fails_no_request() {
     let seed = support::test_seed();
     let mut random = fastrand::Rng::with_seed(seed);
     // The ids of these keys differ in their first byte. With the same byte, the old key would count as `unauthenticated`.
-    let (cluster, old, new) = (Cluster::new(), "1234".repeat(16), "5678".repeat(16));
+    let old = "1234".repeat(16);
+    let new = "5678".repeat(16);
+
+    let cluster = Cluster::new();
     let listen = cluster.listen();
     let origins = ["a", "b", "c"].map(Origin::http_line);
     let key = |name: &str| put_keys(&cluster, name, &[&old]).display().to_string();
@@ -100,10 +103,14 @@ fn key_change_node_by_node_fails_no_request() {
     };
     let [a, b, late] =
         [("a", &origins[0]), ("b", &origins[1]), ("late", &origins[2])].map(|(name, origin)| backend(name, origin));
+
     let all = ["a", "b", "late", "lb"];
     let nodes = [&lb, &a, &b, &late];
-    nodes.iter().for_each(|node| node.wait_alive(&all));
+    for node in nodes {
+        node.wait_alive(&all);
+    }
     lb.wait_ready_backends("web", 3);
+
     let old_id = lb.wait_json("/v1/status", "the id of the key", |status| status["keys"][0]["id"].is_string());
     let old_id = old_id["keys"][0]["id"].as_str().unwrap().to_owned();
     let clients = Clients::start(listen);
@@ -124,34 +131,9 @@ fn key_change_node_by_node_fails_no_request() {
             keys[2 - done[at]]["id"].as_str().unwrap().clone_into(&mut new_id);
         }
     }
-    let status = lb.wait_json("/v1/status", "the late node is known to lack the new key", |status| {
-        let keys = &status["keys"];
-        keys[0]["id"] == new_id.as_str()
-            && keys[0]["missing_at"] == serde_json::json!(["late"])
-            && keys[1]["id"] == old_id.as_str()
-            && keys[1]["used_by"] == serde_json::json!(["late"])
-    });
-    assert_eq!(status["keys"][0]["used_by"], serde_json::json!(["a", "b"]));
-    let (_, text) = ask(&lb, "status");
-    assert!(text.contains(&format!("{new_id} is in use, missing at 1: late")), "{text}");
-    assert!(text.contains(&format!("{old_id} is accepted, needed by 1: late")), "{text}");
-    let (_, text) = ask(&lb, "members");
-    assert!(
-        text.contains(&format!("key {old_id}: late")) && text.contains(&format!("key {new_id}: a, b, lb")),
-        "{text}"
-    );
 
-    // Wait for longer than the gossip needs to detect a lost node. The late node must still be a member.
-    let received = || late.metric("scrimp_gossip_datagrams_total{direction=\"received\"}").unwrap();
-    let before = received();
-    eventually_within(Duration::from_secs(60), "the late node receives 100 datagrams", String::new, || {
-        (received() - before > 100.0).then_some(())
-    });
-    for node in nodes {
-        assert_eq!(node.alive(), all, "{} sees", node.name);
-        assert_eq!((dropped(node, "unknown-key"), dropped(node, "unauthenticated")), (0, 0), "{}", node.name);
-        assert!(!node.log().contains(" is down") && !node.log().contains("does not respond"), "{}", node.log());
-    }
+    check_late_node_is_reported(&lb, &old_id, &new_id);
+    check_no_node_is_lost(&nodes, &late, &all);
 
     // When the others remove the old key, the late node is lost.
     let mut order = [0, 1, 2];
@@ -166,26 +148,19 @@ fn key_change_node_by_node_fails_no_request() {
         node.wait_alive(&["a", "b", "lb"]);
         assert_eq!(node.json("/v1/status")["keys"].as_array().map(Vec::len), Some(1));
     }
-    let reason = format!("(it uses a key {}…, this node has: {new_id})", &old_id[..2]);
-    eventually_within(
-        PATIENCE,
-        "a node logs the reason",
-        || lb.log(),
-        || nodes[..3].iter().any(|node| node.log().contains(&reason)).then_some(()),
-    );
-    let why = "it has another cluster key or cluster name";
-    let context = || format!("{}\n{}", late.problems(), late.log());
-    eventually_within(Duration::from_secs(40), "the late node reports the reason", context, || {
-        (late.problems().contains(why) && late.log().contains(why)).then_some(())
-    });
+
+    check_key_mismatch_is_reported(&nodes[..3], &late, &old_id, &new_id);
 
     // The late node gets the new key and returns.
     put_keys(&cluster, "late", &[&new]);
     assert!(ask(&late, "reload").0);
-    nodes.iter().for_each(|node| node.wait_alive(&all));
+    for node in nodes {
+        node.wait_alive(&all);
+    }
     lb.wait_ready_backends("web", 3);
     let (_, text) = ask(&lb, "status");
     assert!(text.contains(&format!("{new_id} is in use\n")), "{text}");
+
     assert_eq!(clients.end(), [""; 0], "requests failed");
     for node in [&lb, &a, &b] {
         let log = node.log();
@@ -196,6 +171,62 @@ fn key_change_node_by_node_fails_no_request() {
             assert!(!log.contains(secret.as_str()));
         }
     }
+}
+
+/// Checks that the status and the member list of `lb` show that only the node `late` still uses the old key.
+fn check_late_node_is_reported(lb: &Node, old_id: &str, new_id: &str) {
+    let status = lb.wait_json("/v1/status", "the late node is known to lack the new key", |status| {
+        let keys = &status["keys"];
+        keys[0]["id"] == new_id
+            && keys[0]["missing_at"] == serde_json::json!(["late"])
+            && keys[1]["id"] == old_id
+            && keys[1]["used_by"] == serde_json::json!(["late"])
+    });
+    assert_eq!(status["keys"][0]["used_by"], serde_json::json!(["a", "b"]));
+
+    let (_, text) = ask(lb, "status");
+    assert!(text.contains(&format!("{new_id} is in use, missing at 1: late")), "{text}");
+    assert!(text.contains(&format!("{old_id} is accepted, needed by 1: late")), "{text}");
+
+    let (_, text) = ask(lb, "members");
+    assert!(
+        text.contains(&format!("key {old_id}: late")) && text.contains(&format!("key {new_id}: a, b, lb")),
+        "{text}"
+    );
+}
+
+/// Waits for longer than the gossip needs to detect a lost node, measured in datagrams that `late` receives. Then
+/// checks that each of `nodes` still sees all `members`, and has dropped no datagram because of its key.
+fn check_no_node_is_lost(nodes: &[&Node], late: &Node, members: &[&str]) {
+    let received = || late.metric("scrimp_gossip_datagrams_total{direction=\"received\"}").unwrap();
+    let before = received();
+    eventually_within(Duration::from_secs(60), "the late node receives 100 datagrams", String::new, || {
+        (received() - before > 100.0).then_some(())
+    });
+
+    for node in nodes {
+        assert_eq!(node.alive(), members, "{} sees", node.name);
+        assert_eq!((dropped(node, "unknown-key"), dropped(node, "unauthenticated")), (0, 0), "{}", node.name);
+        assert!(!node.log().contains(" is down") && !node.log().contains("does not respond"), "{}", node.log());
+    }
+}
+
+/// Checks that both sides report why they have lost each other: one of the `updated` nodes, which have only the new
+/// key, and `late`, which has only the old one.
+fn check_key_mismatch_is_reported(updated: &[&Node], late: &Node, old_id: &str, new_id: &str) {
+    let reason = format!("(it uses a key {}…, this node has: {new_id})", &old_id[..2]);
+    eventually_within(
+        PATIENCE,
+        "a node logs the reason",
+        || updated[0].log(),
+        || updated.iter().any(|node| node.log().contains(&reason)).then_some(()),
+    );
+
+    let why = "it has another cluster key or cluster name";
+    let context = || format!("{}\n{}", late.problems(), late.log());
+    eventually_within(Duration::from_secs(40), "the late node reports the reason", context, || {
+        (late.problems().contains(why) && late.log().contains(why)).then_some(())
+    });
 }
 
 #[test]

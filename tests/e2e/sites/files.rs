@@ -60,40 +60,69 @@ fn command(node: &Node, name: &str) -> (bool, String) {
 #[test]
 fn directory_is_served_and_nothing_else() {
     let cluster = Cluster::new();
-    let (root, at, port) = (cluster.path("site"), cluster.listen(), free_port());
+    let at = cluster.listen();
+    let port = free_port();
+    let large: Vec<u8> = (0..1_000_003_u32).map(|number| (number % 251) as u8).collect();
+    write_site(&cluster, &large);
+
+    let config = apps_of_site(&cluster, at, port);
+    let lb = cluster.balancer("lb", "");
+    let _web = cluster.start("backend", "web", &config, &[]);
+    for app in ["site", "spa", "shop", "lan", "cut"] {
+        lb.wait_ready_backends(app, 1);
+    }
+
+    let direct = SocketAddr::from(([127, 0, 0, 1], port));
+    check_paths(at);
+    check_evasions(direct);
+    check_headers_and_methods(at);
+    check_ranges(at, &large);
+    check_redirects(at, direct);
+}
+
+/// Fills the directory `site` with pages, hidden files, symlinks and a named pipe, and puts two files outside of it.
+/// `large` is the content of `large.bin`.
+fn write_site(cluster: &Cluster, large: &[u8]) {
+    let root = cluster.path("site");
     write(&cluster.path(""), &["secret", "site.html"]);
     write(&root, &["index.html", "a.css", "about.html", "docs/index.html", "docs.html", "bare/a b.txt", "v1.2.html"]);
     write(&root, &[".git/config", ".env", ".well-known/security.txt", "admin/index.html", "admin.html", "pay.html"]);
+
     write(&root, &["old.txt"]);
     let before_1970 = UNIX_EPOCH - Duration::from_secs(1000);
     fs::File::open(root.join("old.txt")).unwrap().set_modified(before_1970).unwrap();
-    let large: Vec<u8> = (0..1_000_003_u32).map(|number| (number % 251) as u8).collect();
-    fs::write(root.join("large.bin"), &large).unwrap();
+    fs::write(root.join("large.bin"), large).unwrap();
+
     for (name, target) in [("in.css", "a.css"), ("out", ".."), ("up", "../secret"), ("loop", "loop"), ("back", "admin")]
     {
         symlink(target, root.join(name)).unwrap();
     }
     symlink(cluster.path("secret"), root.join("absolute")).unwrap();
     cluster.pipe("site/pipe");
+}
+
+/// Returns the configuration of five apps that serve the directory `site` with different settings and rules. The file
+/// server of the app `site` listens on `port`.
+fn apps_of_site(cluster: &Cluster, at: SocketAddr, port: u16) -> String {
     let closed = |path: &str| format!("[[app.rule]]\npath = '{path}'\nclients = 'none'\n");
-    let config = [
-        app(&cluster, at, "site", "site", &format!("port = {port}")),
-        app(&cluster, at, "spa", "site", "fallback = '/index.html'"),
-        app(&cluster, at, "shop", "site", &(closed("/admin") + &closed("/pay.html"))),
-        app(&cluster, at, "lan", "site", &(closed("/pay.html") + "[[app.rule]]\npath = '/'\nclients = 'private'\n")),
+    let apps = [
+        app(cluster, at, "site", "site", &format!("port = {port}")),
+        app(cluster, at, "spa", "site", "fallback = '/index.html'"),
+        app(cluster, at, "shop", "site", &(closed("/admin") + &closed("/pay.html"))),
+        app(cluster, at, "lan", "site", &(closed("/pay.html") + "[[app.rule]]\npath = '/'\nclients = 'private'\n")),
         app(
-            &cluster,
+            cluster,
             at,
             "cut",
             "site",
             &format!("path = ['/static', '/media']\nstrip-path = true\n{}", closed("/static/admin")),
         ),
     ];
-    let (lb, _web) = (cluster.balancer("lb", ""), cluster.start("backend", "web", &config.concat(), &[]));
-    for app in ["site", "spa", "shop", "lan", "cut"] {
-        lb.wait_ready_backends(app, 1);
-    }
+    apps.concat()
+}
 
+/// Checks which file or error status each app returns for a path.
+fn check_paths(at: SocketAddr) {
     let table = [
         ("site", "/", "index.html"),
         ("site", "/a.css?v=1", "a.css"),
@@ -130,41 +159,62 @@ fn directory_is_served_and_nothing_else() {
     ];
     let wrong = table.iter().map(|row| (row, get(at, row.0, row.1))).filter(|(row, answer)| row.2 != answer);
     assert_eq!(wrong.collect::<Vec<_>>(), []);
+
     assert_eq!(ask(at, "spa", "GET /users/j.doe", "Accept: text/html,*/*\r\n").text(), "index.html");
     assert_eq!(ask(at, "cut", "GET /media/admin/", "X-Forwarded-Prefix: /static\r\n").status(), 404);
+}
 
-    // The server itself refuses these, without the help of a balancer.
-    let direct = SocketAddr::from(([127, 0, 0, 1], port));
+/// Checks that the file server at `direct` refuses paths to hidden, special and outside files without the help of a
+/// balancer, and that it listens on no other address.
+fn check_evasions(direct: SocketAddr) {
     let long = format!("/{}", "x".repeat(5000));
     let evasions = "/../secret /%2e%2e/secret /..%2fsecret /docs%2f..%2f..%2fsecret /%252e%252e/secret /docs/../../secret \
                     //../secret /..\\secret /.env /%2eenv /.git/config /.well-known/../.env /a.css%00 /%ff /out/secret \
                     /out/site/a.css /up /absolute /loop /pipe";
+
     for path in evasions.split(' ').chain([long.as_str()]) {
         assert_eq!(get(direct, "site", path), "404", "{path}");
     }
-    assert!(TcpStream::connect(("127.0.0.2", port)).is_err(), "the port is open at other addresses");
 
-    let (style, page) = (ask(at, "site", "HEAD /a.css", ""), ask(at, "site", "GET /about", ""));
+    assert!(TcpStream::connect(("127.0.0.2", direct.port())).is_err(), "the port is open at other addresses");
+}
+
+/// Checks the response headers for HEAD, GET and a conditional GET, and that POST is refused.
+fn check_headers_and_methods(at: SocketAddr) {
+    let style = ask(at, "site", "HEAD /a.css", "");
+    let page = ask(at, "site", "GET /about", "");
     let fields = ["content-type", "content-length", "cache-control"];
     assert_eq!(fields.map(|name| style.field(name)), [Some("text/css"), Some("5"), None]);
     assert_eq!(fields.map(|name| page.field(name)), [Some("text/html"), Some("10"), Some("no-cache")]);
     assert_eq!(style.text(), "");
+
     let unchanged = ask(at, "site", "GET /about", &format!("If-None-Match: {}\r\n", page.field("etag").unwrap()));
     assert_eq!((unchanged.status(), unchanged.field("cache-control")), (304, Some("no-cache")));
+
     let post = ask(at, "site", "POST /a.css", "Content-Length: 0\r\n");
     assert_eq!((post.status(), post.field("allow")), (405, Some("GET, HEAD")));
+}
 
+/// Checks resumed downloads, and ranges that exceed the file. `large` is the content of `large.bin`.
+fn check_ranges(at: SocketAddr, large: &[u8]) {
     let whole = ask(at, "site", "GET /large.bin", "");
     assert!(whole.body == large);
+
     let resume = |validator: &str| {
         let response = ask(at, "site", "GET /large.bin", &format!("Range: bytes=70000-\r\nIf-Range: {validator}\r\n"));
         (response.status(), response.body)
     };
     assert!(resume(whole.field("etag").unwrap()) == (206, large[70_000..].to_vec()));
-    assert!(resume("\"older\"") == (200, large), "a changed file must be sent whole");
+    assert!(resume("\"older\"") == (200, large.to_vec()), "a changed file must be sent whole");
+
     assert_eq!(ask(at, "site", "GET /a.css", "Range: bytes=9-\r\n").status(), 416);
     let suffix = ask(at, "site", "GET /a.css", "Range: bytes=-99\r\n");
     assert_eq!((suffix.status(), suffix.text(), suffix.field("content-range")), (206, "a.css", Some("bytes 0-4/5")));
+}
+
+/// Checks the redirect that adds a slash to the path of a directory, through the balancer (`at`) and at the file server
+/// itself (`direct`).
+fn check_redirects(at: SocketAddr, direct: SocketAddr) {
     for (app, path, expected) in [("site", "/docs?a=1", "/docs/?a=1"), ("cut", "/media/docs", "/media/docs/")] {
         assert_eq!(ask(at, app, &format!("GET {path}"), "").field("location"), Some(expected));
     }

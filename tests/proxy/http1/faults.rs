@@ -884,10 +884,19 @@ enum Expected {
     BadOrWhole(&'static str),
 }
 
+/// Returns all malformed and unusual responses, each with its expected result.
 fn rogues() -> Vec<(Vec<u8>, Expected)> {
-    let mut all: Vec<(Vec<u8>, Expected)> = Vec::new();
-    let mut add = |expected: Expected, list: &[&[u8]]| all.extend(list.iter().map(|bytes| (bytes.to_vec(), expected)));
-    add(
+    [invalid_heads(), invalid_chunks(), oversized_responses(), forwarded_responses(), correctable_responses()].concat()
+}
+
+/// Pairs each of `responses` with the same expected result.
+fn expecting(expected: Expected, responses: &[&[u8]]) -> Vec<(Vec<u8>, Expected)> {
+    responses.iter().map(|bytes| (bytes.to_vec(), expected)).collect()
+}
+
+/// Returns responses with an invalid status line, header or body length.
+fn invalid_heads() -> Vec<(Vec<u8>, Expected)> {
+    expecting(
         Expected::Bad,
         &[
             b"\r\n\r\n",
@@ -949,9 +958,15 @@ fn rogues() -> Vec<(Vec<u8>, Expected)> {
             b"HTTP/1.1 200 OK\r\nTransfer-Encoding:\r\n\r\nhello",
             b"HTTP/1.0 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n5\r\nhello\r\n0\r\n\r\n",
         ],
-    );
-    let chunked = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n5\r\nhello\r\n";
-    for tail in [
+    )
+}
+
+/// The head and the first chunk of a valid chunked response.
+const CHUNKED_START: &str = "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n5\r\nhello\r\n";
+
+/// Returns chunked responses that become invalid after the first chunk.
+fn invalid_chunks() -> Vec<(Vec<u8>, Expected)> {
+    let tails = [
         &b"zz\r\n\r\n"[..],
         b"-1\r\nx\r\n0\r\n\r\n",
         b"\r\n0\r\n\r\n",
@@ -970,28 +985,34 @@ fn rogues() -> Vec<(Vec<u8>, Expected)> {
         b"0\r\n A: b\r\n\r\n",
         b"0\r\nA: b\nC: d\r\n\r\n",
         b"0\r\nA: \x00\r\n\r\n",
-    ] {
-        all.push(([&chunked[..], tail].concat(), Expected::Cut));
-    }
+    ];
+    tails.map(|tail| ([CHUNKED_START.as_bytes(), tail].concat(), Expected::Cut)).into()
+}
+
+/// Returns responses whose head, chunk extension or trailers are too large.
+fn oversized_responses() -> Vec<(Vec<u8>, Expected)> {
     let large = "x".repeat(1024 * 1024);
     let fields = |count: usize| (0..count).map(|i| format!("F{i}: x\r\n")).collect::<String>();
+    let mut cases = Vec::new();
+
     for head in [
         format!("A: {large}\r\n"),
         fields(10_000),
         format!("A: {}\r\n", &large[..1000]).repeat(1000),
         format!("{large}: a\r\n"),
     ] {
-        all.push((format!("HTTP/1.1 200 OK\r\n{head}Content-Length: 0\r\n\r\n").into_bytes(), Expected::Bad));
+        cases.push((format!("HTTP/1.1 200 OK\r\n{head}Content-Length: 0\r\n\r\n").into_bytes(), Expected::Bad));
     }
-    all.push((format!("HTTP/1.1 200 {large}\r\nContent-Length: 0\r\n\r\n").into_bytes(), Expected::Bad));
-    all.push((
-        format!("{}5;{}\r\nhello\r\n0\r\n\r\n", String::from_utf8_lossy(chunked), &large[..100_000]).into_bytes(),
-        Expected::Cut,
-    ));
-    all.push((format!("{}0\r\n{}\r\n", String::from_utf8_lossy(chunked), fields(10_000)).into_bytes(), Expected::Cut));
-    let mut add = |expected: Expected, list: &[&[u8]]| all.extend(list.iter().map(|bytes| (bytes.to_vec(), expected)));
-    // The first response is forwarded. Bytes behind it must not reach any client.
-    add(
+    cases.push((format!("HTTP/1.1 200 {large}\r\nContent-Length: 0\r\n\r\n").into_bytes(), Expected::Bad));
+
+    cases.push((format!("{CHUNKED_START}5;{}\r\nhello\r\n0\r\n\r\n", &large[..100_000]).into_bytes(), Expected::Cut));
+    cases.push((format!("{CHUNKED_START}0\r\n{}\r\n", fields(10_000)).into_bytes(), Expected::Cut));
+    cases
+}
+
+/// Returns unusual responses that the proxy must forward. Extra bytes after a response must not reach any client.
+fn forwarded_responses() -> Vec<(Vec<u8>, Expected)> {
+    let with_body = expecting(
         Expected::Whole("one"),
         &[
             b"HTTP/1.1 200 OK\r\nContent-Length: 3\r\n\r\noneHTTP/1.1 200 OK\r\nContent-Length: 6\r\n\r\npoison",
@@ -1011,7 +1032,8 @@ fn rogues() -> Vec<(Vec<u8>, Expected)> {
             b"HTTP/1.1 200 OK\r\nTransfer-Encoding: CHUNKED\r\n\r\n0003;a=\"b\"\r\none\r\n000\r\n\r\n",
         ],
     );
-    add(
+
+    let without_body = expecting(
         Expected::Whole(""),
         &[
             b"HTTP/1.1 200 OK\nContent-Length: 0\n\n",
@@ -1021,7 +1043,13 @@ fn rogues() -> Vec<(Vec<u8>, Expected)> {
             b"HTTP/1.1 200 OK\r\nA: b\nC: d\r\nContent-Length: 0\r\n\r\n",
         ],
     );
-    add(
+
+    [with_body, without_body].concat()
+}
+
+/// Returns responses that the proxy may either reject, or correct and forward.
+fn correctable_responses() -> Vec<(Vec<u8>, Expected)> {
+    expecting(
         Expected::BadOrWhole("one"),
         &[
             b"HTTP/1.1 200\r\nContent-Length: 3\r\n\r\none",
@@ -1037,8 +1065,7 @@ fn rogues() -> Vec<(Vec<u8>, Expected)> {
             b"HTTP/1.1 600 Odd\r\nContent-Length: 3\r\n\r\none",
             b"HTTP/1.1 999 Odd\r\nContent-Length: 3\r\n\r\none",
         ],
-    );
-    all
+    )
 }
 
 fn shown(bytes: &[u8]) -> String {

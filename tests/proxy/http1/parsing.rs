@@ -333,6 +333,20 @@ fn other_cases_of_the_guardian_do_no_harm() {
 #[test]
 fn invalid_or_conflicting_lengths_are_refused() {
     let mut table = Table::new();
+    add_length_with_transfer_encoding(&mut table);
+    add_invalid_content_lengths(&mut table);
+    add_invalid_transfer_encodings(&mut table);
+
+    table.clause("RFC 9112 2.2: too many empty lines before a request");
+    table.refuse(
+        R400,
+        &[b"\r\n\r\n\r\n\r\n\r\nGET / HTTP/1.1\r\nHost: a.example\r\n\r\n", &[b'\r', b'\n'].repeat(3000)],
+    );
+
+    table.run();
+}
+
+fn add_length_with_transfer_encoding(table: &mut Table) {
     table.clause("RFC 9112 6.1, 6.3");
     table.refuse_fields(
         R400,
@@ -348,6 +362,9 @@ fn invalid_or_conflicting_lengths_are_refused() {
             b"Content-Length:\r\nTransfer-Encoding: chunked",
         ],
     );
+}
+
+fn add_invalid_content_lengths(table: &mut Table) {
     table.clause("RFC 9110 8.6, RFC 9112 6.3");
     table.refuse_fields(
         R400,
@@ -387,6 +404,9 @@ fn invalid_or_conflicting_lengths_are_refused() {
             b"Content Length: 5",
         ],
     );
+}
+
+fn add_invalid_transfer_encodings(table: &mut Table) {
     table.clause("RFC 9112 6.1, 7");
     table.refuse_fields(
         &[400, 501],
@@ -426,6 +446,7 @@ fn invalid_or_conflicting_lengths_are_refused() {
             b"Transfer-Encoding: chun\xc5\xbfked",
         ],
     );
+
     table.refuse_fields(
         R400,
         &[
@@ -447,6 +468,7 @@ fn invalid_or_conflicting_lengths_are_refused() {
             b"Transfer-Encoding: chunked\n",
         ],
     );
+
     table.clause("RFC 9112 6.1: HTTP/1.0 has no transfer codings");
     table.refuse(
         R400,
@@ -456,12 +478,6 @@ fn invalid_or_conflicting_lengths_are_refused() {
             b"POST / HTTP/1.0\r\nHost: a.example\r\nTransfer-Encoding: identity\r\n\r\n",
         ],
     );
-    table.clause("RFC 9112 2.2: too many empty lines before a request");
-    table.refuse(
-        R400,
-        &[b"\r\n\r\n\r\n\r\n\r\nGET / HTTP/1.1\r\nHost: a.example\r\n\r\n", &[b'\r', b'\n'].repeat(3000)],
-    );
-    table.run();
 }
 
 #[test]
@@ -843,6 +859,14 @@ fn too_large_heads_are_refused() {
 #[test]
 fn invalid_chunks_abort_the_request() {
     let mut table = Table::new();
+    add_invalid_chunk_framing(&mut table);
+    add_invalid_chunk_extensions(&mut table);
+    add_invalid_trailers(&mut table);
+    add_oversized_chunk_metadata(&mut table);
+    table.run();
+}
+
+fn add_invalid_chunk_framing(table: &mut Table) {
     table.clause("RFC 9112 7.1");
     table.break_chunks(
         R400,
@@ -890,6 +914,9 @@ fn invalid_chunks_abort_the_request() {
             b"100000000000000000000000000000005\r\nhello\r\n0\r\n\r\n",
         ],
     );
+}
+
+fn add_invalid_chunk_extensions(table: &mut Table) {
     table.clause("RFC 9112 7.1.1");
     table.break_chunks(
         R400,
@@ -924,6 +951,9 @@ fn invalid_chunks_abort_the_request() {
             b"5\r\nhello\r\n0;a\n\r\n",
         ],
     );
+}
+
+fn add_invalid_trailers(table: &mut Table) {
     table.clause("RFC 9112 7.1.2");
     table.break_chunks(
         R400,
@@ -940,6 +970,9 @@ fn invalid_chunks_abort_the_request() {
             b"5\r\nhello\r\n0\r\nGET /smuggled HTTP/1.1\r\nHost: a.example\r\n\r\n",
         ],
     );
+}
+
+fn add_oversized_chunk_metadata(table: &mut Table) {
     table.clause("limits on chunk sizes, extensions and trailers");
     let long = [
         format!("5;{}\r\nhello\r\n0\r\n\r\n", "a".repeat(20_000)),
@@ -951,7 +984,6 @@ fn invalid_chunks_abort_the_request() {
     for body in &long {
         table.add(format!("{CHUNKED}{body}"), Must::Break(&[400, 431]));
     }
-    table.run();
 }
 
 #[test]
@@ -992,6 +1024,19 @@ fn requests_that_the_rfcs_allow_are_served() {
     let mut table = Table::new();
     table.clause("RFC 9112 2.2: an empty line before a request");
     table.serve(format!("\r\n{GET}"), "");
+
+    add_valid_request_lines(&mut table);
+    add_valid_hosts(&mut table);
+    add_valid_header_fields(&mut table);
+    add_valid_content_lengths(&mut table);
+    add_valid_chunked_bodies(&mut table);
+    add_bodies_of_get_head_and_delete(&mut table);
+    add_valid_http_1_0_requests(&mut table);
+
+    table.run();
+}
+
+fn add_valid_request_lines(table: &mut Table) {
     table.clause("RFC 9112 3.2, RFC 9110 9.1");
     for method in [
         "GET",
@@ -1013,6 +1058,7 @@ fn requests_that_the_rfcs_allow_are_served() {
     ] {
         table.serve(format!("{method} / HTTP/1.1\r\n{HOST}\r\n"), "");
     }
+
     for target in [
         "/",
         "/?",
@@ -1035,6 +1081,7 @@ fn requests_that_the_rfcs_allow_are_served() {
     }
     table.serve(format!("GET /{} HTTP/1.1\r\n{HOST}\r\n", "x".repeat(8000)), "");
     table.serve(format!("OPTIONS * HTTP/1.1\r\n{HOST}\r\n"), "");
+
     for (asked, seen) in [
         ("GET http://a.example/x?y", "GET /x?y"),
         ("GET http://a.example", "GET /"),
@@ -1049,6 +1096,9 @@ fn requests_that_the_rfcs_allow_are_served() {
     ] {
         table.serve_as(format!("{asked} HTTP/1.1\r\n{HOST}\r\n"), &format!("{seen} HTTP/1.1"), "");
     }
+}
+
+fn add_valid_hosts(table: &mut Table) {
     table.clause("RFC 9110 7.2");
     for host in [
         "a",
@@ -1071,6 +1121,9 @@ fn requests_that_the_rfcs_allow_are_served() {
         table.serve(format!("GET / HTTP/1.1\r\nHost: {host}\r\n\r\n"), "");
     }
     table.serve("GET / HTTP/1.1\r\nhOsT:a.example\r\n\r\n", "");
+}
+
+fn add_valid_header_fields(table: &mut Table) {
     table.clause("RFC 9110 5.1, 5.5; RFC 9112 5");
     table.serve_fields(&[
         b"A:",
@@ -1117,10 +1170,14 @@ fn requests_that_the_rfcs_allow_are_served() {
         b"Content-Length: 000",
         b"Date: x",
     ]);
+
     let many: String = (0..99).map(|i| format!("F{i}: x\r\n")).collect();
     table.serve(format!("GET / HTTP/1.1\r\n{HOST}{many}\r\n"), "");
     table.serve(format!("GET / HTTP/1.1\r\n{HOST}A: {}\r\n\r\n", "x".repeat(30_000)), "");
     table.serve(format!("GET / HTTP/1.1\r\n{HOST}{}: x\r\n\r\n", "A".repeat(1000)), "");
+}
+
+fn add_valid_content_lengths(table: &mut Table) {
     table.clause("RFC 9112 6");
     for (fields, body) in [
         ("Content-Length: 5", "hello"),
@@ -1138,6 +1195,9 @@ fn requests_that_the_rfcs_allow_are_served() {
             table.serve(format!("{method} /l HTTP/1.1\r\n{HOST}{fields}\r\n\r\n{body}"), body);
         }
     }
+}
+
+fn add_valid_chunked_bodies(table: &mut Table) {
     table.clause("RFC 9112 7.1");
     table.serve_chunks(
         "hello",
@@ -1165,10 +1225,14 @@ fn requests_that_the_rfcs_allow_are_served() {
     table.serve_chunks("0123456789", &[b"a\r\n0123456789\r\n0\r\n\r\n", b"A\r\n0123456789\r\n0\r\n\r\n"]);
     table.serve_chunks("", &[b"0\r\n\r\n", b"0;a\r\nA: b\r\n\r\n"]);
     table.serve_chunks("\r\n0\r\n\r\n", &[b"7\r\n\r\n0\r\n\r\n\r\n0\r\n\r\n"]);
+
     for coding in ["Chunked", "CHUNKED", "\tchunked ", "chunked\t"] {
         let head = format!("POST /chunked HTTP/1.1\r\n{HOST}tRANSFER-eNCODING:{coding}\r\n\r\n");
         table.serve(format!("{head}5\r\nhello\r\n0\r\n\r\n"), "hello");
     }
+}
+
+fn add_bodies_of_get_head_and_delete(table: &mut Table) {
     table.clause("RFC 9110 9.3.1, 9.3.2: a GET or HEAD with a body");
     for method in ["GET", "HEAD", "DELETE"] {
         for (fields, sent, received) in [
@@ -1180,11 +1244,13 @@ fn requests_that_the_rfcs_allow_are_served() {
             table.serve(format!("{method} / HTTP/1.1\r\n{HOST}{fields}\r\n\r\n{sent}"), received);
         }
     }
+}
+
+fn add_valid_http_1_0_requests(table: &mut Table) {
     table.clause("RFC 9112 9.3, appendix C: HTTP/1.0");
     table.serve("GET / HTTP/1.0\r\nConnection: keep-alive\r\n\r\n", "");
     table.serve(format!("GET / HTTP/1.0\r\n{HOST}Connection: keep-alive\r\n\r\n"), "");
     table.serve(format!("POST / HTTP/1.0\r\n{HOST}Connection: Keep-Alive\r\nContent-Length: 5\r\n\r\nhello"), "hello");
-    table.run();
 }
 
 #[test]
