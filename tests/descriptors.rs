@@ -50,9 +50,9 @@ fn accepts_pause_until_descriptors_are_free() {
     until("accepts fail", || proxy.counters.accept_failures.get() > 0);
     // After a failed accept, each of the two workers backs off for 10 to 50 ms instead of retrying at once.
     let (start, accepted) = (Instant::now(), proxy.counters.connections.get());
-    let before = (proxy.counters.accept_failures.get(), processor_time(&stat));
+    let before = (proxy.counters.accept_failures.get(), cpu_time(&stat));
     std::thread::sleep(Duration::from_millis(500));
-    let (failures, used) = (proxy.counters.accept_failures.get() - before.0, processor_time(&stat) - before.1);
+    let (failures, used) = (proxy.counters.accept_failures.get() - before.0, cpu_time(&stat) - before.1);
     let (took, accepted) = (start.elapsed(), proxy.counters.connections.get() - accepted);
     // A client that gets no backend frees its file descriptor. The next accept succeeds, and the backoff restarts at 10
     // ms.
@@ -186,7 +186,7 @@ fn quiet_udp_flow_is_ended_for_a_new_one() {
 }
 
 /// Reads the CPU time of this process so far from its open `/proc/self/stat`.
-fn processor_time(stat: &File) -> Duration {
+fn cpu_time(stat: &File) -> Duration {
     let mut text = [0; 1024];
     let length = stat.read_at(&mut text, 0).unwrap();
     let text = std::str::from_utf8(&text[..length]).unwrap();

@@ -338,12 +338,12 @@ fn ready(apps: impl IntoIterator<Item = App>) -> Offer {
 /// Publishes each offer from its own run of one key. Checks the memory and the CPU time that this takes. Returns
 /// whether the budget has rejected an application.
 fn exceeds_budget(template: Option<TemplateSource>, offers: impl IntoIterator<Item = Offer>) -> bool {
-    let processor_time = || Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).unwrap();
+    let cpu_time = || Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).unwrap();
     let runs: Vec<_> = (0..).zip(offers).map(|(run, offer)| run_of_evil(run, offer)).collect();
-    let (mut balancer, start) = (Balancer::new(template), processor_time());
+    let (mut balancer, start) = (Balancer::new(template), cpu_time());
     let (_, bytes) = peak(|| balancer.follow(&runs));
     println!("{bytes} bytes, {} refusals", balancer.pools.refused.len());
-    promise::time("processor time for the offers", processor_time().saturating_sub(start), TIME_MAX);
+    promise::time("processor time for the offers", cpu_time().saturating_sub(start), TIME_MAX);
     assert!(bytes <= BYTES_MAX, "{bytes} bytes");
     balancer.pools.refused.iter().any(|refused| refused.reason.contains("MiB on the balancer"))
 }

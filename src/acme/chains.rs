@@ -321,7 +321,7 @@ impl Chains {
 
     /// Serializes the certificates as JSON for a certificate store. Includes the replaced ones up to the store's size
     /// limit.
-    pub(super) fn object(&self) -> Vec<u8> {
+    pub(super) fn to_json(&self) -> Vec<u8> {
         // Fill only 3/4 of the size limit, because the JSON is a little longer than the binary documents that are
         // counted.
         let mut bytes: usize = self.current.values().map(|held| held.document.len()).sum();
@@ -495,7 +495,7 @@ mod tests {
         assert_eq!(chains.to_revoke().count(), 2, "the first one has expired");
 
         let mut restarted = Chains::new(vec![Arc::clone(&new), old]);
-        let object: Object = serde_json::from_slice(&chains.object()).unwrap();
+        let object: Object = serde_json::from_slice(&chains.to_json()).unwrap();
         object.certificates.iter().for_each(|issued| assert!(restarted.add(issued, start()).is_ok()));
         let due: Vec<_> = restarted.to_revoke().map(|(digest, _)| digest).collect();
         assert_eq!(due.len(), 2);
@@ -520,7 +520,7 @@ mod tests {
         check_format("certificate", Growth::Bytes, wire::encode(&issued), |bytes| {
             Some(fits(&with(&wire::decode(bytes)?)?))
         });
-        check_format("certificates.json", Growth::Json, with(&issued).unwrap().object(), |json| {
+        check_format("certificates.json", Growth::Json, with(&issued).unwrap().to_json(), |json| {
             Some(fits(&with(wire::decode_stored::<Object>(json, 1).ok()?.certificates.first()?)?))
         });
     }

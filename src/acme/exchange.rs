@@ -148,7 +148,7 @@ impl Inbox {
         result.map(drop)
     }
 
-    /// Adds the certificates from the JSON that [`Inbox::object`] wrote. Returns how many were accepted.
+    /// Adds the certificates from the JSON that [`Inbox::to_json`] wrote. Returns how many were accepted.
     ///
     /// # Errors
     /// If the JSON is damaged or has another version.
@@ -167,8 +167,8 @@ impl Inbox {
 
     /// Serializes all certificates as JSON for a certificate store. The JSON holds no private key.
     #[must_use]
-    pub fn object(&self) -> Vec<u8> {
-        self.chains.get().object()
+    pub fn to_json(&self) -> Vec<u8> {
+        self.chains.get().to_json()
     }
 
     /// Whether there are no certificates.
@@ -199,7 +199,7 @@ impl Inbox {
     }
 
     /// Records the certificate index of another balancer. Call it after the certificates that it lists were added.
-    pub fn note(&self, node: NodeId, digest: DocumentDigest, index: Index) {
+    pub fn record_index(&self, node: NodeId, digest: DocumentDigest, index: Index) {
         self.others.send_modify(|others| {
             Arc::make_mut(others).insert(node, (digest, Arc::new(index)));
         });

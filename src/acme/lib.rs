@@ -73,7 +73,7 @@ use scrimp_provider::dns::DnsSettings;
 use scrimp_report::problem::{Alerting, Kind};
 use scrimp_report::{CertificateReport, HttpsCounters};
 use scrimp_sys::state_file::StateDirectory;
-use scrimp_sys::time::{processor_time, rest, sleep_until};
+use scrimp_sys::time::{cpu_time, sleep_until, throttle};
 use scrimp_sys::watch::{SendIfNew as _, Watched as _};
 pub use settings::{Authority, Mode, Settings};
 use tokio::sync::{OnceCell, watch};
@@ -236,7 +236,7 @@ impl Https {
         let mut session: Option<Arc<Session>> = None;
 
         loop {
-            let began = processor_time();
+            let began = cpu_time();
             let now = self.now();
 
             let pools = sources.pools.get_and_update();
@@ -285,7 +285,7 @@ impl Https {
 
             // Limit the CPU time of this loop: each round looks at all names, and one backend can offer a thousand. The
             // results of tasks queue up during the sleep, and are then handled in one batch.
-            rest(processor_time().saturating_sub(began), Instant::now(), UPDATE_INTERVAL).await;
+            throttle(cpu_time().saturating_sub(began), Instant::now(), UPDATE_INTERVAL).await;
 
             tokio::select! {
                 Some(first) = tasks.join_next() => {

@@ -52,7 +52,7 @@ impl Reader for Inbox {
             }
         }
 
-        self.note(node, digest, index);
+        self.record_index(node, digest, index);
         Ok(())
     }
 }

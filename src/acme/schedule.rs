@@ -44,7 +44,7 @@ const DOMAIN_CHECKS_MAX: usize = 16;
 const ORDERS_MAX: usize = 8;
 
 /// Maximum number of other balancers' ACME challenges for which this balancer confirms that it can respond to them.
-const ANSWERED_MAX: usize = 32 * ORDERS_MAX;
+const CONFIRMED_MAX: usize = 32 * ORDERS_MAX;
 
 /// CAs backdate a certificate's `notBefore` by at most this much.
 const BACKDATE_MAX: Duration = minutes(60);
@@ -269,7 +269,7 @@ impl Core {
             }
         };
 
-        let answered = self.challenges_of_others().map(|(_, digest)| digest).take(ANSWERED_MAX).collect();
+        let answered = self.challenges_of_others().map(|(_, digest)| digest).take(CONFIRMED_MAX).collect();
         Index { entries: self.names.iter().map(entry).collect(), no_https: self.no_https, key: None, answered }
     }
 

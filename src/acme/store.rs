@@ -74,7 +74,7 @@ impl Document for Certificates {
     }
 
     fn encode(&self) -> Option<Vec<u8>> {
-        (!self.inbox.is_empty()).then(|| self.inbox.object())
+        (!self.inbox.is_empty()).then(|| self.inbox.to_json())
     }
 
     /// Waits for a change. The store is read again only if the cluster keys have changed, because new keys may verify

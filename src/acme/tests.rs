@@ -278,13 +278,13 @@ impl World {
                 let (_, documents) = offers.iter().find(|(id, _)| *id == node).unwrap();
                 let (index, wanted) = one.inbox.read(&documents.all[&digest]).unwrap();
                 wanted.iter().for_each(|wanted| one.inbox.add(&documents.all[wanted]).unwrap());
-                one.inbox.note(node, digest, index);
+                one.inbox.record_index(node, digest, index);
                 one.due = None;
             }
 
             let chains = one.inbox.chains.get();
             if !Arc::ptr_eq(&chains, &one.written) {
-                one.disk = chains.object();
+                one.disk = chains.to_json();
                 one.written = chains;
             }
             if self.is_store_up {

@@ -35,7 +35,7 @@ pub use history::History;
 pub use invitations::InvitationRequest;
 use parking_lot::Mutex;
 pub use recorder::Recorder;
-pub use routes::{VERSION_HEADER, is_this_machine};
+pub use routes::{VERSION_HEADER, is_ip_or_localhost};
 use scrimp_model::certificate::Managed;
 use scrimp_model::member::{Role, Roster};
 use scrimp_model::name::{DomainPattern, NodeName};
@@ -76,7 +76,7 @@ pub struct NodeInfo {
 }
 
 /// The channel for the reply to `POST /v1/reload`: a summary of the changes, or the reason why nothing was changed.
-pub type ReloadAnswer = oneshot::Sender<Result<String, String>>;
+pub type ReloadReply = oneshot::Sender<Result<String, String>>;
 
 /// The problem of a balancer that is leaving: it keeps serving while its clients move to other balancers. `scrimp
 /// drain` shows the problem's text as its progress.
@@ -151,7 +151,7 @@ pub struct Sources {
     /// The counters of generate mode, if this node uses it.
     pub generate_counters: Option<Arc<GenerateCounters>>,
     /// The channel for requests to reload the configuration. A full channel means that a reload is in progress.
-    pub reload: mpsc::Sender<ReloadAnswer>,
+    pub reload: mpsc::Sender<ReloadReply>,
     /// Receives requests to drain the applications of this machine and to restart their program.
     pub backend: Option<mpsc::Sender<BackendRequest>>,
     /// Receives requests to run one step of a deploy: prepare, apply or finish. `None` on a balancer.

@@ -45,7 +45,7 @@ async fn send_request(State(shared): Node, action: RemovalAction) -> Response {
 
     // A failed send drops `reply`, which is handled below as a shutdown.
     let (reply, replied) = oneshot::channel();
-    let _ = requests.send(RemovalRequest { action, answer: reply }).await;
+    let _ = requests.send(RemovalRequest { action, reply }).await;
     match replied.await {
         Ok(Ok(message)) => Json(DoneView { message }).into_response(),
         Ok(Err(error)) => failure(StatusCode::UNPROCESSABLE_ENTITY, error),

@@ -112,7 +112,7 @@ impl AllowedHosts {
         let name = without_port(host);
         let is_configured = |host: DomainPattern| self.configured.iter().any(|known| known.covers(&host));
 
-        is_this_machine(host)
+        is_ip_or_localhost(host)
             || self.own.iter().any(|own| !own.is_empty() && name.eq_ignore_ascii_case(own))
             || name.parse::<Hostname>().is_ok_and(|host| is_configured(DomainPattern::Exact(host)))
     }
@@ -126,7 +126,7 @@ fn without_port(host: &str) -> &str {
 }
 
 /// Returns whether a `Host` header has an IP address or `localhost`.
-pub fn is_this_machine(host: &str) -> bool {
+pub fn is_ip_or_localhost(host: &str) -> bool {
     let host = without_port(host);
     let bare = host.strip_prefix('[').and_then(|host| host.strip_suffix(']')).unwrap_or(host);
     bare.parse::<IpAddr>().is_ok() || host.eq_ignore_ascii_case("localhost")
@@ -478,7 +478,7 @@ async fn deploy(State(shared): Node, RawQuery(query): RawQuery, _: Bytes) -> Res
 
     // A failed send drops `reply`, which is handled below as a shutdown.
     let (reply, replied) = oneshot::channel();
-    let _ = requests.send(DeployRequest { site, step, limit: deadline, watch, answer: reply }).await;
+    let _ = requests.send(DeployRequest { site, step, limit: deadline, watch, reply }).await;
     match replied.await {
         Ok(Ok(message)) => Json(DoneView { message }).into_response(),
         Ok(Err(error)) => failure(StatusCode::UNPROCESSABLE_ENTITY, error),
@@ -532,7 +532,7 @@ async fn change_backend(State(shared): Node, action: BackendAction, RawQuery(que
 
     // A failed send drops `reply`, which is handled below as a shutdown.
     let (reply, replied) = oneshot::channel();
-    let request = BackendRequest { action, scope, apps, program, limit: deadline, watch, is_forced, answer: reply };
+    let request = BackendRequest { action, scope, apps, program, limit: deadline, watch, is_forced, reply };
     let _ = requests.send(request).await;
     match replied.await {
         Ok(Ok(message)) => Json(DoneView { message }).into_response(),

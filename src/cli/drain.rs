@@ -72,7 +72,7 @@ async fn run_while_drained(node: &Client, args: &args::Drain) -> Result<(), End>
     let drained = tokio::select! {
         drained = post(node, PAUSE, &args.apps, args.deadline) => match drained {
             Err(ClientError::Refused { status: StatusCode::GATEWAY_TIMEOUT, message }) => {
-                log::complain(format_args!("scrimp: {message}; running the command now"));
+                log::print_error(format_args!("scrimp: {message}; running the command now"));
                 Ok(())
             }
             Err(error @ ClientError::Refused { .. }) => {
@@ -92,7 +92,7 @@ async fn run_while_drained(node: &Client, args: &args::Drain) -> Result<(), End>
     let status = process::run(&args.command).await;
     let offered = post(node, RESUME, &args.apps, args.deadline.max(UNDRAIN_TIMEOUT)).await.map_err(anyhow::Error::new);
     let status = status.unwrap_or_else(|error| {
-        log::complain(format_args!("scrimp: {error}"));
+        log::print_error(format_args!("scrimp: {error}"));
         error.exit_status()
     });
 
@@ -100,7 +100,7 @@ async fn run_while_drained(node: &Client, args: &args::Drain) -> Result<(), End>
         (0, offered) => offered.map(drop).map_err(Into::into),
         (status, offered) => {
             if let Err(error) = offered {
-                log::complain(format_args!("scrimp: {error:#}"));
+                log::print_error(format_args!("scrimp: {error:#}"));
             }
             Err(End::Status(status))
         }
@@ -132,7 +132,7 @@ async fn show_leave(node: &Client, limit: Duration) {
 
         seen_at = Instant::now();
         if step.text != shown {
-            log::complain(&step.text);
+            log::print_error(&step.text);
             shown = step.text;
         }
     }
@@ -145,7 +145,7 @@ pub(super) async fn while_paused<T>(node: &Client, work: impl Future<Output = T>
     tokio::select! {
         drained = post(node, PAUSE, &[], scrimp_offer::DRAIN_TIMEOUT) => {
             if let Err(error) = drained {
-                log::complain(format_args!("scrimp: {error}; continuing"));
+                log::print_error(format_args!("scrimp: {error}; continuing"));
             }
         }
         _ = signals.next() => {}
@@ -157,7 +157,7 @@ pub(super) async fn while_paused<T>(node: &Client, work: impl Future<Output = T>
         Ok(_) => {}
         // If an application does not become ready again, print a warning instead of failing. This function did not stop
         // it, so it was already down.
-        Err(ClientError::Refused { status: StatusCode::GATEWAY_TIMEOUT, message }) => log::complain(message),
+        Err(ClientError::Refused { status: StatusCode::GATEWAY_TIMEOUT, message }) => log::print_error(message),
         Err(error) => return Err(error.into()),
     }
 
@@ -224,14 +224,14 @@ pub(super) async fn restart(args: args::Restart) -> Result<(), End> {
     if let Some(name) = args.programs.iter().find(|name| !known.contains(&name.to_string()))
         && let Some(machines) = other_machines(balancer.as_ref().unwrap_or(&node), name.as_str()).await
     {
-        log::complain(format_args!("{name} runs on {machines}: run this command there."));
+        log::print_error(format_args!("{name} runs on {machines}: run this command there."));
     }
 
     let unknown = args.programs.iter().find(|name| !known.is_empty() && !known.contains(&name.to_string()));
     let is_ambiguous = args.programs.is_empty() && known.len() > 1;
     if unknown.is_some() || is_ambiguous {
         let reason = unknown.map_or_else(|| "several programs".to_owned(), |name| format!("no program {name}"));
-        log::complain(format_args!(
+        log::print_error(format_args!(
             "scrimp: nothing has changed: this machine runs {reason}. Specify one of: {}",
             known.join(", ")
         ));
@@ -311,7 +311,7 @@ pub(super) async fn show_progress(node: &Client, name: Option<&ProgramName>) -> 
             .find_map(|program| program.progress);
 
         if let Some(progress) = progress.filter(|progress| *progress != shown) {
-            log::complain(&progress);
+            log::print_error(&progress);
             shown = progress;
         }
     }

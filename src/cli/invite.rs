@@ -36,11 +36,11 @@ pub(super) async fn run(args: &args::Invite) -> Result<(), End> {
 
     let permissions = invitation.permissions().cloned().or(permissions);
     // Print the instructions to standard error, so that scripts find only the command on standard output.
-    log::complain(instructions(&invitation, args, permissions.as_ref()));
+    log::print_error(instructions(&invitation, args, permissions.as_ref()));
     let is_new_backend = !args.lb && args.renew.is_none();
     let may_claim_any_domain = permissions.map_or(is_new_backend, |permissions| permissions.domains.is_none());
     if may_claim_any_domain {
-        log::complain("The machine may claim any domain, and get its requests. --domain DOMAIN limits that.");
+        log::print_error("The machine may claim any domain, and get its requests. --domain DOMAIN limits that.");
     }
 
     // For the renewal of a backend's key, print the invitation without the `scrimp join` command. The user should paste
@@ -126,7 +126,7 @@ async fn create_offline(args: &args::Invite, name: &NodeName, permissions: Permi
     }
 
     let removals = stored_removals(&seeds, &config.cluster.name, &keys).await;
-    log::complain(format_args!(
+    log::print_error(format_args!(
         "No balancer was asked: the invitation is made from {}, for the cluster {}. If {name} was removed before, and \
          no seed store says so here, the balancers refuse the invitation: then choose another name, or ask a running \
          balancer.",

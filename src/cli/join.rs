@@ -51,7 +51,7 @@ pub(super) async fn run(args: &args::Join) -> Result<(), End> {
     if args.lb
         && let Err(taken) = ports::check_web()
     {
-        log::complain(format_args!(
+        log::print_error(format_args!(
             "{taken}. To let the balancer serve there, stop that program and run `scrimp reload`."
         ));
     }
@@ -60,7 +60,7 @@ pub(super) async fn run(args: &args::Join) -> Result<(), End> {
     let applicant = if args.lb { Applicant::Balancer(name) } else { Applicant::Backend(name) };
     let welcome = redeem::redeem(&invitation, &applicant).await?;
     if let Some(problem) = clock_problem(welcome.time, SystemTime::now()) {
-        log::complain(problem);
+        log::print_error(problem);
     }
 
     write(role, site.as_ref(), &welcome)?;
@@ -114,7 +114,7 @@ fn report_missing_settings(keys: &[&str]) -> Result<(), End> {
         return Ok(());
     }
 
-    log::complain(format_args!(
+    log::print_error(format_args!(
         "An invitation carries no secrets and no long lists. Copy these settings from the other balancer: {}",
         keys.join(", ")
     ));
@@ -134,7 +134,7 @@ fn read_invitation(given: &str) -> anyhow::Result<Invitation> {
     if given == "-" {
         text.clear();
         if std::io::stdin().is_terminal() {
-            log::complain("Paste the invitation from `scrimp invite`, and press Enter:");
+            log::print_error("Paste the invitation from `scrimp invite`, and press Enter:");
         }
         let mut input = std::io::stdin().lock().take(INPUT_BYTES_MAX);
         input.read_line(&mut text).context("cannot read the invitation")?;

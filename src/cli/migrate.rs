@@ -26,14 +26,16 @@ pub(super) fn run(args: &args::Migrate) -> Result<(), End> {
     let inputs = args.files.iter().map(|file| read(file)).collect::<Result<Vec<Input>, _>>()?;
     let plan = migrate(&inputs, &LocalDisk).map_err(anyhow::Error::new)?;
     if plan.is_empty() {
-        log::complain(notes(&plan.notes));
+        log::print_error(notes(&plan.notes));
         return Err(anyhow::anyhow!("found no application that scrimp could serve").into());
     }
 
     print(&plan.to_string())?;
-    log::complain(notes(&plan.notes));
+    log::print_error(notes(&plan.notes));
     if !plan.is_exact() {
-        log::complain("\nthe configuration is not complete: some requests get other responses than before, see above");
+        log::print_error(
+            "\nthe configuration is not complete: some requests get other responses than before, see above",
+        );
         return Err(End::Status(1));
     }
 

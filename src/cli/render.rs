@@ -30,10 +30,10 @@ pub(super) async fn run(args: &args::Render) -> Result<(), End> {
     };
 
     for refusal in &routing.left_out {
-        log::complain(format_args!("scrimp: {refusal}"));
+        log::print_error(format_args!("scrimp: {refusal}"));
     }
     if config.lb.generate.is_none() {
-        log::complain(
+        log::print_error(
             "scrimp: this configuration has no [lb.generate], so this is the default file for nginx. To see a balancer's file, specify its configuration with --config",
         );
     }

@@ -146,6 +146,6 @@ fn become_command(args: &args::Run) -> Result<(), End> {
 
     let Err(error) =
         process::become_program(ProcessConfig { command: args.command.clone(), ..program.process.clone() }, variables);
-    log::complain(format_args!("scrimp: {error}"));
+    log::print_error(format_args!("scrimp: {error}"));
     Err(End::Status(error.exit_status()))
 }

@@ -69,7 +69,7 @@ async fn test(urls: &[SeedUrl], cluster: &scrimp_model::name::ClusterName) -> Re
             ))?,
             Err(error) => {
                 failed = true;
-                scrimp_report::log::complain(format_args!("{url}: {error}"));
+                scrimp_report::log::print_error(format_args!("{url}: {error}"));
             }
         }
     }

@@ -97,7 +97,7 @@ pub(super) async fn delete(args: &args::Delete) -> Result<(), End> {
     let name = begin(&args.name)?;
     let files = SiteFiles::lock(&name)?;
     if !files.exists() {
-        log::complain(format_args!("This machine has no site {name}: `ls /etc/scrimp/sites.d` lists its sites."));
+        log::print_error(format_args!("This machine has no site {name}: `ls /etc/scrimp/sites.d` lists its sites."));
     }
 
     let site = SiteFile { path: SiteFile::installed_path(&name), name, text: String::new() };
@@ -169,7 +169,7 @@ impl Change<'_> {
 
         let report = finished.with_context(incomplete)?;
         if backend.is_some() {
-            report.lines().for_each(log::complain);
+            report.lines().for_each(log::print_error);
         }
 
         if let Some(balancer) = balancer {
@@ -283,7 +283,7 @@ impl Change<'_> {
         let needs_backend = setup.roles.contains(&Role::Backend) && !self.site.text.is_empty();
         if needs_backend && !backend.is_running().await {
             services::start_backend(&backend).await?;
-            log::complain(format!("Started the service scrimp-backend. {}", ports::to_open(setup)).trim_end());
+            log::print_error(format!("Started the service scrimp-backend. {}", ports::to_open(setup)).trim_end());
         }
         let backend = backend.is_running().await.then_some(backend);
 
@@ -310,7 +310,7 @@ impl Change<'_> {
             if self.site.text.is_empty() { !files.exists() } else { files.installed_text() == self.site.text };
         if is_saved && prepared == UNCHANGED {
             if !self.migration.is_empty() {
-                log::complain("This release runs already, so the migration is skipped. `scrimp run` can run it.");
+                log::print_error("This release runs already, so the migration is skipped. `scrimp run` can run it.");
             }
             return Ok(false);
         }
@@ -319,7 +319,7 @@ impl Change<'_> {
         if let Some(program) = first
             && !self.migration.is_empty()
         {
-            log::complain(format_args!(
+            log::print_error(format_args!(
                 "running {} with the user and variables of {}",
                 self.migration[0].display(),
                 program.name

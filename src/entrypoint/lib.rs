@@ -60,7 +60,7 @@ fn wrong_usage(error: &clap::Error) -> ExitCode {
     if let Some(ContextValue::String(word)) = error.get(ContextKind::InvalidSubcommand)
         && let Some(tip) = args::tip_for(word)
     {
-        log::complain(format_args!("scrimp has no command {word}: {tip}"));
+        log::print_error(format_args!("scrimp has no command {word}: {tip}"));
         return ExitCode::from(2);
     }
 
@@ -69,7 +69,7 @@ fn wrong_usage(error: &clap::Error) -> ExitCode {
     if !error.use_stderr() || redacted == message {
         error.exit();
     }
-    log::complain(redacted.trim_end());
+    log::print_error(redacted.trim_end());
     ExitCode::from(2)
 }
 
@@ -162,7 +162,7 @@ fn backend_sources(args: &args::Backend) -> Sources<'_> {
 }
 
 fn cannot_start(error: &CommandError) -> ExitCode {
-    complain(format_args!("scrimp: {error}"));
+    print_error(format_args!("scrimp: {error}"));
     ExitCode::from(error.exit_status())
 }
 
@@ -171,7 +171,7 @@ fn sources(common: &args::Common) -> Sources<'_> {
 }
 
 fn wrong_config(config_errors: ConfigErrors) -> ExitCode {
-    complain(config_errors);
+    print_error(config_errors);
     ExitCode::from(EXIT_CONFIG)
 }
 
@@ -182,8 +182,8 @@ fn start_log(config: Config) -> Result<Config, ExitCode> {
 }
 
 /// Prints a message for the user to standard error. In an upgrade, the old process gets it too.
-fn complain(message: impl Display) {
-    log::complain(&message);
+fn print_error(message: impl Display) {
+    log::print_error(&message);
     scrimp_node::report_failure(&message.to_string());
 }
 
@@ -194,13 +194,13 @@ fn done(outcome: anyhow::Result<()>) -> ExitCode {
 
 /// Prints `error`, and returns exit status 1.
 fn failed(error: impl Display) -> ExitCode {
-    complain(format_args!("scrimp: {error}"));
+    print_error(format_args!("scrimp: {error}"));
     ExitCode::FAILURE
 }
 
 /// Prints `error`, and returns the exit status for an invalid configuration.
 fn invalid(error: &str) -> ExitCode {
-    complain(format_args!("scrimp: {error}"));
+    print_error(format_args!("scrimp: {error}"));
     ExitCode::from(EXIT_CONFIG)
 }
 

@@ -235,7 +235,7 @@ impl Probe {
         // A successful response shows that the application is alive, so it restarts the wait.
         self.waiting_since = if waiting_since.is_some() { waiting_since.max(last_success) } else { None };
 
-        let heard = last_success.max(traffic.and_then(|traffic| traffic.heard));
+        let heard = last_success.max(traffic.and_then(|traffic| traffic.last_received));
         if heard > self.heard.max(self.ended) {
             self.mute_tests = 0;
         }
@@ -316,7 +316,7 @@ impl Probes {
         // In generate mode, no proxy records responses. So count any data from the application as a success.
         if *is_generating {
             for ((_, address), endpoint) in &pools.endpoints {
-                if let Some(heard) = sockets.to(*address).heard {
+                if let Some(heard) = sockets.to(*address).last_received {
                     endpoint.load.record_success(heard);
                 }
             }
@@ -520,7 +520,7 @@ mod tests {
             let mut count = 0;
             let address = self.pools.endpoints.keys().next().unwrap().1;
             let wait = Some(since);
-            self.probes.sockets.set(address, Traffic { oldest_wait: wait, newest_wait: wait, heard: wait });
+            self.probes.sockets.set(address, Traffic { oldest_wait: wait, newest_wait: wait, last_received: wait });
 
             while self.now - since < limit && self.failure().is_none() {
                 for (key, request) in self.probes.start_due(&self.pools, PROBES_MAX, self.now) {
@@ -578,7 +578,7 @@ mod tests {
 
         for _ in 0..3600 {
             let newest_wait = Some(bench.now);
-            bench.probes.sockets.set(address, Traffic { oldest_wait, newest_wait, heard: None });
+            bench.probes.sockets.set(address, Traffic { oldest_wait, newest_wait, last_received: None });
             bench.now += SECOND;
             for (key, _) in bench.probes.start_due(&bench.pools, PROBES_MAX, bench.now) {
                 count += 1;
@@ -601,7 +601,7 @@ mod tests {
         let mut bench = Bench::by_kernel(Protocol::Tcp, false, OK);
         let address = bench.pools.endpoints.keys().next().unwrap().1;
         let wait = Some(bench.now + SECOND);
-        bench.probes.sockets.set(address, Traffic { oldest_wait: wait, newest_wait: wait, heard: None });
+        bench.probes.sockets.set(address, Traffic { oldest_wait: wait, newest_wait: wait, last_received: None });
 
         let mut requests = 0;
         for _ in 0..4000 {

@@ -231,7 +231,7 @@ impl Health {
 
     /// Returns the timeout of a probe.
     #[must_use]
-    pub fn limit(&self) -> Duration {
+    pub fn timeout(&self) -> Duration {
         self.interval.min(PROBE_TIMEOUT_MAX)
     }
 }
@@ -396,7 +396,7 @@ impl Prober {
             watched.is_probing = true;
             let target = watched.target.clone();
             let last = watched.search.clone();
-            let limit = watched.health.limit();
+            let limit = watched.health.timeout();
             let is_up = watched.health.is_up();
 
             self.probes.spawn(async move {

@@ -4,7 +4,7 @@ use std::hash::{BuildHasher as _, RandomState};
 use std::sync::Arc;
 use std::time::Instant;
 
-use scrimp_judge::{INTERVAL, Judge, Question, WatchReports};
+use scrimp_judge::{INTERVAL, Judge, PageRequest, WatchReports};
 use scrimp_model::outlier::Findings;
 use scrimp_model::pool::{Endpoint, Pools};
 use scrimp_model::smoke::PageResult;
@@ -32,19 +32,15 @@ pub async fn run(
 
     loop {
         tokio::select! {
-            Some(Ok((question, answer))) = in_flight.join_next() => judge.answer(&question, answer, Instant::now()),
+            Some(Ok((request, result))) = in_flight.join_next() => judge.record_result(&request, result, Instant::now()),
             () = tokio::time::sleep(INTERVAL) => {}
             () = closed.cancelled() => return,
         }
 
         let pools = pools.get();
         let decisions = judge.update(&pools, Instant::now());
-        for question in decisions.questions {
-            in_flight.spawn(send_request(
-                pools.endpoints.get(&question.target).cloned(),
-                question,
-                Arc::clone(&tunnels),
-            ));
+        for request in decisions.requests {
+            in_flight.spawn(send_request(pools.endpoints.get(&request.target).cloned(), request, Arc::clone(&tunnels)));
         }
 
         findings.send_if_new(Arc::new(decisions.findings));
@@ -53,12 +49,16 @@ pub async fn run(
 }
 
 /// Sends one request of a page check to `target`, and returns it together with its result.
-async fn send_request(target: Option<Endpoint>, question: Question, tunnels: Arc<Tunnels>) -> (Question, PageResult) {
+async fn send_request(
+    target: Option<Endpoint>,
+    request: PageRequest,
+    tunnels: Arc<Tunnels>,
+) -> (PageRequest, PageResult) {
     let Some(endpoint @ Endpoint { smoke_test: Some(test), .. }) = &target else {
-        return (question, PageResult::NotSent("page checks are off".to_owned()));
+        return (request, PageResult::NotSent("page checks are off".to_owned()));
     };
 
-    let destination = Destination::Backend(question.target.1, endpoint, &tunnels);
-    let answer = smoke::ask(test, &question.page, destination, question.timeout).await;
-    (question, answer)
+    let destination = Destination::Backend(request.target.1, endpoint, &tunnels);
+    let result = smoke::request_page(test, &request.page, destination, request.timeout).await;
+    (request, result)
 }

@@ -298,7 +298,7 @@ impl Facts<'_> {
     /// in the gossip.
     fn has_substitute(&self) -> bool {
         let responds =
-            |name: &NodeName| self.failover.is_some_and(|facts| facts.answers.values().any(|(node, _)| node == name));
+            |name: &NodeName| self.failover.is_some_and(|facts| facts.reached.values().any(|(node, _)| node == name));
         let is_present = |name: &NodeName| self.others.iter().any(|other| other.is_present() && other.name == *name);
         self.others.iter().any(|other| other.is_ready() || (responds(&other.name) && !is_present(&other.name)))
     }
@@ -604,8 +604,8 @@ pub(crate) mod tests {
         let ready = other(2, "lb-2");
         let silent = OtherBalancer { reach: Reach::Silent, ..ready.clone() };
         let unready = OtherBalancer { state: Some(Arc::default()), ..ready.clone() };
-        let answers = [(([203, 0, 113, 2], 80).into(), (ready.name.clone(), at(0)))].into();
-        let probed = FailoverFacts { answers, ..FailoverFacts::default() };
+        let reached = [(([203, 0, 113, 2], 80).into(), (ready.name.clone(), at(0)))].into();
+        let probed = FailoverFacts { reached, ..FailoverFacts::default() };
 
         let cases =
             [(&ready, None, 10), (&silent, Some(&probed), 10), (&silent, None, 3), (&unready, Some(&probed), 3)];

@@ -32,7 +32,7 @@ pub enum Ending {
     /// A new balancer with this name is ready, and counts as the replacement of the silent one.
     Replaced(NodeName),
     /// The user has deleted the cluster key that the silent balancer had, so it cannot return.
-    Expelled,
+    KeyDeleted,
     /// An hour has passed. Nothing has recovered.
     Expired,
 }
@@ -67,8 +67,8 @@ impl SilenceCheck {
         self.raise(others, now, wall);
 
         let ending = |(name, silence): (&NodeName, &Silence)| {
-            let if_expelled = expelled.contains(&silence.id).then_some(Ending::Expelled);
-            Some((name.clone(), self.ending(name, silence, others, wall).or(if_expelled)?))
+            let if_key_deleted = expelled.contains(&silence.id).then_some(Ending::KeyDeleted);
+            Some((name.clone(), self.ending(name, silence, others, wall).or(if_key_deleted)?))
         };
         let ended: Vec<_> = self.silences.silent.iter().filter_map(ending).collect();
 

@@ -79,7 +79,7 @@ impl Destination<'_> {
 
 /// Requests a page over a new connection, with the timeout `limit`. A smoke test follows redirects within its
 /// application.
-pub async fn ask(test: &SmokeTest, page: &Page, destination: Destination<'_>, limit: Duration) -> PageResult {
+pub async fn request_page(test: &SmokeTest, page: &Page, destination: Destination<'_>, limit: Duration) -> PageResult {
     let configured_host = page.host.as_ref().filter(|host| !host.is_empty()).or(test.host.as_ref());
     let (host, server_name) = configured_host.map_or_else(|| destination.host(), |host| (host.clone(), host.clone()));
 
@@ -113,8 +113,8 @@ pub async fn ask(test: &SmokeTest, page: &Page, destination: Destination<'_>, li
         }
     };
 
-    let (Ok(answer) | Err(answer)) = timeout(limit, work).await.unwrap_or(Err(PageResult::TimedOut(limit)));
-    answer
+    let (Ok(result) | Err(result)) = timeout(limit, work).await.unwrap_or(Err(PageResult::TimedOut(limit)));
+    result
 }
 
 /// Returns the path and the query to which a response redirects, if they are on the same host.

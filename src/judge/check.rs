@@ -138,14 +138,14 @@ impl Check {
     }
 
     /// Records the result of the request in flight. Returns the conclusion if the check has finished.
-    pub(crate) fn answer(&mut self, answer: PageResult, now: Instant) -> Option<Conclusion> {
+    pub(crate) fn record_result(&mut self, result: PageResult, now: Instant) -> Option<Conclusion> {
         let sent = self.sent.take()?;
         self.due = now;
 
         // For the smoke test, count 4xx as served: an API may respond to `/` with 404, which still shows that the
         // program works.
         let served_below = if self.plan.page.is_smoke_test() { 500 } else { 400 };
-        match (self.step, answer) {
+        match (self.step, result) {
             (Step::Reference, PageResult::Status(status, took)) if status < served_below => {
                 self.step = Step::Suspect(SLOW_MIN.max(took * SLOW_FACTOR));
                 if self.time_left(now).is_zero() { self.proof() } else { None }

@@ -52,8 +52,8 @@ enum Class {
 }
 
 impl Class {
-    fn of(answer: &PageResult) -> Self {
-        match answer {
+    fn of(result: &PageResult) -> Self {
+        match result {
             PageResult::Status(..400, _) => Self::Served,
             PageResult::Status(400..500, _) => Self::ClientError,
             _ => Self::Failure,
@@ -69,17 +69,17 @@ impl SmokeTrial {
     }
 
     /// Records the result of the last request, and returns the next step.
-    pub fn answer(&mut self, answer: PageResult, now: Instant) -> SmokeStep {
-        let class = Class::of(&answer);
-        let is_starting = matches!(answer, PageResult::Status(503, _) | PageResult::TimedOut(_));
+    pub fn record_result(&mut self, result: PageResult, now: Instant) -> SmokeStep {
+        let class = Class::of(&result);
+        let is_starting = matches!(result, PageResult::Status(503, _) | PageResult::TimedOut(_));
 
         match self.failure.take() {
-            // `answer` comes from the old program.
+            // `result` comes from the old program.
             Some(new) if Class::of(&new) > class => SmokeStep::Refused(new),
             Some(new) if class == Class::Failure => SmokeStep::NoWorse(new),
             Some(_) => SmokeStep::Passed,
 
-            // `answer` comes from the new program.
+            // `result` comes from the new program.
             None if class == Class::Served => SmokeStep::Passed,
             None if is_starting && now < self.deadline => SmokeStep::Retry(ROUND_PAUSE),
             None if !is_starting && !self.has_retried => {
@@ -87,7 +87,7 @@ impl SmokeTrial {
                 SmokeStep::Retry(ROUND_PAUSE)
             }
             None => {
-                self.failure = Some(answer);
+                self.failure = Some(result);
                 SmokeStep::AskOld
             }
         }
@@ -106,7 +106,7 @@ pub enum WatchState {
     /// could not be evaluated.
     Kept(String),
     /// The new program is broken and must be rolled back. The message says which page fails.
-    Undone(String),
+    MustRollBack(String),
 }
 
 /// Adds up the reports of all balancers about a new program.
@@ -163,7 +163,7 @@ impl Watch {
         }
 
         if let Some(proof) = self.apps.iter().find_map(WatchedApp::proof) {
-            return WatchState::Undone(proof);
+            return WatchState::MustRollBack(proof);
         }
 
         let reports = self.apps.iter().flat_map(|app| app.reports.values());

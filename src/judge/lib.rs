@@ -58,9 +58,9 @@ const QUESTIONS_AT_NODE_MAX: usize = 8;
 /// sends to it.
 pub type WatchReports = BTreeMap<NodeId, Vec<TakeoverTraffic>>;
 
-/// A request of a page check. Send it, and pass the result to [`Judge::answer`].
+/// A request of a page check. Send it, and pass the result to [`Judge::record_result`].
 #[derive(Debug)]
-pub struct Question {
+pub struct PageRequest {
     /// The backend that is suspected of being broken.
     suspect: EndpointKey,
     /// The backend to send the request to: the suspected one, or the one that it is compared with. It has no other page
@@ -79,7 +79,7 @@ pub struct Decisions {
     /// update of the pools.
     pub findings: Findings,
     /// The requests to send now.
-    pub questions: Vec<Question>,
+    pub requests: Vec<PageRequest>,
     /// The traffic statistics to send to the nodes that monitor a fresh deploy, so that they can decide on a rollback.
     pub reports: WatchReports,
 }
@@ -122,10 +122,10 @@ impl Judge {
     }
 
     /// Records the result of a page check request. Call [`Judge::update`] afterwards.
-    pub fn answer(&mut self, question: &Question, answer: PageResult, now: Instant) {
-        self.in_flight.remove(&question.target);
-        if let Some(suspect) = self.suspects.get_mut(&question.suspect) {
-            suspect.advance_check(|check| check.answer(answer, now), now);
+    pub fn record_result(&mut self, request: &PageRequest, result: PageResult, now: Instant) {
+        self.in_flight.remove(&request.target);
+        if let Some(suspect) = self.suspects.get_mut(&request.suspect) {
+            suspect.advance_check(|check| check.record_result(result, now), now);
         }
     }
 
@@ -163,7 +163,7 @@ impl Judge {
             findings.symptoms.entry(machine).or_insert(symptom);
         }
 
-        Decisions { findings, questions: self.start_due_requests(pools, now), reports: self.reports() }
+        Decisions { findings, requests: self.start_due_requests(pools, now), reports: self.reports() }
     }
 
     /// Keeps one [`Suspect`] (the evidence about a backend) for each HTTP endpoint. The evidence is reset when the
@@ -209,7 +209,7 @@ impl Judge {
     }
 
     /// Starts the page check requests that are due and within the concurrency limits, the most overdue first.
-    fn start_due_requests(&mut self, pools: &Pools, now: Instant) -> Vec<Question> {
+    fn start_due_requests(&mut self, pools: &Pools, now: Instant) -> Vec<PageRequest> {
         let mut due = Vec::new();
         for (key, check) in self.suspects.iter_mut().filter_map(|(key, suspect)| Some((key, suspect.check.as_mut()?))) {
             let mut serving = pools.routes.iter().flat_map(|route| &route.pool.backends);
@@ -218,7 +218,7 @@ impl Judge {
         }
         due.sort_by_key(|(since, ..)| *since);
 
-        let mut questions = Vec::new();
+        let mut requests = Vec::new();
         for (_, suspect, check) in due {
             let target = check.target().clone();
             let Some(node) = pools.endpoints.get(&target).map(|endpoint| endpoint.node) else { continue };
@@ -233,10 +233,15 @@ impl Judge {
             if is_free && has_room {
                 self.in_flight.insert(target.clone(), InFlight { node, suspect: suspect.clone() });
                 let timeout = check.send(now);
-                questions.push(Question { suspect: suspect.clone(), target, page: Arc::clone(check.page()), timeout });
+                requests.push(PageRequest {
+                    suspect: suspect.clone(),
+                    target,
+                    page: Arc::clone(check.page()),
+                    timeout,
+                });
             }
         }
-        questions
+        requests
     }
 
     /// Returns the traffic statistics for each node that monitors a fresh deploy, shortened to fit into a datagram.

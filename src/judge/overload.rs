@@ -34,7 +34,7 @@ const REQUESTS_MIN: u64 = 5;
 
 /// Requests count as piling up at a machine if it responds to less than this percentage of them within one measuring
 /// interval.
-const ANSWERED_PERCENT: u64 = 50;
+const RESPONDED_PERCENT: u64 = 50;
 
 #[derive(Debug, Default)]
 pub(crate) struct Overloads {
@@ -132,7 +132,7 @@ impl Trend {
         self.full_steps = if is_full { self.full_steps.saturating_add(1) } else { 0 };
 
         let responded = flow.answered * 100 / flow.came.max(1);
-        let is_piling = flow.came >= REQUESTS_MIN && responded < ANSWERED_PERCENT;
+        let is_piling = flow.came >= REQUESTS_MIN && responded < RESPONDED_PERCENT;
         self.piling_steps = if is_piling { self.piling_steps.saturating_add(1) } else { 0 };
         self.was_slow = flow.slow * 2 > flow.answered || (self.was_slow && is_piling);
 

@@ -60,15 +60,15 @@ impl Entry {
     }
 
     fn symptom(&self) -> Option<Symptom> {
-        let (count, answer) = self.failures.as_ref()?;
-        let timed_out = matches!(answer, PageResult::TimedOut(_));
+        let (count, result) = self.failures.as_ref()?;
+        let timed_out = matches!(result, PageResult::TimedOut(_));
         let symptom = match (timed_out, self.page.is_smoke_test()) {
             (false, _) if *count < FAILURES_ALONE => return None,
             (_, false) => Symptom::PageFails,
             (false, true) => Symptom::SmokeTestFails,
             (true, true) => Symptom::SmokeTestHangs,
         };
-        Some(symptom(format!("GET {} {answer}", self.page)))
+        Some(symptom(format!("GET {} {result}", self.page)))
     }
 }
 
@@ -150,9 +150,9 @@ impl Pages {
                 entry.broken.get_or_insert(Outlier { severity, since: now, reason });
                 entry.failures = None;
             }
-            Conclusion::Fails(answer) => {
+            Conclusion::Fails(result) => {
                 let earlier = entry.failures.as_ref().map_or(0, |(count, _)| *count);
-                entry.failures = Some((earlier.saturating_add(1), answer));
+                entry.failures = Some((earlier.saturating_add(1), result));
             }
             Conclusion::Unknown => {}
         }

@@ -286,7 +286,11 @@ fn bad_release_is_undone() {
         deploy("all POSTs of one client fail", POSTS_FAIL).steady("GET /", 5.0).steady("POST /api", 5.0).clients(1),
     ];
 
-    expect(90, |record, _| matches!(record.watch, Some(WatchState::Undone(_))).then_some(record.ended), &scenarios);
+    expect(
+        90,
+        |record, _| matches!(record.watch, Some(WatchState::MustRollBack(_))).then_some(record.ended),
+        &scenarios,
+    );
 }
 
 #[test]
@@ -358,7 +362,11 @@ fn good_release_that_answers_nothing_for_the_deadline_is_undone() {
     let stalls = deploy("an attacker takes all threads for 60 s", |visit| visit.is("POST").then_some(slow(60.0)));
     let scenarios = [stalls.busy().during(3.0..3.5, "POST /export", 40.0)];
 
-    expect(90, |record, _| matches!(record.watch, Some(WatchState::Undone(_))).then_some(record.ended), &scenarios);
+    expect(
+        90,
+        |record, _| matches!(record.watch, Some(WatchState::MustRollBack(_))).then_some(record.ended),
+        &scenarios,
+    );
 }
 
 /// Returns when the last balancer found program 0 broken. Returns `None` unless all balancers have blamed that program,
@@ -507,7 +515,7 @@ fn harmless_errors_are_no_problem_and_cause_few_checks() {
     ];
 
     let is_calm =
-        |record: &Record, balancers| record.first_symptom.is_none() && record.questions as usize <= 125 * balancers;
+        |record: &Record, balancers| record.first_symptom.is_none() && record.requests as usize <= 125 * balancers;
     expect(100, |record, balancers| is_calm(record, balancers).then_some(0.0), &scenarios);
-    expect(100, |record, _| (record.questions == 0).then_some(0.0), &[site("no errors", 2, GOOD).steady("GET /", 1.0)]);
+    expect(100, |record, _| (record.requests == 0).then_some(0.0), &[site("no errors", 2, GOOD).steady("GET /", 1.0)]);
 }

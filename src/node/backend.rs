@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use deploy::Deployment;
-use scrimp_admin::{ReloadAnswer, read_regular, same_except_programs};
+use scrimp_admin::{ReloadReply, read_regular, same_except_programs};
 use scrimp_config::{AppConfig, Config, ConfigErrors, Engine, Form, SiteFile, check_permissions};
 use scrimp_failover::probes::witness::Witness;
 use scrimp_model::app::AppState;
@@ -61,7 +61,7 @@ pub fn prepare(config: &Config) -> Result<Option<Arc<Launcher>>, CommandError> {
     match &config.programs[..] {
         [only] if only.form != Form::List && !upgrade::takeover::is_successor() => {
             let launcher = launcher.map_or_else(Launcher::start, Ok)?;
-            launcher.read(only).map(|_| Some(launcher))
+            launcher.check_settings(only).map(|_| Some(launcher))
         }
         _ => Ok(launcher),
     }
@@ -215,7 +215,7 @@ impl Backend {
             events: Arc::clone(&node.events),
             read: Arc::clone(&read_config),
             stopping: node.stopping.clone(),
-            turn: Arc::default(),
+            restart_lock: Arc::default(),
         };
         let (restarts, restart_requests) = mpsc::channel(offering::REQUESTS_MAX);
         let mut programs = Programs::new(shared, launcher, restart_requests);
@@ -425,7 +425,7 @@ impl Backend {
     }
 
     /// Replaces this process with a new one, started from the same path. Returns `None` if that fails, and this one keeps running.
-    async fn upgrade(&self, executable: &Executable, reply: Option<ReloadAnswer>) -> Option<Successor> {
+    async fn upgrade(&self, executable: &Executable, reply: Option<ReloadReply>) -> Option<Successor> {
         let start = async {
             if let Some(obstacle) = self.programs.obstacle_to_upgrade() {
                 return Err(io::Error::other(obstacle).into());
@@ -447,7 +447,7 @@ impl Backend {
 
             let describe = || OldNode {
                 programs: self.programs.state(),
-                drained: self.offering.select(true),
+                drained: self.offering.apps_by_drain_state(true),
                 offered: Offered::of(&self.offering.offered().get(), &self.node.gossip.join.get(), has_tunnel()),
                 ..OldNode::default()
             };
@@ -493,14 +493,14 @@ impl Backend {
         let status = match exit_status {
             // The program is gone, so there are no requests to drain. Just withdraw its applications.
             Some(status) => {
-                offering.set(&[], Some(AppState::Starting)).await;
+                offering.override_state(&[], Some(AppState::Starting)).await;
 
                 // The program's child processes may still connect to the local ports of internal applications
                 // (`[[use]]`). Without systemd, another user could bind these ports once this process exits, so wait
                 // for the children.
                 let must_wait = !has_service_manager() && !uses.get().ports().is_empty();
                 let finished = async {
-                    tokio::join!(node.gossip.wait_for_delivery(ANNOUNCE_TIMEOUT), programs.end_orphans(must_wait))
+                    tokio::join!(node.gossip.wait_for_delivery(ANNOUNCE_TIMEOUT), programs.kill_orphans(must_wait))
                 };
                 node.abort.run_until_cancelled(finished).await?;
                 status
@@ -556,7 +556,7 @@ async fn offer_like_old_process(
     old.offered.check_health(&offering.checked())?;
 
     match &old.drained {
-        Some(names) => offering.set(names, Some(AppState::Draining)).await,
+        Some(names) => offering.override_state(names, Some(AppState::Draining)).await,
         None => offering.publish().await,
     }
 

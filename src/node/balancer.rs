@@ -198,8 +198,8 @@ impl Balancer {
 
         let describe = || OldNode {
             routes: routing.pools.get().known_routes((Instant::now(), SystemTime::now())),
-            certificates: self.certificates.inbox.as_ref().and_then(|inbox| String::from_utf8(inbox.object()).ok()),
-            drained: routing.offering.select(true),
+            certificates: self.certificates.inbox.as_ref().and_then(|inbox| String::from_utf8(inbox.to_json()).ok()),
+            drained: routing.offering.apps_by_drain_state(true),
             drain: self.leave.drain(),
             reached: Reached::of(&routing.pools.get(), &node.gossip.tunnels.connected().get(), &node.config.apps),
             ..OldNode::default()

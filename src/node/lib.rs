@@ -33,7 +33,7 @@ use std::time::{Duration, Instant, SystemTime};
 use anyhow::Context as _;
 pub use backend::{ReadWithSite, prepare as prepare_backend, run as run_backend};
 pub use balancer::run as run_balancer;
-use scrimp_admin::{Admin, Lifecycle, NodeInfo, Recorder, ReloadAnswer, Sources};
+use scrimp_admin::{Admin, Lifecycle, NodeInfo, Recorder, ReloadReply, Sources};
 use scrimp_config::{AppConfig, Config};
 use scrimp_gossip::Gossip;
 use scrimp_model::app::IpProtocol;
@@ -113,8 +113,8 @@ struct Node {
     recorder: Option<Arc<Recorder>>,
 
     signals: Signals,
-    reload: mpsc::Sender<ReloadAnswer>,
-    reload_requests: mpsc::Receiver<ReloadAnswer>,
+    reload: mpsc::Sender<ReloadReply>,
+    reload_requests: mpsc::Receiver<ReloadReply>,
 
     /// Cancelled when the graceful shutdown begins.
     stopping: CancellationToken,
@@ -140,7 +140,7 @@ enum NodeEvent {
     /// A stop signal: drain, leave the cluster, exit.
     Stop,
     /// A request to read the configuration again. If it came through the admin API, it has a channel for the reply.
-    Reload(Option<ReloadAnswer>),
+    Reload(Option<ReloadReply>),
     /// A request for a binary upgrade: replace this process with a new one, started from the same path.
     Upgrade,
     /// A part that the node needs has stopped. The node must exit.

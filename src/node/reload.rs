@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::SystemTime;
 
-use scrimp_admin::ReloadAnswer;
+use scrimp_admin::ReloadReply;
 use scrimp_config::{AppConfig, Config, check_reload, restart_needed};
 use scrimp_model::key::ClusterKey;
 use scrimp_model::key::KeyId;
@@ -128,7 +128,7 @@ impl Node {
 
     /// Logs and reports the outcome of a reload, and sends it to the client that has requested the reload. A refusal stays
     /// in the report until a reload succeeds.
-    pub(super) fn finish_reload(&self, reply: Option<ReloadAnswer>, outcome: Result<(String, ConfigReport), Refusal>) {
+    pub(super) fn finish_reload(&self, reply: Option<ReloadReply>, outcome: Result<(String, ConfigReport), Refusal>) {
         let outcome = match outcome {
             Ok((message, report)) => {
                 info!("configuration read again: {message}");

@@ -18,7 +18,7 @@ use std::{env, fs};
 
 use anyhow::Context as _;
 use rustix::process::{Pid, Signal, kill_process};
-use scrimp_admin::ReloadAnswer;
+use scrimp_admin::ReloadReply;
 use scrimp_gossip::Pause;
 use scrimp_model::Failure;
 use scrimp_model::pool::Pools;
@@ -72,7 +72,7 @@ impl Executable {
     pub(super) async fn upgrade(
         &self,
         start: impl Future<Output = anyhow::Result<(u32, Successor)>>,
-        reply: Option<ReloadAnswer>,
+        reply: Option<ReloadReply>,
     ) -> Option<Successor> {
         let path = self.0.display();
         info!("starting {path} to replace this process");

@@ -97,8 +97,8 @@ fn describe(notice: &Notice, reaction: Reaction, role: Role, now: SystemTime) ->
     let action = match (reaction, role) {
         (Reaction::Drain, Role::Backend) => "draining",
         (Reaction::Drain, Role::Balancer) => "/readyz returns 503, so that clients use another balancer",
-        (Reaction::ServeOn, Role::Backend) => "it serves until then, because no other backend could",
-        (Reaction::ServeOn, Role::Balancer) => "it serves until then, because no other balancer is there",
+        (Reaction::KeepServing, Role::Backend) => "it serves until then, because no other backend could",
+        (Reaction::KeepServing, Role::Balancer) => "it serves until then, because no other balancer is there",
         (Reaction::ReduceWeight, Role::Backend) => "its applications get a tenth of their share",
         (Reaction::ReduceWeight, Role::Balancer) => "it serves as before",
         (Reaction::Wait, _) => "it reacts 5 min before",

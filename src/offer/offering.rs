@@ -359,7 +359,7 @@ impl Offering {
     ///
     /// # Errors
     /// If an offer with both the old and the new program would be too large for the balancers.
-    pub fn check_next(&self, apps: Vec<AppConfig>) -> Result<(), String> {
+    pub fn start_checking_next(&self, apps: Vec<AppConfig>) -> Result<(), String> {
         Apps { next: apps.clone(), ..self.apps.get() }.check_size()?;
         self.change_apps(|own| own.next = apps);
         Ok(())
@@ -429,7 +429,7 @@ impl Offering {
     }
 
     /// Returns the balancers that cannot connect to an application of this node.
-    pub fn cut_off(&self) -> Vec<NodeName> {
+    pub fn unreachable_balancers(&self) -> Vec<NodeName> {
         let report = self.gossip.join.get();
         let unreachable =
             report.offer_problems().filter(|(_, problem)| matches!(problem, OfferProblem::Unreachable(..)));
@@ -437,15 +437,16 @@ impl Offering {
     }
 
     /// Waits until a balancer reports that it cannot connect to one of `apps`, and returns a message about it. Ignores
-    /// the balancers in `cut_off`.
-    pub async fn wait_for_unreachable(&self, apps: &[AppConfig], cut_off: &[NodeName]) -> String {
+    /// the balancers in `unreachable_balancers`.
+    pub async fn wait_for_unreachable(&self, apps: &[AppConfig], unreachable_balancers: &[NodeName]) -> String {
         let affects_apps = |problem: &OfferProblem| apps.iter().any(|app| problem.is_unreachable(&app.app));
         let mut join = self.gossip.join.clone();
 
         loop {
             let report = join.get_and_update();
-            let found =
-                report.offer_problems().find(|(name, problem)| affects_apps(problem) && !cut_off.contains(name));
+            let found = report
+                .offer_problems()
+                .find(|(name, problem)| affects_apps(problem) && !unreachable_balancers.contains(name));
             if let Some((balancer, problem)) = found {
                 return format!("balancer {balancer} {problem}");
             }
@@ -548,7 +549,7 @@ impl Offering {
 
     /// Overrides the state of the applications in `names`, and publishes the offer. `None` leaves the state to the
     /// health checks. An empty `names` means all applications, including future ones.
-    pub async fn set(&self, names: &[AppName], state: Option<AppState>) {
+    pub async fn override_state(&self, names: &[AppName], state: Option<AppState>) {
         self.drains.current.send_modify(|overrides| overrides.change(names, |_| state));
         self.publish().await;
     }
@@ -560,8 +561,8 @@ impl Offering {
 
     /// Returns the applications that are drained, or those that are not if `is_drained` is false. An empty list means
     /// all applications, and `None` means that no application matches.
-    pub fn select(&self, is_drained: bool) -> Option<Vec<AppName>> {
-        self.drains.current.get().select(&self.names(), is_drained)
+    pub fn apps_by_drain_state(&self, is_drained: bool) -> Option<Vec<AppName>> {
+        self.drains.current.get().apps_by_drain_state(&self.names(), is_drained)
     }
 
     /// Returns the names of the applications, sorted.
@@ -624,14 +625,14 @@ impl Offering {
             if let Some(restarts) = restarts {
                 let _ = restarts.send(request).await;
             } else {
-                let _ = request.answer.send(Err(BackendError::Failed(NO_PROGRAM.to_owned())));
+                let _ = request.reply.send(Err(BackendError::Failed(NO_PROGRAM.to_owned())));
             }
             return;
         }
 
         // Finish the drain or undrain even if the client disconnects. Only a shutdown cancels it.
         if let Some(outcome) = stopping.run_until_cancelled(self.apply(&request)).await {
-            let _ = request.answer.send(outcome);
+            let _ = request.reply.send(outcome);
         }
     }
 }

@@ -81,7 +81,7 @@ impl Site {
     /// Logs `cause`, at most once per [`LOG_INTERVAL`], and returns an empty response with `status`.
     fn fail(&self, status: StatusCode, cause: std::fmt::Arguments<'_>) -> Response<Body> {
         if self.warnings.lock().pass("request", Instant::now()).is_some() {
-            log::complain(format_args!("scrimp php: a request gets {}: {cause}", status.as_u16()));
+            log::print_error(format_args!("scrimp php: a request gets {}: {cause}", status.as_u16()));
         }
 
         empty(status)

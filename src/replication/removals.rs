@@ -267,7 +267,7 @@ impl Trust {
 
     /// Whether the list of removals is loaded, so that invited backends may be used.
     #[must_use]
-    pub fn is_known(&self) -> bool {
+    pub fn are_removals_loaded(&self) -> bool {
         self.is_known.get()
     }
 

@@ -37,7 +37,7 @@ const WRITE_INTERVAL: Duration = Duration::from_secs(30);
 /// Number of writes that may exceed the rate of [`WRITE_INTERVAL`] in a burst.
 const WRITE_BURST: u32 = 30;
 
-/// Poll interval of [`KnownRoutes::wait_until_heard`] and [`KnownRoutes::wait_for_stores`].
+/// Poll interval of [`KnownRoutes::wait_until_synced`] and [`KnownRoutes::wait_for_stores`].
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The origin of a route list.
@@ -140,18 +140,18 @@ impl KnownRoutes {
 
     /// Whether [`KnownRoutes::take`] would return a route list.
     #[must_use]
-    pub fn has_text(&self) -> bool {
+    pub fn has_unread(&self) -> bool {
         !self.unread.get().is_empty()
     }
 
     /// Waits until [`KnownRoutes::take`] would return a route list.
-    pub async fn wait_for_text(&self) {
+    pub async fn wait_for_unread(&self) {
         let _ = self.unread.subscribe().wait_for(|texts| !texts.is_empty()).await;
     }
 
     /// Waits until the route lists of all other active balancers and all stores have been read. A store that fails is
     /// skipped only if another balancer has supplied its list.
-    pub async fn wait_until_heard(&self, gossip: &Gossip) {
+    pub async fn wait_until_synced(&self, gossip: &Gossip) {
         loop {
             let roster = gossip.roster.get();
             let is_peer = |member: &&Member| {

@@ -919,7 +919,7 @@ pub enum Reaction {
     /// The node takes no new requests.
     Drain,
     /// The node keeps serving although its machine is about to stop or pause, because no other node could take over.
-    ServeOn,
+    KeepServing,
     /// The node lowers its load balancing weight to a tenth.
     ReduceWeight,
     /// The node serves as before, because its machine's stop or pause is more than five minutes away.

@@ -87,7 +87,7 @@ fn log_panics() {
 
 /// Prints a message for the user to standard error. A failure to write it is ignored, because there is no other place
 /// to report it.
-pub fn complain(message: impl fmt::Display) {
+pub fn print_error(message: impl fmt::Display) {
     let _ = writeln!(io::stderr(), "{message}");
 }
 

@@ -23,7 +23,7 @@ pub struct BackendRequest {
     /// For an undrain: whether this node's database may take over from one on a machine that is down.
     pub is_forced: bool,
     /// Receives a sentence about the result.
-    pub answer: BackendAnswer,
+    pub reply: BackendReply,
 }
 
 /// The parts of a balancer that a drain applies to. A backend has only applications.
@@ -38,7 +38,7 @@ pub enum Scope {
 }
 
 /// Receives the result of a [`BackendRequest`].
-pub type BackendAnswer = oneshot::Sender<Result<String, BackendError>>;
+pub type BackendReply = oneshot::Sender<Result<String, BackendError>>;
 
 /// Why a [`BackendRequest`] did not succeed. The messages are for the user.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -87,7 +87,7 @@ pub struct RemovalRequest {
     /// The requested change.
     pub action: RemovalAction,
     /// Receives the message for the user. It is an error if the removal was refused or is incomplete.
-    pub answer: oneshot::Sender<Result<String, String>>,
+    pub reply: oneshot::Sender<Result<String, String>>,
 }
 
 /// A request to take one step of a deploy. Only a backend can fulfil it.
@@ -102,7 +102,7 @@ pub struct DeployRequest {
     /// How long to monitor the new version, and roll it back if it is broken: see [`BackendRequest::watch`].
     pub watch: Option<Duration>,
     /// Receives the message for the user.
-    pub answer: oneshot::Sender<Result<String, String>>,
+    pub reply: oneshot::Sender<Result<String, String>>,
 }
 
 /// The reply to [`DeployStep::Prepare`] if the backend already runs the site as it is to be deployed.

@@ -89,7 +89,7 @@ impl Planner {
         }
 
         self.is_draining = has_stand_in && !self.is_last;
-        if self.is_draining { Reaction::Drain } else { Reaction::ServeOn }
+        if self.is_draining { Reaction::Drain } else { Reaction::KeepServing }
     }
 }
 
@@ -138,7 +138,7 @@ mod tests {
     use std::sync::Arc;
     use std::time::UNIX_EPOCH;
 
-    use Reaction::{Drain, ReduceWeight, ServeOn, Wait};
+    use Reaction::{Drain, KeepServing, ReduceWeight, Wait};
     use scrimp_model::app::{Offer, Protocol};
     use scrimp_model::member::{MemberState, NodeId, Reach};
     use scrimp_model::name::Port;
@@ -193,7 +193,7 @@ mod tests {
         let mut planner = Planner::default();
         let stop = [notice(Event::Stop, None)];
 
-        assert_eq!(reaction(&mut planner, &stop, false, at(0)), Some(ServeOn));
+        assert_eq!(reaction(&mut planner, &stop, false, at(0)), Some(KeepServing));
         assert_eq!(reaction(&mut planner, &stop, true, at(1)), Some(Drain));
     }
 
@@ -204,7 +204,7 @@ mod tests {
 
         let stand_ins = [true, false, true, false];
         let reactions = stand_ins.map(|has_stand_in| reaction(&mut planner, &stop, has_stand_in, at(0)));
-        assert_eq!(reactions, [Some(Drain), Some(ServeOn), Some(ServeOn), Some(ServeOn)]);
+        assert_eq!(reactions, [Some(Drain), Some(KeepServing), Some(KeepServing), Some(KeepServing)]);
 
         assert_eq!(reaction(&mut planner, &[], true, at(1)), None);
         assert_eq!(reaction(&mut planner, &stop, true, at(2)), Some(Drain), "this is a new notice");

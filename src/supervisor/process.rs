@@ -231,7 +231,7 @@ pub(crate) struct Program {
 
 impl Program {
     /// Starts a program with the environment variables in `ports`. With `is_next`, it gets the new settings from the
-    /// last [`Launcher::read`] instead of those in use, and the launcher keeps the last lines that it prints.
+    /// last [`Launcher::check_settings`] instead of those in use, and the launcher keeps the last lines that it prints.
     pub(crate) fn start(
         launcher: &Arc<Launcher>,
         name: &ProgramName,

@@ -19,7 +19,7 @@ use scrimp_model::worker::Worker;
 use scrimp_offer::DRAIN_TIMEOUT;
 use scrimp_offer::offering::{Offering, Run};
 use scrimp_report::events::EventLog;
-use scrimp_report::requests::BackendAnswer;
+use scrimp_report::requests::BackendReply;
 use scrimp_report::{ProgramReport, ProgramState};
 use scrimp_sys::procfs::Process;
 use scrimp_sys::time::sleep_until;
@@ -65,7 +65,7 @@ pub struct Shared {
     pub stopping: CancellationToken,
     /// Held by the restart in progress. Running one restart at a time limits the memory that is needed while an old and
     /// a new process overlap.
-    pub turn: Arc<Mutex<()>>,
+    pub restart_lock: Arc<Mutex<()>>,
 }
 
 /// Supervises one program.
@@ -115,7 +115,7 @@ pub(crate) struct RestartRequest {
     /// The value of `--watch`: the length of the trial period in which the new program can be rolled back. If set, the
     /// program's responses can cause a rollback too.
     pub(crate) watch: Option<Duration>,
-    pub(crate) reply: BackendAnswer,
+    pub(crate) reply: BackendReply,
 }
 
 /// Why a supervisor must stop its program.
@@ -163,7 +163,7 @@ impl ProgramSupervisor {
     pub(crate) fn start(&mut self) -> Result<(), CommandError> {
         let config = self.config.get();
         if !self.is_checked {
-            let has_own_user = self.launcher.read(&config)?;
+            let has_own_user = self.launcher.check_settings(&config)?;
             if !has_own_user {
                 info!("the program {} has scrimp's user, so it can read this node's key: set its user", config.name);
             }

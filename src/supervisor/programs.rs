@@ -265,7 +265,7 @@ impl Programs {
     /// Lets the launcher check the settings of a new program, without keeping them.
     fn check_settings(&mut self, program: &ProgramConfig) -> Result<(), CommandError> {
         let launcher = self.start_launcher()?;
-        launcher.read(program)?;
+        launcher.check_settings(program)?;
         launcher.forget(&program.name);
         Ok(())
     }
@@ -350,7 +350,7 @@ impl Programs {
     ///
     /// # Errors
     /// If the target could not start.
-    pub fn runs(&self, Target { config, apps, is_rollback }: &Target) -> Result<bool, String> {
+    pub fn is_up_to_date(&self, Target { config, apps, is_rollback }: &Target) -> Result<bool, String> {
         let name = &config.name;
         let Some(handle) = self.handles.iter().find(|handle| handle.name() == *name) else { return Ok(false) };
         let Some(launcher) = &self.launcher else { return Ok(false) };
@@ -371,7 +371,7 @@ impl Programs {
             return Ok(is_same);
         }
 
-        launcher.read(config).map_err(|error| self.describe_rejection(name, &error))?;
+        launcher.check_settings(config).map_err(|error| self.describe_rejection(name, &error))?;
 
         // One restart does not make the program unhealthy: after a failed deploy, a worker is restarted once with its
         // last good release.
@@ -455,7 +455,7 @@ impl Programs {
     }
 
     /// Forwards a request of `scrimp restart` to the supervisor of its program, or replies with an error.
-    fn forward_restart(&self, BackendRequest { program, limit, watch, answer: reply, .. }: BackendRequest) {
+    fn forward_restart(&self, BackendRequest { program, limit, watch, reply, .. }: BackendRequest) {
         let active: Vec<&Handle> = self.handles.iter().filter(|handle| handle.is_active()).collect();
         let selected = match (&program, &active[..]) {
             (Some(name), _) => active.iter().find(|handle| handle.name() == *name),
@@ -522,7 +522,7 @@ impl Programs {
 
     /// Kills the programs after the launcher is lost. This process may lack the permission to kill those of other
     /// users. With `must_wait`, it waits until they have exited too.
-    pub async fn end_orphans(&self, must_wait: bool) {
+    pub async fn kill_orphans(&self, must_wait: bool) {
         let groups = self.launcher.iter().flat_map(|launcher| launcher.programs.lock().clone()).collect::<Vec<_>>();
         let has_survivors = kill_orphans(&groups);
 

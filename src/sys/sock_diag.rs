@@ -22,7 +22,7 @@ use socket2::{Domain, Protocol, Socket, Type};
 use tracing::warn;
 
 use crate::procfs;
-use crate::time::processor_time;
+use crate::time::cpu_time;
 
 /// Minimum time between two queries for the traffic of all connections.
 const INTERVAL_MIN: Duration = Duration::from_millis(200);
@@ -40,7 +40,7 @@ pub struct Traffic {
     /// The latest time at which a connection sent data and has had no response since. `None` if no connection waits.
     pub newest_wait: Option<Instant>,
     /// When data last arrived from the address. `None` if no open connection has received any.
-    pub heard: Option<Instant>,
+    pub last_received: Option<Instant>,
 }
 
 /// The traffic to a set of addresses, cached from the last query of the kernel.
@@ -72,7 +72,7 @@ impl KernelSockets {
             return;
         }
 
-        let processor_time_before = processor_time();
+        let processor_time_before = cpu_time();
         let addresses = addresses.map(plain).collect();
         match query_traffic(&addresses, began) {
             Ok(traffic) => self.traffic = traffic,
@@ -87,7 +87,7 @@ impl KernelSockets {
         }
 
         // Measure CPU time instead of elapsed time, so that other threads on a busy machine do not lengthen the delay.
-        let took = processor_time().saturating_sub(processor_time_before);
+        let took = cpu_time().saturating_sub(processor_time_before);
         self.next_at = Some(Instant::now() + (took * DELAY_FACTOR).max(INTERVAL_MIN));
     }
 }
@@ -399,7 +399,7 @@ impl Connection {
 
     fn add_to(&self, traffic: &mut Traffic, now: Instant) {
         if self.has_received {
-            traffic.heard = traffic.heard.max(now.checked_sub(self.since_received));
+            traffic.last_received = traffic.last_received.max(now.checked_sub(self.since_received));
         }
 
         if self.is_waiting()
@@ -440,7 +440,7 @@ mod tests {
         let before = Instant::now();
         client.write_all(b"question").unwrap();
         let asked = traffic().unwrap();
-        assert!(asked.oldest_wait.is_some() && asked.heard.is_none(), "{asked:?}");
+        assert!(asked.oldest_wait.is_some() && asked.last_received.is_none(), "{asked:?}");
 
         std::thread::sleep(Duration::from_millis(50));
         server.write_all(b"answer").unwrap();
@@ -449,13 +449,13 @@ mod tests {
         let answered = traffic().unwrap();
         // The kernel reports how long ago data arrived, so the computed time is too early by up to the duration of the
         // query. Add that duration.
-        let heard = answered.heard.map(|heard| heard + asking.elapsed());
-        assert!(answered.oldest_wait.is_none() && heard > Some(before), "{answered:?}");
+        let last_received = answered.last_received.map(|last_received| last_received + asking.elapsed());
+        assert!(answered.oldest_wait.is_none() && last_received > Some(before), "{answered:?}");
 
         std::thread::sleep(Duration::from_millis(50));
         client.write_all(b"question").unwrap();
         let again = traffic().unwrap();
-        assert!(again.newest_wait > again.heard && again.heard.is_some(), "{again:?}");
+        assert!(again.newest_wait > again.last_received && again.last_received.is_some(), "{again:?}");
     }
 
     #[test]

@@ -59,13 +59,13 @@ impl fmt::Display for Time {
 
 /// Returns the CPU time that the calling thread has used.
 #[must_use]
-pub fn processor_time() -> Duration {
+pub fn cpu_time() -> Duration {
     clock_gettime(ClockId::ThreadCPUTime).try_into().unwrap_or_default()
 }
 
 /// Throttles a loop to 20 % of a core. Its last iteration used the CPU time `cost` and finished at `ended`, so this
 /// sleeps until four times `cost` after that, but at most `limit`. An iteration of up to 5 ms causes no delay.
-pub async fn rest(cost: Duration, ended: std::time::Instant, limit: Duration) {
+pub async fn throttle(cost: Duration, ended: std::time::Instant, limit: Duration) {
     if cost > Duration::from_millis(5) {
         sleep_until(Some(ended + limit.min(cost * 4))).await;
     }

@@ -410,7 +410,7 @@ impl AliasListeners {
 
             let is_busy = aliases.iter().map(|alias| kernel.to(*alias)).any(|traffic| {
                 traffic.oldest_wait.is_some_and(|sent| sent <= began + QUIET)
-                    || traffic.heard.is_some_and(|heard| heard.elapsed() < QUIET)
+                    || traffic.last_received.is_some_and(|last_received| last_received.elapsed() < QUIET)
             });
             if !is_busy {
                 return;

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant, SystemTime};
 
-use scrimp_admin::{Admin, AdminAddr, AdminError, Lifecycle, NodeInfo, ReloadAnswer, Sources};
+use scrimp_admin::{Admin, AdminAddr, AdminError, Lifecycle, NodeInfo, ReloadReply, Sources};
 use scrimp_cli::client::{Client, ClientError};
 use scrimp_cli::table;
 use scrimp_model::app::{App, AppState, Offer, Protocol};
@@ -47,7 +47,7 @@ struct Reports {
     local_apps: watch::Sender<Arc<Vec<LocalAppReport>>>,
     gossip: Arc<GossipCounters>,
     proxy: Arc<ProxyCounters>,
-    reloads: mpsc::Receiver<ReloadAnswer>,
+    reloads: mpsc::Receiver<ReloadReply>,
 }
 
 fn app(name: &str, port: u16, domains: &[&str]) -> App {

@@ -91,7 +91,10 @@ async fn redeem_reusable(
         }
 
         if reasons != shown {
-            log::complain(format_args!("{}\nTrying again until a balancer admits this machine.", reasons.join("\n")));
+            log::print_error(format_args!(
+                "{}\nTrying again until a balancer admits this machine.",
+                reasons.join("\n")
+            ));
             shown = reasons;
         }
 

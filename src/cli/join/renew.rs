@@ -25,7 +25,7 @@ use crate::{End, ask, drain, inspect, keygen, print};
 
 pub(super) async fn run(args: &args::Join, invitation: &Invitation) -> Result<(), End> {
     if args.invitation != "-" {
-        log::complain(format_args!(
+        log::print_error(format_args!(
             "The programs on this machine can read a command line, and so this invitation. If this command fails, run \
              `scrimp invite --revoke {}` on the balancer. Next time, run `scrimp join --renew` and paste the \
              invitation.",

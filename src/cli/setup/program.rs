@@ -90,7 +90,7 @@ fn choose_user(given: Option<&str>, role: Role) -> anyhow::Result<Option<String>
          the default one with `{create}`"
     );
 
-    log::complain(format_args!(
+    log::print_error(format_args!(
         "There is no user {PROGRAM_USER}, so the program will run as the same user as scrimp, and can read this machine's \
          key. To prevent that, create it with `{create}`, and restart scrimp."
     ));

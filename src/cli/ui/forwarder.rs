@@ -11,7 +11,7 @@ use axum::extract::{Request, State};
 use axum::http::header::{CONTENT_SECURITY_POLICY, CONTENT_TYPE, COOKIE, HOST, LOCATION, SET_COOKIE};
 use axum::http::{HeaderMap, Method, StatusCode};
 use axum::response::{IntoResponse, Response};
-use scrimp_admin::is_this_machine;
+use scrimp_admin::is_ip_or_localhost;
 use tokio::net::TcpListener;
 
 use crate::client::Client;
@@ -64,7 +64,7 @@ impl Forwarder {
 
 async fn forward(State(shared): State<Arc<Shared>>, request: Request) -> Response {
     let host = request.headers().get(HOST).and_then(|host| host.to_str().ok());
-    if request.method() != Method::GET || !host.is_some_and(is_this_machine) {
+    if request.method() != Method::GET || !host.is_some_and(is_ip_or_localhost) {
         return (StatusCode::FORBIDDEN, "this request is not allowed\n").into_response();
     }
 

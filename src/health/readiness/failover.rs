@@ -41,7 +41,7 @@ pub struct FailoverFacts {
     pub obstacle: Option<Obstacle>,
     /// The addresses at which this balancer's latest probe has reached another balancer. Each has that balancer's name,
     /// and the time since which it has been reachable.
-    pub answers: BTreeMap<SocketAddr, (NodeName, Instant)>,
+    pub reached: BTreeMap<SocketAddr, (NodeName, Instant)>,
     /// Whether the last call to the API of the DNS or floating IP provider got no response.
     pub misses_provider: bool,
 }
@@ -116,7 +116,7 @@ impl FailoverCheck {
         let ips = facts.iter().flat_map(|facts| facts.addresses.iter().chain(&facts.held));
         self.addresses = ips.flat_map(|address| sockets(*address, serves_https)).map(since).collect();
 
-        let reachable = facts.iter().flat_map(|facts| facts.answers.values()).map(|(_, since)| *since + REACHABLE_MIN);
+        let reachable = facts.iter().flat_map(|facts| facts.reached.values()).map(|(_, since)| *since + REACHABLE_MIN);
         let aged = self.addresses.values().map(|since| *since + ADDRESS_AGE_MIN);
         self.due = aged.chain(reachable).filter(|at| *at > now).min();
     }
@@ -140,7 +140,7 @@ impl Prober<'_> {
 
     /// Returns whether the other balancer's probes of `address` have failed, and the fault must be on the local side.
     fn proves_failure(&self, address: SocketAddr, facts: &FailoverFacts, now: Instant) -> bool {
-        let is_reachable_from_here = facts.answers.iter().any(|(at, (name, since))| {
+        let is_reachable_from_here = facts.reached.iter().any(|(at, (name, since))| {
             (at.is_ipv4(), at.port()) == (address.is_ipv4(), address.port())
                 && *name == self.other.name
                 && now >= *since + REACHABLE_MIN
@@ -187,9 +187,9 @@ mod tests {
     /// Returns the failover state of a balancer whose probes have reached `lb-2` since second `reaches_since` of the
     /// test. With `None`, they do not reach `lb-2`.
     fn own(reaches_since: Option<u64>) -> FailoverFacts {
-        let answer = |second| (http([203, 0, 113, 2].into()), ("lb-2".parse().unwrap(), at(second)));
-        let answers = reaches_since.map(answer).into_iter().collect();
-        FailoverFacts { addresses: vec![OWN], answers, ..FailoverFacts::default() }
+        let entry = |second| (http([203, 0, 113, 2].into()), ("lb-2".parse().unwrap(), at(second)));
+        let reached = reaches_since.map(entry).into_iter().collect();
+        FailoverFacts { addresses: vec![OWN], reached, ..FailoverFacts::default() }
     }
 
     fn update(

@@ -17,7 +17,7 @@ use scrimp_model::smoke::{Page, PageResult};
 
 use super::{Reply, Scenario, Visit, WARM_UP};
 use crate::deploy::{SmokeStep, SmokeTrial, Watch, WatchState};
-use crate::{INTERVAL, Judge, Question};
+use crate::{INTERVAL, Judge, PageRequest};
 
 const HOST: &str = "shop.example";
 
@@ -48,7 +48,7 @@ pub(super) struct Record {
     pub(super) has_problem: bool,
     /// The requests that visitors saw fail.
     pub(super) failed: u32,
-    pub(super) questions: u32,
+    pub(super) requests: u32,
     /// The programs that have served each client.
     pub(super) used: BTreeMap<IpAddr, BTreeSet<usize>>,
 }
@@ -80,7 +80,7 @@ struct Request {
 
 enum Job {
     Visitor(Request, Lease, Option<SplitRequest>),
-    Check(usize, Question),
+    Check(usize, PageRequest),
 }
 
 #[derive(Default)]
@@ -174,7 +174,7 @@ impl<'a> World<'a> {
 
     fn is_over(&self) -> bool {
         self.record.is_refused
-            || matches!(self.record.watch, Some(WatchState::Kept(_) | WatchState::Undone(_)))
+            || matches!(self.record.watch, Some(WatchState::Kept(_) | WatchState::MustRollBack(_)))
             || (!self.scenario.is_deploy && self.time >= self.scenario.seconds)
     }
 
@@ -356,10 +356,10 @@ impl<'a> World<'a> {
         let now = self.now();
 
         match job {
-            Job::Check(index, question) => {
-                let answer = status.map_or(PageResult::TimedOut(took), |status| answer_of(status, took));
-                self.balancers[index].asked.remove(&program_at(question.target.1.port()));
-                self.balancers[index].judge.answer(&question, answer, now);
+            Job::Check(index, request) => {
+                let result = status.map_or(PageResult::TimedOut(took), |status| result_of(status, took));
+                self.balancers[index].asked.remove(&program_at(request.target.1.port()));
+                self.balancers[index].judge.record_result(&request, result, now);
                 self.judge(index);
             }
             Job::Visitor(request, lease, split) => {
@@ -420,15 +420,15 @@ impl<'a> World<'a> {
             self.note_findings(index);
         }
 
-        for question in decisions.questions {
-            let program = program_at(question.target.1.port());
+        for request in decisions.requests {
+            let program = program_at(request.target.1.port());
             assert!(self.balancers[index].asked.insert(program), "a backend has two page checks at a time");
-            self.record.questions += 1;
+            self.record.requests += 1;
 
-            let line = format!("GET {}", question.page.target);
-            let visit = Visit { line, has_cookies: !question.page.headers.is_empty(), ..Visit::default() };
-            let timeout = question.timeout.as_secs_f64();
-            self.send(program, visit, Job::Check(index, question), timeout);
+            let line = format!("GET {}", request.page.target);
+            let visit = Visit { line, has_cookies: !request.page.headers.is_empty(), ..Visit::default() };
+            let timeout = request.timeout.as_secs_f64();
+            self.send(program, visit, Job::Check(index, request), timeout);
         }
 
         if let Some((_, traffic)) = decisions.reports.pop_first()
@@ -464,10 +464,10 @@ impl<'a> World<'a> {
             let reply = self.scenario.reply(&Visit { line: "GET /".to_owned(), program, time, ..Visit::default() });
             let took = Duration::from_secs_f64(reply.seconds.min(PATIENCE));
             time += took.as_secs_f64();
-            let answer =
-                if reply.seconds > PATIENCE { PageResult::TimedOut(took) } else { answer_of(reply.status, took) };
+            let result =
+                if reply.seconds > PATIENCE { PageResult::TimedOut(took) } else { result_of(reply.status, took) };
 
-            match trial.answer(answer, self.at(time)) {
+            match trial.record_result(result, self.at(time)) {
                 SmokeStep::Retry(pause) => time += pause.as_secs_f64(),
                 SmokeStep::AskOld => program = 1,
                 SmokeStep::Passed | SmokeStep::NoWorse(_) => return self.after(time, Event::Takeover),
@@ -494,7 +494,7 @@ impl<'a> World<'a> {
 }
 
 /// Converts a status to the result of a page check. In this model, 502 stands for a broken response.
-fn answer_of(status: u16, took: Duration) -> PageResult {
+fn result_of(status: u16, took: Duration) -> PageResult {
     if status == 502 { PageResult::Broken("connection closed".to_owned()) } else { PageResult::Status(status, took) }
 }
 

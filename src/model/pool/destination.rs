@@ -128,8 +128,8 @@ impl<'a> ClusterMap<'a> {
         // If no local interface has the address that this node advertises, that address belongs to a NAT router, which
         // may forward its ports to any address of this machine.
         let is_forwarded = self.me == Some(ip) && !ip.is_loopback() && !self.machine.addresses.contains(&ip);
-        let is_this_machine = ip.is_loopback() || self.is_here(ip);
-        is_this_machine
+        let is_ip_or_localhost = ip.is_loopback() || self.is_here(ip);
+        is_ip_or_localhost
             && self.own_binds(app).any(|bound| receives(bound, ip) || (is_forwarded && !bound.is_loopback()))
     }
 

@@ -87,7 +87,7 @@ pub(super) fn refuse(event: NodeEvent) {
 
 impl Backend {
     /// Takes one step of a deploy, and replies to the command.
-    pub(super) async fn deploy(&mut self, DeployRequest { site, step, limit, watch, answer: reply }: DeployRequest) {
+    pub(super) async fn deploy(&mut self, DeployRequest { site, step, limit, watch, reply }: DeployRequest) {
         self.finish_abandoned().await;
 
         let outcome = match (step, self.deployment.clone()) {
@@ -138,7 +138,7 @@ impl Backend {
             && self.programs.has_names_of(&change.new)
             && self.engine.get() == change.new.engine;
         for target in targets(name, &change.new, false) {
-            is_same &= self.programs.runs(&target)?;
+            is_same &= self.programs.is_up_to_date(&target)?;
         }
 
         self.set_uses(change.listeners);
@@ -277,7 +277,7 @@ impl Backend {
         while self.programs.is_busy(|program| program.name == name) {
             self.supervise(sleep(POLL_INTERVAL)).await?;
         }
-        if self.programs.runs(&target)? {
+        if self.programs.is_up_to_date(&target)? {
             return Ok(None);
         }
 

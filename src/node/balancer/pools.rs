@@ -26,7 +26,7 @@ use scrimp_offer::offering::OwnFeedback;
 use scrimp_report::problem;
 use scrimp_sys::address;
 use scrimp_sys::local_address::has_low_ports;
-use scrimp_sys::time::{rest, sleep_until};
+use scrimp_sys::time::{sleep_until, throttle};
 use scrimp_sys::watch::Watched as _;
 use tokio::sync::watch;
 use tokio::time::{timeout, timeout_at};
@@ -42,7 +42,7 @@ const ROUTES_TIMEOUT: Duration = Duration::from_secs(3);
 const ROUTES_DOUBT_MAX: Duration = Duration::from_secs(60);
 
 /// Upper limit for the sleep between two updates of the pools, which throttles their CPU usage.
-const REST_MAX: Duration = Duration::from_millis(500);
+const THROTTLE_MAX: Duration = Duration::from_millis(500);
 
 /// Describes the machine of `node`, without its addresses. The secret for generating the tunnels' loopback aliases is
 /// derived from the node's key, so that it survives a restart even without a state directory.
@@ -109,7 +109,7 @@ impl Updater {
 
         let mut routes_deadline = None;
         loop {
-            if !self.publisher.has_routes && routes_deadline.is_none() && self.inputs.trust.is_known() {
+            if !self.publisher.has_routes && routes_deadline.is_none() && self.inputs.trust.are_removals_loaded() {
                 self.wait_for_routes().await;
                 routes_deadline = Some(Instant::now() + ROUTES_DOUBT_MAX);
             }
@@ -127,13 +127,13 @@ impl Updater {
 
             // The rate limiter `pace` covers only changed offers. A member can also cause updates in other ways, such
             // as by reconnecting its tunnel, so limit the CPU time of the whole loop too.
-            rest(round.cost, round.computed_at, REST_MAX).await;
+            throttle(round.cost, round.computed_at, THROTTLE_MAX).await;
         }
     }
 
     /// Waits up to [`ROUTES_TIMEOUT`] for the routes of the other balancers and the seed stores, and notes whether they came.
     async fn wait_for_routes(&mut self) {
-        let arrival = timeout(ROUTES_TIMEOUT, self.publisher.known_routes.wait_until_heard(&self.gossip));
+        let arrival = timeout(ROUTES_TIMEOUT, self.publisher.known_routes.wait_until_synced(&self.gossip));
         let outcome = self.closed.run_until_cancelled(arrival).await;
         self.publisher.has_routes = matches!(outcome, Some(Ok(())));
     }
@@ -197,7 +197,7 @@ impl Updater {
         let known_routes = &self.publisher.known_routes;
         let expects_routes = !self.publisher.has_routes && routes_deadline.is_some();
         let routes_deadline = routes_deadline.unwrap_or(round.computed_at);
-        let routes_or_deadline = timeout_at(routes_deadline.into(), known_routes.wait_until_heard(&self.gossip));
+        let routes_or_deadline = timeout_at(routes_deadline.into(), known_routes.wait_until_synced(&self.gossip));
 
         tokio::select! {
             changed = roster.changed() => if changed.is_ok() { Next::UpdatePools } else { Next::Exit },
@@ -211,7 +211,7 @@ impl Updater {
                 self.publisher.has_routes = true;
                 Next::UpdatePools
             }
-            () = known_routes.wait_for_text(), if !self.publisher.is_withholding() => Next::UpdatePools,
+            () = known_routes.wait_for_unread(), if !self.publisher.is_withholding() => Next::UpdatePools,
             () = known_routes.wait_for_stores(), if !round.has_tried_stores => Next::UpdatePools,
 
             () = sleep_until(recount_at) => Next::SendFeedback,

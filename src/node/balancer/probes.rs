@@ -51,7 +51,7 @@ impl Observations {
     pub(super) fn facts(&mut self) -> Option<FailoverFacts> {
         let holders = self.holders.get_and_update().into_iter();
         let facts = FailoverFacts {
-            answers: answers(&self.probes.get_and_update(), &self.name),
+            reached: answers(&self.probes.get_and_update(), &self.name),
             addresses: self.addresses.get_and_update(),
             held: holders.filter(|(_, holder)| *holder == HeldBy::This).map(|(address, _)| address).collect(),
             obstacle: self.obstacle.get_and_update(),

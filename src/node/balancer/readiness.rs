@@ -130,7 +130,7 @@ pub(super) async fn report_silences(
             |problem: &Problem| match ended.iter().find(|(name, _)| name.as_str() == problem.subject())? {
                 (name, Ending::Returned) => Some(format!("balancer {name} is ready again")),
                 (name, Ending::Replaced(new)) => Some(format!("the new balancer {new} is ready in place of {name}")),
-                (name, Ending::Expelled) => {
+                (name, Ending::KeyDeleted) => {
                     Some(format!("balancer {name} is out of the cluster, because its key was deleted"))
                 }
                 (_, Ending::Expired) => None,

@@ -179,7 +179,7 @@ impl Startup {
     /// confirms a removal only when the removed backend is not among them.
     fn confirm_removals(&self, effect: &removals::Effect, routing: &Routing) {
         let generate = self.sources.generate.clone().zip(routing.count_old_workers.clone());
-        effect.follow(removals::Senders { pools: self.pools.clone(), generate });
+        effect.set_senders(removals::Senders { pools: self.pools.clone(), generate });
     }
 
     /// Records the changes of routes and the deploys in the event log.

@@ -40,7 +40,7 @@ pub(crate) struct OldNode {
     pub(crate) removals: Option<StoredRemovals>,
     /// The known routes, in the format of [`Pools::known_routes`](scrimp_model::pool::Pools::known_routes).
     pub(crate) routes: String,
-    /// The certificates from ACME, as the JSON of [`Inbox::object`](scrimp_acme::Inbox::object).
+    /// The certificates from ACME, as the JSON of [`Inbox::to_json`](scrimp_acme::Inbox::to_json).
     pub(crate) certificates: Option<String>,
     pub(crate) programs: Handover,
     /// The applications that the old process of a balancer reaches. The upgrade fails unless the new one does too.

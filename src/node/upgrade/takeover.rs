@@ -57,7 +57,7 @@ pub fn detach() -> Option<ExitCode> {
     match start() {
         Ok(_) => Some(ExitCode::SUCCESS),
         Err(error) => {
-            log::complain(format_args!("scrimp: cannot start again: {error}"));
+            log::print_error(format_args!("scrimp: cannot start again: {error}"));
             Some(ExitCode::FAILURE)
         }
     }

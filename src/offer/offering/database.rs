@@ -67,7 +67,7 @@ impl Offering {
         if let Err(error) = self.set_persistent_drain(names, Some(AppState::Draining)) {
             warn!("the drain of {name} will not survive a restart: {error}");
         }
-        self.set(names, Some(AppState::Draining)).await;
+        self.override_state(names, Some(AppState::Draining)).await;
     }
 
     /// Marks the next drain of the databases in `names` as final, so that the balancers can elect another machine as

@@ -63,7 +63,7 @@ impl Offering {
         let reports = self.health.reports.get();
         let report = reports.iter().find(|report| contains_app(std::slice::from_ref(app), &report.app));
         match report.and_then(|report| report.location.as_ref()) {
-            Some(location) => smoke::ask(test, page, Destination::Local(location), page.timeout).await,
+            Some(location) => smoke::request_page(test, page, Destination::Local(location), page.timeout).await,
             None => PageResult::NotSent(format!("the program does not listen at port {}", app.app.port)),
         }
     }

@@ -166,7 +166,7 @@ impl Offering {
     /// upgrade.
     pub async fn continue_drain(&self, names: &[AppName]) {
         self.drains.persistent.send_modify(|lasting| lasting.change(names, |_| Some(AppState::Draining)));
-        self.set(names, Some(AppState::Draining)).await;
+        self.override_state(names, Some(AppState::Draining)).await;
     }
 
     /// Sets or clears the persistent drain of `names`, and saves it so that it survives a power failure. An error means

@@ -90,7 +90,7 @@ impl Overrides {
 
     /// Returns the `apps` that are drained, or those that are not if `drained` is false. An empty list means all
     /// applications, and `None` means that no application matches.
-    pub(super) fn select(&self, apps: &BTreeSet<AppName>, drained: bool) -> Option<Vec<AppName>> {
+    pub(super) fn apps_by_drain_state(&self, apps: &BTreeSet<AppName>, drained: bool) -> Option<Vec<AppName>> {
         if self.named.is_empty() {
             return (is_drained(self.all) == drained).then(Vec::new);
         }
@@ -123,7 +123,7 @@ mod tests {
         let mut overrides = Overrides::default();
         let mut after = |names: &[AppName], state| {
             overrides.change(names, |_| state);
-            (overrides.select(&present, true), overrides.select(&present, false))
+            (overrides.apps_by_drain_state(&present, true), overrides.apps_by_drain_state(&present, false))
         };
         let all = Some(vec![]);
         let only_db = Some(vec![db.clone()]);

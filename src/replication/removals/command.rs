@@ -86,12 +86,12 @@ pub(super) fn serve(
 
     let remover = Arc::new(Remover { ledger, peers, stores, roster, balancers, invitations });
     tasks.spawn(async move {
-        while let Some(RemovalRequest { action, answer }) = received.recv().await {
+        while let Some(RemovalRequest { action, reply }) = received.recv().await {
             // Handle each request in its own task, so that a removal does not wait for the confirmations of another
             // one.
             let remover = Arc::clone(&remover);
             tokio::spawn(async move {
-                answer.send(match action {
+                reply.send(match action {
                     RemovalAction::Remove { name, is_forced } => remover.remove(&name, is_forced).await,
                     RemovalAction::Admit(exceptions) => remover.admit(&exceptions).await,
                 })

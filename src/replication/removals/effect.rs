@@ -24,7 +24,7 @@ pub struct Effect(Arc<OnceLock<Senders>>);
 
 impl Effect {
     /// Sets the parts of the balancer that are checked for removed backends. Later calls are ignored.
-    pub fn follow(&self, senders: Senders) {
+    pub fn set_senders(&self, senders: Senders) {
         let _ = self.0.set(senders);
     }
 

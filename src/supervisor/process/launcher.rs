@@ -227,22 +227,22 @@ impl Launcher {
     ///
     /// # Errors
     /// The first reason why the program could not start.
-    pub fn read(&self, program: &ProgramConfig) -> Result<bool, CommandError> {
+    pub fn check_settings(&self, program: &ProgramConfig) -> Result<bool, CommandError> {
         self.request(&Request::Read(program.name.clone(), program.process.clone()))
     }
 
-    /// Returns whether the last [`Launcher::read`] has found the same settings as those in use.
+    /// Returns whether the last [`Launcher::check_settings`] has found the same settings as those in use.
     pub(crate) fn is_unchanged(&self, name: &ProgramName) -> bool {
         self.request(&Request::IsUnchanged(name.clone())).unwrap_or(false)
     }
 
-    /// Uses the settings from [`Launcher::read`] for all further starts.
+    /// Uses the settings from [`Launcher::check_settings`] for all further starts.
     pub(crate) fn keep(&self, name: &ProgramName) {
         let _ = self.request::<()>(&Request::Keep(name.clone()));
     }
 
     /// Returns the name of the release that the program would run: the configured one, or else the name of its working
-    /// directory. With `is_next`, it uses the pending settings from the last [`Launcher::read`].
+    /// directory. With `is_next`, it uses the pending settings from the last [`Launcher::check_settings`].
     pub(crate) fn release(&self, program: &ProgramConfig, is_next: bool) -> Option<Release> {
         let request = Request::DirectoryName { name: program.name.clone(), is_next };
         program.release.clone().or_else(|| self.request::<Option<String>>(&request).ok()??.parse().ok())

@@ -22,7 +22,7 @@ use scrimp_model::name::{AppName, NodeName, Release};
 use scrimp_offer::feedback::COUNT_INTERVAL;
 use scrimp_offer::offering::Offering;
 use scrimp_report::ProgramReport;
-use scrimp_report::requests::{BackendAnswer, BackendError};
+use scrimp_report::requests::{BackendError, BackendReply};
 use scrimp_sys::watch::Watched as _;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep, timeout};
@@ -69,7 +69,7 @@ struct Restart {
     /// With `--watch`, how long the new program is monitored after it takes over. Bad responses in that time cause a
     /// rollback.
     watch: Option<Duration>,
-    reply: BackendAnswer,
+    reply: BackendReply,
     /// The settings of the new program.
     config: ProgramConfig,
     /// The program that a deploy wants. `None` for `scrimp restart`.
@@ -192,17 +192,17 @@ impl ProgramSupervisor {
         let _busy = self.busy.subscribe();
 
         // Only one program restarts at a time. A deploy waits for its turn, while `scrimp restart` fails at once.
-        let turn = Arc::clone(&self.shared.turn);
-        let turn = if is_deploy { Ok(turn.lock_owned().await) } else { turn.try_lock_owned() };
-        let Ok(turn) = turn else { return reject(reply, OTHER_IN_PROGRESS) };
+        let lock = Arc::clone(&self.shared.restart_lock);
+        let guard = if is_deploy { Ok(lock.lock_owned().await) } else { lock.try_lock_owned() };
+        let Ok(guard) = guard else { return reject(reply, OTHER_IN_PROGRESS) };
 
         // A worker (a program without applications) releases the restart lock at once. It may take long to exit, and
         // its old and new process never run together, so it needs no extra memory.
         let _turn = if strategy == Strategy::Worker {
-            drop(turn);
+            drop(guard);
             None
         } else {
-            Some(turn)
+            Some(guard)
         };
 
         let config = match self.read_again(target.as_ref()) {
@@ -301,7 +301,7 @@ impl ProgramSupervisor {
     fn read_again(&self, target: Option<&Target>) -> Result<ProgramConfig, CommandError> {
         self.check_obstacle()?;
         if let Some(Target { config, .. }) = target {
-            return self.launcher.read(config).map(|_| config.clone());
+            return self.launcher.check_settings(config).map(|_| config.clone());
         }
 
         let mut node_config =
@@ -313,7 +313,7 @@ impl ProgramSupervisor {
             let message = format!("the configuration has no program {name} any more: `scrimp reload` stops it");
             return Err(CommandError::Config(message));
         };
-        self.launcher.read(&config).map(|_| config)
+        self.launcher.check_settings(&config).map(|_| config)
     }
 
     /// Uses the settings that the restart has read for all further starts.
@@ -383,12 +383,12 @@ impl ProgramSupervisor {
         let (new, new_apps) = match self.start_next(restart).await {
             Ok(started) => started,
             Err(reason) => {
-                let _ = self.shared.offering.check_next(Vec::new());
+                let _ = self.shared.offering.start_checking_next(Vec::new());
                 return RestartResult::failed(early_failure(restart.target.as_ref(), &reason));
             }
         };
         let new_pid = new.id().unwrap_or_default();
-        let cut_off = self.shared.offering.cut_off();
+        let unreachable_balancers = self.shared.offering.unreachable_balancers();
 
         // Tell the balancers about `--watch` before traffic is switched: they must know which old program to compare
         // the new one with before it gets its first request.
@@ -407,7 +407,7 @@ impl ProgramSupervisor {
         // needs a running old process, except in a deploy.
         let can_roll_back = !restart.is_rollback() && (self.previous.is_some() || restart.is_deploy());
         let verdict = if can_roll_back || restart.watch.is_some() {
-            self.run_trial(restart, &new_apps, &cut_off).await
+            self.run_trial(restart, &new_apps, &unreachable_balancers).await
         } else {
             Ok(None)
         };
@@ -488,13 +488,13 @@ impl ProgramSupervisor {
     }
 
     /// Monitors the new program, which serves `new_apps`, during its trial period. Ignores connection failures of the
-    /// balancers in `cut_off`, which could not reach the old program either. Returns the request statistics with
+    /// balancers in `unreachable_balancers`, which could not reach the old program either. Returns the request statistics with
     /// `--watch`, and otherwise `None`. An error says why the program has failed.
     async fn run_trial(
         &mut self,
         restart: &mut Restart,
         new_apps: &[AppConfig],
-        cut_off: &[NodeName],
+        unreachable_balancers: &[NodeName],
     ) -> Result<Option<WatchResult>, String> {
         let length = restart.trial();
         let is_deploy = restart.is_deploy();
@@ -515,7 +515,7 @@ impl ProgramSupervisor {
         tokio::select! {
             biased;
             status = exit_status(&mut self.program) => Err(restart.exit_text(status)),
-            report = self.shared.offering.wait_for_unreachable(new_apps, cut_off) => Err(report),
+            report = self.shared.offering.wait_for_unreachable(new_apps, unreachable_balancers) => Err(report),
             failure = self.shared.offering.wait_for_health_failure(new_apps) => Err(format!("in the new program, {failure}")),
             verdict = passed => verdict,
             () = restart.reply.closed(), if is_deploy => Err("the deploy was interrupted".to_owned()),
@@ -583,7 +583,7 @@ impl ProgramSupervisor {
         let name = Some(self.name());
         let mut apps = self.apps_after(restart)?;
         apps.retain(|app| app.has_auto_port && app.program == name);
-        self.shared.offering.check_next(apps.clone())?;
+        self.shared.offering.start_checking_next(apps.clone())?;
         let mut next = self.start_new(&apps, restart).map_err(|error| error.to_string())?;
 
         let deadline = restart.deadline;
@@ -730,7 +730,7 @@ impl ProgramSupervisor {
     /// Returns the names of the program's applications that are not drained. Returns `None` if there are none, because
     /// an empty list would mean all applications of the node to the [`Offering`].
     fn undrained_names(&self) -> Option<Vec<AppName>> {
-        let drained = self.shared.offering.select(true);
+        let drained = self.shared.offering.apps_by_drain_state(true);
         let is_drained =
             |name: &AppName| drained.as_ref().is_some_and(|names| names.is_empty() || names.contains(name));
 
@@ -800,7 +800,7 @@ async fn watch_responses(
             WatchState::Kept(text) => {
                 return Ok(WatchResult { text, has_requests: requests > 0, has_incidents: failed + late > 0 });
             }
-            WatchState::Undone(reason) => return Err(reason),
+            WatchState::MustRollBack(reason) => return Err(reason),
             WatchState::OldServes => "; a page is checked, and the old program serves if it can",
             WatchState::Watching if elapsed > length => "; waiting for the verdict on a page",
             WatchState::Watching => "",
@@ -840,7 +840,7 @@ fn early_failure(target: Option<&Target>, reason: &str) -> String {
     if target.is_some() { reason.to_owned() } else { format!("nothing has changed: {reason}") }
 }
 
-fn reject(reply: BackendAnswer, text: &str) {
+fn reject(reply: BackendReply, text: &str) {
     let _ = reply.send(Err(BackendError::Failed(text.to_owned())));
 }
 

@@ -62,7 +62,7 @@ async fn try_page(
             None => PageResult::NotSent("no old program runs".to_owned()),
         };
 
-        match trial.answer(response, Instant::now()) {
+        match trial.record_result(response, Instant::now()) {
             SmokeStep::Retry(delay) => sleep(delay).await,
             SmokeStep::AskOld => tested_app = old,
             SmokeStep::Passed => return Ok(None),

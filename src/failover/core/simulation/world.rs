@@ -564,7 +564,7 @@ impl World {
         state.failover.apps = Some(apps.clone());
         let failover = FailoverFacts {
             addresses: addresses.clone(),
-            answers: answers(&run.probes, name),
+            reached: answers(&run.probes, name),
             misses_provider: state.failover.misses_provider,
             ..FailoverFacts::default()
         };

@@ -48,7 +48,7 @@ impl Requests {
             program: None,
             limit: DRAIN_TIMEOUT,
             watch: None,
-            answer: oneshot::channel().0,
+            reply: oneshot::channel().0,
         });
     }
 
@@ -108,14 +108,14 @@ impl Requests {
                     continue;
                 }
             };
-            let _ = request.answer.send(Err(error));
+            let _ = request.reply.send(Err(error));
         }
     }
 
     /// Fails the `count` oldest waiting requests with this error message.
     fn fail(&mut self, count: usize, text: &str) {
         for request in self.waiting.drain(..count) {
-            let _ = request.answer.send(Err(BackendError::Failed(text.to_owned())));
+            let _ = request.reply.send(Err(BackendError::Failed(text.to_owned())));
         }
     }
 
@@ -129,7 +129,7 @@ impl Requests {
         let apps = concerns_apps.then(|| self.apps.clone());
 
         let (sender, apps_outcome) = oneshot::channel();
-        let reply = std::mem::replace(&mut request.answer, sender);
+        let reply = std::mem::replace(&mut request.reply, sender);
 
         tokio::spawn(async move {
             let Some(apps) = apps else {

@@ -10,7 +10,7 @@ use scrimp_model::pool::{Aliases, Elections, PoolInputs, Pools, PortRoutes, Rout
 use scrimp_model::ready_path::Identity;
 use scrimp_replication::routes::KnownRoutes;
 use scrimp_sys::state_file::{StateDirectory, StateFile};
-use scrimp_sys::time::processor_time;
+use scrimp_sys::time::cpu_time;
 use scrimp_sys::watch::Watched as _;
 use tokio::sync::watch;
 
@@ -147,7 +147,7 @@ impl Publisher {
         let route_texts = self.take_route_texts(&last);
         inputs.votes.learned = route_texts.iter().map(|text| Elections::read(text)).collect();
         inputs.votes.is_incomplete |=
-            may_lack_routes || self.known_routes.has_text() || Instant::now() < self.elects_at();
+            may_lack_routes || self.known_routes.has_unread() || Instant::now() < self.elects_at();
 
         self.track_removed(&roster, &inputs);
         let removed = self.removed.clone();
@@ -155,7 +155,7 @@ impl Publisher {
 
         // Compute on a blocking thread, so that large offers do not delay the probes, the failover and the admin API.
         let compute = move || {
-            let began = processor_time();
+            let began = cpu_time();
             let now = Instant::now();
 
             let learned: Vec<_> = route_texts
@@ -168,7 +168,7 @@ impl Publisher {
             let pools = Arc::new(Pools { roster: source, may_lack_routes, ..next });
 
             let routes = pools.known_routes(start);
-            let cost = processor_time().saturating_sub(began);
+            let cost = cpu_time().saturating_sub(began);
             (Update { pools, cost }, routes)
         };
         let (update, routes) = tokio::task::spawn_blocking(compute).await.ok()?;
