@@ -3,9 +3,9 @@
 use anyhow::{Context as _, anyhow};
 use scrimp_config::{Sources, args};
 
-use super::{End, environment, inspect, print};
+use super::{ExitReason, environment, inspect, print};
 
-pub(super) async fn run(args: &args::Alert) -> Result<(), End> {
+pub(super) async fn run(args: &args::Alert) -> Result<(), ExitReason> {
     let config = inspect(&args.common)?;
     let settings = scrimp_config::alerts(&Sources::new(&args.common, &environment))?;
     let webhook = settings.webhook.context("no webhook is configured: set webhook in [lb.alerts]")?;

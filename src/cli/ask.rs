@@ -7,12 +7,12 @@ use scrimp_admin::view::{AppView, ErrorsView, RoutingView, WorkerView};
 use scrimp_config::{Sources, args};
 use serde::{Deserialize, Serialize};
 
-use super::{End, environment, print, print_table};
+use super::{ExitReason, environment, print, print_table};
 use crate::client::Client;
 use crate::table;
 
 /// Prints the status of the nodes. Exits with the status [`args::EXIT_PROBLEMS`] if one of them has a problem.
-pub(super) async fn status(args: &args::Show) -> Result<(), End> {
+pub(super) async fn status(args: &args::Show) -> Result<(), ExitReason> {
     let nodes = nodes(&args.client).await?;
     if args.json && nodes.len() > 1 {
         let message = "two nodes run on this machine: choose one with --role lb or --role backend";
@@ -27,10 +27,10 @@ pub(super) async fn status(args: &args::Show) -> Result<(), End> {
         has_problems |= !view.problems.is_empty();
     }
 
-    if has_problems { Err(End::Status(args::EXIT_PROBLEMS)) } else { Ok(()) }
+    if has_problems { Err(ExitReason::Status(args::EXIT_PROBLEMS)) } else { Ok(()) }
 }
 
-pub(super) async fn members(args: &args::Show) -> Result<(), End> {
+pub(super) async fn members(args: &args::Show) -> Result<(), ExitReason> {
     let view = client(&args.client).await?.members().await.map_err(anyhow::Error::new)?;
     show(args, &view, |view| table::members(view, SystemTime::now(), columns()))
 }
@@ -46,7 +46,7 @@ pub(super) struct AppsWithRouting {
     pub(super) routing: Option<RoutingView>,
 }
 
-pub(super) async fn apps(args: &args::Show) -> Result<(), End> {
+pub(super) async fn apps(args: &args::Show) -> Result<(), ExitReason> {
     let node = client(&args.client).await?;
     let view = node.apps().await.map_err(anyhow::Error::new)?;
     if !args.json {
@@ -61,7 +61,7 @@ pub(super) async fn apps(args: &args::Show) -> Result<(), End> {
     print(&serde_json::to_string_pretty(&output).map_err(anyhow::Error::new)?)
 }
 
-pub(super) async fn errors(args: &args::Errors) -> Result<(), End> {
+pub(super) async fn errors(args: &args::Errors) -> Result<(), ExitReason> {
     let node = client(&args.show.client).await?;
     let mut view: ErrorsView = node.get("/v1/errors").await.map_err(anyhow::Error::new)?;
 
@@ -81,7 +81,7 @@ pub(super) async fn errors(args: &args::Errors) -> Result<(), End> {
     show(&args.show, &view, |view| table::errors(view, columns()))
 }
 
-pub(super) async fn reload(args: &args::Client) -> Result<(), End> {
+pub(super) async fn reload(args: &args::Client) -> Result<(), ExitReason> {
     let nodes = nodes(args).await?;
     let prefix = |node: &Client| if nodes.len() > 1 { format!("{}: ", node.address()) } else { String::new() };
 
@@ -96,12 +96,12 @@ pub(super) async fn reload(args: &args::Client) -> Result<(), End> {
     if errors.is_empty() { Ok(()) } else { Err(anyhow::anyhow!(errors.join("\n")).into()) }
 }
 
-pub(super) async fn remove(args: &args::Remove) -> Result<(), End> {
+pub(super) async fn remove(args: &args::Remove) -> Result<(), ExitReason> {
     let path = format!("/v1/remove?name={}&force={}", args.name, args.force);
     print(&client(&args.client).await?.post(&path).await.map_err(anyhow::Error::new)?)
 }
 
-pub(super) async fn admit(args: &args::Admit) -> Result<(), End> {
+pub(super) async fn admit(args: &args::Admit) -> Result<(), ExitReason> {
     let names: Vec<String> = args.except.iter().map(ToString::to_string).collect();
     let path = format!("/v1/admit?except={}", names.join(","));
     print(&client(&args.client).await?.post(&path).await.map_err(anyhow::Error::new)?)
@@ -109,7 +109,7 @@ pub(super) async fn admit(args: &args::Admit) -> Result<(), End> {
 
 /// Fails if a node on this machine is not ready, or is a balancer whose backends all fail. Containers use the exit
 /// status of this command.
-pub(super) async fn healthcheck(args: &args::Client) -> Result<(), End> {
+pub(super) async fn healthcheck(args: &args::Client) -> Result<(), ExitReason> {
     for node in nodes(args).await? {
         node.ready().await.map_err(anyhow::Error::new)?;
         if node.status().await.map_err(anyhow::Error::new)?.all_backends_fail {
@@ -120,18 +120,22 @@ pub(super) async fn healthcheck(args: &args::Client) -> Result<(), End> {
     Ok(())
 }
 
-/// Returns the width for tables: that of the terminal, or [`table::FULL`] if the output goes elsewhere.
+/// Returns the width for tables: that of the terminal, or [`table::UNLIMITED_WIDTH`] if the output goes elsewhere.
 pub(super) fn columns() -> usize {
     const COLUMNS_MIN: usize = 40;
 
     match rustix::termios::tcgetwinsize(std::io::stdout()) {
         Ok(size) if size.ws_col > 0 => usize::from(size.ws_col).max(COLUMNS_MIN),
-        _ => table::FULL,
+        _ => table::UNLIMITED_WIDTH,
     }
 }
 
 /// Prints `view` as JSON with `--json`, and otherwise as the text that `table` returns.
-pub(super) fn show<T: Serialize>(args: &args::Show, view: &T, table: impl FnOnce(&T) -> String) -> Result<(), End> {
+pub(super) fn show<T: Serialize>(
+    args: &args::Show,
+    view: &T,
+    table: impl FnOnce(&T) -> String,
+) -> Result<(), ExitReason> {
     if args.json {
         print(&serde_json::to_string_pretty(view).map_err(anyhow::Error::new)?)
     } else {
@@ -141,13 +145,13 @@ pub(super) fn show<T: Serialize>(args: &args::Show, view: &T, table: impl FnOnce
 
 /// Returns the client for queries about the cluster. If both a balancer and a backend run on this machine, it is for
 /// the balancer, because only that node counts the requests.
-pub(super) async fn client(args: &args::Client) -> Result<Client, End> {
+pub(super) async fn client(args: &args::Client) -> Result<Client, ExitReason> {
     Ok(nodes(args).await?.swap_remove(0))
 }
 
 /// Returns clients for the nodes that a command is for: the node whose admin address is configured, or else the nodes
 /// on this machine, the balancer first. The list is never empty.
-pub(super) async fn nodes(args: &args::Client) -> Result<Vec<Client>, End> {
+pub(super) async fn nodes(args: &args::Client) -> Result<Vec<Client>, ExitReason> {
     let common = args::Common::from(args);
     let mut admin = scrimp_config::admin(&Sources::new(&common, &environment))?;
     if admin.is_default

@@ -16,15 +16,16 @@ use scrimp_supervisor::process;
 use scrimp_sys::users;
 
 use super::service::Unit;
-use super::{End, environment, print, read_seed};
+use super::{ExitReason, environment, print, read_seed};
 use crate::client::Client;
 
-pub(super) async fn run(args: &args::Check) -> Result<(), End> {
+pub(super) async fn run(args: &args::Check) -> Result<(), ExitReason> {
     let sources = Sources { apps: &args.apps, read_seed, ..Sources::new(&args.common, &environment) };
     let config = scrimp_config::load(&sources, Purpose::Check(args.role))?;
 
     if config.lb.mode == Mode::Proxy && config.role != Some(Role::Backend) {
-        scrimp_proxy::tls::check(&config.lb.proxy).map_err(|error| End::Invalid(format!("lb.certificate: {error}")))?;
+        scrimp_proxy::tls::check(&config.lb.proxy)
+            .map_err(|error| ExitReason::Invalid(format!("lb.certificate: {error}")))?;
     }
 
     let generator = config.lb.generate.clone().map(|generate| Generator::new(generate, Arc::default()));
@@ -34,7 +35,7 @@ pub(super) async fn run(args: &args::Check) -> Result<(), End> {
     }
 
     check_invitation(&config)?;
-    scrimp_offer::files::check_php(&config.apps).map_err(End::Invalid)?;
+    scrimp_offer::files::check_php(&config.apps).map_err(ExitReason::Invalid)?;
     check_sockets(&config)?;
 
     let is_for_this_machine = args.role.is_none();
@@ -45,7 +46,7 @@ pub(super) async fn run(args: &args::Check) -> Result<(), End> {
 
     for role in &roles {
         if let Some(message) = Unit::of(*role).and_then(|unit| unit.inaccessible_files(&config, *role)) {
-            return Err(End::Invalid(message));
+            return Err(ExitReason::Invalid(message));
         }
     }
 
@@ -61,14 +62,14 @@ pub(super) async fn run(args: &args::Check) -> Result<(), End> {
 
 /// Fails if a backend's invitation does not allow its internal applications or a `[[use]]`. A missing domain alone is
 /// only a note in the summary.
-fn check_invitation(config: &Config) -> Result<(), End> {
+fn check_invitation(config: &Config) -> Result<(), ExitReason> {
     let internal_apps = config.apps.iter().filter(|entry| entry.app.is_internal()).cloned().collect();
     let internal = Config { apps: internal_apps, ..config.clone() };
 
     if scrimp_config::check_permissions(&[], &[], &internal).is_err() {
         // Report the error for the whole configuration, so that the invitation that it suggests also has any missing
         // domains.
-        scrimp_config::check_permissions(&[], &[], config).map_err(End::Invalid)?;
+        scrimp_config::check_permissions(&[], &[], config).map_err(ExitReason::Invalid)?;
     }
 
     Ok(())
@@ -76,7 +77,7 @@ fn check_invitation(config: &Config) -> Result<(), End> {
 
 /// Returns whether a backend on this machine also uses the balancer's `config`. Fails if a setting needs a backend, but
 /// this machine has none.
-async fn is_shared_with_backend(config: &Config) -> Result<bool, End> {
+async fn is_shared_with_backend(config: &Config) -> Result<bool, ExitReason> {
     if !config.programs.is_empty() {
         return Ok(true);
     }
@@ -92,13 +93,13 @@ async fn is_shared_with_backend(config: &Config) -> Result<bool, End> {
     }
 
     if !config.uses.is_empty() {
-        Err(End::Invalid(BALANCER_USES_NOTHING.to_owned()))
+        Err(ExitReason::Invalid(BALANCER_USES_NOTHING.to_owned()))
     } else if let Some(engine) = &config.engine {
-        Err(End::Invalid(format!("{engine}: {BALANCER_HAS_NO_CONTAINERS}")))
+        Err(ExitReason::Invalid(format!("{engine}: {BALANCER_HAS_NO_CONTAINERS}")))
     } else if let Some(app) = offered().find(|app| app.files.is_some()) {
-        Err(End::Invalid(format!("{}: {BALANCER_SERVES_NO_FILES}", app.app.name)))
+        Err(ExitReason::Invalid(format!("{}: {BALANCER_SERVES_NO_FILES}", app.app.name)))
     } else if let Some(app) = offered().find(|app| app.has_auto_port) {
-        Err(End::Invalid(format!("{}: {BALANCER_STARTS_NOTHING}", app.app.name)))
+        Err(ExitReason::Invalid(format!("{}: {BALANCER_STARTS_NOTHING}", app.app.name)))
     } else {
         Ok(false)
     }
@@ -125,12 +126,12 @@ const BALANCER_STARTS_NOTHING: &str = "a balancer starts no program, so it canno
     use --role";
 
 /// Rejects the Unix socket of a `[[use]]` if another user could listen at its path instead.
-fn check_sockets(config: &Config) -> Result<(), End> {
+fn check_sockets(config: &Config) -> Result<(), ExitReason> {
     let user = users::user("scrimp-backend").map_or(0, |user| user.id);
     for Use { app, address } in &config.uses {
         if let LocalAddress::Unix(path) = address {
             scrimp_sys::paths::check_listen(path, user)
-                .map_err(|error| End::Invalid(format!("[[use]] of {app}: {error}")))?;
+                .map_err(|error| ExitReason::Invalid(format!("[[use]] of {app}: {error}")))?;
         }
     }
 
@@ -142,7 +143,7 @@ fn check_sockets(config: &Config) -> Result<(), End> {
 fn check_program(
     ProgramConfig { name, process: program, .. }: &ProgramConfig,
     is_for_this_machine: bool,
-) -> Result<String, End> {
+) -> Result<String, ExitReason> {
     let user = program.user.as_ref().map_or_else(String::new, |user| format!(", as the user {user}"));
     let place = program.directory.as_ref().map_or_else(String::new, |path| format!(", in {}", path.display()));
     let text = format!("program {name}: {}{user}{place}\n", program.executable().display());
@@ -153,7 +154,7 @@ fn check_program(
 
     match process::check(program, scrimp_sys::program::inherited_variables()) {
         Ok(()) => Ok(text),
-        Err(error) if is_for_this_machine => Err(End::Invalid(format!("program {name}: {error}"))),
+        Err(error) if is_for_this_machine => Err(ExitReason::Invalid(format!("program {name}: {error}"))),
         Err(error) => Ok(format!("{text}note: on this machine: {error}\n")),
     }
 }
@@ -163,8 +164,8 @@ async fn has_backend() -> bool {
     Unit::is_chosen(Role::Backend) || Client::new(scrimp_config::admin_socket(Role::Backend), None).is_running().await
 }
 
-fn invalid(error: &scrimp_generate::Error) -> End {
-    End::Invalid(format!("lb.generate: {error}"))
+fn invalid(error: &scrimp_generate::Error) -> ExitReason {
+    ExitReason::Invalid(format!("lb.generate: {error}"))
 }
 
 /// Describes a valid configuration, with notes about settings that may not work as expected.

@@ -18,7 +18,7 @@ use scrimp_sys::procfs;
 use tokio::signal::unix::{self, SignalKind};
 
 use super::ask::nodes;
-use super::{End, print};
+use super::{ExitReason, print};
 use crate::client::{Client, ClientError};
 
 /// Extra time for the node to respond after the deadline.
@@ -48,7 +48,7 @@ const RESUME: &str = "undrain?for=restart&";
 /// than any DNS TTL.
 const LEAVE_TIMEOUT: Duration = Duration::from_hours(24 * 30);
 
-pub(super) async fn drain(args: args::Drain) -> Result<(), End> {
+pub(super) async fn drain(args: args::Drain) -> Result<(), ExitReason> {
     let (balancer, node) = machine(&args.client).await?;
     if !args.command.is_empty() {
         return run_while_drained(&node, &args).await;
@@ -64,7 +64,7 @@ pub(super) async fn drain(args: args::Drain) -> Result<(), End> {
 }
 
 /// Drains the applications, runs `args.command`, and offers them again. Exits with the command's status.
-async fn run_while_drained(node: &Client, args: &args::Drain) -> Result<(), End> {
+async fn run_while_drained(node: &Client, args: &args::Drain) -> Result<(), ExitReason> {
     // Catch signals, so that this process does not exit before the applications are offered again. The command still
     // gets Ctrl-C.
     let mut signals = Signals::new()?;
@@ -102,7 +102,7 @@ async fn run_while_drained(node: &Client, args: &args::Drain) -> Result<(), End>
             if let Err(error) = offered {
                 log::print_error(format_args!("scrimp: {error:#}"));
             }
-            Err(End::Status(status))
+            Err(ExitReason::Status(status))
         }
     }
 }
@@ -196,7 +196,7 @@ impl Signals {
     }
 }
 
-pub(super) async fn undrain(args: &args::Undrain) -> Result<(), End> {
+pub(super) async fn undrain(args: &args::Undrain) -> Result<(), ExitReason> {
     let (balancer, node) = machine(&args.client).await?;
     let action = with_apps(&format!("undrain?force={}&", args.force), &args.apps);
 
@@ -216,7 +216,7 @@ pub(super) async fn undrain(args: &args::Undrain) -> Result<(), End> {
 }
 
 /// Restarts programs of the backend, one after the other, until one fails.
-pub(super) async fn restart(args: args::Restart) -> Result<(), End> {
+pub(super) async fn restart(args: args::Restart) -> Result<(), ExitReason> {
     let (balancer, node) = machine(&args.client).await?;
     let known: Vec<String> =
         node.status().await.map_err(anyhow::Error::new)?.programs.into_iter().map(|program| program.name).collect();
@@ -235,7 +235,7 @@ pub(super) async fn restart(args: args::Restart) -> Result<(), End> {
             "scrimp: nothing has changed: this machine runs {reason}. Specify one of: {}",
             known.join(", ")
         ));
-        return Err(End::Status(2));
+        return Err(ExitReason::Status(2));
     }
 
     // `None` stands for the backend's only program.
@@ -319,7 +319,7 @@ pub(super) async fn show_progress(node: &Client, name: Option<&ProgramName>) -> 
 
 /// Returns clients for this machine's nodes. The second is for the node that offers the applications: the backend, or
 /// else the balancer. The first is for the balancer if it runs alongside a backend.
-async fn machine(args: &args::Client) -> Result<(Option<Client>, Client), End> {
+async fn machine(args: &args::Client) -> Result<(Option<Client>, Client), ExitReason> {
     let mut nodes = nodes(args).await?;
     let last = nodes.len().saturating_sub(1);
     let node = nodes.swap_remove(last);

@@ -14,7 +14,7 @@ use tokio::net::lookup_host;
 use tokio::time::{sleep, timeout};
 
 use super::ask::{client, columns, show};
-use super::{End, colour, print, write_out};
+use super::{ExitReason, colour, print, write_out};
 use crate::client::{Client, ClientError};
 use crate::table;
 
@@ -24,7 +24,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Timeout of a DNS lookup.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 
-pub(super) async fn explain(args: &args::Explain) -> Result<(), End> {
+pub(super) async fn explain(args: &args::Explain) -> Result<(), ExitReason> {
     let node = client(&args.show.client).await?;
     let method = args.method.as_ref().map_or_else(|| "GET".to_owned(), ToString::to_string);
     let view = explain_url(&node, &method, &args.url).await.map_err(anyhow::Error::new)?;
@@ -116,7 +116,7 @@ fn balancer_behind(ip: IpAddr, failover: &[FailoverReport]) -> Option<String> {
     })
 }
 
-pub(super) async fn events(args: &args::Events) -> Result<(), End> {
+pub(super) async fn events(args: &args::Events) -> Result<(), ExitReason> {
     let node = client(&args.show.client).await?;
     let mut view = events_after(&node, 0).await?;
     if let Some(begin) = args.since.and_then(|since| SystemTime::now().checked_sub(since)) {
@@ -157,7 +157,7 @@ pub(super) async fn events(args: &args::Events) -> Result<(), End> {
     }
 }
 
-async fn events_after(node: &Client, number: u64) -> Result<EventsView, End> {
+async fn events_after(node: &Client, number: u64) -> Result<EventsView, ExitReason> {
     node.get(&format!("/v1/events?after={number}")).await.map_err(|error| anyhow::Error::new(error).into())
 }
 

@@ -7,9 +7,9 @@ use scrimp_config::{Config, ETC, KeyFile, Machine, Purpose, SiteFile, args};
 use scrimp_model::member::Role;
 
 use super::setup::{self, Setup, ports, program, services};
-use super::{End, print};
+use super::{ExitReason, print};
 
-pub(super) async fn run(args: &args::Init) -> Result<(), End> {
+pub(super) async fn run(args: &args::Init) -> Result<(), ExitReason> {
     setup::check_writable(Path::new(ETC))?;
 
     let flags = args::Common {
@@ -35,10 +35,10 @@ pub(super) async fn run(args: &args::Init) -> Result<(), End> {
 }
 
 /// Returns whether this machine has a cluster key already. Fails if it has the key of a backend.
-fn has_cluster_key(config: &Config) -> Result<bool, End> {
+fn has_cluster_key(config: &Config) -> Result<bool, ExitReason> {
     let Some(file) = &config.cluster.key_path else { return Ok(false) };
 
-    match scrimp_config::read_key_file(file).map_err(|errors| End::Invalid(errors.join("\n")))? {
+    match scrimp_config::read_key_file(file).map_err(|errors| ExitReason::Invalid(errors.join("\n")))? {
         KeyFile::Cluster(_) => Ok(true),
         KeyFile::Backend(_) => Err(anyhow!(
             "this machine is a backend of a cluster, so nothing was changed. To begin a new cluster, stop scrimp-backend \
@@ -49,7 +49,12 @@ fn has_cluster_key(config: &Config) -> Result<bool, End> {
 }
 
 /// Checks this machine, and then writes the configuration, and a key if there is none.
-async fn create(args: &args::Init, site: Option<&SiteFile>, given: &Config, has_key: bool) -> Result<Setup, End> {
+async fn create(
+    args: &args::Init,
+    site: Option<&SiteFile>,
+    given: &Config,
+    has_key: bool,
+) -> Result<Setup, ExitReason> {
     let text = scrimp_config::compose(&Machine {
         seeds: &given.cluster.seeds,
         name: args.name.is_some().then_some(&given.node.name),
@@ -75,7 +80,7 @@ async fn create(args: &args::Init, site: Option<&SiteFile>, given: &Config, has_
 
 /// Keeps the existing configuration in `file`, and creates a cluster key if there is none. Fails if a command-line
 /// argument conflicts with that configuration.
-async fn keep(file: &Path, site: Option<&SiteFile>, given: &Config, has_key: bool) -> Result<Setup, End> {
+async fn keep(file: &Path, site: Option<&SiteFile>, given: &Config, has_key: bool) -> Result<Setup, ExitReason> {
     let file = file.display();
     let no_flags = args::Common::default();
     let written = setup::load(&no_flags, None, Purpose::Inspect)?;

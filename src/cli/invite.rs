@@ -14,13 +14,13 @@ use scrimp_report::{InvitationReport, log};
 use scrimp_seed::{Collection, SeedStore, StoredRemovals};
 use tokio::time::timeout;
 
-use super::{End, ask, inspect, print};
+use super::{ExitReason, ask, inspect, print};
 use crate::client::Client;
 
 /// Timeout for reading a seed store. An unreachable store is skipped, because it may not exist yet.
 const STORE_TIMEOUT: Duration = Duration::from_secs(5);
 
-pub(super) async fn run(args: &args::Invite) -> Result<(), End> {
+pub(super) async fn run(args: &args::Invite) -> Result<(), ExitReason> {
     let permissions = Permissions::parse(&args.domains, &args.offers, &args.uses).map_err(anyhow::Error::msg)?;
 
     let invitation = match (ask::client(&args.client).await, &args.reusable) {
@@ -48,7 +48,7 @@ pub(super) async fn run(args: &args::Invite) -> Result<(), End> {
     print(&format!("{}{invitation}", if args.renew.is_some() { "" } else { "scrimp join " }))
 }
 
-async fn list(node: &Client) -> Result<(), End> {
+async fn list(node: &Client) -> Result<(), ExitReason> {
     let invitations: Vec<InvitationReport> = node.get("/v1/invitations").await.map_err(anyhow::Error::new)?;
     if invitations.is_empty() {
         return print("this balancer has no invitations that can be used");
@@ -59,7 +59,7 @@ async fn list(node: &Client) -> Result<(), End> {
 }
 
 /// Revokes one-time invitations. `given` is an id, `all`, or the text of an invitation.
-async fn revoke(node: &Client, given: &str) -> Result<(), End> {
+async fn revoke(node: &Client, given: &str) -> Result<(), ExitReason> {
     let invitation = given.parse::<Invitation>();
     if let Ok(InvitationKind::Reusable { name, .. }) = invitation.as_ref().map(Invitation::kind) {
         return Err(anyhow!(
@@ -100,7 +100,11 @@ async fn create(node: &Client, args: &args::Invite, permissions: Option<&Permiss
 }
 
 /// Derives a reusable invitation from the key file, without a balancer.
-async fn create_offline(args: &args::Invite, name: &NodeName, permissions: Permissions) -> Result<Invitation, End> {
+async fn create_offline(
+    args: &args::Invite,
+    name: &NodeName,
+    permissions: Permissions,
+) -> Result<Invitation, ExitReason> {
     let flags = args::Common {
         seeds: args.seeds.clone(),
         key: args.key.clone(),
@@ -113,7 +117,7 @@ async fn create_offline(args: &args::Invite, name: &NodeName, permissions: Permi
     let path =
         path.ok_or_else(|| anyhow!("no balancer runs here, and there is no cluster key: specify its file with --key"))?;
     let KeyFile::Cluster(keys) =
-        scrimp_config::read_key_file(path).map_err(|errors| End::Invalid(errors.join("\n")))?
+        scrimp_config::read_key_file(path).map_err(|errors| ExitReason::Invalid(errors.join("\n")))?
     else {
         return Err(anyhow!("{} has the key of a backend: run `scrimp invite` on a balancer", path.display()).into());
     };

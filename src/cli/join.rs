@@ -17,7 +17,7 @@ use scrimp_report::log;
 use scrimp_tunnel::UseListeners;
 
 use super::setup::{self, Setup, ports, program, services};
-use super::{End, environment, inspect, print, read_seed};
+use super::{ExitReason, environment, inspect, print, read_seed};
 
 /// Clocks that differ by less than this are considered equal.
 const CLOCK_TOLERANCE: Duration = Duration::from_secs(60);
@@ -25,7 +25,7 @@ const CLOCK_TOLERANCE: Duration = Duration::from_secs(60);
 /// Maximum length of an invitation from standard input.
 const INPUT_BYTES_MAX: u64 = 4096;
 
-pub(super) async fn run(args: &args::Join) -> Result<(), End> {
+pub(super) async fn run(args: &args::Join) -> Result<(), ExitReason> {
     let invitation = read_invitation(&args.invitation)?;
     if args.renew {
         return renew::run(args, &invitation).await;
@@ -38,7 +38,10 @@ pub(super) async fn run(args: &args::Join) -> Result<(), End> {
     setup::check_writable(Path::new(scrimp_config::ETC))?;
     let site = program::site(None, &args.site, role)?;
     if let Some(SiteFile { path, .. }) = site.as_ref().filter(|site| site.path.exists()) {
-        return Err(End::Invalid(format!("{} exists: move it away. The invitation was not used", path.display())));
+        return Err(ExitReason::Invalid(format!(
+            "{} exists: move it away. The invitation was not used",
+            path.display()
+        )));
     }
 
     let given = setup::load(&args::Common::default(), site.as_ref(), Purpose::Inspect)?;
@@ -73,9 +76,9 @@ pub(super) async fn run(args: &args::Join) -> Result<(), End> {
 }
 
 /// Checks that the invitation allows the internal applications of this machine, and that their ports are free.
-fn check_internal(given: &Config, invitation: &Invitation, role: Role) -> Result<(), End> {
+fn check_internal(given: &Config, invitation: &Invitation, role: Role) -> Result<(), ExitReason> {
     let permissions = invitation.permissions().cloned().unwrap_or_default();
-    let invalid = |reason: String| End::Invalid(format!("{reason}. The invitation was not used"));
+    let invalid = |reason: String| ExitReason::Invalid(format!("{reason}. The invitation was not used"));
     let apps = || given.apps.iter().map(|config| &config.app);
 
     if let Some(public) = apps().find(|app| permissions.lacks_internal(app)) {
@@ -109,7 +112,7 @@ fn describe(pass: &Pass) -> String {
 }
 
 /// Prints the settings that the user must copy by hand. Fails if the balancer cannot start without them.
-fn report_missing_settings(keys: &[&str]) -> Result<(), End> {
+fn report_missing_settings(keys: &[&str]) -> Result<(), ExitReason> {
     if keys.is_empty() {
         return Ok(());
     }
@@ -122,9 +125,9 @@ fn report_missing_settings(keys: &[&str]) -> Result<(), End> {
     let flags = args::Common::default();
     let sources = Sources { read_seed, ..Sources::new(&flags, &environment) };
     let checked = scrimp_config::load(&sources, Purpose::Check(Some(Role::Balancer)));
-    checked
-        .map(drop)
-        .map_err(|errors| End::Invalid(format!("correct this, then start the services with `scrimp init`:\n{errors}")))
+    checked.map(drop).map_err(|errors| {
+        ExitReason::Invalid(format!("correct this, then start the services with `scrimp init`:\n{errors}"))
+    })
 }
 
 /// Reads the invitation from the argument, or from standard input if that is `-`. Skips a leading `scrimp join`,
@@ -175,7 +178,11 @@ fn clock_problem(theirs: u64, ours: SystemTime) -> Option<String> {
 }
 
 /// Writes the key and the configuration of a machine that the cluster has admitted.
-fn write(role: Role, site: Option<&SiteFile>, Welcome { cluster, grant, seeds, .. }: &Welcome) -> Result<(), End> {
+fn write(
+    role: Role,
+    site: Option<&SiteFile>,
+    Welcome { cluster, grant, seeds, .. }: &Welcome,
+) -> Result<(), ExitReason> {
     let mut machine = Machine { seeds, ..Machine::new(role, cluster) };
     let keys = match grant {
         Grant::Balancer { name, keys, settings } => {

@@ -9,9 +9,9 @@ use anyhow::Context as _;
 use scrimp_config::args;
 use scrimp_sys::users;
 
-use super::{End, print};
+use super::{ExitReason, print};
 
-pub(super) fn run(args: &args::Keygen) -> Result<(), End> {
+pub(super) fn run(args: &args::Keygen) -> Result<(), ExitReason> {
     let key = scrimp_config::keygen();
     let Some(file) = &args.file else { return print(&key) };
 

@@ -42,7 +42,7 @@ use scrimp_sys::address::Advertise;
 
 /// The reason why a command failed. It determines the exit status.
 #[derive(Debug)]
-pub enum End {
+pub enum ExitReason {
     /// An error at run time.
     Failed(anyhow::Error),
     /// The configuration is invalid.
@@ -53,13 +53,13 @@ pub enum End {
     Status(u8),
 }
 
-impl From<anyhow::Error> for End {
+impl From<anyhow::Error> for ExitReason {
     fn from(error: anyhow::Error) -> Self {
         Self::Failed(error)
     }
 }
 
-impl From<ConfigErrors> for End {
+impl From<ConfigErrors> for ExitReason {
     fn from(config_errors: ConfigErrors) -> Self {
         Self::ConfigErrors(config_errors)
     }
@@ -69,7 +69,7 @@ impl From<ConfigErrors> for End {
 ///
 /// # Errors
 /// If the command fails, or if it is one that runs a node or the demo.
-pub async fn run(command: Command) -> Result<(), End> {
+pub async fn run(command: Command) -> Result<(), ExitReason> {
     match command {
         Command::Check(args) => check::run(&args).await,
         Command::Status(args) => ask::status(&args).await,
@@ -152,7 +152,7 @@ pub fn write_out(text: &str) -> std::io::Result<()> {
 }
 
 /// Prints the result of a command. If the reader has closed the pipe, as `head` does, this succeeds too.
-fn print(text: &str) -> Result<(), End> {
+fn print(text: &str) -> Result<(), ExitReason> {
     match write_out(text) {
         Err(error) if error.kind() != std::io::ErrorKind::BrokenPipe => {
             Err(anyhow::Error::new(error).context("cannot write to standard output").into())
@@ -162,12 +162,12 @@ fn print(text: &str) -> Result<(), End> {
 }
 
 /// Like [`print()`], for output of [`table`]. Adds colour if standard output is a terminal.
-fn print_table(text: &str) -> Result<(), End> {
+fn print_table(text: &str) -> Result<(), ExitReason> {
     print(&colour::for_stdout(text))
 }
 
 /// Prints the addresses of this machine, and the one that `advertise = "auto"` chooses.
-async fn addresses() -> Result<(), End> {
+async fn addresses() -> Result<(), ExitReason> {
     let local = address::local_addresses().context("cannot list the addresses of this machine")?;
     let bind = SocketAddr::from((std::net::Ipv6Addr::UNSPECIFIED, scrimp_config::GOSSIP_PORT));
     let auto = address::resolve(&Advertise::Auto, bind, &[]).await;
@@ -189,14 +189,14 @@ async fn addresses() -> Result<(), End> {
     print(&text)
 }
 
-fn completions(shell: clap_complete::Shell) -> Result<(), End> {
+fn completions(shell: clap_complete::Shell) -> Result<(), ExitReason> {
     let mut script = Vec::new();
     clap_complete::generate(shell, &mut Cli::command(), "scrimp", &mut script);
     print(&String::from_utf8_lossy(&script))
 }
 
 /// Writes `scrimp.1`, and `scrimp-COMMAND.1` for each command that is not hidden.
-fn man_pages(directory: &Path) -> Result<(), End> {
+fn man_pages(directory: &Path) -> Result<(), ExitReason> {
     let written = std::fs::create_dir_all(directory).and_then(|()| clap_mangen::generate_to(Cli::command(), directory));
     Ok(written.with_context(|| format!("cannot write the man pages to {}", directory.display()))?)
 }

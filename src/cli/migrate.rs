@@ -8,10 +8,10 @@ use std::sync::Arc;
 
 use anyhow::Context as _;
 use scrimp_config::args;
-use scrimp_migrate::{Disk, Input, Notes, migrate};
+use scrimp_migrate::{FileSource, Input, Notes, migrate};
 use scrimp_report::log;
 
-use super::{End, print};
+use super::{ExitReason, print};
 
 /// Maximum size of an input file.
 const BYTES_MAX: u64 = 16 << 20;
@@ -22,9 +22,9 @@ const DIFFERENCES: &str = "unknown hosts get 404, and unclear paths 400; a prote
     `headers` but Cache-Control and Set-Cookie; a redirect that keeps the query is a 301, or a 308 for other methods than GET \
     and HEAD; migrate.md has the whole list";
 
-pub(super) fn run(args: &args::Migrate) -> Result<(), End> {
+pub(super) fn run(args: &args::Migrate) -> Result<(), ExitReason> {
     let inputs = args.files.iter().map(|file| read(file)).collect::<Result<Vec<Input>, _>>()?;
-    let plan = migrate(&inputs, &LocalDisk).map_err(anyhow::Error::new)?;
+    let plan = migrate(&inputs, &LocalFiles).map_err(anyhow::Error::new)?;
     if plan.is_empty() {
         log::print_error(notes(&plan.notes));
         return Err(anyhow::anyhow!("found no application that scrimp could serve").into());
@@ -36,7 +36,7 @@ pub(super) fn run(args: &args::Migrate) -> Result<(), End> {
         log::print_error(
             "\nthe configuration is not complete: some requests get other responses than before, see above",
         );
-        return Err(End::Status(1));
+        return Err(ExitReason::Status(1));
     }
 
     Ok(())
@@ -68,9 +68,9 @@ fn read_text(reader: impl Read) -> io::Result<String> {
 }
 
 /// The files of this machine.
-struct LocalDisk;
+struct LocalFiles;
 
-impl Disk for LocalDisk {
+impl FileSource for LocalFiles {
     fn read(&self, path: &str) -> io::Result<String> {
         read_text(File::open(path)?)
     }

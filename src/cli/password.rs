@@ -6,7 +6,7 @@ use anyhow::{Context as _, anyhow, ensure};
 use rustix::termios::{LocalModes, OptionalActions, tcgetattr, tcsetattr};
 use scrimp_config::args;
 
-use super::{End, print};
+use super::{ExitReason, print};
 
 /// The cost of bcrypt: the minimum that OWASP recommends. A balancer verifies one hash at a time, in about 60 ms.
 const COST: u32 = 10;
@@ -14,7 +14,7 @@ const COST: u32 = 10;
 /// Maximum length of a password, because bcrypt ignores all bytes after the first 72.
 const BYTES_MAX: usize = 72;
 
-pub(super) fn run(args: &args::Password) -> Result<(), End> {
+pub(super) fn run(args: &args::Password) -> Result<(), ExitReason> {
     let password = if stdin().is_terminal() { ask_twice()? } else { read_line()? };
     let hash = bcrypt::hash(password, COST).map_err(|error| anyhow!("cannot hash the password: {error}"))?;
     print(&format!("{}:{hash}", args.name))

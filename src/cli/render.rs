@@ -11,13 +11,13 @@ use scrimp_admin::view::RoutingView;
 use scrimp_config::args;
 use scrimp_report::log;
 
-use super::{End, ask, inspect, print};
+use super::{ExitReason, ask, inspect, print};
 use crate::ask::AppsWithRouting;
 
 /// Maximum size of the file in `--from`, enough for about 40,000 backends.
 const FILE_BYTES_MAX: u64 = 64 << 20;
 
-pub(super) async fn run(args: &args::Render) -> Result<(), End> {
+pub(super) async fn run(args: &args::Render) -> Result<(), ExitReason> {
     let config = inspect(&args.common)?;
     let routing = match &args.from {
         Some(path) => read(path)?,

@@ -23,7 +23,7 @@ use tokio::process::{Child, Command};
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
-use super::End;
+use super::ExitReason;
 use super::drain::Signals;
 use super::setup::{self, services};
 
@@ -31,7 +31,7 @@ use super::setup::{self, services};
 /// behind could keep the pipe open forever.
 const OUTPUT_TIMEOUT: Duration = Duration::from_secs(1);
 
-pub(super) async fn run(args: &args::Run) -> Result<(), End> {
+pub(super) async fn run(args: &args::Run) -> Result<(), ExitReason> {
     setup::check_writable(Path::new(ETC))?;
     if args.child {
         return become_command(args);
@@ -59,7 +59,7 @@ pub(super) async fn run(args: &args::Run) -> Result<(), End> {
         let _ = timeout(OUTPUT_TIMEOUT, &mut terminal.output_ended).await;
     }
 
-    Err(End::Status(status.map_or(1, process::exit_status)))
+    Err(ExitReason::Status(status.map_or(1, process::exit_status)))
 }
 
 /// Runs a deploy's migration command with the user, directory and environment that `program` has in the version of
@@ -129,15 +129,18 @@ fn command(subcommand: &[&str], candidate: Option<&SiteName>, program: &ProgramN
 
 /// Replaces this process by the command, with the user, directory and variables of the program. Returns only on an
 /// error.
-fn become_command(args: &args::Run) -> Result<(), End> {
+fn become_command(args: &args::Run) -> Result<(), ExitReason> {
     let candidate = args.candidate.as_ref().map(|site| SiteFile::read(site, SiteFile::candidate_path(site)));
-    let candidate = candidate.transpose().map_err(End::Invalid)?;
+    let candidate = candidate.transpose().map_err(ExitReason::Invalid)?;
     let programs = setup::load(&args::Common::default(), candidate.as_ref(), Purpose::Inspect)?.programs;
 
     let Some(program) = programs.iter().find(|program| program.name == args.program) else {
         let names: Vec<&str> = programs.iter().map(|program| program.name.as_str()).collect();
         let known = if names.is_empty() { "none".to_owned() } else { names.join(", ") };
-        return Err(End::Invalid(format!("this machine has no program {}. Its programs: {known}", args.program)));
+        return Err(ExitReason::Invalid(format!(
+            "this machine has no program {}. Its programs: {known}",
+            args.program
+        )));
     };
 
     let mut variables = services::program_variables();
@@ -147,5 +150,5 @@ fn become_command(args: &args::Run) -> Result<(), End> {
     let Err(error) =
         process::become_program(ProcessConfig { command: args.command.clone(), ..program.process.clone() }, variables);
     log::print_error(format_args!("scrimp: {error}"));
-    Err(End::Status(error.exit_status()))
+    Err(ExitReason::Status(error.exit_status()))
 }

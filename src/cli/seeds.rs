@@ -9,7 +9,7 @@ use scrimp_seed::{
     Collection, ListedObject, OBJECTS_MAX, PRUNED_MAX, SeedError, SeedStore, SeedUrl, StoreContent, read_all,
 };
 
-use super::{End, inspect, print};
+use super::{ExitReason, inspect, print};
 
 /// Age after which a balancer's object in a store counts as dead. A running balancer rewrites its object every minute.
 const DEAD_AFTER: Duration = Duration::from_secs(600);
@@ -20,7 +20,7 @@ fn age(stored: &ListedObject, now: SystemTime) -> Duration {
     stored.object.age(now).min(now.duration_since(stored.stored_at).unwrap_or_default())
 }
 
-pub(super) async fn run(args: &args::Seeds) -> Result<(), End> {
+pub(super) async fn run(args: &args::Seeds) -> Result<(), ExitReason> {
     let config = inspect(&args.common)?;
     let urls: Vec<SeedUrl> =
         config.cluster.seed_urls().map(str::parse).collect::<Result<_, _>>().map_err(anyhow::Error::new)?;
@@ -47,11 +47,11 @@ pub(super) async fn run(args: &args::Seeds) -> Result<(), End> {
     }
 
     print(&text)?;
-    if failed { Err(End::Status(1)) } else { Ok(()) }
+    if failed { Err(ExitReason::Status(1)) } else { Ok(()) }
 }
 
 /// Tests that each store allows the operations that a balancer needs, and prints a line per store.
-async fn test(urls: &[SeedUrl], cluster: &scrimp_model::name::ClusterName) -> Result<(), End> {
+async fn test(urls: &[SeedUrl], cluster: &scrimp_model::name::ClusterName) -> Result<(), ExitReason> {
     let node: NodeName = format!("access-test-{:08x}", rand::random::<u32>()).parse().map_err(anyhow::Error::new)?;
 
     let mut failed = false;
@@ -74,7 +74,7 @@ async fn test(urls: &[SeedUrl], cluster: &scrimp_model::name::ClusterName) -> Re
         }
     }
 
-    if failed { Err(End::Status(1)) } else { Ok(()) }
+    if failed { Err(ExitReason::Status(1)) } else { Ok(()) }
 }
 
 /// Removes the dead balancers from one store, and returns the text to print. Sets `failed` on an error.

@@ -16,7 +16,7 @@ use scrimp_model::name::ProgramName;
 use scrimp_sys::users;
 
 use super::service::Unit;
-use super::{End, keygen, print, read_seed};
+use super::{ExitReason, keygen, print, read_seed};
 use crate::client::Client;
 
 /// The nodes and the program that are set up on a machine.
@@ -49,13 +49,13 @@ impl Setup {
     }
 
     /// Checks that the nodes can start on this machine. Changes nothing.
-    pub(super) async fn check(&self, config: &Config) -> Result<(), End> {
+    pub(super) async fn check(&self, config: &Config) -> Result<(), ExitReason> {
         for role in &self.roles {
             if client(*role).is_running().await {
                 return Err(anyhow!("a {} runs on this machine already: stop it first", role.as_str()).into());
             }
             if let Some(message) = Unit::of(*role).and_then(|unit| unit.inaccessible_files(config, *role)) {
-                return Err(End::Invalid(message));
+                return Err(ExitReason::Invalid(message));
             }
         }
 
@@ -106,7 +106,7 @@ pub(super) fn create_directory(directory: &Path) -> anyhow::Result<()> {
 }
 
 /// Writes the key file, the main file and a site, each only if it is given. Leaves none of them if a write fails.
-pub(super) fn write(keys: Option<&str>, main: Option<&str>, site: Option<&SiteFile>) -> Result<(), End> {
+pub(super) fn write(keys: Option<&str>, main: Option<&str>, site: Option<&SiteFile>) -> Result<(), ExitReason> {
     let directory = Path::new(ETC);
     create_directory(directory)?;
     create_directory(&directory.join(SITES_D))?;

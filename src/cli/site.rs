@@ -24,7 +24,7 @@ use super::client::{Client, ClientError};
 use super::drain::{self, Signals};
 use super::service::Unit;
 use super::setup::{self, Setup, ports, program, services};
-use super::{End, ask, run, write_out};
+use super::{ExitReason, ask, run, write_out};
 
 /// Timeout for one deploy step on the backend. It is only a safety net: each wait within a step has a shorter timeout.
 const STEP_TIMEOUT: Duration = Duration::from_hours(48);
@@ -48,7 +48,7 @@ impl Change<'_> {
     }
 }
 
-pub(super) async fn deploy(args: &args::Deploy) -> Result<(), End> {
+pub(super) async fn deploy(args: &args::Deploy) -> Result<(), ExitReason> {
     let name = begin(&args.name)?;
     let (directory, mut site) = release::read(&name, &args.directory).map_err(invalid)?;
     let given = args.variables.as_deref().map(release::read_variables).transpose().map_err(invalid)?;
@@ -75,7 +75,7 @@ pub(super) async fn deploy(args: &args::Deploy) -> Result<(), End> {
     change.make(files, &format!("deployed {directory}")).await
 }
 
-pub(super) async fn add(args: &args::Add) -> Result<(), End> {
+pub(super) async fn add(args: &args::Add) -> Result<(), ExitReason> {
     let name = begin(&args.name)?;
     let files = SiteFiles::lock(&name)?;
 
@@ -83,7 +83,7 @@ pub(super) async fn add(args: &args::Add) -> Result<(), End> {
     let site =
         program::site(Some(&name), &args.site, old.role.unwrap_or(Role::Backend))?.context("the site is empty")?;
     if files.installed().is_some_and(|installed| installed.text != site.text) {
-        return Err(End::Invalid(format!(
+        return Err(ExitReason::Invalid(format!(
             "the site {name} exists with other settings: choose another name, or edit {} and run `scrimp reload`",
             site.path.display()
         )));
@@ -93,7 +93,7 @@ pub(super) async fn add(args: &args::Add) -> Result<(), End> {
     Change::new(site).make(files, &done).await
 }
 
-pub(super) async fn delete(args: &args::Delete) -> Result<(), End> {
+pub(super) async fn delete(args: &args::Delete) -> Result<(), ExitReason> {
     let name = begin(&args.name)?;
     let files = SiteFiles::lock(&name)?;
     if !files.exists() {
@@ -105,15 +105,15 @@ pub(super) async fn delete(args: &args::Delete) -> Result<(), End> {
 }
 
 /// Checks the name of a site, and that this user may change the sites of this machine.
-fn begin(name: &str) -> Result<SiteName, End> {
+fn begin(name: &str) -> Result<SiteName, ExitReason> {
     let name = name.parse().map_err(invalid)?;
     setup::main_file().context("this machine is in no cluster yet: use `scrimp init` or `scrimp join`")?;
     setup::check_writable(Path::new(ETC))?;
     Ok(name)
 }
 
-pub(super) fn invalid(error: impl std::fmt::Display) -> End {
-    End::Invalid(format!("{error:#}"))
+pub(super) fn invalid(error: impl std::fmt::Display) -> ExitReason {
+    ExitReason::Invalid(format!("{error:#}"))
 }
 
 /// Prints a line. Ignores errors, so that a closed output cannot abort a deploy.
@@ -129,7 +129,7 @@ struct RunningNodes {
 
 impl Change<'_> {
     /// Checks, applies and saves the change, or rolls it back. `done` is the message for success.
-    async fn make(&self, mut files: SiteFiles, done: &str) -> Result<(), End> {
+    async fn make(&self, mut files: SiteFiles, done: &str) -> Result<(), ExitReason> {
         let name = &self.site.name;
         let mut signals = Signals::without_hangup()?;
 
@@ -151,7 +151,7 @@ impl Change<'_> {
         let saved = match applied {
             Ok(false) => Ok(UNCHANGED),
             Ok(true) => self.save(&files).map(|()| done).context("the step `save` has failed"),
-            Err(End::Failed(error)) => Err(error),
+            Err(ExitReason::Failed(error)) => Err(error),
             Err(rejection) => return Err(rejection),
         };
 
@@ -194,7 +194,7 @@ impl Change<'_> {
 
     /// Runs all checks that need no running node. Returns the new configuration, and which nodes (balancer, backend)
     /// this machine must run for it.
-    fn check(&self) -> Result<(Config, Setup), End> {
+    fn check(&self) -> Result<(Config, Setup), ExitReason> {
         let flags = args::Common::default();
         let site = &self.site;
         let load = |purpose| setup::load(&flags, Some(site), purpose);
@@ -216,7 +216,7 @@ impl Change<'_> {
             // nodes read a copy of that.
             config.files.retain(|file| *file != site.path);
             if let Some(message) = Unit::of(*role).and_then(|unit| unit.inaccessible_files(&config, *role)) {
-                return Err(End::Invalid(message));
+                return Err(ExitReason::Invalid(message));
             }
         }
 
@@ -226,7 +226,7 @@ impl Change<'_> {
     }
 
     /// Fails if an application serves the directory of the release or one above it, which would publish `scrimp.toml`.
-    fn check_served_files(&self, new: &Config) -> Result<(), End> {
+    fn check_served_files(&self, new: &Config) -> Result<(), ExitReason> {
         let Some(release) = self.release else { return Ok(()) };
         let contains_release = |directory: &Path| directory.canonicalize().is_ok_and(|real| release.starts_with(real));
 
@@ -244,7 +244,7 @@ impl Change<'_> {
 
     /// Checks that the site's programs can start, and do not share the default user with other programs. A migration
     /// needs at least one program.
-    fn check_programs(&self, new: &Config) -> Result<(), End> {
+    fn check_programs(&self, new: &Config) -> Result<(), ExitReason> {
         let site = &self.site;
         let mut programs = new.programs.iter().filter(|program| program.site.as_ref() == Some(&site.name)).peekable();
         if programs.peek().is_none() && !self.migration.is_empty() {
@@ -275,7 +275,7 @@ impl Change<'_> {
     }
 
     /// Returns the nodes that run on this machine. Starts the backend first if the site needs it.
-    async fn nodes(&self, new: &Config, setup: &Setup) -> Result<RunningNodes, End> {
+    async fn nodes(&self, new: &Config, setup: &Setup) -> Result<RunningNodes, ExitReason> {
         let balancer = node_client(new, Role::Balancer).await?;
         let balancer = balancer.is_running().await.then_some(balancer);
 
@@ -298,10 +298,10 @@ impl Change<'_> {
         new: &Config,
         files: &SiteFiles,
         migration: &mut &'static str,
-    ) -> Result<bool, End> {
+    ) -> Result<bool, ExitReason> {
         let prepared = self.step(backend, DeployStep::Prepare).await.map_err(|error| match error {
             ClientError::Refused { message, status: http::StatusCode::UNPROCESSABLE_ENTITY } => {
-                End::Invalid(format!("{message}\nNothing has changed."))
+                ExitReason::Invalid(format!("{message}\nNothing has changed."))
             }
             error => anyhow!("the step `check` has failed: {error}").into(),
         })?;
@@ -358,7 +358,7 @@ impl Change<'_> {
 
 /// Returns the client for this machine's node with `role`. A configured admin address belongs only to the node with the
 /// role of `config`.
-async fn node_client(config: &Config, role: Role) -> Result<Client, End> {
+async fn node_client(config: &Config, role: Role) -> Result<Client, ExitReason> {
     if !config.admin.is_default && config.role == Some(role) {
         ask::client(&args::Client::default()).await
     } else {
@@ -368,7 +368,7 @@ async fn node_client(config: &Config, role: Role) -> Result<Client, End> {
 
 /// Reloads a balancer without a backend, and restores the `old` site if that fails. A balancer cannot try a change
 /// before it is saved, so this reload is its first test.
-async fn reload_or_restore(balancer: &Client, files: &SiteFiles, old: &SiteFile) -> Result<(), End> {
+async fn reload_or_restore(balancer: &Client, files: &SiteFiles, old: &SiteFile) -> Result<(), ExitReason> {
     match balancer.post("/v1/reload").await {
         Ok(report) => {
             say(&report);

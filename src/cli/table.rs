@@ -1,6 +1,6 @@
 //! Formats the output of `scrimp status`, `members`, `apps` and `errors` as plain text.
 //!
-//! `width` is the number of columns of the terminal, or [`FULL`]. Long lists are shortened with the number of missing
+//! `width` is the number of columns of the terminal, or [`UNLIMITED_WIDTH`]. Long lists are shortened with the number of missing
 //! entries (`+3 more`). Long sentences and the rows of wide tables continue in the next line. Control characters are
 //! replaced, because names and messages can come from other nodes.
 
@@ -27,7 +27,7 @@ use scrimp_sys::time::Time;
 use textwrap::{WordSeparator, WordSplitter, WrapAlgorithm};
 
 /// The width for output that does not go to a terminal: nothing is shortened or wrapped.
-pub const FULL: usize = usize::MAX;
+pub const UNLIMITED_WIDTH: usize = usize::MAX;
 
 /// Width of the labels in `scrimp status`.
 const LABEL_WIDTH: usize = 13;
@@ -949,7 +949,7 @@ mod tests {
         ip-10-0-12-1  backend  10.0.12.1:7377  alive  2 h 5 min ago  0.1.0    app-0
         ip-10-0-12-2  backend  10.0.12.2:7377  alive  2 h 5 min ago  0.1.0    app-0
         ");
-        assert!(members(&view, now(), FULL).contains(&name(1)));
+        assert!(members(&view, now(), UNLIMITED_WIDTH).contains(&name(1)));
 
         view.members.truncate(1);
         view.members[0].address = long.into();
@@ -1008,7 +1008,7 @@ mod tests {
         let sentence = "word ".repeat(60);
         let text = wrap("  - ", &sentence, 80);
         assert!(text.lines().count() > 2 && text.lines().all(|line| line.len() <= 80), "{text}");
-        assert_eq!(wrap("  - ", &sentence, FULL).lines().count(), 1);
+        assert_eq!(wrap("  - ", &sentence, UNLIMITED_WIDTH).lines().count(), 1);
         assert_eq!(text.matches("word").count(), 60);
     }
 
@@ -1023,7 +1023,10 @@ mod tests {
         };
 
         let all = [list("10.0.0.5", 1, Some(180)), list("file:///a", 2, Some(60))];
-        assert_eq!(lists_line(&all, now(), FULL), "web: 3 backends from 10.0.0.5, file:///a, read 3 min ago");
+        assert_eq!(
+            lists_line(&all, now(), UNLIMITED_WIDTH),
+            "web: 3 backends from 10.0.0.5, file:///a, read 3 min ago"
+        );
 
         let missing = [list("10.0.0.5", 1, Some(180)), list("file:///a", 0, None)];
         assert_eq!(lists_line(&missing, now(), 70), "web: 1 backend from 10.0.0.5 +1 more, not read yet");
@@ -1044,7 +1047,7 @@ mod tests {
         table.row(["東京", "a"]);
         table.row(["abcd", "b"]);
 
-        assert_eq!(table.to_text(&[], FULL), "東京  a\nabcd  b\n");
+        assert_eq!(table.to_text(&[], UNLIMITED_WIDTH), "東京  a\nabcd  b\n");
         assert_eq!(wrap("- ", "東京 東京", 8), "- 東京\n  東京\n");
     }
 

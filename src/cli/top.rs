@@ -18,7 +18,7 @@ use tokio::sync::mpsc;
 use tokio::time::interval;
 
 use super::ask::client;
-use super::{End, colour, print, print_table};
+use super::{ExitReason, colour, print, print_table};
 use crate::client::Client;
 use crate::explain::explain_url;
 use crate::table;
@@ -43,7 +43,7 @@ enum Key {
     /// Ctrl-Z.
     Suspend,
     /// Ctrl-C, Ctrl-D, or the end of the input.
-    End,
+    ExitReason,
 }
 
 impl Key {
@@ -52,7 +52,7 @@ impl Key {
         let has_control = event.modifiers.contains(KeyModifiers::CONTROL);
         Some(match event.code {
             // In raw mode the terminal sends Ctrl-C and Ctrl-Z as keys, not as signals.
-            KeyCode::Char('c' | 'd') if has_control => Self::End,
+            KeyCode::Char('c' | 'd') if has_control => Self::ExitReason,
             KeyCode::Char('z') if has_control => Self::Suspend,
             KeyCode::Char('h') if has_control => Self::Backspace,
             KeyCode::Char('j') if has_control => Self::Enter,
@@ -73,7 +73,7 @@ impl Key {
 #[derive(Debug, PartialEq, Eq)]
 enum Action {
     None,
-    End,
+    ExitReason,
     Suspend,
     Explain,
     CopyDrain,
@@ -96,13 +96,13 @@ impl Screen {
         self.message.clear();
 
         // While a page is shown, a key only closes it, unless the key quits or suspends.
-        if !matches!(key, Key::End | Key::Suspend) && self.page.take().is_some() {
+        if !matches!(key, Key::ExitReason | Key::Suspend) && self.page.take().is_some() {
             return Action::None;
         }
 
         let row = self.choice.row.get_or_insert(0);
         match key {
-            Key::End => return Action::End,
+            Key::ExitReason => return Action::ExitReason,
             Key::Suspend => return Action::Suspend,
             Key::Move(by) => *row = row.saturating_add_signed(by),
             Key::Character(typed) if self.is_typing => self.choice.filter.push(typed),
@@ -114,7 +114,7 @@ impl Screen {
                 self.choice.filter.clear();
                 self.is_typing = false;
             }
-            Key::Escape | Key::Character('q' | 'Q') => return Action::End,
+            Key::Escape | Key::Character('q' | 'Q') => return Action::ExitReason,
             Key::Character('/') => self.is_typing = true,
             Key::Character('j') => *row += 1,
             Key::Character('k') => *row = row.saturating_sub(1),
@@ -165,7 +165,7 @@ fn drain_command(backend: &BackendView) -> String {
     format!("ssh root@{host} scrimp drain")
 }
 
-pub(super) async fn run(args: &args::Show) -> Result<(), End> {
+pub(super) async fn run(args: &args::Show) -> Result<(), ExitReason> {
     let node = client(&args.client).await?;
     let view = overview(&node).await?;
 
@@ -173,7 +173,7 @@ pub(super) async fn run(args: &args::Show) -> Result<(), End> {
         return print(&serde_json::to_string_pretty(&view).map_err(anyhow::Error::new)?);
     }
     if !stdin().is_terminal() || !stdout().is_terminal() {
-        return print_table(&table::top(&view, &Choice::default(), table::FULL, usize::MAX));
+        return print_table(&table::top(&view, &Choice::default(), table::UNLIMITED_WIDTH, usize::MAX));
     }
 
     interact(&node, view).await
@@ -184,7 +184,7 @@ async fn overview(node: &Client) -> anyhow::Result<OverviewView> {
 }
 
 /// Runs the full-screen view until the user quits.
-async fn interact(node: &Client, mut view: OverviewView) -> Result<(), End> {
+async fn interact(node: &Client, mut view: OverviewView) -> Result<(), ExitReason> {
     let mut terminal = Terminal::open()?;
     let mut keys = read_keys();
     let mut updates = interval(UPDATE_INTERVAL);
@@ -206,11 +206,11 @@ async fn interact(node: &Client, mut view: OverviewView) -> Result<(), End> {
             _ = resized.recv() => continue,
             _ = interrupted.recv() => return Ok(()),
             _ = terminated.recv() => return Ok(()),
-            key = keys.recv() => key.unwrap_or(Key::End),
+            key = keys.recv() => key.unwrap_or(Key::ExitReason),
         };
 
         match (screen.press(key), screen.chosen(&view)) {
-            (Action::End, _) => return Ok(()),
+            (Action::ExitReason, _) => return Ok(()),
             (Action::Suspend, _) => {
                 drop(terminal);
                 // Suspend the whole job, as the terminal does on Ctrl-Z. The call returns after `fg`.
@@ -321,7 +321,7 @@ mod tests {
         assert_eq!(press(&mut screen, &[Enter]), Action::Explain);
 
         assert_eq!(press(&mut screen, &[Esc]), Action::None, "the first Escape removes the filter");
-        assert_eq!(press(&mut screen, &[Esc]), Action::End);
+        assert_eq!(press(&mut screen, &[Esc]), Action::ExitReason);
     }
 
     #[test]
@@ -329,7 +329,7 @@ mod tests {
         let mut screen = Screen { page: Some(String::new()), ..Screen::default() };
 
         assert_eq!(press(&mut screen, &[Char('q')]), Action::None);
-        assert_eq!((screen.page.take(), press(&mut screen, &[Down, Char('q')])), (None, Action::End));
+        assert_eq!((screen.page.take(), press(&mut screen, &[Down, Char('q')])), (None, Action::ExitReason));
         assert_eq!(screen.choice.row, Some(1));
     }
 
@@ -339,7 +339,7 @@ mod tests {
         let mut screen = Screen { is_typing: true, ..Screen::default() };
 
         let actions = ['z', 'c', 'd', 'a'].map(|letter| control(letter).map(|key| screen.press(key)));
-        assert_eq!(actions, [Some(Action::Suspend), Some(Action::End), Some(Action::End), None]);
+        assert_eq!(actions, [Some(Action::Suspend), Some(Action::ExitReason), Some(Action::ExitReason), None]);
         assert_eq!(screen.choice.filter, "");
     }
 }

@@ -19,14 +19,14 @@ use tokio::process::{Child, Command};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::sleep;
 
-use super::{End, ask, environment, print};
+use super::{ExitReason, ask, environment, print};
 use crate::client::Client;
 use crate::ui::forwarder::Forwarder;
 
 /// Interval between checks whether ssh has opened the tunnel. That can take long if ssh prompts for a password.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-pub(super) async fn run(args: &args::Ui) -> Result<(), End> {
+pub(super) async fn run(args: &args::Ui) -> Result<(), ExitReason> {
     // Catch these signals, so that the private directories are still removed after Ctrl-C or a closed terminal.
     let mut signals = [SignalKind::interrupt(), SignalKind::terminate(), SignalKind::hangup()].map(signal);
     let [Ok(interrupt), Ok(terminate), Ok(hangup)] = &mut signals else {
@@ -41,7 +41,7 @@ pub(super) async fn run(args: &args::Ui) -> Result<(), End> {
     }
 }
 
-async fn open(args: &args::Ui) -> Result<(), End> {
+async fn open(args: &args::Ui) -> Result<(), ExitReason> {
     let has_display = ["DISPLAY", "WAYLAND_DISPLAY", "BROWSER"].iter().any(|name| environment(name).is_some());
 
     if let Some(host) = &args.host {
@@ -69,7 +69,7 @@ async fn open(args: &args::Ui) -> Result<(), End> {
 }
 
 /// Serves the page until Ctrl-C.
-async fn serve(args: &args::Ui, node: Client, has_display: bool) -> Result<(), End> {
+async fn serve(args: &args::Ui, node: Client, has_display: bool) -> Result<(), ExitReason> {
     let address = args.listen.unwrap_or_else(|| SocketAddr::from((Ipv4Addr::LOCALHOST, 0)));
     if !address.ip().is_loopback() {
         return Err(anyhow!("--listen {address}: only a loopback address is allowed, such as 127.0.0.1").into());

@@ -53,7 +53,7 @@ pub use key::{KeyFile, backend_key_text, key_line, keygen, read_key_file};
 pub use lb::{LbConfig, Mode};
 pub use log::LogConfig;
 pub use node::{GOSSIP_PORT, NodeConfig, RestartPolicy, host_name};
-pub use program::{Form, PROGRAMS_MAX, ProcessConfig, ProgramConfig, WrittenProcess};
+pub use program::{PROGRAMS_MAX, ProcessConfig, ProgramConfig, ProgramSyntax, WrittenProcess};
 pub use reload::{check_deploy, check_moves, check_permissions, check_reload, restart_needed};
 pub use scrimp_discovery::Engine;
 use scrimp_model::member::Role;
@@ -362,7 +362,7 @@ impl Config {
     /// Returns the settings of `[program]` or `-- COMMAND`, if there is a command.
     #[must_use]
     pub fn single_program(&self) -> Option<&ProgramConfig> {
-        self.programs.iter().find(|program| program.form != Form::List)
+        self.programs.iter().find(|program| program.form != ProgramSyntax::List)
     }
 
     /// Returns the settings of the gossip for a role.

@@ -30,7 +30,7 @@ pub struct ProgramConfig {
     /// The name, which no other program of this machine has.
     pub name: ProgramName,
     /// How the program is written in the configuration.
-    pub form: Form,
+    pub form: ProgramSyntax,
     /// How the program is started.
     pub process: ProcessConfig,
     /// The time from SIGTERM to SIGKILL.
@@ -44,7 +44,7 @@ pub struct ProgramConfig {
 
 /// How a program is written in the configuration.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Form {
+pub enum ProgramSyntax {
     /// `[program]` or `-- COMMAND`, named after its first application.
     Unnamed,
     /// `[program]` with `name`.
@@ -102,7 +102,7 @@ pub(super) struct ProgramTables {
 /// One `[program]` or `[[program]]`.
 struct Table {
     position: SourcePosition,
-    form: Form,
+    form: ProgramSyntax,
     /// `None` if the name is missing or invalid.
     name: Option<ProgramName>,
     /// How the program is started. The command is empty if it is missing or invalid.
@@ -129,17 +129,18 @@ pub(super) fn read(
     let mut tables = Vec::new();
 
     if root.has_list("program") {
-        tables.extend(root.sections("program").into_iter().map(|section| read_table(section, Form::List, true)));
+        tables
+            .extend(root.sections("program").into_iter().map(|section| read_table(section, ProgramSyntax::List, true)));
     } else {
         tables.extend(read_single(root, sources));
     }
 
     for site in sites {
         let sections = site.root.sections("program");
-        tables.extend(sections.into_iter().map(|section| read_table(section, Form::List, true).in_site(site)));
+        tables.extend(sections.into_iter().map(|section| read_table(section, ProgramSyntax::List, true).in_site(site)));
     }
 
-    if has_command_flag && let Some(first) = tables.iter().find(|table| table.form == Form::List) {
+    if has_command_flag && let Some(first) = tables.iter().find(|table| table.form == ProgramSyntax::List) {
         let message = "a list of programs cannot be combined with a command after --: move that command to the list";
         config_errors.add(first.position.clone(), message);
     }
@@ -156,7 +157,7 @@ fn read_single(root: &mut Section<'_>, sources: &Sources<'_>) -> Option<Table> {
         return None;
     }
 
-    let form = if section.has("name") { Form::Named } else { Form::Unnamed };
+    let form = if section.has("name") { ProgramSyntax::Named } else { ProgramSyntax::Unnamed };
     let needs_command = !sources.has_program && !has_command_flag;
     let mut table = read_table(section, form, needs_command);
     if has_command_flag {
@@ -166,10 +167,10 @@ fn read_single(root: &mut Section<'_>, sources: &Sources<'_>) -> Option<Table> {
     Some(Table { is_only_flag: !has_section, ..table })
 }
 
-fn read_table(mut section: Section<'_>, form: Form, needs_command: bool) -> Table {
+fn read_table(mut section: Section<'_>, form: ProgramSyntax, needs_command: bool) -> Table {
     let name = match form {
-        Form::List => section.require("name", "for example name = \"shop\"", value::parse),
-        Form::Unnamed | Form::Named => section.take("name", value::parse),
+        ProgramSyntax::List => section.require("name", "for example name = \"shop\"", value::parse),
+        ProgramSyntax::Unnamed | ProgramSyntax::Named => section.take("name", value::parse),
     };
     let command = if needs_command {
         section.require("command", "write a list, like command = [\"node\", \"server.js\"]", command)
@@ -232,11 +233,11 @@ impl ProgramTables {
 
     /// Whether some program has an explicit `name`. Such a program can run without an application.
     pub(super) fn has_named(&self) -> bool {
-        self.tables.iter().any(|table| table.form != Form::Unnamed)
+        self.tables.iter().any(|table| table.form != ProgramSyntax::Unnamed)
     }
 
     pub(super) fn has_list(&self) -> bool {
-        self.tables.iter().any(|table| table.form == Form::List)
+        self.tables.iter().any(|table| table.form == ProgramSyntax::List)
     }
 
     /// Records an error for each program without `user`. This is for the machine of a balancer, where programs must not
@@ -304,7 +305,7 @@ impl ProgramTables {
         config_errors: &ErrorCollector,
     ) {
         // Only the first table can be unnamed.
-        let Some(table) = self.tables.first_mut().filter(|table| table.form == Form::Unnamed) else { return };
+        let Some(table) = self.tables.first_mut().filter(|table| table.form == ProgramSyntax::Unnamed) else { return };
         let first_app = apps.iter().zip(default_owners).find(|(_, owner)| **owner == Some(0));
         table.name = first_app.map(|((_, app), _)| app.app.name.clone().into());
         if table.name.is_some() {
@@ -362,8 +363,9 @@ impl ProgramTables {
         let in_site: Vec<(usize, &Table)> =
             self.tables.iter().enumerate().filter(|(_, table)| table.site.as_ref() == site).collect();
         let name = Some(app.app.name.clone().into());
-        let is_owner =
-            |table: &Table| table.form != Form::List || table.name == name || (*has_auto_port && in_site.len() == 1);
+        let is_owner = |table: &Table| {
+            table.form != ProgramSyntax::List || table.name == name || (*has_auto_port && in_site.len() == 1)
+        };
         let owner = in_site.iter().find(|(_, table)| is_owner(table)).map(|(at, _)| *at);
 
         // An automatic port without a program is an error, except in the main file of a backend that has no programs at

@@ -8,7 +8,7 @@ use scrimp_model::member::Role;
 use scrimp_model::name::{AppName, ProgramName, SiteName};
 use scrimp_model::tunnel::{USES_MAX, Use};
 
-use crate::{AppConfig, Config, Form, LbConfig, ProgramConfig};
+use crate::{AppConfig, Config, LbConfig, ProgramConfig, ProgramSyntax};
 
 const KEY_REMOVED: &str = "cluster.key: this node runs with a key, and the new configuration has none: restore the key file, \
                            or restart the node to run without a key";
@@ -158,12 +158,12 @@ impl Config {
     /// Lets a `[program]` without `name` keep the name under which it is `running`. Such a program is named after its
     /// first application, so renaming that application would otherwise stop the program and start another one.
     pub fn keep_program_name(&mut self, running: &[ProgramConfig]) {
-        let Some(old) = running.iter().find(|old| old.form != Form::List) else { return };
+        let Some(old) = running.iter().find(|old| old.form != ProgramSyntax::List) else { return };
         let is_name_taken = self.programs.iter().any(|new| new.name == old.name);
         if is_name_taken {
             return;
         }
-        let Some(new) = self.programs.iter_mut().find(|new| new.form == Form::Unnamed) else { return };
+        let Some(new) = self.programs.iter_mut().find(|new| new.form == ProgramSyntax::Unnamed) else { return };
 
         let implied_name = Some(std::mem::replace(&mut new.name, old.name.clone()));
         for app in self.apps.iter_mut().filter(|app| app.program == implied_name) {

@@ -5,9 +5,9 @@ use http::{Method, Response};
 use scrimp_model::Failure;
 use scrimp_sys::http_client::Body;
 
-use super::answers;
 use super::connection::read_json;
 use super::provider::{Listing, Provider, Work};
+use super::responses;
 use crate::registry_client::RegistryClient;
 
 /// The header in which Consul sends the version of a response, for blocking queries.
@@ -35,7 +35,7 @@ impl Consul {
     async fn read_text(&mut self) -> Result<String, Failure> {
         let response = self.query("").await?;
         self.index = index(response.headers()).ok_or("the response has no X-Consul-Index")?;
-        answers::of_consul(&read_json(response).await?).map_err(Failure::from)
+        responses::of_consul(&read_json(response).await?).map_err(Failure::from)
     }
 }
 

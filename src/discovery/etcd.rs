@@ -8,9 +8,9 @@ use scrimp_model::Failure;
 use scrimp_sys::http_client::Body;
 use serde_json::{Value, json};
 
-use super::answers;
 use super::connection::read_json;
 use super::provider::{Listing, Provider, Work};
+use super::responses;
 use crate::registry_client::RegistryClient;
 
 pub(super) struct Etcd {
@@ -50,7 +50,7 @@ impl Etcd {
         self.log_in().await?;
 
         let response = read_json(self.post("/v3/kv/range", &key_range(&self.client.registry.key)).await?).await?;
-        let (list, revision) = answers::of_etcd(&response)?;
+        let (list, revision) = responses::of_etcd(&response)?;
         self.revision = revision;
 
         self.client.end_read();

@@ -5,9 +5,9 @@ use http::{Method, Response};
 use scrimp_model::Failure;
 use scrimp_sys::http_client::Body;
 
-use super::answers;
 use super::connection::read_json;
 use super::provider::{Listing, Provider, Work};
+use super::responses;
 use crate::registry_client::RegistryClient;
 
 pub(super) struct Kubernetes {
@@ -34,7 +34,7 @@ impl Kubernetes {
     }
 
     async fn read_text(&mut self) -> Result<String, Failure> {
-        let (list, version) = answers::of_kubernetes(&read_json(self.query("").await?).await?)?;
+        let (list, version) = responses::of_kubernetes(&read_json(self.query("").await?).await?)?;
         self.version = version;
         Ok(list)
     }

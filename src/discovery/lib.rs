@@ -1,7 +1,7 @@
 //! Service discovery for backends that run no scrimp. Their list comes from a source: the configuration, a file, the
 //! DNS, a service registry such as etcd, an HTTP URL, standard input or a command.
 //!
-//! [`follow`] reads one [`Source`] until it is cancelled, and publishes its newest list as an [`Answer`]. The same
+//! [`follow`] reads one [`Source`] until it is cancelled, and publishes its newest list as a [`SourceState`]. The same
 //! rules hold for all sources:
 //!
 //! - If a source cannot be read, its last list stays in use. It is retried with a backoff from 0.1 s to 30 s.
@@ -17,7 +17,6 @@
 //! Each kind of source has its own module, which implements the trait `Provider`.
 
 mod admission;
-mod answers;
 mod connection;
 mod consul;
 mod dns_hosts;
@@ -32,6 +31,7 @@ mod provider;
 mod redis;
 mod registry;
 mod registry_client;
+mod responses;
 pub mod saved_lists;
 mod source;
 mod stream;
@@ -82,7 +82,7 @@ const LIST_STAYS: &str = "the last good list stays in use";
 
 /// The current state of a source: its last good list of backends, and its problem, if any.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Answer {
+pub struct SourceState {
     /// The backends of the last good list. An empty list replaces them only if the source is authoritative, like
     /// Kubernetes.
     pub lines: Vec<Line>,
@@ -95,12 +95,12 @@ pub struct Answer {
 }
 
 /// The newest list of backends from each source of service discovery.
-pub type Answers = BTreeMap<Source, Arc<Answer>>;
+pub type SourceStates = BTreeMap<Source, Arc<SourceState>>;
 
-/// Reads `source` until `stop` is cancelled, and publishes the result of each read in `answers`. If `answers` already
+/// Reads `source` until `stop` is cancelled, and publishes the result of each read in `states`. If `states` already
 /// has a list for the source, that list stays in use until the first successful read.
-pub async fn follow(source: Source, answers: watch::Sender<Answers>, stop: CancellationToken) {
-    let mut answer = answers.get().get(&source).map(|answer| Answer::clone(answer)).unwrap_or_default();
+pub async fn follow(source: Source, states: watch::Sender<SourceStates>, stop: CancellationToken) {
+    let mut state = states.get().get(&source).map(|state| SourceState::clone(state)).unwrap_or_default();
     let mut reader = Reader::new(source.open());
     let mut names = NameCache::default();
 
@@ -110,15 +110,15 @@ pub async fn follow(source: Source, answers: watch::Sender<Answers>, stop: Cance
             match read.and_then(|listing| Ok((List::read(&listing.text)?, listing))) {
                 Ok((list, listing)) => {
                     let admission = Admission::new(&source, &listing).await;
-                    answer.update(names.resolve(list, &admission).await, listing.is_authoritative);
+                    state.update(names.resolve(list, &admission).await, listing.is_authoritative);
                 }
-                Err(problem) => answer.fail(problem),
+                Err(problem) => state.fail(problem),
             }
 
             // Read more often if the list has host names, because nothing signals a change of their addresses.
             reader.interval = if names.is_empty() { Duration::MAX } else { dns_hosts::INTERVAL };
-            answers.send_modify(|answers| {
-                answers.insert(source.clone(), Arc::new(answer.clone()));
+            states.send_modify(|states| {
+                states.insert(source.clone(), Arc::new(state.clone()));
             });
         }
     };
@@ -192,7 +192,7 @@ impl Reader {
     }
 }
 
-impl Answer {
+impl SourceState {
     /// Stores a new list. If it is empty, the earlier backends are kept, unless the source is authoritative.
     fn update(&mut self, list: List, is_authoritative: bool) {
         self.is_empty = list.lines.is_empty();
@@ -222,15 +222,15 @@ pub mod testing {
     use scrimp_model::name::Port;
 
     use super::line::List;
-    use super::{Container, answers, connection, web, zookeeper};
+    use super::{Container, connection, responses, web, zookeeper};
 
     /// Parses `bytes` as a response of the registry that `kind` selects, and then parses the list in that response.
-    pub fn read_answer(kind: u8, bytes: &[u8]) {
+    pub fn read_response(kind: u8, bytes: &[u8]) {
         let json = || connection::parse_json(bytes);
         let list = match kind % 6 {
-            0 => json().and_then(|response| answers::of_etcd(&response)).map(|(list, _)| list),
-            1 => json().and_then(|response| answers::of_consul(&response)),
-            2 => json().and_then(|response| answers::of_kubernetes(&response)).map(|(list, _)| list),
+            0 => json().and_then(|response| responses::of_etcd(&response)).map(|(list, _)| list),
+            1 => json().and_then(|response| responses::of_consul(&response)),
+            2 => json().and_then(|response| responses::of_kubernetes(&response)).map(|(list, _)| list),
             3 => read_containers(&String::from_utf8_lossy(bytes)),
             4 => web::lines(&String::from_utf8_lossy(bytes)),
             _ => read_frames(bytes),

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use scrimp_model::document::digest_of;
 use scrimp_sys::state_file::{StateDirectory, StateFile};
 
-use crate::{Answer, Answers, Line, Source};
+use crate::{Line, Source, SourceState, SourceStates};
 
 /// The file that keeps the last valid backend lists of service discovery across restarts.
 #[derive(Debug)]
@@ -43,11 +43,11 @@ impl SavedLists {
         lists
     }
 
-    /// Saves the non-empty backend lists in `answers`. Writes the file only if its content has changed.
-    pub fn keep(&mut self, answers: &Answers) {
+    /// Saves the non-empty backend lists in `states`. Writes the file only if its content has changed.
+    pub fn save(&mut self, states: &SourceStates) {
         let mut text = String::new();
-        for (source, answer) in answers.iter().filter(|(_, answer)| !answer.lines.is_empty()) {
-            text += &section(source, answer);
+        for (source, source_state) in states.iter().filter(|(_, source_state)| !source_state.lines.is_empty()) {
+            text += &section(source, source_state);
         }
 
         if text != self.written {
@@ -57,9 +57,9 @@ impl SavedLists {
     }
 }
 
-fn section(source: &Source, answer: &Arc<Answer>) -> String {
+fn section(source: &Source, source_state: &Arc<SourceState>) -> String {
     let mut text = format!("# {}\n", key(source));
-    for line in &answer.lines {
+    for line in &source_state.lines {
         let _ = writeln!(text, "{line}");
     }
     text
@@ -90,15 +90,15 @@ mod tests {
         let lines = |text: &str| text.split(' ').map(|line| line.parse().unwrap()).collect::<Vec<Line>>();
         let first = lines("10.0.0.1:80,weight=3 [fd00::1]:81,priority=2");
         let second = lines("10.0.0.2");
-        let answer = |lines: &[Line]| Arc::new(Answer { lines: lines.to_vec(), ..Answer::default() });
-        let answers = Answers::from([
-            (sources[0].clone(), answer(&first)),
-            (sources[1].clone(), answer(&second)),
-            (sources[2].clone(), answer(&[])),
+        let source_state = |lines: &[Line]| Arc::new(SourceState { lines: lines.to_vec(), ..SourceState::default() });
+        let states = SourceStates::from([
+            (sources[0].clone(), source_state(&first)),
+            (sources[1].clone(), source_state(&second)),
+            (sources[2].clone(), source_state(&[])),
         ]);
 
         assert!(SavedLists::new(&state).read().is_empty());
-        SavedLists::new(&state).keep(&answers);
+        SavedLists::new(&state).save(&states);
         let read = SavedLists::new(&state).read();
         assert_eq!(sources.map(|source| read.get(&key(&source)).cloned()), [Some(first), Some(second), None]);
     }

@@ -147,7 +147,7 @@ async fn php(args: &args::Php) -> ExitCode {
         workers: args.workers,
         fpm: args.fpm.as_deref(),
         port: port.as_deref(),
-        path: &path,
+        search_path: &path,
     };
 
     match scrimp_php::run(options).await {
@@ -205,11 +205,11 @@ fn invalid(error: &str) -> ExitCode {
 }
 
 /// Reports how a command has failed, and returns its exit status.
-fn end(end: scrimp_cli::End) -> ExitCode {
+fn end(end: scrimp_cli::ExitReason) -> ExitCode {
     match end {
-        scrimp_cli::End::Failed(error) => failed(format!("{error:#}")),
-        scrimp_cli::End::ConfigErrors(config_errors) => wrong_config(config_errors),
-        scrimp_cli::End::Invalid(error) => invalid(&error),
-        scrimp_cli::End::Status(status) => ExitCode::from(status),
+        scrimp_cli::ExitReason::Failed(error) => failed(format!("{error:#}")),
+        scrimp_cli::ExitReason::ConfigErrors(config_errors) => wrong_config(config_errors),
+        scrimp_cli::ExitReason::Invalid(error) => invalid(&error),
+        scrimp_cli::ExitReason::Status(status) => ExitCode::from(status),
     }
 }

@@ -7,7 +7,7 @@
 //!
 //! **If the floating address replaces its holder's own address** (AWS), it is always probed too, even by the holder.
 //! The holder's `public_addresses` are then empty, or have an address that no longer responds. So look for a balancer's
-//! response at its own addresses and at the floating one, and compare [`Answer::node`] with its name. The former holder
+//! response at its own addresses and at the floating one, and compare [`ProbeResponse::node`] with its name. The former holder
 //! publishes its new address some seconds after it has got it.
 
 pub(crate) mod results;
@@ -64,7 +64,7 @@ pub type Probes = BTreeMap<IpAddr, Probe>;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Probe {
     /// The response of port 80 to the request for the ready path.
-    pub answer: Answer,
+    pub response: ProbeResponse,
     /// The time since which all probes have had the same response.
     pub since: Instant,
     /// The time since which port 443 accepts connections. `None` if it does not, or is not tested.
@@ -72,20 +72,20 @@ pub struct Probe {
 }
 
 impl Probe {
-    pub(crate) fn new(answer: Answer, since: Instant) -> Self {
-        Self { answer, since, https_since: None }
+    pub(crate) fn new(response: ProbeResponse, since: Instant) -> Self {
+        Self { response, since, https_since: None }
     }
 
     /// Returns the balancer that responds at this port, 80 or 443, and since when it does. `None` if no balancer does.
     fn at_port(&self, port: u16) -> Option<(&NodeName, Instant)> {
-        Some((self.answer.node()?, if port == PORT.get() { self.since } else { self.https_since? }))
+        Some((self.response.node()?, if port == PORT.get() { self.since } else { self.https_since? }))
     }
 }
 
 /// Returns the sockets at which the newest probes have reached a balancer other than `own`. Each comes with that
 /// balancer's name, and the time since which it responds.
 #[must_use]
-pub fn answers(probes: &Probes, own: &NodeName) -> BTreeMap<SocketAddr, (NodeName, Instant)> {
+pub fn reached_balancers(probes: &Probes, own: &NodeName) -> BTreeMap<SocketAddr, (NodeName, Instant)> {
     let mut reached = BTreeMap::new();
     for (address, probe) in probes {
         for socket in sockets(*address, true) {
@@ -103,31 +103,31 @@ pub fn answers(probes: &Probes, own: &NodeName) -> BTreeMap<SocketAddr, (NodeNam
 /// The result of one probe.
 enum Outcome {
     /// The response of port 80, and whether the next probe should begin with a PROXY protocol header.
-    Http { answer: Answer, needs_header: bool },
+    Http { response: ProbeResponse, needs_header: bool },
     /// Whether port 443 has accepted a connection.
     Https(bool),
 }
 
 /// The response of port 80 to a request for the ready path.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Answer {
+pub enum ProbeResponse {
     /// A balancer of this cluster has responded that it is ready. Holds the node name from its response.
     Ready(NodeName),
     /// A balancer of this cluster has responded with this name, and is not ready.
     NotReady(NodeName),
     /// Another HTTP server, or a balancer of another cluster, has responded.
-    Stranger,
+    ForeignServer,
     /// No response came within 1 s, or the connection was refused.
     Missing,
 }
 
-impl Answer {
+impl ProbeResponse {
     /// Returns the name of the balancer that has responded, ready or not. `None` if no balancer of this cluster has.
     #[must_use]
     pub fn node(&self) -> Option<&NodeName> {
         match self {
             Self::Ready(node) | Self::NotReady(node) => Some(node),
-            Self::Stranger | Self::Missing => None,
+            Self::ForeignServer | Self::Missing => None,
         }
     }
 }
@@ -254,11 +254,11 @@ fn forget_unwanted(probes: &mut Probes, wanted: &BTreeSet<SocketAddr>) {
 /// Stores the outcome of a probe. An outcome for port 443 is ignored until the address has one for port 80.
 fn record(probes: &mut Probes, address: IpAddr, outcome: Outcome, now: Instant) {
     match (outcome, probes.get_mut(&address)) {
-        (Outcome::Http { answer, .. }, None) => {
-            probes.insert(address, Probe::new(answer, now));
+        (Outcome::Http { response, .. }, None) => {
+            probes.insert(address, Probe::new(response, now));
         }
-        (Outcome::Http { answer, .. }, Some(last)) if last.answer != answer => {
-            last.answer = answer;
+        (Outcome::Http { response, .. }, Some(last)) if last.response != response => {
+            last.response = response;
             last.since = now;
         }
         (Outcome::Https(is_open), Some(last)) => last.https_since = is_open.then(|| last.https_since.unwrap_or(now)),
@@ -327,28 +327,28 @@ async fn probe(address: SocketAddr, cluster: &ClusterName, needs_header: bool) -
 
     let attempts = async {
         if needs_header
-            && let Some(answer) = request_ready_path(address, cluster, true).await
-            && answer.node().is_some()
+            && let Some(response) = request_ready_path(address, cluster, true).await
+            && response.node().is_some()
         {
-            return Outcome::Http { answer, needs_header: true };
+            return Outcome::Http { response, needs_header: true };
         }
 
-        if let Some(answer) = request_ready_path(address, cluster, false).await {
-            return Outcome::Http { answer, needs_header: false };
+        if let Some(response) = request_ready_path(address, cluster, false).await {
+            return Outcome::Http { response, needs_header: false };
         }
 
-        let answer = request_ready_path(address, cluster, true).await.unwrap_or(Answer::Missing);
-        let is_balancer = answer.node().is_some();
-        Outcome::Http { answer, needs_header: is_balancer }
+        let response = request_ready_path(address, cluster, true).await.unwrap_or(ProbeResponse::Missing);
+        let is_balancer = response.node().is_some();
+        Outcome::Http { response, needs_header: is_balancer }
     };
 
-    timeout(TIMEOUT, attempts).await.unwrap_or(Outcome::Http { answer: Answer::Missing, needs_header })
+    timeout(TIMEOUT, attempts).await.unwrap_or(Outcome::Http { response: ProbeResponse::Missing, needs_header })
 }
 
 /// Requests the ready path on a new connection, after a PROXY protocol header if `with_header` is set. Returns `None`
 /// if the server accepts the connection, but closes it without a response.
-async fn request_ready_path(address: SocketAddr, cluster: &ClusterName, with_header: bool) -> Option<Answer> {
-    let Ok(mut stream) = TcpStream::connect(address).await else { return Some(Answer::Missing) };
+async fn request_ready_path(address: SocketAddr, cluster: &ClusterName, with_header: bool) -> Option<ProbeResponse> {
+    let Ok(mut stream) = TcpStream::connect(address).await else { return Some(ProbeResponse::Missing) };
     if with_header {
         // Disable Nagle's algorithm, which would delay the request until the PROXY protocol header is acknowledged.
         stream.set_nodelay(true).ok()?;
@@ -362,14 +362,14 @@ async fn request_ready_path(address: SocketAddr, cluster: &ClusterName, with_hea
     let status = response.status().as_u16();
     let body = match response.into_body().read(BODY_BYTES_MAX).await {
         Ok(body) => body,
-        Err(ExchangeError::TooLong(_)) => return Some(Answer::Stranger),
-        Err(_) => return Some(Answer::Missing),
+        Err(ExchangeError::TooLong(_)) => return Some(ProbeResponse::ForeignServer),
+        Err(_) => return Some(ProbeResponse::Missing),
     };
 
     Some(match Identity::from_response(status, &body).filter(|(identity, _)| identity.cluster == *cluster) {
-        Some((identity, true)) => Answer::Ready(identity.node),
-        Some((identity, false)) => Answer::NotReady(identity.node),
-        None => Answer::Stranger,
+        Some((identity, true)) => ProbeResponse::Ready(identity.node),
+        Some((identity, false)) => ProbeResponse::NotReady(identity.node),
+        None => ProbeResponse::ForeignServer,
     })
 }
 
@@ -381,7 +381,7 @@ mod tests {
     use super::*;
 
     /// Probes a server that sends `response`, and then keeps the connection open.
-    async fn answer_to(response: String) -> Option<Answer> {
+    async fn probe_with_response(response: String) -> Option<ProbeResponse> {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
 
@@ -401,11 +401,11 @@ mod tests {
             |status, body: &str| format!("HTTP/1.1 {status} x\r\ncontent-length: {}\r\n\r\n{body}", body.len());
         let name: NodeName = "b".parse().unwrap();
 
-        assert_eq!(answer_to(response(200, "ready shop b")).await, Some(Answer::Ready(name.clone())));
-        assert_eq!(answer_to(response(503, "not-ready shop b")).await, Some(Answer::NotReady(name)));
-        assert_eq!(answer_to(response(200, "ready blog b")).await, Some(Answer::Stranger));
+        assert_eq!(probe_with_response(response(200, "ready shop b")).await, Some(ProbeResponse::Ready(name.clone())));
+        assert_eq!(probe_with_response(response(503, "not-ready shop b")).await, Some(ProbeResponse::NotReady(name)));
+        assert_eq!(probe_with_response(response(200, "ready blog b")).await, Some(ProbeResponse::ForeignServer));
 
         let endless = format!("HTTP/1.1 200 OK\r\n\r\nready shop b{}", " ".repeat(BODY_BYTES_MAX));
-        assert_eq!(answer_to(endless).await, Some(Answer::Stranger));
+        assert_eq!(probe_with_response(endless).await, Some(ProbeResponse::ForeignServer));
     }
 }

@@ -12,7 +12,7 @@ use aws_lc_rs::digest::{Context, SHA256};
 use http::HeaderValue;
 use parking_lot::Mutex;
 
-use crate::site::Found;
+use crate::site::OpenedFile;
 
 /// Maximum size of a file that is hashed before its first response is sent. Hashing this much takes about 10 ms.
 const INLINE_BYTES_MAX: u64 = 8 << 20;
@@ -59,7 +59,7 @@ type Hash = [u8; 16];
 
 /// A cache of the entity tags of one directory's files.
 #[derive(Debug, Default)]
-pub struct Tags {
+pub struct EtagCache {
     state: Mutex<State>,
     /// Held while a large file is hashed, so that the disk reads only one such file at a time.
     background_lock: tokio::sync::Mutex<()>,
@@ -71,10 +71,10 @@ struct State {
     waiting: HashSet<Version>,
 }
 
-impl Tags {
+impl EtagCache {
     /// Returns the `ETag` of a file. Returns `None` for a large file until it has been hashed in the background, and
     /// for a file that changes while it is hashed or cannot be read.
-    pub(crate) async fn get(self: &Arc<Self>, found: &Arc<Found>) -> Option<HeaderValue> {
+    pub(crate) async fn get(self: &Arc<Self>, found: &Arc<OpenedFile>) -> Option<HeaderValue> {
         let version = Version::of(&found.metadata);
         let cached = self.state.lock().hashes.get(&version).copied();
 
@@ -91,28 +91,28 @@ impl Tags {
     }
 
     /// Starts a task that hashes a file. Does nothing if the file is already queued, or if the queue is full.
-    fn hash_in_background(self: &Arc<Self>, found: &Arc<Found>, version: Version) {
+    fn hash_in_background(self: &Arc<Self>, found: &Arc<OpenedFile>, version: Version) {
         let mut state = self.state.lock();
         if state.waiting.len() >= WAITING_MAX || state.waiting.contains(&version) {
             return;
         }
         state.waiting.insert(version);
 
-        let tags = Arc::clone(self);
+        let etags = Arc::clone(self);
         let found = Arc::clone(found);
         tokio::spawn(async move {
             tokio::time::sleep(SETTLED_AFTER).await;
-            let _guard = tags.background_lock.lock().await;
+            let _guard = etags.background_lock.lock().await;
 
             // Ignore a failure: the next request for the file starts another attempt.
-            let _ = tags.hash(&found, version).await;
-            tags.state.lock().waiting.remove(&version);
+            let _ = etags.hash(&found, version).await;
+            etags.state.lock().waiting.remove(&version);
         });
     }
 
     /// Hashes a file, and caches the result unless the file was changed very recently. Fails if the file changes while
     /// it is read.
-    async fn hash(&self, found: &Found, version: Version) -> io::Result<Hash> {
+    async fn hash(&self, found: &OpenedFile, version: Version) -> io::Result<Hash> {
         let is_settled = version.is_settled();
 
         let mut context = Context::new(&SHA256);

@@ -11,7 +11,7 @@ mod respond;
 mod server;
 mod site;
 
-pub use etag::Tags;
+pub use etag::EtagCache;
 pub use respond::send;
 pub use server::{Server, listen, serve};
-pub use site::{Found, Miss, Site, Wanted, decode_path, is_hidden, with_slash};
+pub use site::{FileRequest, LookupError, OpenedFile, Site, decode_path, is_hidden, with_slash};

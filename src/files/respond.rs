@@ -24,8 +24,8 @@ use tower::ServiceExt as _;
 use tower_http::services::ServeDir;
 use tower_http::services::fs::{Backend, File, Metadata, ServeFileSystemResponseBody as Body};
 
-use crate::etag::Tags;
-use crate::site::{Found, Miss, Site, Wanted};
+use crate::etag::EtagCache;
+use crate::site::{FileRequest, LookupError, OpenedFile, Site};
 
 /// Maximum size of one read from a file.
 const CHUNK_BYTES_MAX: u64 = 64 * 1024;
@@ -41,29 +41,29 @@ const REFUSED: Kind = Kind::new("refused-file", Alerting::Never);
 ///
 /// # Errors
 /// If a local failure prevents opening the file, although it may exist.
-pub(crate) async fn respond(site: &Site, tags: &Arc<Tags>, request: Request<()>) -> io::Result<Response<Body>> {
+pub(crate) async fn respond(site: &Site, etags: &Arc<EtagCache>, request: Request<()>) -> io::Result<Response<Body>> {
     if let Some(rejection) = reject_method(&request) {
         return Ok(rejection);
     }
 
-    let found = match site.find(wanted(&request)) {
+    let found = match site.find(file_request(&request)) {
         Ok(found) => found,
-        Err(Miss::Absent | Miss::Refused) => return Ok(not_found(site, &request).await),
-        Err(Miss::Directory(path)) => {
+        Err(LookupError::Absent | LookupError::Refused) => return Ok(not_found(site, &request).await),
+        Err(LookupError::Directory(path)) => {
             let location = request.uri().query().map_or_else(|| path.clone(), |query| format!("{path}?{query}"));
             let mut response = empty(StatusCode::MOVED_PERMANENTLY);
             response.headers_mut().insert(LOCATION, location.try_into().map_err(io::Error::other)?);
             return Ok(response);
         }
-        Err(Miss::Private(error)) => {
+        Err(LookupError::Private(error)) => {
             report_private_file(site, &error);
             return Ok(not_found(site, &request).await);
         }
-        Err(Miss::Failed(error)) => return Err(error),
+        Err(LookupError::Failed(error)) => return Err(error),
     };
 
     let is_html = found.name.rsplit_once('.').is_some_and(|(_, extension)| extension.eq_ignore_ascii_case("html"));
-    let mut response = send(found, tags, request).await?;
+    let mut response = send(found, etags, request).await?;
     let has_extension_rules = || site.settings.rules.iter().any(|rule| !rule.extensions.is_empty());
     if is_html && has_extension_rules() {
         // An HTML file can be served at a URL without `.html`. Mark the response, so that the balancer still applies
@@ -102,7 +102,7 @@ fn reject_method(request: &Request<()>) -> Option<Response<Body>> {
 ///
 /// # Errors
 /// If the file's extension is too long for a URL.
-pub async fn send(found: Found, tags: &Arc<Tags>, mut request: Request<()>) -> io::Result<Response<Body>> {
+pub async fn send(found: OpenedFile, etags: &Arc<EtagCache>, mut request: Request<()>) -> io::Result<Response<Body>> {
     if let Some(rejection) = reject_method(&request) {
         return Ok(rejection);
     }
@@ -115,7 +115,7 @@ pub async fn send(found: Found, tags: &Arc<Tags>, mut request: Request<()>) -> i
     let path = format!("/file.{}", utf8_percent_encode(extension, NON_ALPHANUMERIC));
     *request.uri_mut() = Uri::try_from(path).map_err(io::Error::other)?;
 
-    let tag = tags.get(&found).await;
+    let tag = etags.get(&found).await;
     let mut response = match evaluate_conditions(&mut request, &found, tag.as_ref()).await {
         Some(status) => empty(status),
         None => serve(&found, request).await,
@@ -139,7 +139,7 @@ pub async fn send(found: Found, tags: &Arc<Tags>, mut request: Request<()>) -> i
 /// Returns a 404 response. For a browser, its body is the directory's `404.html`. Other clients get no body, so that a
 /// balancer that retries at the next backend can reuse its connection.
 async fn not_found(site: &Site, request: &Request<()>) -> Response<Body> {
-    let Some(page) = site.page_for_404(wanted(request)) else { return empty(StatusCode::NOT_FOUND) };
+    let Some(page) = site.page_for_404(file_request(request)) else { return empty(StatusCode::NOT_FOUND) };
 
     // Serve the page for a new request, so that the client's conditional and range headers do not apply to it.
     let mut plain = Request::new(());
@@ -161,7 +161,7 @@ async fn not_found(site: &Site, request: &Request<()>) -> Response<Body> {
 /// range.
 async fn evaluate_conditions(
     request: &mut Request<()>,
-    found: &Arc<Found>,
+    found: &Arc<OpenedFile>,
     tag: Option<&HeaderValue>,
 ) -> Option<StatusCode> {
     let uri = request.uri().clone();
@@ -248,14 +248,14 @@ pub(crate) fn empty(status: StatusCode) -> Response<Body> {
     response
 }
 
-fn wanted(request: &Request<()>) -> Wanted<'_> {
+fn file_request(request: &Request<()>) -> FileRequest<'_> {
     const HTML: &[u8] = b"text/html";
 
     let headers = request.headers();
     let lists_html =
         |value: &HeaderValue| value.as_bytes().windows(HTML.len()).any(|part| part.eq_ignore_ascii_case(HTML));
 
-    Wanted {
+    FileRequest {
         path: request.uri().path(),
         prefix: headers.get_all("x-forwarded-prefix").iter().next_back().and_then(|value| value.to_str().ok()),
         accepts_html: headers.get_all(ACCEPT).iter().any(lists_html),
@@ -263,7 +263,7 @@ fn wanted(request: &Request<()>) -> Wanted<'_> {
 }
 
 /// Lets `tower-http` build the response for an open file.
-async fn serve(found: &Arc<Found>, request: Request<()>) -> Response<Body> {
+async fn serve(found: &Arc<OpenedFile>, request: Request<()>) -> Response<Body> {
     let chunk_bytes = usize::try_from(found.metadata.len().clamp(1, CHUNK_BYTES_MAX)).unwrap_or(1);
     let service = ServeDir::with_backend("", OpenFile { found: Arc::clone(found), position: 0 });
 
@@ -275,7 +275,7 @@ async fn serve(found: &Arc<Found>, request: Request<()>) -> Response<Body> {
 /// The file system that `tower-http` sees: every path leads to the one file that is already open.
 #[derive(Clone)]
 struct OpenFile {
-    found: Arc<Found>,
+    found: Arc<OpenedFile>,
     position: u64,
 }
 

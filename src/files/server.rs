@@ -22,7 +22,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-use crate::etag::Tags;
+use crate::etag::EtagCache;
 use crate::respond::{empty, respond};
 use crate::site::Site;
 
@@ -128,14 +128,14 @@ async fn dropped<T>(mut channel: watch::Receiver<T>) {
 
 async fn serve_site(listener: std::net::TcpListener, sites: watch::Receiver<Arc<Site>>) -> io::Result<()> {
     let shutdown = dropped(sites.clone());
-    let tags = Arc::<Tags>::default();
+    let etags = Arc::<EtagCache>::default();
 
     let handler = move |request: Request<Incoming>| {
         let site = sites.get();
-        let tags = Arc::clone(&tags);
+        let etags = Arc::clone(&etags);
         let request = request.map(drop);
         async move {
-            respond(&site, &tags, request).await.unwrap_or_else(|error| {
+            respond(&site, &etags, request).await.unwrap_or_else(|error| {
                 log_failure(&site, &error);
                 empty(StatusCode::INTERNAL_SERVER_ERROR)
             })

@@ -31,7 +31,7 @@ pub struct Site {
 
 /// The parts of a request that choose a file.
 #[derive(Debug, Clone, Copy)]
-pub struct Wanted<'a> {
+pub struct FileRequest<'a> {
     /// The percent-encoded path, without the query.
     pub path: &'a str,
     /// The value of `X-Forwarded-Prefix`.
@@ -42,7 +42,7 @@ pub struct Wanted<'a> {
 
 /// An open regular file.
 #[derive(Debug)]
-pub struct Found {
+pub struct OpenedFile {
     /// The path below the directory, without a leading slash.
     pub name: String,
     /// The file, open for reading.
@@ -53,7 +53,7 @@ pub struct Found {
 
 /// Why no file is served.
 #[derive(Debug)]
-pub enum Miss {
+pub enum LookupError {
     /// No file has this name. The fallback file may be served instead.
     Absent,
     /// The path is a directory with an index, but lacks the trailing slash. Holds the redirect target: the client's
@@ -68,7 +68,7 @@ pub enum Miss {
     Failed(io::Error),
 }
 
-impl From<io::Error> for Miss {
+impl From<io::Error> for LookupError {
     fn from(error: io::Error) -> Self {
         match (error.kind(), Errno::from_io_error(&error)) {
             (ErrorKind::NotFound | ErrorKind::NotADirectory | ErrorKind::InvalidFilename, _) => Self::Absent,
@@ -84,14 +84,14 @@ impl Site {
     ///
     /// # Errors
     /// If there is no such file, or if it must not be served.
-    pub fn find(&self, wanted: Wanted<'_>) -> Result<Found, Miss> {
-        let path = decode_path(wanted.path).ok_or(Miss::Refused)?;
-        let may_be_file = !wanted.path.ends_with('/');
-        let url = format!("{}{path}{}", self.prefix(wanted), if may_be_file { "" } else { "/" });
+    pub fn find(&self, request: FileRequest<'_>) -> Result<OpenedFile, LookupError> {
+        let path = decode_path(request.path).ok_or(LookupError::Refused)?;
+        let may_be_file = !request.path.ends_with('/');
+        let url = format!("{}{path}{}", self.prefix(request), if may_be_file { "" } else { "/" });
 
         // A missing asset such as `/app.js` gets no fallback, unless the client accepts HTML.
         let has_extension = may_be_file && path.rsplit('/').next().is_some_and(|last| last.contains('.'));
-        let fallback = if has_extension && !wanted.accepts_html { None } else { self.fallback.as_deref() };
+        let fallback = if has_extension && !request.accepts_html { None } else { self.fallback.as_deref() };
 
         let candidates = [
             may_be_file.then_some((path.as_str(), "")),
@@ -100,21 +100,21 @@ impl Site {
             fallback.map(|fallback| (fallback, "")),
         ];
 
-        match (self.open_first(candidates.into_iter().flatten(), &url, wanted), &self.next) {
-            (Err(Miss::Absent), Some(next)) => next.find(wanted),
+        match (self.open_first(candidates.into_iter().flatten(), &url, request), &self.next) {
+            (Err(LookupError::Absent), Some(next)) => next.find(request),
             (found, _) => found,
         }
     }
 
     /// Opens `404.html`. Returns `None` if the client does not accept HTML, if the file cannot be opened, or if a rule
     /// protects it from this request.
-    pub(crate) fn page_for_404(&self, wanted: Wanted<'_>) -> Option<Found> {
-        if !wanted.accepts_html {
+    pub(crate) fn page_for_404(&self, request: FileRequest<'_>) -> Option<OpenedFile> {
+        if !request.accepts_html {
             return None;
         }
 
-        let path = decode_path(wanted.path)?;
-        self.open_first([("/404", ".html")], &format!("{}{path}", self.prefix(wanted)), wanted).ok()
+        let path = decode_path(request.path)?;
+        self.open_first([("/404", ".html")], &format!("{}{path}", self.prefix(request)), request).ok()
     }
 
     /// Opens the first of the `candidates` that exists, for a request of `url`. A candidate is a path and a suffix to
@@ -123,16 +123,16 @@ impl Site {
         &self,
         candidates: impl IntoIterator<Item = (&'a str, &'a str)>,
         url: &str,
-        wanted: Wanted<'_>,
-    ) -> Result<Found, Miss> {
+        request: FileRequest<'_>,
+    ) -> Result<OpenedFile, LookupError> {
         let directory = Resolved::new(&self.directory, Purpose::Publish)?;
 
         for (stem, suffix) in candidates {
             let name = format!("{stem}{suffix}").trim_start_matches('/').to_owned();
-            let found = match directory.below(name.as_ref()).map_err(Miss::from) {
+            let found = match directory.below(name.as_ref()).map_err(LookupError::from) {
                 Ok(found) if !found.metadata().is_dir() => found,
-                Ok(_) | Err(Miss::Absent) => continue,
-                Err(miss) => return Err(miss),
+                Ok(_) | Err(LookupError::Absent) => continue,
+                Err(error) => return Err(error),
             };
 
             let is_bypass = self.settings.rules.iter().any(|rule| rule.protects() || rule.respond.is_some())
@@ -147,24 +147,24 @@ impl Site {
                 .extension()
                 .is_some_and(|extension| PHP_EXTENSIONS.iter().any(|script| extension.eq_ignore_ascii_case(script)));
             if is_bypass || is_script {
-                return Err(Miss::Refused);
+                return Err(LookupError::Refused);
             }
 
-            if !wanted.path.ends_with('/') && suffix == "/index.html" {
-                return Err(Miss::Directory(format!("{}{}", self.prefix(wanted), with_slash(wanted.path))));
+            if !request.path.ends_with('/') && suffix == "/index.html" {
+                return Err(LookupError::Directory(format!("{}{}", self.prefix(request), with_slash(request.path))));
             }
 
-            return Ok(Found { name, file: found.open_regular()?, metadata: found.metadata().clone() });
+            return Ok(OpenedFile { name, file: found.open_regular()?, metadata: found.metadata().clone() });
         }
 
-        Err(Miss::Absent)
+        Err(LookupError::Absent)
     }
 
     /// Returns the prefix that the balancer has removed from the request's path.
-    fn prefix(&self, wanted: Wanted<'_>) -> &str {
+    fn prefix(&self, request: FileRequest<'_>) -> &str {
         match self.stripped.as_slice() {
             [only] => only,
-            several => several.iter().find(|prefix| Some(prefix.as_str()) == wanted.prefix).map_or("", String::as_str),
+            several => several.iter().find(|prefix| Some(prefix.as_str()) == request.prefix).map_or("", String::as_str),
         }
     }
 

@@ -751,17 +751,17 @@ impl Simulation {
             self.queue.push(self.now + latency, Event::Completion { host, run, completion: Completion::Found(found) });
         }
 
-        let pace = scrimp_seed::Pace::default();
+        let intervals = scrimp_seed::PollIntervals::default();
         let delay = match (is_alone, role) {
             (true, _) => {
                 let node = self.host_mut(host);
                 let reads = node.and_then(|node| node.store_reads.as_mut());
                 let tries = reads.map_or(0, |reads| std::mem::replace(reads, *reads + 1));
-                let longest = Backoff::new(pace.alone_first, pace.alone_max).delay(tries);
+                let longest = Backoff::new(intervals.alone_first, intervals.alone_max).delay(tries);
                 longest.mul_f64(self.rng.random_range(0.0..1.0))
             }
-            (false, Role::Balancer) => pace.balancer.mul_f64(self.rng.random_range(0.8..1.2)),
-            (false, Role::Backend) => pace.backend.mul_f64(self.rng.random_range(0.8..1.2)),
+            (false, Role::Balancer) => intervals.balancer.mul_f64(self.rng.random_range(0.8..1.2)),
+            (false, Role::Backend) => intervals.backend.mul_f64(self.rng.random_range(0.8..1.2)),
         };
         self.queue.push(self.now + latency + delay, Event::Read { host, run });
     }
@@ -780,10 +780,10 @@ impl Simulation {
             self.store.write(host, addr, self.now);
         }
 
-        let pace = scrimp_seed::Pace::default();
+        let intervals = scrimp_seed::PollIntervals::default();
         let delay = match self.store.health {
-            Health::Fails => pace.refresh.mul_f64(self.rng.random_range(0.1..0.5)),
-            _ => pace.refresh.mul_f64(self.rng.random_range(0.8..1.2)),
+            Health::Fails => intervals.refresh.mul_f64(self.rng.random_range(0.1..0.5)),
+            _ => intervals.refresh.mul_f64(self.rng.random_range(0.8..1.2)),
         };
         self.queue.push(self.now + latency + delay, Event::Write { host, run });
 

@@ -72,7 +72,7 @@ impl Server {
             return Ok(node);
         }
         if accepted.purpose != Purpose::Request {
-            return self.tunnels.add_user(accepted).await.map(|()| node);
+            return self.tunnels.add_internal_client(accepted).await.map(|()| node);
         }
 
         let frame = read_frame(&mut accepted.stream, REQUEST_BYTES_MAX).await?;

@@ -13,7 +13,7 @@ use std::collections::{HashMap, HashSet};
 use routes::Context;
 use scrimp_model::name::{DomainPattern, HTTP_PORT, HTTPS_PORT, Port};
 
-use super::Disk;
+use super::FileSource;
 use super::handling::Handling;
 use super::json::Json;
 use super::notes::UNKNOWN;
@@ -29,7 +29,7 @@ const DEFAULTS: &str = "unless set, scrimp waits 2 s for a connection to a backe
     uploads (Caddy is more patient, and has no such limit): see [lb.timeouts] and [lb.temporary-files] in settings.md";
 
 /// Adds the sites and settings of Caddy's configuration to `plan`. It also relabels the routes in `root` for messages.
-pub(super) fn read(root: &mut Json, disk: &dyn Disk, plan: &mut Plan) {
+pub(super) fn read(root: &mut Json, file_source: &dyn FileSource, plan: &mut Plan) {
     plan.origin = Origin::Caddy;
     plan.notes.defaults = Some(DEFAULTS);
     label::routes(root, "", "");
@@ -47,7 +47,7 @@ pub(super) fn read(root: &mut Json, disk: &dyn Disk, plan: &mut Plan) {
     let tls = apps.iter().find_map(|(name, app)| (name == "tls").then_some(app));
     for (name, app) in apps {
         match name.as_str() {
-            "http" => http(app, tls, disk, plan),
+            "http" => http(app, tls, file_source, plan),
             "tls" => tls::files(app, plan),
             _ => list(plan, app, "scrimp has no such part: leave it to Caddy or to another program"),
         }
@@ -74,17 +74,17 @@ struct Shared<'j> {
     http_port: Port,
     /// Caddy's `tls` app.
     tls: Option<&'j Json>,
-    disk: &'j dyn Disk,
+    file_source: &'j dyn FileSource,
     /// The names of the matchers that see the same client address as scrimp will.
     address_matchers: &'j [&'j str],
 }
 
-fn http(app: &Json, tls: Option<&Json>, disk: &dyn Disk, plan: &mut Plan) {
+fn http(app: &Json, tls: Option<&Json>, file_source: &dyn FileSource, plan: &mut Plan) {
     let http_port = port_of(app, "http_port", HTTP_PORT);
     for (key, value) in app.entries() {
         match key.as_str() {
             "servers" => {
-                let shared = Shared { http_port, tls, disk, address_matchers: address_matchers(value) };
+                let shared = Shared { http_port, tls, file_source, address_matchers: address_matchers(value) };
                 for (_, server) in value.entries() {
                     self::server(server, &shared, plan);
                 }
@@ -134,8 +134,12 @@ fn server(server: &Json, shared: &Shared<'_>, plan: &mut Plan) {
 
     for HostGroup { matchers, domains } in host_groups(routes, plan) {
         let guard = guards::of_server(server, &domains);
-        let context =
-            Context { routes, hosts: &matchers, disk: shared.disk, address_matchers: shared.address_matchers };
+        let context = Context {
+            routes,
+            hosts: &matchers,
+            file_source: shared.file_source,
+            address_matchers: shared.address_matchers,
+        };
 
         for &port in &ports {
             let site = Site::new(port, tls::is_secure(server, port, shared.http_port, &domains), domains.clone());

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use scrimp_model::app::{AppSettings, Clients, FixedHeader, FixedHeaders, Found, Rate, Rule, Switch, Users};
 
-use crate::Disk;
+use crate::FileSource;
 use crate::notes::shown;
 
 /// The default of `lb.timeouts.response`, and of nginx's `proxy_read_timeout`.
@@ -232,10 +232,14 @@ pub(super) fn header(name: &str, value: &str) -> Result<FixedHeader, &'static st
 }
 
 /// Reads a password file for the key `users`. The error says why scrimp cannot use the file.
-pub(super) fn read_users(disk: &dyn Disk, path: &str) -> Result<Users, String> {
+pub(super) fn read_users(file_source: &dyn FileSource, path: &str) -> Result<Users, String> {
     if !path.starts_with('/') || path.contains(|c: char| c == '$' || c.is_control()) {
         return Err("its path is not fixed and absolute".to_owned());
     }
 
-    disk.read(path).map_err(|error| error.to_string()).and_then(|text| text.parse()).map_err(|error| shown(&error))
+    file_source
+        .read(path)
+        .map_err(|error| error.to_string())
+        .and_then(|text| text.parse())
+        .map_err(|error| shown(&error))
 }

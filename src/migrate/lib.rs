@@ -61,7 +61,7 @@ pub enum MigrateError {
 pub type Input = (Arc<str>, String);
 
 /// Gives access to the files that a configuration refers to: those of nginx's `include`, and password files.
-pub trait Disk {
+pub trait FileSource {
     /// Returns the content of a file.
     ///
     /// # Errors
@@ -76,7 +76,7 @@ pub trait Disk {
 }
 
 /// Files in memory, by path.
-impl Disk for BTreeMap<&str, &str> {
+impl FileSource for BTreeMap<&str, &str> {
     fn read(&self, path: &str) -> io::Result<String> {
         self.get(path).map(|text| (*text).to_owned()).ok_or_else(|| io::ErrorKind::NotFound.into())
     }
@@ -91,11 +91,12 @@ impl Disk for BTreeMap<&str, &str> {
 ///
 /// # Errors
 /// If the files are malformed, or their format is not supported.
-pub fn migrate(files: &[Input], disk: &dyn Disk) -> Result<Plan, MigrateError> {
+pub fn migrate(files: &[Input], file_source: &dyn FileSource) -> Result<Plan, MigrateError> {
     let mut plan = Plan::default();
 
     let is_json = files.iter().all(|(_, text)| text.trim_start().starts_with('{'));
-    let result = if is_json { read_json(files, disk, &mut plan) } else { nginx::read(files, disk, &mut plan) };
+    let result =
+        if is_json { read_json(files, file_source, &mut plan) } else { nginx::read(files, file_source, &mut plan) };
 
     // If the files are in a known but unsupported format, advice for that format helps more than a syntax error.
     result.map_err(|error| unsupported_format_hint(files).map_or(error, MigrateError::Unknown))?;
@@ -105,12 +106,12 @@ pub fn migrate(files: &[Input], disk: &dyn Disk) -> Result<Plan, MigrateError> {
 }
 
 /// Adds the configuration of Caddy or scrimplb to `plan`.
-fn read_json(files: &[Input], disk: &dyn Disk, plan: &mut Plan) -> Result<(), MigrateError> {
+fn read_json(files: &[Input], file_source: &dyn FileSource, plan: &mut Plan) -> Result<(), MigrateError> {
     let mut documents: Vec<Json> =
         files.iter().map(|(name, text)| Json::parse(name, text)).collect::<Result<_, _>>()?;
 
     match documents.as_mut_slice() {
-        [caddy] if caddy.get("apps").is_some() => caddy::read(caddy, disk, plan),
+        [caddy] if caddy.get("apps").is_some() => caddy::read(caddy, file_source, plan),
         all if all.iter().all(scrimplb::is_known) => scrimplb::read(all, plan)?,
         _ => return Err(MigrateError::Unknown("this JSON is neither scrimplb's configuration nor from `caddy adapt`")),
     }

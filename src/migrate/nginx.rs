@@ -23,7 +23,7 @@ use upstream::{Upstreams, upstreams};
 
 use super::plan::{Plan, Setting};
 use super::site::Site;
-use super::{Disk, Input, MigrateError};
+use super::{FileSource, Input, MigrateError};
 
 /// The message about the defaults that differ, with nginx's in parentheses. nginx's values are from its manual.
 const DEFAULTS: &str = "unless set, scrimp waits 2 s for a connection to a backend (nginx: 60 s), 10 s for a request's header \
@@ -31,8 +31,8 @@ const DEFAULTS: &str = "unless set, scrimp waits 2 s for a connection to a backe
     connection (10 min), and it buffers 1GiB of uploads: see [lb.timeouts] and [lb.temporary-files] in settings.md";
 
 /// Adds the sites and settings of nginx's configuration to `plan`. Fails if the input is malformed or not nginx's.
-pub(super) fn read(inputs: &[Input], disk: &dyn Disk, plan: &mut Plan) -> Result<(), MigrateError> {
-    let top_level = include::expand(inputs, disk, &mut plan.notes)?;
+pub(super) fn read(inputs: &[Input], file_source: &dyn FileSource, plan: &mut Plan) -> Result<(), MigrateError> {
+    let top_level = include::expand(inputs, file_source, &mut plan.notes)?;
     let is_nginx =
         |directive: &Directive| matches!(&*directive.name, "http" | "stream" | "server" | "upstream" | "include");
     if !top_level.iter().any(is_nginx) {
@@ -60,13 +60,13 @@ pub(super) fn read(inputs: &[Input], disk: &dyn Disk, plan: &mut Plan) -> Result
     let addresses = Addresses::of(http.iter().chain(&stream).filter(|directive| directive.name == "server"));
     addresses.bind(plan);
 
-    read_http(&http, &addresses, disk, plan);
+    read_http(&http, &addresses, file_source, plan);
     stream::read(&stream, &addresses, plan);
     Ok(())
 }
 
-fn read_http(block: &[Directive], addresses: &Addresses, disk: &dyn Disk, plan: &mut Plan) {
-    let definitions = Definitions::of(block, disk);
+fn read_http(block: &[Directive], addresses: &Addresses, file_source: &dyn FileSource, plan: &mut Plan) {
+    let definitions = Definitions::of(block, file_source);
     let upstreams = upstreams(block);
     let is_own = |name: &str| matches!(name, "server" | "upstream" | "ssl_certificate" | "ssl_certificate_key");
     let scope = Scope::new(&definitions).enter(block, "", plan, is_own);

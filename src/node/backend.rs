@@ -11,7 +11,7 @@ use std::time::Duration;
 use anyhow::Context as _;
 use deploy::Deployment;
 use scrimp_admin::{ReloadReply, read_regular, same_except_programs};
-use scrimp_config::{AppConfig, Config, ConfigErrors, Engine, Form, SiteFile, check_permissions};
+use scrimp_config::{AppConfig, Config, ConfigErrors, Engine, ProgramSyntax, SiteFile, check_permissions};
 use scrimp_failover::probes::witness::Witness;
 use scrimp_model::app::AppState;
 use scrimp_model::member::Role;
@@ -27,7 +27,7 @@ use scrimp_supervisor::programs::{ProgramEvent, Programs};
 use scrimp_sys::inherited;
 use scrimp_sys::watch::SendIfNew as _;
 use scrimp_sys::watch::Watched as _;
-use scrimp_tunnel::{UseListeners, User, has_tunnel};
+use scrimp_tunnel::{InternalClient, UseListeners, has_tunnel};
 use sd_notify::NotifyState;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, timeout};
@@ -59,7 +59,7 @@ pub fn prepare(config: &Config) -> Result<Option<Arc<Launcher>>, CommandError> {
     let launcher = Launcher::separate_privileges()?;
 
     match &config.programs[..] {
-        [only] if only.form != Form::List && !upgrade::takeover::is_successor() => {
+        [only] if only.form != ProgramSyntax::List && !upgrade::takeover::is_successor() => {
             let launcher = launcher.map_or_else(Launcher::start, Ok)?;
             launcher.check_settings(only).map(|_| Some(launcher))
         }
@@ -170,7 +170,7 @@ struct Backend {
     use_changes: watch::Receiver<UseListeners>,
     /// Relays the connections that programs open to the local `[[use]]` ports to the internal applications, through a
     /// balancer.
-    user: User,
+    internal_client: InternalClient,
     /// The container engine whose containers this node offers, if any.
     engine: watch::Sender<Option<Engine>>,
     read_with_site: ReadWithSite,
@@ -249,8 +249,8 @@ impl Backend {
         }
 
         // 5. Relay the connections of `[[use]]`, and keep the offer up to date.
-        let user = User::new(node.gossip.credentials.subscribe(), node.relays.clone());
-        node.spawn_until_closed(user.clone().run(uses.clone(), node.gossip.roster.clone()));
+        let internal_client = InternalClient::new(node.gossip.credentials.subscribe(), node.relays.clone());
+        node.spawn_until_closed(internal_client.clone().run(uses.clone(), node.gossip.roster.clone()));
         follow_offer(&mut node, &offering);
 
         // 6. Serve the admin API, with the commands that drain and restart.
@@ -270,7 +270,7 @@ impl Backend {
             file_servers,
             use_changes: uses.subscribe(),
             uses,
-            user,
+            internal_client,
             engine,
             read_with_site,
             deployment: None,
@@ -484,7 +484,8 @@ impl Backend {
     /// Drains and stops the programs, and leaves the cluster. `exit_status` is that of the only program, if its exit has caused
     /// the shutdown. Returns the status with which to exit, or `None` if a second stop signal has aborted the shutdown.
     async fn shut_down(self, exit_status: Option<u8>) -> Option<u8> {
-        let Self { mut node, offering, programs, user, use_changes: uses, file_servers: _serving, .. } = self;
+        let Self { mut node, offering, programs, internal_client, use_changes: uses, file_servers: _serving, .. } =
+            self;
         node.begin_shutdown();
 
         let needed = DRAIN_TIMEOUT + programs.stop_timeout() + STOP_MARGIN;
@@ -509,7 +510,7 @@ impl Backend {
             None => node.abort.run_until_cancelled(programs.stop()).await?,
         };
 
-        user.finish().await;
+        internal_client.finish().await;
         node.finish_shutdown().await;
         Some(status)
     }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use scrimp_gossip::Gossip;
 use scrimp_model::member::{Role, Roster};
 use scrimp_report::{JoinReport, SeedReport};
-use scrimp_seed::{Pace, SeedObject, SeedUrl, Seeker};
+use scrimp_seed::{PollIntervals, SeedObject, SeedPoller, SeedUrl};
 use scrimp_sys::address::{Advertise, reachable_addresses};
 use scrimp_sys::watch::{SendIfNew as _, Watched as _};
 use tokio::sync::{mpsc, watch};
@@ -32,13 +32,13 @@ impl Node {
         if urls.is_empty() {
             info!("no seeds are configured (cluster.seeds): other nodes need the address of this node as their seed");
         }
-        let seeker = Seeker {
+        let poller = SeedPoller {
             urls,
             cluster: self.config.cluster.name.clone(),
             me: self.config.node.name.clone(),
             id: self.gossip.id,
             role,
-            pace: Pace::default(),
+            intervals: PollIntervals::default(),
             counters: Arc::clone(&self.seed_counters),
             report,
         };
@@ -63,7 +63,7 @@ impl Node {
         let stopping = self.stopping.clone();
         let replaced = self.replaced.clone();
         self.spawn(async move {
-            replaced.run_until_cancelled(seeker.run(seed_object, is_isolated, found, stopping)).await;
+            replaced.run_until_cancelled(poller.run(seed_object, is_isolated, found, stopping)).await;
         });
         Ok(())
     }

@@ -23,7 +23,7 @@ impl Node {
         // process still has open connections, and must close those of a removed backend.
         let credentials = self.gossip.credentials.subscribe();
         let removals = self.gossip.removals.subscribe();
-        tokio::spawn(restrict(Arc::clone(&self.gossip.tunnels), credentials, removals));
+        tokio::spawn(set_access_rules(Arc::clone(&self.gossip.tunnels), credentials, removals));
     }
 
     /// Starts the backend's side of the tunnel, which dials the balancers and connects them to the applications of
@@ -43,13 +43,13 @@ impl Node {
 
 /// Passes each change of the node's credentials or of the list of removed backends to `tunnels`, which closes the
 /// connections that are no longer allowed.
-async fn restrict(
+async fn set_access_rules(
     tunnels: Arc<Tunnels>,
     mut credentials: watch::Receiver<Arc<Credentials>>,
     mut removals: watch::Receiver<Arc<Removals>>,
 ) {
     loop {
-        tunnels.restrict(credentials.get_and_update(), removals.get_and_update());
+        tunnels.set_access_rules(credentials.get_and_update(), removals.get_and_update());
         tokio::select! {
             Ok(()) = credentials.changed() => {}
             Ok(()) = removals.changed() => {}

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use scrimp_config::AppConfig;
 use scrimp_discovery::saved_lists::{self, SavedLists};
-use scrimp_discovery::{Answer, Answers, Source};
+use scrimp_discovery::{Source, SourceState, SourceStates};
 use scrimp_health::Target;
 use scrimp_model::Failure;
 use scrimp_model::app::{App, AppState, Offer};
@@ -76,7 +76,7 @@ async fn follow(
     reports: watch::Sender<Arc<Vec<ListReport>>>,
     closed: CancellationToken,
 ) {
-    let (answers, mut read) = watch::channel(Answers::default());
+    let (states, mut read) = watch::channel(SourceStates::default());
     let mut readers: BTreeMap<Source, DropGuard> = BTreeMap::new();
     let mut saved_lines = saved.read();
 
@@ -85,7 +85,7 @@ async fn follow(
         let current = apps.get_and_update();
         let sources: BTreeSet<&Source> = current.iter().flat_map(|app| &app.backends).collect();
         readers.retain(|source, _| sources.contains(source));
-        answers.send_modify(|answers| answers.retain(|source, _| sources.contains(source)));
+        states.send_modify(|states| states.retain(|source, _| sources.contains(source)));
 
         for source in sources {
             if readers.contains_key(source) {
@@ -94,19 +94,19 @@ async fn follow(
 
             // Use the list that was saved before the restart, until the source responds.
             if let Some(lines) = saved_lines.remove(&saved_lists::key(source)) {
-                let answer = Arc::new(Answer { lines, ..Answer::default() });
-                answers.send_modify(|answers| {
-                    answers.insert(source.clone(), answer);
+                let source_state = Arc::new(SourceState { lines, ..SourceState::default() });
+                states.send_modify(|states| {
+                    states.insert(source.clone(), source_state);
                 });
             }
 
             let stop = CancellationToken::new();
-            tokio::spawn(scrimp_discovery::follow(source.clone(), answers.clone(), stop.clone()));
+            tokio::spawn(scrimp_discovery::follow(source.clone(), states.clone(), stop.clone()));
             readers.insert(source.clone(), stop.drop_guard());
         }
 
-        let lists = Lists { answers: read.get_and_update(), checks: health.reports.get_and_update() };
-        saved.keep(&lists.answers);
+        let lists = Lists { states: read.get_and_update(), checks: health.reports.get_and_update() };
+        saved.save(&lists.states);
 
         let (listed, targets): (Vec<ListedApp>, Vec<Vec<Target>>) = current.iter().map(|app| lists.app(app)).unzip();
         health.targets.send_if_new(Arc::new(targets.into_iter().flatten().collect()));
@@ -124,7 +124,7 @@ async fn follow(
 
 /// The latest backend list from each discovery source, and the health check results of the backends in these lists.
 struct Lists {
-    answers: Answers,
+    states: SourceStates,
     checks: Arc<Vec<LocalAppReport>>,
 }
 
@@ -138,8 +138,8 @@ impl Lists {
         let mut targets = Vec::new();
         let mut backends = Vec::new();
         let mut seen = BTreeSet::new();
-        for answer in config.backends.iter().filter_map(|source| self.answers.get(source)) {
-            for line in &answer.lines {
+        for source_state in config.backends.iter().filter_map(|source| self.states.get(source)) {
+            for line in &source_state.lines {
                 let port = line.port.unwrap_or(config.app.port);
                 if !seen.insert((line.host, port)) {
                     continue;
@@ -151,7 +151,7 @@ impl Lists {
                 // While a discovery source returns an empty list, `lines` keeps the backends of its previous list.
                 // Route only to the healthy ones among them, but keep health-checking all.
                 let is_healthy = check.is_some_and(|check| matches!(check.state, AppState::Ready | AppState::Busy));
-                if is_healthy || !answer.is_empty {
+                if is_healthy || !source_state.is_empty {
                     backends.push(ListedBackend { member: member(&app, line.host, check), priority: line.priority });
                 }
                 targets.push(Target { app, address: Some(line.host), ..offering::target(config) });
@@ -163,13 +163,13 @@ impl Lists {
 
     fn reports(&self, apps: &[AppConfig]) -> Vec<ListReport> {
         let report = |app: &AppConfig, source: &Source| {
-            let answer = self.answers.get(source).map(|answer| Answer::clone(answer)).unwrap_or_default();
+            let source_state = self.states.get(source).map(|state| SourceState::clone(state)).unwrap_or_default();
             ListReport {
                 app: Some(app.app.name.clone()),
                 source: source.to_string(),
-                backends: answer.lines.len(),
-                read_at: answer.read_at.map(Into::into),
-                problem: answer.problem,
+                backends: source_state.lines.len(),
+                read_at: source_state.read_at.map(Into::into),
+                problem: source_state.problem,
             }
         };
 

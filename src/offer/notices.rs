@@ -8,7 +8,7 @@ use scrimp_model::Failure;
 use scrimp_model::member::{Role, Roster};
 use scrimp_report::problem::{Alerting, Kind, Problem};
 use scrimp_report::{NoticeReport, Reaction};
-use scrimp_spot::{Heard, Notice, Planner, Source, has_stand_in};
+use scrimp_spot::{Notice, Planner, PollResults, Source, can_hand_over};
 use scrimp_sys::watch::{SendIfNew as _, Watched as _};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -37,10 +37,10 @@ pub async fn run(
 ) {
     info!("notices that this machine stops come from {source}");
 
-    let (heard, heard_rx) = watch::channel(Heard::default());
+    let (results, results_rx) = watch::channel(PollResults::default());
     tokio::select! {
-        _ = scrimp_spot::watch(&source, &heard) => {}
-        () = react(role, roster, heard_rx, report) => {}
+        _ = scrimp_spot::watch(&source, &results) => {}
+        () = react(role, roster, results_rx, report) => {}
         () = closed.cancelled() => {}
     }
 }
@@ -50,17 +50,17 @@ pub async fn run(
 async fn react(
     role: Role,
     mut roster: watch::Receiver<Arc<Roster>>,
-    mut heard: watch::Receiver<Heard>,
+    mut results: watch::Receiver<PollResults>,
     report: watch::Sender<Arc<NoticeReport>>,
 ) {
     let mut planner = Planner::default();
     loop {
-        let responses = heard.get_and_update();
+        let responses = results.get_and_update();
         let notices = responses.notices();
         SOURCE_FAILS.set(responses.error().map(source_problem));
 
         let now = SystemTime::now();
-        let decision = planner.decide(&notices, has_stand_in(&roster.get_and_update()), now, time_suspended());
+        let decision = planner.decide(&notices, can_hand_over(&roster.get_and_update()), now, time_suspended());
         let next = match decision {
             Some((notice, reaction)) => describe(notice, reaction, role, now),
             None => NoticeReport::default(),
@@ -70,7 +70,7 @@ async fn react(
         report.send_if_new(Arc::new(next));
 
         tokio::select! {
-            changed = heard.changed() => if changed.is_err() { return },
+            changed = results.changed() => if changed.is_err() { return },
             changed = roster.changed() => if changed.is_err() { return },
             () = tokio::time::sleep(INTERVAL) => {}
         }

@@ -26,10 +26,12 @@ const START_INTERVAL: Duration = Duration::from_millis(10);
 const STOP_SECONDS: u64 = 20;
 
 /// Finds the binary of PHP-FPM: the `given` program, or else `php-fpm`, or else the highest version like `php-fpm8.2`.
-/// Searches the directories in `path`, the value of `PATH`, and `/usr/sbin`.
-pub(crate) fn find(given: Option<&Path>, path: &str) -> Result<PathBuf, String> {
-    let directories: Vec<PathBuf> =
-        std::env::split_paths(path).filter(|directory| directory.is_absolute()).chain(["/usr/sbin".into()]).collect();
+/// Searches the directories in `search_path`, the value of `PATH`, and `/usr/sbin`.
+pub(crate) fn find(given: Option<&Path>, search_path: &str) -> Result<PathBuf, String> {
+    let directories: Vec<PathBuf> = std::env::split_paths(search_path)
+        .filter(|directory| directory.is_absolute())
+        .chain(["/usr/sbin".into()])
+        .collect();
 
     if let Some(given) = given {
         return find_executable(given, &directories)

@@ -42,7 +42,7 @@ pub struct Options<'a> {
     /// The value of the environment variable `PORT`.
     pub port: Option<&'a str>,
     /// The value of the environment variable `PATH`.
-    pub path: &'a str,
+    pub search_path: &'a str,
 }
 
 /// The reason why `scrimp php` has failed.
@@ -67,7 +67,7 @@ pub async fn run(options: Options<'_>) -> Result<(), Error> {
         .ok_or_else(|| invalid("the variable PORT has no port: give the application port = \"auto\", or set PORT"))?;
 
     let root = DocumentRoot::new(options.directory, options.scripts, options.has_path_info).map_err(Error::Invalid)?;
-    let program = fpm::find(options.fpm, options.path).map_err(Error::Invalid)?;
+    let program = fpm::find(options.fpm, options.search_path).map_err(Error::Invalid)?;
     if rustix::process::geteuid().is_root() {
         return Err(invalid("scripts must not run as root: give the program a user, with --user or user = \"NAME\""));
     }

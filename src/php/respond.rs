@@ -12,7 +12,7 @@ use http_body_util::combinators::UnsyncBoxBody;
 use http_body_util::{BodyExt, StreamBody};
 use hyper::body::{Body as _, Frame, Incoming};
 use parking_lot::Mutex;
-use scrimp_files::Tags;
+use scrimp_files::EtagCache;
 use scrimp_report::log::{self, Limiter};
 
 use crate::cgi;
@@ -27,13 +27,13 @@ type Body = UnsyncBoxBody<Bytes, io::Error>;
 pub(crate) struct Site {
     root: DocumentRoot,
     fpm: Client,
-    tags: Arc<Tags>,
+    etags: Arc<EtagCache>,
     warnings: Mutex<Limiter>,
 }
 
 impl Site {
     pub(crate) fn new(root: DocumentRoot, fpm: Client) -> Self {
-        Self { root, fpm, tags: Arc::default(), warnings: Mutex::new(Limiter::new(LOG_INTERVAL)) }
+        Self { root, fpm, etags: Arc::default(), warnings: Mutex::new(Limiter::new(LOG_INTERVAL)) }
     }
 
     pub(crate) async fn respond(self: Arc<Self>, request: Request<Incoming>) -> Response<Body> {
@@ -46,7 +46,7 @@ impl Site {
             Ok(Target::Script(script)) => Ok(self.run(&script, request).await.unwrap_or_else(|error| {
                 self.fail(StatusCode::BAD_GATEWAY, format_args!("{}: {error}", script.name.escape_debug()))
             })),
-            Ok(Target::File(found)) => scrimp_files::send(found, &self.tags, request.map(drop))
+            Ok(Target::File(found)) => scrimp_files::send(found, &self.etags, request.map(drop))
                 .await
                 .map(|sent| sent.map(BodyExt::boxed_unsync)),
             Ok(Target::AddSlash) => add_slash(&request),

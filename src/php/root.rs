@@ -6,7 +6,7 @@ use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{Mode, OFlags};
-use scrimp_files::{Found, decode_path, is_hidden};
+use scrimp_files::{OpenedFile, decode_path, is_hidden};
 
 /// The front controller: the script that handles each path that matches no file.
 const INDEX: &str = "/index.php";
@@ -25,7 +25,7 @@ pub(crate) struct DocumentRoot {
 #[derive(Debug)]
 pub(crate) enum Target {
     Script(Script),
-    File(Found),
+    File(OpenedFile),
     /// A directory with an index, whose path lacks the trailing slash.
     AddSlash,
     Nothing,
@@ -153,7 +153,7 @@ impl DocumentRoot {
         // a named pipe.
         let flags = OFlags::RDONLY | OFlags::CLOEXEC | OFlags::NOFOLLOW | OFlags::NONBLOCK;
         let file = File::from(rustix::fs::open(&real, flags, Mode::empty())?);
-        Ok(Some(Target::File(Found { name: name[1..].to_owned(), metadata: file.metadata()?, file })))
+        Ok(Some(Target::File(OpenedFile { name: name[1..].to_owned(), metadata: file.metadata()?, file })))
     }
 
     fn join(&self, path: &str) -> PathBuf {

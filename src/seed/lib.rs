@@ -15,7 +15,7 @@
 //! - [`SeedUrl`]: the address of a store, as written in the configuration
 //! - [`SeedObject`]: the object that a balancer keeps in a store
 //! - [`SeedStore`]: one store of any kind (S3, directory, fixed host); each kind has its own file
-//! - [`Seeker`]: the task of a running node that reads the stores and keeps its own object fresh
+//! - [`SeedPoller`]: the task of a running node that reads the stores and keeps its own object fresh
 //! - [`KnownMembers`]: the members of earlier runs, for a start while all seeds are gone
 //!
 //! # Adding a kind of store
@@ -32,8 +32,8 @@
 //! 3. **Dispatch**, in this file: declare the module, add a variant to `Kind`, and add its arms in [`SeedStore`], which
 //!    applies the overall timeouts. If the store is read-only, exclude it in [`SeedStore::keeps_objects`], and review
 //!    the uses of `SeedUrl::Fixed` in `src/cli/join/redeem.rs` and `src/replication/removals/wait.rs`.
-//! 4. **Polling**, in `src/seed/seeker.rs`: if the store charges for each read, set `is_metered` for it in
-//!    [`Seeker::run`].
+//! 4. **Polling**, in `src/seed/poller.rs`: if the store charges for each read, set `is_metered` for it in
+//!    [`SeedPoller::run`].
 //! 5. **Service**, in `files` in `src/cli/service.rs`: list the local files that the store uses, such as credentials.
 //! 6. **Configuration**: it keeps seeds as strings, so there is no new setting. Add the form to `EXPECTED` and the doc
 //!    of the seeds in `src/config/cluster.rs`, to both help texts of `--seed` in `src/config/args.rs`, and to the
@@ -47,9 +47,9 @@ mod file;
 mod fixed;
 mod known_members;
 mod object;
+mod poller;
 mod removals;
 mod s3;
-mod seeker;
 mod url;
 
 use std::net::SocketAddr;
@@ -65,9 +65,9 @@ use self::file::FileStore;
 use self::fixed::FixedStore;
 pub use self::known_members::{KnownMember, KnownMembers};
 pub use self::object::{ADDRESSES_MAX, OBJECT_BYTES_MAX, SeedObject};
+pub use self::poller::{PollIntervals, SeedPoller};
 pub use self::removals::StoredRemovals;
 use self::s3::S3Store;
-pub use self::seeker::{Pace, Seeker};
 pub use self::url::{S3Url, SeedUrl, SeedUrlError};
 
 /// Maximum number of objects that are read from a store. The most recently written ones are read first.

@@ -8,14 +8,14 @@
 //!  metadata service or file ──watch──► Heard ──Notice──► Planner ──Reaction──► the node
 //! ```
 //!
-//! `watch.rs` polls the source, through the HTTP client in `endpoint.rs`. `answers.rs` parses the responses.
+//! `watch.rs` polls the source, through the HTTP client in `endpoint.rs`. `responses.rs` parses the responses.
 //! [`Planner`] (`planner.rs`) decides whether the node drains or reduces its weight. [`PublicAddress`] queries the same
 //! services for the public address of the machine.
 
-mod answers;
 mod endpoint;
 mod planner;
 mod public_address;
+mod responses;
 mod watch;
 
 use std::fmt;
@@ -23,9 +23,9 @@ use std::path::PathBuf;
 use std::time::{Duration, SystemTime};
 
 pub use endpoint::Endpoint;
-pub use planner::{Planner, has_stand_in};
+pub use planner::{Planner, can_hand_over};
 pub use public_address::{PublicAddress, droplet_anchor};
-pub use watch::{Heard, watch};
+pub use watch::{PollResults, watch};
 
 /// The setting `node.notices`, with the environment variables that affect it.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -71,7 +71,7 @@ impl Setting {
             Self::Off => None,
             Self::From(source) => Some(source.clone()),
             Self::Auto { may_ask_aws } => {
-                let cloud = answers::cloud_of_machine(watch::read_firmware)?;
+                let cloud = responses::cloud_of_machine(watch::read_firmware)?;
                 let is_forbidden = cloud == Cloud::Aws && !may_ask_aws;
                 if is_forbidden { None } else { Some(Source::Cloud(cloud, Endpoint::default())) }
             }

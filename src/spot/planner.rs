@@ -43,12 +43,12 @@ pub struct Planner {
 impl Planner {
     /// Returns the most urgent termination notice and the reaction to it. Returns `None` if no notice applies.
     ///
-    /// `has_stand_in` says whether other nodes can take over this node's requests. `slept` is how long this machine has
+    /// `can_hand_over` says whether other nodes can take over this node's requests. `slept` is how long this machine has
     /// been suspended in total since it was started.
     pub fn decide<'n>(
         &mut self,
         notices: &'n [Notice],
-        has_stand_in: bool,
+        can_hand_over: bool,
         now: SystemTime,
         slept: Duration,
     ) -> Option<(&'n Notice, Reaction)> {
@@ -71,7 +71,7 @@ impl Planner {
         if let Some(stop) = stop
             && is_imminent(stop, now)
         {
-            return Some((stop, self.react_to_stop(has_stand_in)));
+            return Some((stop, self.react_to_stop(can_hand_over)));
         }
 
         self.is_draining = false;
@@ -83,12 +83,12 @@ impl Planner {
     }
 
     /// Decides whether the node drains or keeps serving before an imminent stop.
-    fn react_to_stop(&mut self, has_stand_in: bool) -> Reaction {
-        if self.is_draining && !has_stand_in {
+    fn react_to_stop(&mut self, can_hand_over: bool) -> Reaction {
+        if self.is_draining && !can_hand_over {
             self.is_last = true;
         }
 
-        self.is_draining = has_stand_in && !self.is_last;
+        self.is_draining = can_hand_over && !self.is_last;
         if self.is_draining { Reaction::Drain } else { Reaction::KeepServing }
     }
 }
@@ -107,7 +107,7 @@ fn is_imminent(notice: &Notice, now: SystemTime) -> bool {
 /// Returns whether other nodes can take over this node's requests. Each of its applications must be ready on another
 /// node. A balancer also needs another balancer that is not stopping.
 #[must_use]
-pub fn has_stand_in(roster: &Roster) -> bool {
+pub fn can_hand_over(roster: &Roster) -> bool {
     let Some(me) = roster.this_node() else { return false };
     let others = || roster.members.iter().filter(|member| member.id != me.id && member.state.is_active());
     let mut apps = me.offer.iter().flat_map(|offer| &offer.apps).peekable();
@@ -155,8 +155,8 @@ mod tests {
         Notice { event, text: "AWS stops this machine".to_owned(), at, reason: String::new() }
     }
 
-    fn reaction(planner: &mut Planner, notices: &[Notice], has_stand_in: bool, now: SystemTime) -> Option<Reaction> {
-        planner.decide(notices, has_stand_in, now, AWAKE).map(|(_, reaction)| reaction)
+    fn reaction(planner: &mut Planner, notices: &[Notice], can_hand_over: bool, now: SystemTime) -> Option<Reaction> {
+        planner.decide(notices, can_hand_over, now, AWAKE).map(|(_, reaction)| reaction)
     }
 
     #[test]
@@ -203,7 +203,7 @@ mod tests {
         let stop = [notice(Event::Stop, None)];
 
         let stand_ins = [true, false, true, false];
-        let reactions = stand_ins.map(|has_stand_in| reaction(&mut planner, &stop, has_stand_in, at(0)));
+        let reactions = stand_ins.map(|can_hand_over| reaction(&mut planner, &stop, can_hand_over, at(0)));
         assert_eq!(reactions, [Some(Drain), Some(KeepServing), Some(KeepServing), Some(KeepServing)]);
 
         assert_eq!(reaction(&mut planner, &[], true, at(1)), None);
@@ -231,7 +231,7 @@ mod tests {
         let me = base.members[1].clone();
         let with = |others: &[Member]| {
             let members = [std::slice::from_ref(&me), &base.members[..1], others].concat();
-            has_stand_in(&Roster { me: me.id, members, ..base.clone() })
+            can_hand_over(&Roster { me: me.id, members, ..base.clone() })
         };
 
         let other = Member { id: NodeId(2), ..me.clone() };
@@ -242,7 +242,7 @@ mod tests {
         let starting = Member { offer: None, ..me.clone() };
         let members = vec![starting, other.clone()];
         assert!(
-            !has_stand_in(&Roster { me: me.id, members, ..base.clone() }),
+            !can_hand_over(&Roster { me: me.id, members, ..base.clone() }),
             "its own applications are not known yet"
         );
 
@@ -254,9 +254,9 @@ mod tests {
         // A balancer needs another balancer that is not stopping.
         let balancer = base.members[0].clone();
         let second = Member { id: NodeId(3), ..balancer.clone() };
-        assert!(!has_stand_in(&base));
+        assert!(!can_hand_over(&base));
         let stopping = Member { is_stopping: true, ..second.clone() };
-        assert!(!has_stand_in(&Roster { members: [&base.members[..], &[stopping]].concat(), ..base.clone() }));
-        assert!(has_stand_in(&Roster { members: [&base.members[..], &[second]].concat(), ..base }));
+        assert!(!can_hand_over(&Roster { members: [&base.members[..], &[stopping]].concat(), ..base.clone() }));
+        assert!(can_hand_over(&Roster { members: [&base.members[..], &[second]].concat(), ..base }));
     }
 }

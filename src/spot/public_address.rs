@@ -6,7 +6,7 @@ use std::net::Ipv4Addr;
 use http::Method;
 use scrimp_model::Failure;
 
-use super::answers::azure_frontend;
+use super::responses::azure_frontend;
 use super::watch::{AZURE_HEADER, AwsSession, GOOGLE_HEADER, REQUEST_TIMEOUT, body, cloud_at};
 use super::{Cloud, Endpoint, Source};
 
@@ -43,7 +43,7 @@ impl PublicAddress {
     ///
     /// # Errors
     /// If the service does not respond, or responds with an error. The message is for the user.
-    pub async fn ask(&mut self) -> Result<Option<Ipv4Addr>, Failure> {
+    pub async fn fetch(&mut self) -> Result<Option<Ipv4Addr>, Failure> {
         let cloud = match self.cloud {
             Some(cloud) => cloud,
             None => *self.cloud.insert(cloud_at(&self.endpoint).await?),

@@ -12,8 +12,8 @@ use scrimp_model::Failure;
 use tokio::sync::watch::Sender;
 use tokio::time::{Instant, sleep};
 
-use super::answers::{self, Parser};
 use super::endpoint::Endpoint;
+use super::responses::{self, Parser};
 use super::{Cloud, Event, Notice, Source};
 
 /// The delay between two polls of a value.
@@ -47,7 +47,7 @@ const AZURE_NAME: &str = "/metadata/instance/compute/name?api-version=2021-02-01
 /// The latest termination notices and poll errors from a metadata service or a file, for each value that is polled
 /// there.
 #[derive(Debug, Clone, Default)]
-pub struct Heard(BTreeMap<&'static str, PollState>);
+pub struct PollResults(BTreeMap<&'static str, PollState>);
 
 /// The result of the recent polls of one value.
 #[derive(Debug, Clone, Default)]
@@ -60,7 +60,7 @@ struct PollState {
     error: Option<Failure>,
 }
 
-impl Heard {
+impl PollResults {
     /// Returns all active termination notices.
     #[must_use]
     pub fn notices(&self) -> Vec<Notice> {
@@ -95,24 +95,24 @@ impl Heard {
 }
 
 /// Polls a metadata service or a file for termination notices every second (Google Cloud: with long polls), and
-/// publishes the results in `heard`. Never returns.
-pub async fn watch(source: &Source, heard: &Sender<Heard>) -> Infallible {
+/// publishes the results in `results`. Never returns.
+pub async fn watch(source: &Source, results: &Sender<PollResults>) -> Infallible {
     match source {
-        Source::File(path) => watch_file(path, heard).await,
-        Source::Cloud(cloud, endpoint) => watch_cloud(*cloud, endpoint, heard).await,
-        Source::AnyCloud(endpoint) => watch_cloud(wait_for_cloud(endpoint, heard).await, endpoint, heard).await,
+        Source::File(path) => watch_file(path, results).await,
+        Source::Cloud(cloud, endpoint) => watch_cloud(*cloud, endpoint, results).await,
+        Source::AnyCloud(endpoint) => watch_cloud(wait_for_cloud(endpoint, results).await, endpoint, results).await,
     }
 }
 
-async fn watch_cloud(cloud: Cloud, endpoint: &Endpoint, heard: &Sender<Heard>) -> Infallible {
+async fn watch_cloud(cloud: Cloud, endpoint: &Endpoint, results: &Sender<PollResults>) -> Infallible {
     match cloud {
-        Cloud::Aws => watch_aws(endpoint, heard).await,
+        Cloud::Aws => watch_aws(endpoint, results).await,
         Cloud::Gcp => {
-            let preempted = watch_google(endpoint, "preempted", answers::preempted, heard);
-            let maintenance = watch_google(endpoint, "maintenance-event", answers::maintenance_event, heard);
+            let preempted = watch_google(endpoint, "preempted", responses::preempted, results);
+            let maintenance = watch_google(endpoint, "maintenance-event", responses::maintenance_event, results);
             tokio::join!(preempted, maintenance).0
         }
-        Cloud::Azure => watch_azure(endpoint, heard).await,
+        Cloud::Azure => watch_azure(endpoint, results).await,
     }
 }
 
@@ -129,11 +129,11 @@ pub(super) async fn cloud_at(endpoint: &Endpoint) -> Result<Cloud, String> {
     }
 }
 
-/// Retries [`cloud_at`] until it succeeds. Publishes its failures in `heard`.
-async fn wait_for_cloud(endpoint: &Endpoint, heard: &Sender<Heard>) -> Cloud {
+/// Retries [`cloud_at`] until it succeeds. Publishes its failures in `results`.
+async fn wait_for_cloud(endpoint: &Endpoint, results: &Sender<PollResults>) -> Cloud {
     loop {
         let cloud = cloud_at(endpoint).await;
-        record(heard, "cloud", cloud.clone().map(|_| Vec::new()));
+        record(results, "cloud", cloud.clone().map(|_| Vec::new()));
 
         if let Ok(cloud) = cloud {
             return cloud;
@@ -142,8 +142,8 @@ async fn wait_for_cloud(endpoint: &Endpoint, heard: &Sender<Heard>) -> Cloud {
     }
 }
 
-fn record(heard: &Sender<Heard>, key: &'static str, result: Result<Vec<Notice>, impl Into<Failure>>) {
-    heard.send_if_modified(|heard| heard.record(key, result));
+fn record(results: &Sender<PollResults>, key: &'static str, result: Result<Vec<Notice>, impl Into<Failure>>) {
+    results.send_if_modified(|results| results.record(key, result));
 }
 
 /// Returns the body of a response, or `None` for status 404: the service has no such value. Any status other than 200
@@ -165,11 +165,11 @@ fn parse_body(body: Option<String>, parse: Parser) -> Result<Vec<Notice>, String
     }
 }
 
-async fn watch_aws(endpoint: &Endpoint, heard: &Sender<Heard>) -> Infallible {
+async fn watch_aws(endpoint: &Endpoint, results: &Sender<PollResults>) -> Infallible {
     const VALUES: [(&str, Parser); 3] = [
-        ("/latest/meta-data/spot/instance-action", answers::spot_action),
-        ("/latest/meta-data/autoscaling/target-lifecycle-state", answers::lifecycle_state),
-        ("/latest/meta-data/events/recommendations/rebalance", answers::rebalance),
+        ("/latest/meta-data/spot/instance-action", responses::spot_action),
+        ("/latest/meta-data/autoscaling/target-lifecycle-state", responses::lifecycle_state),
+        ("/latest/meta-data/events/recommendations/rebalance", responses::rebalance),
     ];
 
     let mut session = AwsSession::default();
@@ -177,7 +177,7 @@ async fn watch_aws(endpoint: &Endpoint, heard: &Sender<Heard>) -> Infallible {
         for (path, parse) in VALUES {
             let body = session.get(endpoint, path).await;
             let notices = body.and_then(|body| parse_body(body, parse).map_err(Failure::from));
-            record(heard, path, notices);
+            record(results, path, notices);
         }
         sleep(POLL_INTERVAL).await;
     }
@@ -230,7 +230,12 @@ impl AwsSession {
 }
 
 /// Long-polls one value of Google Cloud's metadata service, which responds when the value changes or after a minute.
-async fn watch_google(endpoint: &Endpoint, key: &'static str, parse: Parser, heard: &Sender<Heard>) -> Infallible {
+async fn watch_google(
+    endpoint: &Endpoint,
+    key: &'static str,
+    parse: Parser,
+    results: &Sender<PollResults>,
+) -> Infallible {
     const WAIT: Duration = Duration::from_mins(1);
     /// A placeholder that matches no ETag, so the service responds immediately with the current value.
     const NO_ETAG: &str = "NONE";
@@ -250,12 +255,12 @@ async fn watch_google(endpoint: &Endpoint, key: &'static str, parse: Parser, hea
 
             parse_body(body(response, key)?, parse)
         });
-        record(heard, key, notices);
+        record(results, key, notices);
         sleep(POLL_INTERVAL).await;
     }
 }
 
-async fn watch_azure(endpoint: &Endpoint, heard: &Sender<Heard>) -> Infallible {
+async fn watch_azure(endpoint: &Endpoint, results: &Sender<PollResults>) -> Infallible {
     const EVENTS: &str = "/metadata/scheduledevents?api-version=2020-07-01";
     /// Timeout for the first request. That request enables Azure's Scheduled Events, which takes up to two minutes.
     const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(150);
@@ -274,21 +279,21 @@ async fn watch_azure(endpoint: &Endpoint, heard: &Sender<Heard>) -> Infallible {
 
             let response = endpoint.request(Method::GET, EVENTS, &[AZURE_HEADER], timeout).await?;
             timeout = REQUEST_TIMEOUT;
-            body(response, EVENTS)?.map_or(Ok(Vec::new()), |text| answers::scheduled_events(&text, &machine))
+            body(response, EVENTS)?.map_or(Ok(Vec::new()), |text| responses::scheduled_events(&text, &machine))
         };
 
         let notices = poll.await;
-        record(heard, EVENTS, notices);
+        record(results, EVENTS, notices);
         sleep(POLL_INTERVAL).await;
     }
 }
 
-async fn watch_file(path: &Path, heard: &Sender<Heard>) -> Infallible {
+async fn watch_file(path: &Path, results: &Sender<PollResults>) -> Infallible {
     loop {
         let file = path.to_owned();
         // Read on a blocking thread, so that a hung network file system does not block the other tasks.
         let notices = tokio::task::spawn_blocking(move || read_file(&file)).await;
-        record(heard, "file", notices.unwrap_or_else(|error| Err(error.to_string())));
+        record(results, "file", notices.unwrap_or_else(|error| Err(error.to_string())));
         sleep(POLL_INTERVAL).await;
     }
 }
@@ -329,19 +334,19 @@ mod tests {
 
     #[test]
     fn failing_service_withdraws_nothing_and_is_reported_after_3_failures() {
-        let mut heard = Heard::default();
+        let mut results = PollResults::default();
         let notice = Notice { event: Event::Stop, text: String::new(), at: None, reason: String::new() };
         let fail = || Err("no answer".to_owned());
 
-        assert!(heard.record("a", Ok::<_, String>(vec![notice.clone()])));
-        assert!(!heard.record("a", Ok::<_, String>(vec![notice.clone()])), "this is no news");
+        assert!(results.record("a", Ok::<_, String>(vec![notice.clone()])));
+        assert!(!results.record("a", Ok::<_, String>(vec![notice.clone()])), "this is no news");
 
-        assert_eq!([0; 2].map(|_| heard.record("a", fail())), [false, false]);
-        assert_eq!(heard.error(), None);
-        assert_eq!([0; 3].map(|_| heard.record("a", fail())), [true, false, false]);
-        assert_eq!((heard.error(), heard.notices()), (Some(&"no answer".into()), vec![notice]));
+        assert_eq!([0; 2].map(|_| results.record("a", fail())), [false, false]);
+        assert_eq!(results.error(), None);
+        assert_eq!([0; 3].map(|_| results.record("a", fail())), [true, false, false]);
+        assert_eq!((results.error(), results.notices()), (Some(&"no answer".into()), vec![notice]));
 
-        assert!(heard.record("a", Ok::<_, String>(Vec::new())));
-        assert_eq!((heard.error(), heard.notices()), (None, Vec::new()));
+        assert!(results.record("a", Ok::<_, String>(Vec::new())));
+        assert_eq!((results.error(), results.notices()), (None, Vec::new()));
     }
 }

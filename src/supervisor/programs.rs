@@ -11,7 +11,7 @@ use std::time::Duration;
 use futures_util::StreamExt as _;
 use futures_util::future::{BoxFuture, join_all};
 use futures_util::stream::FuturesUnordered;
-use scrimp_config::{AppConfig, Config, Form, ProgramConfig, RestartPolicy, check_moves};
+use scrimp_config::{AppConfig, Config, ProgramConfig, ProgramSyntax, RestartPolicy, check_moves};
 use scrimp_model::app::AppState;
 use scrimp_model::name::{AppName, Port, ProgramName};
 use scrimp_offer::DRAIN_TIMEOUT;
@@ -179,7 +179,7 @@ impl Programs {
         }
 
         for program in &config.programs {
-            let is_single = config.programs.len() == 1 && program.form != Form::List;
+            let is_single = config.programs.len() == 1 && program.form != ProgramSyntax::List;
             let mut supervisor = self.supervisor(program.clone(), config)?;
             match supervisor.start() {
                 Err(error @ CommandError::Obstacle(_)) => supervisor.fail_to_start(&error),
@@ -209,7 +209,7 @@ impl Programs {
     }
 
     fn supervisor(&mut self, program: ProgramConfig, config: &Config) -> Result<ProgramSupervisor, CommandError> {
-        let policy = if program.form == Form::List { RestartPolicy::Always } else { config.node.restart };
+        let policy = if program.form == ProgramSyntax::List { RestartPolicy::Always } else { config.node.restart };
         Ok(ProgramSupervisor::new(self.shared.clone(), self.start_launcher()?, program, policy))
     }
 
@@ -492,7 +492,7 @@ impl Programs {
     pub async fn stop(mut self) -> u8 {
         let offering = &self.shared.offering;
         let apps = offering.apps();
-        let is_single = matches!(&self.handles[..], [only] if only.config.get().form != Form::List);
+        let is_single = matches!(&self.handles[..], [only] if only.config.get().form != ProgramSyntax::List);
 
         let mut without_program = offering.names();
         let mut stops = Vec::new();

@@ -145,24 +145,24 @@ impl Broker {
 
         loop {
             tokio::select! {
-                Some((mut user, Names(names))) = accepted.recv() => {
+                Some((mut client, Names(names))) = accepted.recv() => {
                     // Move the socket to this runtime, because the thread that did the handshake stops before the
                     // broker's thread does.
-                    if user.stream.get_mut().0.move_here().is_err() {
+                    if client.stream.get_mut().0.move_here().is_err() {
                         continue;
                     }
 
-                    if user.purpose == Purpose::Use {
+                    if client.purpose == Purpose::Use {
                         // Create the connection slots lazily, on the first connection, because doing so raises the
                         // process's limit of file descriptors.
                         let slots = Arc::clone(connections.get_or_insert_with(connection_slots));
-                        self.open.spawn(self.clone().serve(Box::new(user), names, slots));
+                        self.open.spawn(self.clone().serve(Box::new(client), names, slots));
                         continue;
                     }
 
-                    let Some(slot) = take_slot(&watch_slots, &user.pass, WATCHES_PER_PASS) else { continue };
-                    let watcher = Watcher { pass: Arc::clone(&user.pass), apps: names.clone() };
-                    let task = watches.spawn(self.clone().watch(Box::new(user), names, slot));
+                    let Some(slot) = take_slot(&watch_slots, &client.pass, WATCHES_PER_PASS) else { continue };
+                    let watcher = Watcher { pass: Arc::clone(&client.pass), apps: names.clone() };
+                    let task = watches.spawn(self.clone().watch(Box::new(client), names, slot));
                     watchers.insert(task.id(), watcher);
                 }
                 Some(ended) = watches.join_next_with_id() => {
@@ -218,8 +218,8 @@ impl Broker {
 
     /// Serves a node's watch connection: sends it the availability of the internal applications `names` whenever that
     /// changes. Closes the connection after 1.5 times [`WATCH_LIFE`], by when the node has opened a new one.
-    async fn watch(mut self, user: Box<Accepted>, names: Vec<AppName>, slot: Slot) {
-        let Accepted { mut stream, pass, key, .. } = *user;
+    async fn watch(mut self, client: Box<Accepted>, names: Vec<AppName>, slot: Slot) {
+        let Accepted { mut stream, pass, key, .. } = *client;
         let tunnels = Arc::clone(&self.tunnels);
 
         let follow = async {
@@ -251,9 +251,9 @@ impl Broker {
 
     /// Serves one connection of a node to an internal application. Any failure resets the connections to both the node
     /// and the backend.
-    async fn serve(self, mut user: Box<Accepted>, names: Vec<AppName>, slots: Arc<Slots>) {
+    async fn serve(self, mut client: Box<Accepted>, names: Vec<AppName>, slots: Arc<Slots>) {
         let [app] = &names[..] else { return };
-        let Accepted { stream, pass, key, .. } = &mut *user;
+        let Accepted { stream, pass, key, .. } = &mut *client;
         let mut backend = None;
         let dead = wait_until_dead(&stream.get_ref().0.tcp);
 
@@ -306,12 +306,12 @@ impl Broker {
     async fn open(&self, pass: &Pass, app: &AppName) -> Result<(Lease, Box<Connection>), Availability> {
         // Use the digest of the node's pass (credential) as the client address, so that the balancing policy `hash`
         // keeps a node on one backend even if its real address changes.
-        let client = Ipv6Addr::from(pass.digest().0).into();
+        let client_ip = Ipv6Addr::from(pass.digest().0).into();
         let mut tried = Vec::new();
 
         while tried.len() < ATTEMPTS_MAX {
             let pool = self.pools.get().internal.get(app).cloned().ok_or(Availability::NotOffered)?;
-            let Some(lease) = pool.pick(client, &tried) else {
+            let Some(lease) = pool.pick(client_ip, &tried) else {
                 return Err(if pool.are_backends_full() { Availability::Full } else { Availability::Failing });
             };
 
@@ -330,10 +330,10 @@ impl Broker {
 
     /// Copies between a node and an application until both directions are closed, or a drain closes them. Fails when
     /// the backend's node is declared dead, so that the client's connection pool does not hang.
-    async fn carry(&self, user: &mut TlsStream<Socket>, app: &mut Connection, backend: &Backend) -> io::Result<()> {
-        user.get_mut().1.set_buffer_limit(None);
+    async fn carry(&self, client: &mut TlsStream<Socket>, app: &mut Connection, backend: &Backend) -> io::Result<()> {
+        client.get_mut().1.set_buffer_limit(None);
         let mut dead = pin!(wait_until_dead(&app.get_ref().0.tcp));
-        let mut relay = Relay::new(user, app);
+        let mut relay = Relay::new(client, app);
         let load = &backend.load;
 
         let mut draining = Draining::default();
@@ -423,13 +423,13 @@ fn connection_slots() -> Arc<Slots> {
 }
 
 /// Sends a node the reason why it cannot connect to an application, and closes its connection.
-async fn refuse(user: &mut TlsStream<Socket>, report: UseReport) -> io::Result<()> {
+async fn refuse(client: &mut TlsStream<Socket>, report: UseReport) -> io::Result<()> {
     if report.state == Availability::Full
         && let Some(problem) = report.problem()
     {
         FULL.note(&report.app, || problem);
     }
 
-    wire::send_states(user, &[report.state]).await?;
-    user.shutdown().await
+    wire::send_states(client, &[report.state]).await?;
+    client.shutdown().await
 }

@@ -49,7 +49,7 @@ pub use self::aliases::gate::ExternalProxy;
 pub use self::broker::Broker;
 pub use self::socket::{Connection, InUse, READ_AHEAD_BYTES, Socket};
 pub use self::tunnels::Tunnels;
-pub use self::uses::{UseListeners, User};
+pub use self::uses::{InternalClient, UseListeners};
 #[cfg(feature = "testing")]
 pub use self::wire::check as check_messages;
 

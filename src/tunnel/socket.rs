@@ -104,9 +104,9 @@ impl InUse {
 
     /// Sets whether the next request is safe to retry. Only then does the balancer reset the connection when a router
     /// seems to have forgotten it.
-    pub fn set_repeatable(&self, is_repeatable: bool) {
+    pub fn set_retryable(&self, is_retryable: bool) {
         if let Some(handle) = &self.0 {
-            handle.is_repeatable.store(is_repeatable, Ordering::Relaxed);
+            handle.is_retryable.store(is_retryable, Ordering::Relaxed);
         }
     }
 
@@ -142,7 +142,7 @@ pub(crate) struct Handle {
     socket: std::net::TcpStream,
     pub(crate) source: Source,
     is_stale: AtomicBool,
-    is_repeatable: AtomicBool,
+    is_retryable: AtomicBool,
     /// When the node's tunnel last delivered data. All its connections share this.
     last_data: Arc<SharedTime>,
     silence: SilenceTracker,
@@ -154,15 +154,15 @@ impl Handle {
             socket,
             source,
             is_stale: AtomicBool::new(false),
-            is_repeatable: AtomicBool::new(false),
+            is_retryable: AtomicBool::new(false),
             last_data,
             silence: SilenceTracker::default(),
         }
     }
 
-    /// Whether the current request is safe to retry. See [`InUse::set_repeatable`].
-    pub(crate) fn is_repeatable(&self) -> bool {
-        self.is_repeatable.load(Ordering::Relaxed)
+    /// Whether the current request is safe to retry. See [`InUse::set_retryable`].
+    pub(crate) fn is_retryable(&self) -> bool {
+        self.is_retryable.load(Ordering::Relaxed)
     }
 
     /// Whether a router on the path seems to have lost its state for this connection, and drops its packets: see

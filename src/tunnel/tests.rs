@@ -418,7 +418,7 @@ async fn connection_belongs_to_the_runtime_that_opens_it() {
     });
 
     patiently(is_opened).await.unwrap();
-    pair.tunnels.restrict(Arc::new(holder(&[KEY])), Arc::new(removed("web-1")));
+    pair.tunnels.set_access_rules(Arc::new(holder(&[KEY])), Arc::new(removed("web-1")));
     // Block the runtime that accepted the connection. The reset can then only arrive through the other thread's
     // runtime.
     assert_eq!(end.recv_timeout(PATIENCE), Ok(ErrorKind::ConnectionReset));
@@ -466,8 +466,8 @@ async fn forgotten_connection_is_cut_only_if_its_request_is_repeatable() {
     let (mut stalled, mut stalled_app) = pair.open().await;
     let (mut busy, mut busy_app) = pair.open().await;
 
-    forgotten.get_ref().0.in_use.set_repeatable(true);
-    stalled.get_ref().0.in_use.set_repeatable(true);
+    forgotten.get_ref().0.in_use.set_retryable(true);
+    stalled.get_ref().0.in_use.set_retryable(true);
 
     let moment = Duration::from_millis(200);
     let piece = vec![0; 1 << 20];
@@ -539,10 +539,10 @@ async fn removal_and_deleted_key_cut_connections() {
         let pair = Pair::start(Protocol::Http).await;
         let (mut client, mut app) = pair.open().await;
 
-        pair.tunnels.restrict(Arc::new(holder(&[NEW_KEY, KEY])), Arc::new(removed("web-2")));
+        pair.tunnels.set_access_rules(Arc::new(holder(&[NEW_KEY, KEY])), Arc::new(removed("web-2")));
         exchange(&mut client, &mut app).await;
 
-        pair.tunnels.restrict(Arc::new(holder(&keys)), Arc::new(removals));
+        pair.tunnels.set_access_rules(Arc::new(holder(&keys)), Arc::new(removals));
         assert_eq!([error_of(&mut client).await, error_of(&mut app).await], [ErrorKind::ConnectionReset; 2]);
         assert_eq!(pair.open_error(&pair.target).await, ErrorKind::HostUnreachable);
         pair.wait_until_connected(false).await;

@@ -70,7 +70,7 @@ struct State {
     links: HashMap<PassDigest, Link>,
     /// The credential digests of the members in the roster, except for members that have left.
     members: HashSet<PassDigest>,
-    /// Decides which nodes may have a tunnel. `None` until the first call of [`Tunnels::restrict`], and all credentials
+    /// Decides which nodes may have a tunnel. `None` until the first call of [`Tunnels::set_access_rules`], and all credentials
     /// are accepted until then.
     rules: Option<AccessRules>,
     is_closed: bool,
@@ -128,7 +128,7 @@ impl Tunnels {
     ///
     /// # Errors
     /// If the message is malformed, or the broker is not running, or its queue is full.
-    pub async fn add_user(&self, mut accepted: Accepted) -> io::Result<()> {
+    pub async fn add_internal_client(&self, mut accepted: Accepted) -> io::Result<()> {
         let names = wire::receive(&mut accepted.stream).await?;
         let sent = self.broker.get().and_then(|broker| broker.try_send((accepted, names)).ok());
         sent.ok_or_else(|| io::Error::other("this balancer takes no connection to an internal application now"))
@@ -294,7 +294,7 @@ impl Tunnels {
 
     /// Resets the connections of removed nodes and of nodes whose cluster key was deleted, and rejects their new
     /// connections.
-    pub fn restrict(&self, credentials: Arc<Credentials>, removals: Arc<Removals>) {
+    pub fn set_access_rules(&self, credentials: Arc<Credentials>, removals: Arc<Removals>) {
         let mut state = self.state.lock();
         let rules = AccessRules { credentials, removals };
 
@@ -360,7 +360,7 @@ impl Tunnels {
             self.state.lock().links.iter().map(|(node, link)| (*node, link.handles().collect())).collect();
 
         for (node, mut handles) in handles_by_node {
-            handles.retain(|handle| handle.is_repeatable() && handle.is_forgotten());
+            handles.retain(|handle| handle.is_retryable() && handle.is_forgotten());
             if handles.is_empty() {
                 continue;
             }
@@ -371,7 +371,7 @@ impl Tunnels {
             self.with_link(node, |link| link.record_loss(Loss::Broken, Instant::now()));
 
             // Check again: a connection may meanwhile have begun another request, which is not safe to retry.
-            handles.iter().filter(|handle| handle.is_repeatable()).for_each(|handle| handle.cut());
+            handles.iter().filter(|handle| handle.is_retryable()).for_each(|handle| handle.cut());
         }
     }
 

@@ -115,9 +115,9 @@ fn choose(balancers: &Balancers, app: &AppName, may_try: impl Fn(SocketAddr) -> 
 
 /// Connects the programs of this machine to internal applications.
 #[derive(Debug, Clone)]
-pub struct User {
+pub struct InternalClient {
     credentials: watch::Receiver<Arc<Credentials>>,
-    /// Tracks one task for each connection. These tasks keep running after [`User::run`] is dropped.
+    /// Tracks one task for each connection. These tasks keep running after [`InternalClient::run`] is dropped.
     relays: TaskTracker,
     balancers: watch::Sender<Balancers>,
     /// Counts the open connections from local programs to internal applications.
@@ -125,8 +125,8 @@ pub struct User {
     drops: Drops,
 }
 
-impl User {
-    /// Creates the client side of internal applications. It accepts connections while [`User::run`] runs.
+impl InternalClient {
+    /// Creates the client side of internal applications. It accepts connections while [`InternalClient::run`] runs.
     #[must_use]
     pub fn new(credentials: watch::Receiver<Arc<Credentials>>, relays: TaskTracker) -> Self {
         Self {
@@ -323,16 +323,18 @@ impl User {
                 raise_descriptor_limit();
             }
 
-            let user = self.clone();
+            let client = self.clone();
             let app = app.clone();
             let queue = Arc::clone(&queue);
             let started = match &*listener {
-                Listener::Tcp(socket) => {
-                    socket.accept().await.map(|(program, _)| self.relays.spawn(user.serve(app, program, queue, permit)))
-                }
-                Listener::Unix(socket, _) => {
-                    socket.accept().await.map(|(program, _)| self.relays.spawn(user.serve(app, program, queue, permit)))
-                }
+                Listener::Tcp(socket) => socket
+                    .accept()
+                    .await
+                    .map(|(program, _)| self.relays.spawn(client.serve(app, program, queue, permit))),
+                Listener::Unix(socket, _) => socket
+                    .accept()
+                    .await
+                    .map(|(program, _)| self.relays.spawn(client.serve(app, program, queue, permit))),
             };
             if started.is_err() {
                 sleep(RETRY_DELAY).await;

@@ -316,7 +316,7 @@ async fn status_names_the_members_that_need_a_key() {
         server.reports.keys.send_replace(Arc::new(report));
     };
     let lines = async || {
-        let text = table::status(&server.client().status().await.unwrap(), SystemTime::now(), table::FULL);
+        let text = table::status(&server.client().status().await.unwrap(), SystemTime::now(), table::UNLIMITED_WIDTH);
         let from = text.lines().skip_while(|line| !line.trim().starts_with("keys"));
         let lines: Vec<String> =
             from.take_while(|line| !line.contains("seeds")).map(|line| line.trim().to_owned()).collect();

@@ -11,15 +11,15 @@ async fn azure_tells_an_address_of_either_sku() {
     let endpoint = service.address.to_string().parse().unwrap();
     let mut client = PublicAddress::new(Source::Cloud(Cloud::Azure, endpoint)).unwrap();
     service.set(BASIC, Some(""));
-    assert_eq!(client.ask().await, Ok(None));
+    assert_eq!(client.fetch().await, Ok(None));
 
     let entry = |address: &str| json!({ "frontendIpAddress": address, "privateIpAddress": "10.1.0.4" });
     let own = ["", "2001:db8::7", "203.0.113.7"].map(entry);
     let shared = [entry("203.0.113.99")];
     let standard = json!({ "loadbalancer": { "publicIpAddresses": own, "inboundRules": shared, "outboundRules": [] } });
     service.set("/metadata/loadbalancer", Some(&standard.to_string()));
-    assert_eq!(client.ask().await, Ok(Some([203, 0, 113, 7].into())));
+    assert_eq!(client.fetch().await, Ok(Some([203, 0, 113, 7].into())));
 
     service.set(BASIC, Some("203.0.113.8"));
-    assert_eq!(client.ask().await, Ok(Some([203, 0, 113, 8].into())));
+    assert_eq!(client.fetch().await, Ok(Some([203, 0, 113, 8].into())));
 }

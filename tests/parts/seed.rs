@@ -1,4 +1,4 @@
-//! Tests of the seed stores and of the seeker task, with real directories and a real S3 server.
+//! Tests of the seed stores and of the poller task, with real directories and a real S3 server.
 
 use std::fs;
 use std::future::Future;
@@ -11,7 +11,7 @@ use scrimp_model::member::{NodeId, Role};
 use scrimp_model::name::{ClusterName, NodeName};
 use scrimp_report::{SeedCounters, SeedReport, StoreReport};
 use scrimp_seed::{
-    OBJECT_BYTES_MAX, PRUNED_MAX, Pace, SeedErrorKind, SeedObject, SeedStore, SeedUrl, Seeker, read_all,
+    OBJECT_BYTES_MAX, PRUNED_MAX, PollIntervals, SeedErrorKind, SeedObject, SeedPoller, SeedStore, SeedUrl, read_all,
 };
 use scrimp_sys::address::{Advertise, Ec2Metadata, resolve_with};
 use scrimp_sys::watch::Watched as _;
@@ -474,20 +474,20 @@ async fn ec2(bind: SocketAddr, server: &Metadata) -> Result<String, String> {
     resolved.map(|(address, _)| address.to_string()).map_err(|error| error.to_string())
 }
 
-// ---- the seeker task
+// ---- the poller task
 
 #[tokio::test]
 async fn balancer_writes_refreshes_and_removes_its_object() {
     let directory = tempfile::tempdir().unwrap();
     let url = format!("file://{}", directory.path().display());
-    let pace = Pace { refresh: Duration::from_secs(2), ..Pace::default() };
+    let intervals = PollIntervals { refresh: Duration::from_secs(2), ..PollIntervals::default() };
     // Allow one second, because stores round times down to whole seconds.
     let started = SystemTime::now() - Duration::from_secs(1);
     let own = SeedObject { written_at: SystemTime::UNIX_EPOCH, ..me() };
-    let seeker = Running::start(&[&url], Role::Balancer, pace, Some(own));
-    clock::frozen(seeker.first_read()).await;
-    assert_eq!(seeker.store(0).seeds, 1, "the first read finds the balancer's own object");
-    assert!(seeker.counters.writes.get() >= 1);
+    let poller = Running::start(&[&url], Role::Balancer, intervals, Some(own));
+    clock::frozen(poller.first_read()).await;
+    assert_eq!(poller.store(0).seeds, 1, "the first read finds the balancer's own object");
+    assert!(poller.counters.writes.get() >= 1);
 
     let store = open(&url);
     let first = objects_in(&store).await[0].clone();
@@ -500,11 +500,11 @@ async fn balancer_writes_refreshes_and_removes_its_object() {
     .await;
 
     let moved = SeedObject { addresses: vec!["10.1.1.1:5".parse().unwrap()], ..me() };
-    seeker.publish.send_replace(Some(moved.clone()));
+    poller.publish.send_replace(Some(moved.clone()));
     // The new address is written without waiting for the next refresh.
     clock::frozen(async { while objects_in(&store).await[0].addresses != moved.addresses {} }).await;
 
-    promised("the shutdown of a seeker", 4, seeker.stop()).await;
+    promised("the shutdown of a poller", 4, poller.stop()).await;
     assert!(store.list().await.unwrap().is_empty(), "the object is removed at shutdown");
 }
 
@@ -514,20 +514,20 @@ async fn two_balancers_with_one_name_are_reported() {
     let warnings = || log.text().matches("another balancer uses this node's name").count();
     let (directory, stub, credentials) = (tempfile::tempdir().unwrap(), Stub::start().await, credentials_file());
     let file = format!("file://{}", directory.path().display());
-    let pace = Pace {
+    let intervals = PollIntervals {
         alone_first: Duration::from_millis(5),
         alone_max: Duration::from_millis(10),
         refresh: Duration::from_millis(50),
-        ..Pace::default()
+        ..PollIntervals::default()
     };
     for url in [file, s3_url_at(stub.address, credentials.path())] {
         let warned = warnings();
         // An object from an earlier run of this node must not cause the warning about another node with the same name.
         open(&url).publish(&SeedObject { epoch: 1, ..me() }).await.unwrap();
-        let first = Running::start(&[&url], Role::Balancer, pace, Some(SeedObject { epoch: 2, ..me() }));
+        let first = Running::start(&[&url], Role::Balancer, intervals, Some(SeedObject { epoch: 2, ..me() }));
         first.further_reads(20).await;
         assert_eq!(warnings(), warned, "{url}: {}", log.text());
-        let second = Running::start(&[&url], Role::Balancer, pace, Some(SeedObject { epoch: 3, ..me() }));
+        let second = Running::start(&[&url], Role::Balancer, intervals, Some(SeedObject { epoch: 3, ..me() }));
         eventually_async("both balancers warn", async || warnings() == warned + 2).await;
         second.further_reads(51).await;
         assert_eq!(warnings(), warned + 2, "{url}: each balancer warns once");
@@ -549,40 +549,40 @@ async fn found_addresses_are_newest_first_without_own() {
         // Wait, because the kernel may give the same timestamp to files that are written within 10 ms.
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
-    let mut seeker = Running::start(&[&url], Role::Balancer, Pace::default(), Some(me()));
-    let found = clock::frozen(seeker.found.recv()).await.unwrap();
+    let mut poller = Running::start(&[&url], Role::Balancer, PollIntervals::default(), Some(me()));
+    let found = clock::frozen(poller.found.recv()).await.unwrap();
     assert_eq!(found, ["10.0.0.3:7377", "10.0.0.4:7377", "10.0.0.2:7377"].map(|a| a.parse().unwrap()));
-    seeker.stop().await;
+    poller.stop().await;
 }
 
 #[tokio::test]
 async fn backend_reads_often_only_while_alone() {
     let directory = tempfile::tempdir().unwrap();
     let url = format!("file://{}", directory.path().display());
-    let pace = Pace {
+    let intervals = PollIntervals {
         alone_first: Duration::from_millis(1),
         alone_max: Duration::from_millis(4),
         backend: Duration::from_secs(3600),
-        ..Pace::default()
+        ..PollIntervals::default()
     };
-    let mut seeker = Running::start(&[&url], Role::Backend, pace, None);
-    eventually_async("the backend has read the store 50 times", async || seeker.counters.reads.get() >= 50).await;
+    let mut poller = Running::start(&[&url], Role::Backend, intervals, None);
+    eventually_async("the backend has read the store 50 times", async || poller.counters.reads.get() >= 50).await;
     open(&url).publish(&object("lb-1", 1)).await.unwrap();
-    let found = promised("a lone backend finds a new seed", 5, seeker.found.recv()).await.unwrap();
+    let found = promised("a lone backend finds a new seed", 5, poller.found.recv()).await.unwrap();
     assert_eq!(found, object("lb-1", 1).addresses);
 
-    seeker.alone.send_replace(false);
-    // A read that has already begun still completes. After that, the seeker must not read again.
-    let mut reads = seeker.counters.reads.get();
+    poller.alone.send_replace(false);
+    // A read that has already begun still completes. After that, the poller must not read again.
+    let mut reads = poller.counters.reads.get();
     eventually_async("the backend stops reading", async || {
         tokio::time::sleep(Duration::from_millis(200)).await;
-        let before = std::mem::replace(&mut reads, seeker.counters.reads.get());
+        let before = std::mem::replace(&mut reads, poller.counters.reads.get());
         before == reads
     })
     .await;
-    seeker.alone.send_replace(true);
-    eventually_async("the backend reads again", async || seeker.counters.reads.get() > reads + 10).await;
-    seeker.stop().await;
+    poller.alone.send_replace(true);
+    eventually_async("the backend reads again", async || poller.counters.reads.get() > reads + 10).await;
+    poller.stop().await;
     assert_eq!(open(&url).list().await.unwrap().len(), 1, "a backend writes and removes nothing");
 }
 
@@ -593,15 +593,15 @@ async fn hanging_store_delays_neither_others_nor_shutdown() {
     let hung = s3_url_at(silent.local_addr().unwrap(), credentials.path());
     let good = format!("file://{}", directory.path().display());
     open(&good).publish(&object("lb-1", 1)).await.unwrap();
-    let mut seeker = Running::start(&[&hung, &good], Role::Balancer, Pace::default(), Some(me()));
-    assert_eq!(clock::frozen(seeker.found.recv()).await.unwrap(), object("lb-1", 1).addresses);
+    let mut poller = Running::start(&[&hung, &good], Role::Balancer, PollIntervals::default(), Some(me()));
+    assert_eq!(clock::frozen(poller.found.recv()).await.unwrap(), object("lb-1", 1).addresses);
 
-    eventually_async("the report has the hanging store's error", async || seeker.store(0).error.is_some()).await;
-    assert_eq!(seeker.store(1).error, None);
-    assert_eq!((seeker.store(0).last_ok, seeker.store(0).seeds), (None, 0));
-    assert!(seeker.store(0).url.starts_with("s3://seed"), "{}", seeker.store(0).url);
-    assert!(seeker.counters.write_failures.get() >= 1);
-    promised("the shutdown with a hanging store", 4, seeker.stop()).await;
+    eventually_async("the report has the hanging store's error", async || poller.store(0).error.is_some()).await;
+    assert_eq!(poller.store(1).error, None);
+    assert_eq!((poller.store(0).last_ok, poller.store(0).seeds), (None, 0));
+    assert!(poller.store(0).url.starts_with("s3://seed"), "{}", poller.store(0).url);
+    assert!(poller.counters.write_failures.get() >= 1);
+    promised("the shutdown with a hanging store", 4, poller.stop()).await;
     assert_eq!(open(&good).list().await.unwrap().len(), 1, "the object is removed from the working store");
 }
 
@@ -609,21 +609,25 @@ async fn hanging_store_delays_neither_others_nor_shutdown() {
 #[ignore = "interop: needs SeaweedFS"]
 async fn seeker_recovers_after_s3_server_restart() {
     let mut server = S3::start();
-    let pace = Pace { alone_max: Duration::from_millis(500), refresh: Duration::from_secs(1), ..Pace::default() };
-    let seeker = Running::start(&[&server.url("p")], Role::Balancer, pace, Some(me()));
-    eventually_async("the first seed is read", async || seeker.store(0).seeds == 1).await;
+    let intervals = PollIntervals {
+        alone_max: Duration::from_millis(500),
+        refresh: Duration::from_secs(1),
+        ..PollIntervals::default()
+    };
+    let poller = Running::start(&[&server.url("p")], Role::Balancer, intervals, Some(me()));
+    eventually_async("the first seed is read", async || poller.store(0).seeds == 1).await;
     server.stop();
-    eventually_async("the report has an error", async || seeker.store(0).error.is_some()).await;
-    let report = seeker.store(0);
+    eventually_async("the report has an error", async || poller.store(0).error.is_some()).await;
+    let report = poller.store(0);
     assert_eq!(report.seeds, 1, "the report keeps the last known number of seeds");
     assert!(report.last_ok.is_some());
-    let (reads, writes) = (seeker.counters.reads.get(), seeker.counters.writes.get());
+    let (reads, writes) = (poller.counters.reads.get(), poller.counters.writes.get());
     server.restart();
     eventually_async("reads and writes succeed again", async || {
-        seeker.counters.reads.get() > reads && seeker.counters.writes.get() > writes && seeker.store(0).error.is_none()
+        poller.counters.reads.get() > reads && poller.counters.writes.get() > writes && poller.store(0).error.is_none()
     })
     .await;
-    seeker.stop().await;
+    poller.stop().await;
     assert!(open(&server.url("p")).list().await.unwrap().is_empty());
 }
 
@@ -648,17 +652,22 @@ async fn balancer_prunes_only_objects_older_than_a_day() {
     let kept = ["an-hour-ago", "clock-behind", "copied", "garbage", "lb-2", "me"].map(key);
 
     let millisecond = Duration::from_millis(1);
-    let pace = Pace { alone_max: millisecond, balancer: millisecond, prune: Duration::ZERO, ..Pace::default() };
+    let intervals = PollIntervals {
+        alone_max: millisecond,
+        balancer: millisecond,
+        prune: Duration::ZERO,
+        ..PollIntervals::default()
+    };
     let url = s3_url_at(stub.address, credentials.path());
-    let seeker = Running::start(&[&url], Role::Balancer, pace, Some(me()));
+    let poller = Running::start(&[&url], Role::Balancer, intervals, Some(me()));
     eventually_async("the balancer has written its object", async || stub.keys().contains(&key("me"))).await;
     let some_reads = async || {
-        let reads = seeker.counters.reads.get();
-        eventually_async("the balancer reads on", async || seeker.counters.reads.get() > reads + 5).await;
+        let reads = poller.counters.reads.get();
+        eventually_async("the balancer reads on", async || poller.counters.reads.get() > reads + 5).await;
     };
     some_reads().await;
     assert_eq!(stub.keys().len(), dead.len() + kept.len(), "a balancer that is alone removes nothing");
-    seeker.alone.send_replace(false);
+    poller.alone.send_replace(false);
     eventually_async("the dead objects are removed", async || !stub.keys().iter().any(|key| key.contains("dead-")))
         .await;
     some_reads().await;
@@ -668,14 +677,14 @@ async fn balancer_prunes_only_objects_older_than_a_day() {
     assert_eq!(removals(&requests), dead.len(), "each object is removed once");
     let most_in_one_pass = requests.split(|request| request == "LIST").map(removals).max();
     assert_eq!(most_in_one_pass, Some(PRUNED_MAX));
-    seeker.stop().await;
+    poller.stop().await;
 
     // A running balancer never prunes its own object, even if the object looks old.
     let directory = tempfile::tempdir().unwrap();
     let url = format!("file://{}", directory.path().display());
-    let seeker = Running::start(&[&url], Role::Balancer, Pace { refresh: DAY, ..pace }, Some(me()));
+    let poller = Running::start(&[&url], Role::Balancer, PollIntervals { refresh: DAY, ..intervals }, Some(me()));
     eventually_async("the balancer has written its object", async || {
-        seeker.store(0).seeds == 1 || seeker.counters.writes.get() > 0
+        poller.store(0).seeds == 1 || poller.counters.writes.get() > 0
     })
     .await;
     let file = directory.path().join("clusters/blue/seeds/me.json");
@@ -686,10 +695,10 @@ async fn balancer_prunes_only_objects_older_than_a_day() {
     let dead = directory.path().join("clusters/blue/seeds/old.json");
     fs::write(&dead, SeedObject { node: "old".parse().unwrap(), ..old }.to_json()).unwrap();
     fs::File::options().write(true).open(&dead).unwrap().set_modified(SystemTime::now() - 9 * DAY).unwrap();
-    seeker.alone.send_replace(false);
+    poller.alone.send_replace(false);
     eventually_async("the dead balancer's object is removed", async || !dead.exists()).await;
     assert!(file.exists(), "the balancer's own object was removed");
-    seeker.stop().await;
+    poller.stop().await;
 }
 
 #[tokio::test]
@@ -707,17 +716,21 @@ async fn live_balancer_is_found_among_100_dead_ones() {
     let live = SeedObject { written_at: SystemTime::UNIX_EPOCH + Duration::from_secs(60), ..object("lb-2", 1) };
     stub.put("p/clusters/blue/seeds/lb-2.json", live.to_json(), Duration::from_secs(59));
     let url = s3_url_at(stub.address, credentials.path());
-    let pace = Pace { alone_first: Duration::from_millis(5), alone_max: Duration::from_millis(20), ..Pace::default() };
-    let mut seeker = Running::start(&[&url], Role::Backend, pace, None);
+    let intervals = PollIntervals {
+        alone_first: Duration::from_millis(5),
+        alone_max: Duration::from_millis(20),
+        ..PollIntervals::default()
+    };
+    let mut poller = Running::start(&[&url], Role::Backend, intervals, None);
     let mut tried = std::collections::HashSet::new();
     for _ in 0..14 {
-        let found = promised("a read of 101 seeds", 5, seeker.found.recv()).await.unwrap();
+        let found = promised("a read of 101 seeds", 5, poller.found.recv()).await.unwrap();
         assert_eq!(found[0], live.addresses[0]);
         // The gossip tries the first 16 addresses of each read.
         tried.extend(found.into_iter().take(16));
     }
     assert!(tried.len() == 101, "only {} of 101 addresses were tried", tried.len());
-    seeker.stop().await;
+    poller.stop().await;
 }
 
 #[tokio::test]
@@ -726,14 +739,14 @@ async fn hanging_first_write_barely_delays_first_read() {
     stub.state.lock().unwrap().writes = Behavior::Hanging;
     stub.put("p/clusters/blue/seeds/lb-1.json", object("lb-1", 1).to_json(), Duration::ZERO);
     let url = s3_url_at(stub.address, credentials.path());
-    let mut seeker = Running::start(&[&url], Role::Balancer, Pace::default(), Some(me()));
+    let mut poller = Running::start(&[&url], Role::Balancer, PollIntervals::default(), Some(me()));
     let found = clock::frozen(async {
         first_write_arrives(&stub).await;
         tokio::time::advance(Duration::from_millis(1500)).await;
-        seeker.found.recv().await.unwrap()
+        poller.found.recv().await.unwrap()
     });
     assert_eq!(found.await, object("lb-1", 1).addresses);
-    promised("the shutdown with a hanging write", 5, seeker.stop()).await;
+    promised("the shutdown with a hanging write", 5, poller.stop()).await;
 }
 
 #[tokio::test]
@@ -741,17 +754,17 @@ async fn slow_first_write_precedes_first_read() {
     let (credentials, stub) = (credentials_file(), Stub::start().await);
     stub.state.lock().unwrap().writes = Behavior::Slow(Duration::from_millis(200));
     let url = s3_url_at(stub.address, credentials.path());
-    let seeker = Running::start(&[&url], Role::Balancer, Pace::default(), Some(me()));
+    let poller = Running::start(&[&url], Role::Balancer, PollIntervals::default(), Some(me()));
     clock::frozen(async {
         first_write_arrives(&stub).await;
         // Leave time for a read that wrongly starts before the write has completed. Then let the write complete.
         clock::real_sleep(Duration::from_millis(200)).await;
         tokio::time::advance(Duration::from_millis(210)).await;
-        seeker.first_read().await;
+        poller.first_read().await;
     })
     .await;
-    assert_eq!(seeker.store(0).seeds, 1, "the first read finds the balancer's own object");
-    seeker.stop().await;
+    assert_eq!(poller.store(0).seeds, 1, "the first read finds the balancer's own object");
+    poller.stop().await;
 }
 
 #[tokio::test]
@@ -783,15 +796,15 @@ async fn faulty_stores_do_not_block_working_ones() {
     let urls: Vec<&str> = urls.iter().map(String::as_str).collect();
     for role in [Role::Backend, Role::Balancer] {
         let own = (role == Role::Balancer).then(me);
-        let mut seeker = Running::start(&urls, role, Pace::default(), own);
-        clock::frozen(async { while seeker.found.recv().await.unwrap() != object("lb-1", 1).addresses {} }).await;
-        promised("the shutdown with faulty stores", 5, seeker.stop()).await;
+        let mut poller = Running::start(&urls, role, PollIntervals::default(), own);
+        clock::frozen(async { while poller.found.recv().await.unwrap() != object("lb-1", 1).addresses {} }).await;
+        promised("the shutdown with faulty stores", 5, poller.stop()).await;
     }
 }
 
 // ---- fixtures
 
-/// A running seeker task, with the other ends of its channels.
+/// A running poller task, with the other ends of its channels.
 struct Running {
     publish: watch::Sender<Option<SeedObject>>,
     alone: watch::Sender<bool>,
@@ -803,27 +816,27 @@ struct Running {
 }
 
 impl Running {
-    fn start(urls: &[&str], role: Role, pace: Pace, object: Option<SeedObject>) -> Self {
+    fn start(urls: &[&str], role: Role, intervals: PollIntervals, object: Option<SeedObject>) -> Self {
         let (report_tx, report) = watch::channel(Arc::new(SeedReport::default()));
         let (publish, publish_rx) = watch::channel(object);
         let (alone, alone_rx) = watch::channel(true);
         let (found_tx, found) = mpsc::channel(4);
         let (counters, shutdown) = (Arc::new(SeedCounters::default()), CancellationToken::new());
-        let seeker = Seeker {
+        let poller = SeedPoller {
             urls: urls.iter().map(|url| url.parse().unwrap()).collect(),
             cluster: cluster(),
             me: "me".parse().unwrap(),
             id: NodeId(42),
             role,
-            pace,
+            intervals,
             counters: Arc::clone(&counters),
             report: report_tx,
         };
-        let task = tokio::spawn(seeker.run(publish_rx, alone_rx, found_tx, shutdown.clone()));
+        let task = tokio::spawn(poller.run(publish_rx, alone_rx, found_tx, shutdown.clone()));
         Self { publish, alone, found, report, counters, shutdown, task }
     }
 
-    /// Returns the report on one store, or an empty one before the seeker has started.
+    /// Returns the report on one store, or an empty one before the poller has started.
     fn store(&self, index: usize) -> StoreReport {
         self.report.get().stores.get(index).cloned().unwrap_or_default()
     }
@@ -838,7 +851,7 @@ impl Running {
     async fn further_reads(&self, count: u64) {
         let first = self.counters.reads.get();
         for done in first..first + count {
-            eventually_async("the seeker reads on", async || self.counters.reads.get() > done).await;
+            eventually_async("the poller reads on", async || self.counters.reads.get() > done).await;
         }
     }
 

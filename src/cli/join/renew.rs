@@ -21,9 +21,9 @@ use scrimp_report::log;
 use super::redeem::redeem;
 use crate::client::Client;
 use crate::setup::{check_writable, services::wait_until_joined};
-use crate::{End, ask, drain, inspect, keygen, print};
+use crate::{ExitReason, ask, drain, inspect, keygen, print};
 
-pub(super) async fn run(args: &args::Join, invitation: &Invitation) -> Result<(), End> {
+pub(super) async fn run(args: &args::Join, invitation: &Invitation) -> Result<(), ExitReason> {
     if args.invitation != "-" {
         log::print_error(format_args!(
             "The programs on this machine can read a command line, and so this invitation. If this command fails, run \
@@ -39,7 +39,7 @@ pub(super) async fn run(args: &args::Join, invitation: &Invitation) -> Result<()
     let path = path.ok_or_else(|| {
         anyhow!("this machine has no key to renew: specify its file with --key, or join without --renew")
     })?;
-    let keys = scrimp_config::read_key_file(&path).map_err(|errors| End::Invalid(errors.join("\n")))?;
+    let keys = scrimp_config::read_key_file(&path).map_err(|errors| ExitReason::Invalid(errors.join("\n")))?;
 
     let running = running_node(&client).await?;
     let old = old_credentials(keys, &config, running.as_ref().map(|(_, node)| node))?;
@@ -70,7 +70,7 @@ pub(super) async fn run(args: &args::Join, invitation: &Invitation) -> Result<()
 }
 
 /// Replaces the key file, and prints what the backend may now do.
-fn write_key(path: &Path, new: &Credentials) -> Result<(), End> {
+fn write_key(path: &Path, new: &Credentials) -> Result<(), ExitReason> {
     let text = scrimp_config::backend_key_text(new);
     let is_same = fs::read_to_string(path).is_ok_and(|old| old.trim_end() == text);
     replace(path, &text).with_context(|| format!("cannot replace {}", path.display()))?;
@@ -84,7 +84,7 @@ fn write_key(path: &Path, new: &Credentials) -> Result<(), End> {
 }
 
 /// Makes a running backend use its new key, and waits until it has joined the cluster again.
-async fn reload_backend(client: &args::Client, old: &Pass, new: &Pass) -> Result<(), End> {
+async fn reload_backend(client: &args::Client, old: &Pass, new: &Pass) -> Result<(), ExitReason> {
     // Look for the backend again: one that has started during the renewal may have read the old key.
     let Some((node, _)) = running_node(client).await? else {
         return print("No backend runs here. It will use the key when it starts.");

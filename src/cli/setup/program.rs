@@ -11,12 +11,16 @@ use scrimp_supervisor::process::{self, CommandError};
 use scrimp_sys::users::{self, PROGRAM_USER};
 
 use super::services::{Manager, program_variables};
-use crate::End;
+use crate::ExitReason;
 use crate::site::invalid;
 
 /// Builds the site file that the flags in `options` describe, for a machine with this role: see
 /// [`scrimp_config::compose_site`].
-pub(crate) fn site(name: Option<&SiteName>, options: &args::SiteOptions, role: Role) -> Result<Option<SiteFile>, End> {
+pub(crate) fn site(
+    name: Option<&SiteName>,
+    options: &args::SiteOptions,
+    role: Role,
+) -> Result<Option<SiteFile>, ExitReason> {
     let process = choose(options, role).map_err(invalid)?;
     Ok(scrimp_config::compose_site(name, options, process.as_ref())?)
 }

@@ -18,7 +18,7 @@ use tokio::time::sleep;
 use super::{Setup, client};
 use crate::client::Client;
 use crate::service::Unit;
-use crate::{End, print};
+use crate::{ExitReason, print};
 
 /// Timeout for a started service to join the cluster. If no balancer responds, the node reports the cause within 2 s,
 /// so its status has it by then.
@@ -96,7 +96,7 @@ fn this_program() -> PathBuf {
 
 /// Runs `scrimp seeds --test` for the seeds of `config`, with the user and the variables of the balancer's service. A
 /// test as root would use other credentials, and could create a directory in a store that the service cannot access.
-pub(crate) async fn test_stores(config: &Config) -> Result<(), End> {
+pub(crate) async fn test_stores(config: &Config) -> Result<(), ExitReason> {
     if config.cluster.seeds.is_empty() {
         return Ok(());
     }
@@ -125,7 +125,7 @@ pub(crate) async fn test_stores(config: &Config) -> Result<(), End> {
 
 /// Starts this machine's nodes that do not run yet, waits for them, and prints their state and then `advice`. If some
 /// node has no system service, this process runs the first such node in the foreground with `exec`.
-pub(crate) async fn start(setup: &Setup, advice: &str) -> Result<(), End> {
+pub(crate) async fn start(setup: &Setup, advice: &str) -> Result<(), ExitReason> {
     let mut without_service = Vec::new();
     for role in &setup.roles {
         match Manager::of(*role) {
@@ -180,7 +180,7 @@ pub(crate) fn program_variables() -> Vec<(OsString, OsString)> {
 }
 
 /// Waits until a balancer has its final address, and prints it. The balancer may be alone.
-async fn wait_until_started(node: &Client, name: &str) -> Result<(), End> {
+async fn wait_until_started(node: &Client, name: &str) -> Result<(), ExitReason> {
     let has_started = |view: &StatusView| {
         let has_generated = view.generate.as_ref().is_none_or(|file| file.ok || file.error.is_some());
         has_generated && view.node.address.is_some() && is_settled(&view.seeds, view.join.alone)
@@ -206,7 +206,7 @@ fn is_settled(stores: &[StoreReport], is_alone: bool) -> bool {
 
 /// Waits until the service has joined the cluster and reports no problem. After [`JOIN_TIMEOUT`], prints the remaining
 /// problems, and fails if it has not joined.
-pub(crate) async fn wait_until_joined(node: &Client, name: &str) -> Result<(), End> {
+pub(crate) async fn wait_until_joined(node: &Client, name: &str) -> Result<(), ExitReason> {
     let view = wait(node, name, |view| !view.join.alone && view.problems.is_empty()).await?;
 
     let cluster = &view.cluster;

@@ -6,7 +6,7 @@ use std::time::SystemTime;
 use scrimp_admin::view::{AppView, BackendView, ExplainView, OverviewView, TrafficView};
 use scrimp_report::events::{EventView, EventsView};
 
-use super::{FULL, Table, backends, clean, number, wrap};
+use super::{Table, UNLIMITED_WIDTH, backends, clean, number, wrap};
 
 /// The characters of a sparkline, from an empty bar to a full one.
 const BARS: [char; 9] = [' ', '▁', '▂', '▃', '▄', '▅', '▆', '▇', '█'];
@@ -44,7 +44,7 @@ pub fn top(view: &OverviewView, choice: &Choice, width: usize, height: usize) ->
     let problems: String = view.problems.iter().map(|problem| wrap("! ", problem, width)).collect();
     lines.extend(problems.lines().take(height / 3).map(str::to_owned));
 
-    let table = rows(view, &choice.backends(view)).to_text(NUMBER_COLUMNS, FULL);
+    let table = rows(view, &choice.backends(view)).to_text(NUMBER_COLUMNS, UNLIMITED_WIDTH);
     let row_after_head = choice.row.map(|row| row + 1);
     let mut rows = table.lines().enumerate().map(|(at, line)| match row_after_head {
         None => line.to_owned(),

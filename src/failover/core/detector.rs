@@ -28,7 +28,7 @@ use scrimp_provider::floating::MachineId;
 use scrimp_report::balancers::OtherBalancer;
 
 use super::{Facts, Reason, Target, Warning};
-use crate::probes::Answer;
+use crate::probes::ProbeResponse;
 
 /// Time for which one balancer must be ready while another is not, before it replaces the other. Without this delay,
 /// the balancers would remove each other whenever all backends fail and return.
@@ -87,7 +87,7 @@ pub(super) enum Status {
     /// The machine is unfit to serve clients, so its floating IP or DNS record may be taken from it.
     Faulty(Reason),
     /// The machine holds the floating IP and serves HTTP on port 80, but is not a balancer of this cluster.
-    Stranger,
+    ForeignServer,
 }
 
 /// What the failure detector has observed over time about one machine that has, or may get, a DNS record or the
@@ -123,7 +123,7 @@ struct Pause {
 
 /// A probe response from a balancer of this cluster. A ready response is greater than one that is not ready.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct ProbeResponse<'a> {
+struct BalancerResponse<'a> {
     is_ready: bool,
     name: &'a NodeName,
 }
@@ -273,8 +273,10 @@ impl Detector {
     fn update_peers(&mut self, facts: &Facts<'_>) -> PeerChange {
         let peer = |other: &OtherBalancer| {
             let is_present = other.is_present();
-            let responds_ready =
-                |address| matches!(probe_answer(facts, address), Some(Answer::Ready(name)) if *name == other.name);
+            let responds_ready = |address| {
+                let response = probe_response(facts, address);
+                matches!(response, Some(ProbeResponse::Ready(name)) if *name == other.name)
+            };
             let is_heard = is_present || addresses(other).iter().any(responds_ready);
 
             is_heard.then(|| Peer {
@@ -323,7 +325,7 @@ impl Detector {
 
         let probe = address.and_then(|address| facts.probes.get(&address));
         history.unheard_since = (!is_heard).then(|| history.unheard_since.unwrap_or(now));
-        history.missing_since = probe.filter(|probe| probe.answer == Answer::Missing).map(|probe| probe.since);
+        history.missing_since = probe.filter(|probe| probe.response == ProbeResponse::Missing).map(|probe| probe.since);
         history.fewer_apps_since = has_fewer_apps.then(|| history.fewer_apps_since.unwrap_or(now));
         history.seen_at = now;
     }
@@ -339,7 +341,7 @@ impl Detector {
         let balancer_addresses = balancer.map_or(&[][..], addresses);
         let probed_addresses = || address.iter().chain(balancer_addresses);
         let response =
-            probed_addresses().filter_map(|probed| self.probe_response(facts, owner, balancer, *probed)).max();
+            probed_addresses().filter_map(|probed| self.balancer_response(facts, owner, balancer, *probed)).max();
         let is_probed = probed_addresses().any(|probed| facts.probes.contains_key(probed));
 
         // A balancer may not have looked up its id at the cloud provider yet. So if `owner` is such a machine id, any
@@ -349,15 +351,16 @@ impl Detector {
             let mut members = facts.others.iter().filter(|other| other.is_present() && other.name == *name);
             members.any(|other| is_machine || owns(other, owner, address))
         };
-        let is_foreign_server = address.is_some_and(|address| probe_answer(facts, &address) == Some(&Answer::Stranger));
+        let is_foreign_server =
+            address.is_some_and(|address| probe_response(facts, &address) == Some(&ProbeResponse::ForeignServer));
 
         let status = match (balancer, &response) {
             (Some(balancer), _) if is_present && is_leaving(balancer) => {
                 Status::Faulty(Reason::Leaving(balancer.name.clone()))
             }
             // A probe response is newer than the gossiped state, so it takes precedence.
-            (_, &Some(ProbeResponse { is_ready: true, name })) if is_verified(name) => Status::Ready(name.clone()),
-            (_, &Some(ProbeResponse { is_ready: true, name })) => Status::Unverified(name.clone()),
+            (_, &Some(BalancerResponse { is_ready: true, name })) if is_verified(name) => Status::Ready(name.clone()),
+            (_, &Some(BalancerResponse { is_ready: true, name })) => Status::Unverified(name.clone()),
             (Some(balancer), None) if is_ready(balancer) => Status::Ready(balancer.name.clone()),
             (Some(balancer), None) if is_present && balancer.state.is_some() => {
                 Status::Faulty(Reason::NotReady(balancer.name.clone()))
@@ -366,8 +369,8 @@ impl Detector {
                 let reason = if balancer.membership == MemberState::Left { Reason::Leaving } else { Reason::Silent };
                 Status::Faulty(reason(balancer.name.clone()))
             }
-            (_, &Some(ProbeResponse { is_ready: false, name })) => Status::Faulty(Reason::NotReady(name.clone())),
-            (None, None) if is_machine && is_foreign_server => Status::Stranger,
+            (_, &Some(BalancerResponse { is_ready: false, name })) => Status::Faulty(Reason::NotReady(name.clone())),
+            (None, None) if is_machine && is_foreign_server => Status::ForeignServer,
             // A known balancer also counts as unknown until its gossiped state or its first probe result arrives.
             (_, None) => Status::Faulty(Reason::Unknown),
         };
@@ -377,17 +380,17 @@ impl Detector {
 
     /// Returns the response to the last probe of the address `probed`. `None` if there was none, or if it may not have
     /// come from the machine `owner`. `balancer` is the known balancer on that machine, if any.
-    fn probe_response<'a>(
+    fn balancer_response<'a>(
         &self,
         facts: &Facts<'a>,
         owner: &RecordOwner,
         balancer: Option<&OtherBalancer>,
         probed: IpAddr,
-    ) -> Option<ProbeResponse<'a>> {
-        let response = match probe_answer(facts, &probed)? {
-            Answer::Ready(name) => ProbeResponse { is_ready: true, name },
-            Answer::NotReady(name) => ProbeResponse { is_ready: false, name },
-            Answer::Stranger | Answer::Missing => return None,
+    ) -> Option<BalancerResponse<'a>> {
+        let response = match probe_response(facts, &probed)? {
+            ProbeResponse::Ready(name) => BalancerResponse { is_ready: true, name },
+            ProbeResponse::NotReady(name) => BalancerResponse { is_ready: false, name },
+            ProbeResponse::ForeignServer | ProbeResponse::Missing => return None,
         };
 
         // Check which balancer has responded. A probe of the floating address may reach the previous holder, or this
@@ -438,7 +441,7 @@ impl Detector {
             | Status::Faulty(
                 Reason::Leaving(name) | Reason::NotReady(name) | Reason::Silent(name) | Reason::FewerApps(name),
             ) => Some(name),
-            Status::Faulty(Reason::Unknown | Reason::Unassigned) | Status::Stranger => None,
+            Status::Faulty(Reason::Unknown | Reason::Unassigned) | Status::ForeignServer => None,
         }
     }
 
@@ -514,7 +517,7 @@ impl Detector {
     pub(super) fn may_be_replaced(&self, owner: &RecordOwner, now: Instant) -> bool {
         self.histories.get(owner).is_some_and(|history| match &history.status {
             Status::Faulty(reason) => now >= history.since + wait(reason),
-            Status::Ready(_) | Status::Unverified(_) | Status::Stranger => false,
+            Status::Ready(_) | Status::Unverified(_) | Status::ForeignServer => false,
         })
     }
 
@@ -631,8 +634,8 @@ fn wait(reason: &Reason) -> Duration {
     }
 }
 
-fn probe_answer<'a>(facts: &Facts<'a>, address: &IpAddr) -> Option<&'a Answer> {
-    facts.probes.get(address).map(|probe| &probe.answer)
+fn probe_response<'a>(facts: &Facts<'a>, address: &IpAddr) -> Option<&'a ProbeResponse> {
+    facts.probes.get(address).map(|probe| &probe.response)
 }
 
 fn addresses(other: &OtherBalancer) -> &[IpAddr] {

@@ -228,8 +228,8 @@ impl Rules for Floating {
 
     fn warnings(&self, detector: &Detector, now: Instant) -> Vec<(Instant, Warning)> {
         let Some((owner, holder)) = self.other_holder() else { return Vec::new() };
-        if detector.status(&owner) == Some(&Status::Stranger) {
-            return vec![(now, Warning::Stranger { address: self.address, holder: holder.clone() })];
+        if detector.status(&owner) == Some(&Status::ForeignServer) {
+            return vec![(now, Warning::ForeignServer { address: self.address, holder: holder.clone() })];
         }
 
         let target = || Target::Floating(self.address);
@@ -247,7 +247,7 @@ impl Rules for Floating {
                 address: holder.address,
                 machine: Some(holder.machine.0.clone().into()),
                 balancer: balancer.map(ToString::to_string),
-                is_managed: is_own || detector.status(&owner) != Some(&Status::Stranger),
+                is_managed: is_own || detector.status(&owner) != Some(&Status::ForeignServer),
             }
         });
 

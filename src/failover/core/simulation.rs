@@ -15,7 +15,7 @@ use scrimp_provider::dns::RecordSet;
 use scrimp_provider::floating::{Holder, MachineId};
 
 use self::provider::{Health, TIMEOUT};
-use self::world::{Kind, STRANGER, World};
+use self::world::{FOREIGN_SERVER, Kind, World};
 
 /// Milliseconds within which the simulation must converge once all faults have stopped. It is this long because the
 /// failover can wait up to 10 min before it replaces a silent balancer that has recently proved to be alive.
@@ -78,7 +78,7 @@ impl World {
         }
 
         for name in world.names.clone() {
-            for address in [STRANGER, [198, 51, 100, 2].into(), world.machines[0].addresses[0]] {
+            for address in [FOREIGN_SERVER, [198, 51, 100, 2].into(), world.machines[0].addresses[0]] {
                 if world.rng.u8(..6) == 0 {
                     world.put(RecordSet::A(name.clone()), address.to_string());
                     world.put(RecordSet::Marks(name.clone()), format!("shop-2 {address}"));
@@ -87,7 +87,7 @@ impl World {
         }
 
         match world.rng.u8(..12) {
-            0 if !world.kind.is_dns() => world.give_to("stranger", STRANGER),
+            0 if !world.kind.is_dns() => world.give_to("stranger", FOREIGN_SERVER),
             1 if !world.kind.is_dns() => world.give_to("dead", [198, 51, 100, 2].into()),
             _ => {}
         }

@@ -196,7 +196,7 @@ pub enum Warning {
     },
     /// The floating address is assigned to a machine that is not a balancer of this cluster. scrimp does not take it
     /// away, because that machine serves HTTP on port 80.
-    Stranger {
+    ForeignServer {
         /// The floating address.
         address: IpAddr,
         /// The machine that holds the floating address.

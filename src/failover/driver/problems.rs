@@ -17,7 +17,7 @@ const PROVIDER: Kind = Kind::new("failover-provider", Alerting::Shared("provider
 const DEAD_RECORD: Kind = Kind::new("dead-record", Alerting::Shared("DNS record"));
 
 /// A machine outside of the cluster has the floating address.
-const STRANGER: Kind = Kind::new("floating-ip-stranger", Alerting::Shared("floating IP"));
+const FOREIGN_SERVER: Kind = Kind::new("floating-ip-stranger", Alerting::Shared("floating IP"));
 
 /// A silent balancer still makes changes at the provider. This sends no alert, because the silent balancer already
 /// causes one.
@@ -30,7 +30,7 @@ const LONG_TTL: Kind = Kind::new("long-ttl", Alerting::Never);
 /// freed IP address.
 const UNVERIFIED: Kind = Kind::new("unclaimed-address", Alerting::Shared("public address"));
 
-const KINDS: [Kind; 5] = [PROVIDER, DEAD_RECORD, STRANGER, PARTITION, UNVERIFIED];
+const KINDS: [Kind; 5] = [PROVIDER, DEAD_RECORD, FOREIGN_SERVER, PARTITION, UNVERIFIED];
 
 /// Reports `warnings` as problems in the status, in place of the failover's previous ones.
 pub(super) fn set(warnings: &[Warning], settings: &Settings) {
@@ -69,7 +69,7 @@ fn describe(warning: &Warning, settings: &Settings) -> (Kind, Problem) {
             let fix = "repair the gossip between the balancers, or remove the record or move the floating IP by hand";
             (UNVERIFIED, Problem::new(format!("{address} of {target}"), message).with_remedy(fix))
         }
-        Warning::Stranger { address, holder } => {
+        Warning::ForeignServer { address, holder } => {
             let at = holder.address.map(|own| format!(" at {own}")).unwrap_or_default();
             let message = format!(
                 "the floating IP {address} stays with machine {}{at}, which is not a balancer of this cluster but \
@@ -77,7 +77,7 @@ fn describe(warning: &Warning, settings: &Settings) -> (Kind, Problem) {
                 holder.machine.0
             );
             let fix = "stop its web server or assign the address to a balancer, or correct lb.floating-ip.address";
-            (STRANGER, Problem::new(address, message).with_remedy(fix))
+            (FOREIGN_SERVER, Problem::new(address, message).with_remedy(fix))
         }
         Warning::Partition { target, other, pause } => {
             let message = format!(

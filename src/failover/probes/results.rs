@@ -186,7 +186,7 @@ mod tests {
     use scrimp_report::balancers::BalancerState;
     use scrimp_report::failover::Reachability::{Reached, Unreached};
 
-    use super::super::{Answer, Probe};
+    use super::super::{Probe, ProbeResponse};
     use super::*;
 
     static START: LazyLock<Instant> = LazyLock::new(Instant::now);
@@ -212,16 +212,17 @@ mod tests {
 
     /// Builds probe results from pairs of an address and the name of the balancer that has responded there. An empty
     /// name means no response.
-    fn probes(answers: &[(&str, &str)]) -> Probes {
-        let probe = |name: &str| Probe::new(name.parse().map_or(Answer::Missing, Answer::NotReady), *START);
-        answers.iter().map(|(address, name)| (ip(address), probe(name))).collect()
+    fn probes(responses: &[(&str, &str)]) -> Probes {
+        let probe =
+            |name: &str| Probe::new(name.parse().map_or(ProbeResponse::Missing, ProbeResponse::NotReady), *START);
+        responses.iter().map(|(address, name)| (ip(address), probe(name))).collect()
     }
 
     /// Updates `results` at `second`, as a balancer that has only IPv4, and returns what it would publish.
     fn update_at(
         results: &mut Results,
         other: &OtherBalancer,
-        answers: &[(&str, &str)],
+        responses: &[(&str, &str)],
         floating: Option<&str>,
         second: u64,
     ) -> Vec<Reachability> {
@@ -229,23 +230,23 @@ mod tests {
         let now = *START + Duration::from_secs(second);
         let floating = floating.map(|address| FloatingSetup { address: ip(address), replaces_own_address: true });
 
-        results.update(&probes(answers), others, &[ip("192.0.2.1")], floating.as_slice(), now).into_values().collect()
+        results.update(&probes(responses), others, &[ip("192.0.2.1")], floating.as_slice(), now).into_values().collect()
     }
 
     #[test]
     fn address_is_unreached_after_10_seconds_without_its_balancer() {
-        for stranger in ["", "c"] {
+        for foreign in ["", "c"] {
             let mut results = Results::default();
             let b = other(1, &["192.0.2.2"]);
             let mut after = |b, name, second| update_at(&mut results, b, &[("192.0.2.2", name)], None, second);
 
-            assert_eq!(after(&b, stranger, 0), []);
+            assert_eq!(after(&b, foreign, 0), []);
             assert_eq!(after(&b, "b", 1), [Reached]);
-            assert_eq!([2, 11, 12].map(|second| after(&b, stranger, second)), [[Reached], [Reached], [Unreached]]);
+            assert_eq!([2, 11, 12].map(|second| after(&b, foreign, second)), [[Reached], [Reached], [Unreached]]);
             assert_eq!(after(&b, "b", 13), [Reached]);
 
             let restarted = other(2, &["192.0.2.2"]);
-            assert_eq!(after(&restarted, stranger, 14), []);
+            assert_eq!(after(&restarted, foreign, 14), []);
         }
     }
 
@@ -261,9 +262,9 @@ mod tests {
     fn holder_is_reached_at_the_address_that_replaces_its_own() {
         let mut results = Results::default();
         let b = other(1, &["192.0.2.2"]);
-        let answers = [("192.0.2.2", ""), ("192.0.2.100", "b")];
+        let responses = [("192.0.2.2", ""), ("192.0.2.100", "b")];
 
-        assert_eq!(update_at(&mut results, &b, &answers, Some("192.0.2.100"), 0), [Reached, Reached]);
+        assert_eq!(update_at(&mut results, &b, &responses, Some("192.0.2.100"), 0), [Reached, Reached]);
     }
 
     #[test]

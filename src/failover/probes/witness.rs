@@ -20,7 +20,7 @@ use scrimp_sys::watch::Watched as _;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
-use super::{Answer, Outcome, probe};
+use super::{Outcome, ProbeResponse, probe};
 use crate::{HeldBy, Holders};
 
 /// Maximum number of backends that a balancer requests to probe its floating addresses.
@@ -95,6 +95,6 @@ impl Witness {
         }
 
         let outcome = probe((address, PORT.get()).into(), &self.cluster, false).await;
-        matches!(outcome, Outcome::Http { answer: Answer::Ready(_), .. })
+        matches!(outcome, Outcome::Http { response: ProbeResponse::Ready(_), .. })
     }
 }

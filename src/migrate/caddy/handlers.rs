@@ -340,7 +340,7 @@ impl<'j> Run<'_, 'j> {
             all.len() == accounts.len() && all.iter().all(|user| is_account(user.name.as_str(), user.hash.expose()))
         };
 
-        let users = read_users(self.context.disk, &file).ok().filter(is_same);
+        let users = read_users(self.context.file_source, &file).ok().filter(is_same);
         match &users {
             Some(users) => self.plan.add_users(&handler.position, &handler.path, users, &file),
             None => {

@@ -11,7 +11,7 @@ use scrimp_model::name::DomainPattern;
 
 use super::handlers::{State, always_responds};
 use super::{list, texts_of};
-use crate::Disk;
+use crate::FileSource;
 use crate::handling::Handling;
 use crate::json::Json;
 use crate::pattern::Pattern;
@@ -34,7 +34,7 @@ pub(super) struct Context<'j> {
     pub(super) routes: &'j [Json],
     /// Caddy's `host` matchers that match the group of hosts that is being translated.
     pub(super) hosts: &'j [&'j Json],
-    pub(super) disk: &'j dyn Disk,
+    pub(super) file_source: &'j dyn FileSource,
     /// The names of the Caddy matchers, such as `remote_ip`, that determine a client's address the same way as scrimp
     /// will.
     pub(super) address_matchers: &'j [&'j str],

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use super::parse::{DEPTH_MAX, Directive, parse};
 use crate::notes::{Notes, SourceLine, shown};
-use crate::{Disk, Input, MigrateError};
+use crate::{FileSource, Input, MigrateError};
 
 /// The start of the line that `nginx -T` prints before each file. The path and a colon follow.
 const FILE_MARK: &str = "# configuration file ";
@@ -29,7 +29,11 @@ const STANDARD_FILES: [&str; 7] = [
 
 /// Parses all inputs and expands each `include`. An `include` whose files cannot be read stays in the result. Later
 /// steps treat it as access control, because the files might deny requests.
-pub(super) fn expand(inputs: &[Input], disk: &dyn Disk, notes: &mut Notes) -> Result<Vec<Directive>, MigrateError> {
+pub(super) fn expand(
+    inputs: &[Input],
+    file_source: &dyn FileSource,
+    notes: &mut Notes,
+) -> Result<Vec<Directive>, MigrateError> {
     let mut files = BTreeMap::new();
     let mut roots = Vec::new();
     for (name, text) in inputs {
@@ -49,7 +53,7 @@ pub(super) fn expand(inputs: &[Input], disk: &dyn Disk, notes: &mut Notes) -> Re
     let mut includes = Includes {
         files,
         included: BTreeSet::new(),
-        disk,
+        file_source,
         notes,
         directory: String::new(),
         is_dump: false,
@@ -57,7 +61,7 @@ pub(super) fn expand(inputs: &[Input], disk: &dyn Disk, notes: &mut Notes) -> Re
     };
     let mut expanded = Vec::new();
     for (file, directives, is_dump) in roots {
-        includes.directory = main_directory(&file, &directives, disk);
+        includes.directory = main_directory(&file, &directives, file_source);
         includes.is_dump = is_dump;
         expanded.push((file, includes.replace(&directives, 0)?));
     }
@@ -91,10 +95,10 @@ fn split_dump(text: &str) -> Option<Vec<(Arc<str>, &str)>> {
 
 /// Returns the directory of `nginx.conf`, to which relative includes refer. The result is empty or ends with a slash.
 /// If `file` is the file of one site, the parent directory is tried too, because that is where `nginx.conf` usually is.
-fn main_directory(file: &str, directives: &[Directive], disk: &dyn Disk) -> String {
+fn main_directory(file: &str, directives: &[Directive], file_source: &dyn FileSource) -> String {
     let own = file.rfind('/').map_or("", |slash| &file[..=slash]);
     let is_main = directives.iter().any(|directive| matches!(&*directive.name, "http" | "stream" | "events"));
-    let has_main = |directory: &str| disk.read(&format!("{directory}nginx.conf")).is_ok();
+    let has_main = |directory: &str| file_source.read(&format!("{directory}nginx.conf")).is_ok();
     let parent = format!("{own}../");
     if !is_main && !has_main(own) && has_main(&parent) { parent } else { own.to_owned() }
 }
@@ -104,7 +108,7 @@ struct Includes<'a> {
     files: BTreeMap<Arc<str>, Rc<[Directive]>>,
     /// The files that some `include` refers to.
     included: BTreeSet<Arc<str>>,
-    disk: &'a dyn Disk,
+    file_source: &'a dyn FileSource,
     notes: &'a mut Notes,
     /// The directory to which relative includes refer.
     directory: String,
@@ -159,7 +163,7 @@ impl Includes<'_> {
         let mut all = Vec::new();
         for name in names {
             if !self.files.contains_key(&name) {
-                match self.disk.read(&name) {
+                match self.file_source.read(&name) {
                     Ok(content) => {
                         self.files.insert(Arc::clone(&name), parse(&name, &content)?.into());
                     }
@@ -216,7 +220,7 @@ impl Includes<'_> {
         let is_match = |entry: &&String| matches(name, entry) && (name.starts_with('.') || !entry.starts_with('.'));
         let mut paths = Vec::new();
         for directory in directories {
-            match self.disk.list(if directory.is_empty() { "." } else { &directory }) {
+            match self.file_source.list(if directory.is_empty() { "." } else { &directory }) {
                 Ok(all) => paths.extend(all.iter().filter(is_match).map(|entry| format!("{directory}{entry}"))),
                 Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => {}
                 Err(error) => return Err(error),
@@ -267,10 +271,10 @@ mod tests {
     use super::*;
 
     /// Expands one input. Returns its directives, each with file and line, and the findings.
-    fn expanded(name: &str, text: &str, disk: &[(&str, &str)]) -> Result<(String, String), MigrateError> {
-        let disk: BTreeMap<&str, &str> = disk.iter().copied().collect();
+    fn expanded(name: &str, text: &str, file_source: &[(&str, &str)]) -> Result<(String, String), MigrateError> {
+        let file_source: BTreeMap<&str, &str> = file_source.iter().copied().collect();
         let mut notes = Notes::default();
-        let all = expand(&[(Arc::from(name), text.to_owned())], &disk, &mut notes)?;
+        let all = expand(&[(Arc::from(name), text.to_owned())], &file_source, &mut notes)?;
 
         let all: Vec<String> =
             all.iter().map(|directive| format!("{}:{}", directive.position, directive.text())).collect();
@@ -293,14 +297,18 @@ mod tests {
 
     #[test]
     fn included_files_are_read_from_the_disk() {
-        let disk = [("/n/s/b.conf", "b;"), ("/n/s/a.conf", "include x;"), ("/n/s/.c.conf", "c;"), ("/n/x", "x;")];
+        let file_source =
+            [("/n/s/b.conf", "b;"), ("/n/s/a.conf", "include x;"), ("/n/s/.c.conf", "c;"), ("/n/x", "x;")];
         for pattern in ["s/*.conf", "/n/*/?.conf"] {
             let text = format!("include {pattern}; include mime.types;");
-            assert_eq!(expanded("/n/f", &text, &disk), Ok(("/n/x:1:x; /n/s/b.conf:1:b".to_owned(), String::new())));
+            assert_eq!(
+                expanded("/n/f", &text, &file_source),
+                Ok(("/n/x:1:x; /n/s/b.conf:1:b".to_owned(), String::new()))
+            );
         }
 
-        let disk = [("s/../nginx.conf", ""), ("s/../x", "x;"), ("s/x", "wrong;")];
-        assert_eq!(expanded("s/site", "include x;", &disk).unwrap().0, "s/../x:1:x");
+        let file_source = [("s/../nginx.conf", ""), ("s/../x", "x;"), ("s/x", "wrong;")];
+        assert_eq!(expanded("s/site", "include x;", &file_source).unwrap().0, "s/../x:1:x");
     }
 
     #[test]

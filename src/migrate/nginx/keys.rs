@@ -8,7 +8,7 @@ use scrimp_model::app::{ClientRange, Clients, FixedHeader, Rate};
 
 use super::parse::Directive;
 use super::scope::{duration, size};
-use crate::Disk;
+use crate::FileSource;
 use crate::keys::{Keys, NO_FIXED_HEADER, header, read_users};
 use crate::notes::{Line, shown};
 use crate::plan::Plan;
@@ -30,11 +30,11 @@ pub(super) struct Definitions<'a> {
     rates: HashMap<String, Rate>,
     /// Whether scrimp determines the same client address as all servers of nginx do.
     has_same_clients: bool,
-    disk: &'a dyn Disk,
+    file_source: &'a dyn FileSource,
 }
 
 impl<'a> Definitions<'a> {
-    pub(super) fn of(http: &[Directive], disk: &'a dyn Disk) -> Self {
+    pub(super) fn of(http: &[Directive], file_source: &'a dyn FileSource) -> Self {
         fn has_real_ip(block: &[Directive]) -> bool {
             block.iter().any(|directive| directive.name.contains("real_ip_") || has_real_ip(directive.inner()))
         }
@@ -56,7 +56,7 @@ impl<'a> Definitions<'a> {
             http.iter().any(|directive| directive.name == "real_ip_recursive" && directive.arg(0) == "on");
         let has_same_clients = !has_real_ip(http) || (is_for_all_servers && is_recursive && uses_forwarded_for);
 
-        Self { rates, has_same_clients, disk }
+        Self { rates, has_same_clients, file_source }
     }
 }
 
@@ -225,7 +225,7 @@ impl Values {
         keys.clients.clone_from(&self.keys.clients);
 
         let Some(login @ Line { position, .. }) = &self.login else { return Ok(keys) };
-        let users = read_users(definitions.disk, &self.users_file).map_err(|error| {
+        let users = read_users(definitions.file_source, &self.users_file).map_err(|error| {
             let message = format!(
                 "this becomes `users` if auth_basic_user_file {} has bcrypt hashes, but scrimp cannot use it ({error}). \
                  Write its lines with `scrimp password NAME`, and run this again",

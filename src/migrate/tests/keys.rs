@@ -9,8 +9,9 @@ use crate::{Plan, migrate};
 const HASH: &str = "$2b$04$abcdefghijklmnopqrstuuabcdefghijklmnopqrstuvwxyz01234";
 const PASS: &str = "proxy_pass http://10.0.0.5;";
 
-fn plan(text: &str, disk: &[(&str, &str)]) -> Plan {
-    migrate(&[(Arc::from("f"), text.to_owned())], &disk.iter().copied().collect::<BTreeMap<&str, &str>>()).unwrap()
+fn plan(text: &str, file_source: &[(&str, &str)]) -> Plan {
+    migrate(&[(Arc::from("f"), text.to_owned())], &file_source.iter().copied().collect::<BTreeMap<&str, &str>>())
+        .unwrap()
 }
 
 /// Fails unless the configuration has these consecutive lines. In `lines`, ` | ` stands for a line break.
@@ -109,8 +110,8 @@ fn password_becomes_users_only_with_a_usable_file() {
         let config = plan(text, &[(file, &format!("a:{HASH}\n"))]).to_string();
         assert!(config.contains(&format!("users = \"{file}\"")) && !config.contains(HASH), "{config}");
 
-        for disk in [vec![], vec![(file, "a:$apr1$b$c")]] {
-            let plan = plan(text, &disk);
+        for file_source in [vec![], vec![(file, "a:$apr1$b$c")]] {
+            let plan = plan(text, &file_source);
             assert!(plan.is_empty() && !plan.is_exact(), "{plan}");
         }
     }

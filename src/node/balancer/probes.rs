@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use scrimp_config::Mode;
-use scrimp_failover::probes::{Prober, Probes, answers, witness};
+use scrimp_failover::probes::{Prober, Probes, reached_balancers, witness};
 use scrimp_failover::{HeldBy, Holders, Settings};
 use scrimp_health::readiness::{FailoverFacts, Obstacle};
 use scrimp_model::member::Roster;
@@ -51,7 +51,7 @@ impl Observations {
     pub(super) fn facts(&mut self) -> Option<FailoverFacts> {
         let holders = self.holders.get_and_update().into_iter();
         let facts = FailoverFacts {
-            reached: answers(&self.probes.get_and_update(), &self.name),
+            reached: reached_balancers(&self.probes.get_and_update(), &self.name),
             addresses: self.addresses.get_and_update(),
             held: holders.filter(|(_, holder)| *holder == HeldBy::This).map(|(address, _)| address).collect(),
             obstacle: self.obstacle.get_and_update(),
@@ -185,7 +185,7 @@ impl Finder {
         // Behind a cloud's NAT, no interface has the public IPv4 address, so request it from the metadata service.
         let mut ipv4 = local.iter().copied().find(IpAddr::is_ipv4);
         if let (None, Some(cloud)) = (ipv4, &mut self.cloud) {
-            self.of_cloud = cloud.ask().await.unwrap_or(self.of_cloud);
+            self.of_cloud = cloud.fetch().await.unwrap_or(self.of_cloud);
             let is_own = |ip: &IpAddr| !floating.contains(ip) || settings.replacing_address() == Some(*ip);
             ipv4 = self.of_cloud.map(IpAddr::V4).filter(is_own);
         }

@@ -350,7 +350,7 @@ impl<'a> Attempt<'a> {
             return Some(upstream);
         }
 
-        self.client.worker.upstreams.take(backend, server_name, self.request.is_repeatable, now)
+        self.client.worker.upstreams.take(backend, server_name, self.request.is_retryable, now)
     }
 
     /// Keeps a connection to the backend for reuse. `since` is when it became idle.
@@ -407,7 +407,7 @@ impl<'a> Attempt<'a> {
         now: Instant,
     ) -> Result<AttemptResult, AttemptError> {
         if let Some(tunnel) = upstream.stream.tunnel() {
-            tunnel.set_repeatable(self.request.is_safe_to_repeat() && !self.request.is_upgrade());
+            tunnel.set_retryable(self.request.is_safe_to_repeat() && !self.request.is_upgrade());
         }
 
         let mut exchange = Exchange::new(self, upstream, downstream, now);

@@ -372,7 +372,7 @@ impl<'x, 'a, F: Downstream + ?Sized> Exchange<'x, 'a, F> {
             if bytes.is_empty() {
                 self.up = Up::Done;
                 self.progress.set_waits_for_client(false);
-                if !request.is_repeatable {
+                if !request.is_retryable {
                     self.attempt.request.file = None;
                 }
                 break;
@@ -423,7 +423,7 @@ impl<'x, 'a, F: Downstream + ?Sized> Exchange<'x, 'a, F> {
         if self.sent == length {
             if !self.downstream.record_head_sent() {
                 request.release();
-            } else if !request.is_repeatable {
+            } else if !request.is_retryable {
                 request.release_upload();
             }
         }

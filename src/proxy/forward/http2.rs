@@ -48,7 +48,7 @@ pub(crate) async fn run<F: Downstream + ?Sized>(
         let lease = attempt.lease;
         let mut permit = worker
             .http2_connections
-            .take(lease.backend(), account, attempt.request.is_repeatable, Box::pin(attempt.connect_shared()))
+            .take(lease.backend(), account, attempt.request.is_retryable, Box::pin(attempt.connect_shared()))
             .await
             .ok_or(AttemptError::NotSent)?;
         if poll_fn(|cx| permit.sender.poll_ready(cx)).await.is_err() {

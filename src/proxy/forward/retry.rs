@@ -374,7 +374,7 @@ fn record_client_gone(client: &Client, request: &Request, lease: Option<&Lease>)
 /// the application may only be busy.
 pub(super) fn take_retry(error: AttemptError, lease: &Lease, request: &Request) -> bool {
     let is_allowed = match error {
-        AttemptError::ConnectionLost => request.is_repeatable,
+        AttemptError::ConnectionLost => request.is_retryable,
         AttemptError::ConnectionFailed | AttemptError::BackendSuspected => request.is_safe_to_repeat(),
         _ => false,
     };

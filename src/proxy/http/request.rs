@@ -67,7 +67,7 @@ pub(crate) struct Request {
     /// Whether the request has no side effects: its method is safe (RFC 9110, 9.2.1), and it requests no upgrade.
     is_safe: bool,
     /// Whether the request may be retried: its method is idempotent, and its whole body, if any, is buffered.
-    pub(crate) is_repeatable: bool,
+    pub(crate) is_retryable: bool,
     /// Whether an attempt was already abandoned because its backend was suspected to be down after it had received the
     /// request.
     pub(crate) has_failed_over: bool,
@@ -134,7 +134,7 @@ impl Request {
             length: head.length,
             is_idempotent,
             is_safe,
-            is_repeatable: is_idempotent && !head.length.has_body(),
+            is_retryable: is_idempotent && !head.length.has_body(),
             has_failed_over: false,
             has_fallen_back: false,
             split: None,
@@ -208,12 +208,12 @@ impl Request {
     pub(crate) fn declare_chunks(&mut self) {
         self.set_framing(RequestFraming { length: Length::Chunked, ends_connection: true, ..self.framing() });
         self.length = Length::Chunked;
-        self.is_repeatable = false;
+        self.is_retryable = false;
     }
 
     /// Whether the request may be sent again although a backend may still be running it.
     pub(crate) fn is_safe_to_repeat(&self) -> bool {
-        self.is_safe && self.is_repeatable
+        self.is_safe && self.is_retryable
     }
 
     /// Whether the method is GET or HEAD.
@@ -244,7 +244,7 @@ impl Request {
         self.bytes = Scratch::default();
         self.original = None;
         self.odd_path = None;
-        self.is_repeatable = false;
+        self.is_retryable = false;
         self.has_upload = false;
         self.count_memory();
     }
@@ -254,7 +254,7 @@ impl Request {
     pub(crate) fn release_upload(&mut self) {
         if self.has_upload {
             self.clear_body();
-            self.is_repeatable = false;
+            self.is_retryable = false;
         }
     }
 
@@ -291,7 +291,7 @@ impl Request {
     /// Records that the whole body is buffered. Backends then get a `Content-Length`, because some applications cannot
     /// read chunked bodies. They get no `Expect`, because the client no longer waits for `100 Continue`.
     pub(crate) fn finish_body(&mut self) {
-        self.is_repeatable = self.is_idempotent;
+        self.is_retryable = self.is_idempotent;
         let framing = self.framing();
 
         if self.length == Length::Chunked || framing.expects_continue {

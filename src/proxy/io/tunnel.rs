@@ -38,8 +38,8 @@ impl Tunnel {
 
     /// Records whether the next request can be retried. If it can, the tunnel may abort this connection when it seems
     /// dead.
-    pub(crate) fn set_repeatable(&self, is_repeatable: bool) {
-        self.0.tls.get_ref().0.in_use.set_repeatable(is_repeatable);
+    pub(crate) fn set_retryable(&self, is_retryable: bool) {
+        self.0.tls.get_ref().0.in_use.set_retryable(is_retryable);
     }
 
     /// Whether TLS records are buffered because the socket is full.

@@ -97,11 +97,11 @@ impl Idle {
     /// Whether a request can be sent over the connection: it has not expired, its backend accepts requests, and the
     /// backend has neither closed it nor sent bytes. If the request cannot be retried, the last check uses a system
     /// call to be certain.
-    fn is_usable(&mut self, is_repeatable: bool, now: Instant) -> bool {
+    fn is_usable(&mut self, is_retryable: bool, now: Instant) -> bool {
         now.duration_since(self.since) < IDLE_AGE_MAX
             && accepts_work(&self.load)
             && !self.upstream.stream.is_stale()
-            && self.upstream.is_silent(!is_repeatable)
+            && self.upstream.is_silent(!is_retryable)
     }
 }
 
@@ -112,7 +112,7 @@ impl UpstreamPool {
         &self,
         backend: &Backend,
         server_name: Option<&str>,
-        is_repeatable: bool,
+        is_retryable: bool,
         now: Instant,
     ) -> Option<Box<Upstream>> {
         let mut by_backend = self.idle.borrow_mut();
@@ -120,14 +120,14 @@ impl UpstreamPool {
         let newest =
             |idle: &[Idle]| idle.iter().rposition(|entry| entry.upstream.server_name.as_deref() == server_name);
 
-        if !is_repeatable && now.duration_since(idle.get(newest(idle)?)?.since) >= IDLE_AGE_MAX_NO_RETRY {
+        if !is_retryable && now.duration_since(idle.get(newest(idle)?)?.since) >= IDLE_AGE_MAX_NO_RETRY {
             return None;
         }
 
         // Try the connections from newest to oldest, and close those that are no longer usable.
         loop {
             let mut candidate = idle.remove(newest(idle)?);
-            if candidate.is_usable(is_repeatable, now) {
+            if candidate.is_usable(is_retryable, now) {
                 return Some(candidate.upstream);
             }
         }

@@ -210,14 +210,14 @@ impl Connections {
         &self,
         backend: &Backend,
         client: &Rc<Account>,
-        is_repeatable: bool,
+        is_retryable: bool,
         connect: C,
     ) -> Option<StreamPermit>
     where
         C: Future<Output = Option<Upstream>>,
     {
         let connections = Rc::clone(self.backends.borrow_mut().entry(backend.address).or_default());
-        if !is_repeatable {
+        if !is_retryable {
             connections.retire_idle();
         }
         if let Some(permit) = connections.find() {

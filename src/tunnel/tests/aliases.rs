@@ -139,7 +139,7 @@ async fn former_alias_serves_until_its_node_is_removed() {
     nginx.wait_for_endpoints(0).await;
     nginx.connect(&pair, 0).await;
 
-    pair.tunnels.restrict(Arc::new(holder(&[KEY])), Arc::new(removed("web-1")));
+    pair.tunnels.set_access_rules(Arc::new(holder(&[KEY])), Arc::new(removed("web-1")));
     assert!(pair.tunnels.connected().get().is_empty(), "the tunnel ends at once");
     nginx.wait_until_refused().await;
 }

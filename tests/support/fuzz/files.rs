@@ -5,7 +5,7 @@ use std::fs;
 use std::io::Read as _;
 use std::os::unix::fs::symlink;
 
-use scrimp_files::{Miss, Site, Wanted};
+use scrimp_files::{FileRequest, LookupError, Site};
 use scrimp_model::app::{AppSettings, Clients, Rule};
 use tempfile::TempDir;
 
@@ -86,13 +86,13 @@ pub(super) fn check(bytes: &[u8]) {
     };
 
     let mut text = String::new();
-    match site.find(Wanted { path: &path, prefix: None, accepts_html: true }) {
+    match site.find(FileRequest { path: &path, prefix: None, accepts_html: true }) {
         Ok(mut found) => _ = found.file.read_to_string(&mut text).unwrap(),
-        Err(Miss::Absent | Miss::Refused | Miss::Private(_)) => return,
-        Err(Miss::Directory(to)) => {
+        Err(LookupError::Absent | LookupError::Refused | LookupError::Private(_)) => return,
+        Err(LookupError::Directory(to)) => {
             return assert!(!to.starts_with("//") && !to.contains('\\'), "{path:?} leads to {to}");
         }
-        Err(Miss::Failed(error)) => panic!("{path:?}: {error}"),
+        Err(LookupError::Failed(error)) => panic!("{path:?}: {error}"),
     }
 
     // The file server may open an admin file only if the request path also matches the balancer's access rule for

@@ -52,7 +52,9 @@ impl World {
             }
             Request::Take(id) => {
                 assert_eq!(*id, machine.id);
-                assert!(run.seen_holder.as_ref().is_none_or(|holder| holder.0 != "stranger") || !self.has_stranger());
+                assert!(
+                    run.seen_holder.as_ref().is_none_or(|holder| holder.0 != "stranger") || !self.has_foreign_server()
+                );
 
                 // Taking the floating IP from a ready balancer is only a violation if this balancer knows who has it,
                 // has had time to hear from that balancer, and does not reach more applications than it does.
@@ -99,7 +101,7 @@ impl World {
         self.check_replacement(index, victim.filter(|victim| can_probe || self.links[index][*victim].gossip));
     }
 
-    fn has_stranger(&self) -> bool {
+    fn has_foreign_server(&self) -> bool {
         self.provider.holder.as_ref().is_some_and(|holder| holder.machine.0 == "stranger")
     }
 
@@ -190,7 +192,8 @@ impl World {
         }
 
         if !self.kind.is_dns() {
-            let is_right = self.has_stranger() || self.holder().is_some_and(|holder| is_ready(&self.machines[holder]));
+            let is_right =
+                self.has_foreign_server() || self.holder().is_some_and(|holder| is_ready(&self.machines[holder]));
             return (!is_right).then(|| format!("the holder is {:?}", self.provider.holder));
         }
 

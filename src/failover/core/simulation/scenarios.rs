@@ -9,7 +9,7 @@ use scrimp_provider::dns::RecordSet;
 
 use super::Seed;
 use super::provider::Health;
-use super::world::{Kind, STRANGER, TTL, World};
+use super::world::{FOREIGN_SERVER, Kind, TTL, World};
 use crate::Assignment;
 use crate::core::{Event, Request, Target, Warning};
 use crate::leave::Stage;
@@ -483,7 +483,7 @@ fn own_record_is_adopted_and_foreign_ones_stay() {
         let own = world.machines[0].addresses[0];
         let dead = [198, 51, 100, 2].into();
 
-        for address in [own, dead, STRANGER] {
+        for address in [own, dead, FOREIGN_SERVER] {
             world.put(RecordSet::A(name.clone()), address.to_string());
         }
         for mark in ["shop 198.51.100.3", "shop-2 198.51.100.2", "shop", "v=spf1"] {
@@ -513,11 +513,11 @@ fn former_address_of_a_running_balancer_is_removed() {
 #[test]
 fn stranger_that_answers_keeps_the_address() {
     each_new(&FLOATING, &[2], |world| {
-        world.give_to("stranger", STRANGER);
+        world.give_to("stranger", FOREIGN_SERVER);
         world.start_all();
         world.pass(60_000);
 
-        assert!(matches!(world.warnings(0)[..], [Warning::Stranger { .. }]) && world.provider.changes.is_empty());
+        assert!(matches!(world.warnings(0)[..], [Warning::ForeignServer { .. }]) && world.provider.changes.is_empty());
     });
 }
 

@@ -19,12 +19,12 @@ use super::provider::{Caller, Health, Provider};
 use crate::core::{Call, Core, DnsSetup, Event, Facts, FloatingSetup, Reply, Request, Setup};
 use crate::leave::{self, Leave, Stage};
 use crate::probes::results::Results;
-use crate::probes::{Answer, Probe, Probes, answers};
+use crate::probes::{Probe, ProbeResponse, Probes, reached_balancers};
 
 pub(super) const FLOATING: IpAddr = IpAddr::V4(Ipv4Addr::new(203, 0, 113, 250));
 
 /// A web server that is not a balancer.
-pub(super) const STRANGER: IpAddr = IpAddr::V4(Ipv4Addr::new(198, 51, 100, 1));
+pub(super) const FOREIGN_SERVER: IpAddr = IpAddr::V4(Ipv4Addr::new(198, 51, 100, 1));
 
 pub(super) const TTL: Duration = Duration::from_secs(5);
 
@@ -478,13 +478,14 @@ impl World {
         self.machines.iter().position(|machine| machine.id == holder.machine)
     }
 
-    fn probe_answer(&self, index: usize, address: IpAddr) -> Answer {
-        let is_held_by_stranger = self.provider.holder.as_ref().is_some_and(|holder| holder.machine.0 == "stranger");
-        if address == STRANGER || (address == FLOATING && is_held_by_stranger) {
-            return Answer::Stranger;
+    fn probe_response(&self, index: usize, address: IpAddr) -> ProbeResponse {
+        let is_held_by_foreign_server =
+            self.provider.holder.as_ref().is_some_and(|holder| holder.machine.0 == "stranger");
+        if address == FOREIGN_SERVER || (address == FLOATING && is_held_by_foreign_server) {
+            return ProbeResponse::ForeignServer;
         }
         if let Some(name) = self.impostors.get(&address) {
-            return Answer::Ready(name.clone());
+            return ProbeResponse::Ready(name.clone());
         }
 
         // At AWS, the machine that has the floating address no longer responds at its own IPv4 address.
@@ -493,9 +494,11 @@ impl World {
         let target = if address == FLOATING { self.holder() } else { owner };
 
         match target.filter(|target| self.links[index][*target].http).map(|target| &self.machines[target]) {
-            Some(Machine { name, run: Some(run), .. }) if run.ready_since.is_some() => Answer::Ready(name.clone()),
-            Some(Machine { name, run: Some(_), .. }) => Answer::NotReady(name.clone()),
-            _ => Answer::Missing,
+            Some(Machine { name, run: Some(run), .. }) if run.ready_since.is_some() => {
+                ProbeResponse::Ready(name.clone())
+            }
+            Some(Machine { name, run: Some(_), .. }) => ProbeResponse::NotReady(name.clone()),
+            _ => ProbeResponse::Missing,
         }
     }
 
@@ -512,12 +515,12 @@ impl World {
         let mut awaits_timeout = false;
         for address in wanted {
             let last = run.probes.get(&address);
-            let answer = self.probe_answer(index, address);
-            let is_new = last.is_none_or(|last| last.answer != answer);
-            let is_known = is_timeout || answer != Answer::Missing;
+            let response = self.probe_response(index, address);
+            let is_new = last.is_none_or(|last| last.response != response);
+            let is_known = is_timeout || response != ProbeResponse::Missing;
             awaits_timeout |= is_new && !is_known;
 
-            let probe = if is_new && is_known { Some(Probe::new(answer, self.instant())) } else { last.cloned() };
+            let probe = if is_new && is_known { Some(Probe::new(response, self.instant())) } else { last.cloned() };
             if let Some(probe) = probe {
                 probes.insert(address, probe);
             }
@@ -564,7 +567,7 @@ impl World {
         state.failover.apps = Some(apps.clone());
         let failover = FailoverFacts {
             addresses: addresses.clone(),
-            reached: answers(&run.probes, name),
+            reached: reached_balancers(&run.probes, name),
             misses_provider: state.failover.misses_provider,
             ..FailoverFacts::default()
         };

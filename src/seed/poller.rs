@@ -22,7 +22,7 @@ use super::{ListedObject, Listing, SeedError, SeedObject, SeedStore, SeedUrl};
 
 /// The poll intervals and backoffs for reading and writing seed stores. Average intervals get a jitter of ±20 %.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Pace {
+pub struct PollIntervals {
     /// Initial backoff between reads while the node is alone. The n-th delay is random in `[0, min(alone_max,
     /// alone_first * 2^n)]` ("full jitter"), so that the nodes of a cluster that starts at once do not read in step.
     pub alone_first: Duration,
@@ -58,7 +58,7 @@ pub struct Pace {
     pub retry_first: Duration,
 }
 
-impl Default for Pace {
+impl Default for PollIntervals {
     fn default() -> Self {
         Self {
             alone_first: Duration::from_millis(250),
@@ -78,7 +78,7 @@ impl Default for Pace {
     }
 }
 
-impl Pace {
+impl PollIntervals {
     /// Returns the delay until the next read. `reads_alone` counts the earlier reads since this node became alone.
     fn after_read(&self, role: Role, is_alone: bool, reads_alone: u32, rng: &mut fastrand::Rng) -> Duration {
         match (is_alone, role) {
@@ -88,13 +88,13 @@ impl Pace {
         }
     }
 
-    /// Like [`Pace::after_read`], for a backend that has had a balancer, and now has none.
+    /// Like [`PollIntervals::after_read`], for a backend that has had a balancer, and now has none.
     fn after_loss(&self, reads_alone: u32, rng: &mut fastrand::Rng) -> Duration {
         let delay = self.after_read(Role::Backend, true, reads_alone, rng);
         if reads_alone < self.lost_reads { delay.min(jittered(self.lost_max, rng)) } else { delay }
     }
 
-    /// Like [`Pace::after_read`], for a balancer whose store charges for each read. `reads` counts the reads since
+    /// Like [`PollIntervals::after_read`], for a balancer whose store charges for each read. `reads` counts the reads since
     /// `is_alone` last changed. A balancer that stays alone slows down too, because it may be the only machine.
     fn after_metered_read(&self, is_alone: bool, reads: u32, rng: &mut fastrand::Rng) -> Duration {
         if is_alone && reads < self.lost_reads {
@@ -141,7 +141,7 @@ fn full_jitter(first: Duration, longest: Duration, tries: u32, rng: &mut fastran
 /// Polls the seed stores for the addresses of other members, for as long as the node runs. On a balancer it also
 /// publishes the node's own addresses there.
 #[derive(Debug)]
-pub struct Seeker {
+pub struct SeedPoller {
     /// The URLs of the stores.
     pub urls: Vec<SeedUrl>,
     /// The cluster to look for.
@@ -153,14 +153,14 @@ pub struct Seeker {
     /// This node's role.
     pub role: Role,
     /// How often to read and write.
-    pub pace: Pace,
+    pub intervals: PollIntervals,
     /// Counts reads, writes and their failures.
     pub counters: Arc<SeedCounters>,
-    /// Receives the state of each store. Only the seeker writes to it.
+    /// Receives the state of each store. Only the poller writes to it.
     pub report: watch::Sender<Arc<SeedReport>>,
 }
 
-impl Seeker {
+impl SeedPoller {
     /// Runs until `shutdown`, then removes this node's object from the stores, which takes at most 5 s. Returns earlier
     /// only if the task of a store has panicked.
     ///
@@ -193,7 +193,7 @@ impl Seeker {
                 is_metered: matches!(url, SeedUrl::S3(_)),
                 me: self.me.clone(),
                 role: self.role,
-                pace: self.pace,
+                intervals: self.intervals,
                 counters: Arc::clone(&self.counters),
                 report: self.report.clone(),
                 status: Mutex::default(),
@@ -242,7 +242,7 @@ struct StoreTask {
     is_metered: bool,
     me: NodeName,
     role: Role,
-    pace: Pace,
+    intervals: PollIntervals,
     counters: Arc<SeedCounters>,
     report: watch::Sender<Arc<SeedReport>>,
     status: Mutex<StoreStatus>,
@@ -329,7 +329,7 @@ impl StoreTask {
         let mut reads = 0;
         let mut isolation = Isolation::default();
         let mut outage = Outage::default();
-        let mut next_prune = Instant::now() + jittered(self.pace.prune, &mut rng);
+        let mut next_prune = Instant::now() + jittered(self.intervals.prune, &mut rng);
 
         while !self.shutdown.is_cancelled() && !found.is_closed() {
             // Read this flag before listing the store. If the listing began before this node's first write, an object
@@ -357,7 +357,7 @@ impl StoreTask {
                 // its own.
                 if own.is_some() && !alone.get() && Instant::now() >= next_prune {
                     self.prune(listing).await;
-                    next_prune = Instant::now() + jittered(self.pace.prune, &mut rng);
+                    next_prune = Instant::now() + jittered(self.intervals.prune, &mut rng);
                 }
             }
 
@@ -379,7 +379,7 @@ impl StoreTask {
             let is_alone = alone.get_and_update();
             let usual = self.poll_interval(is_alone, isolation, rng);
             let failing_for = if is_alone { None } else { outage.length() };
-            let delay = self.pace.with_retry(usual, failing_for, rng);
+            let delay = self.intervals.with_retry(usual, failing_for, rng);
             isolation.count_read(is_alone);
 
             tokio::select! {
@@ -393,12 +393,12 @@ impl StoreTask {
     /// Returns the delay until the next read, without the shortening for a retry.
     fn poll_interval(&self, is_alone: bool, isolation: &Isolation, rng: &mut fastrand::Rng) -> Duration {
         match self.role {
-            Role::Backend if is_alone && isolation.had_members => self.pace.after_loss(isolation.reads_alone, rng),
+            Role::Backend if is_alone && isolation.had_members => self.intervals.after_loss(isolation.reads_alone, rng),
             Role::Balancer if self.is_metered => {
                 let reads = if is_alone { isolation.reads_alone } else { isolation.reads_joined };
-                self.pace.after_metered_read(is_alone, reads, rng)
+                self.intervals.after_metered_read(is_alone, reads, rng)
             }
-            role => self.pace.after_read(role, is_alone, isolation.reads_alone, rng),
+            role => self.intervals.after_read(role, is_alone, isolation.reads_alone, rng),
         }
     }
 
@@ -421,7 +421,7 @@ impl StoreTask {
     /// Removes from the seed store the objects of balancers that vanished long ago.
     async fn prune(&self, listing: &Listing) {
         let is_stale =
-            |stored: &ListedObject| stored.object.node != self.me && listing.lag(stored) > self.pace.forget_after;
+            |stored: &ListedObject| stored.object.node != self.me && listing.lag(stored) > self.intervals.forget_after;
         let prune = self.store.prune(listing, is_stale);
         let removed = tokio::select! {
             removed = timeout(PRUNE_TIMEOUT, prune) => removed,
@@ -439,7 +439,7 @@ impl StoreTask {
         }
     }
 
-    /// Writes this node's object when it changes and about once per [`Pace::refresh`]. Removes it at shutdown.
+    /// Writes this node's object when it changes and about once per [`PollIntervals::refresh`]. Removes it at shutdown.
     async fn keep_written(
         self: Arc<Self>,
         mut publish: watch::Receiver<Option<SeedObject>>,
@@ -454,7 +454,8 @@ impl StoreTask {
         first_write.cancel();
 
         loop {
-            let delay = self.pace.with_retry(jittered(self.pace.refresh, &mut rng), outage.length(), &mut rng);
+            let delay =
+                self.intervals.with_retry(jittered(self.intervals.refresh, &mut rng), outage.length(), &mut rng);
             tokio::select! {
                 () = sleep(delay), if last.is_some() => {}
                 Ok(()) = publish.changed() => outage = Outage::default(),
@@ -616,10 +617,10 @@ mod tests {
 
     #[test]
     fn pauses_while_alone_are_random_up_to_a_growing_limit() {
-        let pace = Pace::default();
+        let intervals = PollIntervals::default();
         let mut rng = fastrand::Rng::with_seed(7);
         let mut pauses = |reads| -> Vec<Duration> {
-            (0..1000).map(|_| pace.after_read(Role::Backend, true, reads, &mut rng)).collect()
+            (0..1000).map(|_| intervals.after_read(Role::Backend, true, reads, &mut rng)).collect()
         };
 
         for (reads, most) in [(0, 250), (1, 500), (5, 8_000), (6, 15_000), (60, 15_000), (u32::MAX, 15_000)] {
@@ -633,36 +634,36 @@ mod tests {
 
     #[test]
     fn pauses_after_the_loss_of_all_balancers_are_short_for_ten_minutes() {
-        let pace = Pace::default();
+        let intervals = PollIntervals::default();
         let mut rng = fastrand::Rng::with_seed(7);
 
-        let pauses: Vec<Duration> = (0..400).map(|reads| pace.after_loss(reads, &mut rng)).collect();
+        let pauses: Vec<Duration> = (0..400).map(|reads| intervals.after_loss(reads, &mut rng)).collect();
         let short = pauses.iter().take_while(|pause| **pause <= Duration::from_secs(3));
         assert!((540..=660).contains(&short.sum::<Duration>().as_secs()), "{pauses:?}");
     }
 
     #[test]
     fn pauses_with_members_differ_by_role() {
-        let pace = Pace::default();
+        let intervals = PollIntervals::default();
         let mut rng = fastrand::Rng::with_seed(7);
 
         for _ in 0..1000 {
-            let balancer = pace.after_read(Role::Balancer, false, 0, &mut rng).as_secs_f64();
+            let balancer = intervals.after_read(Role::Balancer, false, 0, &mut rng).as_secs_f64();
             assert!((12.0..=18.0).contains(&balancer), "{balancer}");
-            let backend = pace.after_read(Role::Backend, false, 0, &mut rng).as_secs_f64();
+            let backend = intervals.after_read(Role::Backend, false, 0, &mut rng).as_secs_f64();
             assert!((480.0..=720.0).contains(&backend), "{backend}");
         }
     }
 
     #[test]
     fn retry_follows_after_a_quarter_of_the_outage() {
-        let pace = Pace::default();
+        let intervals = PollIntervals::default();
         let mut rng = fastrand::Rng::with_seed(7);
 
         for (outage, seconds) in
             [(None, 600.0..=600.0), (Some(0), 0.8..=1.2), (Some(36), 8.0..=12.0), (Some(9000), 600.0..=600.0)]
         {
-            let pause = pace.with_retry(pace.backend, outage.map(Duration::from_secs), &mut rng);
+            let pause = intervals.with_retry(intervals.backend, outage.map(Duration::from_secs), &mut rng);
             assert!(seconds.contains(&pause.as_secs_f64()), "{outage:?}: {pause:?}");
         }
     }
@@ -745,21 +746,21 @@ mod tests {
 
     #[test]
     fn idle_cluster_lists_its_bucket_fewer_than_2500_times_a_day() {
-        let pace = Pace::default();
+        let intervals = PollIntervals::default();
         let mut rng = fastrand::Rng::with_seed(1);
         let day = Duration::from_hours(24);
 
         let mut reads_of_balancer = |is_alone| {
             let mut time = Duration::ZERO;
             let polls = (0..).take_while(|reads| {
-                time += pace.after_metered_read(is_alone, *reads, &mut rng);
+                time += intervals.after_metered_read(is_alone, *reads, &mut rng);
                 time < day
             });
             // Add the hourly list requests for the other data in the bucket: certificates, removed backends and routes.
             polls.count() as u64 + 3 * 24
         };
 
-        let of_eight_backends = 8 * day.as_secs() / pace.backend.as_secs();
+        let of_eight_backends = 8 * day.as_secs() / intervals.backend.as_secs();
         for listings in [2 * reads_of_balancer(false) + of_eight_backends, reads_of_balancer(true)] {
             assert!(listings < 2500, "{listings}");
         }
