@@ -1,8 +1,8 @@
 //! Formats the output of `scrimp status`, `members`, `apps` and `errors` as plain text.
 //!
-//! `width` is the number of columns of the terminal, or [`UNLIMITED_WIDTH`]. Long lists are shortened with the number of missing
-//! entries (`+3 more`). Long sentences and the rows of wide tables continue in the next line. Control characters are
-//! replaced, because names and messages can come from other nodes.
+//! `width` is the number of columns of the terminal, or [`UNLIMITED_WIDTH`]. Long lists are shortened with the number
+//! of missing entries (`+3 more`). Long sentences and the rows of wide tables continue in the next line. Control
+//! characters are replaced, because names and messages can come from other nodes.
 
 mod failover;
 mod overview;

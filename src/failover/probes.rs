@@ -7,8 +7,8 @@
 //!
 //! **If the floating address replaces its holder's own address** (AWS), it is always probed too, even by the holder.
 //! The holder's `public_addresses` are then empty, or have an address that no longer responds. So look for a balancer's
-//! response at its own addresses and at the floating one, and compare [`ProbeResponse::node`] with its name. The former holder
-//! publishes its new address some seconds after it has got it.
+//! response at its own addresses and at the floating one, and compare [`ProbeResponse::node`] with its name. The former
+//! holder publishes its new address some seconds after it has got it.
 
 pub(crate) mod results;
 pub mod witness;

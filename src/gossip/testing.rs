@@ -192,7 +192,7 @@ fn mutate(message: &[u8], bytes: &[u8]) -> Vec<u8> {
 pub struct Envelopes {
     ours: Cipher,
     invited: Cipher,
-    stranger: Cipher,
+    outsider: Cipher,
     opener: Cipher,
     keys: &'static [u8],
     opened: VecDeque<Vec<u8>>,
@@ -210,7 +210,7 @@ impl Default for Envelopes {
         Self {
             ours: Cipher::new(holder(&[1, 2])),
             invited: Cipher::new(keyring(samples::invited("web", 1))),
-            stranger: Cipher::new(holder(&[3])),
+            outsider: Cipher::new(holder(&[3])),
             opener: Cipher::new(holder(keys)),
             keys,
             opened: VecDeque::new(),
@@ -242,7 +242,7 @@ impl Envelopes {
         let (sealer, seal) = match key {
             1 if flags & 8 != 0 => (&mut self.invited, Seal::ToBalancer),
             1 | 2 => (&mut self.ours, Seal::Cluster(ClusterKey([key; 32]).id())),
-            _ => (&mut self.stranger, Seal::Cluster(ClusterKey([key; 32]).id())),
+            _ => (&mut self.outsider, Seal::Cluster(ClusterKey([key; 32]).id())),
         };
         let mut envelope = sealer.seal(seal, script.0).expect("the node has the key");
         assert!(envelope.len() <= script.0.len() + OVERHEAD_BYTES);

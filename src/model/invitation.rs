@@ -24,8 +24,8 @@ pub struct Permissions {
     pub uses: Vec<AppName>,
 }
 
-/// The wire format of [`Permissions`]. Backend keys are derived from these bytes, so they must never change. The first two
-/// variants are encoded like an `Option` of the domains.
+/// The wire format of [`Permissions`]. Backend keys are derived from these bytes, so they must never change. The first
+/// two variants are encoded like an `Option` of the domains.
 #[derive(Serialize, Deserialize)]
 enum EncodedPermissions {
     AnyDomain,

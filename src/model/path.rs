@@ -3,7 +3,8 @@
 //! Servers do not agree on where a path leads: `/public/..%2fadmin` is `/admin` for one that decodes first, and a file
 //! below `/public` for another. If the path selects among the applications of a host, a request is routed by the path
 //! as most servers read it: percent-decoded, `//` as one slash, dot segments resolved. The request is rejected if
-//! another server could find another application's path in it ([`RequestPath::is_unclear`], [`RequestPath::may_match`]).
+//! another server could find another application's path in it ([`RequestPath::is_unclear`],
+//! [`RequestPath::may_match`]).
 //!
 //! A *reading* is one server's interpretation of a path. A *parameter* is the part of a segment after a `;`.
 //!

@@ -94,8 +94,8 @@ impl PollIntervals {
         if reads_alone < self.lost_reads { delay.min(jittered(self.lost_max, rng)) } else { delay }
     }
 
-    /// Like [`PollIntervals::after_read`], for a balancer whose store charges for each read. `reads` counts the reads since
-    /// `is_alone` last changed. A balancer that stays alone slows down too, because it may be the only machine.
+    /// Like [`PollIntervals::after_read`], for a balancer whose store charges for each read. `reads` counts the reads
+    /// since `is_alone` last changed. A balancer that stays alone slows down too, because it may be the only machine.
     fn after_metered_read(&self, is_alone: bool, reads: u32, rng: &mut fastrand::Rng) -> Duration {
         if is_alone && reads < self.lost_reads {
             return self.after_read(Role::Balancer, true, reads, rng);

@@ -43,8 +43,8 @@ pub struct Planner {
 impl Planner {
     /// Returns the most urgent termination notice and the reaction to it. Returns `None` if no notice applies.
     ///
-    /// `can_hand_over` says whether other nodes can take over this node's requests. `slept` is how long this machine has
-    /// been suspended in total since it was started.
+    /// `can_hand_over` says whether other nodes can take over this node's requests. `slept` is how long this machine
+    /// has been suspended in total since it was started.
     pub fn decide<'n>(
         &mut self,
         notices: &'n [Notice],

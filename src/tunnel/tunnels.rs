@@ -70,8 +70,8 @@ struct State {
     links: HashMap<PassDigest, Link>,
     /// The credential digests of the members in the roster, except for members that have left.
     members: HashSet<PassDigest>,
-    /// Decides which nodes may have a tunnel. `None` until the first call of [`Tunnels::set_access_rules`], and all credentials
-    /// are accepted until then.
+    /// Decides which nodes may have a tunnel. `None` until the first call of [`Tunnels::set_access_rules`], and all
+    /// credentials are accepted until then.
     rules: Option<AccessRules>,
     is_closed: bool,
     last_spare_id: u64,

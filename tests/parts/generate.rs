@@ -1109,7 +1109,7 @@ fn failed_reload_restores_the_file_and_is_retried() {
     let running = Running::start(place.config(), some_pools(1));
     running.await_reloads(1);
     let old = place.text().unwrap();
-    place.reload.answer(1, "no way\n");
+    place.reload.set_outcome(1, "no way\n");
     running.publish(some_pools(2));
     running.await_error("no way");
     // Poll, because the new file is in place while an attempt runs.
@@ -1117,15 +1117,15 @@ fn failed_reload_restores_the_file_and_is_retried() {
     let calls = place.reload.calls();
     eventually("the reload is retried", || place.reload.calls() > calls);
     eventually("the old file is back again", || place.text().as_ref() == Some(&old));
-    place.reload.answer(0, "");
+    place.reload.set_outcome(0, "");
     running.await_reloads(2);
     assert_eq!(place.text().unwrap(), render_here(&place, &some_pools(2)));
     eventually("the old error is gone", || running.report().error.is_none());
     // After a failed reload it is unknown which configuration nginx runs. So even an unchanged file is loaded again.
-    place.reload.answer(1, "no way\n");
+    place.reload.set_outcome(1, "no way\n");
     running.publish(some_pools(1));
     running.await_error("no way");
-    place.reload.answer(0, "");
+    place.reload.set_outcome(0, "");
     running.publish(some_pools(2));
     running.await_reloads(3);
     place.await_tidy();

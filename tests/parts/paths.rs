@@ -239,7 +239,7 @@ impl Balancers {
         let mut client = frames::Client::new(self.proxy.connect(self.port));
         let fields = [(":method", "GET"), (":scheme", "http"), (":authority", host), (":path", target)];
         client.send(HEADERS, END_HEADERS | END_STREAM, 1, frames::block(&fields));
-        let answer = client.answer(1);
+        let answer = client.response(1);
         if answer.status == 200 { answer.text().lines().next().unwrap().to_owned() } else { answer.status.to_string() }
     }
 }

@@ -208,7 +208,7 @@ fn application_gets_the_verified_name_and_no_password() {
         client.send(frames::HEADERS, frames::END_HEADERS | frames::END_STREAM, stream, head);
     }
     for stream in streams {
-        let answer = client.answer(stream);
+        let answer = client.response(stream);
         assert_eq!((answer.status, identity(answer.text())), (200, vec!["x-forwarded-user: ann"]));
     }
 }

@@ -109,7 +109,8 @@ fn answer(head: &Message, request: &Message) -> Option<Vec<u8>> {
 /// Checks the server's reaction. `check_origin` fails if a request has reached the origin that should not.
 fn check(client: &mut Client, want: Want, check_origin: &dyn Fn() -> Result<(), String>) -> Result<(), String> {
     let fail = |client: &Client, what: &str| {
-        let answers: Vec<_> = client.answers.iter().map(|(id, it)| (id, it.status, it.is_complete, it.reset)).collect();
+        let answers: Vec<_> =
+            client.responses.iter().map(|(id, it)| (id, it.status, it.is_complete, it.reset)).collect();
         Err(format!("{what}; closed: {}, GOAWAY {:?}, responses {answers:?}", client.is_closed, client.goaways))
     };
     let is_goaway =
@@ -118,8 +119,8 @@ fn check(client: &mut Client, want: Want, check_origin: &dyn Fn() -> Result<(), 
         Want::Alive if client.is_alive() => Ok(()),
         Want::Alive => fail(client, "the connection has ended"),
         Want::Served(stream) => {
-            client.until_within(SOON, |client| client.answers.get(&stream).is_some_and(Response::is_over));
-            match client.answers.get(&stream) {
+            client.until_within(SOON, |client| client.responses.get(&stream).is_some_and(Response::is_over));
+            match client.responses.get(&stream) {
                 Some(answer) if answer.status == 200 && answer.is_complete => {}
                 _ => return fail(client, "no complete response with status 200"),
             }
@@ -135,7 +136,7 @@ fn check(client: &mut Client, want: Want, check_origin: &dyn Fn() -> Result<(), 
         }
         Want::Stream(stream, codes) => {
             let is_reset = |client: &Client| {
-                client.answers.get(&stream).and_then(|it| it.reset).is_some_and(|code| codes.contains(&code))
+                client.responses.get(&stream).and_then(|it| it.reset).is_some_and(|code| codes.contains(&code))
             };
             client.until_within(SOON, |client| is_reset(client) || is_goaway(codes)(client));
             if is_reset(client) && !client.goaways.iter().any(|it| it.1 != NO_ERROR) {
@@ -148,8 +149,8 @@ fn check(client: &mut Client, want: Want, check_origin: &dyn Fn() -> Result<(), 
             check_origin().or_else(|what| fail(client, &what))
         }
         Want::Status(stream, status) => {
-            client.until_within(SOON, |client| client.answers.get(&stream).is_some_and(|it| it.status != 0));
-            if client.answers.get(&stream).is_none_or(|it| it.status != status) {
+            client.until_within(SOON, |client| client.responses.get(&stream).is_some_and(|it| it.status != 0));
+            if client.responses.get(&stream).is_none_or(|it| it.status != status) {
                 return fail(client, "not the expected status");
             }
             check_origin().or_else(|what| fail(client, &what))

@@ -49,7 +49,7 @@ impl AppProxy {
             .ask(format!("POST {path} HTTP/1.1\r\nhost: a.example\r\ncontent-length: {}\r\n\r\n{body}", body.len()))
     }
 
-    fn answers(&self, step: RuleStep) -> u64 {
+    fn responses(&self, step: RuleStep) -> u64 {
         self.proxy.counters.rule_answers[step as usize].get()
     }
 }
@@ -115,7 +115,10 @@ fn steps_answer_in_their_order_and_are_named() {
     }
     assert_eq!(origin.accepted(), 0);
     assert_eq!(site.post("/older", "fit").status(), 200);
-    assert_eq!([RuleStep::Canonical, RuleStep::Redirect, RuleStep::MaxBody].map(|step| site.answers(step)), [1, 2, 1]);
+    assert_eq!(
+        [RuleStep::Canonical, RuleStep::Redirect, RuleStep::MaxBody].map(|step| site.responses(step)),
+        [1, 2, 1]
+    );
     for (rule, step) in
         [("/old/admin", "canonical"), ("/old/admin", "clients"), ("/old", "redirect"), ("/one", "max-body")]
     {
@@ -168,9 +171,9 @@ fn max_body_is_exact_for_buffered_and_streamed_bodies() {
             client.post(1, "/tiny", &[]);
             client.data(1, 0, "ab");
             client.data(1, END_STREAM, last);
-            assert_eq!(client.answer(1).status, status, "{buffer_requests:?}");
+            assert_eq!(client.response(1).status, status, "{buffer_requests:?}");
         }
-        assert_eq!(site.answers(RuleStep::MaxBody), 6);
+        assert_eq!(site.responses(RuleStep::MaxBody), 6);
     }
 }
 

@@ -93,7 +93,7 @@ fn cookie_names_the_machine_at_each_balancer() {
         let cookies = [("cookie", "own=1"), ("cookie", header.trim_end().rsplit(' ').next().unwrap())];
         let flags = frames::END_HEADERS | frames::END_STREAM;
         client.send(frames::HEADERS, flags, stream, frames::request("GET", "/", &cookies));
-        assert_eq!(client.answer(stream).text(), machine.as_str());
+        assert_eq!(client.response(stream).text(), machine.as_str());
     }
 }
 

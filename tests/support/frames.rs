@@ -183,7 +183,7 @@ pub struct Client {
     /// The server's settings.
     pub settings: BTreeMap<u16, u32>,
     /// The responses so far, by stream.
-    pub answers: BTreeMap<u32, Response>,
+    pub responses: BTreeMap<u32, Response>,
     /// Sum of the server's WINDOW_UPDATE frames, by stream. Stream 0 is the connection.
     pub window_updates: BTreeMap<u32, usize>,
     /// Received frames that no other field records, for example SETTINGS and the acknowledgements of PING.
@@ -206,7 +206,7 @@ impl Client {
             decoder: fluke_hpack::Decoder::new(),
             partial: None,
             settings: BTreeMap::new(),
-            answers: BTreeMap::new(),
+            responses: BTreeMap::new(),
             window_updates: BTreeMap::new(),
             frames: Vec::new(),
             goaways: Vec::new(),
@@ -267,17 +267,17 @@ impl Client {
     }
 
     /// Waits until a stream has ended or was reset, and returns the response.
-    pub fn answer(&mut self, stream: u32) -> Response {
+    pub fn response(&mut self, stream: u32) -> Response {
         self.until(&format!("a response on stream {stream}"), |client| {
-            client.answers.get(&stream).is_some_and(Response::is_over)
+            client.responses.get(&stream).is_some_and(Response::is_over)
         });
-        self.answers.remove(&stream).unwrap()
+        self.responses.remove(&stream).unwrap()
     }
 
     /// Sends a GET request and waits for its response.
     pub fn ask(&mut self, stream: u32, path: &str) -> Response {
         self.get(stream, path);
-        self.answer(stream)
+        self.response(stream)
     }
 
     /// Sends a PING, and returns whether the server acknowledges it before it closes the connection.
@@ -344,7 +344,7 @@ impl Client {
             DATA => {
                 let count = frame.payload.len() as u32;
                 let is_last = frame.is(END_STREAM);
-                let response = self.answers.entry(frame.stream).or_default();
+                let response = self.responses.entry(frame.stream).or_default();
                 assert!(!response.is_complete, "DATA after the end of stream {}", frame.stream);
                 response.body.extend_from_slice(&frame.payload);
                 response.is_complete |= is_last;
@@ -358,7 +358,7 @@ impl Client {
             }
             RST_STREAM => {
                 let code = frame.number(0);
-                self.answers.entry(frame.stream).or_default().reset.get_or_insert(code);
+                self.responses.entry(frame.stream).or_default().reset.get_or_insert(code);
             }
             SETTINGS if frame.flags == 0 => {
                 for setting in frame.payload.chunks(6) {
@@ -392,7 +392,7 @@ impl Client {
         let fields = self.decoder.decode(&bytes).unwrap();
         let mut fields: Vec<(String, String)> = fields.into_iter().map(|(n, v)| (text(n), text(v))).collect();
 
-        let response = self.answers.entry(stream).or_default();
+        let response = self.responses.entry(stream).or_default();
         assert!(!response.is_complete, "HEADERS after the end of stream {stream}");
         if response.status == 0 {
             let (name, status) = fields.remove(0);

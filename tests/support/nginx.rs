@@ -175,7 +175,7 @@ pub fn words(words: &[&str]) -> Option<Vec<String>> {
     Some(words.iter().map(|word| (*word).to_owned()).collect())
 }
 
-/// A shell script that records its calls. It exits with status 0 unless [`Script::answer`] sets another.
+/// A shell script that records its calls. It exits with status 0 unless [`Script::set_outcome`] sets another.
 pub struct Script {
     pub path: PathBuf,
     directory: PathBuf,
@@ -204,7 +204,7 @@ impl Script {
     }
 
     /// Makes later calls of the script print `says` to standard error, and exit with `status`.
-    pub fn answer(&self, status: u8, says: &str) {
+    pub fn set_outcome(&self, status: u8, says: &str) {
         let name = self.path.file_name().unwrap().to_str().unwrap();
         std::fs::write(self.directory.join(format!("{name}.says")), says).unwrap();
         std::fs::write(self.directory.join(format!("{name}.status")), status.to_string()).unwrap();

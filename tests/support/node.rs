@@ -607,7 +607,7 @@ pub struct Successor(Pid);
 impl Successor {
     /// Upgrades a balancer, and waits until its old process has exited.
     pub fn of(node: &mut Node) -> Self {
-        let successor = Self::beside(node);
+        let successor = Self::alongside(node);
         node.wait_end();
         successor
     }
@@ -621,7 +621,7 @@ impl Successor {
     }
 
     /// Upgrades a balancer without waiting for its old process, which keeps running while it has open connections.
-    pub fn beside(node: &Node) -> Self {
+    pub fn alongside(node: &Node) -> Self {
         Self(Self::replace(node, Pid::from_child(&node.child)))
     }
 

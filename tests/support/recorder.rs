@@ -75,7 +75,7 @@ impl Step {
     }
 
     /// Returns the steps that read the whole request, and then send `bytes` as the response.
-    pub fn answer(bytes: impl AsRef<[u8]>) -> Vec<Self> {
+    pub fn respond(bytes: impl AsRef<[u8]>) -> Vec<Self> {
         vec![Self::Body, Self::send(bytes)]
     }
 }
@@ -167,13 +167,13 @@ impl Recorder {
 
     /// Starts an origin that responds to each request with status 200 and `name` as body.
     pub fn named(name: &'static str) -> Self {
-        Self::new(move |_| Step::answer(ok(name)))
+        Self::new(move |_| Step::respond(ok(name)))
     }
 
     /// Starts an origin that responds to each request with these bytes.
-    pub fn answering(bytes: impl AsRef<[u8]>) -> Self {
+    pub fn responding(bytes: impl AsRef<[u8]>) -> Self {
         let bytes = bytes.as_ref().to_vec();
-        Self::new(move |_| Step::answer(&bytes))
+        Self::new(move |_| Step::respond(&bytes))
     }
 
     pub fn log(&self) -> MutexGuard<'_, Log> {

@@ -13,8 +13,8 @@ use crate::node::{Cluster, Node, http_get};
 use crate::{Message, Origin, Wire, connect_from, frames, require, until_ok};
 
 /// Public client addresses (RFC 5737, RFC 3849), which [`Site::start`] adds to the sandbox's loopback interface.
-pub const STRANGER: &str = "203.0.113.7";
-pub const STRANGER_V6: &str = "2001:db8::7";
+pub const OUTSIDER: &str = "203.0.113.7";
+pub const OUTSIDER_V6: &str = "2001:db8::7";
 pub const OFFICE: &str = "198.51.100.1";
 pub const OFFICE_V6: &str = "2001:db8:1::1";
 
@@ -75,13 +75,13 @@ impl Site {
         Self { lb, backends: Vec::new(), listen, origins: Vec::new(), target: None, _servers: (None, None), cluster }
     }
 
-    /// Starts a balancer and one backend, and adds client addresses such as [`STRANGER`] to the sandbox's loopback
+    /// Starts a balancer and one backend, and adds client addresses such as [`OUTSIDER`] to the sandbox's loopback
     /// interface. The balancer listens at all addresses, and `lb` is the TOML of its section `[lb]`. `apps` defines the
     /// backend's applications in TOML.
     pub fn start(mode: Mode, lb: &str, apps: &str) -> Self {
         require::sandbox();
 
-        for address in [STRANGER, STRANGER_V6, OFFICE, OFFICE_V6, NEIGHBOUR, PROXY] {
+        for address in [OUTSIDER, OUTSIDER_V6, OFFICE, OFFICE_V6, NEIGHBOUR, PROXY] {
             let mut command = require::command("ip");
             command.args(["address", "replace", address, "dev", "lo"]);
             let is_ipv6 = address.contains(':');

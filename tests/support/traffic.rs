@@ -83,7 +83,7 @@ pub struct Request {
 }
 
 impl Request {
-    pub fn is_answered(&self) -> bool {
+    pub fn has_succeeded(&self) -> bool {
         self.outcome == Ok(200)
     }
 
@@ -359,7 +359,7 @@ impl Http2 {
 
         let mut progress = Progress::default();
         for (stream, mut request) in std::mem::take(&mut self.open) {
-            match self.client.answers.get(&stream).filter(|response| response.is_over()) {
+            match self.client.responses.get(&stream).filter(|response| response.is_over()) {
                 Some(response) if response.reset == Some(frames::REFUSED_STREAM) => progress.refused.push(request),
                 Some(response) if !response.is_complete => {
                     request.finish(Err(format!("the stream was reset with code {:?}", response.reset)));
@@ -380,7 +380,7 @@ impl Http2 {
                 }
             }
 
-            self.client.answers.remove(&stream);
+            self.client.responses.remove(&stream);
         }
 
         progress
@@ -459,7 +459,7 @@ impl Account {
 
     /// Returns the requests that did not get their own response with status 200.
     pub fn failed(&self) -> Vec<&Request> {
-        self.requests.iter().filter(|request| !request.is_answered()).collect()
+        self.requests.iter().filter(|request| !request.has_succeeded()).collect()
     }
 
     /// Returns the POST requests that were executed more than once.
@@ -477,7 +477,7 @@ impl Account {
     /// status 200 although no application has executed it.
     #[track_caller]
     pub fn check_executions(&self) {
-        let is_invented = |request: &&Request| request.is_answered() && self.executions(request.id) == 0;
+        let is_invented = |request: &&Request| request.has_succeeded() && self.executions(request.id) == 0;
         let invented: Vec<&Request> = self.requests.iter().filter(is_invented).collect();
 
         for (wrong, what) in [
@@ -491,7 +491,7 @@ impl Account {
 
     /// Fails unless each request got status 200, and [`Account::check_executions`] passes.
     #[track_caller]
-    pub fn check_all_answered(&self) {
+    pub fn check_all_succeeded(&self) {
         self.check_executions();
         let failed = self.failed();
         let first = &failed[..failed.len().min(5)];
@@ -511,8 +511,8 @@ impl fmt::Display for Account {
             count(|request| request.is_post),
             count(|request| request.is_http2),
             count(|request| request.milliseconds > 0),
-            count(|request| !request.is_post && !request.is_answered()),
-            count(|request| request.is_post && !request.is_answered()),
+            count(|request| !request.is_post && !request.has_succeeded()),
+            count(|request| request.is_post && !request.has_succeeded()),
         )
     }
 }

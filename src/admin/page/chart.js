@@ -143,8 +143,8 @@ class Chart {
       this.#panels.map(values),
       deploys.filter(isNear).slice(-3).map((deploy) => html("p", "", icon(deploy.tone), deploy.text, " ")));
     const { offsetWidth: width } = this.#tooltip;
-    const beside = left > plot.over.clientWidth / 2 ? left - width - 12 : left + 12;
-    this.#tooltip.style.left = `${Math.max(-LABELS_WIDTH, Math.min(beside, plot.over.clientWidth - width))}px`;
+    const tooltipLeft = left > plot.over.clientWidth / 2 ? left - width - 12 : left + 12;
+    this.#tooltip.style.left = `${Math.max(-LABELS_WIDTH, Math.min(tooltipLeft, plot.over.clientWidth - width))}px`;
     this.element.setAttribute("aria-valuenow", index);
     this.element.setAttribute("aria-valuetext", this.#tooltip.textContent);
   }

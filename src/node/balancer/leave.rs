@@ -186,7 +186,7 @@ impl Task {
     }
 
     fn facts(&mut self, reaction: Option<Reaction>, others: &[OtherBalancer]) -> Facts {
-        // Hand the clients over after a termination notice even if the reaction is `KeepServing` (keep serving). That may
+        // Hand the clients over after a termination notice even if the reaction is `KeepServing`. That may
         // only mean that this machine's applications must stay available, and other balancers reach those too.
         let has_notice = matches!(reaction, Some(Reaction::Drain | Reaction::KeepServing));
         Facts::new(self.assignment.get_and_update(), ttl(&self.settings.get()), has_notice, &self.name, others)

@@ -488,8 +488,8 @@ impl ProgramSupervisor {
     }
 
     /// Monitors the new program, which serves `new_apps`, during its trial period. Ignores connection failures of the
-    /// balancers in `unreachable_balancers`, which could not reach the old program either. Returns the request statistics with
-    /// `--watch`, and otherwise `None`. An error says why the program has failed.
+    /// balancers in `unreachable_balancers`, which could not reach the old program either. Returns the request
+    /// statistics with `--watch`, and otherwise `None`. An error says why the program has failed.
     async fn run_trial(
         &mut self,
         restart: &mut Restart,

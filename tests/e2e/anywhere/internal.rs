@@ -332,7 +332,7 @@ fn upgrade_of_each_node_keeps_and_takes_connections() {
         || {
             for node in [&trio.web, &trio.lb, &trio.db] {
                 open.push(greet(trio.port).unwrap().1);
-                successors.push(Successor::beside(node));
+                successors.push(Successor::alongside(node));
                 // Wait until all nodes have learned that the old process is gone.
                 let has_one_run = |node: &Node| node.alive() == ["db", "lb", "web"];
                 eventually("all know the new run", || [&trio.web, &trio.lb, &trio.db].into_iter().all(has_one_run));
@@ -550,7 +550,7 @@ fn old_process_learns_that_the_other_end_is_dead() {
                 let trio = Trio::start("");
                 let (upgraded, dead) = if is_balancer_dead { (&trio.web, &trio.lb) } else { (&trio.lb, &trio.db) };
                 let (_, stream) = greet(trio.port).unwrap();
-                let _successor = Successor::beside(upgraded);
+                let _successor = Successor::alongside(upgraded);
                 eventually("the new run knows all", || upgraded.alive() == ["db", "lb", "web"]);
                 trio.web.wait_no_problem();
                 dead.signal(Signal::STOP);

@@ -287,7 +287,7 @@ fn rotate_under_load(via: Via) {
         lb.wait_alive(&["a", "b", "lb-1", "lb-2"]);
         lb.wait_ready_via("web", 2, via);
     }
-    traffic.stop(&applications).check_all_answered();
+    traffic.stop(&applications).check_all_succeeded();
 }
 
 #[test]

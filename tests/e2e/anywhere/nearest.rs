@@ -102,7 +102,7 @@ fn upgrade_of_a_far_backend_keeps_its_open_post() {
             runs.remove(0).id
         };
         let old = listed_run();
-        let _successor = Successor::beside(lab.node("far"));
+        let _successor = Successor::alongside(lab.node("far"));
         eventually("the new run replaces the old one", || listed_run() != old);
         is_upgraded.store(true, Ordering::Relaxed);
         let mut response = String::new();

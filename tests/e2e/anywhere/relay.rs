@@ -279,7 +279,7 @@ fn nginx_loses_nothing_through_an_upgrade_and_a_drain() {
     traffic.wait_for(100);
     let before = file();
 
-    let _successor = Successor::beside(&lb);
+    let _successor = Successor::alongside(&lb);
     traffic.wait_for(100);
     check_echo(&mut websocket);
     open_websocket(socket);
@@ -289,7 +289,7 @@ fn nginx_loses_nothing_through_an_upgrade_and_a_drain() {
 
     backends[0].end();
     traffic.wait_for(100);
-    traffic.stop(&applications).check_all_answered();
+    traffic.stop(&applications).check_all_succeeded();
 }
 
 #[test]

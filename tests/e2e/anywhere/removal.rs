@@ -106,7 +106,7 @@ fn remove_under_load(settings: &str) {
     };
     let sent = traffic.sent();
     traffic.wait_for(200);
-    traffic.stop(&applications).check_all_answered();
+    traffic.stop(&applications).check_all_succeeded();
     assert!(executed() <= sent, "the removed backend got request {}, which was sent after {sent}", executed());
 }
 
@@ -180,7 +180,7 @@ fn removal_cuts_connections_of_a_backend_that_is_down() {
 fn removal_cuts_connections_of_a_replaced_process() {
     let mut successor = None;
     check_connections_are_cut("", |lb, _| {
-        successor = Some(Successor::beside(lb));
+        successor = Some(Successor::alongside(lb));
         lb.wait_alive(&["bad", "lb"]);
     });
 }

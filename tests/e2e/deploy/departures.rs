@@ -208,7 +208,7 @@ fn check_departures(site: &BalancerPair) {
     });
     let account = traffic.stop(backends.iter().map(|backend| &backend.application));
     println!("{account}, in {:?}", began.elapsed());
-    account.check_all_answered();
+    account.check_all_succeeded();
 }
 
 /// Lets each of the backends leave and return at least `rounds` times, until `is_over`. Each time it leaves in another way.
@@ -312,7 +312,7 @@ fn leave_alone<'a>(mut backend: Backend<'a>, load: Load, end: fn(&mut Backend<'a
     traffic.wait_for(50);
     let account = traffic.stop([&backend.application]);
     println!("{account}");
-    account.check_all_answered();
+    account.check_all_succeeded();
     promise::time("the longest request", account.longest(), HOLD);
 }
 

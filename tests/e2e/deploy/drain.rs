@@ -373,8 +373,8 @@ fn balancers_serve_an_application_of_a_balancers_machine() {
         }
     };
     await_nodes(&["lb ready"]);
-    let is_answered = |listen| http_get(listen, "x", "/").is_ok_and(|answer| answer == (200, "a".to_owned()));
-    let both_answer = || [listen, other_listen].into_iter().all(is_answered);
+    let has_succeeded = |listen| http_get(listen, "x", "/").is_ok_and(|answer| answer == (200, "a".to_owned()));
+    let both_answer = || [listen, other_listen].into_iter().all(has_succeeded);
     eventually("both balancers answer", both_answer);
     // The balancer itself uses the application too.
     a.hold(true);

@@ -70,7 +70,7 @@ fn kill_program(via: Via) {
     site.balancers[0].wait_ready_backends("web", 1);
     traffic.wait_for(50);
     let account = traffic.stop([&site.application]);
-    account.check_all_answered();
+    account.check_all_succeeded();
     promise::time("the longest request", account.longest(), HOLD);
 }
 
@@ -174,7 +174,7 @@ fn restart_under_load(via: Via) {
     assert_eq!(long.join().unwrap().0, 200);
     let account = traffic.stop([&site.application]);
     println!("{account}");
-    account.check_all_answered();
+    account.check_all_succeeded();
     assert_eq!(node::ready(&site.balancers[0].json("/v1/apps"), "web"), 1);
 }
 
@@ -194,7 +194,7 @@ fn failed_restart_changes_nothing() {
     assert!(text.contains("listen at the port in the variable PORT"), "{text}");
     assert_eq!(pid(&site.backend), old);
     traffic.wait_for(50);
-    traffic.stop([&site.application]).check_all_answered();
+    traffic.stop([&site.application]).check_all_succeeded();
 }
 
 #[test]
@@ -220,7 +220,7 @@ fn crash_new_program(via: Via) {
     assert!(status == 1 && text.contains(reason), "{status} {text}");
     assert_eq!(pid(&site.backend), old);
     traffic.wait_for(50);
-    traffic.stop([&site.application]).check_all_answered();
+    traffic.stop([&site.application]).check_all_succeeded();
 }
 
 #[test]
@@ -242,7 +242,7 @@ fn restart_at_fixed_port(via: Via) {
     assert!(status == 0 && pid(&site.backend) != old, "{status} {text}{}", site.backend.log());
     traffic.wait_for(50);
     let account = traffic.stop([&site.application]);
-    account.check_all_answered();
+    account.check_all_succeeded();
     promise::time("the longest request", account.longest(), HOLD);
 
     site.install("exit 3");

@@ -308,7 +308,7 @@ fn upgrade_of_the_only_backend_keeps_its_program_and_fails_no_request() {
             backend.signal(Signal::USR2);
             backend.wait_problem(&["could not replace this process"]);
             fs::write(&backend.config, &config).unwrap();
-            let mut successor = Successor::beside(&backend);
+            let mut successor = Successor::alongside(&backend);
             until_within("the new process answers", support::PATIENCE, || {
                 backend.json("/v1/status")["old_launcher"].is_string()
             });
@@ -479,6 +479,6 @@ fn worker_without_a_machine_stays_a_problem_across_an_upgrade() {
     second.kill();
     let problem = ["no machine runs the worker jobs", "web-1 has stopped", "web-2 is down"];
     lb.wait_problem(&problem);
-    let _successor = Successor::beside(&lb);
+    let _successor = Successor::alongside(&lb);
     lb.wait_problem(&problem);
 }

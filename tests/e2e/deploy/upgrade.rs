@@ -88,7 +88,7 @@ impl TwoBackends {
         traffic.wait_for(100);
         let account = traffic.stop(&self.applications);
         println!("{account}");
-        account.check_all_answered();
+        account.check_all_succeeded();
     }
 
     /// Fails if a backend has seen a balancer leave or fail.
@@ -603,7 +603,7 @@ fn balancer_starts_after_a_crash_while_a_replaced_process_has_connections() {
     };
     eventually("the application is served", || connect().is_some());
     let _open = connect().unwrap();
-    drop(Successor::beside(&lb));
+    drop(Successor::alongside(&lb));
     eventually("no process listens", || TcpStream::connect(listen).is_err());
     let _restarted = cluster.balancer("lb", "");
     eventually("the application is served again", || connect().is_some());

@@ -64,7 +64,7 @@ fn upgrade_to_a_deaf_process(is_balancer: bool, via: Via, message: &str) {
     });
     let account = traffic.stop(&[application]);
     println!("{account}");
-    account.check_all_answered();
+    account.check_all_succeeded();
     node.wait_problem(&["could not replace this process"]);
 }
 

@@ -69,7 +69,7 @@ fn withdrawal_of_a_record_fails_no_request() {
     switch_off(&mut site, "lb1", withdrawn);
     leave(&mut site, "lb3", Cause::Term);
     traffic.wait_for(100);
-    site.stop_traffic(traffic).check_all_answered();
+    site.stop_traffic(traffic).check_all_succeeded();
     site.assert_never_empty();
 }
 
@@ -137,6 +137,6 @@ fn replacing_both_spot_balancers_fails_no_request() {
         site.wait_settled(&after);
     }
     traffic.wait_for(100);
-    site.stop_traffic(traffic).check_all_answered();
+    site.stop_traffic(traffic).check_all_succeeded();
     site.assert_never_empty();
 }

@@ -148,7 +148,7 @@ fn bad_dns_provider_is_named_and_changes_nothing() {
     // The balancer reads the file for each call, and needs no reload.
     fs::write(knot.token(Key::Writer), Key::Wrong.token()).unwrap();
     wait_output(lb, "status", &file(Key::Writer));
-    site.stop_traffic(traffic).check_all_answered();
+    site.stop_traffic(traffic).check_all_succeeded();
     assert_eq!(knot.serial(), serial);
     assert_hidden(&site, &[Key::Writer, Key::Reader, Key::Wrong].map(Key::secret));
 }
@@ -187,7 +187,7 @@ fn bad_cloud_provider_is_named_and_moves_nothing() {
         wait_provider_works(lb);
         expect_problem(lb, what, &fragments, || set(token, fault));
     }
-    site.stop_traffic(traffic).check_all_answered();
+    site.stop_traffic(traffic).check_all_succeeded();
     assert_eq!(cloud.calls().iter().filter(|call| call.assigns.is_some()).count(), 1);
     assert_hidden(&site, &[TOKEN, READ_ONLY_TOKEN, WRONG_TOKEN]);
 }

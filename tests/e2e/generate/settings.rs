@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use support::nginx::wait_for_old_workers;
 use support::node::{self, Cluster};
-use support::site::{Mode, NEIGHBOUR, PROXY, STRANGER, Site, app, connect, get, wait_status};
+use support::site::{Mode, NEIGHBOUR, OUTSIDER, PROXY, Site, app, connect, get, wait_status};
 use support::{Origin, Wire, eventually, ok, tls};
 
 const TRUSTED: &str = "trusted-proxies = [\"10.0.0.0/8\"]";
@@ -43,7 +43,7 @@ fn headers_of_trusted_proxies_count(mode: Mode) {
     ] {
         assert_eq!(get(PROXY, 80, "/", headers).text(), expected, "{headers}");
     }
-    assert_eq!(get(STRANGER, 80, "/", https).status(), 301);
+    assert_eq!(get(OUTSIDER, 80, "/", https).status(), 301);
 }
 
 fn hash_and_timeouts_work_behind_a_proxy(mode: Mode) {

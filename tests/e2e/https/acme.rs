@@ -147,7 +147,7 @@ fn upgrades_with_a_frozen_backend_change_no_answer() {
     });
     let account = traffic.stop(&applications);
     println!("{account}");
-    account.check_all_answered();
+    account.check_all_succeeded();
 }
 
 /// Three balancers at their own addresses. The DNS records of each name list all three, each name in a different

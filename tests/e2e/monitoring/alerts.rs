@@ -32,7 +32,7 @@ impl Hook {
             let response = |status| format!("HTTP/1.1 {status} X\r\ncontent-length: {}\r\n\r\n{SECRET}", SECRET.len());
             match shared.load(Ordering::SeqCst) {
                 0 => vec![Step::Body, wait, Step::send(response(200))],
-                status => Step::answer(response(status)),
+                status => Step::respond(response(status)),
             }
         });
         Self { recorder, status, gate }

@@ -236,7 +236,7 @@ fn grpc_errors_of_the_server_eject_a_backend() {
         let stream = streams.next().unwrap();
         let head = frames::request("POST", "/shop.Cart/Get", &[("content-type", "application/grpc")]);
         client.send(frames::HEADERS, END_HEADERS | END_STREAM, stream, head);
-        assert_eq!(client.answer(stream).status, 200);
+        assert_eq!(client.response(stream).status, 200);
     };
     load_until(&site.lb, |problems| problems.matches("is ejected").count() == 2, call);
     let states = servers.each_ref().map(|server| backend(&site.lb, server.port())["state"].clone());

@@ -99,11 +99,11 @@ fn balancer_is_not_ready_without_an_open_port() {
 fn balancer_is_not_ready_while_nginx_is_not_running() {
     let site = ListCluster::new();
     let (target, reload) = (site.cluster.path("a.conf"), Script::new(site.cluster.directory.path(), "reload"));
-    reload.answer(1, "nginx: [error] invalid PID number \"\" in \"/run/nginx.pid\"");
+    reload.set_outcome(1, "nginx: [error] invalid PID number \"\" in \"/run/nginx.pid\"");
     let commands = format!("check = [\"true\"]\nreload = {:?}", reload.command().unwrap());
     let lb = site.balancer("a", &format!("mode = \"generate\"\n[lb.generate]\ntarget = {target:?}\n{commands}"));
     wait_readiness(&lb, "a", Some("it has no open port"));
-    reload.answer(0, "");
+    reload.set_outcome(0, "");
     lb.signal(Signal::HUP);
     wait_readiness(&lb, "a", None);
 }

@@ -15,7 +15,7 @@ use support::hosts::Lab;
 use support::nginx::{at_path, wait_for_old_workers, web};
 use support::node::{self, Cluster, http_get};
 use support::site::{
-    Mode, NEIGHBOUR, OFFICE, OFFICE_V6, PROXY, STRANGER, STRANGER_V6, Site, app, ask, connect, get, listen_address,
+    Mode, NEIGHBOUR, OFFICE, OFFICE_V6, OUTSIDER, OUTSIDER_V6, PROXY, Site, app, ask, connect, get, listen_address,
     wait_status,
 };
 use support::{Origin, PATIENCE, Running, Wire, echo, eventually, is_ended, require, tls};
@@ -105,28 +105,28 @@ fn tcp_ports_serve_only_their_clients(mode: Mode) {
             && (greets(OFFICE, "a.example") && greets(OFFICE, "b.example"))
     });
     wait_for_old_workers();
-    let sources = [STRANGER, STRANGER_V6, OFFICE, OFFICE_V6, NEIGHBOUR, "::1"];
+    let sources = [OUTSIDER, OUTSIDER_V6, OFFICE, OFFICE_V6, NEIGHBOUR, "::1"];
     for (port, admitted) in [
         (5001, &[NEIGHBOUR, "::1"][..]),
         (5002, &sources),
         (5003, &[OFFICE, OFFICE_V6]),
         (5004, &[]),
-        (5005, &[STRANGER_V6, OFFICE_V6, "::1"]),
+        (5005, &[OUTSIDER_V6, OFFICE_V6, "::1"]),
         (5007, &[NEIGHBOUR, "::1"]),
     ] {
         let served: Vec<&str> = sources.into_iter().filter(|source| echoes(source, port)).collect();
         assert_eq!(served, admitted, "port {port}\n{}", site.lb.log());
     }
     // A TLS server name gives access only to its own application.
-    assert_eq!(["a.example", "b.example"].map(|name| greets(STRANGER, name)), [true, false]);
+    assert_eq!(["a.example", "b.example"].map(|name| greets(OUTSIDER, name)), [true, false]);
     // The client address in a trusted proxy's header counts, and not the proxy's private address. Headers from other
     // sources are ignored.
     for (source, client, expected) in [
-        (PROXY, STRANGER, false),
-        (PROXY, STRANGER_V6, false),
+        (PROXY, OUTSIDER, false),
+        (PROXY, OUTSIDER_V6, false),
         (PROXY, "::ffff:cb00:7107", false),
         (PROXY, "::ffff:a00:1", true),
-        (STRANGER, NEIGHBOUR, false),
+        (OUTSIDER, NEIGHBOUR, false),
     ] {
         assert_eq!(echoes_after(source, 5006, &header(client)), expected, "{client} from {source}");
     }
@@ -186,7 +186,7 @@ fn udp_port_drops_datagrams_from_the_internet() {
         let port = server.local_addr().unwrap().port();
         let _site = Site::start(mode, "", &app("dns", "udp", port, listen, "health = \"none\""));
         datagrams_until_neighbour(&server, listen, "mark 1");
-        let _clients = [STRANGER, STRANGER_V6].map(|source| send_datagram(source, listen, source));
+        let _clients = [OUTSIDER, OUTSIDER_V6].map(|source| send_datagram(source, listen, source));
         assert_eq!(datagrams_until_neighbour(&server, listen, "mark 2"), [""; 0], "{mode:?}");
     }
 }
@@ -196,21 +196,21 @@ fn http_application_serves_only_its_clients(mode: Mode) {
     let admin = app("admin", "http", origin.port(), 8000, &format!("path = \"/admin\"\n{OFFICE_ONLY}"));
     let apps = app("site", "http", origin.port(), 8000, "") + &admin;
     let _site = Site::start(mode, "trusted-proxies = [\"10.0.0.0/8\"]", &apps);
-    wait_status(STRANGER, 8000, "/", 200);
-    wait_status(STRANGER, 8000, "/admin", 403);
+    wait_status(OUTSIDER, 8000, "/", 200);
+    wait_status(OUTSIDER, 8000, "/admin", 403);
     wait_status(OFFICE, 8000, "/admin", 200);
     let mut of_proxy = Wire::new(connect(PROXY, 8000).unwrap());
     for (source, list, status) in [
         (OFFICE_V6, "", 200),
-        (STRANGER_V6, "", 403),
+        (OUTSIDER_V6, "", 403),
         (NEIGHBOUR, "", 403),
-        (STRANGER, OFFICE, 403),
+        (OUTSIDER, OFFICE, 403),
         (PROXY, OFFICE, 200),
         (PROXY, "", 403),
-        (PROXY, &format!("{OFFICE}, {STRANGER}"), 403),
-        (PROXY, &format!("{STRANGER}, {OFFICE_V6}, 10.0.0.5"), 200),
+        (PROXY, &format!("{OFFICE}, {OUTSIDER}"), 403),
+        (PROXY, &format!("{OUTSIDER}, {OFFICE_V6}, 10.0.0.5"), 200),
         (PROXY, &format!("{OFFICE}, unknown, 10.0.0.5"), 403),
-        (PROXY, &format!("{OFFICE}\r\nX-Forwarded-For: {STRANGER}"), 403),
+        (PROXY, &format!("{OFFICE}\r\nX-Forwarded-For: {OUTSIDER}"), 403),
         (PROXY, &format!("::ffff:{OFFICE}"), 200),
     ] {
         let headers = if list.is_empty() { String::new() } else { format!("X-Forwarded-For: {list}\r\n") };
@@ -225,7 +225,7 @@ fn http_application_serves_only_its_clients(mode: Mode) {
         }
     }
     for path in ["/x/../admin", "//admin", "/%61dmin"] {
-        assert_ne!(get(STRANGER, 8000, path, "").status(), 200, "{path}");
+        assert_ne!(get(OUTSIDER, 8000, path, "").status(), 200, "{path}");
     }
 }
 
@@ -257,10 +257,10 @@ fn stranger_cannot_pass_for_the_trusted_proxy() {
         let _site = Site::start(mode, &format!("trusted-proxies = [{PROXY:?}]"), &apps);
         wait_status(NEIGHBOUR, port, "/", 200);
         for (list, status) in [
-            (format!("\", {STRANGER}"), 403),
-            (format!("{NEIGHBOUR}, \"a\" \", {STRANGER}, {PROXY}"), 403),
-            (format!("[{STRANGER_V6}]:4711"), 403),
-            (format!("[{STRANGER_V6}]:4711, {PROXY}"), 403),
+            (format!("\", {OUTSIDER}"), 403),
+            (format!("{NEIGHBOUR}, \"a\" \", {OUTSIDER}, {PROXY}"), 403),
+            (format!("[{OUTSIDER_V6}]:4711"), 403),
+            (format!("[{OUTSIDER_V6}]:4711, {PROXY}"), 403),
             (format!("\", {NEIGHBOUR}"), 200),
         ] {
             assert_eq!(
@@ -305,7 +305,7 @@ fn shorter_list_ends_open_connections_of_other_clients() {
         let flow = receive_datagram(&server, PATIENCE).unwrap().1;
         ([tcp, http("Connection: upgrade\r\nUpgrade: websocket\r\n"), http("")], udp, flow)
     };
-    let [(refused, refused_udp, refused_flow), (kept, kept_udp, kept_flow)] = [STRANGER, NEIGHBOUR].map(open);
+    let [(refused, refused_udp, refused_flow), (kept, kept_udp, kept_flow)] = [OUTSIDER, NEIGHBOUR].map(open);
     site.reload(&apps("clients = \"private\""));
     eventually("all four have ended", || {
         refused.iter().all(is_ended) && site.lb.metric("scrimp_forbidden_total") == Some(4.0)
@@ -324,9 +324,9 @@ fn upload_cannot_reach_a_protected_application_that_appears_meanwhile() {
     let origin = Origin::named("web");
     let open = app("site", "http", origin.port(), 8000, "");
     let site = Site::start(Mode::Proxy, "", &open);
-    wait_status(STRANGER, 8000, "/admin", 200);
+    wait_status(OUTSIDER, 8000, "/admin", 200);
     let before = site.lb.metric("scrimp_http_requests_total");
-    let mut upload = Wire::new(connect(STRANGER, 8000).unwrap());
+    let mut upload = Wire::new(connect(OUTSIDER, 8000).unwrap());
     upload.send("POST /admin HTTP/1.1\r\nHost: site.example\r\nContent-Length: 2\r\n\r\n1");
     eventually("the upload has its first route", || site.lb.metric("scrimp_http_requests_total") > before);
     site.reload(&(open + &app("admin", "http", origin.port(), 8000, "path = \"/admin\"\nclients = \"private\"")));

@@ -231,7 +231,7 @@ fn fetch_outlasts_its_client_and_waits_for_a_full_backend() {
     first.reset(1, 8);
     assert!(first.is_alive() && first.is_alive());
     drop(gate);
-    assert_eq!(first.answer(3).text(), "1");
+    assert_eq!(first.response(3).text(), "1");
 
     blog.send("DELETE /", "").response();
     let gate = blog.app.gate.write().unwrap();

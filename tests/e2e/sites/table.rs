@@ -6,7 +6,7 @@ use std::path::Path;
 
 use support::nginx::wait_for_old_workers;
 use support::node::{self, Cluster};
-use support::site::{Mode, NEIGHBOUR, OFFICE, PROXY, STRANGER, Site, app, connect};
+use support::site::{Mode, NEIGHBOUR, OFFICE, OUTSIDER, PROXY, Site, app, connect};
 use support::{Message, Origin, Wire, eventually, free_port, until_ok};
 
 /// The user `ann` with the password `secret`, and with `newer`.
@@ -62,84 +62,84 @@ const PREFIX: &str = "X-Forwarded-Prefix: /x";
 #[rustfmt::skip]
 const CASES: &[Case] = &[
     // headers
-    (STRANGER, &["GET /"], 200, &["x-frame-options: DENY", "!x-frame-options: ALLOW", "!x-powered-by", "cache-control: max-age=60", "!cache-control: private"]),
-    (STRANGER, &["GET /"], 200, &["x-odd: a \"b\" 'c' \\n %[src] #;{}", "> host: shop.example", "> x-real-ip: 203.0.113.7"]),
-    (STRANGER, &["GET /missing"], 404, &["x-frame-options: DENY", "cache-control: private", "!cache-control: max-age"]),
-    (STRANGER, &["GET /.git/config"], 403, &["x-frame-options: DENY", "!cache-control: max-age"]),
-    (STRANGER, &["GET /admin/open"], 200, &["x-frame-options: SAMEORIGIN", "!x-frame-options: DENY", "!x-powered-by"]),
+    (OUTSIDER, &["GET /"], 200, &["x-frame-options: DENY", "!x-frame-options: ALLOW", "!x-powered-by", "cache-control: max-age=60", "!cache-control: private"]),
+    (OUTSIDER, &["GET /"], 200, &["x-odd: a \"b\" 'c' \\n %[src] #;{}", "> host: shop.example", "> x-real-ip: 203.0.113.7"]),
+    (OUTSIDER, &["GET /missing"], 404, &["x-frame-options: DENY", "cache-control: private", "!cache-control: max-age"]),
+    (OUTSIDER, &["GET /.git/config"], 403, &["x-frame-options: DENY", "!cache-control: max-age"]),
+    (OUTSIDER, &["GET /admin/open"], 200, &["x-frame-options: SAMEORIGIN", "!x-frame-options: DENY", "!x-powered-by"]),
     // Another application below a rule has its own values.
-    (STRANGER, &["GET /admin/plain/x"], 200, &["x-frame-options: ALLOW"]),
-    (STRANGER, &["GET /admin/PLAIN/x"], 403, &[]),
+    (OUTSIDER, &["GET /admin/plain/x"], 200, &["x-frame-options: ALLOW"]),
+    (OUTSIDER, &["GET /admin/PLAIN/x"], 403, &[]),
     // canonical
-    (STRANGER, &["GET /a%2Fb?c=%20", WWW], 301, &["location: http://shop.example/a%2Fb?c=%20"]),
-    (STRANGER, &["POST /admin", "Host: WWW.shop.example:8000"], 308, &["location: http://shop.example:8000/admin"]),
+    (OUTSIDER, &["GET /a%2Fb?c=%20", WWW], 301, &["location: http://shop.example/a%2Fb?c=%20"]),
+    (OUTSIDER, &["POST /admin", "Host: WWW.shop.example:8000"], 308, &["location: http://shop.example:8000/admin"]),
     (PROXY, &["GET /", WWW, "X-Forwarded-Proto: https"], 301, &["location: https://shop.example/"]),
-    (STRANGER, &["GET /", "Host: Shop.Example.:8000"], 200, &[]),
+    (OUTSIDER, &["GET /", "Host: Shop.Example.:8000"], 200, &[]),
     // clients
-    (STRANGER, &["GET /admin", LOGIN], 403, &[]),
-    (STRANGER, &["GET /admin", LOGIN, "X-Forwarded-For: 198.51.100.1"], 403, &[]),
+    (OUTSIDER, &["GET /admin", LOGIN], 403, &[]),
+    (OUTSIDER, &["GET /admin", LOGIN, "X-Forwarded-For: 198.51.100.1"], 403, &[]),
     (PROXY, &["GET /admin", LOGIN, "X-Forwarded-For: 198.51.100.1, 203.0.113.7"], 403, &[]),
     (PROXY, &["GET /admin", LOGIN, "X-Forwarded-For: 198.51.100.1, 10.0.0.5"], 200, &[]),
-    (STRANGER, &["GET /admin.json"], 200, &[]),
-    (STRANGER, &["GET /administrator"], 200, &[]),
-    (STRANGER, &["GET /xgit"], 200, &[]),
-    (STRANGER, &["GET /admin", "Host: down.example"], 403, &[]),
+    (OUTSIDER, &["GET /admin.json"], 200, &[]),
+    (OUTSIDER, &["GET /administrator"], 200, &[]),
+    (OUTSIDER, &["GET /xgit"], 200, &[]),
+    (OUTSIDER, &["GET /admin", "Host: down.example"], 403, &[]),
     // users
     (OFFICE, &["GET /admin/x"], 401, &["x-frame-options: SAMEORIGIN"]),
     (OFFICE, &["GET /admin/x", WRONG_LOGIN], 401, &[]),
     (OFFICE, &["GET /admin/x", LOGIN, FORGED], 200, &["> x-forwarded-user: ann", "!> x-forwarded-user: root", "!> authorization", "> x-real-ip: 198.51.100.1"]),
     (OFFICE, &["GET /admin/x", LOGIN], 200, &["> x-forwarded-user: ann"]),
     (OFFICE, &["GET /admin/x", NEWER_LOGIN], 401, &[]),
-    (STRANGER, &["GET /", FORGED, "X_Forwarded_User: root", "Authorization: Bearer a"], 200, &["!> x-forwarded-user", "!> x_forwarded_user", "> authorization: Bearer a"]),
+    (OUTSIDER, &["GET /", FORGED, "X_Forwarded_User: root", "Authorization: Bearer a"], 200, &["!> x-forwarded-user", "!> x_forwarded_user", "> authorization: Bearer a"]),
     // Only a trusted proxy can send the headers of a proxy, and not those that the balancer sets for the application.
-    (STRANGER, &["GET /admin/plain", FORGED, PREFIX, "X-Forwarded-Ssl: on"], 200, &["!> x-forwarded-user", "!> x-forwarded-prefix", "!> x-forwarded-ssl"]),
-    (STRANGER, &["GET /", PREFIX], 200, &["!> x-forwarded-prefix"]),
-    (STRANGER, &["GET /static/a", FORGED], 200, &["!> x-forwarded-user"]),
+    (OUTSIDER, &["GET /admin/plain", FORGED, PREFIX, "X-Forwarded-Ssl: on"], 200, &["!> x-forwarded-user", "!> x-forwarded-prefix", "!> x-forwarded-ssl"]),
+    (OUTSIDER, &["GET /", PREFIX], 200, &["!> x-forwarded-prefix"]),
+    (OUTSIDER, &["GET /static/a", FORGED], 200, &["!> x-forwarded-user"]),
     (PROXY, &["GET /admin/plain", FORGED, PREFIX], 200, &["> x-forwarded-user: root", "> x-forwarded-prefix: /x"]),
     (PROXY, &["GET /", FORGED, PREFIX], 200, &["!> x-forwarded-user", "> x-forwarded-prefix: /x"]),
     (PROXY, &["GET /static/a", FORGED, PREFIX], 200, &["> x-forwarded-user: root", "> x-forwarded-prefix: /static", "!> x-forwarded-prefix: /x"]),
     // redirect
-    (STRANGER, &["GET /blog"], 301, &["location: https://blog.example/a%20b/", "x-frame-options: DENY"]),
-    (STRANGER, &["GET /Blog/x%2Fy/Z?q=%26"], 301, &["location: https://blog.example/a%20b/x%2Fy/Z?q=%26"]),
-    (STRANGER, &["POST /blog/x"], 308, &["location: https://blog.example/a%20b/x"]),
-    (STRANGER, &["GET /about/"], 301, &["location: /company?from=about#top"]),
-    (STRANGER, &["GET /about?a=1"], 301, &["location: /company?from=about&a=1#top"]),
-    (STRANGER, &["GET /about/us"], 200, &[]),
-    (STRANGER, &["GET /legacy//evil.example"], 301, &["location: /evil.example"]),
-    (STRANGER, &["GET /legacy/a%0d%0aX:1"], 301, &["location: /a%0d%0aX:1"]),
+    (OUTSIDER, &["GET /blog"], 301, &["location: https://blog.example/a%20b/", "x-frame-options: DENY"]),
+    (OUTSIDER, &["GET /Blog/x%2Fy/Z?q=%26"], 301, &["location: https://blog.example/a%20b/x%2Fy/Z?q=%26"]),
+    (OUTSIDER, &["POST /blog/x"], 308, &["location: https://blog.example/a%20b/x"]),
+    (OUTSIDER, &["GET /about/"], 301, &["location: /company?from=about#top"]),
+    (OUTSIDER, &["GET /about?a=1"], 301, &["location: /company?from=about&a=1#top"]),
+    (OUTSIDER, &["GET /about/us"], 200, &[]),
+    (OUTSIDER, &["GET /legacy//evil.example"], 301, &["location: /evil.example"]),
+    (OUTSIDER, &["GET /legacy/a%0d%0aX:1"], 301, &["location: /a%0d%0aX:1"]),
     (OFFICE, &["GET /admin/old"], 401, &["!location"]),
     (OFFICE, &["GET /admin/old", LOGIN], 301, &["location: /admin/new"]),
     // max-body
-    (STRANGER, &["POST /", "Content-Length: 1000"], 200, &["> 1000 bytes"]),
-    (STRANGER, &["POST /", "Content-Length: 1001"], 413, &["x-frame-options: DENY"]),
-    (STRANGER, &["POST /", "Transfer-Encoding: chunked"], 413, &[]),
-    (STRANGER, &["POST /upload", "Content-Length: 5000"], 200, &["> 5000 bytes"]),
+    (OUTSIDER, &["POST /", "Content-Length: 1000"], 200, &["> 1000 bytes"]),
+    (OUTSIDER, &["POST /", "Content-Length: 1001"], 413, &["x-frame-options: DENY"]),
+    (OUTSIDER, &["POST /", "Transfer-Encoding: chunked"], 413, &[]),
+    (OUTSIDER, &["POST /upload", "Content-Length: 5000"], 200, &["> 5000 bytes"]),
     // response-timeout
-    (STRANGER, &["GET /slow"], 504, &["x-frame-options: DENY"]),
+    (OUTSIDER, &["GET /slow"], 504, &["x-frame-options: DENY"]),
     // rate
-    (STRANGER, &["GET /login"], 200, &["!retry-after"]),
-    (STRANGER, &["GET /LOGIN/x"], 200, &[]),
-    (STRANGER, &["GET /login"], 429, &["x-frame-options: DENY"]),
+    (OUTSIDER, &["GET /login"], 200, &["!retry-after"]),
+    (OUTSIDER, &["GET /LOGIN/x"], 200, &[]),
+    (OUTSIDER, &["GET /login"], 429, &["x-frame-options: DENY"]),
     (PROXY, &["GET /login", "X-Forwarded-For: 203.0.113.7"], 429, &[]),
-    (STRANGER, &["GET /login/help"], 200, &[]),
+    (OUTSIDER, &["GET /login/help"], 200, &[]),
     (OFFICE, &["GET /login"], 200, &[]),
-    (STRANGER, &["GET /search"], 401, &[]),
-    (STRANGER, &["GET /search", LOGIN], 429, &[]),
+    (OUTSIDER, &["GET /search"], 401, &[]),
+    (OUTSIDER, &["GET /search", LOGIN], 429, &[]),
     (PROXY, &["GET /search", "X-Forwarded-For: 2001:db8:0:1::1"], 401, &[]),
     (PROXY, &["GET /search", "X-Forwarded-For: 2001:db8:0:1:a::2"], 429, &[]),
     (PROXY, &["GET /search", "X-Forwarded-For: 2001:db8:0:2::1"], 401, &[]),
     // strip-path, with several paths
-    (STRANGER, &["GET /static/a%2Fb%20.css?v=/1", "X-Forwarded-Prefix: /x"], 200, &["> GET /a%2Fb%20.css?v=/1 HTTP/1.1", "> x-forwarded-prefix: /static", "!> x-forwarded-prefix: /x", "> host: shop.example"]),
-    (STRANGER, &["GET /media//img///a//b"], 200, &["> GET /a//b HTTP/1.1", "> x-forwarded-prefix: /media/img"]),
-    (STRANGER, &["GET /static/"], 200, &["> GET / HTTP/1.1"]),
-    (STRANGER, &["GET /static?a=1"], 301, &["location: /static/?a=1"]),
-    (STRANGER, &["POST /static?a=1"], 200, &["> POST /?a=1 HTTP/1.1"]),
-    (STRANGER, &["GET /static/x", "X-Location: /next?a"], 302, &["location: /static/next?a", "!location: /next"]),
-    (STRANGER, &["GET /static/x", "X-Location: /static/next"], 302, &["location: /static/next"]),
-    (STRANGER, &["GET /static/x", "X-Location: /statics"], 302, &["location: /static/statics"]),
-    (STRANGER, &["GET /static/x", "X-Location: //other.example/"], 302, &["location: //other.example/"]),
-    (STRANGER, &["GET /static/PRIVATE/x"], 403, &[]),
-    (STRANGER, &["GET /static/../static/x"], 400, &[]),
+    (OUTSIDER, &["GET /static/a%2Fb%20.css?v=/1", "X-Forwarded-Prefix: /x"], 200, &["> GET /a%2Fb%20.css?v=/1 HTTP/1.1", "> x-forwarded-prefix: /static", "!> x-forwarded-prefix: /x", "> host: shop.example"]),
+    (OUTSIDER, &["GET /media//img///a//b"], 200, &["> GET /a//b HTTP/1.1", "> x-forwarded-prefix: /media/img"]),
+    (OUTSIDER, &["GET /static/"], 200, &["> GET / HTTP/1.1"]),
+    (OUTSIDER, &["GET /static?a=1"], 301, &["location: /static/?a=1"]),
+    (OUTSIDER, &["POST /static?a=1"], 200, &["> POST /?a=1 HTTP/1.1"]),
+    (OUTSIDER, &["GET /static/x", "X-Location: /next?a"], 302, &["location: /static/next?a", "!location: /next"]),
+    (OUTSIDER, &["GET /static/x", "X-Location: /static/next"], 302, &["location: /static/next"]),
+    (OUTSIDER, &["GET /static/x", "X-Location: /statics"], 302, &["location: /static/statics"]),
+    (OUTSIDER, &["GET /static/x", "X-Location: //other.example/"], 302, &["location: //other.example/"]),
+    (OUTSIDER, &["GET /static/PRIVATE/x"], 403, &[]),
+    (OUTSIDER, &["GET /static/../static/x"], 400, &[]),
 ];
 
 /// Paths that some server reads as a protected one, with the status that an unauthorized client gets.
@@ -227,9 +227,9 @@ fn answers_follow_the_table(mode: Mode) {
     let others = others + &app("down", "http", free_port(), 8000, DOWN);
     let site = Site::start(mode, "trusted-proxies = [\"10.0.0.0/8\"]", &(shop(origin.port(), &users) + &others));
     until_ok("all applications are served", || {
-        let wrong = mistake(STRANGER, &["GET /"], 200, &["x-frame-options: DENY"])
-            .or_else(|| mistake(STRANGER, &["GET /static/a"], 200, &["> GET /a HTTP/1.1"]))
-            .or_else(|| mistake(STRANGER, &["GET /admin/plain"], 200, &[]));
+        let wrong = mistake(OUTSIDER, &["GET /"], 200, &["x-frame-options: DENY"])
+            .or_else(|| mistake(OUTSIDER, &["GET /static/a"], 200, &["> GET /a HTTP/1.1"]))
+            .or_else(|| mistake(OUTSIDER, &["GET /admin/plain"], 200, &[]));
         wrong.map_or(Ok(()), |wrong| Err((wrong, site.lb.log())))
     });
     wait_for_old_workers();
@@ -238,7 +238,7 @@ fn answers_follow_the_table(mode: Mode) {
     // Long paths could exhaust the stack of a regular expression, which then would not match.
     let long = format!("{}/admin {}/admin", "/;".repeat(3000), "/%252f".repeat(1000));
     for (status, paths) in EVASIONS.into_iter().chain([(400, long.as_str())]) {
-        wrong.extend(paths.split(' ').filter_map(|path| mistake(STRANGER, &[&format!("GET {path}")], status, &[])));
+        wrong.extend(paths.split(' ').filter_map(|path| mistake(OUTSIDER, &[&format!("GET {path}")], status, &[])));
     }
     assert!(wrong.is_empty(), "{} wrong answers:\n{}", wrong.len(), wrong.join("\n"));
 

@@ -109,11 +109,11 @@ fn balancer_asks_for_the_body() {
     assert_eq!(wire.response().status(), 100);
     let mut http2 = site.http2(Ipv4Addr::LOCALHOST);
     http2.post(1, "/", &[("expect", "100-continue"), ("content-length", "1")]);
-    http2.until("100 Continue", |client| client.answers.get(&1).is_some_and(|answer| answer.informational == [100]));
+    http2.until("100 Continue", |client| client.responses.get(&1).is_some_and(|answer| answer.informational == [100]));
     assert!(uploads(&origin).is_empty(), "a client that is slow now holds no backend");
     wire.send("x");
     http2.data(1, END_STREAM, "x");
-    assert_eq!((wire.response().text(), http2.answer(1).text()), ("done", "done"));
+    assert_eq!((wire.response().text(), http2.response(1).text()), ("done", "done"));
     assert_eq!(site.send(format!("{PUT}{EXPECT}Content-Length: 1\r\n\r\nx")).response().text(), "done");
     let seen = uploads(&origin);
     assert!(seen.len() == 3 && seen.iter().all(|seen| seen.is_complete && seen.field("expect").is_none()), "{seen:?}");
@@ -130,7 +130,7 @@ fn expect_is_a_list_that_may_be_empty() {
         assert_eq!(wire.response().status(), status, "{value:?}");
         http2.post(stream, "/", &[("expect", value), ("content-length", "1")]);
         http2.data(stream, END_STREAM, "x");
-        assert_eq!(http2.answer(stream).status, status, "{value:?} over HTTP/2");
+        assert_eq!(http2.response(stream).status, status, "{value:?} over HTTP/2");
     }
 }
 
@@ -140,7 +140,7 @@ fn application_gets_the_whole_body_of_a_client_that_has_left() {
     const LENGTH: usize = 20 << 20;
     let (origin, read) = Recorder::gated(|seen, wait| match seen.method() {
         "PUT" => vec![wait, Step::Body],
-        _ => Step::answer(ok("up")),
+        _ => Step::respond(ok("up")),
     });
     let site = serve(origin.address.port());
     let mut wire = site.send(format!("{PUT}Content-Length: {LENGTH}\r\n\r\n"));

@@ -118,14 +118,14 @@ fn http2_client_with_many_requests_has_some_refused() {
     (0..REQUESTS).for_each(|number| greedy.send_bytes(get(2 * number + 1, "silent.example")));
     let is_refused = |answer: &frames::Response| answer.reset == Some(REFUSED_STREAM);
     greedy.until("half of the requests are refused", |client| {
-        client.answers.values().filter(|answer| is_refused(answer)).count() >= REQUESTS as usize / 2
+        client.responses.values().filter(|answer| is_refused(answer)).count() >= REQUESTS as usize / 2
     });
-    assert!(greedy.answers.values().all(is_refused), "{:?}", greedy.answers);
+    assert!(greedy.responses.values().all(is_refused), "{:?}", greedy.responses);
     // All 10 concurrent requests of another client are served.
     let mut client = frames::Client::new(TcpStream::connect(listen).unwrap());
     let streams: Vec<u32> = (1..20).step_by(2).collect();
     streams.iter().for_each(|stream| client.send_bytes(get(*stream, "fine.example")));
-    assert!(streams.iter().all(|stream| client.answer(*stream).status == 200));
+    assert!(streams.iter().all(|stream| client.response(*stream).status == 200));
     assert_eq!(lb.metric("scrimp_connect_failures_total"), Some(0.0));
 }
 

@@ -136,7 +136,7 @@ fn hold_encoders(coding: &str, connections: usize, budget: u64, visitor: Ipv4Add
     eventually("all responses have begun", || answered() >= 100 * connections);
     let mut client = Client::new(connect_from(visitor, site.web).unwrap());
     client.send(HEADERS, END_HEADERS | END_STREAM, 1, head);
-    let page = client.answer(1);
+    let page = client.response(1);
     assert_eq!((page.field("content-encoding"), page.is_complete), (Some(coding), true));
 }
 

@@ -71,7 +71,7 @@ fn get_http2(client: &mut frames::Client, stream: u32, path: &str, headers: &[(&
         stream,
         frames::request("GET", path, headers),
     );
-    client.answer(stream)
+    client.response(stream)
 }
 
 /// Returns the values of a header in the response of `Origin::mirror`.

@@ -12,7 +12,7 @@ use scrimp_model::testing::test_seed;
 use support::frames::{self, END_HEADERS, END_STREAM, HEADERS};
 use support::node::{Cluster, Node};
 use support::recorder::{Gate, Recorder, Step};
-use support::site::{self, Mode, NEIGHBOUR, OFFICE, STRANGER, app, wait_status};
+use support::site::{self, Mode, NEIGHBOUR, OFFICE, OUTSIDER, app, wait_status};
 use support::{
     Message, Origin, Running, Site, Wire, connect_from, eventually, eventually_within, free_port, ok, promise,
     repository, require, short_or_full,
@@ -38,9 +38,9 @@ fn get(http: Http, source: [u8; 4], to: SocketAddr, cookie: &str) -> (u16, Optio
         let mut client = frames::Client::new(stream);
         client.send(HEADERS, END_HEADERS | END_STREAM, 1, frames::request("GET", "/", &[("cookie", cookie)]));
         client.until_within(GIVE_UP, |client| {
-            client.is_closed || client.answers.get(&1).is_some_and(frames::Response::is_over)
+            client.is_closed || client.responses.get(&1).is_some_and(frames::Response::is_over)
         });
-        return client.answers.get(&1).map_or((0, None), |one| (one.status, one.field("set-cookie").map(pair)));
+        return client.responses.get(&1).map_or((0, None), |one| (one.status, one.field("set-cookie").map(pair)));
     }
     stream.set_read_timeout(Some(GIVE_UP)).unwrap();
     let (mut text, head) =
@@ -256,8 +256,8 @@ fn flood_behind_a_limit_keeps_a_good_release_and_hides_none_that_hangs() {
 fn one_room(hold: &str, rules: &str) -> (Site, Recorder, Gate) {
     let (recorder, gate) = Recorder::gated(|request, wait| match request.target() {
         "/hold" => vec![Step::Body, wait, Step::send(ok("held"))],
-        "/public" => Step::answer("HTTP/1.1 200 OK\r\ncache-control: max-age=60\r\ncontent-length: 0\r\n\r\n"),
-        "/html" => Step::answer(
+        "/public" => Step::respond("HTTP/1.1 200 OK\r\ncache-control: max-age=60\r\ncontent-length: 0\r\n\r\n"),
+        "/html" => Step::respond(
             "HTTP/1.1 200 OK\r\ncontent-type: text/html\r\nCache-Control: Public, s-maxage=9\r\n\
              cache-control: max-age=60\r\ncontent-length: 0\r\n\r\n",
         ),
@@ -268,7 +268,7 @@ fn one_room(hold: &str, rules: &str) -> (Site, Recorder, Gate) {
                 wait,
             ]
         }
-        _ => Step::answer(ok("page")),
+        _ => Step::respond(ok("page")),
     });
     let mut site = Site::new(&format!("hold = '{hold}'\nworkers = 1"));
     let app = site.web(format!("{},connections=1,challenge=true", recorder.address.port())) + rules;
@@ -483,11 +483,11 @@ fn fail2ban_of_the_guide_bans_only_the_loud_address() {
         Running(require::command("fail2ban-server").arg("-fc").arg(directory.path("fail2ban")).spawn().unwrap());
 
     let forged = format!("user-agent: {OFFICE} - - [] \"GET /\" 429 0\r\n");
-    let mut wire = Wire::new(site::connect(STRANGER, 80).unwrap());
+    let mut wire = Wire::new(site::connect(OUTSIDER, 80).unwrap());
     // Send fewer requests than a ban needs, so that the ban cannot come before the last batch.
     (0..100).for_each(|_| drop(site::ask(&mut wire, "/", &forged)));
     wire.send("GET / HTTP/1.1\r\nhost: a.example\r\n\r\n".repeat(10));
-    eventually("the address is banned", || site::connect(STRANGER, 80).is_err());
+    eventually("the address is banned", || site::connect(OUTSIDER, 80).is_err());
     assert_eq!(site::get(OFFICE, 80, "/", "").status(), 200);
 }
 

@@ -359,7 +359,7 @@ fn held_requests_are_answered_when_the_backend_is_ready() {
     http2.data(3, frames::END_STREAM, "hello");
     proxy.publish(&proxy.nodes(&[origin.address]));
     assert_eq!((get.response().text(), post.response().text()), ("a", "a"));
-    assert_eq!([http2.answer(1).text(), http2.answer(3).text()], ["a", "a"]);
+    assert_eq!([http2.response(1).text(), http2.response(3).text()], ["a", "a"]);
 }
 
 #[test]

@@ -29,7 +29,7 @@ fn rogue(script: impl Fn() -> Vec<Step> + Send + Sync + 'static) -> Recorder {
 fn gated_rogue(script: impl Fn(Step) -> Vec<Step> + Send + Sync + 'static) -> (Recorder, Gate) {
     Recorder::gated(move |seen, wait| match seen.target() {
         "/rogue" => script(wait),
-        target => Step::answer(ok(target)),
+        target => Step::respond(ok(target)),
     })
 }
 
@@ -144,7 +144,7 @@ fn lost_request_is_retried_only_if_idempotent() {
 fn lost_kept_connection_does_not_repeat_post() {
     // The origin responds to the first request of a connection, and closes the connection after the second one.
     let origin = Recorder::new(|seen| match seen.number {
-        0 => Step::answer(ok("first")),
+        0 => Step::respond(ok("first")),
         _ => vec![Step::Body, Step::Close],
     });
     let proxy = HttpProxy::new(&[origin.address]);
@@ -157,7 +157,7 @@ fn lost_kept_connection_does_not_repeat_post() {
 #[test]
 fn lost_kept_connection_repeats_get() {
     let origin = Recorder::new(|seen| match seen.number {
-        0 => Step::answer(ok("first")),
+        0 => Step::respond(ok("first")),
         _ => vec![Step::Close],
     });
     let proxy = HttpProxy::new(&[origin.address]);
@@ -236,7 +236,7 @@ fn early_response_arrives_and_closes_connections() {
                 let last = if close { Step::Close } else { wait };
                 vec![Step::send("HTTP/1.1 413 Content Too Large\r\nContent-Length: 3\r\n\r\nbig"), last]
             }
-            target => Step::answer(ok(target)),
+            target => Step::respond(ok(target)),
         });
         let proxy = HttpProxy::new(&[origin.address]).streaming(&[origin.address]);
         let mut client = proxy.client();
@@ -283,7 +283,7 @@ fn early_response_does_not_reset_sending_client() {
 fn early_response_keeps_the_order() {
     let (origin, body_may) = Recorder::gated(|seen, wait| match seen.target() {
         "/early" => vec![Step::send(ok("early")), wait, Step::Body],
-        target => Step::answer(ok(target)),
+        target => Step::respond(ok(target)),
     });
     let proxy = HttpProxy::new(&[origin.address]).streaming(&[origin.address]);
     let mut client = proxy.client();
@@ -621,7 +621,7 @@ fn client_that_stops_reading_is_reset_at_its_deadline() {
 #[test]
 fn bytes_after_declined_upgrade_are_the_next_request() {
     let upgrade = "GET /up HTTP/1.1\r\nHost: a\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\r\n";
-    let origin = Recorder::new(|seen| Step::answer(ok(seen.target())));
+    let origin = Recorder::new(|seen| Step::respond(ok(seen.target())));
     let proxy = HttpProxy::new(&[origin.address]);
     let mut client = proxy.client();
     client.send([upgrade, &get("/second")].concat());
@@ -664,7 +664,7 @@ fn no_bytes_pass_before_upgrade_is_accepted() {
 fn interim_responses_arrive_in_order() {
     let interim = "HTTP/1.1 103 Early Hints\r\nLink: </a>\r\n\r\nHTTP/1.1 102 Processing\r\n\r\nHTTP/1.1 103 Early Hints\r\nLink: </b>\r\n\r\n\
                    HTTP/1.1 199 Odd\r\n\r\n";
-    let origin = Recorder::answering([interim.as_bytes(), &ok("done")].concat());
+    let origin = Recorder::responding([interim.as_bytes(), &ok("done")].concat());
     let proxy = HttpProxy::new(&[origin.address]);
     let mut client = proxy.client();
     for _ in 0..2 {
@@ -757,7 +757,7 @@ fn harmless_trailers_pass_and_others_are_removed() {
     let trailers = format!("X-Sum: 7\r\ngrpc-status: 0\r\n{}\r\n\r\n", forbidden.join("\r\n"));
     let answer =
         format!("HTTP/1.1 200 OK\r\nTrailer: X-Sum\r\nTransfer-Encoding: chunked\r\n\r\n2\r\nok\r\n0\r\n{trailers}");
-    let origin = Recorder::answering(answer);
+    let origin = Recorder::responding(answer);
     let proxy = HttpProxy::new(&[origin.address]).streaming(&[origin.address]);
     let response = proxy.ask(format!(
         "POST / HTTP/1.1\r\nHost: a\r\nTE: trailers\r\nTransfer-Encoding: chunked\r\n\r\n2\r\nhi\r\n0\r\n{trailers}"
@@ -1162,7 +1162,7 @@ fn unrequested_response_is_dropped() {
         let said = Gate::new();
         let (unasked, has_said) = (unasked.to_vec(), said.clone());
         let (origin, go) = gated_rogue(move |wait| {
-            let mut steps = Step::answer(ok("asked"));
+            let mut steps = Step::respond(ok("asked"));
             steps.extend([wait, Step::send(&unasked), Step::Open(has_said.clone())]);
             steps
         });
@@ -1177,7 +1177,7 @@ fn unrequested_response_is_dropped() {
 
 #[test]
 fn connection_header_removes_only_hop_by_hop_fields() {
-    let origin = Recorder::answering(
+    let origin = Recorder::responding(
         "HTTP/1.1 200 OK\r\nConnection: x-hop, set-cookie, content-length, keep-alive\r\nX-Hop: 1\r\nKeep-Alive: timeout=5\r\n\
          Proxy-Connection: x\r\nProxy-Authenticate: x\r\nUpgrade: h2c\r\nTE: x\r\nSet-Cookie: a\r\nContent-Length: 2\r\n\r\nok",
     );
@@ -1381,7 +1381,7 @@ fn client_reset_during_blocked_upload_is_detected() {
 fn connections_to_draining_backend_close_after_response() {
     let (origin, go) = Recorder::gated(|seen, wait| match seen.target() {
         "/slow" => vec![wait, Step::Send(ok("slow"))],
-        target => Step::answer(ok(target)),
+        target => Step::respond(ok(target)),
     });
     let other = Recorder::named("other");
     let proxy = HttpProxy::new(&[origin.address]);

@@ -171,7 +171,7 @@ fn get_with_a_body_ends_the_backend_connection() {
     let mut http2 = proxy.http2_client();
     http2.send(HEADERS, END_HEADERS, 1, request("GET", "/body", &[]));
     http2.data(1, END_STREAM, "hello");
-    assert_eq!(http2.answer(1).status, 200);
+    assert_eq!(http2.response(1).status, 200);
     assert_eq!(http2.ask(3, "/").status, 200);
     let seen = origin.requests();
     assert_eq!(seen.len(), 14);

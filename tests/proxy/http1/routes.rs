@@ -195,7 +195,7 @@ fn browser_gets_a_page_for_people_if_an_application_fails() {
         1,
         request("GET", "/", &[("accept", "text/html"), ("x-request-id", "abc")]),
     );
-    assert_eq!(http2.answer(1).text(), expected);
+    assert_eq!(http2.response(1).text(), expected);
 }
 
 #[test]

@@ -62,7 +62,7 @@ fn chunked_body_gets_a_length() {
     client.post(1, "/", &[]);
     client.data(1, 0, "hello");
     client.data(1, END_STREAM, " world");
-    let body = String::from_utf8(client.answer(1).body).unwrap();
+    let body = String::from_utf8(client.response(1).body).unwrap();
     assert!(body.contains("content-length: 11\n") && body.ends_with("\nhello world"), "{body}");
 }
 

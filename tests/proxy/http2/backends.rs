@@ -77,7 +77,7 @@ fn requests_pass_through_two_proxies() {
         client.data(1 + 2 * number, END_STREAM, format!("number {number}"));
     }
     for number in 0..80 {
-        let answer = client.answer(1 + 2 * number);
+        let answer = client.response(1 + 2 * number);
         assert_eq!((answer.status, answer.text()), (200, &*format!("number {number}")));
     }
     assert_eq!(behind.counters.connections.get() - accepted, 1, "all requests share one connection");
@@ -87,10 +87,10 @@ fn requests_pass_through_two_proxies() {
     client.post(203, "/", &[("content-length", "60000")]);
     body.chunks(15_000).for_each(|piece| client.data(203, 0, piece));
     client.data(203, END_STREAM, []);
-    assert!(client.answer(203).body == body);
+    assert!(client.response(203).body == body);
     assert_eq!(client.ask(205, "/big").body.len(), 100_000);
     client.send(HEADERS, END_HEADERS | END_STREAM, 207, request("HEAD", "/", &[]));
-    let answer = client.answer(207);
+    let answer = client.response(207);
     assert_eq!((answer.status, answer.field("content-length"), answer.body.len()), (200, Some("2"), 0));
     assert_eq!(seen.load(Ordering::SeqCst), 84);
     // The same backend for a client that speaks HTTP/1.1.
@@ -121,7 +121,7 @@ fn grpc_trailers_pass_unchanged() {
     assert!(answer.body.is_empty() && answer.trailers.is_empty() && answer.field("content-length").is_none());
     client.post(3, "/", &[("te", "trailers")]);
     client.data(3, END_STREAM, "x");
-    let answer = client.answer(3);
+    let answer = client.response(3);
     assert_eq!((answer.text(), answer.trailer("grpc-status")), ("abc", Some("0")));
     let mut wire = proxy.wire();
     wire.send("POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 1\r\nTE: trailers\r\n\r\nx");
@@ -165,9 +165,9 @@ fn quiet_call_outlives_the_timeout_of_uploads() {
     let mut client = proxy.http2_client();
     client.post(1, "/", &[("content-type", "application/grpc")]);
     client.data(1, 0, "first");
-    client.until_within(4 * SHORT, |client| client.answers.contains_key(&1));
+    client.until_within(4 * SHORT, |client| client.responses.contains_key(&1));
     client.data(1, END_STREAM, "last");
-    assert_eq!(client.answer(1).text(), "abc");
+    assert_eq!(client.response(1).text(), "abc");
 }
 
 #[test]
@@ -192,8 +192,8 @@ fn slow_upload_of_known_length_gets_408() {
         }
     }
     for client in &mut clients {
-        assert_eq!(client.answer(1).status, 408);
-        let answer = client.answer(3);
+        assert_eq!(client.response(1).status, 408);
+        let answer = client.response(3);
         assert_eq!((answer.status, answer.body.len()), (200, 40));
     }
 }
@@ -216,7 +216,7 @@ fn response_may_pause_longer_than_an_upload() {
         client.send("GET / HTTP/1.1\r\nHost: a\r\n\r\n");
         http2_client.get(1, "/");
         assert_eq!(client.response("GET").text(), "firstlast");
-        let answer = http2_client.answer(1);
+        let answer = http2_client.response(1);
         assert_eq!((answer.text(), answer.is_complete), ("firstlast", true));
     }
 }
@@ -244,7 +244,7 @@ fn refused_requests_go_to_another_backend() {
     for number in 0..12 {
         // Even a POST can be sent again, because the backend has not processed it.
         client.send(HEADERS, END_HEADERS | END_STREAM, 1 + 2 * number, request("POST", "/", &[]));
-        assert_eq!(client.answer(1 + 2 * number).status, 200, "request {number}");
+        assert_eq!(client.response(1 + 2 * number).status, 200, "request {number}");
     }
     assert_eq!(seen.load(Ordering::SeqCst), 12);
     assert!(refused.load(Ordering::SeqCst) >= 2);

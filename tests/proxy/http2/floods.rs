@@ -288,7 +288,7 @@ fn busy_client_is_not_closed_as_a_flood() {
         client.get(stream, "/");
         client.get(stream + 2, "/wait");
         client.send(PING, 0, 0, [1; 8]);
-        assert_eq!(client.answer(stream).status, 200);
+        assert_eq!(client.response(stream).status, 200);
         client.reset(stream + 2, CANCEL);
         assert_eq!(client.ask(stream + 4, "/big").body.len(), 100_000);
         stream += 6;
@@ -300,7 +300,7 @@ fn busy_client_is_not_closed_as_a_flood() {
         client.read(Duration::ZERO);
     }
     client.data(stream, END_STREAM, "abcde");
-    assert_eq!(client.answer(stream).body.len(), 5001 * 5);
+    assert_eq!(client.response(stream).body.len(), 5001 * 5);
     assert!(client.is_alive());
 }
 
@@ -318,5 +318,5 @@ fn large_headers_of_valid_requests_are_no_flood() {
         client.send(CONTINUATION, END_HEADERS, 1 + 2 * number, &fields[16_000..]);
     }
     until("the origin has all requests", || seen.heads.load(Ordering::SeqCst) == 100);
-    assert!(client.is_alive() && client.answers.is_empty());
+    assert!(client.is_alive() && client.responses.is_empty());
 }

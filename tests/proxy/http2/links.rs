@@ -131,7 +131,7 @@ fn invalid_backend_responses_are_not_passed_on() {
         let proxy = h2c_proxy(&[backend.address]);
         let mut client = proxy.http2_client();
         client.send(HEADERS, END_HEADERS | END_STREAM, 1, request("POST", "/", &[]));
-        let answer = client.answer(1);
+        let answer = client.response(1);
         let has_failed = answer.status == 502 || answer.reset == Some(INTERNAL_ERROR);
         assert!(has_failed && (fate == Fate::Broken || answer.status == 502), "{what}: {answer:?}");
         assert!(client.is_alive(), "{what}");
@@ -216,7 +216,7 @@ fn get_survives_a_connection_closed_on_reuse() {
     assert_eq!((seen.load(Ordering::SeqCst), proxy.counters.retries.get()), (19, 0));
     // A POST must not be sent twice.
     client.send(HEADERS, END_HEADERS | END_STREAM, 101, request("POST", "/", &[]));
-    let status = client.answer(101).status;
+    let status = client.response(101).status;
     // On a slow machine the POST may succeed: it gets a new connection if the old one has been idle for 900 ms.
     let has_new_connection = status == 200 && last_get.elapsed() >= Duration::from_millis(900);
     assert!(status == 502 || has_new_connection, "{status}");
@@ -257,14 +257,14 @@ fn stalled_client_delays_no_other_client() {
         stalled.get(1 + 2 * number, "/big");
     }
     stalled.until("all responses have begun", |client| {
-        client.answers.values().filter(|answer| answer.status == 200).count() == 60
+        client.responses.values().filter(|answer| answer.status == 200).count() == 60
     });
     let mut client = proxy.http2_client();
     for number in 0..30 {
         assert_eq!(client.ask(1 + 2 * number, "/big").body.len(), 100_000, "request {number}");
     }
     assert_eq!(behind.counters.connections.get() - accepted, 1, "all requests share one connection");
-    assert!(stalled.answers.values().all(|answer| answer.body.is_empty()));
+    assert!(stalled.responses.values().all(|answer| answer.body.is_empty()));
 }
 
 /// gRPC for Go measures the round-trip time: client and server reply to each message with WINDOW_UPDATE and PING. The
@@ -291,12 +291,12 @@ fn ping_with_every_grpc_message_is_accepted() {
     for number in 1..=MESSAGES {
         client.data(1, 0, "ping!");
         client.until("the answer to the message", |client| {
-            client.answers.get(&1).is_some_and(|answer| answer.body.len() == 5 * number)
+            client.responses.get(&1).is_some_and(|answer| answer.body.len() == 5 * number)
         });
         measure(&mut client);
         client.frames.clear();
     }
-    assert!(client.is_alive() && client.goaways.is_empty() && client.answers[&1].reset.is_none());
+    assert!(client.is_alive() && client.goaways.is_empty() && client.responses[&1].reset.is_none());
 }
 
 #[test]
@@ -316,7 +316,7 @@ fn many_large_heads_are_accepted() {
     for number in 0..100 {
         // Use a POST, because the proxy would hide a failure by retrying a GET.
         client.send(HEADERS, END_HEADERS | END_STREAM, 1 + 2 * number, request("POST", "/", &[]));
-        assert_eq!(client.answer(1 + 2 * number).status, 200, "request {number}");
+        assert_eq!(client.response(1 + 2 * number).status, 200, "request {number}");
     }
     // Requests with large targets.
     let path = format!("/{}", "p".repeat(6_000));
@@ -352,7 +352,7 @@ fn unread_small_frames_end_no_connection() {
         stalled.get(1 + 2 * number, "/");
     }
     let count =
-        |client: &Client, is: fn(&Response) -> bool| client.answers.values().filter(|answer| is(answer)).count();
+        |client: &Client, is: fn(&Response) -> bool| client.responses.values().filter(|answer| is(answer)).count();
     stalled.until("all responses have begun", |client| count(client, |answer| answer.status == 200) == 40);
     let mut client = proxy.http2_client();
     assert_eq!(client.ask(1, "/").text(), whole);
@@ -371,7 +371,7 @@ fn unread_small_frames_end_no_connection() {
     assert_eq!(client.ask(5, "/").text(), whole);
     stalled.send(SETTINGS, 0, 0, setting(4, 1 << 20));
     stalled.until("all responses are complete", |client| count(client, |answer| answer.is_complete) == 40);
-    assert!(stalled.answers.values().all(|answer| answer.text() == whole));
+    assert!(stalled.responses.values().all(|answer| answer.text() == whole));
 }
 
 /// A connection to a machine that was switched off stays silent. After one request has timed out on it, the next

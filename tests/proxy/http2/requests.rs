@@ -49,7 +49,7 @@ fn concurrent_requests_get_their_own_responses() {
         client.data(1 + 2 * number, END_STREAM, format!("number {number}"));
     }
     for number in 0..90 {
-        let answer = client.answer(1 + 2 * number);
+        let answer = client.response(1 + 2 * number);
         assert_eq!((answer.status, answer.text()), (200, &*format!("number {number}")));
     }
     assert_eq!(seen.load(Ordering::SeqCst), 90);
@@ -70,7 +70,7 @@ fn backend_receives_an_http1_request() {
         ("x-test", "a, b"),
     ];
     client.send(HEADERS, END_HEADERS | END_STREAM, 1, request("GET", "/head", &more));
-    let answer = client.answer(1);
+    let answer = client.response(1);
     let mut lines: Vec<&str> = answer.text().lines().collect();
     assert_eq!(lines.remove(0), "GET /head HTTP/1.1");
     lines.sort_unstable();
@@ -119,7 +119,7 @@ fn bodies_pass_both_ways() {
             (sent, window, whole) = (sent + count, window - count, whole - count);
         }
         client.data(stream, END_STREAM, []);
-        let answer = client.answer(stream);
+        let answer = client.response(stream);
         assert!(answer.status == 200 && answer.body == body, "{} bytes came back", answer.body.len());
         assert_eq!(answer.field("content-length"), Some(&*length));
     }
@@ -142,7 +142,7 @@ fn trailers_pass_both_ways() {
     client.data(1, 0, "body");
     let trailers = [("x-sum", "1"), ("authorization", "2"), ("host", "b"), ("content-length", "4"), ("grpc-x", "3")];
     client.send(HEADERS, END_HEADERS | END_STREAM, 1, block(&trailers));
-    let answer = client.answer(1);
+    let answer = client.response(1);
     assert_eq!((answer.status, answer.text()), (200, "abc"));
     assert_eq!((answer.trailer("grpc-status"), answer.trailer("x-sum")), (Some("5"), Some("d")));
     assert_eq!(answer.trailers.len(), 2, "{:?}", answer.trailers);
@@ -162,9 +162,9 @@ fn interim_responses_are_forwarded() {
     let proxy = HttpProxy::new(&[origin.address]).streaming(&[origin.address]);
     let mut client = proxy.http2_client();
     client.post(1, "/", &[("expect", "100-continue"), ("content-length", "2")]);
-    client.until("103", |client| client.answers.get(&1).is_some_and(|it| it.informational.ends_with(&[100, 103])));
+    client.until("103", |client| client.responses.get(&1).is_some_and(|it| it.informational.ends_with(&[100, 103])));
     client.data(1, END_STREAM, "ab");
-    let answer = client.answer(1);
+    let answer = client.response(1);
     assert_eq!(answer.status, 204);
     assert!(answer.body.is_empty());
 }
@@ -180,16 +180,16 @@ fn backend_lost_after_100_continue_gives_502() {
     let proxy = HttpProxy::new(&[origin.address]).streaming(&[origin.address]);
     let mut client = proxy.http2_client();
     client.post(1, "/", &[("expect", "100-continue"), ("content-length", "2")]);
-    client.until("100", |client| client.answers.get(&1).is_some_and(|it| it.informational.contains(&100)));
+    client.until("100", |client| client.responses.get(&1).is_some_and(|it| it.informational.contains(&100)));
     client.data(1, END_STREAM, "ab");
     assert_eq!(asked.recv_timeout(SOON).unwrap(), "ab");
-    assert_eq!(client.answer(1).status, 502);
+    assert_eq!(client.response(1).status, 502);
     // The backend closes its connection before the client has sent the body.
     let dying = once(|mut wire, _| wire.send("HTTP/1.1 100 Continue\r\n\r\n"));
     let proxy = HttpProxy::new(&[dying.address]).streaming(&[dying.address]);
     let mut client = proxy.http2_client();
     client.post(1, "/", &[("expect", "100-continue"), ("content-length", "2")]);
-    let answer = client.answer(1);
+    let answer = client.response(1);
     assert_eq!((answer.informational[0], answer.status), (100, 502));
     assert!(client.is_alive());
 }
@@ -201,12 +201,12 @@ fn unknown_expectations_get_417() {
     let mut client = proxy.http2_client();
     for (stream, expect) in [(1, "200-ok"), (3, "100-continue, more")] {
         client.post(stream, "/", &[("expect", expect), ("content-length", "2")]);
-        client.until("417", |client| client.answers.get(&stream).is_some_and(|it| it.status == 417));
+        client.until("417", |client| client.responses.get(&stream).is_some_and(|it| it.status == 417));
     }
     assert_eq!(seen.load(Ordering::SeqCst), 0);
     client.post(7, "/", &[("expect", "100-Continue")]);
     client.data(7, END_STREAM, "ok");
-    assert_eq!(client.answer(7).text(), "ok");
+    assert_eq!(client.response(7).text(), "ok");
 }
 
 /// The proxy stops reading from a client while many of its request heads wait for a backend. That must not block
@@ -221,7 +221,7 @@ fn many_uploads_with_long_heads_arrive() {
     streams().for_each(|stream| client.post(stream, "/", &[("content-length", "5"), ("x", &long)]));
     streams().for_each(|stream| client.data(stream, END_STREAM, "hello"));
     for stream in streams() {
-        assert_eq!(client.answer(stream).status, 200, "stream {stream}");
+        assert_eq!(client.response(stream).status, 200, "stream {stream}");
     }
 }
 
@@ -245,7 +245,7 @@ fn cancelled_requests_end_at_the_backend() {
     client.get(3, "/stream");
     client.post(5, "/upload", &[("content-length", "9000000")]);
     client.data(5, 0, "abc");
-    client.until("a piece of the response", |client| client.answers.get(&3).is_some_and(|it| it.body.len() == 3));
+    client.until("a piece of the response", |client| client.responses.get(&3).is_some_and(|it| it.body.len() == 3));
     until("the requests have begun", || begun(&proxy, 3) && heads.load(Ordering::SeqCst) == 3);
     for stream in [1, 3, 5] {
         let start = Instant::now();
@@ -303,14 +303,14 @@ fn missing_backends_get_fitting_error_pages() {
         let authority = format!("{name}.example");
         let fields = [(":method", "GET"), (":scheme", "http"), (":authority", &*authority), (":path", "/")];
         client.send(HEADERS, END_HEADERS | END_STREAM, stream, block(&fields));
-        let answer = client.answer(stream);
+        let answer = client.response(stream);
         assert_eq!((answer.status, answer.is_complete), (status, true), "{name}");
         assert_eq!(answer.field("content-type"), Some("text/plain; charset=utf-8"));
         assert_eq!(answer.field("retry-after"), (status == 503).then_some("1"));
         assert!(answer.text().starts_with(&status.to_string()) && answer.field("date").is_some());
     }
     client.send(HEADERS, END_HEADERS | END_STREAM, 9, request("HEAD", "/", &[]));
-    let answer = client.answer(9);
+    let answer = client.response(9);
     assert!(answer.status == 404 && answer.body.is_empty() && answer.is_complete);
 }
 
@@ -325,11 +325,11 @@ fn early_response_stops_the_upload() {
     let mut client = proxy.http2_client();
     client.post(1, "/", &[]);
     client.data(1, 0, "abc");
-    let is_complete = |client: &Client| client.answers.get(&1).is_some_and(|answer| answer.is_complete);
+    let is_complete = |client: &Client| client.responses.get(&1).is_some_and(|answer| answer.is_complete);
     assert!(client.until_within(PATIENCE, is_complete), "no answer");
-    client.until_within(PATIENCE, |client| client.answers[&1].reset.is_some());
-    assert_eq!(client.answers[&1].reset, Some(NO_ERROR));
-    assert_eq!((client.answers[&1].status, client.answers[&1].text()), (413, "no"));
+    client.until_within(PATIENCE, |client| client.responses[&1].reset.is_some());
+    assert_eq!(client.responses[&1].reset, Some(NO_ERROR));
+    assert_eq!((client.responses[&1].status, client.responses[&1].text()), (413, "no"));
     assert!(client.is_alive());
 }
 
@@ -356,9 +356,9 @@ fn slow_receivers_slow_down_the_sender() {
     let mut client = proxy.http2_client();
     client.sends_window_updates = false;
     client.get(1, "/");
-    client.until("a window of it", |client| client.answers.get(&1).is_some_and(|answer| answer.body.len() == 65535));
+    client.until("a window of it", |client| client.responses.get(&1).is_some_and(|answer| answer.body.len() == 65535));
     let before = written.load(Ordering::SeqCst);
-    assert!(client.is_alive() && client.answers[&1].body.len() == 65535);
+    assert!(client.is_alive() && client.responses[&1].body.len() == 65535);
     // The origin may have written more than the client's window, but only as much as the socket buffers hold.
     assert!(before < LENGTH / 2, "{before} bytes were taken from the origin");
     client.reset(1, CANCEL);
@@ -369,7 +369,7 @@ fn slow_receivers_slow_down_the_sender() {
     }
     assert!(client.is_alive());
     client.data(3, END_STREAM, "x");
-    assert_eq!(client.answer(3).status, 200);
+    assert_eq!(client.response(3).status, 200);
 }
 
 #[test]
@@ -405,7 +405,7 @@ fn cookies_count_as_one_field() {
     // Browsers send each cookie in a header of its own.
     let block = request("GET", "/", &[("cookie", "name=value"); 150]);
     client.send(HEADERS, END_HEADERS | END_STREAM, 1, block);
-    assert_eq!(client.answer(1).status, 200);
+    assert_eq!(client.response(1).status, 200);
 }
 
 /// Reads for a moment and acknowledges the settings that have arrived. Returns the current window of a stream.
@@ -441,7 +441,7 @@ fn idle_clients_make_way_when_the_memory_for_uploads_is_short() {
             window = read_window(&mut client);
         }
         client.data(1, END_STREAM, []);
-        let answer = client.answer(1);
+        let answer = client.response(1);
         assert_eq!((answer.status, answer.reset), (200, None));
         (client, window)
     };
@@ -489,7 +489,7 @@ fn drain_waits_for_open_streams() {
     idle.until_within(SOON, |client| client.is_closed);
     assert!(idle.is_closed && idle.goaways.iter().all(|goaway| goaway.1 == NO_ERROR));
     go.store(true, Ordering::SeqCst);
-    assert_eq!(client.answer(1).text(), "ok");
+    assert_eq!(client.response(1).text(), "ok");
     client.until_within(SOON, |client| client.is_closed);
     assert!(client.is_closed && client.goaways.last() == Some(&(1, NO_ERROR)), "{:?}", client.goaways);
     assert_eq!(cut.recv_timeout(SOON).unwrap(), 0);
@@ -545,9 +545,9 @@ fn read_slowly(has_drain: bool) {
     let cut = has_drain.then(|| proxy.drain(3 * PATIENCE));
     // Sleep longer than the proxy would wait before it closes a client that has received everything.
     thread::sleep(Duration::from_millis(2500) + if has_drain { Duration::ZERO } else { SAFE_TIMEOUT });
-    let is_whole = |client: &Client, id| client.answers.get(&id).is_some_and(|it: &Response| it.is_complete);
+    let is_whole = |client: &Client, id| client.responses.get(&id).is_some_and(|it: &Response| it.is_complete);
     client.until("all responses", |client| (1..stream).step_by(2).all(|id| is_whole(client, id)));
-    assert!((1..stream).step_by(2).all(|id| client.answers[&id].body.len() == LENGTH));
+    assert!((1..stream).step_by(2).all(|id| client.responses[&id].body.len() == LENGTH));
     client.until_within(SOON, |client| client.is_closed);
     assert!(client.goaways.iter().all(|goaway| goaway.1 == NO_ERROR), "{:?}", client.goaways);
     if let Some(cut) = cut {
@@ -564,7 +564,7 @@ fn response_in_the_kernel_reaches_a_slow_client_after_a_drain() {
     // Sleep longer than the proxy would wait before it closes a client that has received everything.
     thread::sleep(Duration::from_secs(4));
     client.window(0, 1);
-    assert_eq!(client.answer(1).body.len(), UNDELIVERED_BYTES);
+    assert_eq!(client.response(1).body.len(), UNDELIVERED_BYTES);
     assert_eq!(cut.recv_timeout(PATIENCE).unwrap(), 0);
 }
 
@@ -671,19 +671,19 @@ fn stalled_clients_time_out() {
             client.post(1, "/", &[]);
             client.data(1, 0, "abc");
             // The timeout begins after the 5 s for which the proxy awaits a body of unknown length.
-            client.until_within(PATIENCE, |client| client.answers.contains_key(&1));
-            let answer = client.answer(1);
+            client.until_within(PATIENCE, |client| client.responses.contains_key(&1));
+            let answer = client.response(1);
             assert_eq!(answer.status, 408, "{answer:?}");
             client.post(3, "/", &[("content-length", "0")]);
-            assert_eq!(client.answer(3).reset, Some(CANCEL));
+            assert_eq!(client.response(3).reset, Some(CANCEL));
         });
         // A client that reads nothing of a response.
         let mut client = proxy.http2_client();
         client.sends_window_updates = false;
         client.get(1, "/big");
-        let is_over = |client: &Client| client.is_closed || client.answers.get(&1).is_some_and(Response::is_over);
+        let is_over = |client: &Client| client.is_closed || client.responses.get(&1).is_some_and(Response::is_over);
         client.until_within(PATIENCE, is_over);
-        assert!(client.is_closed || client.answers[&1].reset.is_some());
+        assert!(client.is_closed || client.responses[&1].reset.is_some());
     });
 }
 

@@ -77,7 +77,7 @@ fn get_with_block(client: &mut Client, more: &[u8]) {
 }
 
 fn wait_for_answer(client: &mut Client, stream: u32) {
-    assert!(client.answer(stream).status == 200);
+    assert!(client.response(stream).status == 200);
 }
 
 fn preface_and_settings() -> Vec<u8> {
@@ -408,7 +408,7 @@ pub(crate) const CASES: &[Case] = &[
     case(
         "6.4",
         "the proxy sends nothing on a stream after its reset",
-        Check(|client| client.is_alive() && !client.answers.contains_key(&1)),
+        Check(|client| client.is_alive() && !client.responses.contains_key(&1)),
         |client| {
             client.post(1, "/", &[]);
             client.reset(1, CANCEL);
@@ -472,8 +472,8 @@ pub(crate) const CASES: &[Case] = &[
         "6.5.3",
         "the last of two equal settings counts",
         Check(|client| {
-            client.until("three bytes", |client| client.answers.get(&1).is_some_and(|answer| answer.body.len() >= 3));
-            client.is_alive() && client.answers[&1].body.len() == 3
+            client.until("three bytes", |client| client.responses.get(&1).is_some_and(|answer| answer.body.len() >= 3));
+            client.is_alive() && client.responses[&1].body.len() == 3
         }),
         |client| {
             client.sends_window_updates = false;
@@ -517,7 +517,7 @@ pub(crate) const CASES: &[Case] = &[
         "6.8",
         "after GOAWAY open requests are answered, then the connection ends",
         Check(|client| {
-            let answer = client.answer(1);
+            let answer = client.response(1);
             client.until_within(SOON, |client| client.is_closed);
             answer.status == 200 && client.is_closed
         }),
@@ -542,8 +542,8 @@ pub(crate) const CASES: &[Case] = &[
         "6.9.1",
         "a response stays within the stream's window",
         Check(|client| {
-            client.until("a byte", |client| client.answers.get(&1).is_some_and(|answer| !answer.body.is_empty()));
-            client.is_alive() && client.answers[&1].body.len() == 1
+            client.until("a byte", |client| client.responses.get(&1).is_some_and(|answer| !answer.body.is_empty()));
+            client.is_alive() && client.responses[&1].body.len() == 1
         }),
         |client| {
             client.sends_window_updates = false;
@@ -571,8 +571,8 @@ pub(crate) const CASES: &[Case] = &[
         "6.9.2",
         "a response obeys a changed initial window and WINDOW_UPDATE",
         Check(|client| {
-            client.until("four bytes", |client| client.answers.get(&1).is_some_and(|answer| answer.body.len() >= 4));
-            client.is_alive() && client.answers[&1].body.len() == 4
+            client.until("four bytes", |client| client.responses.get(&1).is_some_and(|answer| answer.body.len() >= 4));
+            client.is_alive() && client.responses[&1].body.len() == 4
         }),
         |client| {
             client.sends_window_updates = false;
@@ -586,7 +586,7 @@ pub(crate) const CASES: &[Case] = &[
         "6.9.2",
         "a response obeys a negative window",
         Check(|client| {
-            let length = |client: &Client| client.answers.get(&1).map_or(0, |answer| answer.body.len());
+            let length = |client: &Client| client.responses.get(&1).map_or(0, |answer| answer.body.len());
             client.until("five bytes", |client| length(client) >= 5);
             client.send(SETTINGS, 0, 0, setting(4, 2));
             // Five bytes are sent, so the new initial window of 2 leaves 2 - 5 = -3. After 3 more the window is 0, and
@@ -707,7 +707,7 @@ pub(crate) const CASES: &[Case] = &[
         "8.1",
         "a response to HEAD has no body",
         Check(|client| {
-            let answer = client.answer(1);
+            let answer = client.response(1);
             answer.status == 200 && answer.body.is_empty() && answer.is_complete && client.is_alive()
         }),
         |client| client.send(HEADERS, END_HEADERS | END_STREAM, 1, request("HEAD", "/", &[])),
@@ -800,7 +800,7 @@ pub(crate) const CASES: &[Case] = &[
         "8.2.3",
         "several cookie fields become one",
         Check(|client| {
-            let answer = client.answer(1);
+            let answer = client.response(1);
             answer.status == 200 && answer.text().contains("cookie: a=1; b=2; c=3\r\n")
         }),
         |client| {

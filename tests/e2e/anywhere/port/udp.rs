@@ -149,7 +149,7 @@ fn udp_goes_on_through_an_upgrade() {
     let (_backend, client) = (echo.offer(&cluster, "a", listen), client(listen));
     ask(&client, "before");
     let _successor = std::thread::scope(|scope| {
-        let upgrade = scope.spawn(|| Successor::beside(&lb));
+        let upgrade = scope.spawn(|| Successor::alongside(&lb));
         eventually("a new process serves", || ask(&client, "during").0 == "a" && upgrade.is_finished());
         upgrade.join().unwrap()
     });
@@ -205,7 +205,7 @@ fn answer_after_upgrade(via: Via) {
         }
     });
 
-    let _successor = Successor::beside(&lb);
+    let _successor = Successor::alongside(&lb);
     std::thread::sleep(ANSWER_DELAY);
     for (question, from) in received {
         server.send_to(question, from).unwrap();

@@ -45,7 +45,7 @@ fn streams_end_while_a_download_and_a_slow_request_go_on() {
     let (mut events, mut http2) = (get(listen, "/events"), frames::Client::new(connect(listen)));
     let mut stream = events.head().unwrap();
     http2.get(1, "/events");
-    http2.until("events arrive", |client| client.answers.get(&1).is_some_and(|answer| !answer.body.is_empty()));
+    http2.until("events arrive", |client| client.responses.get(&1).is_some_and(|answer| !answer.body.is_empty()));
     let [mut slow, mut download] = ["/slow", "/download"].map(|path| app.begin(listen, path));
     let _b = cluster.backend("b", &[&other.spec(listen)]);
     lb.wait_ready_backends("web", 2);
@@ -56,7 +56,7 @@ fn streams_end_while_a_download_and_a_slow_request_go_on() {
         assert_eq!(tunnel.rest().unwrap(), b"");
         events.body(&mut stream);
         assert!(!stream.is_cut && stream.text().ends_with("data: tick\n\n"), "{stream:?}");
-        let stream = http2.answer(1);
+        let stream = http2.response(1);
         assert!(stream.is_complete && stream.text().ends_with("data: tick\n\n"), "{stream:?}");
         assert!(!ran.exists(), "two requests are still open");
         app.release();
@@ -120,13 +120,13 @@ fn streams_of_grpc_web_and_connect_end_with_status_unavailable() {
     let mut responses = http1.each_mut().map(|client| client.head().unwrap());
     let mut http2 = frames::Client::new(connect(listen));
     http2.get(1, "/grpc-web+proto");
-    http2.until("a message arrives", |client| client.answers.get(&1).is_some_and(|answer| !answer.body.is_empty()));
+    http2.until("a message arrives", |client| client.responses.get(&1).is_some_and(|answer| !answer.body.is_empty()));
     succeed(&a, &["drain"]);
     for ((client, response), (_, message, status)) in http1.iter_mut().zip(&mut responses).zip(CALLS) {
         client.body(response);
         assert!(!response.is_cut && response.body == [message.as_bytes(), status].concat(), "{response:?}");
     }
-    let answer = http2.answer(1);
+    let answer = http2.response(1);
     assert!(answer.is_complete && answer.body == responses[0].body, "{answer:?}");
 }
 

@@ -74,7 +74,7 @@ fn stopping_balancer_closes_websockets() {
 #[test]
 fn replaced_balancer_closes_websockets_when_their_backend_drains() {
     let mut open = Open::new();
-    let _successor = Successor::beside(&open.lb);
+    let _successor = Successor::alongside(&open.lb);
     open.lb.wait_ready_backends("web", 2);
     assert!(!open.websocket.is_readable(), "the upgrade itself ends no connection");
     succeed(&open.a, &["drain"]);

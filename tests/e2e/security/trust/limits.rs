@@ -3,7 +3,7 @@
 use std::fs;
 
 use support::nginx::wait_for_old_workers;
-use support::site::{Mode, NEIGHBOUR, STRANGER, Site, app, connect};
+use support::site::{Mode, NEIGHBOUR, OUTSIDER, Site, app, connect};
 use support::{Origin, Wire, eventually};
 
 /// The user `ann` with the password `secret`.
@@ -39,15 +39,15 @@ fn sites_share_no_limit(mode: Mode) {
     }
     wait_for_old_workers();
 
-    eventually("the rate is used up", || status(STRANGER, "bad.example", "/api", "") == 429);
-    assert_eq!(status(STRANGER, "www.bad.example", "/api", ""), 429, "the domains of one site share it");
+    eventually("the rate is used up", || status(OUTSIDER, "bad.example", "/api", "") == 429);
+    assert_eq!(status(OUTSIDER, "www.bad.example", "/api", ""), 429, "the domains of one site share it");
     // nginx does not limit wrong passwords.
     if mode != Mode::Nginx {
-        eventually("the passwords are used up", || status(STRANGER, "bad.example", "/admin", WRONG) == 429);
-        assert_eq!(status(STRANGER, "www.bad.example", "/admin", RIGHT), 429);
+        eventually("the passwords are used up", || status(OUTSIDER, "bad.example", "/admin", WRONG) == 429);
+        assert_eq!(status(OUTSIDER, "www.bad.example", "/admin", RIGHT), 429);
         assert_eq!(status(NEIGHBOUR, "bad.example", "/admin", RIGHT), 200);
     }
-    let visit = |host| [status(STRANGER, host, "/api", ""), status(STRANGER, host, "/admin", RIGHT)];
+    let visit = |host| [status(OUTSIDER, host, "/api", ""), status(OUTSIDER, host, "/admin", RIGHT)];
     assert_eq!(["shop.example", "own.example"].map(visit), [[200; 2]; 2]);
 }
 

@@ -24,7 +24,7 @@ fn crawler_and_slow_clients_neither_evict_the_front_page_nor_pass_the_budget() {
         let stream = support::connect_from([127, 0, 1, (at % 250) as u8], blog.site.listen).unwrap();
         let mut client = frames::Client::with(stream, &[(4, 0)]);
         client.get(1, &format!("/size/400000?{at}"));
-        client.until_within(support::PATIENCE, |client| client.answers.contains_key(&1));
+        client.until_within(support::PATIENCE, |client| client.responses.contains_key(&1));
         peak = lb.anonymous_kib().max(peak);
         client
     };

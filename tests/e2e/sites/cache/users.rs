@@ -77,7 +77,7 @@ fn browse(site: &Site, user: &str, other: &str, source: [u8; 4], seed: u64) -> u
         } else {
             let fields: Vec<_> = headers.iter().map(|(name, value)| (*name, value.as_str())).collect();
             new.send(HEADERS, END_HEADERS | END_STREAM, 2 * turn + 1, frames::request(method, &path, &fields));
-            let response = new.answer(2 * turn + 1);
+            let response = new.response(2 * turn + 1);
             (response.fields, response.body)
         };
         let text = format!("{fields:?} {}", String::from_utf8(body).unwrap());

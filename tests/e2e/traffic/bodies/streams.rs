@@ -95,7 +95,7 @@ fn h2c_application_gets_only_grpc_as_a_stream() {
     client.data(1, 0, "first");
     eventually("the call has begun", || uploads(&origin).len() == 1);
     client.send(frames::HEADERS, frames::END_HEADERS | END_STREAM, 1, frames::block(&[("x-sum", "7")]));
-    assert_eq!(client.answer(1).text(), "done");
+    assert_eq!(client.response(1).text(), "done");
     assert_eq!(site.send(format!("{PUT}{CHUNKED}\r\n{}0\r\n\r\n", chunk(300_000))).response().text(), "done");
     let seen = uploads(&origin);
     assert_eq!(seen[0].message.trailers, [("x-sum".to_owned(), "7".to_owned())]);
@@ -106,7 +106,7 @@ fn h2c_application_gets_only_grpc_as_a_stream() {
 fn unbuffered_application_may_refuse_before_the_body() {
     let origin = Recorder::new(|seen| match seen.target() {
         "/refused" => vec![Step::send("HTTP/1.1 413 Content Too Large\r\nContent-Length: 0\r\n\r\n"), Step::UntilEnd],
-        _ => Step::answer(ok("done")),
+        _ => Step::respond(ok("done")),
     });
     let site = serve(format!("{},buffer-requests=false", origin.address.port()));
     let mut refused = site.send(format!("PUT /refused HTTP/1.1\r\nHost: a\r\n{EXPECT}Content-Length: 5\r\n\r\n"));

@@ -38,7 +38,7 @@ fn idle_h2c_connections_count_and_are_closed_when_memory_is_short() {
         let mut client = Client::new(connect_from(ATTACKER, listen).unwrap());
         for stream in (1..100).step_by(2) {
             client.get(stream, "/");
-            client.until("a response begins", |client| client.answers.contains_key(&stream));
+            client.until("a response begins", |client| client.responses.contains_key(&stream));
         }
         client
     };
@@ -56,7 +56,7 @@ fn authenticate(listen: SocketAddr) -> Client {
     for number in 0..6 {
         let head = request("GET", &format!("/{number}"), &[("authorization", "NTLM forged")]);
         client.send(HEADERS, END_HEADERS | END_STREAM, 1 + 2 * number, head);
-        assert_eq!(client.answer(1 + 2 * number).status, 200);
+        assert_eq!(client.response(1 + 2 * number).status, 200);
     }
     client
 }

@@ -315,7 +315,7 @@ fn leave_pages_unread(host: &str, path: &str, status: u16) {
     let frame = |id| Frame::new(HEADERS, END_HEADERS | END_STREAM, id, if id == 1 { &first } else { &later }).bytes();
     let mut client = Client::new(connect_from(ATTACKER, listen).unwrap());
     client.send_bytes([frame(1), frame(3)].concat());
-    assert!([client.answer(1).status, client.answer(3).status].contains(&status));
+    assert!([client.response(1).status, client.response(3).status].contains(&status));
     let attack = Attack::new((200, 1500), [http2_start(0), (1..200).step_by(2).flat_map(frame).collect()].concat());
     withstand(&site, || attack.send(listen), || attack.visit(listen));
 }

@@ -11,7 +11,7 @@ use super::{VISITOR, get, get_http2, over_both_versions, serve};
 
 const LINK: &str = "Link: </a.js>; rel=preload\r\n";
 
-fn answering(response: String) -> Origin {
+fn responding(response: String) -> Origin {
     Origin::http(move |_| Some(response.clone().into_bytes()))
 }
 
@@ -24,7 +24,7 @@ fn ask(wire: &mut Wire, headers: &str) -> (usize, Message) {
 #[test]
 fn response_may_have_many_headers_and_trailers() {
     let (links, trailers) = (LINK.repeat(300), "A: b\r\n".repeat(300));
-    let origin = answering(format!("HTTP/1.1 200 OK\r\n{links}Transfer-Encoding: chunked\r\n\r\n0\r\n{trailers}\r\n"));
+    let origin = responding(format!("HTTP/1.1 200 OK\r\n{links}Transfer-Encoding: chunked\r\n\r\n0\r\n{trailers}\r\n"));
     let count = |fields: &[(String, String)]| fields.iter().filter(|(name, _)| name == "link").count();
     for site in &over_both_versions("", &origin) {
         let response = site.get(VISITOR, "");
@@ -108,7 +108,7 @@ fn only_streams_wait_longer_than_pages() {
 
 #[test]
 fn space_behind_a_chunk_size_is_removed() {
-    let origin = answering("HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n2 \r\nok\r\n0\r\n\r\n".to_owned());
+    let origin = responding("HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n2 \r\nok\r\n0\r\n\r\n".to_owned());
     let site = serve("", &[origin.port()], "");
     let mut wire = site.connect(VISITOR);
     wire.send("GET / HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n");
@@ -124,7 +124,7 @@ fn space_behind_a_chunk_size_is_removed() {
 #[test]
 fn spare_white_space_in_a_response_head_is_removed() {
     let head = "HTTP/1.1  200 OK\r\nA : b\r\nC: d\r\n\te\r\nTransfer-Encoding : chunked\r\n\r\n";
-    let origin = answering(format!("{head}2;x=y\t\r\nok\r\n0 \r\nF : g\r\n\r\n"));
+    let origin = responding(format!("{head}2;x=y\t\r\nok\r\n0 \r\nF : g\r\n\r\n"));
     let response = serve("", &[origin.port()], "").get(VISITOR, "");
     assert_eq!((&*response.line, response.text()), ("HTTP/1.1 200 OK", "ok"));
     assert_eq!((response.field("a"), response.field("c")), (Some("b"), Some("d e")));
