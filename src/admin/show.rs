@@ -25,9 +25,9 @@ use scrimp_sys::watch::Watched;
 use super::seeds::seed_stores;
 use super::service::{Usage, ready_state, usage_by_backend};
 use super::view::{
-    AppView, AppsView, BackendView, CacheView, EmptyRouteView, HistoryView, KeyView, LocalAppView, MemberCountsView,
-    MemberView, MembersView, MemoryView, NodeView, OverviewView, PathCountsView, ReadinessView, RefusedView,
-    StatusView, WorkerNodeView, WorkerView,
+    AppView, AppsView, BackendView, CacheView, HistoryView, KeyView, LocalAppView, MemberCountsView, MemberView,
+    MembersView, MemoryView, NodeView, OverviewView, PathCountsView, ReadinessView, RefusedView, RouteView, StatusView,
+    WorkerNodeView, WorkerView,
 };
 use super::{Lifecycle, Sources, outliers, problems, readiness};
 
@@ -639,15 +639,15 @@ fn refused(roster: &Roster, pools: &Pools) -> Vec<RefusedView> {
 }
 
 /// Returns the routes whose pool satisfies `matches`. Each pair of application and port appears once.
-fn routes(pools: &Pools, matches: impl Fn(&Pool) -> bool) -> Vec<EmptyRouteView> {
+fn routes(pools: &Pools, matches: impl Fn(&Pool) -> bool) -> Vec<RouteView> {
     let found = pools.routes.iter().filter(|route| route.https != AutoHttps::Copy && matches(&route.pool));
     let names: BTreeSet<_> =
-        found.map(|route| EmptyRouteView { app: route.pool.app.to_string(), listen: route.listen.get() }).collect();
+        found.map(|route| RouteView { app: route.pool.app.to_string(), listen: route.listen.get() }).collect();
     names.into_iter().collect()
 }
 
 /// Returns the routes without a ready backend, except those that the user has drained for maintenance.
-fn empty_routes(pools: &Pools) -> Vec<EmptyRouteView> {
+fn empty_routes(pools: &Pools) -> Vec<RouteView> {
     routes(pools, |pool| pool.backends.is_empty() && !pool.is_in_maintenance())
 }
 

@@ -67,13 +67,13 @@ pub struct StatusView {
     pub traffic: Option<PathCountsView>,
     /// Routes without a ready backend.
     #[serde(default)]
-    pub empty_routes: Vec<EmptyRouteView>,
+    pub empty_routes: Vec<RouteView>,
     /// The applications whose backends are all drained until `scrimp undrain`. Left out of the JSON if there are none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub maintenance: Vec<String>,
     /// Routes whose backends are all suspected or down. Requests still go to them as a last resort.
     #[serde(default)]
-    pub last_resort_routes: Vec<EmptyRouteView>,
+    pub last_resort_routes: Vec<RouteView>,
     /// Whether this is a balancer that knows backends, and each of them is gone or fails its health check.
     #[serde(default)]
     pub all_backends_fail: bool,
@@ -212,9 +212,9 @@ pub struct RefusedView {
     pub remedy: String,
 }
 
-/// A route without a healthy backend.
+/// Identifies a route in the status, such as one without a healthy backend.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct EmptyRouteView {
+pub struct RouteView {
     /// The application that the route belongs to.
     pub app: String,
     /// The listen port.
