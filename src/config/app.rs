@@ -14,7 +14,7 @@ use std::time::Duration;
 
 pub use files::FilesConfig;
 use rules::RuleReader;
-use scrimp_discovery::Engine;
+use scrimp_external_discovery::Engine;
 use scrimp_health::{Check, CheckOptions};
 use scrimp_model::app::{
     App, AppLimits, AppSettings, AppState, Offer, OfferError, PolicyName, Protocol, ProxyProtocol, Transport,
@@ -51,7 +51,7 @@ pub struct AppConfig {
     pub health_interval: Duration,
     /// The service discovery sources that list the application's backends, for backends that do not run scrimp. Only
     /// balancers use them.
-    pub backends: Vec<scrimp_discovery::Source>,
+    pub backends: Vec<scrimp_external_discovery::Source>,
     /// The directory that this node serves at `app.port`. Such an application needs no program, even with port `auto`.
     pub files: Option<FilesConfig>,
     /// The files that the key `users` refers to, in the application and in its rules. Their content is in `app`.
@@ -119,7 +119,7 @@ pub(super) fn read(mut section: Section<'_>) -> Option<PositionedApp> {
     let domains = section.take_list("domains", value::parse::<DomainPattern>).unwrap_or_default();
     let paths =
         section.take_non_empty_list("path", value::parse::<PathPrefix>).unwrap_or_else(|| vec![PathPrefix::root()]);
-    let backends = section.take_list("backends", value::parse::<scrimp_discovery::Source>).unwrap_or_default();
+    let backends = section.take_list("backends", value::parse::<scrimp_external_discovery::Source>).unwrap_or_default();
     let program = section.take_or("program", None, |node| value::parse(node).map(Some));
     let weight = section.take_or("weight", Weight::default(), weight);
     let files = files::read(&mut section);

@@ -5,7 +5,7 @@ use std::ffi::OsStr;
 use std::fmt::Write as _;
 use std::path::Path;
 
-use scrimp_discovery::Engine;
+use scrimp_external_discovery::Engine;
 use scrimp_model::member::Role;
 use scrimp_model::name::{ClusterName, NodeName, SiteName};
 use scrimp_model::redact;

@@ -55,7 +55,7 @@ pub use log::LogConfig;
 pub use node::{GOSSIP_PORT, NodeConfig, RestartPolicy, host_name};
 pub use program::{PROGRAMS_MAX, ProcessConfig, ProgramConfig, ProgramSyntax, WrittenProcess};
 pub use reload::{check_deploy, check_moves, check_permissions, check_reload, restart_needed};
-pub use scrimp_discovery::Engine;
+pub use scrimp_external_discovery::Engine;
 use scrimp_model::member::Role;
 use scrimp_model::tunnel::Use;
 use scrimp_sys::state_file::StateDirectory;

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use scrimp_config::AppConfig;
-use scrimp_discovery::{Container, Containers, Engine};
+use scrimp_external_discovery::{Container, Containers, Engine};
 use scrimp_model::Failure;
 use scrimp_model::app::Transport;
 use scrimp_report::ListReport;
@@ -71,7 +71,7 @@ async fn follow(
         }
     };
 
-    tokio::join!(scrimp_discovery::follow_containers(engine, containers, stopping), offer);
+    tokio::join!(scrimp_external_discovery::follow_containers(engine, containers, stopping), offer);
 }
 
 /// Returns the applications of the healthy containers with their published ports, and an error for each invalid label.

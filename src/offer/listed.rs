@@ -8,8 +8,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use scrimp_config::AppConfig;
-use scrimp_discovery::saved_lists::{self, SavedLists};
-use scrimp_discovery::{Source, SourceState, SourceStates};
+use scrimp_external_discovery::saved_lists::{self, SavedLists};
+use scrimp_external_discovery::{Source, SourceState, SourceStates};
 use scrimp_health::Target;
 use scrimp_model::Failure;
 use scrimp_model::app::{App, AppState, Offer};
@@ -101,7 +101,7 @@ async fn follow(
             }
 
             let stop = CancellationToken::new();
-            tokio::spawn(scrimp_discovery::follow(source.clone(), states.clone(), stop.clone()));
+            tokio::spawn(scrimp_external_discovery::follow(source.clone(), states.clone(), stop.clone()));
             readers.insert(source.clone(), stop.drop_guard());
         }
 

@@ -133,7 +133,7 @@ fn paths_are_opened_in_one_place() {
         "sys/procfs.rs",
         "sys/dns.rs",
         "spot/watch.rs",
-        "discovery/admission.rs",
+        "external-discovery/admission.rs",
         "supervisor/process/family.rs",
         "supervisor/process/output.rs",
         // The node's own directories: for its state, for its admin socket, and that of the generated file.

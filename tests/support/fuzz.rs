@@ -43,7 +43,7 @@ pub const TARGETS: [(&str, Target); 16] = [
 /// selects the parser.
 fn directories(bytes: &[u8]) {
     if let Some((kind, response)) = bytes.split_first() {
-        scrimp_discovery::testing::read_response(*kind, response);
+        scrimp_external_discovery::testing::read_response(*kind, response);
     }
 }
 

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use scrimp_config::{AppConfig, Config, Mode};
-use scrimp_discovery::saved_lists::SavedLists;
+use scrimp_external_discovery::saved_lists::SavedLists;
 use scrimp_generate::workers::Program;
 use scrimp_judge::WatchReports;
 use scrimp_model::outlier::Findings;
