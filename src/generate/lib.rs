@@ -451,7 +451,7 @@ struct Run {
 /// The result of writing and loading one file.
 struct Attempt {
     outcome: Result<Outcome, Error>,
-    /// Warnings about what the file leaves out or does not serve as configured.
+    /// Warnings about what the file leaves out or does not serve as configured, and about too many old workers.
     warnings: Vec<Failure>,
 }
 

@@ -473,7 +473,7 @@ impl App {
         Arc::make_mut(&mut self.settings)
     }
 
-    /// Whether the application can be limited to certain domains: its clients send a host name.
+    /// Whether the application can be limited to certain domains: its clients can send a host name.
     #[must_use]
     pub fn has_domains(&self) -> bool {
         self.protocol == Protocol::Tcp || self.protocol.transport() == Transport::Http

@@ -218,7 +218,7 @@ const STREAM_MODULE: &str = "/usr/lib/nginx/modules/ngx_stream_module.so";
 /// Number of nginx's worker processes.
 const WORKERS: usize = 2;
 
-/// A real nginx with its own directory. It neither reads nor writes files of the system's nginx.
+/// A real nginx with its own directory. It does not use the configuration of the system's nginx.
 pub struct Nginx {
     pub directory: TempDir,
     child: Option<Child>,

@@ -52,9 +52,9 @@ pub struct Endpoint {
     pub condition: Condition,
     /// The load counters of this balancer for the endpoint.
     pub load: Arc<Load>,
-    /// Whether `load` has already been replaced since the node went down. Replacing it cuts the open requests, which
-    /// must happen only once: a tunnelled backend that is down still serves as a last resort, and alternates between
-    /// healthy and down as its [`EVIDENCE`] comes and goes.
+    /// Whether `load` has already been replaced since the node went down. Replacing it makes open requests fail over,
+    /// which must happen only once: a tunnelled backend that is down still serves as a last resort, and alternates
+    /// between healthy and down as its [`EVIDENCE`] comes and goes.
     is_load_renewed: bool,
     /// The value of [`Load::failures`] when `condition` began.
     former_failures: u64,
@@ -269,8 +269,8 @@ impl<'a> Endpoints<'a> {
 
         let is_renewed =
             last.is_some_and(|last| last.is_load_renewed) && HealthReason::of(member).health() == BackendHealth::Down;
-        // When the node goes down, replace its load counters, but only once. That aborts its open requests, which would
-        // never get a response.
+        // When the node goes down, replace its load counters, but only once. That makes its open requests, which may
+        // never get a response, fail over if they are safe to retry.
         let goes_down = !is_renewed && reason.health() == BackendHealth::Down;
 
         let sites = sites(member, app);
