@@ -60,7 +60,7 @@ fn accepts_pause_until_descriptors_are_free() {
     assert!((failures as f64) < limit, "accepts are retried too often: {failures} in {took:?}, {accepted} succeeded");
     drop(clients);
     setrlimit(Resource::Nofile, Rlimit { current: hard, maximum: hard }).unwrap();
-    promise::time("processor time in 500 ms without descriptors", used, Duration::from_millis(250));
+    promise::time("CPU time in 500 ms without descriptors", used, Duration::from_millis(250));
     until("the proxy serves again", || {
         TcpStream::connect(proxy.address(port)).is_ok_and(|client| {
             client.set_read_timeout(Some(SOON)).unwrap();

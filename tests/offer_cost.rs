@@ -315,7 +315,7 @@ fn long_lists_of_clients_take_at_most_16_mb() {
 
 /// A rule takes about 20 bytes in gossip, and 300 when it is decoded.
 #[test]
-#[ignore = "slow: 6 s of processor time"]
+#[ignore = "slow: 6 s of CPU time"]
 fn many_short_rules_take_at_most_16_mb() {
     let _alone = alone();
     for rules in [9, RULES_MAX] {
@@ -343,14 +343,14 @@ fn exceeds_budget(template: Option<TemplateSource>, offers: impl IntoIterator<It
     let (mut balancer, start) = (Balancer::new(template), cpu_time());
     let (_, bytes) = peak(|| balancer.follow(&runs));
     println!("{bytes} bytes, {} refusals", balancer.pools.refused.len());
-    promise::time("processor time for the offers", cpu_time().saturating_sub(start), TIME_MAX);
+    promise::time("CPU time for the offers", cpu_time().saturating_sub(start), TIME_MAX);
     assert!(bytes <= BYTES_MAX, "{bytes} bytes");
     balancer.pools.refused.iter().any(|refused| refused.reason.contains("MiB on the balancer"))
 }
 
 /// The rules of all applications on one route are merged into one table, once for each spelling of the path.
 #[test]
-#[ignore = "slow: 4 s of processor time"]
+#[ignore = "slow: 4 s of CPU time"]
 fn many_rules_for_one_route_are_cheap() {
     let _alone = alone();
     let shared = Shape { hosts: Hosts::Shared, has_one_name: true, are_paths_alike: true, ..Shape::plain() };
@@ -482,7 +482,7 @@ fn number_that_nginx_cannot_read_is_refused() {
 
 /// Each of the 70 keys stays within its own budget, but their sum is large.
 #[test]
-#[ignore = "slow: 22 s of processor time"]
+#[ignore = "slow: 22 s of CPU time"]
 fn file_is_written_although_many_keys_add_up() {
     let _alone = alone();
     let values = [Values { headers: 20, header_bytes: 190, ..Values::default() }, Values::default()];

@@ -160,7 +160,8 @@ mod tests {
     #[test]
     fn format_of_the_removals() {
         use scrimp_model::testing::{Growth, check_text};
-        let (cluster, keys) = ("shop".parse().unwrap(), [ClusterKey([1; 32])]);
+        let cluster = "shop".parse().unwrap();
+        let keys = [ClusterKey([1; 32])];
         let removals = Removals::of(keys[0].id(), [("web-3".parse().unwrap(), 2)]);
         let json = StoredRemovals::new(&removals, &cluster, &keys).to_json();
         let read = |text: &str| StoredRemovals::from_json(text.as_bytes()).ok()?.verified(&cluster, &keys).ok();

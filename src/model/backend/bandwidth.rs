@@ -179,7 +179,8 @@ mod tests {
     #[test]
     fn clients_get_equal_shares_whatever_their_transfers() {
         let bytes = transferred(&[1, 1, 5], Duration::from_secs(20));
-        let (least, most) = (*bytes.iter().min().unwrap(), *bytes.iter().max().unwrap());
+        let least = *bytes.iter().min().unwrap();
+        let most = *bytes.iter().max().unwrap();
         assert!(most * 10 <= least * 11, "{bytes:?}");
     }
 

@@ -194,7 +194,8 @@ mod tests {
     #[test]
     fn format_of_the_sticky_cookie() {
         use crate::testing::{Growth, check_format};
-        let (key, app) = (CookieKey::of(&ClusterKey([1; 32])), "shop".parse().unwrap());
+        let key = CookieKey::of(&ClusterKey([1; 32]));
+        let app = "shop".parse().unwrap();
         let cookie =
             Cookie { machine: key.digest("machine", "web-1"), backend: key.backend_number(([10, 0, 0, 1], 80).into()) };
         check_format("cookie-sticky", Growth::Never, format!("{}={cookie}", Cookie::name(&app)), |line| {

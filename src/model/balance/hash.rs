@@ -182,7 +182,8 @@ mod tests {
             let all = many(count, |_| 100);
             let mut fewer = all.clone();
             let gone = fewer.remove(leaves).address;
-            let (old, new) = (Ring::new(&all), Ring::new(&fewer));
+            let old = Ring::new(&all);
+            let new = Ring::new(&fewer);
 
             let mut moved = 0;
             for host in 0..20_000 {
@@ -226,7 +227,9 @@ mod tests {
         let all = many(5, |at| [1, 50, 100, 300, 1000][at]);
         let mut heavier = all.clone();
         heavier[1] = Arc::new(Backend { weight: 500.try_into().unwrap(), ..Backend::clone(&all[1]) });
-        let (old, new, fewer) = (Ring::new(&all), Ring::new(&heavier), Ring::new(&all[..4]));
+        let old = Ring::new(&all);
+        let new = Ring::new(&heavier);
+        let fewer = Ring::new(&all[..4]);
 
         for host in 0..5000 {
             let before = served(&old, &all, host, &[]);

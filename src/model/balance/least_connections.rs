@@ -95,7 +95,7 @@ mod tests {
     #[test]
     fn turn_continues_when_the_list_changes() {
         let client = IpAddr::from([1, 1, 1, 1]);
-        let (a, b, c) = (backend(1, 100), backend(2, 100), backend(3, 100));
+        let [a, b, c] = [1, 2, 3].map(|number| backend(number, 100));
         let all = [a.clone(), b.clone(), c.clone()];
         let first = Balancer::new(PolicyName::LeastConnections, &all);
         assert_eq!(first.pick(&all, client, &[]), Some(0));

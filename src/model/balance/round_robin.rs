@@ -207,7 +207,7 @@ mod tests {
     #[test]
     fn turn_continues_when_the_list_changes() {
         let pick = |balancer: &Balancer, set: &[_]| balancer.pick(set, [1, 1, 1, 1].into(), &[]).unwrap();
-        let (a, b, c, d) = (backend(1, 1), backend(2, 1), backend(3, 1), backend(4, 1));
+        let [a, b, c, d] = [1, 2, 3, 4].map(|number| backend(number, 1));
         let abd = [a.clone(), b.clone(), d.clone()];
         let first = Balancer::new(PolicyName::RoundRobin, &abd);
         assert_eq!(pick(&first, &abd), 0);

@@ -202,7 +202,8 @@ mod tests {
 
     #[test]
     fn changed_reason_of_an_application_is_logged() {
-        let (refused, missing) = (Some("connection refused"), Some("GET /up returns 404"));
+        let refused = Some("connection refused");
+        let missing = Some("GET /up returns 404");
         let steps = [(0, None), (60, refused), (70, missing), (75, missing), (80, missing), (90, missing), (120, None)];
 
         assert_eq!(

@@ -103,7 +103,7 @@ fn at_once(count: usize, work: fn()) -> f64 {
 }
 
 #[test]
-#[ignore = "benchmark: measures processor time; needs namespaces"]
+#[ignore = "benchmark: measures CPU time; needs namespaces"]
 fn tunnel_costs_little_processor_time() {
     let [direct, tunnel] = MeasuredPath::both(false);
     let keep_alive = || {
@@ -122,10 +122,10 @@ fn tunnel_costs_little_processor_time() {
     for (number, (what, load, limit)) in rows.into_iter().enumerate() {
         let rounds: Vec<_> = (0..ROUNDS).map(|_| (direct.cpu(load), tunnel.cpu(load))).collect();
         let ratio = median(rounds.iter().map(|(direct, tunnel)| tunnel[0] / direct[0]));
-        promise::at_most(&format!("the balancer's processor time for {what}"), ratio, limit, "× direct");
+        promise::at_most(&format!("the balancer's CPU time for {what}"), ratio, limit, "× direct");
         if number == 0 {
             let ratio = median(rounds.iter().map(|(_, [balancer, backend])| backend / balancer));
-            promise::at_most(&format!("the backend's processor time for {what}"), ratio, 1.0, "× balancer");
+            promise::at_most(&format!("the backend's CPU time for {what}"), ratio, 1.0, "× balancer");
         }
     }
 }

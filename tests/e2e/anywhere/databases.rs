@@ -318,8 +318,8 @@ fn pgbench_costs_no_more_than_two_hops_of_ssh() {
         [1e6 / rate, (used(name) - before) / 1e7]
     };
     let rounds: Vec<_> = (0..ROUNDS).map(|_| [("scrimp", 5432), ("ssh", 5433)].map(measure)).collect();
-    println!("latency and processor time of a query in µs, with scrimp and with ssh: {rounds:.0?}");
-    for (at, what) in ["latency", "processor time"].into_iter().enumerate() {
+    println!("latency and CPU time of a query in µs, with scrimp and with ssh: {rounds:.0?}");
+    for (at, what) in ["latency", "CPU time"].into_iter().enumerate() {
         let mut ratios: Vec<f64> = rounds.iter().map(|[ours, theirs]| ours[at] / theirs[at]).collect();
         ratios.sort_by(f64::total_cmp);
         promise::at_most(&format!("{what} of pgbench -S, to two hops of ssh -L"), ratios[ROUNDS / 2], 1.0, "times");

@@ -80,8 +80,8 @@ fn open_page_costs_little() {
     assert_eq!(page.text("#connection"), "Live");
     let share = open.saturating_sub(idle).as_secs_f64() / WINDOW.as_secs_f64();
     let kib = open_kib.saturating_sub(idle_kib);
-    assert!(!idle.is_zero(), "this kernel reports no processor time in /proc/PID/task/TID/schedstat");
-    promise::at_most("processor time for an open status page", share * 100.0, 0.1, "% of a core");
+    assert!(!idle.is_zero(), "this kernel reports no CPU time in /proc/PID/task/TID/schedstat");
+    promise::at_most("CPU time for an open status page", share * 100.0, 0.1, "% of a core");
     promise::at_most("data for an open status page", kib as f64, 300.0, "KiB");
     promise::idle_memory("all memory with an open status page", site.lb.resident_kib() as f64);
 }

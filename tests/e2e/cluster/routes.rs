@@ -1,4 +1,4 @@
-//! All balancers know the same routes, also after a restart, an upgrade, and the replacement of all balancers.
+//! All balancers know the same routes, even after a restart, an upgrade, and the replacement of all balancers.
 
 use std::fs;
 use std::net::TcpStream;

@@ -141,7 +141,7 @@ fn unknown_required_setting_refuses_only_its_application() {
 }
 
 #[test]
-#[ignore = "benchmark: measures processor time"]
+#[ignore = "benchmark: measures CPU time"]
 fn applications_that_are_down_cost_little() {
     let (cluster, port) = (Cluster::new(), support::free_port());
     let app = |number| format!("[[app]]\nname = 'app-{number}'\nport = {port}\ndomains = ['{number}.example']\n");
@@ -150,7 +150,7 @@ fn applications_that_are_down_cost_little() {
     // Measure the first 10 s, in which the probes are most frequent.
     std::thread::sleep(Duration::from_secs(10).saturating_sub(backend.started.elapsed()));
     support::promise::time(
-        "processor time for 180 closed applications in 10 s",
+        "CPU time for 180 closed applications in 10 s",
         backend.cpu_time(),
         Duration::from_millis(1500),
     );

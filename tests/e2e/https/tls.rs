@@ -279,7 +279,7 @@ for _ in $(seq 200); do [ -s "$file" ] || sleep 0.1; done | openssl "$@"
 "#;
 
 #[test]
-#[ignore = "long: needs testssl.sh, which takes 20 s of processor time"]
+#[ignore = "long: needs testssl.sh, which takes 20 s of CPU time"]
 fn testssl_finds_no_issue_above_low() {
     let testssl = require::program("testssl");
     require::program("openssl");

@@ -424,7 +424,7 @@ pub(super) fn cpu_time_of_workers(pid_file: &Path) -> Duration {
 }
 
 #[test]
-#[ignore = "benchmark: compares the processor time with nginx"]
+#[ignore = "benchmark: compares the CPU time with nginx"]
 fn files_cost_a_few_times_the_processor_time_of_nginx() {
     let cluster = Cluster::new();
     let (root, at, ports) = (cluster.path("site"), cluster.listen(), [free_port(), free_port()]);
@@ -454,7 +454,7 @@ fn files_cost_a_few_times_the_processor_time_of_nginx() {
         let round = |_| cost(ports[0], &|| web.cpu_time()) / cost(ports[1], &|| cpu_time_of_workers(&pid_file));
         let mut ratios = [0; 3].map(round);
         ratios.sort_by(f64::total_cmp);
-        promise::at_most(&format!("processor time for a file of {kib} KiB"), ratios[1], limit, "× nginx");
+        promise::at_most(&format!("CPU time for a file of {kib} KiB"), ratios[1], limit, "× nginx");
     }
 }
 

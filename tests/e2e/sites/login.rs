@@ -156,5 +156,5 @@ fn auth_costs_no_more_than_auth_request_of_nginx() {
         [0; 7].map(|_| cost(at.to_string(), lb.child.id()) / cost(format!("127.0.0.1:{theirs}"), peer.0.id()));
     ratios.sort_by(f64::total_cmp);
     println!("{ratios:.2?}");
-    promise::at_most("processor time of a request with auth", ratios[3], 1.0, "× nginx");
+    promise::at_most("CPU time of a request with auth", ratios[3], 1.0, "× nginx");
 }

@@ -255,7 +255,7 @@ fn balancer_recovers_after_running_out_of_descriptors() {
     let before = cpu_ticks(&lb);
     std::thread::sleep(Duration::from_millis(500));
     let used = cpu_ticks(&lb) - before;
-    promise::at_most("processor time in 0.5 s at the limit", used as f64 * 10.0, 100.0, "ms");
+    promise::at_most("CPU time in 0.5 s at the limit", used as f64 * 10.0, 100.0, "ms");
     drop(clients);
     eventually("the failed accepts are counted", || {
         lb.metric("scrimp_accept_failures_total").is_some_and(|count| count > 0.0)

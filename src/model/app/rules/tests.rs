@@ -149,7 +149,8 @@ fn path_then_exact_then_extension_then_method_decides() {
 
 #[test]
 fn login_server_of_most_backends_counts() {
-    let (one, other) = ("rule=/a auth=one.example", "auth=other.example rule=/b respond=404");
+    let one = "rule=/a auth=one.example";
+    let other = "auth=other.example rule=/b respond=404";
     assert_eq!(
         ["/a", "/b"].map(|path| values(&merge(&[one, one, other], 3), path)),
         ["one.example", "other.example 404"]
@@ -235,7 +236,8 @@ fn redirects_need_all_ready_backends() {
 
 #[test]
 fn each_backend_keeps_its_own_response_values() {
-    let (most, other) = ("header=A:1", "strip-path=true rule=/x header=A:2 timeout=9");
+    let most = "header=A:1";
+    let other = "strip-path=true rule=/x header=A:2 timeout=9";
     let table = merge(&[most, most, other], 3);
     let header = |backend: Option<&AppSettings>| {
         table.find("GET", &RequestPath::read("/x"), false).values.of_backend(backend).headers.as_slice()[0].to_string()
@@ -337,7 +339,8 @@ fn malformed_values_are_refused() {
 
     let line = |name: &str| format!("{name}:{}\n", hash("x"));
     let long: String = (0..65).map(|number| line(&number.to_string())).collect();
-    let (costly, twice) = (line("a").replace("$10$", "$15$"), line("a").repeat(2));
+    let costly = line("a").replace("$10$", "$15$");
+    let twice = line("a").repeat(2);
     for text in ["", "# none\n", "a:secret", "secret", "a:$apr1$secret$x", &line("a b"), &costly, &twice, &long] {
         let error = text.parse::<Users>().unwrap_err();
         assert!(!error.contains("secret") && !error.contains("xxx"), "{error}");

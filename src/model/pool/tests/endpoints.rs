@@ -437,7 +437,7 @@ fn load_is_cancelled_after_an_unpublished_absence() {
     let nodes = [node(1, &[app("a", &[], "/")])];
     let first = pools(&nodes);
     // The node disappears and returns, but the pools without it are never passed to `update_loads`. Its old `Load` must
-    // be cancelled all the same.
+    // be cancelled anyway.
     let back = next(&next(&first, &[]), &nodes);
     first.update_loads(&back);
     assert!(first.loads().all(|load| load.removed.is_cancelled()));

@@ -76,5 +76,5 @@ fn wordpress_costs_as_much_as_with_nginx() {
     paste(&lab, &blocks(GUIDE)[..1]);
     let output = run(&lab, WEB, include_str!("php_cost.sh"));
     let ratio = output.lines().last().unwrap().parse().unwrap();
-    promise::at_most("processor time of a WordPress page", ratio, 1.1, "times that with nginx");
+    promise::at_most("CPU time of a WordPress page", ratio, 1.1, "times that with nginx");
 }

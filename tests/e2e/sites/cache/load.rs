@@ -51,7 +51,7 @@ fn crawler_and_slow_clients_neither_evict_the_front_page_nor_pass_the_budget() {
 }
 
 #[test]
-#[ignore = "benchmark: compares the processor time with nginx"]
+#[ignore = "benchmark: compares the CPU time with nginx"]
 fn hit_costs_no_more_than_in_nginx() {
     let (blog, mut nginx, port) = (Blog::start("workers = 1", "cache=1h"), Nginx::prepare(), free_port());
     let (target, origin) = (nginx.config(TemplateSource::Nginx).target, blog.site.origins[0].port());
@@ -76,7 +76,7 @@ fn hit_costs_no_more_than_in_nginx() {
         let of_nginx = || cost(format!("127.0.0.1:{port}"), &|| cpu_time_of_workers(&folder.join("nginx.pid")));
         let mut ratios = [(); 5].map(|()| cost(blog.site.listen.to_string(), &|| blog.site.lb.cpu_time()) / of_nginx());
         ratios.sort_by(f64::total_cmp);
-        promise::at_most(&format!("processor time for a hit of {bytes} bytes"), ratios[2], 1.0, "× nginx");
+        promise::at_most(&format!("CPU time for a hit of {bytes} bytes"), ratios[2], 1.0, "× nginx");
     }
     assert!(blog.app.count.load(super::SeqCst) < 100);
 }
