@@ -1,5 +1,5 @@
-//! Watches the certificates that the user provides in files. Reports when they expire soon or cannot be read, and notices
-//! when they change, so that a renewal by certbot or another tool needs no reload.
+//! Watches the certificates that the user provides in files. Reports when they expire soon or cannot be read, and
+//! notices when they change, so that a renewal by certbot or another tool needs no reload.
 
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};

@@ -215,8 +215,8 @@ impl Record {
         }
     }
 
-    /// Drops the steps that are too old for the time axes ending at `end`, and then the empty series of applications and
-    /// backends that are gone.
+    /// Drops the steps that are too old for the time axes ending at `end`, and then the empty series of applications
+    /// and backends that are gone.
     fn prune(&mut self, end: SystemTime) {
         for (counted, range) in self.counted.iter_mut().zip(Range::ALL) {
             counted.prune(range.axis(), end);

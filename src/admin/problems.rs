@@ -69,16 +69,16 @@ pub async fn follow(mut sources: Sources) {
 
         let due = sources.problems.log_due(Instant::now());
         tokio::select! {
-                    () = changed(Some(&mut sources.roster)) => {}
-                    () = changed(Some(&mut sources.join)) => {}
-                    () = changed(Some(&mut sources.seeds)) => {}
-                    () = changed(sources.pools.as_mut()) => {}
-                    () = changed(sources.listeners.as_mut()) => {}
-                    () = changed(sources.generate.as_mut()) => {}
-                    () = changed(sources.lists.as_mut()) => {}
-                    () = changed(sources.local_apps.as_mut()) => {}
-                    () = sleep_until(due) => {}
-        () = sleep(UPDATE_INTERVAL_MAX) => {}
+            () = changed(Some(&mut sources.roster)) => {}
+            () = changed(Some(&mut sources.join)) => {}
+            () = changed(Some(&mut sources.seeds)) => {}
+            () = changed(sources.pools.as_mut()) => {}
+            () = changed(sources.listeners.as_mut()) => {}
+            () = changed(sources.generate.as_mut()) => {}
+            () = changed(sources.lists.as_mut()) => {}
+            () = changed(sources.local_apps.as_mut()) => {}
+            () = sleep_until(due) => {}
+            () = sleep(UPDATE_INTERVAL_MAX) => {}
         }
         sleep(UPDATE_INTERVAL_MIN).await;
     }

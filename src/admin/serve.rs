@@ -130,15 +130,15 @@ async fn accept_all<F, S, A>(
         let is_full = connections.len() >= CONNECTIONS_MAX;
 
         tokio::select! {
-                    () = shutdown.cancelled() => break,
-                    _ = connections.join_next(), if is_full => {}
-                    accepted = accept(), if !is_full => match accepted {
-                        Ok((stream, _)) => {
-                            connections.spawn(serve_connection(stream, router.clone(), shutdown.clone()));
-                        }
-        Err(_) => sleep(ACCEPT_RETRY_DELAY).await,
-                    },
+            () = shutdown.cancelled() => break,
+            _ = connections.join_next(), if is_full => {}
+            accepted = accept(), if !is_full => match accepted {
+                Ok((stream, _)) => {
+                    connections.spawn(serve_connection(stream, router.clone(), shutdown.clone()));
                 }
+                Err(_) => sleep(ACCEPT_RETRY_DELAY).await,
+            },
+        }
     }
 
     drop(file);
@@ -174,10 +174,10 @@ async fn serve_connection(stream: impl AsyncRead + AsyncWrite + Unpin, router: R
 
     let mut connection = std::pin::pin!(connection);
     tokio::select! {
-            _ = connection.as_mut() => return,
-    () = timed_out => {}
-            () = shutdown.cancelled() => {}
-        }
+        _ = connection.as_mut() => return,
+        () = timed_out => {}
+        () = shutdown.cancelled() => {}
+    }
 
     connection.as_mut().graceful_shutdown();
     let _ = timeout(GRACE, connection).await;

@@ -611,7 +611,8 @@ pub(super) fn keys(sources: &Sources) -> Vec<KeyView> {
     views
 }
 
-/// Returns the id of the cluster key with which `member` encrypts. `None` if that is not known, or if this node has no key.
+/// Returns the id of the cluster key with which `member` encrypts. `None` if that is not known, or if this node has no
+/// key.
 fn key_of(member: &Member, roster: &Roster, report: &KeyReport) -> Option<String> {
     let preferred = report.own.first()?;
     let key = if member.id == roster.me { preferred } else { &report.members.get(&member.id)?.sealed_with };

@@ -394,9 +394,9 @@ pub struct BackendView {
     pub address: String,
     /// How this balancer reaches the backend: `tunnel` or `direct`. `None` on a backend, and if the offer is refused.
     pub via: Option<String>,
-    /// `ready`, `starting`, `draining`, `suspected` (gets requests only as a last resort) or `ejected` (fails requests that the
-    /// others serve, and gets only a few as trials).
-    /// A backend that gets no requests because its node has vanished is `down`, for an hour.
+    /// `ready`, `starting`, `draining`, `suspected` (gets requests only as a last resort) or `ejected` (fails requests
+    /// that the others serve, and gets only a few as trials). A backend that gets no requests because its node has
+    /// vanished is `down`, for an hour.
     pub state: String,
     /// Whether outlier detection has ejected it.
     #[serde(skip)]
@@ -507,8 +507,8 @@ pub struct OverviewView {
     pub events: EventsView,
 }
 
-/// The traffic of the last 5 minutes, hour or day, on one time axis. The lists are empty if this node counts no requests:
-/// on a backend, or if nginx serves them.
+/// The traffic of the last 5 minutes, hour or day, on one time axis. The lists are empty if this node counts no
+/// requests: on a backend, or if nginx serves them.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct HistoryView {

@@ -1,5 +1,5 @@
-//! `scrimp status`, `members`, `apps`, `errors`, `reload`, `remove` and `healthcheck`: commands that call the admin API of the
-//! running node.
+//! `scrimp status`, `members`, `apps`, `errors`, `reload`, `remove` and `healthcheck`: commands that call the admin API
+//! of the running node.
 
 use std::time::SystemTime;
 

@@ -1,4 +1,5 @@
-//! The steps that `scrimp init` and `scrimp join` share: check this machine, write `/etc/scrimp`, and start the services.
+//! The steps that `scrimp init` and `scrimp join` share: check this machine, write `/etc/scrimp`, and start the
+//! services.
 
 pub(super) mod ports;
 pub(super) mod program;

@@ -128,31 +128,31 @@ impl Driver {
             problems::set_long_ttls(&calls.ttls, &settings);
 
             tokio::select! {
-                            Ok(()) = reloads.changed() => {
-            let new = reloads.get_and_update();
-            let now = Instant::now();
+                Ok(()) = reloads.changed() => {
+                    let new = reloads.get_and_update();
+                    let now = Instant::now();
 
-            calls.configure(&new, &self.node);
-            core.configure(self.setup(&new, &calls), now);
-            reads.retain(&new);
-            settings = new;
-                            }
-                            (call, result) = calls.next() => {
-                                let counters = &self.handle.counters;
-                                if result.is_ok() {
-                                    counters.calls_succeeded.inc();
-                                    reads.note(&call);
-                                } else {
-                                    counters.calls_failed.inc();
-                                }
+                    calls.configure(&new, &self.node);
+                    core.configure(self.setup(&new, &calls), now);
+                    reads.retain(&new);
+                    settings = new;
+                }
+                (call, result) = calls.next() => {
+                    let counters = &self.handle.counters;
+                    if result.is_ok() {
+                        counters.calls_succeeded.inc();
+                        reads.note(&call);
+                    } else {
+                        counters.calls_failed.inc();
+                    }
 
-                                core.finish(call.id, result, Instant::now());
-                            }
-                            Ok(()) = own.changed() => {}
-                            Ok(()) = others.changed() => {}
-                            Ok(()) = probes.changed() => {}
-                            () = sleep_until(core.due()) => {}
-                        }
+                    core.finish(call.id, result, Instant::now());
+                }
+                Ok(()) = own.changed() => {}
+                Ok(()) = others.changed() => {}
+                Ok(()) = probes.changed() => {}
+                () = sleep_until(core.due()) => {}
+            }
         }
     }
 

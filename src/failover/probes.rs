@@ -1,5 +1,5 @@
-//! Probes the ready path at the public addresses of the other balancers, twice a second. Also tests port 443 of those that
-//! serve HTTPS, and probes each floating address that is on no interface of this machine.
+//! Probes the ready path at the public addresses of the other balancers, twice a second. Also tests port 443 of those
+//! that serve HTTPS, and probes each floating address that is on no interface of this machine.
 //!
 //! [`Probes`] has the addresses of all balancers that have not left, even silent ones, and the *suspects*: the
 //! addresses to which DNS records and floating addresses lead. It never has a forbidden address. It lacks IPv6

@@ -179,8 +179,8 @@ const RECHECK: Duration = Duration::from_secs(10);
 /// Retry interval while nginx or HAProxy is not running.
 const RETRY_NOT_RUNNING: Duration = Duration::from_secs(5);
 
-/// Renders the configuration for `pools` and the certificates from ACME, as [`Generator`] does. Writes nothing, and needs
-/// neither the target's directory nor nginx.
+/// Renders the configuration for `pools` and the certificates from ACME, as [`Generator`] does. Writes nothing, and
+/// needs neither the target's directory nor nginx.
 ///
 /// # Errors
 /// The template or a certificate cannot be used.

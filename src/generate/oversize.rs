@@ -1,4 +1,5 @@
-//! Leaves out the sites of the largest backends while a file would be too large, so that it is still written for the others.
+//! Leaves out the sites of the largest backends while a file would be too large, so that it is still written for the
+//! others.
 //!
 //! `scrimp_model::pool` already limits the size of each backend's offer, but that does not bound the file. Offers add
 //! up, each certificate needs another server block, and an application for any host is repeated in every server block.

@@ -1,8 +1,8 @@
 //! Detects whether nginx or HAProxy has loaded a new configuration, by its worker processes.
 //!
 //! A reload returns before the configuration is loaded. If loading fails, for example because another program uses a
-//! listen port, the old configuration stays in use, and the reason is only in an error log. If it succeeds, there are new
-//! workers. They are recognized in `/proc`. If no worker is visible there, the reload counts as successful.
+//! listen port, the old configuration stays in use, and the reason is only in an error log. If it succeeds, there are
+//! new workers. They are recognized in `/proc`. If no worker is visible there, the reload counts as successful.
 //!
 //! Only children of the reloaded master process count, because another nginx or HAProxy may run on this machine, and
 //! any user can start a process that looks like a worker.

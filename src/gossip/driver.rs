@@ -187,9 +187,9 @@ impl Driver {
             }
         };
         tokio::select! {
-        () = event_loop.run() => Ok(()),
-        // Without the listener, no backend can open a tunnel. So its failure is a failure of the gossip.
-        () = listener_stopped => Err(std::io::Error::other("the TCP listener has stopped")),
+            () = event_loop.run() => Ok(()),
+            // Without the listener, no backend can open a tunnel. So its failure is a failure of the gossip.
+            () = listener_stopped => Err(std::io::Error::other("the TCP listener has stopped")),
         }
     }
 }

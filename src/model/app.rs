@@ -264,8 +264,8 @@ pub struct App {
 
 /// Whether a backend can take requests for an application.
 ///
-/// A drain begins with `Finishing` and goes on to `Pausing` or `Draining`, or to `Closing` at its deadline. Users see all
-/// four as `draining`.
+/// A drain begins with `Finishing` and goes on to `Pausing` or `Draining`, or to `Closing` at its deadline. Users see
+/// all four as `draining`.
 // Gossip encodes a variant by its index, so never reorder them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]

@@ -232,8 +232,9 @@ fn is_path_prefix(text: &str) -> bool {
             || rest.split('/').all(|segment| is_word(segment, 256, b"_-.~") && !matches!(segment, "." | "..")))
 }
 
-/// A host name of letters, digits, hyphens and underscores, in lower case, at most 253 bytes. RFC 1123 has no underscores,
-/// but browsers, nginx and Docker use such names too. An international name is converted to its ASCII form (`xn--…`).
+/// A host name of letters, digits, hyphens and underscores, in lower case, at most 253 bytes. RFC 1123 has no
+/// underscores, but browsers, nginx and Docker use such names too. An international name is converted to its ASCII form
+/// (`xn--…`).
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct Hostname(Box<str>);

@@ -1,8 +1,8 @@
 //! The identity of a node: its pass, and the key that proves it.
 //!
-//! A balancer issues a [`Pass`] to each machine that it invites. The machine's [`BackendKey`] is derived from the cluster
-//! key and the digest of the pass. So each balancer can check each backend without a list of members, and a backend
-//! cannot change its pass. A node that has the cluster key issues its own pass. This module does no I/O.
+//! A balancer issues a [`Pass`] to each machine that it invites. The machine's [`BackendKey`] is derived from the
+//! cluster key and the digest of the pass. So each balancer can check each backend without a list of members, and a
+//! backend cannot change its pass. A node that has the cluster key issues its own pass. This module does no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;

@@ -190,16 +190,16 @@ impl<'t> RequestPath<'t> {
         let has_unclear_separator = self.written().contains("//") || self.written().contains(['%', ';']);
 
         self.resolved().is_empty()
-    // Some servers take `x` in `//x/admin` for a host name.
-    || self.written().starts_with("//")
-    // A backslash is not valid in a URL, and some servers treat it as a slash.
-    || self.written().contains('\\')
-    // Servers disagree on which segment `..` removes: `/a%2fb/..` and `/a//..` can each be `/a` or `/`.
-    || (self.climbs && has_unclear_separator)
-    // `%252e%252e`, `..;x` and `..%5c` become `..` on a server that decodes twice or cuts off parameters.
-    || has_hidden_dot_dot(self.resolved().as_bytes())
-    // `%2561dmin` becomes `admin` on a server that decodes twice.
-    || self.resolved().split('/').skip(1).take(depth).any(has_escaped_word_byte)
+            // Some servers take `x` in `//x/admin` for a host name.
+            || self.written().starts_with("//")
+            // A backslash is not valid in a URL, and some servers treat it as a slash.
+            || self.written().contains('\\')
+            // Servers disagree on which segment `..` removes: `/a%2fb/..` and `/a//..` can each be `/a` or `/`.
+            || (self.climbs && has_unclear_separator)
+            // `%252e%252e`, `..;x` and `..%5c` become `..` on a server that decodes twice or cuts off parameters.
+            || has_hidden_dot_dot(self.resolved().as_bytes())
+            // `%2561dmin` becomes `admin` on a server that decodes twice.
+            || self.resolved().split('/').skip(1).take(depth).any(has_escaped_word_byte)
     }
 
     /// Whether a server could match `prefix` against this path, in one of two ways:
@@ -291,8 +291,8 @@ fn resolve(path: &str) -> Option<(String, bool)> {
     Some((String::from_utf8_lossy(&resolved).into_owned(), climbs))
 }
 
-/// Whether nothing in a path can be read in two ways: no escape, parameter, backslash, doubled slash or dot segment, and
-/// only ASCII.
+/// Whether nothing in a path can be read in two ways: no escape, parameter, backslash, doubled slash or dot segment,
+/// and only ASCII.
 fn is_plain(path: &str) -> bool {
     let mut previous = 0;
     let mut has_leading_dot = false;

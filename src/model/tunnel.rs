@@ -68,8 +68,8 @@ pub struct TunnelTarget {
     pub app: AppName,
     /// The port in the offer. It distinguishes the old and the new program of an application during a restart.
     pub port: Port,
-    /// The node's IP address with `port`, for messages and for the name in the application's certificate. No request goes
-    /// there.
+    /// The node's IP address with `port`, for messages and for the name in the application's certificate. No request
+    /// goes there.
     pub node_address: SocketAddr,
 }
 
@@ -129,7 +129,8 @@ impl From<LocalAddress> for Location {
     }
 }
 
-/// The applications that this node offers, by their name and the port in the offer. The tunnel connects to nothing else.
+/// The applications that this node offers, by their name and the port in the offer. The tunnel connects to nothing
+/// else.
 pub type LocalApps = HashMap<(AppName, Port), LocalTarget>;
 
 /// An application at this node's end of the tunnel.

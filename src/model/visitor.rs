@@ -1,8 +1,8 @@
 //! The visitor cookie of the setting `challenge`. It proves that a client stores cookies and has kept its IP address.
 //! This module does no I/O.
 //!
-//! The value is `EXPIRY.MAC`, with the expiry in seconds since 1970. The MAC covers the expiry, the host and the client's
-//! network. So all balancers accept the cookie without any state, and it identifies no person.
+//! The value is `EXPIRY.MAC`, with the expiry in seconds since 1970. The MAC covers the expiry, the host and the
+//! client's network. So all balancers accept the cookie without any state, and it identifies no person.
 
 use std::net::IpAddr;
 use std::time::{Duration, SystemTime};

@@ -180,7 +180,8 @@ struct Backend {
 }
 
 impl Backend {
-    /// Starts a backend. In an upgrade, it takes over the running programs from the old process instead of starting them.
+    /// Starts a backend. In an upgrade, it takes over the running programs from the old process instead of starting
+    /// them.
     async fn start(
         config: Config,
         launcher: Option<Arc<Launcher>>,
@@ -303,8 +304,8 @@ impl Backend {
         }
     }
 
-    /// Marks edited configuration files as applied, if only their programs have changed and restarts have applied all those
-    /// changes. The status then stops asking for a reload.
+    /// Marks edited configuration files as applied, if only their programs have changed and restarts have applied all
+    /// those changes. The status then stops asking for a reload.
     fn accept_program_changes(&self) {
         let Ok(mut new) = (self.read_config)() else { return };
         let running = self.programs.configs();
@@ -370,7 +371,8 @@ impl Backend {
         }
     }
 
-    /// Checks and applies a configuration, and returns the message for the user. Running programs keep their old settings until they restart.
+    /// Checks and applies a configuration, and returns the message for the user. Running programs keep their old
+    /// settings until they restart.
     async fn apply(&mut self, new: Config) -> Result<String, Refusal> {
         let Change { new, listeners, apps, retired, servers } = self.check_change(new)?;
         let old_apps = self.offering.apps();
@@ -403,8 +405,8 @@ impl Backend {
         Ok(format!("{summary}{keys_note}{remarks}{refusals}"))
     }
 
-    /// Lists the consequences of a change of applications that the user may not expect: running programs that need a restart
-    /// to learn their new port, and domains that are no longer offered.
+    /// Lists the consequences of a change of applications that the user may not expect: running programs that need a
+    /// restart to learn their new port, and domains that are no longer offered.
     fn remarks_on_apps(&self, old_apps: &[AppConfig], new_apps: &[AppConfig]) -> Vec<String> {
         let is_running = |name: &&ProgramName| self.programs.configs().iter().any(|program| program.name == **name);
         let has_new_port =
@@ -424,7 +426,8 @@ impl Backend {
         remarks
     }
 
-    /// Replaces this process with a new one, started from the same path. Returns `None` if that fails, and this one keeps running.
+    /// Replaces this process with a new one, started from the same path. Returns `None` if that fails, and this one
+    /// keeps running.
     async fn upgrade(&self, executable: &Executable, reply: Option<ReloadReply>) -> Option<Successor> {
         let start = async {
             if let Some(obstacle) = self.programs.obstacle_to_upgrade() {
@@ -476,13 +479,14 @@ impl Backend {
         let all_finished = async { tokio::join!(file_servers.finish(), relays_finished) };
 
         tokio::select! {
-        _ = all_finished => info!("all connections are closed, exiting"),
-        () = node.wait_for_drain_deadline() => {}
+            _ = all_finished => info!("all connections are closed, exiting"),
+            () = node.wait_for_drain_deadline() => {}
         }
     }
 
-    /// Drains and stops the programs, and leaves the cluster. `exit_status` is that of the only program, if its exit has caused
-    /// the shutdown. Returns the status with which to exit, or `None` if a second stop signal has aborted the shutdown.
+    /// Drains and stops the programs, and leaves the cluster. `exit_status` is that of the only program, if its exit
+    /// has caused the shutdown. Returns the status with which to exit, or `None` if a second stop signal has aborted
+    /// the shutdown.
     async fn shut_down(self, exit_status: Option<u8>) -> Option<u8> {
         let Self { mut node, offering, programs, internal_client, use_changes: uses, file_servers: _serving, .. } =
             self;
@@ -541,18 +545,20 @@ async fn wait_for_containers(lists: &mut watch::Receiver<Arc<Vec<ListReport>>>) 
     let _ = timeout(CONTAINERS_TIMEOUT, lists.wait_for(is_read)).await;
 }
 
-/// Publishes the first offer of the new process in an upgrade, and waits until the balancers use it like that of the `old` one.
+/// Publishes the first offer of the new process in an upgrade, and waits until the balancers use it like that of the
+/// `old` one.
 ///
 /// # Errors
-/// If an application that worked fails its health check or is refused, or if a balancer is not reached by the `deadline`.
+/// If an application that worked fails its health check or is refused, or if a balancer is not reached by the
+/// `deadline`.
 async fn offer_like_old_process(
     node: &Node,
     offering: &Offering,
     old: &OldNode,
     deadline: Instant,
 ) -> Result<(), String> {
-    // The balancers keep using the applications. Check their health before the first offer, which would otherwise announce
-    // them as starting.
+    // The balancers keep using the applications. Check their health before the first offer, which would otherwise
+    // announce them as starting.
     offering.wait_until_checked().await;
     old.offered.check_health(&offering.checked())?;
 

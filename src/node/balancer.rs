@@ -1,7 +1,7 @@
 //! Runs a balancer: computes the pools from the roster, and serves them with the proxy or through nginx or HAProxy.
 //!
-//! [`start`] lists the parts of a balancer in the order in which they start. This file has the rest of its life: reloads,
-//! upgrades and the shutdown.
+//! [`start`] lists the parts of a balancer in the order in which they start. This file has the rest of its life:
+//! reloads, upgrades and the shutdown.
 
 mod acme;
 mod alerts;
@@ -66,7 +66,8 @@ pub async fn run(config: Config, read_config: ReadConfig) -> anyhow::Result<()> 
 
         let upgrade_reply = match event {
             NodeEvent::Stop => break,
-            // Exit without draining: the sooner the service manager restarts the balancer, the sooner clients are served.
+            // Exit without draining: the sooner the service manager restarts the balancer, the sooner clients are
+            // served.
             NodeEvent::PartFailed(error) => return Err(error),
             NodeEvent::Upgrade => None,
             // A reload also upgrades a service whose binary has been replaced on disk.
@@ -122,7 +123,8 @@ struct Tunnel {
 struct Certificates {
     /// Notices when a configured certificate file changes.
     files: Watcher,
-    /// Passes new cluster keys to the ACME client, and exports its certificates for an upgrade. `None` if automatic HTTPS is off.
+    /// Passes new cluster keys to the ACME client, and exports its certificates for an upgrade. `None` if automatic
+    /// HTTPS is off.
     inbox: Option<Inbox>,
 }
 
@@ -177,8 +179,8 @@ impl Balancer {
         }
     }
 
-    /// Starts the process that replaces this one, and hands it the sockets and the state. Returns its process ID, and the
-    /// connection to it.
+    /// Starts the process that replaces this one, and hands it the sockets and the state. Returns its process ID, and
+    /// the connection to it.
     async fn start_successor(&self, executable: &Executable) -> anyhow::Result<(u32, Successor)> {
         let Self { node, routing, tunnel, .. } = self;
 

@@ -95,7 +95,8 @@ struct Node {
     /// The tasks that relay tunnel traffic: one for each tunnel connection to an application of this node, and one for
     /// each connection to a loopback alias (where nginx or HAProxy enters the tunnel).
     relays: TaskTracker,
-    /// The thread that runs the tunnel. On a balancer it does nothing else, so that processing a large offer cannot delay a database query.
+    /// The thread that runs the tunnel. On a balancer it does nothing else, so that processing a large offer cannot
+    /// delay a database query.
     relay_thread: Handle,
 
     /// The admin API, from the time it is bound until it serves.
@@ -163,7 +164,8 @@ impl Node {
         let floating = config.lb.failover.floating_addresses();
         let (advertise, reason) = resolve(&config.node.advertise, bind, &floating).await.context("node.advertise")?;
 
-        // In an upgrade, both processes have the gossip's socket, so the old one must pause before this one reads from it.
+        // In an upgrade, both processes have the gossip's socket, so the old one must pause before this one reads from
+        // it.
         let old = match takeover {
             Some(mut takeover) => {
                 let old_node = takeover.begin().await?;
@@ -237,7 +239,8 @@ impl Node {
         Ok(node)
     }
 
-    /// Feeds systemd's watchdog until this process is replaced: systemd accepts notifications only from the main process of a service.
+    /// Feeds systemd's watchdog until this process is replaced: systemd accepts notifications only from the main
+    /// process of a service.
     fn start_watchdog(&mut self) {
         let replaced = self.replaced.clone();
         self.spawn_until_closed(async move {
@@ -452,7 +455,8 @@ fn warn_about_identity(config: &Config) {
     }
 }
 
-/// Runs `task` until `closed` is cancelled. It does not return earlier, because the supervisor would take that for a failure.
+/// Runs `task` until `closed` is cancelled. It does not return earlier, because the supervisor would take that for a
+/// failure.
 async fn until_closed(closed: CancellationToken, task: impl Future<Output = ()>) {
     closed.run_until_cancelled(task).await;
     closed.cancelled().await;

@@ -126,8 +126,8 @@ impl Node {
         Ok(in_use + &lost)
     }
 
-    /// Logs and reports the outcome of a reload, and sends it to the client that has requested the reload. A refusal stays
-    /// in the report until a reload succeeds.
+    /// Logs and reports the outcome of a reload, and sends it to the client that has requested the reload. A refusal
+    /// stays in the report until a reload succeeds.
     pub(super) fn finish_reload(&self, reply: Option<ReloadReply>, outcome: Result<(String, ConfigReport), Refusal>) {
         let outcome = match outcome {
             Ok((message, report)) => {

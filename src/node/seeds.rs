@@ -20,7 +20,8 @@ use crate::{Node, rejoin};
 const FOUND_MAX: usize = 16;
 
 impl Node {
-    /// Starts to read the seed stores and to contact former members. A balancer also publishes its addresses in the stores.
+    /// Starts to read the seed stores and to contact former members. A balancer also publishes its addresses in the
+    /// stores.
     pub(super) async fn start_seeds(
         &mut self,
         role: Role,
@@ -68,8 +69,9 @@ impl Node {
         Ok(())
     }
 
-    /// Starts to track the addresses of this machine, unless the user has configured a fixed one. Returns the channel with the
-    /// addresses at which other nodes may reach this one. It stays empty if the advertised address is configured.
+    /// Starts to track the addresses of this machine, unless the user has configured a fixed one. Returns the channel
+    /// with the addresses at which other nodes may reach this one. It stays empty if the advertised address is
+    /// configured.
     async fn watch_own_addresses(&mut self, bind: SocketAddr, advertise: SocketAddr) -> watch::Receiver<Vec<IpAddr>> {
         let (local, local_rx) = watch::channel(Vec::new());
         if self.config.node.finds_address() {

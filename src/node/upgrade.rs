@@ -58,8 +58,8 @@ pub(super) const FAILED: Kind = Kind::new("upgrade", Alerting::Local("upgrade"))
 pub(super) struct Executable(PathBuf);
 
 impl Executable {
-    /// Finds the path with which this process was started. A symbolic link is not followed, since an upgrade may change its
-    /// target.
+    /// Finds the path with which this process was started. A symbolic link is not followed, since an upgrade may change
+    /// its target.
     pub(super) fn current() -> Self {
         let running = env::current_exe().unwrap_or_default();
         let named = env::args_os().next().and_then(|name| absolute(name).ok());

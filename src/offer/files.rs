@@ -30,7 +30,8 @@ impl FileServers {
             let (Some(files), Some(address)) = (&config.files, address(config)) else { continue };
             let site = Arc::new(site(&config.app, files));
 
-            // If two applications have the same address, only the first reuses the server, and the second fails to bind.
+            // If two applications have the same address, only the first reuses the server, and the second fails to
+            // bind.
             let server = match self.servers.get(&address) {
                 Some((server, _)) if !servers.contains_key(&address) => Arc::clone(server),
                 _ => Arc::new(Server::start(address, Arc::clone(&site)).map_err(|error| {

@@ -108,9 +108,9 @@ pub(crate) async fn hedged<F: Future>(may_resend: impl Fn() -> bool, attempt: im
     };
 
     tokio::select! {
-            outcome = first => outcome,
-    outcome = resends => outcome,
-        }
+        outcome = first => outcome,
+        outcome = resends => outcome,
+    }
 }
 
 #[cfg(test)]

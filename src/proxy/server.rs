@@ -115,28 +115,28 @@ async fn run(
     let mut sweep = tokio::time::interval(SWEEP_INTERVAL);
     loop {
         tokio::select! {
-                    () = shared.stop.cancelled() => break,
-        // The UDP sweep returns only if it panics. Stop the worker then, because its flows would never expire.
-        _ = &mut udp_sweep => break,
-                    () = shared.draining.cancelled(), if !worker.is_ending.get() => {
-                        worker.is_ending.set(true);
-                        worker.is_stopping.set(shared.admission.is_draining());
-                        worker.set_draining(true);
-                    }
-                    Ok(()) = leaving.changed(), if !worker.is_ending.get() => worker.set_draining(leaving.get_and_update()),
-                    () = shared.admission.room_requested.notified() => {
-                        worker.close_idle();
-                    }
-                    Ok(()) = loads_updated.changed() => {
-                        worker.changes.notify_waiters();
-                        worker.note_list_changes();
-                        worker.upstreams.sweep();
-                    }
-                    // An error means that the task that manages the listen sockets has exited, and all ports are
-                    // closed. The `Ok` pattern then disables this branch.
-                    Ok(()) = sockets.changed() => {}
-        _ = sweep.tick() => worker.free_unused(),
-                }
+            () = shared.stop.cancelled() => break,
+            // The UDP sweep returns only if it panics. Stop the worker then, because its flows would never expire.
+            _ = &mut udp_sweep => break,
+            () = shared.draining.cancelled(), if !worker.is_ending.get() => {
+                worker.is_ending.set(true);
+                worker.is_stopping.set(shared.admission.is_draining());
+                worker.set_draining(true);
+            }
+            Ok(()) = leaving.changed(), if !worker.is_ending.get() => worker.set_draining(leaving.get_and_update()),
+            () = shared.admission.room_requested.notified() => {
+                worker.close_idle();
+            }
+            Ok(()) = loads_updated.changed() => {
+                worker.changes.notify_waiters();
+                worker.note_list_changes();
+                worker.upstreams.sweep();
+            }
+            // An error means that the task that manages the listen sockets has exited, and all ports are
+            // closed. The `Ok` pattern then disables this branch.
+            Ok(()) = sockets.changed() => {}
+            _ = sweep.tick() => worker.free_unused(),
+        }
 
         worker.update_sockets(&sockets.get_and_update(), &mut accepting);
     }

@@ -128,10 +128,10 @@ fn connect(
         let mut attempts = Attempts::default();
         while attempts.allows_another() {
             let lease = tokio::select! {
-            biased;
-            lease = pick(&mut pool, &current, hello.account(), peer, attempts.addresses(), config.hold) => lease,
-            // The client has reset its connection and needs no backend any more.
-            _ = client.ready(Interest::ERROR) => return None,
+                biased;
+                lease = pick(&mut pool, &current, hello.account(), peer, attempts.addresses(), config.hold) => lease,
+                // The client has reset its connection and needs no backend any more.
+                _ = client.ready(Interest::ERROR) => return None,
             };
             let Some(lease) = lease else { break };
             if !attempts.is_empty() {
@@ -143,9 +143,9 @@ fn connect(
                 let is_retry = !attempts.is_empty();
                 let connecting = pin!(connect::backend(&worker, &lease, BackendHello::default(), timeout, is_retry));
                 tokio::select! {
-                biased;
-                connected = run_until_removed(shared, &lease, connecting) => connected,
-                _ = client.ready(Interest::ERROR) => return None,
+                    biased;
+                    connected = run_until_removed(shared, &lease, connecting) => connected,
+                    _ = client.ready(Interest::ERROR) => return None,
                 }
             };
 

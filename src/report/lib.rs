@@ -41,7 +41,8 @@ use tokio::sync::watch;
 
 use crate::problem::Problem;
 
-/// Counts the workers of nginx or HAProxy that still finish requests with an earlier configuration. A call reads `/proc`.
+/// Counts the workers of nginx or HAProxy that still finish requests with an earlier configuration. A call reads
+/// `/proc`.
 pub type CountOldWorkers = Arc<dyn Fn() -> u32 + Send + Sync>;
 
 /// A counter that only grows.

@@ -1,4 +1,5 @@
-//! Supervises the user's programs on a backend: starts them, restarts them after a crash, and replaces them in a deploy.
+//! Supervises the user's programs on a backend: starts them, restarts them after a crash, and replaces them in a
+//! deploy.
 //!
 //! - [`programs`] holds all programs of the node, and adds and removes them.
 //! - [`program`] supervises one program. It updates the node's offer, which the crate `scrimp-offer` maintains, so that

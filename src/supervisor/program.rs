@@ -1,4 +1,5 @@
-//! Supervises one program of a backend: gives it free ports, restarts it with backoff, and replaces it without downtime.
+//! Supervises one program of a backend: gives it free ports, restarts it with backoff, and replaces it without
+//! downtime.
 //!
 //! A program without applications is a worker. Two copies of a worker never run at the same time.
 

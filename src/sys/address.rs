@@ -258,8 +258,8 @@ pub fn reachable_addresses(bind: SocketAddr, floating: &[IpAddr]) -> Result<Vec<
     Ok(found)
 }
 
-/// Returns the addresses of this machine's interfaces that are neither private, temporary nor `floating`, in the order of
-/// [`reachable_addresses`].
+/// Returns the addresses of this machine's interfaces that are neither private, temporary nor `floating`, in the order
+/// of [`reachable_addresses`].
 ///
 /// # Errors
 /// If the kernel reports an error.

@@ -20,7 +20,8 @@ pub enum Untrusted {
     /// All users but root. They must not be able to put another file at the path. Any symbolic or hard link counts as
     /// unsafe, because one of them may have created it.
     AllButRoot,
-    /// All users but root and its group. They must not be able to replace the file or write to it. Root's links are safe.
+    /// All users but root and its group. They must not be able to replace the file or write to it. Root's links are
+    /// safe.
     Others,
 }
 

@@ -1,7 +1,7 @@
 //! Reads sockets, processes and the memory limit from `/proc`: see proc(5).
 //!
-//! The sockets are those of this network namespace. Their tables are read line by line, so that memory use does not grow
-//! with the number of connections.
+//! The sockets are those of this network namespace. Their tables are read line by line, so that memory use does not
+//! grow with the number of connections.
 
 use std::collections::HashSet;
 use std::ffi::c_int;
@@ -135,8 +135,8 @@ pub fn open_descriptors() -> Option<usize> {
     Some(fs::read_dir("/proc/self/fd").ok()?.count().saturating_sub(1))
 }
 
-/// Returns the memory that this process may use, in bytes: that of the machine, or the lowest limit of its cgroup and of
-/// the cgroups above it. `None` if `/proc` cannot be read.
+/// Returns the memory that this process may use, in bytes: that of the machine, or the lowest limit of its cgroup and
+/// of the cgroups above it. `None` if `/proc` cannot be read.
 #[must_use]
 pub fn memory_limit() -> Option<u64> {
     let machine = Meminfo::current().ok().map(|info| info.mem_total);

@@ -129,7 +129,8 @@ fn query_traffic(addresses: &HashSet<SocketAddr>, now: Instant) -> io::Result<Ha
     Ok(traffic)
 }
 
-/// Returns how many bytes were written to a TCP connection that its peer has not acknowledged yet. `ss` calls this `Send-Q`.
+/// Returns how many bytes were written to a TCP connection that its peer has not acknowledged yet. `ss` calls this
+/// `Send-Q`.
 ///
 /// # Errors
 /// If the connection is closed, or the kernel rejects the query.

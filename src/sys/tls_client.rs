@@ -26,8 +26,8 @@ pub struct Trust {
 }
 
 impl Trust {
-    /// Reads the CAs of this machine, or those in `SSL_CERT_FILE` and `SSL_CERT_DIR`. Skips unreadable files. Blocks for
-    /// some milliseconds.
+    /// Reads the CAs of this machine, or those in `SSL_CERT_FILE` and `SSL_CERT_DIR`. Skips unreadable files. Blocks
+    /// for some milliseconds.
     #[must_use]
     pub fn system() -> Self {
         Self { roots: rustls_native_certs::load_native_certs().certs, identity: None }

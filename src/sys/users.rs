@@ -1,5 +1,5 @@
-//! Finds users and groups through the C library. With musl, as in the static release, users of a directory service such as
-//! LDAP are found only if nscd runs.
+//! Finds users and groups through the C library. With musl, as in the static release, users of a directory service such
+//! as LDAP are found only if nscd runs.
 
 use std::ffi::CString;
 use std::fs::{self, Permissions};

@@ -1,7 +1,7 @@
 //! The fuzz targets: functions that feed arbitrary bytes to a parser of untrusted data, and panic if it misbehaves.
 //!
-//! `tests/fuzz/run` fuzzes them, and `cargo test` replays their inputs in `tests/fuzz/corpus`. To add a target, add a line
-//! to [`TARGETS`] and a directory with its first inputs.
+//! `tests/fuzz/run` fuzzes them, and `cargo test` replays their inputs in `tests/fuzz/corpus`. To add a target, add a
+//! line to [`TARGETS`] and a directory with its first inputs.
 
 mod chunked;
 mod files;

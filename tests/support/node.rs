@@ -84,7 +84,8 @@ impl Cluster {
         self.start("lb", name, &format!("[lb]\nbind = [\"{}\"]\n{lb}", ip.into()), arguments)
     }
 
-    /// Like [`Cluster::start`], with an admin address for browsers: see [`Node::page_url`]. Waits until the node is ready.
+    /// Like [`Cluster::start`], with an admin address for browsers: see [`Node::page_url`]. Waits until the node is
+    /// ready.
     pub fn start_with_page(&self, role: &str, name: &str, config: &str, arguments: &[&str]) -> Node {
         let unix = format!("unix:{}", self.path(&format!("{name}.sock")).display());
         let node = self.start(role, name, config, &[&["--admin", &unix, "--admin", "127.0.0.1:0"], arguments].concat());
@@ -408,7 +409,8 @@ impl Node {
         status["node"]["address"].as_str().unwrap().parse().unwrap()
     }
 
-    /// Runs `scrimp join --renew` for this backend, with `line` on standard input. Returns its status and all its output.
+    /// Runs `scrimp join --renew` for this backend, with `line` on standard input. Returns its status and all its
+    /// output.
     pub fn renew(&self, key: &str, line: &str) -> (ExitStatus, String) {
         let (reader, mut writer) = std::io::pipe().unwrap();
         writeln!(writer, "{line}").unwrap();

@@ -206,8 +206,8 @@ impl TestProxy {
         self.until_open(port);
     }
 
-    /// Waits until the sockets of a listen port are bound. Unlike [`TestProxy::until_open`] it does not connect, so that the
-    /// proxy's counters stay at 0.
+    /// Waits until the sockets of a listen port are bound. Unlike [`TestProxy::until_open`] it does not connect, so
+    /// that the proxy's counters stay at 0.
     pub fn until_bound(&self, port: Port) {
         until("the listen port opens", || self.report(port).is_some_and(|report| !report.addresses.is_empty()));
     }

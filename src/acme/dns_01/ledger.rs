@@ -1,8 +1,8 @@
 //! Decides which TXT values at `_acme-challenge.DOMAIN` are removed, and when.
 //!
 //! The value of a challenge does not show who wrote it. So a *mark* is written before it and removed after it, as
-//! another value of the same record set: `scrimp:CLUSTER:WRITER:NONCE:VALUE`. CAs ignore values that they do not expect.
-//! A value without a mark of this cluster is never removed.
+//! another value of the same record set: `scrimp:CLUSTER:WRITER:NONCE:VALUE`. CAs ignore values that they do not
+//! expect. A value without a mark of this cluster is never removed.
 //!
 //! A *sweep* reads the record set and removes what is stale. A balancer's own marks are stale when its order has
 //! finished. The mark of another balancer is stale once this one has seen it for longer than an order can take, so

@@ -168,7 +168,8 @@ impl Site<'_> {
         self.route.pool.backends.iter().all(|backend| pools.seems_gone(backend))
     }
 
-    /// Returns the unreachable backend whose error the site's problem quotes as its cause. `None` unless the site is down.
+    /// Returns the unreachable backend whose error the site's problem quotes as its cause. `None` unless the site is
+    /// down.
     pub(super) fn cause<'a>(&self, pools: &Pools, unreachable: &'a [Unreachable]) -> Option<&'a Unreachable> {
         let is_cause = |backend: &&Unreachable| {
             backend.failure != ConnectFailure::Silent && self.has(&backend.app, &backend.node_name)
@@ -216,7 +217,8 @@ impl Site<'_> {
         let worst =
             symptoms.min_by_key(|(_, symptom)| *symptom).map(|((_, node), symptom)| self.describe(symptom, node));
 
-        // A site whose backends are all stuck is worse than a single failing page, but any other symptom is more specific.
+        // A site whose backends are all stuck is worse than a single failing page, but any other symptom is more
+        // specific.
         if worst.as_ref().is_none_or(|(kind, _)| *kind == PAGE_ERRORS)
             && let Some(problem) = self.stuck(pools, now)
         {

@@ -654,8 +654,8 @@ fn is_ready(other: &OtherBalancer) -> bool {
     other.is_ready() && !is_leaving(other)
 }
 
-/// Compares the applications that `other` reaches with those of this balancer: `Less` is a proper subset. Returns `None` if
-/// each reaches one that the other lacks, or if one of them is not ready.
+/// Compares the applications that `other` reaches with those of this balancer: `Less` is a proper subset. Returns
+/// `None` if each reaches one that the other lacks, or if one of them is not ready.
 fn compare_apps(facts: &Facts<'_>, other: &OtherBalancer) -> Option<Ordering> {
     if !facts.own.readiness.is_ready() || !is_ready(other) {
         return None;

@@ -20,8 +20,8 @@ use crate::record::{Apps, Presence, Record};
 const THIEF: u32 = 2;
 const VICTIM: u32 = 3;
 
-/// Starts the balancers 0 and 1 and the invited backends 2 to 5, with real encryption. Host 5 is behind NAT. Only host 0
-/// is a seed.
+/// Starts the balancers 0 and 1 and the invited backends 2 to 5, with real encryption. Host 5 is behind NAT. Only host
+/// 0 is a seed.
 fn cluster(seed: u64) -> Simulation {
     let mut sim = Simulation::new(seed, Mode::Scrimp, 10);
     sim.seals = true;

@@ -1,7 +1,7 @@
 //! The encoding of an application in gossip. It lets nodes of different versions share a cluster.
 //!
-//! An application is encoded with postcard: name, protocol, ports, domains, path and weight, then a list of tagged fields
-//! in ascending order of their tags. Each setting that differs from its default is one field.
+//! An application is encoded with postcard: name, protocol, ports, domains, path and weight, then a list of tagged
+//! fields in ascending order of their tags. Each setting that differs from its default is one field.
 //!
 //! A node may not understand a field: the tag is new, the value is new, or the setting does not exist for that
 //! protocol. The node then skips the field, unless the sender has marked it as required. In that case a balancer

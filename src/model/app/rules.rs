@@ -1,8 +1,8 @@
 //! Rules (`[[app.rule]]`), which override an application's keys for some of its paths.
 //!
-//! The configuration fills the fields of [`AppSettings`] and its [`Rule`]s. Each value checks itself when it is parsed, and
-//! [`App::check`](super::App::check) checks how they fit together. A balancer merges the settings of all backends of a route
-//! into a [`RuleTable`], which has the final values for each path.
+//! The configuration fills the fields of [`AppSettings`] and its [`Rule`]s. Each value checks itself when it is parsed,
+//! and [`App::check`](super::App::check) checks how they fit together. A balancer merges the settings of all backends
+//! of a route into a [`RuleTable`], which has the final values for each path.
 //!
 //! ```text
 //! // Configuration:
@@ -93,8 +93,8 @@ impl<T: fmt::Display> fmt::Display for Switch<T> {
     }
 }
 
-/// One `[[app.rule]]`. A key that is `None` has the value of the next less specific rule, or else that of the application.
-/// The default is a rule for `/` that sets nothing.
+/// One `[[app.rule]]`. A key that is `None` has the value of the next less specific rule, or else that of the
+/// application. The default is a rule for `/` that sets nothing.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Rule {
     /// The path prefix as the client sends it, before `strip-path`. It matches whole segments, ignoring case. If it

@@ -1,7 +1,7 @@
 //! The settings of an application: how balancers treat its traffic.
 //!
-//! The configuration is parsed into one [`AppSettings`]. The offer, the pools, the JSON of the admin API and the variables
-//! of templates all carry that value as a whole.
+//! The configuration is parsed into one [`AppSettings`]. The offer, the pools, the JSON of the admin API and the
+//! variables of templates all carry that value as a whole.
 //!
 //! # Adding a setting
 //!
@@ -130,8 +130,8 @@ pub struct AppSettings {
     /// Whether `scrimp undrain` requests that this machine become the database's primary. The backend sets this.
     #[serde(skip)]
     pub promotion: Promotion,
-    /// Whether the application does not listen at its node's address, so that only the tunnel reaches it. The backend finds
-    /// that out; it is not a key of the configuration.
+    /// Whether the application does not listen at its node's address, so that only the tunnel reaches it. The backend
+    /// finds that out; it is not a key of the configuration.
     #[serde(skip)]
     pub is_local_only: bool,
     /// The first required field of a received offer that this version does not understand. Balancers reject the

@@ -1,8 +1,8 @@
 //! Bandwidth limits: paces the bytes of an application, and shares the rate fairly among its clients.
 //!
 //! A transfer reserves time for its next piece, and sends the piece when that time has come. The transfers of an
-//! application reserve one after another, so they take turns. A client with several transfers gets smaller pieces for each
-//! of them, and so no larger share than others.
+//! application reserve one after another, so they take turns. A client with several transfers gets smaller pieces for
+//! each of them, and so no larger share than others.
 
 use std::collections::HashMap;
 use std::net::IpAddr;

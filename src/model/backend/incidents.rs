@@ -135,8 +135,8 @@ impl GoodPaths {
         Self { hasher: FixedState::with_seed(fastrand::u64(..)), slots: Box::new([const { AtomicU32::new(0) }; SLOTS]) }
     }
 
-    /// Hashes a request whose `line` is like `GET /search?q=1`. The content of the query does not count, but its presence
-    /// does: `/search` may never have worked without one.
+    /// Hashes a request whose `line` is like `GET /search?q=1`. The content of the query does not count, but its
+    /// presence does: `/search` may never have worked without one.
     #[must_use]
     #[inline]
     pub fn hash(&self, host: &[u8], line: &[u8]) -> PathHash {

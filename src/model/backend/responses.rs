@@ -33,8 +33,8 @@ const UNIT_MICROS: u64 = 16;
 /// maximum.
 const VALUE_BITS: u8 = 25;
 
-/// The histogram has 16 buckets for each factor of 2, and takes 1.4 kB. From 0.25 ms on, the middle of a bucket is within
-/// 3.2 % of each time in it.
+/// The histogram has 16 buckets for each factor of 2, and takes 1.4 kB. From 0.25 ms on, the middle of a bucket is
+/// within 3.2 % of each time in it.
 const BUCKETS: Config = match Config::new(4, VALUE_BITS) {
     Ok(config) => config,
     Err(_) => unreachable!(),

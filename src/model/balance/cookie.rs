@@ -1,8 +1,8 @@
 //! The `cookie` policy, for sticky sessions: a cookie identifies the client's machine.
 //!
-//! The value is a keyed digest of the node's name. So all balancers agree without state, a new port moves no client, and
-//! a client cannot learn or guess the names of machines. A request without a usable cookie is balanced as with `hash`:
-//! clients that keep no cookies stay on one machine too, and so do the parallel first requests of a browser.
+//! The value is a keyed digest of the node's name. So all balancers agree without state, a new port moves no client,
+//! and a client cannot learn or guess the names of machines. A request without a usable cookie is balanced as with
+//! `hash`: clients that keep no cookies stay on one machine too, and so do the parallel first requests of a browser.
 //!
 //! If a machine has several backends, the one with the lowest address uses the machine's value. Each other backend
 //! appends a digest of its address. When such a backend is gone, its clients go to the machine's first backend.

@@ -1,10 +1,11 @@
-//! The `hash` policy, for sticky sessions: each client address gets the same machine, as long as that machine is available.
+//! The `hash` policy, for sticky sessions: each client address gets the same machine, as long as that machine is
+//! available.
 //!
-//! This is multi-probe consistent hashing (Appleton and O'Reilly 2015). Each machine has [`POINTS`] points on a ring, and a
-//! client has [`PROBES`] positions. The client gets the machine whose point follows one of them most closely, with each
-//! distance divided by the machine's weight. The points depend only on the node's name. So balancers that see the same
-//! members choose alike, a new port moves no client, and a machine that joins, leaves or changes its weight moves only
-//! clients from or to itself. Slow start does not apply.
+//! This is multi-probe consistent hashing (Appleton and O'Reilly 2015). Each machine has [`POINTS`] points on a ring,
+//! and a client has [`PROBES`] positions. The client gets the machine whose point follows one of them most closely,
+//! with each distance divided by the machine's weight. The points depend only on the node's name. So balancers that see
+//! the same members choose alike, a new port moves no client, and a machine that joins, leaves or changes its weight
+//! moves only clients from or to itself. Slow start does not apply.
 //!
 //! A machine with several backends, such as containers, counts once with the largest of their weights: starting a new
 //! container alongside the old one moves no client to another machine. Rendezvous hashing then chooses among its

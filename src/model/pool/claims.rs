@@ -443,8 +443,8 @@ impl<'a> Assignment<'a> {
         self.known.values().copied().filter(|route| !is_withdrawn(route) && may_stay(route)).collect()
     }
 
-    /// Keeps the routes that no member claims any more ([`Self::orphans`]) for a while, without backends. Skips those whose
-    /// port is needed for something else.
+    /// Keeps the routes that no member claims any more ([`Self::orphans`]) for a while, without backends. Skips those
+    /// whose port is needed for something else.
     pub(super) fn keep_routes(&mut self, roster: &Roster, local_ports: &LocalPorts) {
         let mut orphans = self.orphans();
         orphans.retain(|route| !local_ports.contains_key(&(route.listen, route.transport.ip_protocol())));
@@ -497,10 +497,11 @@ impl<'a> Assignment<'a> {
         }
     }
 
-    /// Adds a route that no member claims, with an empty pool and the time at which it expires. Adds nothing if the route
-    /// is no longer needed.
+    /// Adds a route that no member claims, with an empty pool and the time at which it expires. Adds nothing if the
+    /// route is no longer needed.
     ///
-    /// `heard` are the nodes that have sent an offer or have left. `active` are the running nodes that have sent an offer.
+    /// `heard` are the nodes that have sent an offer or have left. `active` are the running nodes that have sent an
+    /// offer.
     fn keep_route(&mut self, route: &'a Route, heard: &HashSet<&NodeName>, active: &HashSet<&NodeName>) {
         let now = self.now;
         let is_http = route.transport == Transport::Http;
@@ -664,8 +665,8 @@ impl<'a> Assignment<'a> {
         Selection { serving, backups, is_last_resort: health != BackendHealth::Healthy }
     }
 
-    /// Prepares the `serving` backends for `policy`: assigns cookies, ejects outliers, marks far backends and applies slow
-    /// start. Returns the result of the ejection.
+    /// Prepares the `serving` backends for `policy`: assigns cookies, ejects outliers, marks far backends and applies
+    /// slow start. Returns the result of the ejection.
     fn distribute(
         &mut self,
         app: &AppName,
@@ -683,7 +684,8 @@ impl<'a> Assignment<'a> {
             self.mark_far(app, serving);
         }
 
-        // Skip slow start with sticky sessions: it would move the clients of a restarted program to other machines and back.
+        // Skip slow start with sticky sessions: it would move the clients of a restarted program to other machines and
+        // back.
         if !is_last_resort && !policy.is_sticky() {
             self.slow_start(serving.iter_mut().filter(|ready| !ready.backend.is_far).collect());
         }

@@ -1,9 +1,9 @@
 //! Chooses the one machine of each database: its primary. This module does no I/O.
 //!
-//! Each balancer has a vote, which follows from the offers that it sees. The primary changes only if all running balancers
-//! have the same vote. Each change begins a new term, and a balancer adopts any later term that it hears of. There is no
-//! quorum: balancers that cannot reach each other can choose differently. When they meet, the later term wins. With
-//! equal terms, neither does.
+//! Each balancer has a vote, which follows from the offers that it sees. The primary changes only if all running
+//! balancers have the same vote. Each change begins a new term, and a balancer adopts any later term that it hears of.
+//! There is no quorum: balancers that cannot reach each other can choose differently. When they meet, the later term
+//! wins. With equal terms, neither does.
 //!
 //! The state travels with the known routes, as one line for each database: its name, and the fields of `Election`.
 //!
@@ -193,8 +193,8 @@ impl Election {
         Some(chosen.clone())
     }
 
-    /// Returns the offer of the only eligible machine that competes to be the primary. Returns `None` if there are several,
-    /// or if none is up. A machine that is down still counts as a rival, unless the user forces a promotion.
+    /// Returns the offer of the only eligible machine that competes to be the primary. Returns `None` if there are
+    /// several, or if none is up. A machine that is down still counts as a rival, unless the user forces a promotion.
     fn sole_contender<'a>(&self, offers: &'a [Candidate]) -> Option<&'a Candidate> {
         let is_forced =
             offers.iter().any(|offer| offer.competes() && offer.app.settings.promotion == Promotion::Forced);
@@ -208,8 +208,8 @@ impl Election {
         contenders.iter().all(|other| other.name == first.name).then_some(first)
     }
 
-    /// Returns this balancer's vote for the primary. `peers` are the states of the other running balancers, and `removed`
-    /// the machines that the user has just removed.
+    /// Returns this balancer's vote for the primary. `peers` are the states of the other running balancers, and
+    /// `removed` the machines that the user has just removed.
     fn next_vote(
         &self,
         offers: &[Candidate],
@@ -346,8 +346,8 @@ impl Database {
     /// Decides from the election whether the primary gets connections, and which other machines wait. `is_settled` says
     /// that all balancers vote for the current primary.
     fn new(election: &Election, offers: &[Candidate], is_settled: bool) -> Self {
-        // A machine started from a copy of the primary's disk has the same name and key. If the primary is healthy at two
-        // addresses, neither gets new connections.
+        // A machine started from a copy of the primary's disk has the same name and key. If the primary is healthy at
+        // two addresses, neither gets new connections.
         let primary_offers = election.offers_of_primary(offers);
         let healthy =
             primary_offers.iter().filter(|offer| offer.health == BackendHealth::Healthy && !offer.is_drained());

@@ -27,7 +27,8 @@ pub struct Route {
     pub path: PathPrefix,
     /// The backends that serve the route.
     pub pool: Arc<Pool>,
-    /// The names of the nodes that offer the route, or did when the last one left. Unlike ids, they stay after a restart.
+    /// The names of the nodes that offer the route, or did when the last one left. Unlike ids, they stay after a
+    /// restart.
     pub nodes: Arc<BTreeSet<NodeName>>,
     /// Whether all nodes that offer the route are [limited](crate::member::Member::is_limited), that is, were invited
     /// only for certain domains.
@@ -44,7 +45,8 @@ pub struct Route {
 }
 
 impl Route {
-    /// Returns what visitors type, such as `example.com/blog`. Without a domain, it is like `application db on port 5432`.
+    /// Returns what visitors type, such as `example.com/blog`. Without a domain, it is like `application db on port
+    /// 5432`.
     #[must_use]
     pub fn site_name(&self) -> String {
         let path = if self.path.is_root() { "" } else { self.path.as_str() };
@@ -128,7 +130,8 @@ impl HttpRoutes {
             return Ok(self.find(host, "/"));
         }
 
-        // Backends differ in how they normalize a path. So the resolved path and the path as written must select the same route.
+        // Backends differ in how they normalize a path. So the resolved path and the path as written must select the
+        // same route.
         let best = |selects: &dyn Fn(&PathPrefix) -> bool| {
             self.layers(host).find_map(|routes| routes.0.iter().find(|(prefix, _)| selects(prefix)))
         };
@@ -164,7 +167,8 @@ impl HttpRoutes {
         self.exact.get(host).into_iter().chain(wildcards).chain([&self.any])
     }
 
-    /// Returns how many segments of a path can select the application or a rule for a host; 0 if there are no path rules.
+    /// Returns how many segments of a path can select the application or a rule for a host; 0 if there are no path
+    /// rules.
     fn depth(&self, host: &str) -> usize {
         let mut depth = 0;
         for (prefix, pool) in self.layers(host).flat_map(|routes| &routes.0) {

@@ -168,8 +168,8 @@ impl Backend {
                 target.apps.iter().map(|app| app.app.name.clone()).filter(|name| !old_refusals.contains_key(name));
             let refused = wait_for_refusal(self.node.gossip.join.clone(), names.collect(), &new.apps);
             tokio::select! {
-            line = self.restart(target, *limit, watch) => lines.extend(line?),
-            refusal = refused => return Err(refusal),
+                line = self.restart(target, *limit, watch) => lines.extend(line?),
+                refusal = refused => return Err(refusal),
             }
         }
 
@@ -233,8 +233,8 @@ impl Backend {
         self.deployment = None;
         self.wait_for_programs(site).await?;
 
-        // Restart the running programs that differ from the saved site. Ignore an unreadable configuration here: the reload
-        // below reports it. That reload also starts the missing programs.
+        // Restart the running programs that differ from the saved site. Ignore an unreadable configuration here: the
+        // reload below reports it. That reload also starts the missing programs.
         let running = self.programs.configs();
         let saved = self.read_site(None).map(|saved| targets(site, &saved, true)).unwrap_or_default();
         let (present, missing): (Vec<_>, Vec<_>) =
@@ -247,7 +247,8 @@ impl Backend {
         }
         self.wait_for_programs(site).await?;
 
-        // After a failed rollback, the new program still runs. Do not reload then: the saved rules may not protect its paths.
+        // After a failed rollback, the new program still runs. Do not reload then: the saved rules may not protect its
+        // paths.
         let outcome =
             if failures.is_empty() { self.reload().await } else { Err(Refusal::only_of_reload(failures.join("\n"))) };
         let failure = outcome.as_ref().err().cloned().map(Refusal::into_reason);

@@ -37,7 +37,8 @@ pub(super) enum Running {
 /// A running generator.
 pub(super) struct Generating {
     channels: GeneratorChannels,
-    /// The hash of the files that the generated configuration refers to. If a reload changes it, nginx or HAProxy must reload too.
+    /// The hash of the files that the generated configuration refers to. If a reload changes it, nginx or HAProxy must
+    /// reload too.
     files_hash: u64,
     /// The template in use. Only a reload of the configuration reads its file again.
     template: Template,
@@ -80,7 +81,8 @@ impl Output {
         }
     }
 
-    /// Starts to serve the `pools`, and adds the reports of the proxy or the generator to `sources`. The certificates from ACME come from `sources` too.
+    /// Starts to serve the `pools`, and adds the reports of the proxy or the generator to `sources`. The certificates
+    /// from ACME come from `sources` too.
     pub(super) fn start(
         self,
         node: &Node,
@@ -197,8 +199,8 @@ impl Running {
         }
     }
 
-    /// Returns the function that tells the proxy's connections that a backend's drain has changed: see [`Proxy::drain_notifier`].
-    /// Returns `None` in generate mode, where this process has no client connections.
+    /// Returns the function that tells the proxy's connections that a backend's drain has changed: see
+    /// [`Proxy::drain_notifier`]. Returns `None` in generate mode, where this process has no client connections.
     pub(super) fn drain_notifier(&self) -> Option<impl Fn() + Send + use<>> {
         match self {
             Self::Proxy(proxy) => Some(proxy.drain_notifier()),

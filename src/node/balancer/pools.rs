@@ -131,7 +131,8 @@ impl Updater {
         }
     }
 
-    /// Waits up to [`ROUTES_TIMEOUT`] for the routes of the other balancers and the seed stores, and notes whether they came.
+    /// Waits up to [`ROUTES_TIMEOUT`] for the routes of the other balancers and the seed stores, and notes whether they
+    /// came.
     async fn wait_for_routes(&mut self) {
         let arrival = timeout(ROUTES_TIMEOUT, self.publisher.known_routes.wait_until_synced(&self.gossip));
         let outcome = self.closed.run_until_cancelled(arrival).await;

@@ -1,5 +1,5 @@
-//! Starts the computation of the pools, and the sources of backends that are not in the gossip: service discovery, and the
-//! applications on the balancer's own machine.
+//! Starts the computation of the pools, and the sources of backends that are not in the gossip: service discovery, and
+//! the applications on the balancer's own machine.
 
 use std::collections::{HashMap, HashSet};
 use std::net::SocketAddr;
@@ -162,8 +162,8 @@ impl Routing {
         self.offering.replace_apps(local_apps(config), Vec::new()).await;
     }
 
-    /// Waits until the pools reflect the current inputs. That takes two updates, because one may already be running with
-    /// older inputs.
+    /// Waits until the pools reflect the current inputs. That takes two updates, because one may already be running
+    /// with older inputs.
     pub(super) async fn wait_for_pools(&mut self) {
         for _ in 0..2 {
             self.pools.mark_unchanged();
@@ -205,8 +205,8 @@ fn start_discovery(node: &mut Node) -> anyhow::Result<Discovery> {
     Ok(Discovery { apps, backends, reports })
 }
 
-/// Starts to offer the applications of this machine. The returned sender takes this balancer's feedback about them, such
-/// as the number of open requests while they drain.
+/// Starts to offer the applications of this machine. The returned sender takes this balancer's feedback about them,
+/// such as the number of open requests while they drain.
 async fn start_offering(node: &mut Node) -> (Offering, watch::Sender<OwnFeedback>) {
     let (own_feedback, own_feedback_rx) = watch::channel(None);
     let apps = local_apps(&node.config);

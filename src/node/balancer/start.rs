@@ -168,7 +168,8 @@ impl Startup {
         Ok(output)
     }
 
-    /// Starts the task that moves this balancer's clients away after `scrimp drain`, a termination notice or a stop signal.
+    /// Starts the task that moves this balancer's clients away after `scrimp drain`, a termination notice or a stop
+    /// signal.
     fn start_leave(&mut self, offering: &Offering, output: &Running) -> leave::Handle {
         let (leave, drain_requests) = leave::start(&mut self.node, &self.failover, offering, output.leaving());
         self.sources.backend = Some(drain_requests);
@@ -235,7 +236,8 @@ impl Startup {
         Ok(Certificates { files, inbox })
     }
 
-    /// Starts to publish whether this balancer is ready, to probe the other balancers, and to report those that fall silent.
+    /// Starts to publish whether this balancer is ready, to probe the other balancers, and to report those that fall
+    /// silent.
     fn start_readiness(&mut self, certificates: &Certificates, witnessed: watch::Sender<WitnessedAddresses>) {
         let Self { node, sources, failover, pools } = self;
 
@@ -259,7 +261,8 @@ impl Startup {
         ));
     }
 
-    /// In an upgrade, tells the old process to stop accepting clients, once this one serves the same applications and ports.
+    /// In an upgrade, tells the old process to stop accepting clients, once this one serves the same applications and
+    /// ports.
     ///
     /// # Errors
     /// If this process does not reach those applications by the `deadline`, or if the old process cannot be told.

@@ -214,7 +214,8 @@ impl Hosted {
         body.map(|body| serde_json::from_slice(&body).map_err(|_| self.api.malformed())).transpose()
     }
 
-    /// Sends `GET` or `DELETE` with scrimp's own client, and returns the body of the response, or `None` for status 404.
+    /// Sends `GET` or `DELETE` with scrimp's own client, and returns the body of the response, or `None` for status
+    /// 404.
     async fn send(&self, method: Method, path: &str) -> Result<Option<Bytes>, ProviderError> {
         let token = self.token.read().await?;
         let (header, scheme) = self.service.authorization;

@@ -63,7 +63,8 @@ pub struct NameServer {
 }
 
 impl NameServer {
-    /// Returns the zone whose SOA record the server sends for `name`, or `None` if it is not authoritative for the name.
+    /// Returns the zone whose SOA record the server sends for `name`, or `None` if it is not authoritative for the
+    /// name.
     pub(super) async fn zone(&self, name: &str) -> Result<Option<String>, ProviderError> {
         let mut name = parse_name(name)?;
         while !name.is_root() {

@@ -4,7 +4,8 @@
 //! one. The batch fails if the set has changed meanwhile. `dns-update` is not used, because it overwrites the set,
 //! which can undo another writer's change.
 //!
-//! The role needs `route53:ListHostedZonesByName`, `ListResourceRecordSets`, `ChangeResourceRecordSets` and `GetChange`.
+//! The role needs `route53:ListHostedZonesByName`, `ListResourceRecordSets`, `ChangeResourceRecordSets` and
+//! `GetChange`.
 
 use std::time::Duration;
 

@@ -191,20 +191,20 @@ mod tests {
     use super::*;
 
     proptest::proptest! {
-            #[test]
-            fn pieces_do_not_change_the_end_of_a_head(
-                bytes in proptest::collection::vec(proptest::sample::select(b"\r\n\r\n :aZ\0".to_vec()), 0..60),
-                cut in 0_usize..60,
-            ) {
-                for accepts_bare_feeds in [false, true] {
-    let mut whole = Scan::default();
-    let mut pieces = Scan::default();
+        #[test]
+        fn pieces_do_not_change_the_end_of_a_head(
+            bytes in proptest::collection::vec(proptest::sample::select(b"\r\n\r\n :aZ\0".to_vec()), 0..60),
+            cut in 0_usize..60,
+        ) {
+            for accepts_bare_feeds in [false, true] {
+                let mut whole = Scan::default();
+                let mut pieces = Scan::default();
 
-                    let once = whole.advance(&bytes, accepts_bare_feeds);
-                    let front = pieces.advance(&bytes[..cut.min(bytes.len())], accepts_bare_feeds);
-                    let twice = if front == Ok(None) { pieces.advance(&bytes, accepts_bare_feeds) } else { front };
-                    proptest::prop_assert_eq!(once, twice);
-                }
+                let once = whole.advance(&bytes, accepts_bare_feeds);
+                let front = pieces.advance(&bytes[..cut.min(bytes.len())], accepts_bare_feeds);
+                let twice = if front == Ok(None) { pieces.advance(&bytes, accepts_bare_feeds) } else { front };
+                proptest::prop_assert_eq!(once, twice);
             }
         }
+    }
 }

@@ -158,12 +158,12 @@ impl Server {
 
         let slot = self.handshakes.begin(account.network(), shared.admission.handshake_limit());
         let result = tokio::select! {
-        biased;
-        result = self.handshake(client, account.charge(0), port, since, &config.timeouts) => result,
-        () = slot.evicted() => {
-        counters.connections_ended.inc();
-        Err(HandshakeEnd::Dropped)
-        }
+            biased;
+            result = self.handshake(client, account.charge(0), port, since, &config.timeouts) => result,
+            () = slot.evicted() => {
+                counters.connections_ended.inc();
+                Err(HandshakeEnd::Dropped)
+            }
         };
 
         match result {

@@ -283,8 +283,8 @@ fn plan(
             removal.merge(&Removals::of(*key, [(name.clone(), generation)]));
         } else {
             errors.push(format!(
-"The list of removals of cluster key {key} is full, so {name} stays valid under that key. {REPLACE_THE_KEY}"
-));
+                "The list of removals of cluster key {key} is full, so {name} stays valid under that key. {REPLACE_THE_KEY}"
+            ));
         }
     }
 

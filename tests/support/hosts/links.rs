@@ -56,7 +56,8 @@ impl Lab {
         DistantLink(link)
     }
 
-    /// Moves `hosts` to a second switch, behind a long-distance link. A lab can have one such link at a time. Needs root.
+    /// Moves `hosts` to a second switch, behind a long-distance link. A lab can have one such link at a time. Needs
+    /// root.
     pub fn move_far(&self, hosts: &[&str], round_trip_ms: u32) -> DistantLink {
         let link = self.start_link(["switch"; 2], &[&round_trip_ms.to_string(), "ethernet"]);
         self.ip("switch", "link add br1 up type bridge\nlink set far0 master br0 up\nlink set far1 master br1 up\n");

@@ -1,5 +1,6 @@
 //! Balancers, their network and a provider in simulated time. Each balancer runs the real [`Core`], [`Leave`],
-//! [`ReadinessCheck`] and [`Results`]. The gossip and the probes are modelled by their delays. Times are in milliseconds.
+//! [`ReadinessCheck`] and [`Results`]. The gossip and the probes are modelled by their delays. Times are in
+//! milliseconds.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};

@@ -125,8 +125,8 @@ impl FixedHeader {
         &self.lower_name
     }
 
-    /// Returns the value. If it is empty, the header is removed. It has no control character and no `$`, but it may have
-    /// quotes, backslashes, `%`, `#`, `;` and braces: a template must escape these.
+    /// Returns the value. If it is empty, the header is removed. It has no control character and no `$`, but it may
+    /// have quotes, backslashes, `%`, `#`, `;` and braces: a template must escape these.
     #[must_use]
     pub fn value(&self) -> &str {
         &self.value

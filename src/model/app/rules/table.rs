@@ -183,8 +183,8 @@ impl RuleTable {
     /// Merges the settings of the backends of the route with the path `prefix`. Returns `None` if no backend sets a key
     /// that needs a table.
     ///
-    /// `offered` are the settings of all backends that claim the route, whatever their state. `ready` are those of the ready
-    /// ones. All must have passed [`App::check`](crate::app::App::check).
+    /// `offered` are the settings of all backends that claim the route, whatever their state. `ready` are those of the
+    /// ready ones. All must have passed [`App::check`](crate::app::App::check).
     #[must_use]
     pub fn merge(prefix: &PathPrefix, offered: &[Arc<AppSettings>], ready: &[Arc<AppSettings>]) -> Option<Self> {
         if !offered.iter().any(|settings| settings.needs_rule_table()) {

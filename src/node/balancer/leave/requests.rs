@@ -119,8 +119,8 @@ impl Requests {
         }
     }
 
-    /// Applies `request` to the applications of this machine, if it concerns them. The reply has their result, followed by
-    /// the message that `failover` returns.
+    /// Applies `request` to the applications of this machine, if it concerns them. The reply has their result, followed
+    /// by the message that `failover` returns.
     fn finish(&self, mut request: BackendRequest, failover: impl Future<Output = String> + Send + 'static) {
         // Forward `undrain` even if this machine has no applications now. It clears the saved drain state, which would
         // otherwise apply to an application that is added again later.

@@ -46,7 +46,8 @@ pub(crate) struct Publisher {
     /// The start of this process on the monotonic and on the wall clock, to convert the times in saved routes between
     /// the two.
     start: (Instant, SystemTime),
-    /// In an upgrade, the applications that the pools must reach before they are published, and the channel for the result.
+    /// In an upgrade, the applications that the pools must reach before they are published, and the channel for the
+    /// result.
     required: Option<(Reached, watch::Sender<Verdict>)>,
 }
 
