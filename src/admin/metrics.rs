@@ -586,7 +586,7 @@ fn http(of: &ProxyCounters) -> Vec<Family> {
         ("gateway-timeout", &of.gateway_timeout),
         ("loop", &of.loops),
     ];
-    let rule_responses = RuleStep::ALL.map(|step| (step.key(), &of.rule_answers[step as usize]));
+    let rule_responses = RuleStep::ALL.map(|step| (step.key(), &of.rule_responses[step as usize]));
 
     vec![
         counter("scrimp_http_requests", "HTTP requests taken", &of.requests),

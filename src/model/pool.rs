@@ -91,7 +91,7 @@ pub use access::RemoteMember;
 pub use alias::Aliases;
 pub use allow::{Allow, AllowRule};
 use budget::Prices;
-use claims::{Assignment, Tables};
+use claims::{RouteBuilder, Tables};
 use destination::ClusterMap;
 pub use destination::{Machine, forbidden, receives, unwrap_ipv4};
 pub use ejection::{Choice, Ejection};
@@ -168,7 +168,9 @@ impl Default for PoolSettings {
 impl PoolSettings {
     /// Returns the memory cost of the parts of an offer in this balancer's mode: the built-in proxy, or generate mode.
     fn prices(&self) -> Prices {
-        match (self.can_hold, self.copies_ca_bundle) {
+        // Only the built-in proxy can hold requests, so that flag also tells the mode.
+        let is_proxy = self.can_hold;
+        match (is_proxy, self.copies_ca_bundle) {
             (true, _) => Prices::PROXY,
             (false, false) => Prices::GENERATE,
             (false, true) => Prices::GENERATE_WITH_BUNDLE,
@@ -540,23 +542,23 @@ impl Pools {
         // 3. Reserve ports.
         let mut local_ports = local_ports::find(&self.local_ports, roster, &map, now);
         let known = known::merge(&self.routes, learned);
-        let mut assignment = Assignment::new(self, known, &offers.claims, inputs, offers.refused, now);
-        assignment.reserve_web_ports(&mut offers.claims, &mut local_ports);
+        let mut builder = RouteBuilder::new(self, known, &offers.claims, inputs, offers.refused, now);
+        builder.reserve_web_ports(&mut offers.claims, &mut local_ports);
 
         // 4. Assign each route to one application, and build its pool.
-        assignment.add_routes(offers.claims, &local_ports);
+        builder.add_routes(offers.claims, &local_ports);
 
         // 5. Keep the routes that have lost their backends.
-        assignment.keep_routes(roster, &local_ports);
+        builder.keep_routes(roster, &local_ports);
 
         // 6. Add automatic HTTPS.
-        assignment.add_https(&local_ports);
+        builder.add_https(&local_ports);
 
         // 7. Build the pools of internal applications.
-        let internal = assignment.internal_pools(offers.internal, &databases);
+        let internal = builder.internal_pools(offers.internal, &databases);
 
         // 8. Index the routes.
-        let assigned = assignment.finish();
+        let assigned = builder.finish();
         let ports = routes::by_port(&assigned.routes, inputs.settings.keeps_port_80);
 
         let ports_free_at = local_ports.values().filter_map(LocalApp::free_at);

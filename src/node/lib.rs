@@ -20,7 +20,7 @@ mod rejoin;
 mod reload;
 mod seeds;
 mod signals;
-mod supervisor;
+mod tasks;
 mod tunnel;
 mod unreadable;
 mod upgrade;
@@ -48,7 +48,7 @@ use scrimp_report::{ConfigReport, GossipCounters, NoticeReport, SeedCounters, Se
 pub use scrimp_supervisor::program::ReadConfig;
 use scrimp_sys::address::resolve;
 use scrimp_sys::inherited::PassedSocket;
-use supervisor::Supervisor;
+use tasks::Tasks;
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, watch};
 use tokio::time::timeout;
@@ -80,7 +80,7 @@ struct Node {
     /// on a backend.
     balancers: Balancers,
     /// The tasks without which the node must exit.
-    parts: Supervisor,
+    parts: Tasks,
 
     /// The address at which the gossip listens.
     bind: SocketAddr,
@@ -188,7 +188,7 @@ impl Node {
         let (reload, reload_requests) = mpsc::channel(RELOADS_MAX);
         let (seeds_tx, seeds) = watch::channel(Arc::default());
         let relay_thread = match role {
-            Role::Balancer => supervisor::start_thread("relay").context("cannot start the thread of the tunnel")?,
+            Role::Balancer => tasks::start_thread("relay").context("cannot start the thread of the tunnel")?,
             Role::Backend => Handle::current(),
         };
 
@@ -215,7 +215,7 @@ impl Node {
             abort: CancellationToken::new(),
             closed: CancellationToken::new(),
             replaced: CancellationToken::new(),
-            parts: Supervisor::default(),
+            parts: Tasks::default(),
             admin_sockets: admin.as_ref().map_or_else(|| Ok(Vec::new()), Admin::sockets)?,
             admin,
             first_started: old.as_ref().and_then(|(_, node)| node.started).unwrap_or(started),
@@ -266,7 +266,7 @@ impl Node {
 
     /// Starts a task that is cancelled when the node closes. It may return earlier, but a panic makes the node exit.
     fn spawn_until_closed(&mut self, task: impl Future<Output = ()> + Send + 'static) {
-        self.parts.spawn_named(supervisor::name_of(&task), until_closed(self.closed.clone(), task));
+        self.parts.spawn_named(tasks::name_of(&task), until_closed(self.closed.clone(), task));
     }
 
     /// Like [`Node::spawn_until_closed`], but on the thread of the tunnel. Tasks that `task` spawns run there too.

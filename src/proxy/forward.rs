@@ -120,7 +120,7 @@ impl<S, F: AsyncFnOnce(&mut S, Option<OtherRequests<'_>>) -> Outcome> LaterPhase
 
 /// Maximum number of scrimp balancers that may have forwarded a request already. A cluster in front of another cluster
 /// adds one. A higher count is treated as a forwarding loop.
-const PASSES_MAX: usize = 7;
+const HOPS_MAX: usize = 7;
 
 /// A request for this path panics, so that a test can check the consequences.
 #[cfg(test)]
@@ -178,7 +178,7 @@ pub(super) fn run_phases<S: Server>(
             if let Break(response) = verdict {
                 break 'forward Ok(Outcome::OwnResponse(response));
             }
-            if request.passes() > PASSES_MAX {
+            if request.hops() > HOPS_MAX {
                 client.log_page(request, Page::Loop, None);
                 break 'forward Err(Page::Loop);
             }
@@ -307,7 +307,7 @@ fn apply_response_rules(client: &Client, rules: Option<&AppRules>, is_head: bool
     }
 
     if let Some(step) = response.step {
-        client.worker.shared.counters.rule_answers[step as usize].inc();
+        client.worker.shared.counters.rule_responses[step as usize].inc();
     }
 
     response.omits_body = is_head;

@@ -200,7 +200,7 @@ pub struct ProxyCounters {
     pub forbidden: Counter,
     /// HTTP requests that the proxy rejected or redirected because of a setting of their application. The index is the
     /// [`RuleStep`].
-    pub rule_answers: [Counter; RuleStep::ALL.len()],
+    pub rule_responses: [Counter; RuleStep::ALL.len()],
     /// HTTP requests received.
     pub requests: Counter,
     /// HTTP responses by class: index 1 to 5 for 1xx to 5xx, from backends and from the proxy.

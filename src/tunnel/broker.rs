@@ -86,7 +86,7 @@ const UNAVAILABLE: Kind = Kind::new("internal-app", Alerting::Site(Harm::Down)).
 
 /// The kind of problem that is reported when a node requests an application that its pass (credential) does not permit.
 /// It is separate from `UNAVAILABLE`, because the application itself has no outage.
-const NOT_ALLOWED: Kind = Kind::new("use-not-allowed", Alerting::Shared("right of"));
+const NOT_ALLOWED: Kind = Kind::new("use-not-allowed", Alerting::Shared("permission of"));
 
 /// The kind of problem that is reported when a connection to an internal application is refused because of a connection
 /// limit.

@@ -50,7 +50,7 @@ impl AppProxy {
     }
 
     fn responses(&self, step: RuleStep) -> u64 {
-        self.proxy.counters.rule_answers[step as usize].get()
+        self.proxy.counters.rule_responses[step as usize].get()
     }
 }
 

@@ -122,7 +122,7 @@ impl Core {
         }
 
         let is_balancer = self.settings.role == Role::Balancer;
-        let known_version = match &self.peer_entry(now, stamp.node, stamp.addr).record {
+        let version_to_exceed = match &self.peer_entry(now, stamp.node, stamp.addr).record {
             // The same version with different content means that the sender was restored from a memory snapshot.
             // Acknowledge a higher version, which makes it resend its member record under a new version.
             Some(known) if is_balancer && known.version == record.version && *known != record => {
@@ -130,9 +130,13 @@ impl Core {
             }
             known => known.as_ref().map(|known| known.version),
         };
-        self.send(stamp.addr, stamp.node, Message::RecordAck(known_version.unwrap_or_default().max(record.version)));
+        self.send(
+            stamp.addr,
+            stamp.node,
+            Message::RecordAck(version_to_exceed.unwrap_or_default().max(record.version)),
+        );
 
-        if known_version.is_none_or(|known| known < record.version) {
+        if version_to_exceed.is_none_or(|version| version < record.version) {
             self.store_record(now, stamp.addr, record);
         }
         Ok(())

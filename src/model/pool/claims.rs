@@ -159,7 +159,7 @@ pub(super) struct Assigned {
 
 /// Decides which application gets each route, when several claim the same port, host and path, and builds the pools of
 /// the routes.
-pub(super) struct Assignment<'a> {
+pub(super) struct RouteBuilder<'a> {
     last: &'a Pools,
     /// The routes of the previous computation of the pools, and those that this balancer has learned about since.
     known: BTreeMap<RouteKey, &'a Route>,
@@ -181,7 +181,7 @@ pub(super) struct Assignment<'a> {
     recheck_at: Option<Instant>,
 }
 
-impl<'a> Assignment<'a> {
+impl<'a> RouteBuilder<'a> {
     pub(super) fn new(
         last: &'a Pools,
         known: BTreeMap<RouteKey, &'a Route>,

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
 use serde::{Deserialize, Serialize};
 
-use super::claims::{Assignment, Claims, RouteKey, belongs_to};
+use super::claims::{Claims, RouteBuilder, RouteKey, belongs_to};
 use super::destination::Refusal;
 use super::{LocalPorts, Pools, PortRoutes, Refused, Route};
 use crate::app::{IpProtocol, Transport};
@@ -84,12 +84,12 @@ impl SecureHosts {
     pub(super) fn refuse_rivals(
         &self,
         last: &Pools,
-        assignment: &mut Assignment<'_>,
+        builder: &mut RouteBuilder<'_>,
         claims: &mut BTreeMap<RouteKey, Claims>,
         local_ports: &mut LocalPorts,
         may_redirect: bool,
     ) {
-        let orphans = assignment.orphans();
+        let orphans = builder.orphans();
         let sites = self.sites(claims, &orphans);
 
         for port in [self.clear_port, self.tls_port] {
@@ -104,7 +104,7 @@ impl SecureHosts {
             if let Some(site) = users.clone().find(wins) {
                 let refusal = needed_for_https(port, &site.app, "give the other application another listen port");
                 for (_, rivals) in claims.extract_if(.., |key, _| is_rival(key)) {
-                    assignment.refuse(&rivals, &refusal);
+                    builder.refuse(&rivals, &refusal);
                 }
             }
 
@@ -112,12 +112,12 @@ impl SecureHosts {
             // certificate, even one whose backends are restricted to certain domains.
             let orphans_are_limited = orphans.iter().all(|route| route.is_limited || !is_rival(&route.key()));
             if users.any(|site| orphans_are_limited || self.is_issued(site.domain())) {
-                assignment.http_ports.push(port);
+                builder.http_ports.push(port);
             }
         }
 
-        self.refuse_local_rival(&sites, assignment, local_ports);
-        self.defend_copies(&sites, last, assignment, claims);
+        self.refuse_local_rival(&sites, builder, local_ports);
+        self.defend_copies(&sites, last, builder, claims);
     }
 
     /// Returns the HTTP routes on ports 80 and 443 whose hosts have a certificate, or will get one. Includes `orphans`:
@@ -145,18 +145,13 @@ impl SecureHosts {
 
     /// Refuses an application that uses port 443 on the balancer's own machine, if a site on port 80 has a certificate
     /// and so needs that port. Ignores sites whose backends are all restricted to certain domains.
-    fn refuse_local_rival(
-        &self,
-        sites: &BTreeSet<Site>,
-        assignment: &mut Assignment<'_>,
-        local_ports: &mut LocalPorts,
-    ) {
+    fn refuse_local_rival(&self, sites: &BTreeSet<Site>, builder: &mut RouteBuilder<'_>, local_ports: &mut LocalPorts) {
         let has_copy = |site: &&Site| site.key.0 == self.clear_port && self.is_issued(site.domain());
         if let Some(Site { app, .. }) = sites.iter().filter(has_copy).find(|site| !site.is_limited)
             && let Some(local) = local_ports.remove(&(self.tls_port, IpProtocol::Tcp))
         {
             let refusal = needed_for_https(self.tls_port, app, "run the other application at another port");
-            assignment.refused.extend(local.node.map(|node| refusal.of(node, &local.name)));
+            builder.refused.extend(local.node.map(|node| refusal.of(node, &local.name)));
         }
     }
 
@@ -166,7 +161,7 @@ impl SecureHosts {
         &self,
         sites: &BTreeSet<Site>,
         last: &Pools,
-        assignment: &mut Assignment<'_>,
+        builder: &mut RouteBuilder<'_>,
         claims: &mut BTreeMap<RouteKey, Claims>,
     ) {
         for copy in last.routes.iter().filter(|route| route.https == AutoHttps::Copy) {
@@ -178,7 +173,7 @@ impl SecureHosts {
                 && (sites.contains(&site(false)) || sites.contains(&site(true)))
             {
                 let rivals = claims.extract_if(.., |other, _| other != app).collect();
-                assignment.refuse(&rivals, &belongs_to(&key, app));
+                builder.refuse(&rivals, &belongs_to(&key, app));
             }
         }
     }

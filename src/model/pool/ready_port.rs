@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 
 use super::LocalPorts;
-use super::claims::{Assignment, Claims, RouteKey};
+use super::claims::{Claims, RouteBuilder, RouteKey};
 use super::destination::Refusal;
 use crate::app::{IpProtocol, Transport};
 use crate::ready_path::PORT;
@@ -13,7 +13,7 @@ use crate::ready_path::PORT;
 /// Keeps port 80 free for the balancers' readiness checks. Refuses the TCP applications that claim it as their listen
 /// port, and a local application that itself runs on it.
 pub(super) fn refuse_rivals(
-    assignment: &mut Assignment<'_>,
+    builder: &mut RouteBuilder<'_>,
     claims: &mut BTreeMap<RouteKey, Claims>,
     local_ports: &mut LocalPorts,
 ) {
@@ -23,12 +23,12 @@ pub(super) fn refuse_rivals(
     let refusal = Refusal { reason, remedy: "give the application another listen port" };
 
     for (_, rivals) in claims.extract_if(.., |key, _| (key.0, key.1) == (PORT, Transport::Tcp)) {
-        assignment.refuse(&rivals, &refusal);
+        builder.refuse(&rivals, &refusal);
     }
-    assignment.http_ports.push(PORT);
+    builder.http_ports.push(PORT);
 
     if let Some(local) = local_ports.remove(&(PORT, IpProtocol::Tcp)) {
         let refusal = Refusal { remedy: "run the application at another port", ..refusal };
-        assignment.refused.extend(local.node.map(|node| refusal.of(node, &local.name)));
+        builder.refused.extend(local.node.map(|node| refusal.of(node, &local.name)));
     }
 }

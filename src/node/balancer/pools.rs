@@ -39,7 +39,7 @@ const ROUTES_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// How much longer than [`ROUTES_TIMEOUT`] a new balancer waits for the routes that other balancers and the seed stores
 /// know. Meanwhile it responds to a request without a route with 503 instead of 404, because the site may exist.
-const ROUTES_DOUBT_MAX: Duration = Duration::from_secs(60);
+const LATE_ROUTES_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Upper limit for the sleep between two updates of the pools, which throttles their CPU usage.
 const THROTTLE_MAX: Duration = Duration::from_millis(500);
@@ -111,7 +111,7 @@ impl Updater {
         loop {
             if !self.publisher.has_routes && routes_deadline.is_none() && self.inputs.trust.are_removals_loaded() {
                 self.wait_for_routes().await;
-                routes_deadline = Some(Instant::now() + ROUTES_DOUBT_MAX);
+                routes_deadline = Some(Instant::now() + LATE_ROUTES_TIMEOUT);
             }
 
             let Some(round) = self.update_pools(&mut roster, &mut pace).await else { return };

@@ -53,17 +53,20 @@ impl Balancer {
         let (routing, observers) = Routing::start(&mut node, removals.trust).await?;
         let mut startup = Startup::new(node, &routing);
         startup.check_backends(observers.backends);
-        startup.serve_membership_commands(removals.invitations, removals.requests);
 
         // 4. Serve the pools, with the proxy or a generated nginx or HAProxy configuration. Both need the channel of
         //    the ACME certificates, so create that first.
         let https = acme::prepare(&startup.node.config);
         let output = startup.start_output(output, https.as_ref())?;
-        let leave = startup.start_leave(&routing.offering, &output);
-        startup.confirm_removals(&removals.effect, &routing);
         startup.record_events();
 
-        // 5. Let nginx and HAProxy reach backends through the tunnel, and relay the connections of backends to internal
+        // 5. Handle `scrimp invite`, `remove` and `drain`. The last two must know which backends and clients the output
+        //    still serves.
+        startup.serve_membership_commands(removals.invitations, removals.requests);
+        startup.confirm_removals(&removals.effect, &routing);
+        let leave = startup.start_leave(&routing.offering, &output);
+
+        // 6. Let nginx and HAProxy reach backends through the tunnel, and relay the connections of backends to internal
         //    applications.
         let tunnel = startup.start_tunnel(observers.taken_aliases);
 

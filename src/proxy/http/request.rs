@@ -353,8 +353,8 @@ impl Request {
     }
 
     /// Returns how many times scrimp balancers have already forwarded the request, according to `CDN-Loop`.
-    pub(crate) fn passes(&self) -> usize {
-        self.written.passes
+    pub(crate) fn hops(&self) -> usize {
+        self.written.hops
     }
 
     /// Whether the credentials of the request authenticate its connection, as those of NTLM do.

@@ -57,7 +57,7 @@ impl<'b> ForwardedHeaders<'b> {
 const SCRIMP: &[u8] = b"scrimp";
 
 /// Counts the entries for scrimp in a value of `CDN-Loop`. Parameters after an entry's name are ignored.
-fn count_passes(value: &[u8]) -> usize {
+fn count_hops(value: &[u8]) -> usize {
     let is_scrimp = |proxy: &&[u8]| {
         let name = proxy.split(|byte| *byte == b';').next();
         name.is_some_and(|name| name.trim_ascii().eq_ignore_ascii_case(SCRIMP))
@@ -145,7 +145,7 @@ pub(crate) struct Written {
     /// Position of the original client's address, which is the value of `X-Real-IP`.
     pub(crate) client: Span,
     /// How many times scrimp balancers have already forwarded the request, according to `CDN-Loop`.
-    pub(crate) passes: usize,
+    pub(crate) hops: usize,
     /// Whether the credentials of the request authenticate its connection, as those of NTLM do.
     pub(crate) authenticates_connection: bool,
     /// Whether the client expects a streaming response: it makes a gRPC call, or accepts Server-Sent Events.
@@ -201,7 +201,7 @@ pub(crate) fn write_request(
         path,
         host,
         client: client_address,
-        passes: seen.passes,
+        hops: seen.hops,
         authenticates_connection: seen.authenticates_connection,
         expects_stream: seen.expects_stream,
         has_identity: seen.has_identity,
@@ -229,7 +229,7 @@ struct SeenFields {
     has_cdn_loop: bool,
     /// Whether there is an `X-Request-Id` that is not empty.
     has_id: bool,
-    passes: usize,
+    hops: usize,
     authenticates_connection: bool,
     expects_stream: bool,
     has_identity: bool,
@@ -278,7 +278,7 @@ fn put_client_fields(
             }
             FieldKind::CdnLoop => {
                 seen.has_cdn_loop = true;
-                seen.passes += count_passes(field.value);
+                seen.hops += count_hops(field.value);
                 false
             }
             FieldKind::Te => {
@@ -640,10 +640,10 @@ mod tests {
         let fields = "Connection: cdn-loop\r\nCDN-Loop: a.example; x=\"y\", scrimp\r\nB: c\r\ncdn-loop:\r\ncdn-loop: d";
         assert_eq!(chain(fields), "a.example; x=\"y\", scrimp, d, scrimp");
 
-        for (value, passes) in
+        for (value, hops) in
             [("", 0), ("scrimp", 1), ("scrimp.example, a; scrimp, my-scrimp", 0), (" Scrimp ;trace=1,, a, scrimp", 2)]
         {
-            assert_eq!(count_passes(value.as_bytes()), passes, "{value}");
+            assert_eq!(count_hops(value.as_bytes()), hops, "{value}");
         }
     }
 

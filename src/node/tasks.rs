@@ -14,12 +14,12 @@ use tokio::task::{Id, JoinSet};
 
 /// The tasks that a node needs.
 #[derive(Default)]
-pub(super) struct Supervisor {
+pub(super) struct Tasks {
     tasks: JoinSet<()>,
     names: HashMap<Id, &'static str>,
 }
 
-impl Supervisor {
+impl Tasks {
     /// Starts a task, and names it after the `async fn` that created it.
     pub(super) fn spawn<T: Future<Output = ()> + Send + 'static>(&mut self, task: T) {
         self.spawn_named(name_of(&task), task);
@@ -30,7 +30,7 @@ impl Supervisor {
         self.spawn_on(&Handle::current(), name, task);
     }
 
-    /// Like [`Supervisor::spawn_named`], on another thread.
+    /// Like [`Tasks::spawn_named`], on another thread.
     pub(super) fn spawn_on(
         &mut self,
         thread: &Handle,
@@ -97,14 +97,14 @@ mod tests {
 
     #[tokio::test]
     async fn error_names_the_ended_tasks() {
-        let mut parts = Supervisor::default();
+        let mut parts = Tasks::default();
         parts.spawn(keeps_running());
         parts.spawn(panics());
         parts.spawn(returns());
         parts.spawn_named("gossip", async {});
 
         let error = parts.failure().await.to_string();
-        for name in ["supervisor::tests::panics", "supervisor::tests::returns", "gossip"] {
+        for name in ["tasks::tests::panics", "tasks::tests::returns", "gossip"] {
             assert!(error.contains(name), "{name}: {error}");
         }
         assert!(!error.contains("keeps_running"), "{error}");
