@@ -690,7 +690,7 @@ impl Run {
 
         if attempt.is_installed() {
             // Only now has nginx stopped using the backends that are not ready, so their health and readiness can be
-            // published too.
+            // published too. Comparing with empty pools publishes them without reporting any backend as removed.
             Pools::default().update_loads(pools);
             direct::note_loaded(&self.report, direct_backends, self.generator.apply.program());
             self.has_written = true;

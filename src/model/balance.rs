@@ -1,4 +1,5 @@
-//! Load balancing policies: choosing one backend of a pool. Each policy has its own file.
+//! Load balancing policies: choosing one backend of a pool. Each policy has its own file, except `nearest`: it is round
+//! robin, with lower weights for distant backends.
 //!
 //! Tables are built together with the pool, so that a choice takes about the same time for 3 and for 10,000 backends.
 //!

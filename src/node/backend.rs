@@ -211,6 +211,7 @@ impl Backend {
         let uses = watch::Sender::new(UseListeners::default().next(&node.config.uses));
         let listeners = uses.subscribe();
         let shared = Shared {
+            // No program may start while one of these ports is not open, because another user could take it.
             obstacle: Arc::new(move || listeners.get().error(&[])),
             offering: offering.clone(),
             events: Arc::clone(&node.events),

@@ -10,7 +10,7 @@
 //! parts exchange their newest state through `watch` channels: a slow reader skips old states and never falls behind.
 //!
 //! `balancer` and `backend` wire the two roles: begin with `balancer/start.rs`. `upgrade` replaces a node's process
-//! without downtime. `supervisor` and `watchdog` detect parts that have stopped or hang.
+//! without downtime. `tasks` and `watchdog` detect parts that have stopped or hang.
 
 mod address;
 mod backend;
@@ -455,7 +455,7 @@ fn warn_about_identity(config: &Config) {
     }
 }
 
-/// Runs `task` until `closed` is cancelled. It does not return earlier, because the supervisor would take that for a
+/// Runs `task` until `closed` is cancelled. It does not return earlier, because the node would take that for a
 /// failure.
 async fn until_closed(closed: CancellationToken, task: impl Future<Output = ()>) {
     closed.run_until_cancelled(task).await;

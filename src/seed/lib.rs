@@ -34,7 +34,7 @@
 //!    the uses of `SeedUrl::Fixed` in `src/cli/join/redeem.rs` and `src/replication/removals/wait.rs`.
 //! 4. **Polling**, in `src/seed/poller.rs`: if the store charges for each read, set `is_metered` for it in
 //!    [`SeedPoller::run`].
-//! 5. **Service**, in `files` in `src/cli/service.rs`: list the local files that the store uses, such as credentials.
+//! 5. **Service**, in `required_files` in `src/cli/service.rs`: list the store's local files, such as credentials.
 //! 6. **Configuration**: it keeps seeds as strings, so there is no new setting. Add the form to `EXPECTED` and the doc
 //!    of the seeds in `src/config/cluster.rs`, to both help texts of `--seed` in `src/config/args.rs`, and to the
 //!    description of `seeds` in the schema, `deploy/schema/main.json`.

@@ -6,7 +6,7 @@
 //! 1. [`Core::set_offer`] puts the offer into the backend's record.
 //! 2. [`Core::distribute_record`] gives the record a new version, and schedules it for every member, balancers first.
 //! 3. [`Core::push_record`] sends it to one member, up to six times with backoff, until an acknowledgement arrives in
-//!    [`Core::handle_record_ack`]. Balancers get the whole record, and backends only an outline.
+//!    [`Core::handle_record_ack`]. Balancers get the whole record, and backends only a reduced one, its outline.
 //! 4. On the balancer, [`Core::handle_record`] checks and acknowledges the record. [`Peer::refresh_offer`] rebuilds the
 //!    offer from it. Applications that do not fit into a record follow over TCP: see `large_offer`.
 //! 5. `publish` puts the offer into the balancer's next roster.

@@ -145,7 +145,7 @@ pub struct MergedRules {
 /// The merged rule tables of each application. Its routes for different domains mostly share one table.
 pub(super) type Tables = HashMap<AppName, Vec<MergedRules>>;
 
-/// The result of an [`Assignment`].
+/// The result of an [`RouteBuilder`].
 pub(super) struct Assigned {
     /// All routes, sorted by port, host and path.
     pub(super) routes: Vec<Route>,

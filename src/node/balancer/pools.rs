@@ -107,6 +107,8 @@ impl Updater {
             self.closed.run_until_cancelled(self.inputs.trust.wait_until_known()).await;
         }
 
+        // Then it waits for those routes in two phases: briefly before its next pools, and after that in the background,
+        // until `routes_deadline`. The deadline is `None` until the first phase is over.
         let mut routes_deadline = None;
         loop {
             if !self.publisher.has_routes && routes_deadline.is_none() && self.inputs.trust.are_removals_loaded() {

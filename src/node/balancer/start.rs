@@ -32,8 +32,8 @@ use crate::upgrade::sockets;
 impl Balancer {
     /// Starts a balancer. In an upgrade, it also takes over from the old process.
     ///
-    /// Each stage needs the ones before it. All that can fail comes before the takeover, so that the old process keeps
-    /// serving after a failed upgrade.
+    /// A stage can use the results of the ones before it. All that can fail comes before the takeover, so that the old
+    /// process keeps serving after a failed upgrade.
     pub(super) async fn start(config: Config) -> anyhow::Result<Self> {
         // 1. Check the templates and certificates, so that a mistake in them stops the start before any socket is
         //    bound. Take the snapshot of the certificate files before loading them, so that a file that changes in
@@ -70,22 +70,22 @@ impl Balancer {
         //    applications.
         let tunnel = startup.start_tunnel(observers.taken_aliases);
 
-        // 6. Watch the certificate files, and order certificates for the routes.
+        // 7. Watch the certificate files, and order certificates for the routes.
         let certificates = startup.start_certificates(certificate_files, https, observers.secure_hosts)?;
 
-        // 7. Publish this balancer's readiness, which depends on the pools, the proxy or generator, and the
+        // 8. Publish this balancer's readiness, which depends on the pools, the proxy or generator, and the
         //    certificates.
         startup.start_readiness(&certificates, observers.witnessed);
 
-        // 8. In an upgrade, take over as soon as this process can serve all that the old one does.
+        // 9. In an upgrade, take over as soon as this process can serve all that the old one does.
         startup.take_over(observers.takeover, takeover_deadline).await?;
 
-        // 9. Start the alerts and the failover only now, because two processes of one balancer must not both run them.
+        // 10. Start the alerts and the failover only now, because two processes of one balancer must not both run them.
         let Startup { mut node, mut sources, failover, pools } = startup;
         let alerts = alerts::start(&mut node, pools.clone());
         failover::start(&mut node, &failover, pools, &mut sources);
 
-        // 10. Serve the admin API, which reads the reports of all other parts.
+        // 11. Serve the admin API, which reads the reports of all other parts.
         node.serve_admin(sources);
         node.ready();
 

@@ -484,6 +484,8 @@ impl ProgramSupervisor {
         }
 
         self.shared.offering.wait_until_confirmed().await;
+
+        // The demo recognizes a rollback by the words "serves again".
         RestartResult::new(DeployOutcome::RolledBack, format!("process {old_pid} serves again: {reason}"))
     }
 

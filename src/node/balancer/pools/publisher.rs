@@ -38,7 +38,8 @@ pub(crate) struct Publisher {
     saved_routes: String,
     /// Exchanges the known routes with the other balancers and the seed stores.
     pub(super) known_routes: KnownRoutes,
-    /// Whether this process knows all routes of the cluster: from the previous process, or from the other balancers.
+    /// Whether this process takes its routes as complete: it has those of the previous process or of the other
+    /// balancers, or it has given up waiting for them.
     pub(super) has_routes: bool,
     /// The nodes that were removed from the cluster and have made no offer since. A balancer that has missed the
     /// removal may still send their routes, which are then ignored.
