@@ -11,8 +11,9 @@ use scrimp_gossip::Gossip;
 use scrimp_judge::WatchReports;
 use scrimp_model::app::{App, AppState, Offer, Protocol, Switch};
 use scrimp_model::backend::{Drain, Load};
-use scrimp_model::deploy::TrafficReport;
+use scrimp_model::deploy::{Takeover, TrafficReport};
 use scrimp_model::member::{Member, NodeId, Roster};
+use scrimp_model::name::Port;
 use scrimp_model::pool::{AutoHttps, Endpoint, EndpointKey, Pools, Route};
 use scrimp_report::problem::{Board, Impact};
 use scrimp_report::{CountOldWorkers, IdleApps, OfferFeedback, OfferProblem};
@@ -39,13 +40,21 @@ pub type OpenInOldProcesses = Option<HashMap<SocketAddr, u32>>;
 pub struct Feedback {
     /// Counts the old workers of nginx or HAProxy in generate mode. `None` in proxy mode.
     old_workers: Option<CountOldWorkers>,
-    /// For each draining backend, its offer and the time since which this balancer applies that offer.
-    in_effect_since: HashMap<NodeId, (Arc<Offer>, Instant)>,
+    /// For each draining backend, the state that decides where its requests go, and since when this balancer applies it.
+    in_effect_since: HashMap<NodeId, (Routing, Instant)>,
     open_in_old_processes: watch::Receiver<OpenInOldProcesses>,
     /// The effects of this balancer's problems on backends.
     impacts: watch::Receiver<Arc<Vec<Impact>>>,
     /// The traffic statistics of recent deploys that can still be rolled back.
     watch_reports: watch::Receiver<WatchReports>,
+}
+
+/// The part of a backend's state that decides which of its programs can get new requests.
+#[derive(PartialEq)]
+struct Routing {
+    offer: Arc<Offer>,
+    /// The deploys that are being watched. Both programs of each can get requests.
+    watched: Vec<Takeover>,
 }
 
 impl Feedback {
@@ -106,11 +115,12 @@ impl Feedback {
             // Report a count only once this balancer applies the drain. Until then, it could still send new requests.
             let feedback = by_node.entry(member.id).or_default();
             if endpoints(member, &draining, pools).iter().all(|endpoint| is_in_effect(endpoint, pools)) {
+                let routing = Routing { offer: Arc::clone(offer), watched: member.deploys.watched.clone() };
                 let since = match previous.get(&member.id) {
-                    Some((previous_offer, since)) if previous_offer == offer => *since,
+                    Some((previous_routing, since)) if *previous_routing == routing => *since,
                     _ => now,
                 };
-                self.in_effect_since.insert(member.id, (Arc::clone(offer), since));
+                self.in_effect_since.insert(member.id, (routing, since));
 
                 if now - since >= SETTLE_TIME {
                     self.report_open(feedback, member, &draining, pools, now);
@@ -200,10 +210,27 @@ impl Feedback {
             let counter = if counts_only_lasting { &load.lasting } else { &load.active };
             Some(counter.load(Ordering::SeqCst))
         };
-        old_workers + pools.all_loads().filter_map(count).sum::<u32>()
+        let open = pools.all_loads().filter_map(count).sum::<u32>();
+
+        // A watch can send a new request to its draining program at any time, so count that program as busy. A count of 0
+        // would still stand when the watch ends, and the backend would stop the program while a request is on its way.
+        let is_watched = relayed_here.iter().any(|app| is_compared_in_watch(member, app));
+
+        old_workers + open + u32::from(is_watched)
     }
 }
 
+/// Returns whether a watched deploy of `member` compares the draining `app` with a program that still gets requests.
+fn is_compared_in_watch(member: &Member, app: &App) -> bool {
+    let gets_requests = |port: Port| {
+        let mut offered = member.offer.iter().flat_map(|offer| &offer.apps);
+        offered.any(|(other, state)| other.port == port && !state.is_draining())
+    };
+
+    member.deploys.watched.iter().any(|Takeover { old, new, .. }| {
+        (*old == app.port && gets_requests(*new)) || (*new == app.port && gets_requests(*old))
+    })
+}
 /// Returns a problem for each login server that an application of `member` requires, but no backend offers.
 fn missing_login_servers(member: &Member, pools: &Pools) -> BTreeSet<OfferProblem> {
     let mut problems = BTreeSet::new();
@@ -291,4 +318,67 @@ pub async fn refusals(gossip: &Gossip) -> String {
         )
     });
     refused.take(REFUSALS_MAX).map(|(balancer, problem)| format!("; balancer {balancer} {problem}")).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use scrimp_model::member::Reach;
+    use scrimp_model::pool::PoolInputs;
+
+    use super::*;
+
+    /// A balancer with one backend, whose application `web` has an old and a new program.
+    struct Balancer {
+        roster: Roster,
+        feedback: Feedback,
+        now: Instant,
+    }
+
+    impl Balancer {
+        /// Creates a balancer that watches the deploy. The programs have these states.
+        fn watching(old_state: AppState, new_state: AppState) -> Self {
+            let port = |number| Port::new(number).unwrap();
+            let app = |number| App::new("web".parse().unwrap(), Protocol::Http, port(number), port(80));
+
+            let mut roster = Roster::of_one(([10, 0, 0, 2], 8080).into(), Protocol::Http, port(80), Reach::Answers);
+            let backend = &mut roster.members[1];
+            backend.offer = Some(Arc::new(Offer::new(vec![(app(8080), old_state), (app(8081), new_state)])));
+            backend.deploys.watched = vec![Takeover { old: port(8080), new: port(8081), deadline_seconds: 30 }];
+
+            let no_old_process = watch::channel(Some(HashMap::new())).1;
+            let feedback = Feedback::new(None, no_old_process, watch::Sender::default().subscribe(), &Board::default());
+            Self { roster, feedback, now: Instant::now() }
+        }
+
+        /// Returns the number of open requests that the balancer reports after `delay`.
+        fn open_after(&mut self, delay: Duration) -> Option<u32> {
+            self.now += delay;
+            let pools = Pools::default().next_with(&[], &self.roster, &PoolInputs::default(), self.now);
+            Pools::default().update_loads(&pools);
+
+            let (by_node, _) = self.feedback.compute(&self.roster, &pools, self.now);
+            by_node[&self.roster.members[1].id].open
+        }
+    }
+
+    #[test]
+    fn draining_program_is_not_idle_before_its_watch_ends() {
+        for (old, new) in [(AppState::Draining, AppState::Ready), (AppState::Ready, AppState::Draining)] {
+            let mut balancer = Balancer::watching(old, new);
+            assert_eq!(balancer.open_after(Duration::ZERO), None);
+            assert_eq!(balancer.open_after(SETTLE_TIME), Some(1), "the watch can still send it a request");
+
+            balancer.roster.members[1].deploys.watched.clear();
+            assert_eq!(balancer.open_after(SETTLE_TIME), None, "a proxy thread may not have seen the end yet");
+            assert_eq!(balancer.open_after(SETTLE_TIME), Some(0));
+        }
+    }
+
+    #[test]
+    fn watch_does_not_delay_the_drain_of_both_programs() {
+        let mut balancer = Balancer::watching(AppState::Draining, AppState::Draining);
+
+        assert_eq!(balancer.open_after(Duration::ZERO), None);
+        assert_eq!(balancer.open_after(SETTLE_TIME), Some(0));
+    }
 }
