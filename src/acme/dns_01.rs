@@ -38,7 +38,8 @@ const ZONE_LIFETIME: Duration = Duration::from_secs(600);
 /// Minimum time for which [`Dns01::is_known_zone`] makes no lookup after the provider has failed.
 const ZONE_BACKOFF: Duration = Duration::from_secs(60);
 
-/// Timeout for removing TXT values when the process stops. The next process removes the rest.
+/// Timeout for removing this balancer's DNS-01 challenge values from the TXT records at shutdown. Any that remain are
+/// removed after the next start.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A client for the DNS provider. A reload that changes `[lb.dns]` replaces it.

@@ -24,8 +24,8 @@ pub(super) struct Entry {
     /// The balancer's certificate for this name: its `notBefore` in Unix seconds, and the digest by which other
     /// balancers fetch it.
     pub(super) certificate: Option<(u64, DocumentDigest)>,
-    /// The digest of the balancer's pending ACME challenge for this name, if the other balancers need it: see
-    /// [`Challenges`].
+    /// The digest of the balancer's pending ACME challenge for this domain name. Set only if the other balancers need
+    /// it to respond to the CA: see [`Challenges`].
     pub(super) challenge: Option<[u8; 32]>,
     /// Whether the balancer is ordering a certificate at the moment.
     pub(super) is_ordering: bool,
@@ -46,13 +46,13 @@ pub struct Index {
     /// The [fingerprint](super::keys::Keys::tag) of the cluster key that the balancer uses to respond to ACME
     /// challenges.
     pub(super) key: Option<String>,
-    /// The digests of the other balancers' challenges that this one can respond to. Their orders wait for this
-    /// confirmation.
+    /// The digests of the other balancers' ACME challenges that this balancer is ready to respond to. A balancer that
+    /// orders a certificate waits until all others list its challenge here.
     pub(super) answered: Vec<[u8; 32]>,
 }
 
-/// The certificate indexes of the other balancers. Each comes with a digest that covers both the index and this node's
-/// cluster keys at the time it was read.
+/// The index (list of certificates) of each other balancer, with a digest of that index and of this node's cluster
+/// keys. If either changes, the digest no longer matches and the index is fetched again.
 pub(super) type Others = BTreeMap<NodeId, (DocumentDigest, Arc<Index>)>;
 
 /// The digests of this balancer's pending ACME challenges that the other balancers need: every TLS-ALPN-01 challenge,
@@ -64,8 +64,8 @@ pub(super) fn is_confirmed_by_all(others: &Others, digest: &[u8; 32]) -> bool {
     others.values().all(|(_, index)| index.answered.contains(digest))
 }
 
-/// Encodes the index and the certificates that the other balancers can fetch. Names beyond the size limit of the index
-/// are left out.
+/// Encodes the documents that other balancers fetch from this one: its certificates, and `index`, which lists their
+/// domain names. Names that exceed the index's size limit are left out.
 pub(super) fn documents(chains: &Chains, challenges: &Challenges, mut index: Index) -> Documents {
     let mut documents = Documents::default();
     index.key = chains.keys().map(|keys| keys.tag());
@@ -117,8 +117,8 @@ impl Inbox {
             // `notBefore` has a resolution of one second. On a tie, fetch the peer's certificate if the key of ours is
             // derived from an old cluster key: the peer's may already use the new one.
             let is_later = (seconds(own_not_before), !chains.has_old_key(name)) < (not_before, true);
-            // If our certificate is not from the configured CA, fetch any different one, because the dates of two CAs
-            // cannot be compared.
+            // If our certificate is not from the configured CA, fetch the peer's whenever it differs, even if it looks
+            // older: issue dates from two CAs cannot be compared.
             own_digest != digest && (is_later || chains.has_other_ca(name))
         };
 
@@ -183,7 +183,8 @@ impl Inbox {
         let keys = self.keys.derive(secrets);
         self.chains.send_modify(|chains| Arc::make_mut(chains).set_keys(keys));
 
-        // Wake the task that exchanges certificates with the other balancers, so that it fetches their lists again.
+        // Wake the task that exchanges certificates with the other balancers, so that it fetches their certificate
+        // lists again and checks them with the new keys.
         self.documents.send_modify(|_| ());
     }
 
@@ -198,7 +199,8 @@ impl Inbox {
         self.may_order.send_replace(true);
     }
 
-    /// Records the certificate index of another balancer. Call it after the certificates that it lists were added.
+    /// Stores the index (list of certificates) that the balancer `node` has published. Call it only after the needed
+    /// certificates from that index were fetched and added.
     pub fn record_index(&self, node: NodeId, digest: DocumentDigest, index: Index) {
         self.others.send_modify(|others| {
             Arc::make_mut(others).insert(node, (digest, Arc::new(index)));

@@ -94,14 +94,16 @@ pub struct Sources {
     pub pools: watch::Receiver<Arc<Pools>>,
     /// The certificates in files. The names that they cover get no automatic certificate.
     pub files: watch::Receiver<Arc<Vec<CertificateReport>>>,
-    /// The cluster members, from which each balancer computes which names it orders.
+    /// The cluster members. The balancers use this list to agree on which of them orders the certificate for each
+    /// domain name.
     pub roster: watch::Receiver<Arc<Roster>>,
-    /// The addresses of `lb.public-addresses`. They get certificates for an application without a domain.
+    /// The cluster's public IP addresses (`lb.public-addresses`). Certificates are ordered for them if an application
+    /// has no domain.
     pub addresses: watch::Receiver<Vec<IpAddr>>,
     /// The DNS provider of `[lb.dns]`. Each reload sends it again, even if it is unchanged.
     pub dns: watch::Receiver<Option<DnsSettings>>,
-    /// Counts the DNS address records that the failover has added. A new record may make a name point to this cluster,
-    /// so each increment repeats the failed checks.
+    /// The number of DNS address records that the failover has added. A new record may make a domain point to this
+    /// cluster, so each increment retries the domains that have failed the check for that.
     pub records_added: watch::Receiver<u64>,
 }
 
@@ -196,7 +198,7 @@ impl Https {
         Arc::clone(&self.counters)
     }
 
-    /// Returns a report for each name.
+    /// Subscribes to the state of the certificate of each domain name.
     #[must_use]
     pub fn report(&self) -> watch::Receiver<Arc<Vec<CertificateReport>>> {
         self.report.subscribe()
@@ -242,8 +244,8 @@ impl Https {
             let pools = sources.pools.get_and_update();
             let has_conflict = https_port::conflict(&pools).is_some();
             if had_conflict && !has_conflict {
-                // No certificate was ordered while an application occupied port 443, so the results of the domain
-                // checks may be weeks old.
+                // An application has just released port 443. No certificates were ordered while it held the port, so
+                // the checks that each domain points to this cluster may be weeks old. Repeat them.
                 core.restart_domain_checks(now);
             }
             had_conflict = has_conflict;
@@ -265,7 +267,8 @@ impl Https {
                 core.set_certificates(chains.get_and_update().dates(), now);
             }
 
-            // A session that was opened before a change of the cluster key must not be used for new orders.
+            // Drop the ACME session if the cluster key has changed since it was opened: its account key is derived from
+            // the old cluster key.
             session = session.filter(|open| self.chains.get().keys().is_some_and(|keys| Arc::ptr_eq(keys, &open.keys)));
             for action in core.start(now) {
                 self.begin(action, &core, &mut session, tasks);
@@ -316,13 +319,15 @@ impl Https {
         }
     }
 
-    /// Spawns the task for an action. Concurrent orders share `session`.
+    /// Spawns the task for `action`: a domain check, a certificate order, or a request for renewal information.
+    /// Concurrent orders share `session`, the ACME session with the CA.
     fn begin(&self, action: Action, core: &Core, session: &mut Option<Arc<Session>>, tasks: &mut JoinSet<Done>) {
         match action {
             Action::CheckDomain(name) => {
                 let is_public = self.authority.is_public();
-                // Take the ACME account's thumbprint from `chains`, which is always current. Just after a change of the
-                // cluster key, `managed` and nginx still have the old thumbprint.
+                // The ACME account key is derived from the cluster key. Take its thumbprint from `chains`, which is
+                // always current: just after a key change, the copies published to the proxy (`managed`) and to nginx
+                // are outdated.
                 let thumbprint = self.chains.get().keys().map(|keys| keys.thumbprint().to_owned()).unwrap_or_default();
                 let record = core.missing_record(&name);
                 let dns_01 = Arc::clone(&self.dns_01);
@@ -362,7 +367,8 @@ impl Https {
         }
     }
 
-    /// Spawns the next revocation, if one is due.
+    /// Spawns a task that revokes the next certificate that a rotation of the cluster key has made obsolete, if one is
+    /// due.
     fn revoke(&self, rotation: &mut Rotation, tasks: &mut JoinSet<Done>) {
         let Some((digest, certificate)) = rotation.next_revocation(Instant::now()) else { return };
         let client = Client::new(self.ca_date.clone());
@@ -390,7 +396,8 @@ impl Https {
         }
     }
 
-    /// Like [`Https::session`], but also logs that the CA's terms of service apply.
+    /// Creates a session with the CA like [`Https::session`], and logs that the CA's terms of service apply to the
+    /// orders.
     fn open_session(&self) -> Option<Arc<Session>> {
         info!("ordering certificates from {}; its terms of service apply", self.authority);
         self.session()
@@ -478,8 +485,9 @@ impl Https {
         core.set_certificates(self.chains.get().dates(), now);
     }
 
-    /// Publishes the certificates, and the names that wait for one. `everywhere` has the names for which all balancers
-    /// have a certificate, so that port 80 may redirect them to HTTPS.
+    /// Publishes the certificates to the proxy and the other balancers, along with the domain names that still wait for
+    /// one. `everywhere` has the names for which all balancers have a certificate, so that their HTTP requests may be
+    /// redirected to HTTPS.
     fn publish(&self, core: &Core, everywhere: Vec<CertificateName>, challenges: &Challenges) {
         let chains = self.chains.get();
         let certificates = chains.certificates();
@@ -553,10 +561,11 @@ async fn choose_validation(
     Ok(finding)
 }
 
-/// Puts the problems in `reports` on the problem board. The problem of an overdue renewal is logged again whenever its
+/// Shows the certificate problems from `reports` in this node's status. An overdue renewal is logged again whenever its
 /// message changes.
 fn set_problems(reports: &[CertificateReport], now: SystemTime) {
-    /// A name has no certificate from the CA, or its certificate is not renewed or not served.
+    /// The problem that a domain has no certificate from the CA, or that its certificate is not being renewed or
+    /// served.
     const AUTOMATIC_HTTPS: Kind = Kind::new("automatic-https", Alerting::Shared("certificate"));
 
     AUTOMATIC_HTTPS.set(reports.iter().filter_map(|report| {

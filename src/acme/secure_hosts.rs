@@ -13,8 +13,8 @@ use scrimp_sys::watch::{SendIfNew as _, Watched as _};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-/// Keeps `published` up to date until `closed`, and adds renewed certificates to the events. `files` are the
-/// certificates in files.
+/// Publishes the hosts that have a certificate on `published`, and logs each certificate renewal in `events`, until
+/// `closed` is cancelled. `managed` has the certificates from ACME, and `files` those loaded from files.
 pub async fn watch(
     mut managed: watch::Receiver<Arc<Managed>>,
     mut files: watch::Receiver<Arc<Vec<CertificateReport>>>,

@@ -85,8 +85,8 @@ pub const LEAVING: Kind = Kind::new(LEAVING_NAME, Alerting::Never).not_logged();
 /// The name of [`LEAVING`] in JSON.
 pub const LEAVING_NAME: &str = "leaving";
 
-/// The name in JSON of one kind of status problem: those that balancers report back to a backend about its
-/// applications.
+/// The JSON name for the kind of problem that a backend shows in its status when a balancer reports trouble with one of
+/// that backend's applications.
 pub const FEEDBACK_NAME: &str = "balancer-feedback";
 
 /// The state of all parts of a node, from which the admin API builds its responses.
@@ -98,7 +98,7 @@ pub struct Sources {
     pub lifecycle: watch::Receiver<Lifecycle>,
     /// The members of the cluster.
     pub roster: watch::Receiver<Arc<Roster>>,
-    /// The states of this balancer and of the others. `None` on a backend.
+    /// The state that each balancer, including this one, shares with the other balancers. `None` on a backend.
     pub balancers: Option<Balancers>,
     /// The pools, `None` on a backend.
     pub pools: Option<watch::Receiver<Arc<Pools>>>,
@@ -118,7 +118,7 @@ pub struct Sources {
     pub listeners: Option<watch::Receiver<Arc<Vec<ListenReport>>>>,
     /// The state of the generated configuration, in generate mode.
     pub generate: Option<watch::Receiver<Arc<GenerateReport>>>,
-    /// The certificates for clients, if this node is a balancer.
+    /// The state of the TLS certificates that this balancer loads from files. `None` on a backend.
     pub certificates: Option<watch::Receiver<Arc<Vec<CertificateReport>>>>,
     /// The state of each name for which this balancer obtains certificates automatically. `None` without automatic
     /// HTTPS.
@@ -138,9 +138,10 @@ pub struct Sources {
     pub local_apps: Option<watch::Receiver<Arc<Vec<LocalAppReport>>>>,
     /// The programs of a backend.
     pub programs: Option<watch::Receiver<ProgramsReport>>,
-    /// The state of service discovery: the lists of backends that do not run scrimp, or the containers of a backend.
+    /// The state of external service discovery. A balancer discovers backends that do not run scrimp, and a backend
+    /// discovers its local containers.
     pub lists: Option<watch::Receiver<Arc<Vec<ListReport>>>>,
-    /// The nodes that use internal applications, on a balancer.
+    /// The nodes that use internal applications, such as databases, through this balancer. `None` on a backend.
     pub uses: Option<watch::Receiver<Arc<Vec<scrimp_report::UseReport>>>>,
     /// The counters of the gossip.
     pub gossip_counters: Arc<GossipCounters>,

@@ -13,13 +13,14 @@ use scrimp_model::backend::{Load, ResponseCounts};
 use scrimp_model::name::AppName;
 use scrimp_model::pool::Pools;
 
-/// Maximum number of applications with their own label. The first ones get a label; the others share [`OTHER`].
+/// Maximum number of applications that get their own label in the Prometheus metrics. Further applications share the
+/// label [`OTHER`].
 const LABELS_MAX: usize = 1000;
 
 /// The label that all applications beyond the first [`LABELS_MAX`] share.
 const OTHER: &str = "other";
 
-/// The requests of one application.
+/// The request counters of one application, summed over its backends.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Total {
     pub(super) requests: u64,
@@ -140,7 +141,7 @@ mod tests {
         totals.update(&pools(&[("web", 1, &one)]));
         assert_eq!(totals.totals()["web"].requests, 150);
 
-        // The backend returns with the same address and a new counter.
+        // The removed backend rejoins at the same address, with a new request counter.
         totals.update(&pools(&[("web", 1, &one), ("web", 2, &load(7, 0, 0))]));
         assert_eq!(totals.totals()["web"].requests, 157);
 

@@ -38,8 +38,8 @@ pub async fn run(mut settings: watch::Receiver<Settings>, is_ready: impl Fn() ->
     }
 }
 
-/// Requests `url` once per `interval` while `is_ready` returns `true`, and reports a failure as a problem. Never
-/// returns.
+/// Sends a request to the monitoring `url` once per `interval` while `is_ready` returns `true`. A failed request is
+/// shown as a problem in the status. Never returns.
 async fn beat(url: &SecretUrl, interval: Duration, is_ready: &(impl Fn() -> bool + Sync)) {
     let client = client(url).await;
     loop {

@@ -157,7 +157,8 @@ fn check_without_key(section: &Section<'_>, node: &NodeConfig, file: &Path) {
         Advertise::Ip(ip) => (!is_local(ip)).then(|| ip.to_string()),
         Advertise::Addr(address) => (!is_local(&address.ip())).then(|| address.to_string()),
         Advertise::Ec2 => Some("ec2".to_owned()),
-        // With these settings, the advertised address is known only at run time, so the node checks it then.
+        // For these values of `node.advertise`, the address is known only at run time. The node checks then that other
+        // machines cannot reach it.
         Advertise::Auto | Advertise::Interface(_) | Advertise::Ipv6 => None,
     };
 

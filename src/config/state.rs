@@ -24,8 +24,9 @@ pub(super) fn choose(
     env: Environment<'_>,
 ) -> StateDirectory {
     let role = role.map_or("node", Role::as_str);
-    // Leave the host's name out of the file names, because a cloud may change it at a reboot. Include any other name,
-    // so that two nodes with the same role on one machine do not share files.
+    // If the node's name is the machine's hostname, leave it out of the state files' names, because a cloud may change
+    // the hostname at a reboot. Include any other node name, so that two nodes with the same role on one machine do not
+    // share files.
     let prefix = if *name == host_name() { format!("{cluster}.{role}") } else { format!("{cluster}.{role}.{name}") };
 
     StateDirectory { path: directory(env, rustix::process::geteuid().is_root()), prefix }

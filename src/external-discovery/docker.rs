@@ -30,8 +30,8 @@ const ONE_OFF: &str = "com.docker.compose.oneoff";
 /// container's image has for the label [`LABEL`].
 const IMAGE_LABEL: &str = "scrimp.image-label";
 
-/// The key that scrimp adds to a container for which the engine lists no networks. It holds the network mode, such as
-/// `host` or `none`.
+/// The JSON field that scrimp adds to a container's description if Docker or Podman lists no networks for it. It holds
+/// the container's network mode, such as `host` or `none`.
 const NETWORK_MODE: &str = "scrimp.network-mode";
 
 /// The default socket of Docker. Podman provides it too if `podman-docker` is installed.
@@ -49,7 +49,8 @@ const EVENTS: &str = "/events?filters=%7B%22type%22%3A%5B%22container%22%5D%2C%2
 /// exited before it releases the container's network and updates the list.
 const SETTLED_AFTER: Duration = Duration::from_secs(3);
 
-/// Time between two reads during [`SETTLED_AFTER`], while the list of containers may still change after an event.
+/// Interval at which the list of containers is polled for [`SETTLED_AFTER`] after a Docker event, because the list may
+/// lag behind the event.
 const UNSETTLED_INTERVAL: Duration = Duration::from_millis(300);
 
 /// A container engine, Docker or Podman, identified by its API socket. It is written `docker:` or `docker://SOCKET`.
@@ -222,7 +223,7 @@ struct PublishedPort {
     inside: u64,
     outside: Port,
     transport: String,
-    /// The address of this machine at which it is published. `None` for all addresses.
+    /// The host IP address at which the container's port is published. `None` for all addresses.
     address: Option<IpAddr>,
 }
 

@@ -18,7 +18,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 pub(super) struct File {
     path: PathBuf,
-    /// The state of the file at the last read. `None` if that read failed.
+    /// The file's metadata at the last read, to detect changes. `None` if that read failed.
     read_stamp: Option<Stamp>,
 }
 

@@ -59,7 +59,8 @@ pub(super) fn list(plan: &mut Plan, json: &Json, message: impl Into<String>) {
     plan.notes.list(&json.position, &json.setting(), message);
 }
 
-/// Reports a value that needs attention although no response changes, with its path in the JSON.
+/// Adds a note to the migration plan about a Caddy setting that needs the user's attention, although clients will get
+/// the same responses from scrimp. The note includes the setting's JSON path.
 pub(super) fn advise(plan: &mut Plan, json: &Json, message: impl Into<String>) {
     plan.notes.advise(&json.position, &json.setting(), message);
 }
@@ -75,7 +76,8 @@ struct Shared<'j> {
     /// Caddy's `tls` app.
     tls: Option<&'j Json>,
     file_source: &'j dyn FileSource,
-    /// The names of the matchers that see the same client address as scrimp will.
+    /// The names of Caddy's IP matchers (`remote_ip`, `client_ip`) that can be translated, because they see the same
+    /// client address as scrimp will.
     address_matchers: &'j [&'j str],
 }
 
@@ -96,11 +98,12 @@ fn http(app: &Json, tls: Option<&Json>, file_source: &dyn FileSource, plan: &mut
     }
 }
 
-/// Returns the names of the matchers that see the same client address in all `servers` as scrimp will. Only these can
-/// become the key `clients`.
+/// Returns the names of Caddy's IP matchers (`remote_ip`, `client_ip`) that see the same client address in all
+/// `servers` as scrimp will. Only these can be translated to scrimp's IP allowlist, the setting `clients`.
 fn address_matchers<'j>(servers: &'j Json) -> &'static [&'static str] {
-    // scrimp trusts the same proxies at all ports, and takes the client's address from their header. So `client_ip`
-    // agrees with scrimp only if all servers trust the same fixed list.
+    // scrimp has one list of trusted proxies for all ports, and takes the client's address from the header that such a
+    // proxy sends. So Caddy's matcher `client_ip` agrees with scrimp only if all of Caddy's servers trust the same
+    // static list of proxies.
     let proxies_of = |server: &'j Json| {
         server.get("trusted_proxies").map(|proxies| (proxies.text_of("source"), texts_of(proxies, "ranges")))
     };

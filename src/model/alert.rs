@@ -28,8 +28,8 @@ const EPISODES_MAX: usize = 5;
 /// still has an older episode, that episode's recovery message may be sent again.
 const CLOSED_MAX: usize = 256;
 
-/// Maximum number of balancers that an alert about an unresponsive balancer records as having been ready when it was
-/// raised.
+/// Maximum number of ready balancers that an alert about an unresponsive balancer stores. The alert uses that list to
+/// recognize a replacement: a balancer that becomes ready later.
 const READY_MAX: usize = 12;
 
 /// How far in the future the timestamp of a message may be and still count against [`MESSAGES_PER_HOUR`]. Another
@@ -85,7 +85,8 @@ pub enum Subject {
     Site(SiteName, Harm),
     /// A balancer that has stopped responding.
     Balancer(NodeName),
-    /// A part of one balancer, such as its `ports`.
+    /// A component of one balancer, such as its listen ports (`ports`). Holds the names of the component and the
+    /// balancer.
     Part(Line<30>, NodeName),
     /// Any other thing that concerns all balancers and not just one, such as `certificate example.com`.
     Shared(Line<100>),
@@ -100,9 +101,9 @@ pub type SiteName = Line<100>;
 pub enum Harm {
     /// No backend responds.
     Down,
-    /// The smoke test fails, or all requests do.
+    /// All requests to the site fail, or its smoke test (a request for a page that must work) does.
     Errors,
-    /// Some pages fail.
+    /// Requests for some of the site's pages fail.
     Pages,
     /// The site gets more requests than it can handle.
     Overload,
@@ -174,8 +175,8 @@ fn short_hash(name: &NodeName) -> u32 {
 }
 
 impl Alert {
-    /// Whether `balancer` was ready when this alert about a silent balancer was raised. A balancer that was not may be
-    /// the silent one's replacement.
+    /// Whether `balancer` was ready when this alert about another, unresponsive balancer was raised. A balancer that
+    /// became ready only later is taken for a replacement, which can resolve the alert.
     #[must_use]
     pub fn was_ready(&self, balancer: &NodeName) -> bool {
         self.ready.contains(&short_hash(balancer))
@@ -245,8 +246,9 @@ impl Ledger {
         self.messages.range(clock.saturating_sub(Duration::from_hours(1))..).count()
     }
 
-    /// Begins an alert. It replaces an earlier alert of the subject, whose pending recovery message would now be wrong.
-    /// `ready` lists the balancers that are ready.
+    /// Raises an alert about `subject`. It replaces any earlier alert about that subject, whose pending recovery
+    /// message would now be wrong. `ready` lists the balancers that are ready now. An alert about an unresponsive
+    /// balancer stores them, to recognize a replacement later.
     pub fn raise(&mut self, subject: Subject, text: Text, ready: &[&NodeName], id: EpisodeId) {
         let ready = match subject {
             Subject::Balancer(_) => ready.iter().copied().map(short_hash).collect(),
@@ -282,9 +284,9 @@ impl Ledger {
             let is_over = alert.is_over() || self.get(&alert.subject).is_some_and(Alert::is_over);
             self.close(alert);
 
-            // After a message about a problem, track the alert under a new episode id. During a network partition,
-            // another balancer may have closed the old ids. A merge would then delete the alert, and no recovery
-            // message would follow this one.
+            // After a problem was announced, keep its alert under a new episode id (the id by which balancers merge
+            // alerts). During a network partition, another balancer may have closed the old ids. A merge would then
+            // delete the alert, and the user would get no recovery message.
             if news == News::Problem {
                 let episodes = BTreeMap::from([(new_id(), Episode { is_announced: true, is_over })]);
                 self.add(&Alert { episodes, ..alert.clone() });
@@ -384,8 +386,8 @@ pub struct AlertState {
     pub rank: Option<u32>,
     /// Whether the balancer currently sends the cluster's alerts. A successor waits until this is `false`.
     pub is_sender: bool,
-    /// The other balancers with which this balancer is in contact. A balancer that lacks one of them knows that its own
-    /// view is incomplete.
+    /// The other balancers with which this balancer is in contact. A peer that reads this list and cannot reach one of
+    /// them knows that its own view of the cluster is incomplete.
     pub hears: BTreeSet<NodeId>,
 }
 

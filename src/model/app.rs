@@ -168,7 +168,7 @@ impl FromStr for Protocol {
 }
 
 /// How a balancer chooses among the backends of a pool.
-// Gossip encodes a variant by its index, so add new ones at the end. `balance.rs` lists the steps.
+// Gossip encodes a variant by its index, so add new ones at the end. `balance.rs` explains how to add a policy.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum PolicyName {
@@ -328,7 +328,8 @@ pub enum Promotion {
     /// No `scrimp undrain` is in progress.
     #[default]
     None,
-    /// This machine may take over only from a primary whose node is up but no longer offers the database.
+    /// `scrimp undrain` is running without `--force`: this machine may take over as the database's primary only if the
+    /// current primary's node is up but no longer offers the database.
     Asked,
     /// `scrimp undrain --force` is running: this machine may also take over from a primary that is down.
     Forced,

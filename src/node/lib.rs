@@ -72,24 +72,25 @@ const SAME_STOP: Duration = Duration::from_millis(500);
 /// Time that the shutdown gets to kill the programs after a second stop signal, before the process exits.
 const ABORT_DELAY: Duration = Duration::from_millis(100);
 
-/// The parts that nodes of both roles have.
+/// The state and tasks of a running node that balancers and backends have in common.
 struct Node {
     config: Config,
     gossip: Arc<Gossip>,
     /// The state that this balancer publishes to the other balancers, and the state that each of them publishes. Unused
     /// on a backend.
     balancers: Balancers,
-    /// The tasks without which the node must exit.
+    /// The node's essential tasks. If one of them stops or panics, the node exits with an error.
     parts: Tasks,
 
     /// The address at which the gossip listens.
     bind: SocketAddr,
-    /// The address that this node advertised at its start. A node with the cluster key issues its own credential, and
-    /// derives that credential's id from this address.
+    /// The address that this node advertised at startup. A node that has the cluster key needs no invitation and issues
+    /// its own credential, whose id is derived from this address.
     first_address: SocketAddr,
     /// The floating IP addresses, which this node never advertises. A reload can change them.
     floating: watch::Sender<Vec<IpAddr>>,
-    /// The bound addresses of the gossip and the admin API. A balancer refuses offers that would lead clients there.
+    /// The addresses at which this node's gossip and admin API listen. A balancer rejects offered applications that
+    /// would forward clients to these sockets.
     own_sockets: Vec<(SocketAddr, IpProtocol)>,
 
     /// The tasks that relay tunnel traffic: one for each tunnel connection to an application of this node, and one for
@@ -99,7 +100,7 @@ struct Node {
     /// delay a database query.
     relay_thread: Handle,
 
-    /// The admin API, from the time it is bound until it serves.
+    /// The admin API server, held here between binding its sockets and starting to serve. `None` afterwards.
     admin: Option<Admin>,
     lifecycle: watch::Sender<Lifecycle>,
     seeds: watch::Receiver<Arc<SeedReport>>,
@@ -164,8 +165,8 @@ impl Node {
         let floating = config.lb.failover.floating_addresses();
         let (advertise, reason) = resolve(&config.node.advertise, bind, &floating).await.context("node.advertise")?;
 
-        // In an upgrade, both processes have the gossip's socket, so the old one must pause before this one reads from
-        // it.
+        // In a binary upgrade, the old and the new process share the gossip socket. The old process must stop reading
+        // from it before this one starts.
         let old = match takeover {
             Some(mut takeover) => {
                 let old_node = takeover.begin().await?;
@@ -239,8 +240,8 @@ impl Node {
         Ok(node)
     }
 
-    /// Feeds systemd's watchdog until this process is replaced: systemd accepts notifications only from the main
-    /// process of a service.
+    /// Sends keep-alive pings to systemd's watchdog until a binary upgrade replaces this process. After that, systemd
+    /// would reject them: it accepts notifications only from a service's main process.
     fn start_watchdog(&mut self) {
         let replaced = self.replaced.clone();
         self.spawn_until_closed(async move {
@@ -274,7 +275,8 @@ impl Node {
         self.parts.spawn_on(&self.relay_thread, "tunnel", until_closed(self.closed.clone(), task));
     }
 
-    /// Like [`Node::spawn`], for a part that has its own threads. `stopped` completes when the part has stopped.
+    /// Like [`Node::spawn`], for a component that runs on its own threads: the node exits with an error if `stopped`
+    /// completes before the node closes.
     fn watch(&mut self, name: &'static str, stopped: impl Future<Output = ()> + Send + 'static) {
         let closed = self.closed.clone();
         self.parts.spawn_named(name, async move {
@@ -413,7 +415,8 @@ impl Node {
         });
     }
 
-    /// Waits until a replaced process must close its connections: 30 s after a stop signal, or at a second one.
+    /// Waits until this process, which a binary upgrade has replaced, must close its remaining connections: 30 s after
+    /// a stop signal, or as soon as a second one arrives.
     async fn wait_for_drain_deadline(&mut self) {
         self.signals.stop().await;
         info!("stop signal: open connections have {DRAIN_TIMEOUT:?} to finish");
@@ -445,7 +448,8 @@ async fn restore_cluster_state(gossip: &Gossip, config: &Config, old_node: Optio
     balancers
 }
 
-/// Warns about a configured name that has no effect, and about a cluster without a key.
+/// Logs a warning if `node.name` is ignored because the backend has joined under another name, and another if the
+/// cluster has no key.
 fn warn_about_identity(config: &Config) {
     if let Some(ignored) = &config.node.ignored_name {
         warn!("node.name {ignored} is ignored: this backend has joined as {}, and its key says so", config.node.name);
@@ -455,8 +459,8 @@ fn warn_about_identity(config: &Config) {
     }
 }
 
-/// Runs `task` until `closed` is cancelled. It does not return earlier, because the node would take that for a
-/// failure.
+/// Runs `task` until `closed` is cancelled. If `task` finishes first, keeps waiting for `closed`, because the node
+/// treats a task that exits early as a fatal error.
 async fn until_closed(closed: CancellationToken, task: impl Future<Output = ()>) {
     closed.run_until_cancelled(task).await;
     closed.cancelled().await;

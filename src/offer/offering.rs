@@ -115,20 +115,23 @@ struct Apps {
     next: Vec<AppConfig>,
     /// The applications at the ports of old programs, which drain.
     old: Vec<AppConfig>,
-    /// Whether the old program of a watched deploy gets the traffic again, while a balancer checks the new program.
+    /// Whether the traffic is temporarily back on the old program during a deploy with `--watch`, while a balancer
+    /// checks whether the new program is broken.
     old_serves: bool,
-    /// The applications in `old` whose drain has reached its deadline.
+    /// The applications of replaced programs (a subset of `old`) whose drain has reached its deadline, so that
+    /// balancers close their remaining connections.
     closing: Vec<AppConfig>,
     /// The applications in containers, with the ports at which these are published.
     containers: Vec<AppConfig>,
     /// Applications that this balancer does not offer, because a backend on the same machine does.
     left_to_backend: Vec<AppKey>,
-    /// Information about the process of the program that serves each port.
+    /// For each port, the release, the OS user and the exit state of the program that serves it.
     runs: BTreeMap<Port, Run>,
-    /// During a reload: the releases of static files that are still being served, while `running` already has the new
-    /// ones.
+    /// During a reload, the releases (versions) of static files that the file servers still serve. The offer keeps
+    /// announcing these until the new releases in `running` are served.
     served_releases: Option<BTreeMap<AppName, Release>>,
-    /// Whether the programs run as different users. See [`Offering::note_users`].
+    /// Whether this node's programs run as different OS users. If so, balancers must reach them through the tunnel: see
+    /// [`Offering::note_users`].
     has_several_users: bool,
     /// The programs without applications.
     workers: BTreeMap<ProgramName, Worker>,
@@ -174,12 +177,14 @@ impl Apps {
         self.old.retain(|old| !contains_app(to, &old.app));
     }
 
-    /// Returns the health check of `config`, including what is known about the process at its port.
+    /// Builds the health check target for the application `config`. Where needed, it includes the OS user that must own
+    /// the port, and whether the program has exited.
     fn health_target(&self, config: &AppConfig) -> Target {
         let mut target = target(config);
 
-        // Any user could take an `auto` port, so the check verifies the user that listens there. At a fixed port it
-        // does so only if this node's programs run as different users, to protect them from each other.
+        // Any local user could bind an `auto` (dynamically chosen) port, so the health check verifies that the
+        // program's user owns the listening socket. For a fixed port, it verifies this only if this node's programs run
+        // as different users, so that one cannot take another's port.
         let verifies_user = config.program.is_some() && (config.has_auto_port || self.has_several_users);
         if verifies_user && let Some(run) = self.runs.get(&config.app.port) {
             target.user = run.user;
@@ -297,8 +302,9 @@ impl Offering {
         loop {
             let backend_apps = offered_by_backends_here(&roster.get_and_update());
 
-            // Drain the same databases that the backend on this machine has drained. This balancer offers them while
-            // the backend restarts, and a drained database must not get connections in that time.
+            // Copy the persistent drains of databases from the backend on this machine. While that backend restarts,
+            // this balancer offers the databases in its place, and a drained database must not get connections in that
+            // time.
             for database in backend_apps.iter().filter(|app| app.is_database()) {
                 let state = database.settings.stays_drained.then_some(AppState::Draining);
                 let names = std::slice::from_ref(&database.name);
@@ -408,8 +414,9 @@ impl Offering {
         drained
     }
 
-    /// Like [`Offering::switch`], but also changes settings, and adds or removes applications. `to` replaces the
-    /// applications with the same names, and all applications of `program` with port `auto`.
+    /// Replaces running applications with those in `to` during a deploy, and returns the replaced ones, which begin to
+    /// drain. It replaces those with a name that is in `to`, and all applications of `program` with port `auto`. Unlike
+    /// [`Offering::switch`], which only changes ports, this can change settings, and add or remove applications.
     pub async fn exchange(&self, program: &ProgramName, to: &[AppConfig]) -> Vec<AppConfig> {
         let is_replaced = |old: &mut AppConfig| {
             let has_auto_port_of_program = old.has_auto_port && old.program.as_ref() == Some(program);
@@ -483,14 +490,15 @@ impl Offering {
         let mut reports = Vec::clone(&self.health.reports.get());
         reports.retain(|report| apps.offers(&report.app));
 
-        // Decide first whether a deploy drains the old or the new program: that depends on the health states, which the
-        // next line overwrites with drain states.
+        // During a deploy, either the old or the new program drains, depending on the old one's health. Decide that
+        // first, because the next line overwrites the health states with drain states.
         let replaced = self.drained_ports(&apps, &reports);
         self.apply_drains_and_notice(&mut reports);
         drain_replaced(&mut reports, &replaced, &apps.closing);
         self.fill_runtime_settings(&mut reports, &apps);
 
-        // Update the tunnel before the gossip, so that it knows every application that a balancer may request.
+        // Tell this node's end of the tunnel about the applications before gossiping the offer. The tunnel then already
+        // knows every application that a balancer may ask it to connect to.
         self.published.local_apps.send_replace(Arc::new(local_apps(&reports)));
 
         set_state_times(&mut reports, &self.published.reports.get(), SystemTime::now());
@@ -509,8 +517,8 @@ impl Offering {
 
         for report in reports {
             if let Some(state) = overrides.of(&report.app.name).or(state_from_notice) {
-                // In the drain phase `Finishing`, an application may still get requests. If it fails its health check,
-                // go straight to `Draining`.
+                // In the drain state `Finishing`, an application may still get requests. One that fails its health
+                // check must get none, so give it the state `Draining` instead.
                 let must_not_serve = state == AppState::Finishing && report.state == AppState::Starting;
                 report.state = if must_not_serve { AppState::Draining } else { state };
                 report.reason = None;
@@ -528,7 +536,8 @@ impl Offering {
         let file_releases = apps.served_releases.clone().unwrap_or_else(|| apps.file_releases());
 
         for LocalAppReport { app, location, has_wrong_status, .. } in reports {
-            // Only this node can verify which user listens at a port. If that is needed, balancers must use the tunnel.
+            // If this node's programs run as different users, each connection must be checked for which user listens at
+            // the port. Only this node can check that, so balancers must use the tunnel instead of connecting directly.
             let verifies_user = apps.has_several_users && app.protocol != Protocol::Udp;
             let is_local_only =
                 location.as_ref().is_some_and(|at| at.is_local_only || (verifies_user && at.user.is_some()));
@@ -585,8 +594,8 @@ impl Offering {
         }
     }
 
-    /// Returns a handle whose drains wait only for the requests of other balancers, not for this node's own. A balancer
-    /// uses it after it has served its last client, because it then stops counting its own requests.
+    /// Returns a handle whose drains wait only for requests from other balancers. A balancer that is shutting down uses
+    /// it once its own proxy has stopped, because nothing reports its own number of open requests after that.
     pub fn used_by_others(self) -> Self {
         Self { own_feedback: None, ..self }
     }
@@ -676,7 +685,8 @@ fn local_apps(reports: &[LocalAppReport]) -> LocalApps {
     reports.iter().filter_map(entry).collect()
 }
 
-/// Sets `since` in each report: to `now` if its state differs from that in the previous offer `last`.
+/// Sets `since`, the time of the last state change, in each report. It is `now` if the application's state differs from
+/// that in the previous reports `last`, and is carried over otherwise.
 fn set_state_times(reports: &mut [LocalAppReport], last: &[LocalAppReport], now: SystemTime) {
     for report in reports {
         // Compare the port too: during a deploy, the old and the new process serve applications with the same name.

@@ -112,8 +112,8 @@ pub(super) struct Upgrade {
     pub(super) log_entry: Option<Box<Entry>>,
 }
 
-/// Phases 5 to 8 of a request, as an async closure. The server passes itself and, for HTTP/2, the other requests of the
-/// connection.
+/// The asynchronous phases of handling a request (5 to 8, from receiving its body to logging), as an async closure. The
+/// HTTP server calls it with itself and, for HTTP/2, the connection's other requests.
 pub(super) trait LaterPhases<S>: AsyncFnOnce(&mut S, Option<OtherRequests<'_>>) -> Outcome {}
 
 impl<S, F: AsyncFnOnce(&mut S, Option<OtherRequests<'_>>) -> Outcome> LaterPhases<S> for F {}
@@ -142,7 +142,8 @@ pub(super) fn run_phases<S: Server>(
     let pool = route.as_ref().map(|route| &*route.pool);
     let verdict = rules::on_request(&RequestContext { client, head: &head, target: &target, pool });
 
-    // 4. Write the head. Even if a rule has responded, the request needs it for its id and its log line.
+    // 4. Write the request head for the backend. Do so even if a rule has already produced the response, because the
+    //    request id and the log line depend on it.
     let mut request = Request::new(&head, &client.info(target.client), target.is_from_https, &client.account);
     request.keep_path(target.path);
     begin_recording(client, &head, &verdict, &mut request);
@@ -161,7 +162,8 @@ pub(super) fn run_phases<S: Server>(
         #[cfg(test)]
         assert!(request.path().as_deref() != Some(PANIC_PATH), "a test wants this panic");
 
-        // A block rather than an `async fn`, because a nested future would add to the cost of every request.
+        // This is a labeled block and not a separate `async fn`, because a nested future would add to the cost of every
+        // request.
         let forwarded = 'forward: {
             // 5. Receive the body. Begin to read it even if a rule has already produced the response, so that the
             //    connection can be kept alive.
@@ -183,8 +185,9 @@ pub(super) fn run_phases<S: Server>(
                 break 'forward Err(Page::Loop);
             }
 
-            // Buffering the body can take so long that the route is outdated. So `route` is consumed here, and phase 6
-            // looks it up again. The future is boxed, so that requests without a body need no memory for it.
+            // Buffering the body can take so long that the route becomes outdated. So `route` is consumed here, and
+            // looked up again before a backend is chosen. The future is boxed, so that requests without a body need no
+            // memory for it.
             if has_body && !request.is_streamed {
                 if !server.is_body_done()
                     && let Break(result) =

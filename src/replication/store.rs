@@ -23,7 +23,8 @@ use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep_until};
 use tracing::debug;
 
-/// Interval at which a store is read, and written again if it has lost the document.
+/// Interval at which a store is read to check that it still has the document. If it does not, the document is written
+/// again.
 const READ_INTERVAL: Duration = Duration::from_secs(3600);
 
 /// Interval at which a store is read while it has an unreadable object, so that the problem clears soon after a repair.
@@ -31,7 +32,7 @@ const REPAIR_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Data that a balancer keeps in stores. Merging must give the same result in any order.
 pub trait Document: Send + Sync + 'static {
-    /// The name in messages, such as "the certificates".
+    /// What messages to the user call this document, such as "the certificates".
     const NAME: &'static str;
     /// The kind of problem that the status shows if a store of this document fails. No other document may use the same
     /// kind.
@@ -60,7 +61,7 @@ pub trait Document: Send + Sync + 'static {
     /// Encodes the document. Equal contents give equal bytes. Returns `None` if nothing needs to be written.
     fn encode(&self) -> Option<Vec<u8>>;
 
-    /// Waits for a change, and returns how the store is updated.
+    /// Waits until the document changes, and returns whether the store must be read before the new version is written.
     fn changed(&mut self) -> impl Future<Output = Update> + Send;
 }
 
@@ -107,11 +108,11 @@ impl Locations {
     }
 }
 
-/// A location that keeps a document.
+/// A place where a balancer persists a document, such as its certificates: a seed store or a local file.
 #[derive(Debug)]
 pub enum Store {
-    /// A collection with one object for each balancer. It is opened again for each use, because keeping an S3 client
-    /// takes memory.
+    /// A group of objects in a seed store, with one copy of the document for each balancer. The seed store is opened
+    /// anew for each access, because keeping an S3 client takes memory.
     Collection {
         /// The bucket or the directory.
         url: SeedUrl,
@@ -161,7 +162,7 @@ impl Store {
         let problem = Problem::new(&name, error.context(format!("cannot keep {document} in {name}")));
 
         match self {
-            // The error of a seed store already has its own hint.
+            // A seed store's error already has a remedy (a hint on how to fix it), so add none.
             Self::Collection { .. } => problem,
             Self::File(_) => problem.with_remedy("let scrimp write there, or set STATE_DIRECTORY"),
         }
@@ -175,7 +176,7 @@ pub enum FirstRead {
     Pending,
     /// All attempts have failed so far.
     Failed,
-    /// The objects of the store are merged into the document.
+    /// The store was read, and its copies of the document were merged into this balancer's.
     Done,
 }
 
@@ -194,7 +195,8 @@ pub struct StoreState<V> {
     /// The document's version at the start of the last finished update, successful or not. `None` until one has
     /// finished.
     pub tried: Option<V>,
-    /// Why the store may lack the version in `tried`. `None` if it has that version, or if the document was empty.
+    /// Why the last sync to the store has failed, so that it may lack the document version in `tried`. `None` if the
+    /// sync succeeded, or if the document was empty.
     pub problem: Option<Problem>,
 }
 
@@ -283,8 +285,8 @@ impl<D: Document> Keeper<D> {
         if let Some(bytes) = &self.unreadable_own {
             self.store.keep_copy(bytes.clone()).await?;
             self.store.write(object).await?;
-            // Read the store again, so that the status reports the backup as the unreadable object, instead of the one
-            // that was just overwritten.
+            // Read the store again to update the status: the damaged copy was just overwritten, and the unreadable
+            // object to report is now its backup.
             return self.read().await;
         }
 
@@ -345,7 +347,8 @@ impl<D: Document> Keeper<D> {
         Ok(())
     }
 
-    /// Publishes the result of an update that began with `version`.
+    /// Publishes in the store's state whether syncing the document to the store has succeeded. `version` is the
+    /// document's version when the sync began.
     fn report(&self, version: D::Version, result: Result<(), Failure>) {
         let problem = result.err().map(|error| self.store.problem(D::NAME, &error));
         if let Some(problem) = &problem {
@@ -409,8 +412,8 @@ mod tests {
         }
 
         fn encode(&self) -> Option<Vec<u8>> {
-            // Write nothing once this test document has merged JSON, as it does in the pruning test. An object that is
-            // not JSON would keep the store from being pruned.
+            // In the test that prunes old objects from the store, this document merges JSON objects. Write nothing in
+            // that case: its plain letters are not JSON, and such an object would keep the store from being pruned.
             let letters = self.0.get();
             (!letters.contains(&b'{')).then(|| letters.into_iter().collect())
         }
@@ -421,7 +424,8 @@ mod tests {
         }
     }
 
-    /// A running store task of the balancer `me`, whose seed store does not exist yet.
+    /// A test fixture: a running task that syncs a test document to a seed store, as the balancer named `me`. The store
+    /// does not exist at first.
     struct Running {
         directory: TempDir,
         letters: watch::Sender<Letters>,

@@ -122,7 +122,8 @@ impl io::Write for StandardError {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
         let outcome = {
             let stderr = io::stderr().lock();
-            // Wait for a hanging reader only once, not for each line.
+            // If the previous write failed, use no timeout. Otherwise a stalled reader of standard error would delay
+            // every log line.
             let timeout = if LAST_ERROR.load(Ordering::Relaxed) == 0 { WRITE_TIMEOUT } else { Duration::ZERO };
             write_within(timeout, stderr, line)
         };

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 /// Maximum size of an object that is read. Objects that scrimp writes have a few hundred bytes.
 pub const OBJECT_BYTES_MAX: usize = 64 * 1024;
 
-/// Maximum number of addresses in an object. Further ones are ignored.
+/// Maximum number of gossip addresses in a balancer's object in the seed store. Further ones are ignored.
 pub const ADDRESSES_MAX: usize = 16;
 
 /// The seed object of one balancer. Its JSON form:

@@ -56,7 +56,7 @@ pub struct Shared {
     pub offering: Offering,
     /// The log that gets an event for each deploy.
     pub events: Arc<EventLog>,
-    /// Reads the settings for a restart.
+    /// Reads the configuration again, so that a program is restarted with its current settings.
     pub read: ReadConfig,
     /// Returns why no program may start now, or `None` if programs may start. They must wait until scrimp listens at
     /// the local port of each internal application in `[[use]]`, such as a database. Otherwise another user could
@@ -79,7 +79,7 @@ pub(crate) struct ProgramSupervisor {
     is_checked: bool,
     /// Decides whether the program is started again after it has exited.
     pub(crate) policy: RestartPolicy,
-    /// `None` while the program does not run.
+    /// The program's current process. `None` while it does not run.
     program: Option<Program>,
     /// While the program is down, the time of its next start. While it runs, the time at which it counts as stable.
     due: Option<Instant>,
@@ -94,15 +94,15 @@ pub(crate) struct ProgramSupervisor {
     stop_retiring: CancellationToken,
 }
 
-/// A program of a site, as a deploy wants it to run.
+/// The settings and applications with which a deploy is to run one program of a site.
 #[derive(Debug, Clone)]
 pub struct Target {
     /// The settings of the program.
     pub config: ProgramConfig,
     /// The applications of the program. Their `auto` ports are not chosen yet.
     pub apps: Vec<AppConfig>,
-    /// Whether this restores the program as it was saved before a failed deploy. It then starts without a smoke test or
-    /// a trial, as it would after a reboot.
+    /// Whether this target restores the program as it was before a failed deploy. The program then starts as it would
+    /// after a reboot: without a smoke test, and without a trial period in which a failure causes a rollback.
     pub is_rollback: bool,
 }
 
@@ -113,8 +113,8 @@ pub(crate) struct RestartRequest {
     pub(crate) target: Option<Target>,
     /// How long to wait for the new program to become healthy, and then for the old one to drain.
     pub(crate) deadline: Duration,
-    /// The value of `--watch`: the length of the trial period in which the new program can be rolled back. If set, the
-    /// program's responses can cause a rollback too.
+    /// The value of `--watch`: the length of the trial period in which a failure of the new program causes a rollback.
+    /// If set, balancers also compare the new program's responses with the old one's, which can cause a rollback too.
     pub(crate) watch: Option<Duration>,
     pub(crate) reply: BackendReply,
 }
@@ -123,8 +123,9 @@ pub(crate) struct RestartRequest {
 pub(crate) enum StopReason {
     /// The node shuts down, and has already drained the program's applications.
     Shutdown,
-    /// The program was removed from the configuration, and its applications must drain first. Those in `retired` were
-    /// removed too. Those in `kept` remain configured, so they only pause until the program has exited.
+    /// The program was removed from the configuration, and its applications must drain before it stops. `retired` has
+    /// the applications that were removed with it. `kept` has those that remain configured, which are drained only
+    /// until the program has exited.
     Removed { retired: Vec<AppConfig>, kept: Vec<AppConfig> },
 }
 
@@ -169,7 +170,8 @@ impl ProgramSupervisor {
                 info!("the program {} has scrimp's user, so it can read this node's key: set its user", config.name);
             }
 
-            // Make the launcher use these checked settings for all later starts.
+            // Make the launcher (the process that spawns programs) use the settings that it has just validated for all
+            // later starts of this program.
             self.launcher.keep(&config.name);
             self.is_checked = true;
         }
@@ -279,8 +281,8 @@ impl ProgramSupervisor {
             report.progress = None;
         });
 
-        // Withdraw a worker only if it was removed. In a shutdown it stays in the offer, so that the balancers notice
-        // that it is missing.
+        // Remove a worker (background program) from the offer only if it was removed from the configuration. In a
+        // shutdown it stays in the offer, so that the balancers can report that nobody runs it any more.
         let (retired, kept) = match reason {
             Some(StopReason::Removed { retired, kept }) => {
                 offering.set_worker(&name, None).await;
@@ -309,7 +311,8 @@ impl ProgramSupervisor {
             offering.resume(&kept).await;
         }
 
-        // Only the wait matters here: it lets the launcher forward the program's last output.
+        // Discard the returned lines. The call is made only to wait until the launcher, the program's parent process,
+        // has forwarded the program's last output.
         self.launcher.last_lines(&name).await;
         self.launcher.forget(&name);
         status
@@ -375,10 +378,11 @@ impl ProgramSupervisor {
         if self.is_worker() { WORKER_STABLE_AFTER } else { STABLE_AFTER }
     }
 
-    /// Records in the offer that the newly started `program` serves `apps`, with its release and its user.
+    /// Records in this node's offer which release and which OS user the newly started `program` runs with, for the
+    /// applications in `apps` that it serves.
     fn record_run(&self, apps: &[AppConfig], release: Option<Release>, program: &Program) {
-        // If the program has `auto` ports, skip its applications with fixed ports, because another process may serve
-        // those.
+        // If the program has applications with `auto` (dynamically chosen) ports, record only those. Its applications
+        // with fixed ports may be served by another process.
         let has_auto_port = apps.iter().any(|app| app.has_auto_port);
         let served: Vec<AppConfig> = apps.iter().filter(|app| app.has_auto_port || !has_auto_port).cloned().collect();
 

@@ -59,7 +59,8 @@ pub const DIALS_MAX: usize = 256;
 /// A balancer's request that a backend dial more tunnel connections, because the balancer has no idle one (spare) left.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SpareRequest {
-    /// The peer: the backend to ask when the request is sent, and the requesting balancer when it is received.
+    /// The other node. For the balancer that sends this request, it is the backend. For the backend that receives it,
+    /// it is the balancer.
     pub node: NodeId,
     /// The number of clients that wait for a connection.
     pub waiting: u16,

@@ -1,9 +1,9 @@
-//! TLS 1.3 between a node and a balancer. Both sides prove that they know the node's backend key.
+//! TLS 1.3 between a node and a balancer. Both sides prove that they know the node's secret, its backend key.
 //!
 //! Two Ed25519 keys are derived from the backend key, one for each side. They are sent as raw public keys (RFC 7250).
-//! The SNI contains the digest of the node's pass, from which the balancer derives the backend key. The pass itself
-//! follows after the handshake, encrypted. Sessions are never resumed, so each connection is checked against the
-//! current keys and removals.
+//! The SNI contains the digest of the node's credential (pass), from which the balancer derives the backend key. The
+//! credential itself follows after the handshake, encrypted. Sessions are never resumed, so each connection is checked
+//! against the current cluster keys and the list of removed backends.
 
 mod keys;
 
@@ -40,7 +40,7 @@ static PROVIDER: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| {
 /// Why a node has dialed a balancer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Purpose {
-    /// The connection waits until the balancer needs an application of the node.
+    /// The connection stays idle until the balancer uses it to reach one of the node's applications.
     Spare = 0,
     /// The node sends one request of the gossip protocol over TCP, and reads the response.
     Request = 1,
@@ -50,7 +50,7 @@ pub enum Purpose {
     Watch = 3,
 }
 
-/// A TLS connection from a node that has authenticated with its pass.
+/// A TLS connection that a balancer has accepted from a node, after checking the node's credential.
 #[derive(Debug)]
 pub struct Accepted {
     /// The TLS stream, after its handshake.

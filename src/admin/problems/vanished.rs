@@ -13,7 +13,8 @@ const VANISHED: Kind = Kind::new("vanished", Alerting::Never).not_logged();
 /// role of this node. The problem is hidden for `reported_nodes`, which the status already lists as the cause of a
 /// site's or worker's problem.
 pub(super) fn set(board: &Board, role: Role, roster: &Roster, reported_nodes: &[&NodeName]) {
-    // A balancer reports only backends here. It probes the other balancers, and has a separate problem for them.
+    // On a balancer, report only vanished backends. Balancers probe each other, and report an unresponsive balancer as
+    // a separate kind of problem.
     let is_relevant = |member: &&Member| role == Role::Backend || member.role == Some(Role::Backend);
     let members = roster.vanished().into_iter().filter(is_relevant);
     board.set(VANISHED, members.filter_map(|member| problem(member, reported_nodes)));

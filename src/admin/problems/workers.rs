@@ -9,8 +9,8 @@ use scrimp_report::problem::{Alerting, Board, Kind, Problem};
 const FAILING: Kind = Kind::new("worker", Alerting::Shared("worker"));
 const MISSING: Kind = Kind::new("no-worker", Alerting::Shared("worker"));
 
-/// Updates the problems in the status that concern workers (background programs): those that keep failing, and those
-/// that no machine runs. Returns the machines that these problems already mention as their cause.
+/// Reports a problem in the status for each worker (background program) that keeps failing, or that no machine runs any
+/// more. Returns the lost machines that these problems mention as their cause.
 pub(super) fn set<'a>(board: &Board, roster: &'a Roster) -> Vec<&'a NodeName> {
     let workers = roster.workers();
     board.set(FAILING, workers.iter().filter(|instance| instance.state == WorkerState::Failing).map(failing));

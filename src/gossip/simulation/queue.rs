@@ -13,25 +13,29 @@ use scrimp_model::Failure;
 pub(super) enum Event {
     /// A datagram arrives at a host.
     Datagram { from: SocketAddr, to: u32, bytes: Vec<u8> },
-    /// The deadline of a host's node has come. The host ignores the event if it has scheduled another wake-up since.
+    /// The timer of the gossip node on a simulated host fires. The host ignores the event if it has scheduled another
+    /// wake-up since.
     Wake { host: u32 },
-    /// A paused or throttled host may run again.
+    /// A simulated host that was paused or throttled may continue. `run` identifies the node process, because the host
+    /// may restart before the event.
     Turn { host: u32, run: u32 },
     /// An asynchronous operation finishes. `run` identifies the node that started it, because the host may have
     /// restarted since.
     Completion { host: u32, run: u32, completion: Completion },
-    /// A host reads the seed store.
+    /// A simulated host reads the seed store. `run` identifies the node process, because the host may restart before
+    /// the event.
     Read { host: u32, run: u32 },
-    /// A host writes its address to the seed store.
+    /// A simulated host writes its address to the seed store. `run` identifies the node process, because the host may
+    /// restart before the event.
     Write { host: u32, run: u32 },
 }
 
 /// The result of an asynchronous operation.
 #[derive(Debug)]
 pub(super) enum Completion {
-    /// The applications of another host arrive over TCP.
+    /// The encoded offer (list of applications) of another simulated host arrives over TCP.
     Apps(Arc<[u8]>),
-    /// A seed that is silent over UDP was contacted over TCP, to find out why.
+    /// A node has contacted the seed at `addr` over TCP, to find out why that seed does not respond over UDP.
     Contacted { addr: SocketAddr, outcome: Failure },
     /// A read of the seed store has returned these addresses.
     Found(Vec<SocketAddr>),

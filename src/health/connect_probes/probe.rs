@@ -32,7 +32,8 @@ pub(super) type TestResult = Result<Reaction, Option<ConnectFailure>>;
 #[derive(Debug)]
 pub(super) struct TestRequest {
     pub(super) bytes: Vec<u8>,
-    /// Whether to half-close the connection after the bytes. The application must then close it.
+    /// Whether the probe half-closes the connection after it has sent `bytes`. The application is then expected to
+    /// close the connection.
     pub(super) half_close: bool,
     /// The time that the application has to respond.
     pub(super) limit: Duration,

@@ -218,7 +218,8 @@ fn handlers_of_caddy_become_keys() {
             proxy(r#""health_checks": {"active": {"uri": "/up", "port": 81, "expect_status": 2}}"#),
             r#"health = { path = "/up", port = 81, status = "200-299" }"#,
         ),
-        // The matcher sees the path after `/a` is stripped, so this password protects the client's path `/a/a/x/`.
+        // The path matcher `/a/x/*` runs after the prefix `/a` is stripped, so the `authentication` handler protects
+        // the path that clients request as `/a/a/x/`.
         (
             inner(&[&strip, &route(r#""path": ["/a/x/*"]"#, r#""authentication""#), &to_app("", "b")]),
             r#"path = "/a/" | clients = "none""#,

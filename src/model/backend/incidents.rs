@@ -1,4 +1,5 @@
-//! The proxy's reports to the `judge` crate: the requests that went wrong, and the paths that have worked.
+//! The data that the proxy collects for outlier detection and automatic rollbacks (the `judge` crate): failed or slow
+//! requests, and the paths that have had a successful response.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -41,8 +42,8 @@ impl Section {
         Self(format!("{method:.32} /{segment:.32}").into())
     }
 
-    /// Returns the key under which this section is counted in `table`. Once the table is nearly full, all new sections
-    /// share the key "other pages".
+    /// Returns the key under which requests for this site section (such as `GET /product`) are counted in `table`: the
+    /// section itself, or "other pages" if it is new and the table is nearly full.
     #[must_use]
     pub fn or_rest<T>(&self, table: &BTreeMap<Self, T>) -> Self {
         let has_room = table.len() < SECTIONS_MAX - 1 || table.contains_key(self);
@@ -83,17 +84,19 @@ pub struct Incident {
     pub path: PathHash,
     /// The HTTP method of the requests.
     pub method: String,
-    /// The first of the failed or slow requests, in a form in which scrimp can repeat it.
+    /// The first of this incident's failed or slow requests, stored so that the balancer can send it again to check the
+    /// backend.
     pub page: Page,
-    /// The number of requests.
+    /// The number of requests for this path that went wrong in this way.
     pub count: u32,
     /// The IP address of the client that sent the first of the failed or slow requests.
     pub client: IpAddr,
 }
 
 impl Load {
-    /// Records a request that went wrong, for the judge. `describe` returns the request's method and page, and is
-    /// called only for a new incident.
+    /// Records a failed or slow request to this backend, for outlier detection. Requests with the same `kind` and
+    /// `path` are counted as one incident. `describe` returns the request's method and page, and is called only for a
+    /// new incident.
     pub fn report(
         &self,
         kind: IncidentKind,
@@ -170,14 +173,14 @@ impl GoodPaths {
         slot.load(Ordering::Relaxed) & !COUNT_BITS == tag
     }
 
-    /// Returns the number of the path's successes since the last call, at most 65,535.
+    /// Returns and resets the number of successful responses for `path`. The count saturates at 65,535.
     pub fn take_successes(&self, path: PathHash) -> u32 {
         let (slot, tag) = self.slot(path);
         if self.contains(path) { slot.swap(tag, Ordering::Relaxed) & COUNT_BITS } else { 0 }
     }
 
-    /// Returns the slot of a path, and its tag. The tag's top bit is always set, so that it never matches an empty
-    /// slot.
+    /// Returns the cache slot of a path, and the path's tag: the hash bits that show which path occupies a slot. The
+    /// tag's top bit is always set, so that it never matches an empty slot.
     #[inline]
     fn slot(&self, PathHash(hash): PathHash) -> (&AtomicU32, u32) {
         (&self.slots[(hash >> 32) as usize % SLOTS], (hash as u32 | 1 << 31) & !COUNT_BITS)

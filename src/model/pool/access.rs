@@ -22,8 +22,8 @@ impl Pools {
         pool.settings.root.clients.as_ref().is_none_or(|clients| clients.admits(client, &self.members))
     }
 
-    /// Records on `backend` that a member has connected to its plain TCP port from outside of `lb.direct`. Does nothing
-    /// if `client` is no such member.
+    /// Records on `backend` that `client` has connected to it over unencrypted TCP, so that the status can warn about
+    /// that. Does nothing unless `client` is a cluster member outside the trusted networks (`lb.direct`).
     pub fn note_plain_tcp(&self, pool: &Pool, backend: &Backend, client: IpAddr, now: fn() -> Instant) {
         let Some(member) = self.remote_members.get(&client.to_canonical()) else { return };
 
@@ -101,8 +101,9 @@ impl Pools {
         let admits = |values: &PathValues| values.clients.as_ref().is_none_or(|list| self.list_admits(list, client));
         let Some(path) = path else { return rules.entries().any(admits) };
 
-        // The rules may have been added after the request began, so its path may be ambiguous without having been
-        // rejected. Any rule could apply to such a path, so all of them must allow the client.
+        // A path is ambiguous if the backend could interpret it differently than the balancer. An open request can have
+        // such a path if the rules were added after it began. Any rule could then apply, so all of them must allow the
+        // client.
         if path.is_unclear(rules.depth) || rules.is_unclear(path) {
             return rules.entries().all(admits);
         }

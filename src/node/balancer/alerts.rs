@@ -9,8 +9,9 @@ use tokio::sync::watch;
 
 use crate::Node;
 
-/// Starts the alerts and the heartbeat, and returns the channel for their reloaded settings. In an upgrade, call this
-/// after the takeover, or two processes would send the same alert.
+/// Starts the tasks that send alerts and heartbeat requests. Returns the channel through which a reload passes them new
+/// settings. In a binary upgrade, call this only after taking over from the old process, or both would send the same
+/// alert.
 pub(super) fn start(node: &mut Node, pools: watch::Receiver<Arc<Pools>>) -> watch::Sender<Settings> {
     let settings = watch::Sender::new(node.config.lb.alerts.clone());
     let inputs = Inputs {

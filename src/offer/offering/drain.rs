@@ -46,7 +46,7 @@ const CLOSING_TIME: Duration = Duration::from_secs(2);
 /// balancer has built its first pools.
 pub type OwnFeedback = Option<(Arc<Offer>, OfferFeedback)>;
 
-/// The times of one drain.
+/// The deadlines of one drain.
 #[derive(Clone, Copy)]
 struct Schedule {
     /// When the drain stops waiting, and lets the balancers close TCP connections.
@@ -150,7 +150,8 @@ impl Offering {
             return Ok(());
         }
 
-        // Static files have no server with the new settings yet, so start a temporary one for the probe.
+        // If the application serves static files, no file server runs with the new settings yet. Start a temporary one
+        // for the probe.
         let trial = crate::files::start_trial_server(new)
             .map_err(|error| format!("application {name}: cannot try its files: {error}"))?;
         let target = target(trial.as_ref().map_or(new, |(_, app)| app));
@@ -198,7 +199,8 @@ impl Offering {
         result.map_err(|error| format!("cannot write {}: {error}", file.path().display()))
     }
 
-    /// Fails if one of `names` is neither an application of this node nor has a drain state of its own.
+    /// Fails if one of `names` is not an application of this node. An application that was drained by name is accepted
+    /// even while it is missing, for example while its container is replaced.
     fn check_names(&self, names: &[AppName]) -> Result<(), BackendError> {
         let known = self.names();
         let overrides = self.drains.current.get();
@@ -350,8 +352,9 @@ impl Offering {
         }
     }
 
-    /// Returns this node's feedback about its own applications, or `None` if it does not yet cover the current offer. A
-    /// node that serves no clients reports that nothing is open.
+    /// Returns this node's report, as a balancer, on the applications that it offers itself, such as their number of
+    /// open requests. Returns `None` if that report still refers to an older offer. A node that serves no clients
+    /// reports zero open requests.
     pub(super) fn own_feedback(&self) -> Option<OfferFeedback> {
         let Some(own) = &self.own_feedback else {
             return Some(OfferFeedback { open: Some(0), ..OfferFeedback::default() });

@@ -213,9 +213,11 @@ pub(crate) struct Attempt<'a> {
     pool: Option<Arc<Pool>>,
     /// Backends of earlier attempts.
     tried: &'a [SocketAddr],
-    /// Wakes the task when backends have changed.
+    /// Wakes this attempt's task when the pools or their backends change, so that it can check whether to abandon its
+    /// backend.
     notified: Option<Notified>,
-    /// How often the pools had changed at the last call of [`Self::check_backend`].
+    /// The value of the pools' change counter at the last call of [`Self::check_backend`], which checks the backend
+    /// again only if the counter has moved.
     changes_seen: u64,
     /// The permit for the client's one guaranteed backend connection, if this attempt uses it.
     client_permit: Option<SemaphorePermit<'a>>,
@@ -227,7 +229,7 @@ pub(crate) struct Attempt<'a> {
     pub(super) began: Option<Instant>,
     /// Why the last connect failed.
     pub(crate) connect_error: Option<io::Error>,
-    /// Whether a backend that serves `files` has responded with 404.
+    /// Whether this attempt got a 404 from a backend that serves static files (the setting `files`).
     pub(super) lacks_file: bool,
     /// While a deploy runs the old and the new program side by side: the program on which to retry the request, after
     /// this attempt has dropped the other one's error response.
@@ -488,8 +490,8 @@ impl<'a> Attempt<'a> {
         let fields;
         let mut head = ResponseHead { request_id: Some(self.request.id_bytes()), added: added.as_slice(), ..*head };
         if rules.is_some() {
-            // Merge the added headers into `fields`, where body filters read and extend headers such as `Cache-Control`
-            // and `Vary`.
+            // Merge the headers that the response rules have added into `fields`. Body filters such as compression look
+            // only there when they read or extend headers like `Cache-Control` and `Vary`.
             fields = added.replace_in(head.fields);
             head.fields = &fields;
             head.added = &[];
@@ -642,8 +644,8 @@ impl<'a> Attempt<'a> {
         Some(error)
     }
 
-    /// Whether the request keeps waiting for a backend that is slow but alive, because only backup backends are left to
-    /// fail over to. A slow request would tie up the backup too.
+    /// Whether the request keeps waiting for its slow but live backend instead of failing over. It does if only backup
+    /// backends are left, because a slow request would tie up a backup as well.
     #[cold]
     fn stays_with_busy_backend(&self) -> bool {
         let own = self.lease.backend();
@@ -684,7 +686,8 @@ impl<'a> Attempt<'a> {
 
         let load = &self.lease.backend().load;
         if must_abort(&self.client.worker.shared, load) {
-            // If the request can be retried on another backend, the client does not notice the removal.
+            // The backend was removed. If it is also down and the request can be retried, fail over to another backend,
+            // so that the client sees no error.
             let is_harmless = can_retry && load.health() == BackendHealth::Down;
             return Some(if is_harmless { AttemptError::BackendSuspected } else { AttemptError::BackendRemoved });
         }

@@ -64,7 +64,7 @@ pub(crate) struct Exchange<'x, 'a, F: ?Sized> {
     backlog: Option<Box<Backlog>>,
     /// The error that ended the backend's part of the response. The client first gets the bytes that had arrived.
     interrupted: Option<AttemptError>,
-    /// Charges the buffers to the memory budget while the exchange waits.
+    /// Counts this exchange's buffers against the proxy's memory budget while it waits for I/O.
     buffers: Charge,
     body: RequestBody,
     /// Frames a streamed body of unknown length.
@@ -207,10 +207,10 @@ impl<'x, 'a, F: Downstream + ?Sized> Exchange<'x, 'a, F> {
         if polled.is_pending() {
             let gone = match self.up {
                 Up::Done => self.downstream.poll_client_gone(cx),
-                // Do not watch the client yet: the backend gets all of a buffered body, even if the client has
-                // disconnected.
+                // Do not check for a client disconnect yet: a buffered request body is sent to the backend in full,
+                // even if the client is gone.
                 Up::Sending if !self.attempt.request.is_streamed => Poll::Pending,
-                // The body is being read from the client, so a disconnect shows up there.
+                // The request body is still being read from the client, and that read detects a disconnect.
                 Up::Sending if !self.is_blocked => Poll::Pending,
                 Up::Sending | Up::Broken => self.downstream.poll_client_reset(cx),
             };
@@ -354,7 +354,8 @@ impl<'x, 'a, F: Downstream + ?Sized> Exchange<'x, 'a, F> {
             }
             pieces += 1;
 
-            // Take the next piece: first the head with a body in memory, then the temporary file or the stream.
+            // Take the next piece of the request to send. The head comes first, together with the body if that is in
+            // memory. Any other body follows from its temporary file, or is streamed from the client.
             let request = &*self.attempt.request;
             let head = request.bytes().get(self.sent..).unwrap_or_default();
             let is_head = !head.is_empty();
@@ -479,7 +480,8 @@ impl<'x, 'a, F: Downstream + ?Sized> Exchange<'x, 'a, F> {
                         return Poll::Ready(finished.map_err(|_| AttemptError::ClientGone));
                     }
 
-                    // While the client accepts nothing, read nothing and hold no buffer.
+                    // While the client cannot take more data, stop reading from the backend and release the read
+                    // buffer.
                     let Poll::Ready(room) = self.downstream.poll_room(cx) else {
                         upstream.input.release();
                         return Poll::Pending;

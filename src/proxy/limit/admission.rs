@@ -65,7 +65,7 @@ const SHARE_OF_FLOWS: usize = 16;
 /// Client connections must leave 1/8 of the connection slots to extra backend connections.
 const SHARE_OF_EXTRA: usize = 8;
 
-/// Memory of a UDP flow, with its task and its entries in tables.
+/// Memory that one UDP flow takes, including its task and its entries in lookup tables.
 const FLOW_BYTES: usize = 2048;
 
 /// UDP flows may take a quarter of the memory budget. Their source addresses can be forged, so they have this separate
@@ -120,8 +120,8 @@ impl Admission {
         let reserve = (descriptors_max / RESERVE_PART).clamp(RESERVE_MIN, RESERVE_MAX);
         let reserve = reserve + (DESCRIPTORS_PER_WORKER + 2 * pipes) * workers;
 
-        // Set `waiting` descriptors aside twice: for clients that wait for a slot, and for clients that replace an
-        // evicted connection that is still closing.
+        // Reserve `waiting` file descriptors twice: once for clients that wait for a connection slot, and once for
+        // clients that take the slot of an evicted connection whose socket is still open.
         let waiting = (descriptors_max / WAITING_PART).clamp(1, WAITING_MAX);
         let descriptors = descriptors_max.saturating_sub(reserve + 2 * waiting).max(2);
 
@@ -221,7 +221,8 @@ impl Admission {
         self.open.load(Ordering::Acquire)
     }
 
-    /// Marks the start of a graceful shutdown: connections accepted from now on count as late.
+    /// Marks the start of a graceful shutdown. Connections accepted from now on are counted separately, so that the
+    /// shutdown can wait for the earlier ones on their own.
     pub(crate) fn begin_drain(&self) {
         self.is_draining.store(true, Ordering::Release);
     }
@@ -382,7 +383,8 @@ impl BackendSlot {
         Self::take(admission, LOWEST_PRIORITY_REQUESTS)
     }
 
-    /// Takes a slot for a request of a client with `others` other open requests.
+    /// Takes a slot for an extra backend connection, for a client that has `others` other open requests. Returns `None`
+    /// at the limit, which is lower the more requests the client has.
     pub(crate) fn take(admission: &Arc<Admission>, others: usize) -> Option<Self> {
         enter(&admission.extra, admission.extra_limit(others)).then(|| Self(Arc::clone(admission)))
     }

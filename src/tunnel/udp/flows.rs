@@ -1,4 +1,4 @@
-//! The flows of one tunnel connection, in the order of their last use. This module does no I/O.
+//! The table of UDP flows that one tunnel connection carries, in LRU order. This module does no I/O.
 
 use std::hash::RandomState;
 use std::time::{Duration, Instant};

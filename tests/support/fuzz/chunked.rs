@@ -94,7 +94,7 @@ fn parse(body: &[u8]) -> Expected {
             return Expected::Invalid;
         }
 
-        // If httparse accepts the line too, it must read the same size.
+        // If `httparse` also accepts this chunk size line, it must parse the same size as the reference parser.
         if let Ok(httparse::Status::Complete((_, other))) = httparse::parse_chunk_size(&body[at..]) {
             assert_eq!(other, size);
         }

@@ -16,7 +16,8 @@ use tokio::time::{Instant, timeout};
 use crate::http2::wire::Wire;
 use crate::server::http2::session::WINDOW_BYTES;
 
-/// How long the proxy reads before it closes the connection, or checks the client's progress.
+/// How long the proxy reads and discards input on a closing HTTP/2 connection, before it closes the socket or checks
+/// again whether the client is still receiving data.
 const INTERVAL: Duration = Duration::from_secs(1);
 
 /// Maximum number of bytes that the proxy discards from a connection that it has aborted.

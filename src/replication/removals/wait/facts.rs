@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use crate::store::FirstRead;
 
-/// How long to wait for another balancer to appear. A node that is alone contacts the members that it knows once a
-/// second.
+/// How long a starting balancer waits for another balancer to appear and supply the list of removed backends. A node
+/// without peers tries to contact its known members once a second, so this covers a retry.
 pub(super) const PEER_WAIT: Duration = Duration::from_secs(2);
 
 /// How long a starting balancer that has a saved list of removed backends waits for a newer one from a seed store or
