@@ -21,7 +21,7 @@ use crate::chains::Chains;
 /// Timeout for the first read of the stores. After it, the balancer orders the certificates that it does not have.
 const LOAD_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Delay from a change to the write, so that a burst of changes causes only one write.
+/// Delay before changed certificates are written to a store, so that a burst of changes causes only one write.
 const WRITE_DELAY: Duration = Duration::from_secs(1);
 
 /// Loads the stored certificates, and then lets the ACME client start ordering. From then on, writes each change to the
@@ -37,15 +37,15 @@ pub async fn run(locations: Locations, inbox: Inbox) {
 
     let mut states = states.subscribe();
     let all_read = states.wait_for(|states| states.iter().all(|state| state.first_read != FirstRead::Pending));
-    // Start ordering after a timeout even if a store is still unread: a slow store must not delay the first certificate
-    // for long.
+    // Let the ACME client order certificates after a timeout even if a store has not been read yet: a slow store must
+    // not delay the first certificate for long.
     let _ = timeout(LOAD_TIMEOUT, all_read).await;
     inbox.start_orders();
 
     tasks.join_all().await;
 }
 
-/// The certificates, as a document in one store.
+/// The ACME certificates, as a `Document` that is kept in sync with one store: the state directory or a seed store.
 struct Certificates {
     inbox: Inbox,
     chains: watch::Receiver<Arc<Chains>>,

@@ -81,7 +81,8 @@ pub async fn run(args: &args::Demo) -> anyhow::Result<bool> {
 #[error("interrupted before the end of the demo")]
 struct Interrupted;
 
-/// Starts the cluster, takes the steps, and waits for the end of the demo.
+/// Starts the demo cluster, runs the demo's steps (killing a backend, deploying new versions), and waits for the end of
+/// the demo.
 async fn show(args: &args::Demo, processes: &mut Processes, signals: &mut Signals) -> anyhow::Result<Outcome> {
     let printer = Printer::new(args.json);
     let began = Instant::now();

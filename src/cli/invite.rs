@@ -93,7 +93,8 @@ async fn create(node: &Client, args: &args::Invite, permissions: Option<&Permiss
         query.push("only=true".to_owned());
     }
 
-    // The values need no percent-encoding, because validated names contain only characters that are safe in a query.
+    // The permission flags need no percent-encoding, because their values are validated and contain only characters
+    // that are safe in a query string.
     query.extend(permissions.into_iter().flat_map(Permissions::flags).map(|(flag, value)| format!("{flag}={value}")));
 
     node.post(&format!("/v1/invite?{}", query.join("&"))).await?.parse().map_err(anyhow::Error::msg)
@@ -144,8 +145,8 @@ async fn create_offline(
 }
 
 /// Reads the list of removed backends from the seed stores that this machine can reach now. A new invitation must state
-/// how often its name was removed (its generation). If that number is too low, the balancers reject the invitation and
-/// report why.
+/// how often a backend with the invited name has been removed (its generation). If that number is too low, the
+/// balancers reject the invitation and report why.
 async fn stored_removals(seeds: &[String], cluster: &ClusterName, keys: &[ClusterKey]) -> Removals {
     let mut removals = Removals::default();
     for store in seeds.iter().filter_map(|seed| Some(SeedStore::open(&seed.parse().ok()?, cluster))) {

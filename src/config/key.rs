@@ -25,7 +25,8 @@ const BACKEND: &str = "backend";
 /// The length of a cluster key in hex digits.
 const KEY_DIGITS: usize = 64;
 
-/// The length from which a value that was given in place of a path looks like a secret.
+/// Minimum length at which a configured file path is suspected of being the secret itself, pasted by mistake. Error
+/// messages must not print such a value.
 const SECRET_LENGTH_MIN: usize = 32;
 
 /// The content of a key file.

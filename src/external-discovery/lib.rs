@@ -86,7 +86,8 @@ pub struct SourceState {
     /// The backends of the last good list. An empty list replaces them only if the source is authoritative, like
     /// Kubernetes.
     pub lines: Vec<Line>,
-    /// Whether the newest list is empty. The earlier backends in `lines` then stay in use only while they respond.
+    /// Whether the source's newest list of backends is empty. Any backends that `lines` still has from an earlier list
+    /// then stay in use only while they respond.
     pub is_empty: bool,
     /// Why the last read of the backend list failed, or what is wrong with the newest list.
     pub problem: Option<Failure>,
@@ -193,7 +194,8 @@ impl Reader {
 }
 
 impl SourceState {
-    /// Stores a new list. If it is empty, the earlier backends are kept, unless the source is authoritative.
+    /// Stores a new list of backends. An empty list does not remove the earlier backends, unless the source is
+    /// authoritative (trusted to report that there are none), like Kubernetes.
     fn update(&mut self, list: List, is_authoritative: bool) {
         self.is_empty = list.lines.is_empty();
         if !self.is_empty || is_authoritative {

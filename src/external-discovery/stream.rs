@@ -68,7 +68,7 @@ impl Lists {
 
 /// Reads lists of backends from standard input.
 pub(super) struct Input {
-    /// `None` after the end of the input.
+    /// The reader that splits standard input into lists of backends. `None` after the end of the input.
     lists: Option<Lists>,
     /// The newest list. `None` before the first one.
     newest: Option<String>,
@@ -105,7 +105,7 @@ impl Input {
             self.lists = None;
         }
 
-        // The input may end right after a list. That empty rest must not replace the list.
+        // If the input ends right after a list of backends, `text` is empty. Do not let it replace that list.
         if !text.is_empty() || self.newest.is_none() {
             self.newest = Some(text);
         }
@@ -162,7 +162,8 @@ impl Program {
             match timeout(SETTLE, self.next()).await {
                 Ok(Ok(list)) => self.newest = Some(Ok(list)),
                 Ok(Err(failure)) => {
-                    // Hold the failure back until the next call, so that the list before it is published first.
+                    // The program failed right after it printed a list of backends. Report the failure only on the next
+                    // call, so that this list is published first.
                     self.failure = Some(failure);
                     return;
                 }

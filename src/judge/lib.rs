@@ -195,8 +195,8 @@ impl Judge {
         for (key, endpoint, incident) in incidents {
             self.alarms.record(&incident, &key.0, endpoint, now);
 
-            // While a deploy is monitored, record the old program's incidents with the new program, because the new one
-            // is judged by comparing the two.
+            // While a deploy is monitored, add the old program's incidents (failed or late requests) to the evidence
+            // about the new program, because the new one is judged by comparing the two.
             let successor = pools.watched.iter().find(|pair| is_same(&pair.old, endpoint)).map(|pair| pair.new.key());
             let Some(suspect) = self.suspects.get_mut(successor.as_ref().unwrap_or(key)) else { continue };
             if suspect.watch.is_some() {
@@ -244,7 +244,8 @@ impl Judge {
         requests
     }
 
-    /// Returns the traffic statistics for each node that monitors a fresh deploy, shortened to fit into a datagram.
+    /// Returns, for each backend node that is monitoring a deploy for a rollback, the traffic statistics of its old and
+    /// new programs. They are shortened to fit into a datagram.
     fn reports(&self) -> WatchReports {
         let mut reports = WatchReports::new();
         for (pair, suspect) in self.suspects.values().filter_map(|suspect| Some((suspect.watch.as_ref()?, suspect))) {

@@ -59,7 +59,7 @@ pub(crate) const ALARM_CLIENTS: usize = 3;
 /// A path is reported as a problem after this many failures, if they are at least a third of its requests.
 pub(crate) const ALARM_FAILURES: u32 = 8;
 
-/// The problem of a failing path expires after this time in which no visitor has seen it fail.
+/// A path is no longer reported as a problem in the status once no visitor's request for it has failed for this long.
 pub(crate) const ALARM_TIME_MAX: Duration = Duration::from_hours(1);
 
 /// Maximum extra time for which a deploy is watched for a rollback while the evidence is inconclusive: a failed page is

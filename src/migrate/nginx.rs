@@ -84,7 +84,7 @@ fn read_http(block: &[Directive], addresses: &Addresses, file_source: &dyn FileS
     plan.notes.weaker.clear();
 }
 
-/// Adds the certificates of a block.
+/// Adds the certificates of an nginx block (`ssl_certificate` and `ssl_certificate_key`) to `plan`.
 fn certificates(block: &[Directive], plan: &mut Plan) {
     let all = |name: &'static str| block.iter().filter(move |directive| directive.name == name);
     for (chain, key) in all("ssl_certificate").zip(all("ssl_certificate_key")) {
@@ -97,7 +97,8 @@ struct Server<'a, 'd> {
     upstreams: &'a Upstreams<'d>,
     addresses: &'a Addresses,
     defaults: &'a Defaults,
-    /// The index of this server among those of `http`, which identifies it in `defaults`.
+    /// The position of this `server` block within the `http` block. `defaults` uses it to identify the default server
+    /// of each port.
     index: usize,
     plan: &'a mut Plan,
 }
@@ -112,8 +113,8 @@ impl Server<'_, '_> {
 
         for &(port, is_tls) in &ports {
             for group in steps::host_groups(server, &domains) {
-                // The server's hosts may be split into several groups. Name the applications of all of them after the
-                // server's first host.
+                // An `if` that depends on the host splits the server's hosts into several groups. Name the applications
+                // of all groups after the server's first host.
                 let name_prefix = Site::new(port, is_tls, domains.clone()).name;
                 let site = locations.sample(Site { name: name_prefix, ..Site::new(port, is_tls, group) }, self.plan);
 
@@ -144,8 +145,9 @@ impl Server<'_, '_> {
         }
     }
 
-    /// Adds a site that scrimp does not serve, so that other sites do not expose what it protects. If `may_hide_hosts`
-    /// and it has no backends or files, it is also taken to receive the requests for all other hosts at its port.
+    /// Adds an nginx site that scrimp will not serve to the plan, only to check that other sites do not expose the
+    /// requests that it protected. If `may_hide_hosts` is set and the site has no backends or files, assume that nginx
+    /// also let it intercept the requests for all other hosts at its port.
     fn add_unserved(
         &mut self,
         locations: &Locations<'_>,
@@ -187,7 +189,8 @@ impl Server<'_, '_> {
         ports
     }
 
-    /// Adds `port` to `lb.proxy-protocol`. Without trusted proxies, it only adds a note.
+    /// Translates nginx's `listen ... proxy_protocol` by adding `port` to the setting `lb.proxy-protocol`. If
+    /// `lb.trusted-proxies` is not set, it adds a note for the user instead.
     fn expect_proxy_protocol(&mut self, server: &Directive, port: Port) {
         let table = self.plan.settings.entry("lb").or_default();
         if !table.contains_key("trusted-proxies") {

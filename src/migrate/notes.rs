@@ -31,7 +31,7 @@ impl fmt::Display for SourceLine {
     }
 }
 
-/// A directive or handler of the input.
+/// An nginx directive or a Caddy handler in the configuration that is being translated, with its position.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Line {
     pub(super) position: SourceLine,
@@ -67,13 +67,14 @@ pub struct Notes {
     pub advice: Vec<Finding>,
     /// The settings that scrimp does not need, grouped by reason.
     pub unneeded: BTreeMap<&'static str, BTreeSet<String>>,
-    /// A message that lists where scrimp's defaults differ from those of the old server. `None` for scrimplb.
+    /// A message that lists where scrimp's defaults differ from those of the old server. `None` when migrating from the
+    /// load balancer `scrimplb`.
     pub defaults: Option<&'static str>,
     /// The summary of each site: whether it works, and which limits, checks and response headers it loses in the
     /// translation.
     pub(super) verdicts: Vec<String>,
-    /// The lines whose limit, check or response header is lost, for the site that is being translated. `weaken`
-    /// collects them.
+    /// The lines of the current site's old configuration that set a limit, check or response header which the
+    /// translation loses. `weaken` collects them.
     pub(super) weaker: Vec<Line>,
 }
 

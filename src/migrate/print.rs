@@ -54,7 +54,7 @@ impl fmt::Display for Plan {
 /// The applications of a machine that could run scrimp.
 #[derive(Default)]
 struct Machine {
-    /// The `--app` arguments.
+    /// The `--app` arguments for this machine's `scrimp join` command.
     specs: String,
     /// The names of the applications that need a configuration file, because `--app` cannot take a value with a comma.
     copied: Vec<String>,
@@ -136,7 +136,7 @@ impl Plan {
         for Service { app, health, backends, .. } in self.services.iter().filter(is_allowed) {
             let weights = weights(backends);
             for (Backend { host, port, .. }, weight) in backends.iter().zip(weights) {
-                // Skip host names: a name may stand for several machines, or for a container.
+                // Skip backends that are given by host name: a name may stand for several machines, or for a container.
                 let Host::Ip(ip) = host else { continue };
                 let has_one_port = backends.iter().filter(|other| other.host == *host).count() == 1;
                 if ip.is_loopback() || !has_one_port {
@@ -271,9 +271,9 @@ impl Plan {
     }
 }
 
-/// A key of an application or rule, with its value.
+/// A setting of an application or rule, with its name and value, ready to be printed as TOML or as part of `--app`.
 enum Key {
-    /// A string, which a file has in quotes.
+    /// A setting's name and its string value, which is quoted in a TOML file.
     Text(&'static str, String),
     /// A value without quotes, such as a number or a flag.
     Word(&'static str, String),
@@ -364,8 +364,8 @@ fn weights(backends: &[Backend]) -> Vec<Weight> {
     let largest = backends.iter().map(|backend| backend.weight).max().unwrap_or(1).max(1);
     let are_equal = backends.iter().all(|backend| backend.weight == largest);
 
-    // Multiply small weights by the unit. If that would exceed the maximum, map the largest weight to the maximum
-    // instead.
+    // Multiply the old server's weights by `WEIGHT_UNIT`. If the largest would then exceed `WEIGHT_MAX`, scale all
+    // weights so that it equals `WEIGHT_MAX` instead.
     let scaled = |weight: u32| {
         if are_equal {
             WEIGHT_UNIT

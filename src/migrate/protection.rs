@@ -18,7 +18,7 @@ use crate::site::{Sample, Site};
 /// Removes each application that would expose a request that another site protected, and adds a note for it.
 pub(super) fn leave_out_exposing_apps(sites: &mut [Site], redirects: &[Redirect], notes: &mut Notes) {
     // Check the sites with the broadest domains last. When an application is removed, its requests fall through to
-    // them, which may expose more.
+    // those sites, whose applications may then expose protected requests too.
     let mut order: Vec<usize> = (0..sites.len()).collect();
     let breadth = |domain: &DomainPattern| match domain {
         DomainPattern::Exact(_) => 0,
@@ -93,8 +93,9 @@ fn shares_requests(site: &Site, other: &Site, redirects: &[Redirect]) -> bool {
         || other.hides_all_hosts
         || (site.domains.is_empty() && other.domains.is_empty());
 
-    // An application on port 80 can also get requests meant for port 443. scrimp serves its domains on both ports, and
-    // does not redirect a host to HTTPS if an application on port 80 matches it.
+    // An application on port 80 can also get requests that the old server handled on port 443. That is because scrimp
+    // serves the application's domains on both ports, and does not redirect a host to HTTPS if an application on port
+    // 80 matches it.
     let is_redirected =
         |host: &DomainPattern| redirects.iter().flat_map(|redirect| &redirect.from).any(|from| from.covers(host));
     let gets_https_requests = site.port == HTTP_PORT

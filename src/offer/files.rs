@@ -45,8 +45,8 @@ impl FileServers {
     }
 
     /// Prepares for a deploy: until [`Self::replace`], the file servers of the `running` applications fall back to the
-    /// directories in `next` for files that they lack. Skips an application whose settings change, because the new
-    /// settings may protect these files.
+    /// directories in `next` for files that they lack. Skips an application whose settings change, because only the new
+    /// settings may restrict access to the new files.
     pub fn announce(&self, running: &[AppConfig], next: &[AppConfig]) {
         for old in running {
             let Some((server, current)) = address(old).and_then(|address| self.servers.get(&address)) else { continue };
@@ -119,8 +119,9 @@ pub fn check_directories<'a>(apps: impl IntoIterator<Item = &'a AppConfig>) -> R
     Ok(())
 }
 
-/// Serves the files of an application at a free loopback port, until the server is dropped. Returns the server, and a
-/// copy of `config` with that port. Returns `None` without `files`.
+/// Starts a temporary file server for an application at a free loopback port, so that its new settings can be
+/// health-checked before they are applied. Returns the server, which runs until it is dropped, and a copy of `config`
+/// with that port. Returns `None` if the application has no `files` setting.
 pub(crate) fn start_trial_server(config: &AppConfig) -> std::io::Result<Option<(Server, AppConfig)>> {
     let Some(files) = &config.files else { return Ok(None) };
 

@@ -16,7 +16,8 @@ const INDEX: &str = "/index.php";
 pub(crate) struct DocumentRoot {
     /// The path of the directory, with links resolved.
     pub(crate) directory: PathBuf,
-    /// The paths from `--scripts`, each both as given and with links resolved.
+    /// The paths from `--scripts`, at or below which PHP scripts may run. Each is stored both as given and with
+    /// symlinks resolved.
     scripts: Vec<PathBuf>,
     has_path_info: bool,
 }
@@ -31,7 +32,7 @@ pub(crate) enum Target {
     Nothing,
 }
 
-/// A script that may run.
+/// A PHP script that a request's path resolves to, and that is allowed to run.
 #[derive(Debug)]
 pub(crate) struct Script {
     /// The script's path in URLs, such as `/wp-admin/index.php`.
@@ -120,8 +121,8 @@ impl DocumentRoot {
         Ok(None)
     }
 
-    /// Returns the target for the file `name`, which `rest` follows in the request's path. Returns `None` if the file
-    /// does not exist, or is a static file and `rest` is not empty.
+    /// Looks up the file `name`, and returns how to serve it. `rest` is the part of the request's path after `name`.
+    /// Returns `None` if the file does not exist, or if it is a static file and `rest` is not empty.
     fn file(&self, name: &str, rest: &str) -> io::Result<Option<Target>> {
         self.examine(name, rest).or_else(|error| match error.kind() {
             ErrorKind::NotFound | ErrorKind::NotADirectory | ErrorKind::InvalidFilename => Ok(None),

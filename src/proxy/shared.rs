@@ -52,8 +52,8 @@ pub(super) struct Shared {
     /// Signals that new pools were published, and that each backend's `Load` (its counters and health) was updated to
     /// match.
     pub(super) loads_updated: watch::Sender<()>,
-    /// Whether the balancer is leaving: each connection closes after its next response. Unlike a drain, this can be
-    /// undone.
+    /// Whether the balancer is being taken out of service, so that each connection closes after its next response.
+    /// Unlike the shutdown that `draining` signals, this can be undone.
     pub(super) leaving: watch::Sender<bool>,
     /// Cancelled when the graceful shutdown (drain) begins: each connection closes after its next response. New
     /// connections are still accepted.

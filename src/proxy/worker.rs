@@ -45,8 +45,8 @@ const CROWD_ADDRESSES: usize = 64;
 pub(super) struct Worker {
     pub(super) shared: Arc<Shared>,
     pub(super) ledger: Rc<Ledger>,
-    /// Counts the memory that belongs to no client connection. Evicting clients cannot free it, so each user of this
-    /// account has its own limit.
+    /// Tracks this worker's memory that belongs to no client connection. Evicting clients cannot free it, so each
+    /// component that allocates such memory has its own limit.
     pub(super) account: Rc<Account>,
     pub(super) upstreams: UpstreamPool,
     pub(super) http2_connections: Connections,
@@ -119,8 +119,8 @@ impl Worker {
         self.idle_clients.wake();
     }
 
-    /// Whether a client connected after the balancer had begun to leave. Such a client gets the normal timeout for its
-    /// first request, not the short one of a drain.
+    /// Whether a client connected while the balancer was already draining to go out of service (not to exit). Such a
+    /// client gets the normal timeout for its first request, not the short one of a drain.
     pub(super) fn is_late_client(&self, connected: Instant) -> bool {
         !self.is_ending.get() && self.draining_since.get().is_some_and(|since| since <= connected)
     }
@@ -173,9 +173,9 @@ impl Worker {
         self.idle_clients.close_one(Instant::now(), |address| clients.count(address))
     }
 
-    /// Closes an idle client in favour of a new one, if many addresses together take much of the memory budget.
-    /// Otherwise idle keep-alive connections would fill the budget, and busy clients would be evicted because they hold
-    /// more.
+    /// Closes an idle client connection to make room for a new one, if much of the memory budget is in use and the
+    /// clients come from many IP addresses. Otherwise idle keep-alive connections would fill the budget, and busy
+    /// clients would be evicted because they hold more memory.
     pub(super) fn thin_out_idle(&self) {
         if self.shared.memory.is_crowded() && self.shared.admission.clients.address_count() >= CROWD_ADDRESSES {
             self.close_idle();
@@ -252,7 +252,8 @@ impl Worker {
 pub(super) struct ConnectionGuard {
     pub(super) shared: Arc<Shared>,
     pub(super) slot: Slot,
-    /// The fixed memory overhead of a connection. Declared after `slot`, so that the account outlives the slot.
+    /// The connection's fixed overhead, charged to its memory account. Declared after `slot`, so that the account is
+    /// dropped after the slot.
     pub(super) memory: Charge,
 }
 

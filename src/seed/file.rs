@@ -272,8 +272,8 @@ fn explain(operation: Operation, path: &Path, error: &io::Error) -> SeedError {
         _ => (SeedErrorKind::Failing, RETRY_HINT),
     };
 
-    // Use only the error's description, without its suggested fix: the fix for a path that was refused as unsafe does
-    // not apply to a seed store.
+    // Use only the description of the I/O error, and drop any advice that is attached to it. The advice for a path that
+    // was rejected as unsafe does not apply to a seed store.
     let error = Failure::of(error).description();
     SeedError::new(kind, Failure::new(format!("cannot {} {}: {error}", operation.verb(), path.display()), hint))
 }

@@ -13,7 +13,7 @@ use scrimp_model::pool::Pools;
 /// An application, or one of its backends.
 pub(super) type Key = (AppName, Option<SocketAddr>);
 
-/// The traffic between two readings.
+/// The requests, errors and response times of an application or backend between two readings of the proxy's counters.
 #[derive(Debug, Default)]
 pub(super) struct Traffic {
     pub(super) requests: u64,
@@ -30,12 +30,13 @@ pub(super) struct Meter {
     own: OwnResponses,
 }
 
-/// The responses that the balancer has sent without a backend since its start, by application.
+/// The number of responses that the balancer has sent itself, without a backend, by application. The counts are totals
+/// since the balancer started.
 #[derive(Debug, Default)]
 pub(crate) struct OwnResponses {
     /// The error responses to requests that no backend could serve.
     pub(crate) unanswered: BTreeMap<AppName, u64>,
-    /// The fresh responses from the cache.
+    /// The number of requests that were served from the cache with a response that had not expired.
     pub(crate) hits: BTreeMap<AppName, u64>,
 }
 
@@ -79,7 +80,8 @@ impl Meter {
 
         let mut traffic = HashMap::new();
         self.backends.retain(|_, backend| {
-            // Keep reading a backend that has left the pools until its last request has finished.
+            // Keep reading the counters of a backend that was removed from the pools until its last request has
+            // finished.
             let stays = std::mem::take(&mut backend.is_in_pools) || backend.load.active.load(Ordering::Relaxed) > 0;
             backend.read(&mut traffic);
             stays
@@ -121,8 +123,8 @@ impl Backend {
         let own = traffic.entry((self.app.clone(), Some(self.address))).or_default();
         own.add(new.attempts, new.failures + new.server_errors, &times);
 
-        // An HTTP application counts the responses that its clients get, so a failed attempt is not an error if a retry
-        // succeeds.
+        // For the totals of an HTTP application, count the responses that clients got rather than the attempts at
+        // backends. So a failed attempt is not an error if its retry succeeds.
         let (requests, errors) =
             if self.is_http { (new.responses, new.server_errors) } else { (new.attempts, new.failures) };
         traffic.entry((self.app.clone(), None)).or_default().add(requests, errors, &times);

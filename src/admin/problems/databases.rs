@@ -7,8 +7,8 @@ use scrimp_model::pool::{Database, Pools};
 use scrimp_report::list_names;
 use scrimp_report::problem::{Alerting, Board, Kind, Problem};
 
-/// The problem that an offer of a database gets no connections. Logging is delayed, because a starting balancer needs 3
-/// s to choose the machine of a new database.
+/// The kind of problem that is reported when several machines offer the same database, and one of them therefore gets
+/// no connections. Logging is delayed, because a starting balancer needs 3 s to choose the machine of a new database.
 const SECOND_OFFER: Kind =
     Kind::new("second-database", Alerting::Shared("database")).logged_after(Duration::from_secs(4));
 

@@ -94,8 +94,9 @@ fn this_program() -> PathBuf {
     std::env::current_exe().unwrap_or_else(|_| PathBuf::from("scrimp"))
 }
 
-/// Runs `scrimp seeds --test` for the seeds of `config`, with the user and the variables of the balancer's service. A
-/// test as root would use other credentials, and could create a directory in a store that the service cannot access.
+/// Runs `scrimp seeds --test` for the seed stores of `config`, as the user of the balancer's service and with its
+/// environment variables. A test as root would use other credentials, and could create a directory in a store that the
+/// service cannot access.
 pub(crate) async fn test_stores(config: &Config) -> Result<(), ExitReason> {
     if config.cluster.seeds.is_empty() {
         return Ok(());
@@ -179,7 +180,8 @@ pub(crate) fn program_variables() -> Vec<(OsString, OsString)> {
     if Manager::of(Role::Backend).is_some() { Vec::new() } else { scrimp_sys::program::inherited_variables() }
 }
 
-/// Waits until a balancer has its final address, and prints it. The balancer may be alone.
+/// Waits until a newly started balancer has determined its own address, and prints that address. It is not an error if
+/// the balancer has found no other member.
 async fn wait_until_started(node: &Client, name: &str) -> Result<(), ExitReason> {
     let has_started = |view: &StatusView| {
         let has_generated = view.generate.as_ref().is_none_or(|file| file.ok || file.error.is_some());
@@ -191,8 +193,8 @@ async fn wait_until_started(node: &Client, name: &str) -> Result<(), ExitReason>
     print(&format!("{name} runs as the balancer {} at {address}{}", view.node.name, problems(&view)))
 }
 
-/// Returns whether a balancer has queried all its seeds, and has joined if they list another node. Until it has joined,
-/// its address may still change to the one at which the members see it.
+/// Returns whether a starting balancer has read all its seed stores, and has joined the cluster if they list another
+/// node. Until it has joined, its address may still change to the one at which the other members see it.
 fn is_settled(stores: &[StoreReport], is_alone: bool) -> bool {
     // A seed store with a single address lists only this balancer, which writes its own address before it reads the
     // store.

@@ -14,7 +14,7 @@ pub struct FilesConfig {
     /// The file to serve for paths that match no file, such as `/index.html`. It starts with `/`, which stands for
     /// `directory`. No segment is empty or starts with a dot, and it has no percent escapes.
     pub fallback: Option<String>,
-    /// The release of the application's site, if that was deployed.
+    /// The release (deployed version) of the site that the application belongs to. `None` if no release was deployed.
     pub release: Option<scrimp_model::name::Release>,
 }
 

@@ -32,7 +32,7 @@ pub struct Setup {
 pub struct FloatingSetup {
     /// The address that moves.
     pub address: IpAddr,
-    /// Whether the floating address replaces its holder's own public address, as at AWS.
+    /// Whether a machine loses its own public IP address while the floating address is assigned to it, as at AWS.
     pub replaces_own_address: bool,
 }
 
@@ -51,15 +51,17 @@ pub struct DnsSetup {
     pub ttl: Duration,
     /// Whether the provider can make a [`Request::Remove`] conditional on the current values of the record set.
     pub has_conditional_writes: bool,
-    /// Whether the DNS provider is an `exec:` program. To test write access, such a provider temporarily adds this
-    /// balancer's ownership TXT record if that is missing.
+    /// Whether DNS records are changed by an external program (an `exec:` provider). To test write access, such a
+    /// provider temporarily adds the TXT record that marks this balancer's address as managed by scrimp, if that record
+    /// is missing.
     pub is_program: bool,
 }
 
 /// The inputs for failover decisions that this balancer knows without calling a DNS or cloud provider.
 #[derive(Debug, Clone, Copy)]
 pub struct Facts<'a> {
-    /// This balancer's own state. The rules use the readiness, `is_leaving`, the public addresses and the applications.
+    /// This balancer's own state. Failover decisions use its readiness, `is_leaving`, its public addresses and its
+    /// applications.
     pub own: &'a BalancerState,
     /// The other balancers.
     pub others: &'a [OtherBalancer],
@@ -71,10 +73,11 @@ pub struct Facts<'a> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct CallId(pub(super) u64);
 
-/// A call of a provider that the driver must make.
+/// A call to the API of a DNS or cloud provider. The failover logic does no I/O, so it returns this for its caller (the
+/// driver) to execute.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Call {
-    /// The id with which the driver reports the result to [`Core::finish`](super::Core::finish).
+    /// The id to pass to [`Core::finish`](super::Core::finish) together with the result of this call.
     pub id: CallId,
     /// The floating address or DNS name that the call concerns.
     pub target: Target,
@@ -137,7 +140,7 @@ pub enum Reply {
 pub enum Target {
     /// The floating address.
     Floating(IpAddr),
-    /// The records of a name.
+    /// The DNS records of a host name.
     Name(Hostname),
 }
 
@@ -158,7 +161,8 @@ pub enum Warning {
     Failed {
         /// The floating address or DNS name that the failed call concerned.
         target: Target,
-        /// The latest error. A conflict with another writer is reported only from the fourth failure in a row.
+        /// The latest error from the provider's API. An error caused by a concurrent change from another writer is
+        /// reported only from the fourth failure in a row.
         error: ProviderError,
     },
     /// The provider has not responded to a read or a write for 5 s.
@@ -174,24 +178,24 @@ pub enum Warning {
         /// The value of the DNS record.
         address: IpAddr,
     },
-    /// An A record that scrimp manages leads to no ready balancer. It stays, because no ready balancer has an IPv4
-    /// address to replace it.
+    /// A DNS A record that scrimp manages points at no ready balancer. scrimp does not remove it, because no ready
+    /// balancer has an IPv4 address to put in its place.
     LastRecord {
         /// The name of the DNS record.
         name: Hostname,
         /// The value of the DNS record.
         address: IpAddr,
     },
-    /// For 10 s, an address has responded to probes as a ready balancer, but the gossip knows no live balancer with
-    /// that name and address. The machine keeps its floating address or DNS record, because it may be a working
-    /// balancer that is only cut off from the gossip. It could also be an impostor, so no balancer gives up its own in
-    /// favour of it.
+    /// For 10 s, a machine has responded to probes as a ready balancer, but the gossip knows no live balancer with that
+    /// name and address. The machine keeps its floating address or DNS record, because it may be a working balancer
+    /// that is only cut off from the gossip. But it could also be an impostor, so no balancer gives up its own address
+    /// or record in favour of it.
     Unverified {
         /// The floating address or DNS name that leads to the unverified machine.
         target: Target,
-        /// The address that responds to the probes.
+        /// The address of the unverified machine, which responds to probes as a ready balancer.
         address: IpAddr,
-        /// The balancer name in the probe response.
+        /// The balancer name that the unverified machine gives in its responses to probes.
         name: NodeName,
     },
     /// The floating address is assigned to a machine that is not a balancer of this cluster. scrimp does not take it
@@ -215,7 +219,7 @@ pub enum Warning {
     },
 }
 
-/// A change at the provider that a later read has confirmed.
+/// A change to a DNS record or a floating address, which a later read from the provider's API has confirmed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Event {
     /// This balancer has added a DNS record with its own address.
@@ -258,7 +262,8 @@ pub enum Reason {
     NotReady(NodeName),
     /// The balancer has stopped responding in the gossip, and does not respond to HTTP probes with `ready`.
     Silent(NodeName),
-    /// The balancer reaches only some of the applications that this one reaches.
+    /// The balancer that had the address or record can reach only some of the applications that this balancer can
+    /// reach.
     FewerApps(NodeName),
     /// The floating address or DNS record pointed at no known balancer, and the machine there has not responded to
     /// probes as a balancer of this cluster.
@@ -287,6 +292,7 @@ pub struct Observation {
     pub target: Target,
     /// Whether the floating address, or one of the name's DNS records, points at this balancer.
     pub is_own: bool,
-    /// The machines to which the target leads: the holder of the floating address, or at most 64 DNS records.
+    /// The machines at which the floating address or DNS name points: the one machine that has the floating address, or
+    /// one entry per DNS record (at most 64).
     pub entries: Vec<Destination>,
 }

@@ -68,8 +68,8 @@ impl Calls {
 
     /// Starts a call. `public` are the public addresses of this balancer.
     pub(super) fn start(&mut self, call: Call, public: &[IpAddr]) {
-        // If an identical write check is still running, use its result instead of starting another. Two concurrent
-        // checks would remove each other's test value.
+        // If an identical test of write access is still running, use its result instead of starting another. Two
+        // concurrent tests would remove the values that each other has written.
         let mut checks = self.open.values_mut().filter(|(open, _)| open.request.is_check());
         let identical = checks.find(|(open, _)| open.target == call.target && open.request == call.request);
         if let Some((open, _)) = identical {

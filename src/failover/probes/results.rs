@@ -54,8 +54,8 @@ pub(super) fn targets(
 /// The recent probe results of the live balancers and of the floating addresses.
 #[derive(Debug, Default)]
 pub(crate) struct Results {
-    /// The history of each probed port. The key includes the id of the balancer's run, so that a restarted balancer
-    /// begins with no history. For a floating address, the id is `None`.
+    /// The probe history of each address and port. The map key includes the probed balancer's node id, which changes at
+    /// each start, so that a restarted balancer begins with no history. For a floating address, the id is `None`.
     histories: BTreeMap<(SocketAddr, Option<NodeId>), History>,
     holders: Holders,
     /// How often this balancer has lost each floating IP since its probes last reached another balancer at that IP.
@@ -90,7 +90,8 @@ impl Results {
         ends.filter(|end| now < *end).min()
     }
 
-    /// Records the current holders of the floating addresses. Call it before each [`Results::update`].
+    /// Records which machine currently has each floating address, and counts the addresses that this balancer has lost.
+    /// Call it before each [`Results::update`].
     pub(super) fn note_holders(&mut self, holders: Holders) {
         for (address, last) in std::mem::replace(&mut self.holders, holders) {
             if last == HeldBy::This && self.holders.get(&address) != Some(&last) {
@@ -106,10 +107,11 @@ impl Results {
         });
     }
 
-    /// Applies the newest probes, and returns the reachability to publish for each port.
+    /// Records the newest probe results. Returns, for each probed address and port, the reachability that this balancer
+    /// shares with the other balancers.
     ///
-    /// It leaves out the addresses of a family, IPv4 or IPv6, that this balancer lacks in `own`. An address counts as
-    /// reached only if the balancer that claims it responds.
+    /// Addresses are left out if this balancer has no address of their family (IPv4 or IPv6) in `own`. A balancer's
+    /// address counts as reached only if that same balancer responds there.
     pub(crate) fn update(
         &mut self,
         probes: &Probes,
@@ -121,7 +123,8 @@ impl Results {
         let replacing = floating.iter().find(|floating| floating.replaces_own_address).map(|floating| floating.address);
         let responder = |address: IpAddr, port| Some(probes.get(&address)?.at_port(port)?.0);
 
-        // A balancer also counts as reached if it responds at a floating address that has replaced its own.
+        // At some providers, a floating address replaces a balancer's own public address. So a balancer also counts as
+        // reached if it responds at that floating address.
         let present = others.iter().filter(|other| other.is_present());
         let of_balancers = present.flat_map(|other| {
             sockets_of(other).map(move |socket| {
@@ -144,19 +147,22 @@ impl Results {
         self.reachability(replacing, now)
     }
 
-    /// Returns the reachability to publish for each port. `replacing` is the floating address that replaces its
-    /// holder's own address, if there is one.
+    /// Returns, for each probed address and port, the reachability that this balancer shares with the other balancers.
+    /// `replacing` is the floating address, if any, that replaces the public address of the machine that it is assigned
+    /// to.
     fn reachability(&self, replacing: Option<IpAddr>, now: Instant) -> BTreeMap<SocketAddr, Reachability> {
         let mut results = BTreeMap::new();
 
         for ((socket, run), history) in &self.histories {
             // In some networks a standby balancer has no route to the floating IP, so its probes always fail. A
-            // balancer that has never reached the IP therefore publishes a failure only if it has lost the IP exactly
-            // once. That lets the IP move back to it once, but not back and forth.
+            // balancer whose probes have never reached the IP therefore reports their failure only if it has lost the
+            // IP to another machine exactly once. Its report can then move the IP back to it once, but not back and
+            // forth.
             let may_return = self.handovers.get(&socket.ip()) == Some(&1);
             let is_meaningful = run.is_some() || history.was_reached || may_return || replacing == Some(socket.ip());
 
-            // If two balancers claim an address, only one responds there. The other must not overwrite that success.
+            // If two balancers advertise the same address, only one of them responds there. The failed probes of the
+            // other must not overwrite that success.
             let is_already_reached = results.get(socket) == Some(&Reachability::Reached);
 
             if is_meaningful

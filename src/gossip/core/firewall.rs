@@ -18,7 +18,8 @@ const SILENT_REQUEST_DELAY: Duration = Duration::from_secs(3);
 /// Time after which a TCP probe is no longer reported. A node that still cannot join probes again every 10 to 15 s.
 const FORGET_AFTER: Duration = Duration::from_secs(20);
 
-/// Time after a new member has joined in which TCP probes are ignored: it may have sent them before it joined.
+/// For this long after a node has joined, its TCP probes are not taken as a sign that UDP is blocked: it may have sent
+/// them before it joined.
 const JOIN_TIME: Duration = Duration::from_secs(1);
 
 /// Maximum number of remembered nodes that probed over TCP.
@@ -71,11 +72,12 @@ impl Core {
         problems
     }
 
-    /// Returns whether this node needs a direct route to a peer, so that its silence is worth reporting.
+    /// Returns whether this node must be able to reach `peer` directly over UDP. Only then are missing replies reported
+    /// as a firewall problem.
     fn expects_replies(&self, node: NodeId, peer: &Peer) -> bool {
-        // A member that was paused can still mention a node that has died meanwhile. So if a node has never sent its
-        // member record, assume that it exists only if it may be a balancer, judging by the lists that the balancers
-        // announce.
+        // A member whose process was suspended can still gossip about a node that has died meanwhile. So if a node has
+        // never sent its member record, assume that it exists only if it may be a balancer: it is in the announced list
+        // of balancers, or no such list has arrived yet.
         let exists = peer.record.is_some() || self.may_be_balancer(node);
 
         // Two backends need no route to each other, because balancers forward their gossip.
@@ -91,17 +93,18 @@ impl Peer {
             || self.exchange.request_delay.is_some_and(|delay| delay > SILENT_REQUEST_DELAY)
     }
 
-    /// Describes a member that does not reply to this node although other members hear it.
+    /// Returns a firewall problem for the status if this peer does not reply to this node, although other members see
+    /// it as alive.
     fn silence_problem(&self, core: &Core) -> Option<Problem> {
-        // `state` alone is not enough: a node that went down before it ever appeared in the roster keeps its initial
-        // state, `Alive`.
+        // Check `was_in_roster` as well as `state`: a node that went down before it ever appeared in the roster keeps
+        // its initial state, `Alive`.
         let is_alive = self.was_in_roster && self.state == MemberState::Alive;
         if !is_alive || !self.is_silent() || self.unreadable.record {
             return None;
         }
 
-        // Choose the port that the user should open. For a backend behind NAT it is this node's port, because the
-        // backend sends first and its router's port is random.
+        // Choose the UDP port that the user is told to open in the firewall. Normally that is the peer's port. For a
+        // backend behind NAT it is this node's port, because the backend sends first and its router's port is random.
         let me = core.foca.identity().addr;
         let addr = self.address();
         let port = if self.is_behind_nat() && self.is_backend() { me.port() } else { addr.port() };

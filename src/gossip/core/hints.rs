@@ -59,9 +59,9 @@ impl Core {
         self.foca.iter_membership_state().map(foca::Member::id).find(|known| known.member_key() == member_key)
     }
 
-    /// Returns whether `id`, which a packet from `src` mentions, may have an entry in foca's member list. A new
-    /// unverified entry is counted against the limits for those. `pending` are the identities that were accepted from
-    /// the same packet, which foca has not seen yet.
+    /// Returns whether `id`, which a packet from `src` mentions, may have an entry in foca's member list. Only a
+    /// limited number of unverified entries is allowed, and a new one counts towards that limit. `pending` are the
+    /// identities that were accepted from the same packet, which foca has not seen yet.
     pub(super) fn grant_entry(&mut self, src: &Identity, id: &Identity, pending: &[Identity]) -> bool {
         let me = self.foca.identity();
         let member_key = id.member_key();

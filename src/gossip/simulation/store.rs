@@ -16,7 +16,7 @@ pub(super) enum Health {
     Fails,
 }
 
-/// The seed store.
+/// A simulated seed store, in which hosts publish their addresses to find each other.
 #[derive(Debug, Default)]
 pub(super) struct Store {
     pub(super) health: Health,

@@ -64,7 +64,8 @@ impl FailoverCheck {
         Self { is_newcomer, addresses: BTreeMap::new(), due: None }
     }
 
-    /// Returns the first condition that does not hold. `facts` are `None` if the failover is off.
+    /// Returns why this balancer is not ready according to the failover's readiness conditions, or `None` if it meets
+    /// them all. `facts` is `None` if failover is off.
     pub(super) fn update(
         &mut self,
         facts: Option<&FailoverFacts>,
@@ -138,7 +139,8 @@ impl Prober<'_> {
         self.state.public_addresses.iter().copied().chain(self.state.probes.keys().map(SocketAddr::ip))
     }
 
-    /// Returns whether the other balancer's probes of `address` have failed, and the fault must be on the local side.
+    /// Returns whether the other balancer's probes of this balancer's `address` have failed, and this balancer is to
+    /// blame: it can reach the other one, or it alone cannot reach the provider's API.
     fn proves_failure(&self, address: SocketAddr, facts: &FailoverFacts, now: Instant) -> bool {
         let is_reachable_from_here = facts.reached.iter().any(|(at, (name, since))| {
             (at.is_ipv4(), at.port()) == (address.is_ipv4(), address.port())
@@ -171,7 +173,8 @@ mod tests {
         (address, 80).into()
     }
 
-    /// Returns the ready balancer `lb-NUMBER` with an IPv4 address and these results.
+    /// Returns a ready balancer named `lb-NUMBER`, with an IPv4 address, that reports `results` for its probes of other
+    /// balancers.
     fn prober(number: u8, results: &[(IpAddr, Reachability)]) -> OtherBalancer {
         changed(other(number.into(), &format!("lb-{number}")), |state| {
             state.failover.public_addresses = vec![[203, 0, 113, number].into()];

@@ -1,4 +1,5 @@
-//! A discrete-event model of visitors, balancers, gossip and programs. Pools, judges and deploys are the real ones.
+//! A discrete-event simulation of visitors, balancers, gossip and backend programs, for testing outlier detection. It
+//! runs the production code for pools, outlier detection (`Judge`) and the monitoring of deploys.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::net::IpAddr;
@@ -30,10 +31,10 @@ const PATIENCE: f64 = 10.0;
 /// The seconds after which a balancer rejects a queued request.
 const HOLD: f64 = 5.0;
 
-/// The share of lost datagrams. A lost offer is repeated after a second.
+/// The fraction of gossip datagrams that the simulated network loses. A backend resends a lost offer after a second.
 const LOSS: f64 = 0.05;
 
-/// The results of a run. Times are seconds since the deploy or the fault.
+/// The results of one simulation. Times are in seconds since the simulated deploy or fault.
 #[derive(Debug, Default)]
 pub(super) struct Record {
     pub(super) is_refused: bool,
@@ -44,7 +45,8 @@ pub(super) struct Record {
     pub(super) ejected_max: usize,
     pub(super) first_symptom: Option<(f64, Symptom)>,
     pub(super) last_symptom: Option<Symptom>,
-    /// Whether any balancer reports an outlier or a symptom at the end of the simulation.
+    /// Whether, at the end of the simulation, any balancer reports an outlier backend or a symptom (a problem that
+    /// ejecting a backend cannot fix).
     pub(super) has_problem: bool,
     /// The requests that visitors saw fail.
     pub(super) failed: u32,
@@ -54,11 +56,12 @@ pub(super) struct Record {
 }
 
 enum Event {
-    /// A visitor arrives from the stream with this index.
+    /// A visitor's request arrives. The value is the index of its traffic stream in the scenario.
     Arrival(usize),
     Late(u64),
     GiveUp(u64),
-    /// A program has finished a job.
+    /// A simulated backend program has processed a request: the program's index, the id of the request's `Job`, and the
+    /// reply.
     Done(usize, u64, Reply),
     Tick(usize),
     Deploy,
@@ -86,7 +89,8 @@ enum Job {
 #[derive(Default)]
 struct Program {
     running: usize,
-    /// Like gunicorn, a program also runs the requests whose clients have left.
+    /// The requests that wait for a thread, with their job ids. As in gunicorn, a request stays queued and is processed
+    /// even if its client has disconnected.
     queue: VecDeque<(u64, Visit)>,
 }
 
@@ -111,7 +115,8 @@ pub(super) struct World<'a> {
     events: BTreeMap<(Instant, u64), (f64, Event)>,
     balancers: Vec<Balancer>,
     programs: Vec<Program>,
-    /// The jobs whose clients wait, each with the time when it was sent.
+    /// The requests to backend programs whose response is still awaited, by job id, each with the time when it was
+    /// sent.
     jobs: HashMap<u64, (f64, Job)>,
     cookies: HashMap<IpAddr, Cookie>,
     watch: Option<Watch>,
@@ -493,7 +498,8 @@ impl<'a> World<'a> {
     }
 }
 
-/// Converts a status to the result of a page check. In this model, 502 stands for a broken response.
+/// Converts a simulated HTTP status to the result of a request that tests a backend's page. In this simulation, 502
+/// stands for a connection that closed without a valid response.
 fn result_of(status: u16, took: Duration) -> PageResult {
     if status == 502 { PageResult::Broken("connection closed".to_owned()) } else { PageResult::Status(status, took) }
 }

@@ -65,7 +65,7 @@ pub struct AppSettings {
     pub proxy_protocol: Option<ProxyProtocol>,
     /// Whether balancers compress text responses for clients that accept it. Only for HTTP.
     pub compress: bool,
-    /// The limits for the whole cluster. Not for `udp`.
+    /// The application's connection and bandwidth limits, which apply to all balancers together. Not for `udp`.
     pub limits: AppLimits,
     /// Whether balancers receive the whole body of a request before a backend gets it. With `None` they do, unless the
     /// proxy program in use cannot buffer. Only for HTTP.
@@ -80,7 +80,7 @@ pub struct AppSettings {
     /// The setting `drain-grace` in milliseconds: see [`AppSettings::drain_grace`].
     #[serde(skip_serializing_if = "Option::is_none")]
     pub drain_grace_ms: Option<u32>,
-    /// The domain to which the other domains redirect.
+    /// The canonical domain, to which requests for the application's other domains are redirected.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub canonical: Option<Hostname>,
     /// Whether the route's path prefix is removed from a request before the backend gets it.
@@ -106,7 +106,8 @@ pub struct AppSettings {
     /// file.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub serves_files: bool,
-    /// The paths of the smoke test. With `None`, it requests the application's first path. An empty list turns it off.
+    /// The paths that the smoke test requests from a newly deployed program. With `None`, it requests the application's
+    /// first path. An empty list turns the test off.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub smoke_test: Option<Vec<SmokePath>>,
     /// The first configured domain that is not a wildcard, which health checks send as `Host` by default: see
@@ -119,15 +120,16 @@ pub struct AppSettings {
     /// Whether the application stays drained until `scrimp undrain`. The backend sets this; it cannot be configured.
     #[serde(skip)]
     pub stays_drained: bool,
-    /// Whether the health check responds with an unexpected status, as it does on a database's former primary. The
-    /// backend sets this.
+    /// Whether the application responds to its health check with an unexpected status, as a database does that is no
+    /// longer the primary. The backend sets this at runtime; it cannot be configured.
     #[serde(skip)]
     pub has_wrong_status: bool,
     /// Whether the application is a database whose health check has its own port. Such a check reports which machine is
     /// the primary.
     #[serde(skip)]
     pub has_health_port: bool,
-    /// Whether `scrimp undrain` requests that this machine become the database's primary. The backend sets this.
+    /// Whether a running `scrimp undrain` asks the balancers to make this machine the database's primary. The backend
+    /// sets this at runtime; it cannot be configured.
     #[serde(skip)]
     pub promotion: Promotion,
     /// Whether the application does not listen at its node's address, so that only the tunnel reaches it. The backend
@@ -198,8 +200,8 @@ impl AppSettings {
             Field::optional(21, "canonical", canonical, HTTP),
             Field::required(22, "strip-path", strip_path, HTTP),
             Field::rules(23, "rule", rules, HTTP),
-            // The nginx and HAProxy templates need no support for `files`: they still serve the files, and only lack
-            // the retry at another backend after a 404.
+            // The nginx and HAProxy templates need no support for `files`: the backend serves the files itself. These
+            // proxies only lack the retry at another backend after a 404.
             Field::optional(24, "files", serves_files, HTTP).not_for_templates(),
             // The nginx and HAProxy templates need no support for `smoke-test`: the backend tests a new program itself.
             Field::optional(25, "smoke-test", smoke_test, HTTP).not_for_templates(),

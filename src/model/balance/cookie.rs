@@ -27,7 +27,7 @@ const NAME_PREFIX: &str = "scrimp-";
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Cookie {
     machine: u64,
-    /// 0 for the first backend of the machine.
+    /// Identifies a backend among those on the same machine: 0 for the first one, otherwise a digest of its address.
     backend: u32,
 }
 

@@ -35,7 +35,7 @@ pub struct LocalApp {
 }
 
 impl LocalApp {
-    /// Returns the time at which the port becomes free, or `None` while the backend is there.
+    /// Returns when the reservation of this application's port expires, or `None` while its backend is still present.
     pub(super) fn free_at(&self) -> Option<Instant> {
         self.gone_since.map(|since| since + PORT_RESERVATION)
     }
@@ -46,7 +46,8 @@ pub(super) fn find(last: &LocalPorts, roster: &Roster, map: &ClusterMap<'_>, now
     let is_up = |member: &&Member| {
         member.state != MemberState::Left && HealthReason::of(member).health() != BackendHealth::Down
     };
-    // Skip members behind NAT: another machine behind the same router has the same address as this one.
+    // Find the members on this machine. Skip those behind NAT, whose address proves nothing: all machines behind one
+    // router share it.
     let is_here =
         |member: &&Member| member.id == roster.me || (!member.is_behind_nat && map.is_here(member.address.ip()));
 

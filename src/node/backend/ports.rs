@@ -1,4 +1,5 @@
-//! Keeps the `[[use]]` ports open for as long as a program runs. Otherwise another local user could listen at one, and
+//! Keeps the `[[use]]` ports open for as long as a program runs. These are the local ports through which programs
+//! connect to other applications, such as a database. If one were closed, another local user could listen at it, and
 //! collect the database password that the program sends.
 //!
 //! | process that dies | holder of the ports until the programs have ended |

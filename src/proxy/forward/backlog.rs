@@ -17,11 +17,12 @@ use crate::upstream::http1_pool::Upstream;
 /// Minimum number of bytes that are offered to the client at once, even if it reports less room.
 const PIECE_BYTES_MIN: usize = 1024;
 
-/// A client that reads more than this many bytes per second gets no backlog, because the disk may be slower than the
-/// client.
+/// Responses are not buffered in a temporary file for a client that reads more than this many bytes per second, because
+/// the disk may be slower than the client.
 const FAST_BYTES_PER_SECOND: u128 = 8 << 20;
 
-/// Whether a client that has read `bytes` within `time` is slow enough to get a backlog.
+/// Whether a client that has read `bytes` within `time` is so slow that the rest of its response should be buffered in
+/// a temporary file.
 pub(crate) fn is_slow(bytes: u64, time: Duration) -> bool {
     u128::from(bytes) * 1000 < FAST_BYTES_PER_SECOND * time.as_millis()
 }
@@ -30,9 +31,11 @@ pub(crate) fn is_slow(bytes: u64, time: Duration) -> bool {
 pub(crate) struct Backlog {
     file: TemporaryFile,
     reader: Reader,
-    /// Bytes in memory. In the response, they come after the file's contents and before the backend's unread bytes.
+    /// Response bytes that are buffered in memory. They are sent to the client after the contents of `file`, and before
+    /// anything that is still to be read from the backend.
     held: Vec<u8>,
-    /// Whether a write to the file has failed. The backend must then wait until the client has read the whole file.
+    /// Whether a write to the temporary file has failed. The proxy then stops reading from the backend until the client
+    /// has read the whole file.
     has_failed: bool,
 }
 
@@ -74,7 +77,7 @@ impl Backlog {
             if ready > 0 {
                 let bytes = upstream.input.filled().get(..ready).unwrap_or_default();
                 if body.is_read() && ready <= BUFFER_BYTES && !self.file.is_writing() {
-                    // Keep the last bytes of the body in memory, which saves a write to the file.
+                    // Keep the last bytes of the body in memory, which saves a write to the temporary file.
                     self.held = bytes.to_vec();
                     body.consume(&mut upstream.input, ready);
                     return Poll::Ready(Ok(()));
@@ -125,7 +128,8 @@ impl Backlog {
         let is_stored = !self.reader.is_at_end(&self.file);
         if !is_stored && (self.held.is_empty() || self.file.is_writing()) {
             ready!(client.poll_flush(cx)).map_err(gone)?;
-            // A piece that is still being written to the file must be sent too, so the client has not caught up yet.
+            // While a write to the temporary file is in progress, the client has not caught up yet: those bytes must
+            // still be sent to it.
             return if self.file.is_writing() { Poll::Pending } else { Poll::Ready(Ok(0)) };
         }
 

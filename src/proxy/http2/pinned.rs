@@ -26,7 +26,8 @@ pub(crate) struct PinnedBuffers {
 impl PinnedBuffers {
     /// Records that `count` bytes have arrived.
     pub(crate) fn add_bytes(&mut self, count: usize) {
-        // Count the bytes twice: a buffer may be only half full, because a frame that does not fit starts a new buffer.
+        // Double the byte count to estimate the memory: a read buffer may be only half full, because an HTTP/2 frame
+        // that does not fit starts a new buffer.
         self.gap = (self.gap + 2 * count).min(BUFFER_BYTES);
     }
 

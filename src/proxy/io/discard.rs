@@ -13,10 +13,10 @@ use tokio::time::{Instant, timeout_at};
 /// Timeout between reads from a client that has not sent its whole request.
 pub(crate) const UPLOAD_PAUSE_MAX: Duration = Duration::from_secs(5);
 
-/// Maximum total time for discarding.
+/// Maximum total time for which the proxy reads and discards what a client still sends after its response.
 const TIME_MAX: Duration = Duration::from_secs(30);
 
-/// Maximum number of bytes to discard.
+/// Maximum number of bytes that the proxy reads and discards from a client after its response.
 const BYTES_MAX: usize = 256 << 20;
 
 /// Calls `poll_read`, which drops bytes and returns their number, until it returns 0 or the client exceeds the limit on

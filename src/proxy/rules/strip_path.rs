@@ -14,15 +14,17 @@ use crate::rules::{AppRules, Verdict};
 /// The header that tells the backend which prefix was removed.
 const PREFIX_HEADER: &str = "x-forwarded-prefix";
 
-/// Returns the prefix that is removed for the chosen backend, if any.
+/// Returns the path prefix that `strip-path` removes from the request, or `None` if nothing is removed for the chosen
+/// backend.
 fn prefix(rules: &AppRules) -> Option<&PathPrefix> {
     let is_stripped = rules.backend.as_ref().is_some_and(|backend| backend.strip_path);
     let prefix = &rules.table.prefix;
     if is_stripped && !prefix.is_root() { Some(prefix) } else { None }
 }
 
-/// Removes the prefix from the request. A GET or HEAD of the prefix itself gets a redirect that adds a slash, since
-/// relative links would otherwise lead out of the application. WebSocket clients follow no redirect, so they get none.
+/// Removes the route's path prefix from the request's path. A GET or HEAD of the prefix itself gets a redirect that
+/// adds a slash, since relative links would otherwise lead out of the application. WebSocket requests are not
+/// redirected, because their clients do not follow redirects.
 pub(super) fn apply(request: &mut Request) -> Verdict {
     let Some(prefix) = request.rules.as_deref().and_then(prefix).cloned() else { return Verdict::Continue(()) };
     let Some(target) = request.read_path() else { return Verdict::Break(OwnResponse::page(Page::BadGateway)) };
@@ -61,8 +63,8 @@ pub fn strip(target: &RequestPath<'_>, prefix: &PathPrefix) -> Result<String, Un
     if RequestPath::read(&path).resolved().is_empty() { Err(UnclearPath) } else { Ok(path) }
 }
 
-/// Puts the prefix before the path of a `Location` that leads to the request's own host, unless it has the prefix
-/// already.
+/// Adds the path prefix that `strip-path` removed from the request to the response's `Location` header. This applies
+/// only if the header points at the request's own host, and does not have the prefix already.
 pub(super) fn restore_location(rules: &AppRules, fields: &[Field<'_>], headers: &mut Headers<'_>) {
     if rules.backend.as_ref().is_none_or(|backend| backend.keeps_location) {
         return;

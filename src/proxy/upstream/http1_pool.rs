@@ -66,8 +66,9 @@ impl Upstream {
         is_silent && !(checks_kernel && has_input(stream.tcp()))
     }
 
-    /// Prepares the connection for the idle pool. Returns false if the limit on backend connections has no slot for it.
-    /// It must then be closed, because its client may need a connection to another backend.
+    /// Prepares the connection for the idle pool. Returns `false` if the limit on backend connections has no slot for
+    /// it. The caller must then close it: each client may have only one connection beyond that limit, and may need it
+    /// for another backend.
     #[inline]
     fn become_idle(&mut self, admission: &Arc<Admission>) -> bool {
         if self.slot.is_none() {

@@ -1,4 +1,4 @@
-//! Logs the deploys of backends on a balancer.
+//! Makes a balancer log each deploy that a backend has finished.
 
 use std::collections::HashMap;
 use std::sync::Arc;

@@ -289,8 +289,8 @@ impl App {
         let stripped_bytes = covering.map(|prefix| prefix.as_str().trim_end_matches('/').len()).max()?;
         let rest = path.get(stripped_bytes..)?;
 
-        // A rule for the other path closes the gap only if it has no conditions (`extensions`, `methods`), or the same
-        // ones as `rule`.
+        // A second path to the same pages counts as protected only if its access rule has no conditions (`extensions`,
+        // `methods`), or the same ones as `rule`.
         let decides_access = |other: &&Rule| {
             (other.clients.is_some() || other.users.is_some() || other.auth.is_some())
                 && (!other.has_conditions() || Rule { path: rule.path.clone(), ..other.selector() } == rule.selector())
@@ -312,8 +312,8 @@ impl App {
                 && port.is_none_or(|port| port == self.listen || port.get() == 443)
         });
 
-        // Build a sample of the request that follows the redirect. `\0` stands for the rest of the path that `/*`
-        // keeps.
+        // Build an example of the request that a client sends after the redirect. If the target ends with `/*`, `\0` is
+        // a placeholder for the rest of the original path, which the redirect appends.
         let extension = rule.extension_names().next().unwrap_or_default();
         let to = if redirect.keeps_rest() && !rule.exact { format!("{to}\0.{extension}") } else { to.to_owned() };
         let request = RuleInput { method: rule.method_names().next().unwrap_or("GET"), ..RuleInput::get(&to) };
@@ -322,7 +322,8 @@ impl App {
         is_own_host && self.settings.chain(&request).responding_rule(&request).is_some_and(is_same_rule)
     }
 
-    /// Checks the keys that both the application and a rule can have.
+    /// Checks the values of the settings that can be given both for a whole application and in a rule, such as `rate`
+    /// and `burst`.
     fn check_values(&self, rule: &Rule, mut note: impl FnMut(&'static str, String)) {
         match (rule.burst, rule.rate) {
             (Some(_), None | Some(Switch::Off)) => {
@@ -373,7 +374,8 @@ impl Rule {
             && (self.methods.is_empty() || self.method_names().any(|name| is_among(other.method_names(), name)))
     }
 
-    /// Returns a key that both rules set, if they are equally specific and one request can match both.
+    /// Returns the name of a setting on which two rules conflict: both set it, they are equally specific, and one
+    /// request can match both.
     fn contested_key(&self, other: &Self) -> Option<&'static str> {
         let is_tie = self.path.is_any_case(other.path.as_str()) && self.specificity(true) == other.specificity(true);
         if !is_tie || !self.conditions_overlap(other) {

@@ -27,7 +27,8 @@ impl Redirect {
         self.0.ends_with('*')
     }
 
-    /// Returns the address without `*`, query and fragment. With `*`, it ends with a slash.
+    /// Returns the redirect's target without a trailing `*`, query or fragment. If the target has a `*`, the result
+    /// ends with a slash.
     #[must_use]
     pub fn base(&self) -> &str {
         self.0.split(['*', '?', '#']).next().unwrap_or_default()

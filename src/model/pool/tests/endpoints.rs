@@ -103,7 +103,8 @@ fn istio_20135_last_resort_is_the_healthiest_that_is_left() {
     assert_eq!(seen([down, down, down]), ("a".to_owned(), false));
     assert_eq!(seen([down, (MemberState::Down, Reach::Answers), suspected]), ("a 2".to_owned(), false));
 
-    // A draining backend is never a last resort, so the suspected one serves.
+    // Of a draining backend and one that has stopped responding, the latter gets the requests: a draining backend is
+    // never used as a last resort.
     let draining = all[0].clone().with(AppState::Draining);
     let rest = all[1].clone().reached(Reach::Silent);
     assert_eq!(served(&pools(&[draining, rest]), "h.com", "/"), "a 2");
@@ -241,8 +242,8 @@ fn suspected_backend_keeps_its_load_and_turn() {
     assert_eq!(health(&back), BackendHealth::Healthy);
     assert_eq!([pick(&back), pick(&back), pick(&back)], [3, 1, 2]);
 
-    // When the node goes down, its `Load` is cancelled and replaced by a new one, which is then kept while the node
-    // stays down.
+    // When the node goes down, the backend's `Load` (its counters and health) is cancelled and replaced by a new one,
+    // which is then kept while the node stays down.
     let down = next(&back, &with_second(MemberState::Down, Reach::Silent));
     back.update_loads(&down);
     assert_eq!((load.health(), load.removed.is_cancelled()), (BackendHealth::Down, true));
@@ -343,8 +344,8 @@ fn healthier_of_two_runs_at_one_address_counts() {
             assert_eq!((pools.unhealthy(), pools.endpoints[&key(1)].load.health()), (0, BackendHealth::Healthy));
         }
 
-        // Two processes of a node share one address. If the new one drains, the old one's offer gets no requests
-        // either.
+        // The old and the new process of a restarted node share one address. If the new process drains, requests are
+        // not sent to the old one either.
         let draining = new.clone().with(AppState::Draining);
         assert_eq!(served(&next(&first, &[old.clone().is(state).reached(reach), draining]), "h.com", "/"), "a");
     }

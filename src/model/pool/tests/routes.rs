@@ -163,7 +163,8 @@ fn unchanged_pool_is_reused_and_continues_its_turn() {
     let second = next(&first, &nodes);
     assert!(Arc::ptr_eq(found(&first, "h.com", "/").unwrap(), found(&second, "h.com", "/").unwrap()));
 
-    // A new route with the same backends shares the pool, even if it sorts first.
+    // A new route with the same backends reuses the existing pool, even if its host name sorts before those of the
+    // existing routes.
     let more: Vec<Node> = [1, 2].map(|id| node(id, &[app("a", &["a.com", "h.com", "i.com"], "/")])).into();
     let third = next(&second, &more);
     assert!(Arc::ptr_eq(found(&first, "h.com", "/").unwrap(), found(&third, "a.com", "/").unwrap()));
@@ -328,7 +329,7 @@ fn route_returns_to_the_application_that_was_gone_for_some_minutes() {
     assert_eq!(served(&at(&taken, &both, 609), "h.com", "/"), "shop 2");
     assert_eq!(served(&at(&taken, &both, 611), "h.com", "/"), "a-test 1");
 
-    // Once the application has reclaimed its route, it keeps it.
+    // Once `shop` has got its route back from `a-test`, it keeps the route.
     let back = at(&taken, &both, 609);
     assert_eq!(served(&at(&back, &both, 2000), "h.com", "/"), "shop 2");
 }
@@ -341,11 +342,11 @@ fn routes_without_backends_give_way() {
     let moved = next(&first, &[node(1, &[app("web", &["i.com"], "/"), app("api", &["h.com"], "/api")])]);
     assert_eq!([served(&moved, "h.com", "/"), served(&moved, "h.com", "/api")], ["nobody", "api 1"]);
 
-    // Another application takes the route.
+    // The node of `web` is gone, and another application claims the same host and path. It gets the route at once.
     let taken = next(&first, &[node(2, &[app("new", &["h.com"], "/")])]);
     assert_eq!([served(&taken, "h.com", "/"), served(&taken, "h.com", "/api")], ["new 2", "api"]);
 
-    // Another application takes the port for TCP.
+    // A TCP application claims port 80, whose HTTP routes have no backends left. It gets the port at once.
     let tcp_port = next(&first, &[node(2, &[stream("db", Protocol::Tcp, 80)])]);
     assert_eq!((tcp(&tcp_port, 80), tcp_port.routes.len()), ("db 2".to_owned(), 1));
 }
@@ -387,7 +388,8 @@ fn host_with_certificate_is_served_on_443_too() {
     // Without the certificates, the routes are no longer copied to port 443.
     assert_eq!(ports(&next(&pools, &[node(1, &apps)]), "a.com", "/"), "80:web 8080:admin");
 
-    // Clients without a host name need a certificate for the balancer's address.
+    // The application that has no domains is served on port 443 only if there is a certificate for the balancer's IP
+    // address.
     let has_address =
         PoolInputs { secure_hosts: SecureHosts { has_address: true, ..SecureHosts::default() }, ..inputs };
     assert_eq!(ports(&next_with(&pools, &[node(1, &apps)], &has_address), "c.com", "/any"), "80:any 443:any");

@@ -116,7 +116,8 @@ pub(super) struct Recipient<'a> {
 }
 
 impl<'a> Recipient<'a> {
-    /// Returns `None` if the request's path has no cache.
+    /// Copies what is needed to send the response to `request`. Returns `None` if caching is off for the request's
+    /// path.
     pub(super) fn new(client: &'a Client, request: &Request) -> Option<Self> {
         let rules = request.rules.as_deref()?;
         let limit = rules.values().cache?;

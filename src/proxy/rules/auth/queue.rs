@@ -16,7 +16,7 @@ use tokio::time::{sleep, timeout};
 use crate::forward::route::Route;
 use crate::rules::RouteContext;
 
-/// How often a waiting check looks for an available backend of the login server.
+/// How often a queued forward authentication check looks for an available backend of its login server.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A group of forward authentication checks that queue on the same lock while their login server is at its connection
@@ -25,8 +25,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 enum Group {
     Client(Hostname, IpAddr, AppName, Option<DomainPattern>),
     App(Hostname, AppName),
-    /// All applications of a backend that was invited only for certain domains. They share one lock, so that the
-    /// backend cannot get a larger share of the login server by offering more applications.
+    /// The authentication checks for all applications of a backend that was invited only for certain domains. They
+    /// queue on one lock, so that the backend cannot get a larger share of the login server's capacity by offering more
+    /// applications.
     Limited(Hostname, Option<NodeName>),
     Server(Hostname),
 }
@@ -74,7 +75,8 @@ pub(super) async fn pick(
         Some((Route { pool, changes_seen }, skipped))
     };
 
-    // Wait while the login server has no backend. Its only one may be restarting, or switching to a new key.
+    // Wait for a while if the login server has no backend. Its only backend may be restarting, or renewing the key
+    // with which it joins the cluster.
     let has_no_backend = || {
         worker.with_pools(|pools| pools.login_server(server).is_some_and(|pool| pool.all_backends().next().is_none()))
     };
