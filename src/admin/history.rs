@@ -26,7 +26,7 @@ use steps::{Axis, Steps};
 
 use super::view::HistoryView;
 
-/// Time between two samples.
+/// Interval at which the proxy's traffic counters are read into the history.
 pub(super) const STEP: Duration = Duration::from_secs(Range::Recent.axis().step_seconds as u64);
 
 /// Maximum plausible time between two samples. A longer gap means that the machine was suspended or its clock was set.
@@ -80,7 +80,7 @@ pub struct History {
     sampled_at: Option<SystemTime>,
 }
 
-/// The part of the history that is saved, so that the next process of this node can continue it.
+/// The traffic time series that are saved, so that this node can continue its history after a restart.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(super) struct Record {
     /// How many milliseconds of each time step the balancer was running and counting traffic. There is one time series
@@ -95,7 +95,8 @@ impl History {
         let elapsed = match self.sampled_at.replace(now).map(|last| now.duration_since(last)) {
             None => Duration::ZERO,
             Some(Ok(elapsed)) if elapsed <= SAMPLE_GAP_MAX => elapsed,
-            // The clock has jumped, or the machine was suspended. Count one regular step.
+            // The clock has jumped, or the machine was suspended, so the real elapsed time is unknown. Assume the
+            // regular sampling interval.
             Some(_) => STEP,
         };
 
@@ -161,7 +162,7 @@ impl History {
 }
 
 impl Record {
-    /// Updates the set of series to match the applications and backends in `pools`.
+    /// Updates the set of traffic time series to match the applications and backends in `pools`.
     fn follow(&mut self, pools: &Pools) {
         let routed = pools.routes.iter().map(|route| &route.pool.app);
         let apps: BTreeSet<&AppName> = pools.endpoints.keys().map(|(app, _)| app).chain(routed).collect();
@@ -199,8 +200,9 @@ impl Record {
         }
     }
 
-    /// Merges the series of a removed backend into its successor: the only remaining backend of the same application on
-    /// the same node. This keeps the chart continuous when a deploy changes a container's address or the port `auto`.
+    /// Merges the time series of a removed backend into that of its successor: the only remaining backend of the same
+    /// application on the same node. This keeps the traffic chart continuous when a deploy changes a container's
+    /// address or an automatically assigned port.
     fn merge_replaced(&mut self) {
         let removed: Vec<_> =
             self.series.extract_if(.., |series| !series.is_present && series.node.is_some()).collect();

@@ -31,8 +31,8 @@ pub(crate) const POST_TIMEOUT: Duration = Duration::from_secs(10);
 /// nor sends alerts from before its start, because the process that it has replaced may still be posting them.
 const SETTLE: Duration = POST_TIMEOUT.saturating_add(Duration::from_secs(1));
 
-/// Delay before a due message is posted. It lets the other balancers learn of the alert first, and lets alerts with a
-/// common cause share one message.
+/// Delay before an alert message is posted to the webhook. It lets the other balancers learn of the alert first, and
+/// lets alerts with a common cause share one message.
 const GATHER: Duration = Duration::from_secs(1);
 
 /// Maximum wait for a balancer that responds to the gossip, but whose alert state does not arrive or does not change.
@@ -41,15 +41,16 @@ const PEER_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum time between two updates. A longer gap means that this process was suspended, so its observations are stale.
 const UPDATE_GAP_MAX: Duration = Duration::from_secs(10);
 
-/// How long an application's problem must have lasted for the application to count as still down once its route
-/// disappears. A route expires 60 s after its last backend has left, and the problem vanishes with it. A route that
-/// disappears sooner was removed or renamed.
+/// Minimum time for which a site must have had a problem for the loss of its route to count as a continuing outage. The
+/// route of a dead site expires only 60 s after its last backend has left, so a route that disappears sooner was
+/// removed or renamed on purpose.
 const ROUTE_LOST_AFTER: Duration = Duration::from_secs(50);
 
 /// Backoff between the retries of a failed post.
 const RETRY: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_mins(5));
 
-/// Number of failed posts after which the next balancer takes over as the sender. The first 5 attempts take 15 s.
+/// Number of failed posts to the webhook after which another balancer takes over sending the alerts. With backoff, 5
+/// attempts take 15 s.
 const FAILURES_PER_TURN: u32 = 5;
 
 /// Once the ledger (the alert list that all balancers share) has this many alerts, further problems are combined into
@@ -95,22 +96,23 @@ pub(crate) struct View {
     /// Whether a backend on another machine responds to this balancer.
     pub(crate) reaches_remote_backend: bool,
     pub(crate) is_ready: bool,
-    /// The problems of this balancer whose kinds cause alerts.
+    /// The problems that this balancer currently reports in its status, limited to the kinds that can cause an alert.
     pub(crate) findings: Vec<Finding>,
     /// The sites for which this balancer has a backend.
     pub(crate) served: BTreeSet<SiteName>,
     pub(crate) peers: Vec<Peer>,
 }
 
-/// The ongoing problems that one subject has on this balancer.
+/// The problems that this balancer currently sees with one alert subject, such as a site or a balancer.
 #[derive(Debug)]
 struct Ongoing {
-    /// The uptime since which the subject has had problems without a break.
+    /// The process uptime since which the alert subject (such as a site) has had problems without interruption.
     since: Duration,
     /// How long the subject has had problems, including the time before short breaks. An alert is raised when this
     /// reaches the setting `after`.
     lasted: Duration,
-    /// The descriptions of the problems, for the text of the alert. Tentative problems are left out.
+    /// The descriptions of the problems, for the text of the alert. Omits problems that are so new that they may still
+    /// be transient.
     sentences: Vec<String>,
 }
 
@@ -126,9 +128,9 @@ struct Break {
 /// The uptimes of the latest observations about an open alert. They decide when the alert ends.
 #[derive(Debug, Clone, Copy)]
 struct LastSeen {
-    /// When any balancer last had the problem.
+    /// The last time at which any balancer saw the problem that the alert is about.
     present: Duration,
-    /// When the alert's subject last existed.
+    /// The last time at which the site or balancer that the alert is about was present in the cluster.
     existing: Duration,
     /// The last time at which the site or balancer that the alert is about was absent from the cluster.
     missing: Duration,
@@ -141,7 +143,7 @@ struct Waiting {
     /// The uptime at which the first of these messages became due. Posting waits briefly from then on, to batch
     /// messages.
     since: Duration,
-    /// The uptime at which `due` last changed.
+    /// The process uptime at which the list of unsent alert messages last changed.
     changed: Duration,
 }
 
@@ -161,8 +163,9 @@ pub(crate) struct Core {
     restored: BTreeSet<Subject>,
     settled_at: Duration,
     updated_at: Duration,
-    /// The uptime since which this balancer has reached neither another balancer nor a backend on another machine.
-    /// `None` unless it also reports a silent balancer.
+    /// The process uptime since which this balancer has reached neither another balancer nor a backend on another
+    /// machine. Set only while some balancer is reported as unresponsive, so it stays `None` in a cluster of one
+    /// machine.
     alone_since: Option<Duration>,
     is_cut_off: bool,
     is_posting: bool,
@@ -173,7 +176,8 @@ pub(crate) struct Core {
 }
 
 impl Core {
-    /// Starts at uptime 0, with the ledger that the last process has saved. `seed` must be random.
+    /// Creates the alerting state at uptime 0, with the list of alerts that was `saved` before the restart. `seed` must
+    /// be random.
     pub(crate) fn new(name: NodeName, id: NodeId, saved: &Ledger, clock: Duration, seed: u64) -> Self {
         let mut core = Self {
             name,
@@ -200,7 +204,8 @@ impl Core {
         core
     }
 
-    /// Returns the state to share with the other balancers. The caller must save its ledger whenever that changes.
+    /// Returns the alert state to share with the other balancers. The caller must save the state's ledger (its list of
+    /// alerts) whenever the ledger changes.
     pub(crate) fn state(&self) -> &AlertState {
         &self.state
     }
@@ -317,8 +322,8 @@ impl Core {
         subjects.filter(has_problem).cloned().collect()
     }
 
-    /// Whether a peer is in contact with a balancer that this balancer cannot reach. The unreachable balancer may still
-    /// have a problem or be the sender, so this balancer's view is incomplete.
+    /// Whether a peer is in contact with a balancer that this balancer cannot reach. If so, this balancer's view is
+    /// incomplete: the unreachable one may still see an alert's problem, or be the one that sends the alerts.
     fn misses_a_balancer(&self, view: &View) -> bool {
         let mut heard_by_peers = view.peer_states().flat_map(|state| &state.hears);
         heard_by_peers.any(|id| *id != self.id && !self.state.hears.contains(id))
@@ -419,7 +424,8 @@ impl Core {
         let is_running = |name: &NodeName| *name == self.name || view.peers.iter().any(|peer| peer.name == *name);
 
         match &alert.subject {
-            // Treat a site as missing while it has any outage, so that none of its alerts is reported as recovered.
+            // Treat a site as missing while it has an outage. Its lesser problems may disappear during the outage, and
+            // their alerts must not be resolved because of that.
             Subject::Site(name, _) => {
                 let mut outages = self.ongoing.keys().filter(|other| other.is_outage());
                 view.served.contains(name)
@@ -457,8 +463,8 @@ impl Core {
                 last.missing = uptime;
             }
 
-            // A peer reports that it has the problem only after it has learned of the alert. So trust the absence of
-            // such reports only once all peers know the alert, or after a timeout.
+            // A peer reports that it sees an alert's problem only after it has learned of the alert. So conclude that
+            // no peer sees the problem only once all peers know the alert, or after a timeout.
             let is_overdue = uptime >= last.present + view.after + PEER_TIMEOUT;
             let is_gone = is_overdue || view.peers.iter().all(|peer| peer.knows(&alert));
             let has_recovered = is_gone && uptime >= last.present.max(last.missing) + view.after;
@@ -490,15 +496,15 @@ impl Core {
         }
     }
 
-    /// Whether alert messages are waiting to be sent, and the list of them has not changed for [`PEER_TIMEOUT`]. This
-    /// balancer then stops waiting for its peers.
+    /// Whether the list of unsent alert messages is not empty and has not changed for [`PEER_TIMEOUT`]. If so, this
+    /// balancer stops waiting for another balancer to send them.
     fn is_stuck(&self, view: &View) -> bool {
         !self.waiting.due.is_empty() && view.now.uptime >= self.waiting.changed + PEER_TIMEOUT
     }
 
-    /// Whether this balancer is the one that sends the alerts: no peer sorts before it by rank and name. Once messages
-    /// have waited for too long, peers that have not learned of their alerts are skipped, because they cannot send
-    /// them.
+    /// Whether this balancer is elected to send the alerts: it has the lowest election rank, with ties broken by name.
+    /// Once messages are overdue, peers that have not learned of those alerts are left out of the election, because
+    /// they cannot send them.
     fn is_chosen(&self, view: &View) -> bool {
         let Some(rank) = self.state.rank else { return false };
 

@@ -21,7 +21,8 @@ use super::lb::{CLOUDFLARE, LbConfig};
 use super::section::Section;
 use super::tree::Node;
 
-/// Returns the value of a setting, or `None` if another setting turns it off.
+/// A function that reads one setting from a balancer's configuration. It returns `None` if the setting does not apply
+/// because its feature is turned off.
 type Get = fn(&LbConfig) -> Option<SharedValue>;
 
 const SHARED: &[(&str, Get)] = &[
@@ -80,8 +81,9 @@ pub(super) fn tables(settings: &[SharedSetting]) -> String {
     tables.iter().map(|(table, lines)| format!("\n[{table}]\n{lines}")).collect()
 }
 
-/// Returns the known settings that differ from their default. Each comes with its value as TOML, or with `None` if it
-/// cannot be copied. That includes a value with a control character, because a line break could inject other keys.
+/// Returns those of another balancer's `settings` that this version knows and that differ from their default. Each
+/// comes with its value as TOML, or with `None` if the value cannot be copied into a configuration file: for example a
+/// secret, or a value with a control character, which could inject other keys.
 fn changed(settings: &[SharedSetting]) -> Vec<(&'static str, Option<&str>)> {
     let errors = ErrorCollector::default();
     let default = LbConfig::read(Section::new(Node::empty(SourcePosition::nowhere()), &errors), false);

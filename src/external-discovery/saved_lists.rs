@@ -20,17 +20,18 @@ pub struct SavedLists {
 }
 
 impl SavedLists {
-    /// Creates a handle for the file in the state directory, without reading or writing it.
+    /// Creates a handle for the file of saved backend lists in the state directory, without reading or writing it.
     #[must_use]
     pub fn new(state: &StateDirectory) -> Self {
         Self { file: state.file("lists"), written: String::new() }
     }
 
-    /// Returns the lists in the file, indexed by the [`key`] of their source. Invalid lines are ignored.
+    /// Reads the saved backend lists, indexed by the [`key`] of their service discovery source. Invalid lines are
+    /// ignored.
     pub fn read(&self) -> HashMap<String, Vec<Line>> {
         let text = self.file.load_lines(|line| line.starts_with("# "));
 
-        // A line `# KEY` starts the section of a source.
+        // In the file, a line `# KEY` starts the backend list of the discovery source with that key.
         let mut lists = HashMap::<String, Vec<Line>>::new();
         let mut key = String::new();
         for line in text.lines() {

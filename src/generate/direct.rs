@@ -41,7 +41,8 @@ pub(crate) fn note_loaded(report: &Report, passes: Vec<Arc<Pass>>, program: &Pro
     });
 }
 
-/// Changes the report's direct backends without waking its receivers, because none of them waits for these values.
+/// Edits the report's list of backends that nginx or HAProxy reaches without the tunnel. Does not wake the report's
+/// subscribers, because none of them waits for this list.
 pub(crate) fn change(report: &Report, edit: impl FnOnce(&mut DirectBackends)) {
     report.send_if_modified(|report| {
         edit(Arc::make_mut(&mut Arc::make_mut(report).direct));

@@ -24,10 +24,12 @@ const NGINX_VALUE_BYTES_MAX: usize = 4000;
 /// default size.
 const NGINX_NAME_BYTES_MAX: usize = 46;
 
-/// The largest body limit in a file, in bytes. nginx and HAProxy parse it as a signed 64-bit number.
+/// The largest limit on request bodies that a generated configuration may contain, in bytes. nginx and HAProxy parse it
+/// as a signed 64-bit number.
 const BODY_BYTES_MAX: u64 = u64::MAX >> 1;
 
-/// The largest timeout in a file, in milliseconds: the maximum of a signed 32-bit number.
+/// The largest timeout that a generated nginx or HAProxy configuration may contain, in milliseconds: the maximum of a
+/// signed 32-bit number.
 const TIMEOUT_MS_MAX: u128 = 0x7fff_ffff;
 
 /// The effective settings for those paths of a route that one rule covers.
@@ -54,7 +56,7 @@ pub struct RuleModel {
     pub redirect: Option<RedirectModel>,
     /// The largest body of a request in bytes. 0 means no limit.
     pub max_body: u64,
-    /// The key `response-timeout` in milliseconds. 0 means that the balancer's own timeout applies.
+    /// The setting `response-timeout` in milliseconds. 0 means that the balancer's own timeout applies.
     pub response_timeout: u128,
     /// The prefix that `strip-path` removes.
     pub strip: Option<Strip>,
@@ -85,7 +87,8 @@ pub struct RateModel {
     pub burst: u32,
     /// The time between two requests in nanoseconds, at least 1000.
     pub interval_ns: u128,
-    /// The time between two requests in seconds, rounded up.
+    /// The interval between two requests at the allowed rate, in seconds and rounded up. Rejected requests get it as
+    /// `Retry-After`.
     pub pause: u128,
     /// The rate in nginx's notation, which has no hours.
     pub nginx: String,
@@ -150,7 +153,7 @@ pub struct Strip {
     pub pattern: String,
 }
 
-/// A response header from the key `headers`.
+/// A response header that the setting `headers` sets or removes, as a template sees it.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 pub struct HeaderModel {
     /// The name as it was written.
@@ -209,8 +212,9 @@ fn has_stripping_backend(pool: &Pool) -> bool {
     pool.all_backends().any(|backend| backend.settings.strip_path)
 }
 
-/// Returns whether `strip-path` is on for a pool as a whole, even if its backends disagree. The majority of the ready
-/// backends decides, unless all backends that get requests have the opposite setting.
+/// Returns whether the generated configuration strips the route's prefix from request paths (`strip-path`) for `pool`.
+/// If its backends disagree, the majority of the ready ones decides, unless all backends that get requests have the
+/// opposite setting.
 pub(crate) fn strips_path(pool: &Pool) -> bool {
     let usual = pool.rules.as_ref().is_some_and(|table| table.strip_path);
     let is_used = pool.backends.iter().any(|backend| backend.settings.strip_path == usual);
@@ -227,8 +231,8 @@ impl Shared {
         let prefix = table.prefix.as_str().trim_end_matches('/');
         let strip = strips_path(pool).then(|| Strip { prefix: prefix.to_owned(), pattern: paths::written(prefix) });
 
-        // Skip rules with conditions, such as methods, because the templates cannot express them. `Declaration::closes`
-        // decides whether the application may be served without these rules.
+        // Skip rules with conditions, such as on the HTTP method, because the templates cannot express them. If a
+        // skipped rule must not be ignored, the route is generated without backends: see `Declaration::closes`.
         let is_plain = |values: &&PathValues| {
             let case = &values.case;
             case.extensions.is_empty() && case.methods.is_empty() && !matches!(case.place, Place::Written(_))
@@ -307,8 +311,8 @@ impl Shared {
         rate
     }
 
-    /// Splits users into lists in which each name occurs once. There are several lists only while backends disagree
-    /// about a user's password.
+    /// Splits the users for basic authentication into password files in which each name occurs once. There are several
+    /// files only while backends disagree about a user's password.
     fn user_files(&mut self, users: &Users, passwords: &Path) -> Vec<UserFile> {
         let list = |at: usize| -> Vec<UserModel> {
             let users = users.as_slice().chunk_by(|a, b| a.name == b.name).filter_map(|same| same.get(at));

@@ -8,7 +8,7 @@ use scrimp_model::name::{DomainPattern, Port};
 use scrimp_model::timeouts::Timeouts;
 use serde::Serialize;
 
-/// The settings that generate mode shares with the proxy.
+/// The balancer's settings that apply to a generated nginx or HAProxy configuration as well as to the built-in proxy.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LbSettings {
     /// The networks of proxies in front of the balancer whose `X-Forwarded-…` headers are trusted.
@@ -49,7 +49,7 @@ impl LbSettings {
     }
 }
 
-/// [`LbSettings`] as top-level variables.
+/// The [`LbSettings`] in the form in which templates get them, as top-level variables.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 pub struct LbModel {
     /// The networks of the trusted proxies, sorted.

@@ -27,16 +27,18 @@ use scrimp_model::pass::IssuedName;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-/// The first byte of a request.
+/// The first byte of a request to redeem an invitation. It identifies the version of the protocol.
 pub(super) const VERSION: u8 = 0x52;
 
-/// Maximum length of a request. It has up to two lists of permissions, and about 400 other bytes.
+/// Maximum length of a request to redeem an invitation. Such a request has up to two lists of permissions, and about
+/// 400 other bytes.
 pub(super) const REQUEST_BYTES_MAX: usize = 2048;
 
 /// The text of an invitation begins with this, so that secret scanners can find it.
 const PREFIX: &str = "scrimp1-";
 
-/// Maximum length of the text after the prefix. It fits into the line buffer of a terminal, which has 4,096 bytes.
+/// Maximum length of an invitation's text after `scrimp1-`. It must fit into the line buffer of a terminal, which has
+/// 4,096 bytes.
 const TEXT_BYTES_MAX: usize = 3800;
 
 const CHECKSUM_BYTES: usize = 4;
@@ -130,8 +132,8 @@ impl Invitation {
         &self.kind
     }
 
-    /// Returns the permissions that the invitation gives. Returns `None` if it specifies none: a renewed backend then
-    /// keeps its own.
+    /// Returns the permissions that the invitation gives. Returns `None` if it specifies none: an existing backend that
+    /// uses it to renew its credential then keeps its current permissions.
     #[must_use]
     pub fn permissions(&self) -> Option<&Permissions> {
         match &self.kind {

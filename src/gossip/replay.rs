@@ -6,7 +6,8 @@
 /// that sends 250 datagrams a second fills the window in 4 s.
 const WIDTH: u64 = 1024;
 
-/// The newest counter, and one bit for each of the last [`WIDTH`] counters.
+/// The sliding window for replay protection: the highest message counter seen, and one bit for each of the last
+/// [`WIDTH`] counters that says whether it was seen.
 #[derive(Debug, Default)]
 pub(crate) struct Window {
     newest: u64,
@@ -25,7 +26,7 @@ impl Window {
     /// Marks a counter as seen. Call it only for authentic messages, because it moves the window.
     pub(crate) fn mark(&mut self, counter: u64) {
         if counter > self.newest {
-            // The bits are a ring buffer. Clear those that the new counters take over from old ones.
+            // `bits` is a ring buffer. As the window advances, clear the bits that are reused for the new counters.
             let first = (self.newest + 1).max(counter.saturating_sub(WIDTH - 1));
             for passed in first..=counter {
                 self.bits[word(passed)] &= !mask(passed);

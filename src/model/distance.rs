@@ -20,8 +20,8 @@ const NEAR_GAP: Duration = Duration::from_millis(5);
 /// CPUs.
 #[derive(Debug, Default)]
 pub struct Distance {
-    /// The samples that may still become the minimum, each as the time of measurement and the round-trip time. Both
-    /// ascend, so the first is the current minimum.
+    /// The measurements that may still become the minimum of the sliding window, as (time of measurement, round-trip
+    /// time). Both values ascend, so the first entry is the current minimum.
     echoes: VecDeque<(Instant, Duration)>,
     published: Option<Duration>,
 }

@@ -12,7 +12,7 @@ use scrimp_sys::heartbeat;
 use tokio::runtime::{Builder, Handle};
 use tokio::task::{Id, JoinSet};
 
-/// The tasks that a node needs.
+/// The long-running tasks of a node. If one of them stops, the node exits with an error.
 #[derive(Default)]
 pub(super) struct Tasks {
     tasks: JoinSet<()>,

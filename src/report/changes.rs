@@ -74,7 +74,7 @@ pub fn log(lines: Vec<Line>, events: &EventLog) {
 pub struct Change<S> {
     /// The state that was logged last, or `None` if nothing was logged since the subject appeared.
     pub last: Option<S>,
-    /// The current state, or `None` if the subject has disappeared.
+    /// The current state, or `None` if the tracked thing (such as a member or a route) has disappeared.
     pub now: Option<S>,
     /// Time since the last logged state.
     pub after: Duration,
@@ -107,7 +107,8 @@ impl<S: Copy + PartialEq> Known<S> {
         now.saturating_duration_since(self.window_start) >= WINDOW
     }
 
-    /// Records the current state, and starts a new window of the rate limit if the last one is over.
+    /// Records the current state of the tracked thing. Starts a new window of the limit on its log lines if the last
+    /// window is over.
     fn observe(&mut self, state: Option<S>, now: Instant) {
         if self.current != state {
             self.changes += 1;
@@ -208,7 +209,8 @@ mod tests {
         }
         assert_eq!(logged, ["a ->1", "b ->1", "a 1>-", "a ->1", "a 1>-", "a ->1", "a 1>-"]);
 
-        // The last line matches the current state, so nothing more is logged when the window is over.
+        // The last logged line already shows the current state, so nothing more is logged when the rate limit's window
+        // ends.
         assert_eq!(texts(log.update(vec![('b', 1)], start + WINDOW, describe)), (vec![], None));
         assert_eq!(log.0.len(), 1, "a thing that has disappeared is forgotten");
     }

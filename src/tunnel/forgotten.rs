@@ -33,8 +33,8 @@ const RETRANSMISSIONS_MIN: u8 = 2;
 pub(crate) struct SilenceTracker {
     /// The time since which written data has had no response.
     since: SharedTime,
-    /// The first known time during the silence at which another connection received data, which proves that the link
-    /// worked.
+    /// The first known time at which another connection received data while this one was silent. It proves that the
+    /// network link worked.
     proof: SharedTime,
 }
 
@@ -49,9 +49,9 @@ impl SilenceTracker {
         self.since.clear();
     }
 
-    /// Returns whether a router has forgotten the connection: it was silent for 5 s, and a retransmission got no
-    /// acknowledgement even though the link had worked before it was sent. `last_data` is when any connection of the
-    /// node last delivered data. Call this every second.
+    /// Returns whether a router has forgotten the connection: it was silent for 5 s, and a retransmission went
+    /// unacknowledged although it was sent after another connection had shown that the link works. `last_data` is when
+    /// any connection of this node last received data. Call this every second.
     pub(crate) fn is_forgotten(
         &self,
         last_data: Option<Instant>,

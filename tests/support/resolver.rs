@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use crate::{PATIENCE, Running, poll_slowly, require};
 
-/// The response codes that are no failure: the name exists, or it does not.
+/// The DNS response code for success. `NX_DOMAIN` (the name does not exist) is not treated as a failure either.
 const NO_ERROR: u8 = 0;
 const NX_DOMAIN: u8 = 3;
 

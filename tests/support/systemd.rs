@@ -1,4 +1,5 @@
-//! Machines with a real systemd, on a private network. `tests/tools/machines` runs them and describes the lab.
+//! A lab of test machines that run a real systemd on a private network. The script `tests/tools/machines` runs them,
+//! and documents the setup.
 
 use std::fs;
 use std::path::{Path, PathBuf};

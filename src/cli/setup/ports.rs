@@ -14,7 +14,8 @@ pub(crate) fn check_web() -> Result<(), String> {
     check([80, 443].into_iter().map(|port| ("TCP", port, procfs::tcp_listeners(port))))
 }
 
-/// Like [`check_web`], for the gossip ports of the nodes.
+/// Checks that the TCP and UDP gossip ports of the nodes that `setup` installs are free. The error lists each taken
+/// port and its process.
 pub(super) fn check_gossip(setup: &Setup) -> Result<(), String> {
     let ports = [GOSSIP_PORT, SECOND_GOSSIP_PORT].into_iter().take(setup.roles.len());
     check(

@@ -18,15 +18,15 @@ use crate::core::{Call, Event, Observation, Request, Target, Warning};
 pub(super) struct Reads(BTreeMap<Target, Time>);
 
 impl Reads {
-    /// Records the time of a successful provider API call, if it has read a DNS name's A records or the machine that
-    /// has a floating IP. These calls are the last step of reading their target.
+    /// Records that a DNS name or floating IP was just read from its provider, if the successful API `call` is the last
+    /// step of such a read: listing the name's A records, or asking which machine has the IP.
     pub(super) fn note(&mut self, call: &Call) {
         if matches!(call.request, Request::List(RecordSet::A(_)) | Request::Holder) {
             self.0.insert(call.target.clone(), SystemTime::now().into());
         }
     }
 
-    /// Forgets the targets that a reload has removed.
+    /// Forgets the floating IPs and DNS names that are no longer in `settings` after a configuration reload.
     pub(super) fn retain(&mut self, settings: &Settings) {
         self.0.retain(|known, _| configured(settings).any(|target| target == *known));
     }

@@ -27,17 +27,18 @@ const REPLIES_WAIT: Duration = Duration::from_millis(300);
 /// it joins through its own seeds, which lets it switch to its private address.
 const OWN_JOIN_WAIT: Duration = Duration::from_secs(5);
 
-/// Maximum number of members whose replies are compared. Join requests go to fewer seeds than that.
+/// Maximum number of members whose replies to join requests are kept for choosing this node's advertised address. It
+/// exceeds the number of seeds that are tried at once.
 const MEMBERS_MAX: usize = 32;
 
-/// Maximum number of addresses remembered per member.
+/// Maximum number of this node's addresses that are remembered for each member that reports where it sees this node.
 const ADDRESSES_MAX: usize = 8;
 
 /// Maximum number of lost local addresses that are remembered.
 const LOST_MAX: usize = 4;
 
-/// Maximum number of address changes in a row. After that the node keeps an address at which members reach it, even if
-/// another one looks better.
+/// Maximum number of times in a row that this node changes its advertised address. After that it keeps an address at
+/// which members reach it, even if another one looks better.
 const CHANGES_MAX: u32 = 3;
 
 /// The addresses of this node, as this machine and other members see them.
@@ -50,14 +51,16 @@ pub(super) struct ObservedAddresses {
     lost: Vec<IpAddr>,
     /// For each member that replied to a join request, the addresses at which it sees this node.
     by_member: BTreeMap<NodeId, BTreeSet<SocketAddr>>,
-    /// The members that this node will join once it has chosen its own address.
+    /// The members that have replied to a join request. This node joins the cluster through them once it has chosen
+    /// which address to advertise.
     join_replies: BTreeMap<NodeId, JoinReply>,
     /// Changes of the advertised address since this node last joined.
     changes: u32,
     /// An address at which members see this node but which it cannot advertise, most likely that of a NAT router.
     foreign: Option<SocketAddr>,
     is_choice_scheduled: bool,
-    /// When the first join request from a member in a private network arrived.
+    /// When this backend, while still choosing its own address, first got a join request from a member in a private
+    /// network. It ignores such requests for `OWN_JOIN_WAIT` from then on.
     first_request: Option<Instant>,
 }
 
@@ -197,8 +200,8 @@ impl Core {
             return;
         }
 
-        // A member may reply over both networks. Do not let its reply over the public network replace an earlier one,
-        // which may have come over the private network.
+        // A member may reply over both the public and a private network. Do not let its public reply replace an earlier
+        // one, which may have come over the private network.
         let reply = JoinReply { advertised: stamp.addr, source: from };
         let is_worse = reply.is_detour() && self.observed.join_replies.contains_key(&stamp.node);
         if self.observed.join_replies.len() < MEMBERS_MAX && !is_worse {

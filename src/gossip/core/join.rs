@@ -59,31 +59,33 @@ const DIAGNOSE_INTERVAL: Duration = Duration::from_secs(10);
 /// healthy, so the node does not mark them as down but joins again as a newcomer.
 pub(super) const ISOLATED_AFTER: Duration = Duration::from_secs(20);
 
-/// The shorter isolation timeout that applies when a join request arrives. Example: three of five members die, and one
-/// survivor forgets them after 20 s and rejoins. If the other survivor did not forget them first, it would introduce
-/// the dead members again, and the two would loop forever.
+/// Replaces `ISOLATED_AFTER` when a join request arrives, so that a nearly isolated node forgets its unresponsive
+/// members before it replies. Example: three of five members die, and one survivor forgets them after 20 s and rejoins.
+/// If the other survivor did not forget them first, it would introduce the dead members again, and the two would loop
+/// forever.
 const ISOLATED_AFTER_ON_REQUEST: Duration = Duration::from_secs(15);
 
 /// Time without a message after which a backend considers a suspected balancer missing. A healthy balancer sends echo
 /// requests at least once a second.
 const BALANCER_SILENCE: Duration = Duration::from_millis(1500);
 
-/// A node that has met no new member for this long announces itself less often. The reply to an announcement is a
-/// datagram full of members, which costs more than everything else that a quiet node sends.
+/// A node that has met no new member for this long asks other nodes for their members less often (foca's periodic
+/// `Announce`). Each reply is a full datagram, so this costs more than all other gossip in a stable cluster.
 const SETTLED_AFTER: Duration = Duration::from_secs(30);
 
 /// The highest epoch that another member may report (the year 4199, in milliseconds of Unix time). Higher ones are
 /// ignored, so that raising the epoch cannot overflow.
 const EPOCH_MAX: u64 = 1 << 46;
 
-/// After this many renewals (new epochs), each within [`RENEWAL_GAP_MAX`] of the last, another node seems to use the
-/// same address. A member that was marked as down, or whose clock went back, renews itself only once or twice.
+/// Number of renewals of this node's gossip identity, each within [`RENEWAL_GAP_MAX`] of the last, after which it
+/// suspects that another node uses the same address. Ordinary causes, such as being marked as down or a clock that went
+/// back, lead to only one or two renewals.
 const CONTESTED_RENEWALS: u32 = 10;
 
 /// Maximum time between two renewals of this node's gossip identity for them to count as consecutive.
 const RENEWAL_GAP_MAX: Duration = Duration::from_secs(10);
 
-/// The progress of joining.
+/// The state of this node's attempts to join the cluster.
 #[derive(Debug)]
 pub(super) struct Joining {
     /// Whether a member has accepted this node under its current identity.
@@ -93,7 +95,8 @@ pub(super) struct Joining {
     pub(super) last_request: Option<Instant>,
     /// When foca last reported a new member.
     pub(super) last_new_member: Instant,
-    /// See [`JoinReport::misses_balancers`].
+    /// Whether this is a backend that has lost contact with all its balancers. Published as
+    /// [`JoinReport::misses_balancers`].
     misses_balancers: bool,
     /// How many times in a row this node has renewed its gossip identity, each within [`RENEWAL_GAP_MAX`] of the
     /// previous time.
@@ -156,8 +159,8 @@ impl Joining {
         self.seeds.get(&seed)?.version.as_ref()
     }
 
-    /// Returns the factor for the delay of one of foca's timers. It slows down periodic announcements once no new
-    /// member has appeared for [`SETTLED_AFTER`].
+    /// Returns the factor by which to stretch the delay of a timer of foca (the gossip library). It slows down the
+    /// periodic requests for other nodes' members once no new member has appeared for [`SETTLED_AFTER`].
     pub(super) fn delay_factor(&self, now: Instant, timer: &foca::Timer<Identity>) -> u32 {
         let is_settled = now - self.last_new_member > SETTLED_AFTER;
         if is_settled && matches!(timer, foca::Timer::PeriodicAnnounce(_)) { 3 } else { 1 }
@@ -201,9 +204,9 @@ impl Core {
     fn is_seed_a_member(&self, addr: SocketAddr) -> bool {
         let replier = self.joining.seeds.get(&addr).and_then(|seed| seed.member);
 
-        // On an invited backend, consider only members that have proved possession of their key. Otherwise a forged
-        // member at a balancer's address would make that seed look joined, and the backend would never contact the real
-        // balancer.
+        // On a backend that joined by invitation, consider only members that have authenticated with a key other than
+        // the one that all backends share. Otherwise another backend could forge a member at a balancer's address. That
+        // seed would look joined, and this backend would never contact the real balancer.
         let is_proved = |id: &Identity| self.peers.get(&id.node).is_some_and(|peer| peer.trust.is_proved());
         let members = self.foca.iter_members().map(foca::Member::id);
         members
@@ -211,7 +214,8 @@ impl Core {
             .any(|id| id.addr == addr || Some(id.node) == replier)
     }
 
-    /// Sends one join request to each address that no member has. Unlike a seed, such an address is not tried again.
+    /// Sends a join request to each of `addresses` that does not belong to a current member. Unlike requests to seeds,
+    /// these are not retried.
     pub(super) fn request_join(&mut self, addresses: &[SocketAddr]) {
         for addr in addresses.iter().take(SEEDS_MAX).map(|addr| plain(*addr)) {
             let is_member = self.foca.iter_members().any(|member| member.id().addr == addr);
@@ -237,8 +241,9 @@ impl Core {
     pub(super) fn begin_joining(&mut self, now: Instant) {
         self.joining.has_joined = false;
 
-        // Forget old replies now, because they may report an address that this machine has lost. Waiting for the first
-        // attempt is too late: a reply to an earlier request can arrive before it.
+        // Forget the replies to earlier join requests, because they may report an address that this machine has lost.
+        // Do it now rather than when the next request is sent: a late reply could arrive in between and trigger the
+        // choice of an address from the stale ones.
         self.observed.forget_replies();
 
         self.joining.delay = JOIN_BACKOFF.initial;
@@ -301,7 +306,8 @@ impl Core {
         }
     }
 
-    /// Marks a seed as this node itself, after a join request to it has come back.
+    /// Handles a join request that this node has received from itself: marks the seed to which it was sent as this
+    /// node's own address.
     pub(super) fn note_own_request(&mut self, mut packet: &[u8]) {
         if let Ok(header) = Codec.decode_header(&mut packet)
             && let Some(seed) = self.joining.seeds.get_mut(&header.dst.addr)
@@ -387,9 +393,10 @@ impl Core {
         !self.joining.seeds.is_empty() && self.joining.seeds.values().all(|seed| seed.member.is_some())
     }
 
-    /// Tells `src` if foca's member list has a newer epoch (the timestamp in a gossip identity) for it than the one it
-    /// uses. This happens when a node restarts with its clock set back. Members ignore its older epoch, and each
-    /// renewal of its identity adds only 1 ms. So without this message it could not join until its clock has caught up.
+    /// Notifies the node `src` if the member list has it under a newer epoch (the timestamp in a gossip identity) than
+    /// it now uses. This happens when `src` has restarted with its clock set back. Members ignore its older epoch, and
+    /// each renewal of its identity adds only 1 ms, so without the notice it could not join until its clock has caught
+    /// up.
     pub(super) fn report_newer_epoch(&mut self, src: &Identity) {
         use foca::Identity as _;
 
@@ -403,12 +410,13 @@ impl Core {
         }
     }
 
-    /// Returns whether foca's member list has another process in the place of `src`, and that process is down or
-    /// expelled. An example is a clone of the machine that was stopped.
+    /// Returns whether the member list of foca (the gossip library) has another process under the address or credential
+    /// of `src`, and that process is down or expelled from the cluster. An example is a stopped clone of the machine of
+    /// `src`.
     ///
-    /// In that case `src` must be told the listed epoch (the timestamp in a gossip identity) even though it sends no
-    /// join request. foca responds to each packet with an older epoch by making the sender renew its identity, and each
-    /// renewal postpones the sender's join request.
+    /// In that case `src` must be told the listed process's epoch (the timestamp in a gossip identity) without waiting
+    /// for a join request from it. That request would never come: foca makes `src` renew its identity after each packet
+    /// with an older epoch, and each renewal postpones the request.
     pub(super) fn is_other_run_gone(&self, src: &Identity) -> bool {
         let listed = self.foca.iter_membership_state().find(|member| member.id().member_key() == src.member_key());
         let Some(other_run) = listed.filter(|member| member.id().node != src.node) else { return false };
@@ -451,7 +459,8 @@ impl Core {
         self.schedule_publish(now);
     }
 
-    /// Returns whether this node has heard too few of the other members within the last `after`.
+    /// Returns whether this node seems cut off from the cluster: too few other members have sent it a message within
+    /// the period `after`.
     pub(super) fn is_isolated(&self, now: Instant, after: Duration) -> bool {
         let needed = self.foca.num_members().min(HEARD_MEMBERS_MIN);
         if needed < 2 || !self.has(Extension::Rejoin) || now - self.joining.joined_at < after {
@@ -464,9 +473,10 @@ impl Core {
         heard_count < needed
     }
 
-    /// Records whether all balancers of this backend are suspected and silent, so that it can look for new ones. It
-    /// cannot wait until they are down: if several die at once, it may hear too few members to mark them as down. foca
-    /// does not report suspicions, so this runs with each probe.
+    /// Records whether this backend has lost contact with all its balancers, so that it can look for new ones. A
+    /// balancer counts as lost once it is silent and suspected of being down: if several die at once, the backend may
+    /// hear too few members to ever mark them as down. Runs with each probe, because foca (the gossip library) does not
+    /// report suspicions.
     pub(super) fn check_balancers(&mut self, now: Instant) {
         let misses_all = self.settings.role == Role::Backend && self.are_all_balancers_missing(now);
         if self.joining.misses_balancers != misses_all {
@@ -475,7 +485,8 @@ impl Core {
         }
     }
 
-    /// Returns whether at least one member is a balancer, and all balancers are suspected and silent.
+    /// Returns whether the cluster has balancers, and all of them are suspected of being down and have sent this node
+    /// nothing for `BALANCER_SILENCE`.
     fn are_all_balancers_missing(&self, now: Instant) -> bool {
         let mut has_balancer = false;
         for member in self.foca.iter_members() {
@@ -508,7 +519,8 @@ impl Core {
         self.schedule_publish(now);
     }
 
-    /// Builds the report on joining: whether this node is alone, its problems, and the feedback of the balancers.
+    /// Builds the report on this node's membership: whether it is alone, its problems, and the balancers' feedback
+    /// about its applications.
     pub(crate) fn join_report(&self) -> JoinReport {
         let alone = self.is_alone();
         JoinReport {

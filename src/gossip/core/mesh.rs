@@ -1,9 +1,10 @@
 //! Distributes the mesh key, with which backends encrypt their messages to each other. Each balancer sends the backends
 //! an announcement with that key and the list of the other balancers.
 //!
-//! A balancer repeats its announcement until each backend has acknowledged it. A cluster without invited backends needs
-//! no mesh key, and gets none. A backend uses the key of the balancers that know the most removals, and accepts its
-//! previous keys for 3 s more. It shows its pass to each balancer that it has not met. This module does no I/O.
+//! A balancer repeats its announcement until each backend has acknowledged it. A cluster in which no backend joined by
+//! invitation needs no mesh key, and gets none. Removing a backend from the cluster rotates the key, so a backend uses
+//! the key of the balancers that know of the most removals, and accepts its previous keys for 3 s more. A backend also
+//! sends its credential (pass) to each balancer that it has not met. This module does no I/O.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -18,7 +19,8 @@ use super::{Core, Dropped, Identity, Message, NodeId, Peer, Role, Stamp, Timer};
 use crate::codec::can_be_node;
 use crate::keyring::{KEYS_MAX, Keyring, MeshKey, Sender};
 
-/// Backoff between repetitions of the announcement, and between greetings to a balancer.
+/// Backoff for a balancer that resends the mesh key to a backend, and for a backend that resends its credential to a
+/// balancer.
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(5));
 
 /// How long a backend still accepts a mesh key after its replacement. In that time a balancer makes six attempts to
@@ -38,11 +40,11 @@ const KEPT_WITHOUT_MEMBER: Duration = Duration::from_secs(60);
 /// A balancer's message to the backends: the mesh key and the other balancers.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Announcement {
-    /// Grows by 1 with each change.
+    /// The version of the announcement. It grows by 1 whenever the content changes.
     version: u32,
     key: MeshKey,
-    /// The number of removals from the cluster that the balancer knows of. Backends use the key of the balancers with
-    /// the highest number.
+    /// How many removals of backends from the cluster the balancer knows of. Each removal rotates the mesh key, so
+    /// backends use the key that is announced with the highest number.
     removals: u64,
     /// The other active balancers.
     balancers: Vec<(NodeId, SocketAddr)>,
@@ -193,7 +195,8 @@ impl Core {
         self.mesh.received.iter().filter(move |(node, _)| is_alive(node)).map(|(_, (_, announcement))| announcement)
     }
 
-    /// Returns whether `node` has sent this backend an announcement, or is listed in one as a balancer.
+    /// Returns whether `node` is known to be a balancer: it has sent this backend a mesh key announcement, or is listed
+    /// as a balancer in one.
     pub(super) fn is_known_balancer(&self, node: NodeId) -> bool {
         self.mesh.received.iter().any(|(sender, (_, announcement))| {
             *sender == node || announcement.balancers.iter().any(|(other, _)| *other == node)

@@ -25,10 +25,12 @@ const KEPT_AFTER_MESSAGE: Duration = Duration::from_secs(60);
 /// has not arrived.
 const HANDOVER_MAX: Duration = Duration::from_secs(5);
 
-/// The snapshots that the core has emitted last. A new snapshot is emitted only if it differs.
+/// The roster and the status reports that the gossip has published last. Each is published again only if it has
+/// changed.
 #[derive(Default)]
 pub(super) struct Published {
-    /// Whether a [`Timer::Publish`] is scheduled, because something may have changed since.
+    /// Whether a [`Timer::Publish`] is scheduled, because something may have changed since the roster was last
+    /// published.
     pub(super) is_due: bool,
     pub(super) roster: Option<Arc<Roster>>,
     join: Option<Arc<JoinReport>>,
@@ -58,7 +60,7 @@ impl Core {
         }
     }
 
-    /// Emits the roster and the reports, each only if it has changed.
+    /// Emits the roster, the join report and the report on keys, each only if it has changed.
     pub(super) fn publish(&mut self, now: Instant) {
         self.published.is_due = false;
 
@@ -164,11 +166,11 @@ impl Core {
         states.filter_map(|(node, state)| self.update_member(wall, node, state)).collect()
     }
 
-    /// Keeps the old process of a restarted node in `members`, in place of the new one, until the new one offers
+    /// For each restarted node in `members`, keeps the entry of its old process until the new process offers
     /// applications or [`HANDOVER_MAX`] has passed.
     ///
-    /// After an upgrade, the new process has no offer for a round trip, and an empty one until its first health checks.
-    /// Without the old offer, a balancer would close the node's open connections.
+    /// After an upgrade, the new process's offer takes a round trip to arrive, and is empty until its first health
+    /// checks pass. Without the old offer in that gap, a balancer would close its open connections to the node.
     fn keep_predecessors(&mut self, now: Instant, entries: &Entries, members: &mut [Member]) {
         let mut predecessors = self.predecessors(self.wall_time(now), entries);
 
@@ -209,20 +211,20 @@ impl Core {
         gone.filter(|old| has_apps(old)).filter_map(recent_entry).collect()
     }
 
-    /// Returns the keys (address or credential digest) of the entries in foca's member list, and the addresses at which
-    /// those nodes are reached. A peer that foca does not list, but that has one of these keys, has been replaced by a
-    /// newer process.
+    /// Returns the identifiers (address or credential digest) under which foca, the gossip library, lists its members,
+    /// plus the addresses at which they are reached. A peer that has one of these identifiers but is not listed itself
+    /// has been replaced by a newer process.
     fn taken_member_keys(&self, entries: &Entries) -> HashSet<MemberKey> {
         let mut taken = HashSet::new();
 
         for Entry { id, state } in entries.values() {
             let Some(peer) = self.peers.get(&id.node) else { continue };
 
-            // A process that died before its member record arrived has no known name. Do not let it replace the node's
-            // previous process, so that the roster can show that one as down.
+            // If a restarted node died again before its name arrived by gossip, do not count its previous process as
+            // replaced. The roster can then still show the node as down under its name.
             let died_nameless = !state.is_active() && peer.record.is_none();
-            // An expelled node must not replace another member: with a stolen cluster key, it may have taken over a
-            // running balancer's entry in foca's list.
+            // A node whose key is no longer accepted must not count as replacing another member: with a stolen cluster
+            // key, it may have taken over a running balancer's entry in the member list.
             if !died_nameless && !peer.trust.is_expelled {
                 taken.extend([id.member_key(), MemberKey::Address(peer.address())]);
             }
@@ -257,9 +259,9 @@ impl Core {
         Some(peer.member(node, needs_verification))
     }
 
-    /// Forgets the peers that are no longer members. Keeps those that have just sent a message, because foca may not
-    /// know them yet. Rejoining the cluster empties foca's list, so it also keeps peers that were in the roster, until
-    /// they expire or a newer process of the same node replaces them.
+    /// Forgets the peers that are not in the member list of foca (the gossip library), with two exceptions. A peer that
+    /// has just sent a message is kept, because foca may not know it yet. A peer that was in the roster is kept until
+    /// it expires or a newer process replaces it, because rejoining the cluster empties foca's list.
     fn forget_peers(&mut self, now: Instant, entries: &Entries, taken: &HashSet<MemberKey>) {
         let wall = self.wall_time(now);
         self.peers.retain(|node, peer| {
@@ -327,7 +329,7 @@ impl Peer {
         taken.contains(&self.member_key())
     }
 
-    /// Returns whether the peer has been in its state for longer than [`SHOWN_AFTER_DOWN`].
+    /// Returns whether the peer's member state (such as down) has not changed for longer than [`SHOWN_AFTER_DOWN`].
     fn is_expired(&self, wall: SystemTime) -> bool {
         wall.duration_since(self.state_since).is_ok_and(|age| age > SHOWN_AFTER_DOWN)
     }

@@ -1,4 +1,4 @@
-//! Tests of the core in simulated clusters, and of the simulation itself.
+//! Tests of the gossip protocol in simulated clusters, and of the simulation itself.
 
 use std::time::Duration;
 
@@ -197,8 +197,8 @@ fn missed_change_is_noticed_later() {
     for seed in testing::seeds(10) {
         let mut sim = cluster(seed, 3);
 
-        // Cut one direction for 2 s. That is enough to lose all attempts to send the record, but not to mark the node
-        // as down.
+        // Drop all packets from host 2 to host 1 for 2 s. That is enough to lose every attempt to announce the changed
+        // offer, but not to mark host 2 as down.
         sim.network.cut.insert((2, 1));
         sim.input(2, Input::Offer(offer(3, 1, 100)));
         sim.run(2 * SECOND);
@@ -330,7 +330,8 @@ fn balancer_that_dies_while_it_joins_again_is_shown_as_down() {
     for seed in testing::seeds(20) {
         let (mut sim, _) = cluster_after_the_end_of_a_balancer(seed);
 
-        // Crash at a random point of the join, which takes a few round trips until the record has arrived.
+        // Crash the restarted balancer at a random point while it joins, so before or after the others have received
+        // its name, which takes a few round trips.
         let lifetime = MS * sim.rng.random_range(0..100);
         run_second_balancer(&mut sim, lifetime);
         sim.crash(4);
@@ -432,7 +433,8 @@ fn broken(setup: &Setup, case: impl Fn(&Setup) -> Vec<Measure>) -> Vec<String> {
     broken.map(|measure| format!("{}: {:?} {}", measure.name, measure.values, measure.unit)).collect()
 }
 
-/// Runs the short version of a case with several seeds. All measures must meet their goals.
+/// Runs the short version of the benchmark scenario `case` with several random seeds, and asserts that all its
+/// measurements meet their goals.
 fn is_met(seeds: u64, case: impl Fn(&Setup) -> Vec<Measure>) {
     for seed in testing::seeds(seeds) {
         let broken = broken(&Setup::new(seed, Mode::Scrimp, true), &case);
@@ -690,7 +692,8 @@ fn key_rotation_loses_no_datagram() {
     is_met(1, |setup| scenario::key_rotation(setup, 6));
 }
 
-/// The old key is removed while one node has no other. Only that node is cut off until it gets the new key.
+/// A cluster key rotation removes the old key before one node has received the new key. Only that node is cut off, and
+/// only until it gets the new key.
 #[test]
 fn early_key_removal_cuts_off_only_the_late_node() {
     for (seed, early) in [(0, 1..=7), (1, 1..=7), (2, 1..=1)] {

@@ -85,7 +85,8 @@ impl Drop for Queued<'_> {
 /// The priority of a request in the queue of an application whose backends are at their connection limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Rank {
-    /// The normal priority. All requests have it, unless the setting `challenge` demotes them.
+    /// The normal priority. Every request has it, unless the application's setting `challenge` requires a cookie that
+    /// the request lacks.
     First,
     /// The low priority: the request gets a backend only while no request of the first rank waits.
     Second,
@@ -102,7 +103,8 @@ struct RetryBudget {
 }
 
 impl AppLoad {
-    /// Returns the request paths that have had successful responses. The first call allocates 16 KiB.
+    /// Returns the cache of this application's request paths that have had successful responses. The first call
+    /// allocates 16 KiB.
     #[inline]
     pub fn good_paths(&self) -> &GoodPaths {
         self.good_paths.get_or_init(GoodPaths::new)
@@ -195,9 +197,8 @@ impl AppLoad {
         self.retry_budget.lock().take(requests, now)
     }
 
-    /// Subtracts from the retry budget what one request adds to it. Every attempt is counted as a request, so repeated
-    /// attempts would otherwise grow the budget. Do not call it after [`Self::take_retry`], which already subtracts
-    /// this.
+    /// Undoes the credit that a repeated attempt adds to the retry budget by being counted as a new request. Do not
+    /// call it after [`Self::take_retry`], which already does so.
     pub fn cancel_earning(&self) {
         let mut budget = self.retry_budget.lock();
         budget.tokens = (budget.tokens - RETRY_SHARE).max(-RETRY_BUDGET_MAX);

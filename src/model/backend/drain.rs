@@ -18,8 +18,8 @@ use std::time::{Duration, Instant};
 use super::{Backend, BackendHealth, Drain, Load};
 use crate::app::AppState;
 
-/// A request that is younger than this is expected to finish soon. A stream also stays open at least this long, because
-/// it may be a unary gRPC call whose status still has to follow its message.
+/// During a drain, a request that is younger than this is expected to finish soon. A stream also stays open at least
+/// this long, because it may be a unary gRPC call whose final status is still to come.
 const YOUNG: Duration = Duration::from_secs(1);
 
 /// Time within which all open connections notice that a drain has begun. A connection that notices the drain later than
@@ -29,7 +29,7 @@ const NOTICE_DELAY: Duration = Duration::from_millis(250);
 /// Time that a connection gets to finish its current message once the deadline of a drain has passed.
 const LAST_MESSAGE: Duration = Duration::from_millis(250);
 
-/// The kind of a client's use of a backend.
+/// What a client's connection to a backend is used for. It determines whether and when a drain closes the connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Usage {
     /// A request that finishes by itself.
@@ -55,7 +55,7 @@ pub enum Demand {
 /// The drain state of one request or connection to a backend.
 #[derive(Default)]
 pub struct Draining {
-    /// `None` outside of a drain.
+    /// The timestamps of this connection during the current drain. `None` if no drain is in progress.
     times: Option<Times>,
     lasting: Option<Lasting>,
 }
@@ -133,7 +133,7 @@ struct Plan {
     demand: Option<Demand>,
     /// Whether the drain has to wait for this connection, which is then counted in [`Load::lasting`].
     is_lasting: bool,
-    /// When to decide again.
+    /// When this decision may change, and so must be made again.
     changes_at: Option<Instant>,
 }
 

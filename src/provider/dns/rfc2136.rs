@@ -258,7 +258,8 @@ impl NameServer {
                 let message = format!("the clocks of this machine and of {} differ by over {FUDGE} s", self.endpoint);
                 Err(ProviderError::new(ErrorKind::Refused, message).with_remedy("set both clocks, for example by NTP"))
             }
-            // Knot DNS reports a bad key if none of its access rules allows the update, so report missing write access.
+            // Knot DNS responds with BADKEY even to a valid key if none of its access rules allows the update. So tell
+            // the user that the key lacks write access.
             Some(TsigError::BadKey) if request.op_code == OpCode::Update => Err(self.read_only()),
             Some(_) => Err(self.token.refusal(&format!("is refused by the name server {}", self.endpoint))),
         }

@@ -1,4 +1,5 @@
-//! The interface between the phases of a request and the server of the client's HTTP version.
+//! The interface through which the code that forwards a request talks to the client, whether that uses HTTP/1 or
+//! HTTP/2.
 
 use std::io;
 use std::task::{Context, Poll};
@@ -33,9 +34,9 @@ pub(crate) trait Server: Downstream {
     /// to fit its head, to save memory.
     const IS_MULTIPLEXED: bool;
 
-    /// Prepares `request` for its body. HTTP/1 appends the part that arrived with the head, unless the body is
-    /// streamed. HTTP/2 finds out whether an undeclared body follows. Called once, and only if the body is not done
-    /// yet.
+    /// Prepares to read the body of `request`. For HTTP/1, appends the body bytes that arrived with the head to
+    /// `request`, unless the body is streamed. For HTTP/2, finds out whether a body follows although no length was
+    /// declared. Called once, and only if the body has not been fully read.
     ///
     /// # Errors
     /// Fails if the body is malformed, or the client has disconnected.
@@ -70,7 +71,8 @@ pub(crate) trait Downstream {
         self.send_interim(&CONTINUE);
     }
 
-    /// Records that a backend has the request's head. Returns whether to keep the head for another attempt.
+    /// Records that the request's head was sent to a backend. Returns whether there is enough memory to keep the head
+    /// for a retry.
     fn record_head_sent(&mut self) -> bool {
         true
     }

@@ -1,5 +1,5 @@
-//! The part of a request's body that an attempt sends after the head: a temporary file, or a stream from the client. A
-//! body that is buffered in memory is part of the [`Request`] itself.
+//! Reads a request's body from a temporary file or from the client, to send it to a backend after the head. A body that
+//! is buffered in memory is part of the [`Request`] itself.
 
 use std::task::{Context, Poll, ready};
 
@@ -11,7 +11,8 @@ use crate::http::request::Request;
 use crate::io::buffer::BUFFER_BYTES;
 use crate::limit::temporary_file::Reader;
 
-/// Reads the body for one attempt, without framing. Each attempt reads a temporary file from its start.
+/// Reads a request's body, without framing, for one attempt to send it to a backend. If the body is stored in a
+/// temporary file, each attempt reads that from its start.
 #[derive(Default)]
 pub(crate) struct RequestBody {
     reader: Reader,
@@ -55,7 +56,7 @@ impl RequestBody {
         self.reader.memory()
     }
 
-    /// Frees the read buffer. Call it while the backend accepts no more bytes.
+    /// Frees the buffer for reading the body, to save memory. Call it while the backend is not accepting more bytes.
     pub(crate) fn shrink(&mut self) {
         self.reader.shrink();
     }

@@ -25,7 +25,8 @@ const SMALL_BYTES: usize = PIECE_BYTES / 2;
 /// Memory of one header in a `HeaderMap`, without its name and value.
 pub(crate) const FIELD_BYTES: usize = 160;
 
-/// A body, and the part of it that was received but not forwarded yet: at most the stream's window.
+/// An HTTP/2 body that is being received. It buffers the bytes that were not forwarded yet, which are limited by the
+/// stream's flow control window.
 pub(crate) struct IncomingBody {
     stream: RecvStream,
     pieces: VecDeque<Bytes>,
@@ -37,7 +38,7 @@ pub(crate) struct IncomingBody {
     /// Bytes that were received but not forwarded yet.
     held: usize,
     trailers: Option<Box<HeaderMap>>,
-    /// The share of the memory budget for the held bytes and the trailers.
+    /// Counts the buffered bytes and the trailers against the proxy's memory budget.
     charge: Charge,
 }
 
@@ -102,7 +103,7 @@ impl IncomingBody {
 
     fn count_memory(&self) {
         let trailers = self.trailers.as_ref().map_or(0, |fields| field_bytes(fields) + fields.len() * FIELD_BYTES);
-        // Charge twice the held bytes, because their buffers may be only half full.
+        // Count the buffered bytes twice against the memory budget, because their buffers may be only half full.
         self.charge.set(2 * self.held + trailers);
     }
 

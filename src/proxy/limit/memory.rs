@@ -46,12 +46,14 @@ const FREED_PART: usize = 8;
 /// Maximum time for which connections pause while evicted connections close. After that, more are evicted.
 const PAUSE_MAX: Duration = Duration::from_millis(500);
 
-/// For this long after an eviction, connections of the address that held the most memory run in only one of
-/// [`SLOWED_TURNS`] polls. Otherwise they would delay every step of an ordinary visitor's request.
+/// For this long after connections were evicted to free memory, the client address that held the most is slowed down:
+/// its connections make progress in only one of [`SLOWED_TURNS`] polls. Otherwise they would delay the requests of
+/// ordinary clients.
 const SLOWED_FOR: Duration = Duration::from_secs(2);
 const SLOWED_TURNS: u8 = 32;
 
-/// Maximum number of requests of one address in the applications' queues. Further requests wait for one of these slots.
+/// Maximum number of requests from one client address that may be queued for a backend. Further requests must wait
+/// before they can join a queue.
 const QUEUED_MAX: usize = 8;
 
 /// Returns the memory budget in bytes: the configured one, or else a quarter of the memory of the machine or cgroup.
@@ -66,14 +68,14 @@ pub(crate) fn limit(limits: &Limits) -> usize {
 #[derive(Debug)]
 pub(crate) struct Budget {
     limit: AtomicUsize,
-    /// The bytes that the workers have reported.
+    /// The bytes of memory in use, as the worker threads have reported them.
     used: AtomicUsize,
     /// Set when `used` exceeds `limit`. [`Self::make_room`] clears it when no connection has to wait any more.
     is_pressed: AtomicBool,
     /// Number of evicted connections that still hold memory.
     leaving: AtomicUsize,
     last_eviction: Mutex<Option<Eviction>>,
-    /// The shared state of each client network, as `hosts::network` defines it.
+    /// The state that the connections of one client share, keyed by its IPv4 address or IPv6 /64 network.
     shares: Mutex<HashMap<IpAddr, Arc<Share>>>,
     /// Number of `Share` values: one for each client network in `shares`, plus those of trusted proxies' connections.
     share_count: AtomicUsize,
@@ -94,7 +96,7 @@ pub(crate) struct Eviction {
 struct Share {
     /// Total memory of the address's connections, each rounded down to a multiple of 64 KiB.
     bytes: AtomicUsize,
-    /// The address's [`QUEUED_MAX`] slots in the queues of applications.
+    /// Limits how many requests from this client address are queued for a backend to [`QUEUED_MAX`].
     queued: Semaphore,
 }
 
@@ -133,20 +135,21 @@ impl Budget {
         self.used.load(Relaxed)
     }
 
-    /// Whether over 5/8 of the budget is in use. Idle connections should then release memory, so that optional uses can
-    /// have it.
+    /// Whether over 5/8 of the memory budget is in use. Idle connections should then release memory, to leave room for
+    /// optional features such as compression.
     pub(crate) fn is_crowded(&self) -> bool {
         self.used() > self.limit() / 8 * 5
     }
 
-    /// Returns the last round of evictions, if there was one.
+    /// Returns when connections were last closed to free memory, and which client held the most. `None` if that never
+    /// happened.
     pub(crate) fn last_eviction(&self) -> Option<Eviction> {
         *self.last_eviction.lock()
     }
 
-    /// Evicts some of `clients` if the budget is exceeded. Returns `false` if the calling task must yield, because
-    /// evicted connections have not closed yet, or because its address has caused the shortage. `at` is the position in
-    /// `clients` of the connection that the task reads from.
+    /// Closes some of the connections in `clients` if the memory budget is exceeded. Returns `false` if the calling
+    /// task must yield, because evicted connections have not closed yet, or because its own client has caused the
+    /// shortage. `at` is the index of the calling task's connection in `clients`.
     #[inline]
     pub(crate) fn make_room(&self, clients: &Clients, at: Option<u32>) -> bool {
         !self.is_pressed.load(Relaxed) || self.make_room_under_pressure(clients, at)
@@ -160,7 +163,7 @@ impl Budget {
         let limit = self.limit();
 
         if used > limit {
-            // Let the connections that were evicted last close and free their memory before evicting more.
+            // Before evicting more connections, give the previously evicted ones time to close and free their memory.
             if self.leaving.load(Relaxed) > 0 && eviction_within(PAUSE_MAX).is_some() {
                 return false;
             }
@@ -194,17 +197,18 @@ impl Budget {
     }
 
     /// Returns how many bytes one client address may hold and still get optional memory, such as for compression. That
-    /// is the unused part of the first three quarters of the budget.
+    /// is three quarters of the budget, minus the memory in use.
     ///
-    /// The minimum is a quarter of the budget, divided by the number of competing addresses. It is safe to grant even
-    /// when the budget is full, because the addresses that filled it hold more and are evicted first.
+    /// The result is never less than a quarter of the budget divided by the number of addresses that compete for
+    /// memory. Granting this minimum is safe even when the budget is full, because the addresses that filled it hold
+    /// more and are evicted first.
     fn allowance(&self) -> usize {
         let quarter = self.limit() / 4;
         (3 * quarter).saturating_sub(self.used()).max(quarter / self.share_count.load(Relaxed).max(1))
     }
 
-    /// Returns the share of `network`, or a new share for a trusted proxy (`None`). Release it with
-    /// [`Self::leave_share`].
+    /// Returns the state that all connections from the client `network` share. A connection of a trusted proxy (`None`)
+    /// gets a state of its own. Release it with [`Self::leave_share`].
     fn join_share(&self, network: Option<IpAddr>) -> Arc<Share> {
         let create = || {
             self.share_count.fetch_add(1, Relaxed);
@@ -237,8 +241,8 @@ impl Budget {
     }
 }
 
-/// Memory that belongs to no connection, such as a cached response. It counts against the budget until the charge is
-/// dropped.
+/// A guard for memory that belongs to no connection, such as a cached response. The memory counts against the budget
+/// until the guard is dropped.
 #[derive(Debug)]
 pub(crate) struct SharedCharge {
     budget: Arc<Budget>,

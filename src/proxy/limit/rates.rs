@@ -24,7 +24,8 @@ pub(crate) struct Bucket {
 }
 
 impl Allowance for Bucket {
-    /// 65,536 entries take 2.6 MiB. A client needs its entry only until its bucket is full again.
+    /// The size of the table of token buckets, which takes 2.6 MiB. A client occupies an entry only until its bucket is
+    /// full again.
     const ENTRIES: usize = 65_536;
 
     fn used(&self, now: Duration) -> f64 {

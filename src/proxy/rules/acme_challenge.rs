@@ -7,10 +7,11 @@
 use crate::http::own_response::OwnResponse;
 use crate::rules::{RequestContext, Verdict};
 
-/// The directory of all challenges.
+/// The URL path under which a CA requests ACME HTTP-01 challenges.
 const DIRECTORY: &str = "/.well-known/acme-challenge/";
 
-/// The directory in which a CA looks for a file without ACME (Baseline Requirements, 3.2.2.4.18).
+/// The URL path under which a CA requests a file to validate a domain without ACME (CA/Browser Forum Baseline
+/// Requirements, 3.2.2.4.18).
 const OTHER_DIRECTORY: &str = "/.well-known/pki-validation/";
 
 /// Maximum length of a token. Let's Encrypt's have 43 characters.
@@ -24,7 +25,8 @@ fn token(path: &str) -> Option<&str> {
     is_token.then_some(token)
 }
 
-/// Responds to a request for a CA's file on port 80 or 443, if this balancer gets certificates by ACME.
+/// Responds to a certificate authority's request for a domain validation file on port 80 or 443, if this balancer gets
+/// certificates by ACME.
 #[inline]
 pub(super) fn apply(request: &RequestContext<'_>) -> Verdict {
     let path = request.target.path.target();

@@ -3,8 +3,8 @@
 use crate::http::headers::Headers;
 use crate::rules::ResponseContext;
 
-/// Sets `Strict-Transport-Security` on TLS connections whose certificate every balancer has. It replaces the backend's
-/// header, since browsers use only the first one (RFC 6797, 8.1).
+/// Sets `Strict-Transport-Security` on a response over TLS, if the host's certificate comes from a configured file or
+/// every balancer has it. Replaces the backend's header, since browsers use only the first one (RFC 6797, 8.1).
 #[inline]
 pub(super) fn apply<'a>(response: &ResponseContext<'a>, headers: &mut Headers<'a>) {
     let client = response.client;

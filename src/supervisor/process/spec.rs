@@ -50,7 +50,7 @@ pub fn become_program(config: ProcessConfig, inherited: Vec<(OsString, OsString)
         users::change_to(user, groups, true).map_err(|_| CommandError::cannot_become(name))?;
     }
 
-    // Set this after changing the user, because that change clears the parent death signal.
+    // Set the parent death signal only after changing the user, because that change clears it.
     set_parent_process_death_signal(Some(Signal::TERM)).map_err(|error| spec.explain(error.into()))?;
 
     let mut command = spec.command(&[])?;
@@ -89,7 +89,8 @@ pub(super) struct ProcessSpec {
     release: Option<OsString>,
     /// `None` for the user of this process.
     pub(super) account: Option<Account>,
-    /// The environment, without the port variables. If a name occurs twice, the later value wins.
+    /// The program's environment variables, except those that tell it its ports. If a name occurs twice, the later
+    /// value wins.
     variables: Vec<(OsString, OsString)>,
 }
 
@@ -114,8 +115,8 @@ impl ProcessSpec {
             variables.push(("LOGNAME".into(), name.into()));
         }
 
-        // Use the first of the site's environment files that is not known to be missing, so that an inaccessible file
-        // is reported and not skipped.
+        // The site's environment file has several possible paths. Use the first that is not known to be missing, so
+        // that an inaccessible file causes an error instead of being skipped.
         let site_file = || config.site_variables.iter().find(|file| !matches!(file.try_exists(), Ok(false)));
         if let Some(file) = config.environment_file.as_ref().or_else(site_file) {
             let read = environment::read(file, account.as_ref())?;
@@ -132,8 +133,9 @@ impl ProcessSpec {
         let executable = self.config.executable();
         let directory = self.directory()?;
 
-        // If the executable's path starts with the configured directory, which may be a link, use the pinned release
-        // for it too. Otherwise the executable could come from another release than the working directory.
+        // The configured working directory may be a symbolic link that a deploy moves to a new release. If the
+        // executable is inside it, use the resolved directory for the executable too, so that both come from the same
+        // release.
         let in_release =
             || Some(directory.as_ref()?.join(executable.strip_prefix(self.config.directory.as_ref()?).ok()?));
         let mut command = Command::new(in_release().as_deref().unwrap_or(executable));
@@ -157,9 +159,9 @@ impl ProcessSpec {
         self.account.as_ref().map_or_else(|| super::OWN_USER.to_owned(), |account| format!("the user {}", account.name))
     }
 
-    /// Returns the working directory with all links resolved, so that a running program stays in its release. Resolves
-    /// the configured path again only if the pinned release was deleted. `None` means that no directory is configured.
-    /// Call this with the permissions of the program's user.
+    /// Returns the program's working directory with symbolic links resolved, so that it stays the same when a deploy
+    /// points a link at a new release. Reuses the result from the validation, unless that directory was deleted. `None`
+    /// means that no directory is configured. Call this with the permissions of the program's user.
     pub(super) fn directory(&self) -> Result<Option<PathBuf>, CommandError> {
         let release = self.release.as_ref().map(Path::new).filter(|release| release.exists());
         let Some(directory) = release.or(self.config.directory.as_deref()) else { return Ok(None) };

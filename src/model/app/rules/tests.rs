@@ -1,4 +1,5 @@
-//! Tests of the values, the checks, the merge and the encoding of rules.
+//! Tests of an application's per-path rules: their effective settings, their validation, merging the rules of several
+//! backends, and their encoding.
 
 use std::sync::Arc;
 

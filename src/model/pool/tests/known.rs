@@ -4,8 +4,8 @@ use super::*;
 
 const MINUTE: Duration = Duration::from_secs(60);
 
-/// Returns the pools with which a new process begins, given the saved routes in `text`. The process starts `after` the
-/// Unix epoch.
+/// Simulates a balancer's restart at the Unix time `after`, and returns the pools that it restores from the saved
+/// routes in `text`.
 fn restart(text: &str, now: Instant, after: Duration) -> Pools {
     Pools {
         routes: read_known_routes(text, &roster(&[]), (now, SystemTime::UNIX_EPOCH + after), now),

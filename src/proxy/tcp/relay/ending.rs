@@ -32,7 +32,7 @@ pub(crate) enum Payload {
     Upgraded,
 }
 
-/// Watches for a drain on behalf of a relay.
+/// Ends a relayed connection between a client and a backend when a drain requires it.
 pub(super) struct Ending {
     payload: Payload,
     watch: DrainWatch,
@@ -43,7 +43,8 @@ pub(super) struct Ending {
 }
 
 impl Ending {
-    /// Prepares to watch for a drain. `down` is the direction from the backend, and must not have moved any bytes yet.
+    /// Prepares to watch a relayed connection for a drain. `down` copies the bytes from the backend to the client, and
+    /// must not have copied any yet.
     pub(super) fn new(worker: &Worker, payload: Payload, down: &mut Direction<'_>) -> Self {
         if payload == Payload::WebSocket {
             // Frame boundaries must be tracked, which is impossible for bytes that are spliced through a pipe.
@@ -95,8 +96,8 @@ impl Ending {
         let Some(demand) = self.watch.poll(cx, worker, lease.backend(), usage) else { return Poll::Pending };
 
         if self.payload == Payload::Tcp && relay.is_response_due && !self.is_half_closed {
-            // A slow query looks like an idle connection, so only half-close for now. The backend sends its response
-            // before it reads the FIN, and then closes.
+            // The connection may only look idle while the backend works on a slow request, such as a database query. So
+            // only half-close it for now: the backend sends its response before it reads the FIN, and then closes.
             self.is_half_closed = true;
             self.watch = DrainWatch::default();
             relay.up.end_with(&[]);
@@ -122,7 +123,8 @@ impl Ending {
 }
 
 impl Direction<'_> {
-    /// Stops reading. The direction sends its buffered bytes, then `last`, and then closes.
+    /// Makes this direction of the relay stop reading. It still sends its buffered bytes, followed by `last`, and then
+    /// closes.
     fn end_with(&mut self, last: &[u8]) {
         if !last.is_empty() && !self.is_eof {
             let bytes = [self.waiting(), last].concat();
@@ -163,8 +165,8 @@ pub(super) async fn close(relay: &mut Relay<'_>, lease: &Lease) {
     let rest = timeout(LINGER_MAX, poll_fn(|cx| down.poll(cx, backend, client, false))).await;
     *is_finished = matches!(rest, Ok(Ok(())));
     if *is_finished {
-        // Send the FIN explicitly: a direction that finishes last leaves it to the socket's close, which comes only
-        // after the linger.
+        // Send the FIN to the client now. The relay direction that finishes last sends none itself, and the socket is
+        // closed only after the wait for late input below.
         let _ = poll_fn(|cx| Poll::Ready(client.poll_close_write(cx))).await;
         let _ = timeout(LINGER, async { tokio::join!(discard_input(client), discard_input(backend)) }).await;
     }
