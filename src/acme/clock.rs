@@ -16,7 +16,7 @@ pub(super) struct Now {
     pub(super) instant: Instant,
     /// The wall-clock time.
     pub(super) clock: SystemTime,
-    /// Whether `clock` comes from the CA, not from the local clock.
+    /// Whether `clock` is derived from the `Date` header of the ACME certificate authority, not from the local clock.
     pub(super) is_from_ca: bool,
 }
 

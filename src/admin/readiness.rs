@@ -7,7 +7,8 @@ use scrimp_sys::watch::Watched as _;
 use super::Sources;
 use super::view::{BalancerView, ReadinessView};
 
-/// Returns this balancer and then the others. Omits balancers that have left, and the earlier runs of restarted ones.
+/// Returns the name and readiness of each balancer, this one first. Omits balancers that have left, and lists a
+/// restarted balancer only once.
 pub(super) fn balancers(sources: &Sources) -> Vec<BalancerView> {
     let Some(balancers) = &sources.balancers else { return Vec::new() };
     let own = balancers.own().get();

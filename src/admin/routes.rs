@@ -40,7 +40,7 @@ const RELOAD_TIMEOUT: Duration = Duration::from_secs(50);
 /// How long a drain, restart or deploy may take if the request has no parameter `deadline`.
 const DEADLINE_DEFAULT: Duration = Duration::from_secs(30);
 
-/// Maximum value of the parameters `deadline` and `watch`.
+/// Maximum value of the query parameters `deadline` and `watch` of a drain, restart or deploy.
 const DURATION_MAX: Duration = Duration::from_secs(24 * 3600);
 
 /// The list of all paths, for the error about an unknown path or method.
@@ -333,8 +333,8 @@ async fn revision(State(shared): Node) -> Json<Option<RevisionView>> {
     let Some(pools) = &sources.pools else { return Json(None) };
     let pools = pools.get();
 
-    // If the pools lag behind the roster, the caller must wait for two more revisions: the computation in progress may
-    // still use an older roster, and only the one after it is sure to use the current roster.
+    // If the pools were computed from an outdated roster, report the revision after next as the newest. The computation
+    // in progress may also use an outdated roster, so only the one after it is sure to be up to date.
     let is_behind = pools.roster.as_ptr() != Arc::as_ptr(&sources.roster.get());
     let newest = if is_behind { pools.revision + 2 } else { pools.revision };
 
@@ -476,7 +476,8 @@ async fn deploy(State(shared): Node, RawQuery(query): RawQuery, _: Bytes) -> Res
         return failure(StatusCode::BAD_REQUEST, "step is not prepare, apply or finish");
     };
 
-    // A failed send drops `reply`, which is handled below as a shutdown.
+    // Ignore a failed send, which means that the node is shutting down. It drops `reply`, so `replied` fails below and
+    // the client gets an error.
     let (reply, replied) = oneshot::channel();
     let _ = requests.send(DeployRequest { site, step, limit: deadline, watch, reply }).await;
     match replied.await {
@@ -530,7 +531,8 @@ async fn change_backend(State(shared): Node, action: BackendAction, RawQuery(que
     };
     let is_forced = parameter(query.as_deref(), "force") == Some("true");
 
-    // A failed send drops `reply`, which is handled below as a shutdown.
+    // Ignore a failed send, which means that the node is shutting down. It drops `reply`, so `replied` fails below and
+    // the client gets an error.
     let (reply, replied) = oneshot::channel();
     let request = BackendRequest { action, scope, apps, program, limit: deadline, watch, is_forced, reply };
     let _ = requests.send(request).await;

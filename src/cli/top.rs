@@ -69,7 +69,7 @@ impl Key {
     }
 }
 
-/// The main loop's task after a key press. `None` is for keys that change only the screen.
+/// What the main loop must do after a key press. `None` is for keys that change only the screen.
 #[derive(Debug, PartialEq, Eq)]
 enum Action {
     None,

@@ -29,13 +29,13 @@ pub struct Machine<'a> {
     pub name: Option<&'a NodeName>,
     /// The value of `node.advertise`, if it is not the default.
     pub advertise: Option<&'a str>,
-    /// The shared settings of another balancer. A new balancer gets all of them, except those that
-    /// [`not_copied`](crate::not_copied) lists.
+    /// The settings in which all balancers must agree, as received from another balancer. A new balancer copies all of
+    /// them, except those that [`not_copied`](crate::not_copied) lists.
     pub settings: &'a [SharedSetting],
 }
 
 impl<'a> Machine<'a> {
-    /// Returns a machine whose other settings have their defaults.
+    /// Returns the settings for a machine with this role and cluster name. All other settings have their defaults.
     #[must_use]
     pub fn new(role: Role, cluster: &'a ClusterName) -> Self {
         Self { role, cluster, seeds: &[], name: None, advertise: None, settings: &[] }
@@ -155,7 +155,7 @@ fn read_as_written(table: Node, config_errors: &ErrorCollector) -> Option<app::P
     Some(given)
 }
 
-/// Appends the keys of a program.
+/// Appends the settings of `program` to `text` as TOML.
 fn write_program(text: &mut String, program: &ProcessConfig, config_errors: &ErrorCollector) {
     let quote_os = |word: &OsStr| {
         if word.to_str().is_none() {
@@ -177,8 +177,8 @@ fn write_program(text: &mut String, program: &ProcessConfig, config_errors: &Err
     }
 }
 
-/// Appends the entries of `table` as TOML. The elements of its `rule` list come last, each under the header
-/// `[[rule_header]]`.
+/// Appends `table` to `text` as TOML. If it has a list named `rule`, writes that last, as an array of tables whose name
+/// is `rule_header`.
 fn write_keys(text: &mut String, rule_header: &str, table: &Node) {
     let Value::Table(entries) = &table.value else { return };
 

@@ -137,7 +137,8 @@ pub struct Sources<'a> {
 }
 
 impl<'a> Sources<'a> {
-    /// Returns sources without `--app`, with the default files in [`ETC`]. Seeds are not checked.
+    /// Returns the configuration sources for these flags and environment variables, with the default files in [`ETC`].
+    /// They have no `--app` values, and accept any seed address without validation.
     pub fn new(flags: &'a args::Common, env: &'a dyn Fn(&str) -> Option<String>) -> Self {
         let read_seed = |url: &str| Ok(url.to_owned());
         Self {
@@ -224,7 +225,8 @@ pub fn load(sources: &Sources<'_>, purpose: Purpose) -> Result<Config, ConfigErr
         node.take_name(&invited.pass.node.name);
     }
 
-    // If a backend shares its file with a balancer, that balancer runs on this machine and is the default seed.
+    // If a backend's configuration file also has an `[lb]` section, a balancer runs on the same machine. Use that
+    // balancer as the default seed.
     if purpose == Purpose::Run(Role::Backend) && has_lb && node.is_default_bind && cluster.seeds.is_empty() {
         cluster.seeds.push(format!("127.0.0.1:{GOSSIP_PORT}"));
     }
@@ -238,8 +240,8 @@ pub fn load(sources: &Sources<'_>, purpose: Purpose) -> Result<Config, ConfigErr
     let log = log::read(root.section("log"), sources.flags, env);
     root.finish();
 
-    // An application with the setting `backends` (service discovery) gives a backend nothing to offer, because only
-    // balancers use it.
+    // Ignore applications with the setting `backends` (service discovery) when checking that a backend node has
+    // something to offer. Only balancers use such applications.
     let has_only_lists =
         engine.is_none() && uses.is_empty() && !apps.is_empty() && apps.iter().all(|(_, app)| !app.backends.is_empty());
     let has_work = (has_apps && !has_only_lists) || program_tables.has_named() || takes_sites;

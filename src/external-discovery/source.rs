@@ -53,9 +53,9 @@ pub enum Source {
 }
 
 impl Source {
-    /// Whether the list comes from this machine. A server counts as local if the source specifies it by an address of
-    /// this machine, or as `localhost`. The system's DNS servers never count, because they forward the answers of
-    /// remote servers.
+    /// Whether this discovery source reads its backend list from this machine. A server counts as local if it is
+    /// configured by an address of this machine, or as `localhost`. The system's DNS servers never count as local,
+    /// because they forward the answers of remote servers.
     pub(super) fn is_local(&self, own: &OwnAddresses) -> bool {
         match self {
             Self::Fixed(_) | Self::File(_) | Self::Input | Self::Command(_) => true,
@@ -65,7 +65,8 @@ impl Source {
         }
     }
 
-    /// Returns the provider for this source. The provider connects or starts its program only on the first read.
+    /// Returns the provider that reads backend lists from this source. It connects to its server, or starts its
+    /// command, only on the first read.
     pub(super) fn open(&self) -> Box<dyn Provider> {
         match self {
             Self::Fixed(text) => Box::new(Fixed(text.clone())),

@@ -1,14 +1,15 @@
-//! Probes the ready path at the public addresses of the other balancers, twice a second. Also tests port 443 of those
-//! that serve HTTPS, and probes each floating address that is on no interface of this machine.
+//! Sends HTTP readiness checks to the public addresses of the other balancers, twice a second. Also tests port 443 of
+//! those that serve HTTPS, and probes each floating IP that is on no interface of this machine.
 //!
-//! [`Probes`] has the addresses of all balancers that have not left, even silent ones, and the *suspects*: the
-//! addresses to which DNS records and floating addresses lead. It never has a forbidden address. It lacks IPv6
-//! addresses on a machine without IPv6, and IPv4 addresses on one without IPv4.
+//! [`Probes`] has the addresses of all balancers that have not left, even unresponsive ones, and the *suspects*: the
+//! addresses to which DNS records and floating IPs lead. It never has an address that cannot belong to a server, such
+//! as a multicast address. It lacks IPv6 addresses on a machine without IPv6, and IPv4 addresses on one without IPv4.
 //!
-//! **If the floating address replaces its holder's own address** (AWS), it is always probed too, even by the holder.
-//! The holder's `public_addresses` are then empty, or have an address that no longer responds. So look for a balancer's
-//! response at its own addresses and at the floating one, and compare [`ProbeResponse::node`] with its name. The former
-//! holder publishes its new address some seconds after it has got it.
+//! **If the floating IP replaces the public address of the balancer that holds it** (AWS), it is always probed too,
+//! even by that balancer. That balancer's `public_addresses` are then empty, or have an address that no longer
+//! responds. So look for a balancer's response at its own addresses and at the floating IP, and compare
+//! [`ProbeResponse::node`] with its name. A balancer that loses the floating IP publishes its new address some seconds
+//! after it has got it.
 
 pub(crate) mod results;
 pub mod witness;
@@ -63,7 +64,7 @@ pub type Probes = BTreeMap<IpAddr, Probe>;
 /// The result of the newest probe of one address.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Probe {
-    /// The response of port 80 to the request for the ready path.
+    /// The response to the HTTP readiness check at port 80.
     pub response: ProbeResponse,
     /// The time since which all probes have had the same response.
     pub since: Instant,
@@ -76,7 +77,8 @@ impl Probe {
         Self { response, since, https_since: None }
     }
 
-    /// Returns the balancer that responds at this port, 80 or 443, and since when it does. `None` if no balancer does.
+    /// Returns the name of the balancer that responds at `port` (80 or 443) of the probed address, and since when it
+    /// has responded. `None` if no balancer responds there.
     fn at_port(&self, port: u16) -> Option<(&NodeName, Instant)> {
         Some((self.response.node()?, if port == PORT.get() { self.since } else { self.https_since? }))
     }
@@ -108,7 +110,7 @@ enum Outcome {
     Https(bool),
 }
 
-/// The response of port 80 to a request for the ready path.
+/// The response to an HTTP readiness check at port 80 of a probed address.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ProbeResponse {
     /// A balancer of this cluster has responded that it is ready. Holds the node name from its response.
@@ -165,7 +167,7 @@ struct Target {
 #[derive(PartialEq, Eq)]
 struct Summary {
     reachability: BTreeMap<SocketAddr, Reachability>,
-    /// A port that does not respond at a floating address that another balancer holds.
+    /// A port of a floating IP that does not respond to probes, although another balancer holds that IP.
     unreached_floating: Option<SocketAddr>,
 }
 
@@ -266,9 +268,9 @@ fn record(probes: &mut Probes, address: IpAddr, outcome: Outcome, now: Instant) 
     }
 }
 
-/// Returns the floating addresses that this balancer probes: those that another balancer holds, and those that replace
-/// their holder's own address. One that is merely configured on a local interface is skipped, because the probe would
-/// stay on this machine.
+/// Returns the floating IPs that this balancer probes: those that another balancer holds, and those that replace the
+/// public address of the machine that holds them (as on AWS). Skips one of the former if it is also configured on a
+/// local interface, because the probe would not leave this machine.
 fn probed_floating(settings: &Settings, holders: &Holders) -> Vec<FloatingSetup> {
     let is_remote = |address| !is_local(address) && source_for(SocketAddr::new(address, PORT.get())).is_ok();
     let is_probed = |floating: &FloatingSetup| {

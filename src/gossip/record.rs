@@ -24,8 +24,8 @@ use serde::{Deserialize, Deserializer, Serialize};
 
 use crate::keyring::{KEYS_MAX, Keyring};
 
-/// The longest record that contains its applications. With the message header and the encryption overhead it remains
-/// below the limit of 1,200 bytes for a datagram.
+/// Maximum size of a member record that includes the node's applications, instead of only their digest. With the
+/// message header and the encryption overhead, it remains below the limit of 1,200 bytes for a datagram.
 pub(super) const RECORD_BYTES_MAX: usize = 1060;
 
 /// Identifies a list of applications: the first half of the SHA-256 digest of its encoding.
@@ -36,7 +36,7 @@ pub(crate) type AppsDigest = [u8; 16];
 pub(crate) struct Record {
     /// The id of the node that this record describes. It changes at each start of the node.
     pub(crate) node: NodeId,
-    /// Grows by 1 with each change.
+    /// The version of this record. The node increments it with each change.
     pub(crate) version: u32,
     /// The node's name.
     pub(crate) name: NodeName,
@@ -86,8 +86,8 @@ fn presence_or_staying<'de, D: Deserializer<'de>>(input: D) -> Result<Presence, 
     Ok(Variant::deserialize(input)?.0.unwrap_or(Presence::Staying))
 }
 
-/// Deserializes the states of applications. An unknown state counts as starting: the application gets no requests, and
-/// that is reported as an outage instead of maintenance.
+/// Deserializes the states of applications. A state that this version does not know becomes `Starting`, so the
+/// application gets no requests and is reported as down, not as under maintenance.
 fn states_or_starting<'de, D: Deserializer<'de>>(input: D) -> Result<Vec<AppState>, D::Error> {
     Ok(Vec::deserialize(input)?.into_iter().map(|Variant(state)| state.unwrap_or(AppState::Starting)).collect())
 }
@@ -112,8 +112,8 @@ impl Holder {
         Some(Self { pass: Pass::clone(&keyring.credentials.pass), keys: keyring.ids().collect() })
     }
 
-    /// Returns whether this received value lists at most [`KEYS_MAX`] cluster keys, and its credential has the default
-    /// permissions, as every self-issued one does.
+    /// Validates this part of a received member record: it may list at most [`KEYS_MAX`] cluster keys, and its
+    /// credential must have the default permissions, like every credential that a node issues to itself.
     fn is_valid(&self) -> bool {
         self.keys.len() <= KEYS_MAX && self.pass.permissions == Permissions::default()
     }

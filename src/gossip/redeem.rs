@@ -19,7 +19,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
 /// Delay between the attempts to connect to two addresses, as in Happy Eyeballs (RFC 8305).
 const ATTEMPT_DELAY: Duration = Duration::from_millis(250);
 
-/// Maximum number of addresses that are tried.
+/// Maximum number of balancer addresses at which a machine tries to redeem its invitation.
 const ADDRESSES_MAX: u32 = 32;
 
 /// Maximum length of a Noise message.

@@ -26,18 +26,19 @@ struct Alarm {
     backend: (AppName, NodeName),
     symptom: Symptom,
     failed_at: Instant,
-    /// When the counts began.
+    /// When counting `failures` and `successes` began.
     since: Instant,
     failures: u32,
     successes: u32,
-    /// The clients whose requests have failed since the last success.
+    /// The clients whose requests for this URL path have failed since the last successful request for it.
     clients: BTreeSet<ClientBucket>,
-    /// Whether the path is reported as a problem.
+    /// Whether this URL path is reported as failing in the status.
     is_raised: bool,
 }
 
 impl Alarms {
-    /// Counts a request that failed or timed out, if its path has worked before.
+    /// Counts a request that failed or timed out towards the alarm for its URL path. Ignores paths that have never
+    /// worked.
     pub(crate) fn record(&mut self, incident: &Incident, app: &AppName, endpoint: &Endpoint, now: Instant) {
         let Incident { method, page, path, .. } = incident;
         let site = endpoint.load.app();
@@ -53,7 +54,8 @@ impl Alarms {
         let mut alarm = match alarms.remove(path) {
             Some(alarm) => Alarm { backend, symptom, failed_at: now, ..alarm },
             None => {
-                // Discard the successes from before the first failure.
+                // Reset the path's count of successful requests, so that the new alarm counts only those after this
+                // first failure.
                 site.good_paths().take_successes(*path);
                 Alarm {
                     backend,
@@ -71,7 +73,8 @@ impl Alarms {
         alarm.failures = alarm.failures.saturating_add(incident.count);
         alarm.clients.insert(ClientBucket::of(incident.client));
 
-        // If the table is full, evict the alarm with the oldest failure, preferring those that are not raised.
+        // If the site has too many alarms, evict the one whose last failure is oldest. Prefer alarms that are not
+        // reported in the status yet.
         if alarms.len() >= SECTIONS_MAX {
             let evicted =
                 alarms.iter().min_by_key(|(_, alarm)| (alarm.is_raised, alarm.failed_at)).map(|(path, _)| *path);
@@ -86,8 +89,9 @@ impl Alarms {
     /// found.
     pub(crate) fn update(&mut self, symptoms: &mut Vec<((AppName, NodeName), Symptom)>, now: Instant) {
         self.0.retain(|_, (site, alarms)| {
-            // Drop the alarms of backends that scrimp's own test requests (page checks) already report as failing.
-            // Those notice a recovery at once, while the failure counts would keep the problem open for longer.
+            // Drop the alarms of backends that `symptoms` already lists as failing scrimp's own test requests. Test
+            // requests notice a recovery at once, while an alarm, which counts visitors' failures, would keep reporting
+            // the problem for longer.
             alarms.retain(|_, alarm| symptoms.iter().all(|(backend, _)| *backend != alarm.backend));
             alarms.retain(|path, alarm| alarm.update(site.good_paths().take_successes(*path), now));
 
@@ -101,8 +105,9 @@ impl Alarms {
 }
 
 impl Alarm {
-    /// Adds the new `successes`, and raises the alarm if the failures warrant it. Returns `false` if the alarm can be
-    /// dropped.
+    /// Adds `successes` to the count of successful requests for this URL path, and raises the alarm if too many
+    /// requests keep failing. Returns `false` if the alarm can be dropped, because the failures are rare or have
+    /// stopped.
     fn update(&mut self, successes: u32, now: Instant) -> bool {
         self.successes = self.successes.saturating_add(successes);
         if successes > 0 {

@@ -6,13 +6,13 @@ use scrimp_model::name::{Hostname, Port};
 
 use crate::notes::{Notes, SourceLine};
 
-/// The message for an application whose only backend is a Unix socket.
+/// The note in the migration report for an application whose only backend is a Unix socket.
 pub(super) const SOCKET: &str = "this became `socket`: the user scrimp needs write permission for it";
 
-/// The message for sticky sessions by cookie.
+/// The note in the migration report for a server that used sticky sessions by cookie.
 pub(super) const OWN_COOKIE: &str = "this became policy = \"cookie\": scrimp sets a cookie of its own, so each session changes its backend at most once";
 
-/// The machine of a backend.
+/// The IP address or host name of a backend.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Host {
     Ip(IpAddr),

@@ -8,11 +8,12 @@ use crate::alert::Line;
 use crate::backend::Section;
 use crate::name::{APP_NAME_BYTES_MAX, AppName, Port, Release};
 
-/// Maximum number of applications in each list of a node's deploy state: those monitored for a rollback, and those of
-/// the last deploy. With more, the node's gossip record might not fit into a datagram.
+/// Maximum number of applications that a node lists in gossip for a running deploy, and likewise for its last finished
+/// deploy. With more, its member record might not fit into a datagram.
 pub const DEPLOY_APPS_MAX: usize = 8;
 
-/// Maximum number of sections in a [`TrafficReport`], so that it fits into a datagram.
+/// Maximum number of sections (pairs of HTTP method and first path segment) with their own counts in a
+/// [`TrafficReport`], so that it fits into a datagram.
 pub const REPORTED_SECTIONS_MAX: usize = 8;
 
 /// How long a deploy monitors the new program, and can still roll it back, if `--watch` is not given. It must exceed
@@ -25,7 +26,8 @@ const REASON_BYTES_MAX: usize = 240;
 /// The deploys of one node.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Deploys {
-    /// The applications whose traffic the balancers must report. Empty except during `scrimp restart --watch`.
+    /// The applications being deployed, for which the balancers must compare the responses of the old and the new
+    /// program. Empty except during `scrimp restart --watch`.
     pub watched: Vec<Takeover>,
     /// The last deploy that has finished.
     #[serde(with = "crate::wire::part")]
@@ -36,20 +38,21 @@ pub struct Deploys {
 }
 
 impl Deploys {
-    /// Whether at most [`DEPLOY_APPS_MAX`] applications are watched, and at most as many names are listed.
+    /// Whether the running deploy and the last finished deploy each list at most [`DEPLOY_APPS_MAX`] applications.
     #[must_use]
     pub fn is_within_limits(&self) -> bool {
         let names = self.last.as_ref().map_or(0, |last| last.apps.len());
         self.watched.len() <= DEPLOY_APPS_MAX && names <= DEPLOY_APPS_MAX
     }
 
-    /// Drops the release name or the failure reason of the last deploy, if the value might otherwise not fit into a
-    /// datagram.
+    /// Drops the release name or the failure reason of the last deploy, if the node's member record might otherwise not
+    /// fit into a gossip datagram.
     #[must_use]
     pub fn shortened(mut self) -> Self {
         let Some(last) = &mut self.last else { return self };
 
-        // Reserve the space of one application name for the release name, which is always shorter than that maximum.
+        // The member record has room for `DEPLOY_APPS_MAX` application names of maximum length. Set one name's worth
+        // aside for the release name, which is always shorter.
         let budget = (DEPLOY_APPS_MAX - 1) * APP_NAME_BYTES_MAX;
         let name_bytes: usize = last.apps.iter().map(|app| app.as_str().len()).sum();
         if name_bytes > budget {
@@ -70,8 +73,8 @@ pub struct Takeover {
     pub old: Port,
     /// The port of the new program.
     pub new: Port,
-    /// `--deadline`: the new program counts as broken if a page does worse than on the old program for this many
-    /// seconds.
+    /// The value of `--deadline`. The new program counts as broken if it keeps serving a page worse than the old
+    /// program for this many seconds.
     pub deadline_seconds: u16,
 }
 
@@ -151,13 +154,14 @@ pub struct TakeoverTraffic {
     /// The new program's failure score in the A/B test against the old one, over all sections (method and first path
     /// segment) together. Higher is worse.
     pub score: i16,
-    /// The state of the page checks.
+    /// The result so far of requesting failed or slow pages from both the old and the new program to compare them.
     pub check: CheckState,
     /// The counts for each section (method and first path segment) that had failed or slow requests, the worst first.
     pub sections: Vec<(Section, SectionCounts)>,
 }
 
-/// The state of the page checks of a new program, the best first.
+/// The result so far of a deploy's page checks, in which a balancer requests a failed or slow page from both the old
+/// and the new program. The variants are ordered from best to worst.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum CheckState {
     /// No page check (a comparison of one page on the old and the new program) is in progress that could roll back the

@@ -189,7 +189,8 @@ impl Permissions {
         parts
     }
 
-    /// Whether `app` is forbidden as it is, but would be allowed if it were internal.
+    /// Whether these permissions forbid `app` only because it is public: they allow an internal application with its
+    /// name.
     #[must_use]
     pub fn lacks_internal(&self, app: &App) -> bool {
         self.offers.contains(&app.name) && !self.forbidden(app).is_empty()
@@ -232,8 +233,8 @@ pub enum Terms {
     /// One machine can become a backend within this time. With `None`, a new backend gets the default permissions, and
     /// a renewed one keeps its own.
     Backend(Duration, Option<Permissions>),
-    /// The backend with this name can get a new key within this time, if it proves that it has its old one. With
-    /// `None`, it keeps its permissions.
+    /// The backend with this name can get a new key within this time, if it proves that it has its old key. The
+    /// permissions, if given, replace its current ones.
     Renewal(Duration, NodeName, Option<Permissions>),
     /// Like `Renewal`, but adds these permissions to those that the backend already has.
     Extension(Duration, NodeName, Permissions),

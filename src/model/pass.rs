@@ -52,7 +52,8 @@ pub enum Origin {
 pub struct IssuedName {
     /// The name of the node.
     pub name: NodeName,
-    /// The cluster key under which the name was issued. It has no meaning for a node that has the cluster key.
+    /// The id of the cluster key in whose revocation list this name is looked up. Unused for a node that has the
+    /// cluster key, whose credential cannot be revoked.
     pub key: KeyId,
     /// How often `scrimp remove` had revoked this name under the cluster key `key` before it was issued. A higher count
     /// in [`Removals`] means that it has been revoked since.
@@ -60,7 +61,8 @@ pub struct IssuedName {
 }
 
 impl Pass {
-    /// See [`Permissions::forbidden`].
+    /// Describes each part of `app`, such as a domain, that this credential does not allow the node to offer. A node
+    /// with the cluster key may offer everything. See [`Permissions::forbidden`].
     #[must_use]
     pub fn forbidden(&self, app: &App) -> Vec<String> {
         if self.origin == Origin::ClusterKey { Vec::new() } else { self.permissions.forbidden(app) }
@@ -170,7 +172,8 @@ impl Credentials {
         self.cluster_keys.iter().map(ClusterKey::id).collect()
     }
 
-    /// Returns the credentials of an invited backend with this pass. They do not contain the cluster key.
+    /// Returns the credentials for a backend that joins with an invitation: its identity `pass`, and a secret key
+    /// derived from `cluster_key`. They do not contain the cluster key itself.
     #[must_use]
     pub fn invited(pass: Pass, cluster_key: &ClusterKey) -> Self {
         Self { key: BackendKey::of(pass.digest(), cluster_key), pass: Arc::new(pass), cluster_keys: Vec::new() }

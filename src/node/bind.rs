@@ -50,7 +50,7 @@ pub(super) fn bind_gossip(config: &Config, role: Role, has_admin: bool) -> anyho
     let first = config.gossip(role);
     let next = SocketAddr::new(first.bind.ip(), scrimp_config::GOSSIP_PORT + 1);
 
-    // In an upgrade, keep the next port if the old process had fallen back to it.
+    // If the old process of an upgrade had fallen back to the default gossip port plus one, keep using that port.
     if config.node.is_default_bind && inherited::has(Type::DGRAM, &next.into()) {
         return Bound::bind(scrimp_gossip::Config { bind: next, ..first });
     }

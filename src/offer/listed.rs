@@ -60,14 +60,16 @@ pub fn check_input(apps: &[AppConfig], is_successor: bool) -> anyhow::Result<()>
     Ok(())
 }
 
-/// Waits until all lists have been read once, for at most 1 s. `sources` is their number.
+/// Waits for at most 1 s until each service discovery source has returned its backend list or an error. `sources` is
+/// the number of sources.
 pub async fn wait_until_read(mut reports: watch::Receiver<Arc<Vec<ListReport>>>, sources: usize) {
     let is_read = |list: &ListReport| list.read_at.is_some() || list.problem.is_some();
     let are_read = |lists: &Arc<Vec<ListReport>>| lists.len() == sources && lists.iter().all(is_read);
     let _ = timeout(FIRST_READ_TIMEOUT, reports.wait_for(are_read)).await;
 }
 
-/// Publishes the backends, their health check targets and the reports whenever one of their inputs changes.
+/// Reads the service discovery sources of `apps` until `closed`. On each change, publishes the discovered backends in
+/// `backends`, updates the targets of `health`, and publishes the state of each source in `reports`.
 async fn follow(
     mut apps: watch::Receiver<Arc<Vec<AppConfig>>>,
     mut saved: SavedLists,
@@ -92,7 +94,7 @@ async fn follow(
                 continue;
             }
 
-            // Use the list that was saved before the restart, until the source responds.
+            // Until this discovery source responds, use the backend list that was saved for it before scrimp restarted.
             if let Some(lines) = saved_lines.remove(&saved_lists::key(source)) {
                 let source_state = Arc::new(SourceState { lines, ..SourceState::default() });
                 states.send_modify(|states| {
@@ -186,7 +188,7 @@ fn member(app: &App, ip: IpAddr, check: Option<&LocalAppReport>) -> Member {
     let (reach, state) = match check {
         Some(check) if matches!(check.state, AppState::Ready | AppState::Busy) => (Reach::Answers, check.state),
         Some(check) if check.reason.is_some() => (Reach::Silent, AppState::Ready),
-        // The first health check has not finished yet.
+        // The backend's first health check has not finished yet, so its reachability is unknown.
         _ => (Reach::Unknown, AppState::Ready),
     };
 

@@ -91,8 +91,8 @@ impl Drop for GroupGuard {
             }
         }
 
-        // This removes the socket's group of flows only if it is empty. During a drain, flows that wait for a reply
-        // remain, so the group stays until the worker exits.
+        // Remove the group that tracks this socket's flows, if it is empty. While the proxy drains, flows that wait for
+        // a reply remain in it, and the group then stays until the worker exits.
         flows.close_group(self.group);
     }
 }
@@ -214,7 +214,7 @@ impl ReadBatch<'_> {
     fn record_unserved(&self, client: SocketAddr) {
         self.count(|counters| &counters.udp_no_backend);
 
-        // Log nothing without a pool: the port is being closed.
+        // Skip the log message if the listen port has no pool of backends, which means that the port is being closed.
         let Some(Pool { app, .. }) = self.pool.as_deref() else { return };
         let port = self.listener.bound.port();
         let client = client.ip().to_canonical();
@@ -285,9 +285,9 @@ impl ReadBatch<'_> {
         self.count(|counters| &counters.udp_unsent);
     }
 
-    /// Whether a flow keeps its backend. It leaves a draining backend at once, unless the pool has no other, because a
-    /// flow has no end to wait for. Like a connection, it stays with a suspected backend as long as its own datagrams
-    /// get replies.
+    /// Whether a UDP flow should keep its current backend. It leaves a draining backend at once, unless the pool has no
+    /// other, because UDP has no connection whose end a drain could wait for. It stays with a backend that is suspected
+    /// of having failed as long as that backend replies to it.
     fn is_current(&self, flow: &Flow, now: Instant) -> bool {
         let backend = flow.lease.backend();
         if flow.is_unreachable.get() || backend.load.is_removed() {
@@ -307,7 +307,8 @@ impl ReadBatch<'_> {
             return true;
         }
 
-        // The backend is no longer in the pool. Whether the flow stays with it depends on its health.
+        // The flow's backend is no longer in the pool. The flow leaves a healthy backend (such as a draining one) at
+        // once, and an unhealthy one when it stops replying. It stays if the pool is empty.
         let is_silent = |limit| flow.awaiting_since.get().is_some_and(|at| now.duration_since(at) >= limit);
         match backend.load.health() {
             _ if pool.backends.is_empty() => true,
@@ -408,7 +409,8 @@ impl ReadBatch<'_> {
     fn retire(&self, flow: &Flow, reply_task: AbortHandle, now: Instant) {
         let may_reply = flow.awaits_reply(now) && !flow.is_unreachable.get() && !self.is_killed(flow);
 
-        // While the old socket stays open, it counts against the limit on flows like a flow of its own.
+        // Keeping the socket to the previous backend open takes a slot in the limit on flows. If no slot is free, close
+        // it now.
         if may_reply && let Some(slot) = self.take_free_slot() {
             tokio::task::spawn_local(async move {
                 tokio::time::sleep(REPLY_TIMEOUT).await;
@@ -420,7 +422,7 @@ impl ReadBatch<'_> {
         }
     }
 
-    /// Whether the flow's backend was removed and its connections are cut.
+    /// Whether the flow must be aborted, because its backend was removed and may not finish its open connections.
     fn is_killed(&self, flow: &Flow) -> bool {
         must_abort(&self.worker.shared, &flow.lease.backend().load)
     }
@@ -542,8 +544,8 @@ fn pick(pool: &Pool, client: SocketAddr, tried: &[SocketAddr], now: Instant) -> 
     pool.pick(client.ip(), tried)
 }
 
-/// Starts the task that forwards the backend's replies to the client. The task ends the flow if the client loses its
-/// access.
+/// Starts the task that forwards the backend's replies to the client. The task ends the flow if a change of the IP
+/// allowlist excludes the client.
 fn spawn_reply_task(worker: &Rc<Worker>, flow: &Rc<Flow>) -> AbortHandle {
     let worker = Rc::clone(worker);
     let flow = Rc::clone(flow);

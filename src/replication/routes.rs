@@ -1,8 +1,9 @@
-//! Shares the known routes with the other balancers, and keeps them in the seed stores for the time when none runs.
+//! Shares the known routes with the other balancers, and saves them in the seed stores, so that they survive while no
+//! balancer runs.
 //!
 //! This module carries each balancer's route list as opaque text. [`scrimp_model::pool::read_known_routes`] parses the
-//! lists, and the pools merge them. Every new list from another balancer is used. From a store, only the newest object
-//! at the start is used, because the others may be years old.
+//! lists, and the pools merge them. Every new list from another balancer is used. From a seed store, only the list that
+//! is newest at startup is used, because the others may be years old.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -55,7 +56,8 @@ pub struct KnownRoutes {
     documents: watch::Sender<Arc<Documents>>,
     /// The newest route list from each other balancer and each store, until the task that computes the pools takes it.
     unread: watch::Sender<BTreeMap<Source, String>>,
-    /// Identifies the route list that was last fetched from each other balancer, by the digest of its page index.
+    /// The digest of the route list that was last fetched from each other balancer. A list is fetched in pages, so this
+    /// is the digest of its index of pages.
     fetched: watch::Sender<Indexes>,
     /// Which machine each other balancer has chosen for each database, from its last route list.
     elections: watch::Sender<BTreeMap<NodeId, Elections>>,
@@ -63,7 +65,8 @@ pub struct KnownRoutes {
 }
 
 impl KnownRoutes {
-    /// Returns the task that exchanges and stores the routes. It panics if a part of it does.
+    /// Returns the task that exchanges route lists with the other balancers and saves them in the seed stores. It
+    /// panics if one of its subtasks does.
     pub fn run(&self, gossip: &Arc<Gossip>, locations: &Locations) -> impl Future<Output = ()> + use<> {
         self.offer("");
 
@@ -111,8 +114,8 @@ impl KnownRoutes {
         self.unread.send_replace(BTreeMap::new()).into_values().collect()
     }
 
-    /// Returns which machine each other running balancer in `roster` has chosen for each database. Call it before
-    /// [`KnownRoutes::take`].
+    /// Returns which machine each other running balancer in `roster` has chosen as the primary of each database. Call
+    /// it before [`KnownRoutes::take`].
     #[must_use]
     pub fn votes(&self, roster: &Roster) -> Votes {
         let is_peer = |member: &&Member| {
@@ -125,7 +128,7 @@ impl KnownRoutes {
         Votes { learned: Vec::new(), peers: peers.into_iter().flatten().collect(), is_incomplete }
     }
 
-    /// Whether the first read of each store has finished, with or without an error.
+    /// Whether the first attempt to read the route list from each seed store has finished, with or without an error.
     #[must_use]
     pub fn has_tried_stores(&self) -> bool {
         self.stores.get().iter().all(|store| store.first_read != FirstRead::Pending)
@@ -193,8 +196,8 @@ impl Reader for KnownRoutes {
     async fn accept(&self, gossip: &Gossip, node: NodeId, bytes: &[u8]) -> Result<(), String> {
         let index: Index = serde_json::from_slice(bytes).map_err(|error| format!("the index is malformed: {error}"))?;
 
-        // If the other balancer's route list equals this one's, skip the fetch. Only its choice of a primary for each
-        // database must be recorded, and the local list has the same.
+        // If the other balancer's route list equals ours, skip fetching its pages. The only thing left to learn is
+        // which primary it has chosen for each database, and that can be read from our identical list.
         let text = if digest_of(bytes) == self.documents.get().index {
             Elections::read(&self.own.get().unwrap_or_default()).to_string()
         } else {
@@ -237,7 +240,8 @@ struct StoredCopy {
     cluster: ClusterName,
     /// When the token bucket for writes is full again.
     full_at: Instant,
-    /// Whether a change is waiting for the write rate limit. The flag keeps the change if that wait is cancelled.
+    /// Whether a changed route list is waiting for the rate limit on writes to the seed store. If that wait is
+    /// cancelled, this flag makes sure that the list is still written.
     is_due: bool,
 }
 
@@ -250,7 +254,8 @@ impl StoredCopy {
         credentials.cluster_keys.iter().map(|key| key.0.as_slice()).map(derived).collect()
     }
 
-    /// Whether the route list that was read from this store still waits to be merged into the pools.
+    /// Whether the route list that was read from this seed store still waits to be merged into this balancer's routing
+    /// table.
     fn is_unread(&self) -> bool {
         self.routes.unread.get().contains_key(&Source::Store(self.index))
     }
@@ -258,8 +263,8 @@ impl StoredCopy {
 
 impl Document for StoredCopy {
     const NAME: &'static str = "the known routes";
-    /// A failed write causes no alert: a store that fails for all objects already has a problem and an alert of its
-    /// own.
+    /// The problem that the route list cannot be written to a seed store. It causes no alert, because a store that
+    /// fails entirely already causes its own.
     const NOT_STORED: Kind = Kind::new("routes-not-stored", Alerting::Never).shown_after(Duration::from_secs(60));
     const UNREADABLE: Kind = Kind::new("routes-unreadable", Alerting::Local("stored routes"));
     const RETRY: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(15));
@@ -271,8 +276,8 @@ impl Document for StoredCopy {
         self.routes.own.get().filter(|text| !text.is_empty())
     }
 
-    /// Queues a stored route list for merging into the pools, if its HMAC is valid. Uses only the first valid list of
-    /// the first read after startup, which is the newest one in the store.
+    /// Queues a route list from the seed store for merging into this balancer's routes, if its HMAC is valid. Only the
+    /// first valid list that is read at startup is used, which is the newest one in the store. Later ones are ignored.
     fn merge(&mut self, object: &[u8]) -> Result<(), String> {
         let Object { routes, proofs, .. } = scrimp_model::wire::decode_stored(object, 1)?;
         if self.is_unread() || self.routes.stores.get()[self.index].first_read == FirstRead::Done {

@@ -20,8 +20,9 @@ use crate::{Reader, exchange};
 const STATE_EXCHANGE: Kind =
     Kind::new("balancer-state", Alerting::Local("gossip")).logged_after(Duration::from_secs(5));
 
-/// Number of failed fetches in a row that are reported as a problem. A dead balancer stops responding to pings before
-/// the third failure, which resets the count.
+/// Number of consecutive failures to fetch another balancer's state after which the status shows a problem. A dead
+/// balancer does not cause this problem: before the third failure, it is found not to respond to pings, which resets
+/// the count.
 const FAILURES_MIN: u32 = 3;
 
 /// The results of fetching the state of one balancer.
@@ -95,7 +96,8 @@ pub async fn exchange_states(gossip: Arc<Gossip>, balancers: Balancers) {
     let offered = documents.subscribe();
 
     tokio::select! {
-        // Poll `follow` first, so that the first state is encoded before the exchange offers it.
+        // Poll `follow` first: it must encode this balancer's initial state before `exchange` offers that state to the
+        // other balancers.
         biased;
         () = follow(gossip.roster.clone(), &balancers, &copies, &documents) => {}
         () = exchange(Arc::clone(&gossip), offered, copies.clone()) => {}

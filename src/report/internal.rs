@@ -42,8 +42,8 @@ pub struct UseReport {
 }
 
 impl UseReport {
-    /// Returns why connections are refused, or `None` if they are not. The problem's subject is the application, or the
-    /// node if it lacks permission.
+    /// Returns a problem for the status if the node's connections to the internal application are refused. The problem
+    /// is attributed to the node if it lacks permission, and otherwise to the application.
     #[must_use]
     pub fn problem(&self) -> Option<Problem> {
         let Self { app, node, state } = self;

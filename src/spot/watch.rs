@@ -16,7 +16,7 @@ use super::endpoint::Endpoint;
 use super::responses::{self, Parser};
 use super::{Cloud, Event, Notice, Source};
 
-/// The delay between two polls of a value.
+/// The delay between two polls for termination notices.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Timeout for a request, apart from long polls.
@@ -49,7 +49,7 @@ const AZURE_NAME: &str = "/metadata/instance/compute/name?api-version=2021-02-01
 #[derive(Debug, Clone, Default)]
 pub struct PollResults(BTreeMap<&'static str, PollState>);
 
-/// The result of the recent polls of one value.
+/// The result of the recent polls of one metadata value or file that may announce the machine's termination.
 #[derive(Debug, Clone, Default)]
 struct PollState {
     /// The termination notices from the last successful poll. They stay active while later polls fail.
@@ -156,8 +156,8 @@ pub(super) fn body(response: Response<String>, path: &str) -> Result<Option<Stri
     }
 }
 
-/// Parses the result of [`body`] into at most one termination notice. There is none if the metadata service has no such
-/// value.
+/// Parses the `body` of a metadata service's response into at most one termination notice. `body` is `None` if the
+/// service has responded with 404: see [`body`].
 fn parse_body(body: Option<String>, parse: Parser) -> Result<Vec<Notice>, String> {
     match body {
         Some(text) => parse(&text).map(Vec::from_iter),
@@ -312,7 +312,8 @@ fn read_file(path: &Path) -> Result<Vec<Notice>, String> {
     Ok(vec![Notice { event: Event::Stop, text, at: None, reason }])
 }
 
-/// Returns the first line of a notice file, shortened and without control characters.
+/// Reads the reason for a shutdown from a file that holds a termination notice: its first line, shortened and without
+/// control characters.
 fn read_reason(path: &Path) -> String {
     let mut bytes = Vec::new();
     // Ignore a failed read: the file's mere existence announces the termination, even if this user may not read it.

@@ -100,7 +100,8 @@ fn tables(protocol: &str) -> io::Result<impl Iterator<Item = impl Iterator<Item 
     Ok([ipv4].into_iter().chain(ipv6).map(|file| BufReader::new(file).lines().skip(1).map_while(Result::ok)))
 }
 
-/// Returns the listening sockets at the start of a TCP table.
+/// Parses the lines of a table such as `/proc/net/tcp`, and returns the listening sockets. Stops at the first other
+/// socket, because the kernel lists listeners first.
 fn listening(lines: impl Iterator<Item = String>) -> impl Iterator<Item = TcpNetEntry> {
     lines.filter_map(|line| parse(&line)).take_while(|entry| entry.state == TcpState::Listen)
 }

@@ -16,7 +16,7 @@ use tokio::net::TcpListener;
 
 use crate::client::Client;
 
-/// A port for the browser, bound and not yet served.
+/// A local proxy through which the browser reads a node's status page. Its port is bound, but not served yet.
 pub(crate) struct Forwarder {
     listener: TcpListener,
     address: SocketAddr,

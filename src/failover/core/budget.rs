@@ -32,8 +32,8 @@ impl Budget {
         Self { cost: READ_COST, paid_at: now }
     }
 
-    /// Divides a provider's rate limit among all DNS names that it hosts. `reads` is the total number of API reads that
-    /// it takes to poll each of them once.
+    /// Slows down this token bucket so that all DNS names at one provider together stay within its rate limit. `reads`
+    /// is the number of API reads that it takes to poll every name once.
     pub(super) fn share(&mut self, reads: usize) {
         self.cost = READ_COST.saturating_mul(reads.try_into().unwrap_or(u32::MAX));
     }
@@ -46,8 +46,9 @@ impl Budget {
 
     /// Takes one token from the bucket, for a poll of the provider that has led to no repair.
     pub(super) fn spend(&mut self, now: Instant) {
-        // Cap how far the token bucket can be overdrawn. Retries and polls for known repairs run even if it is empty,
-        // and would otherwise block the `RESERVE` polls indefinitely.
+        // Cap how far the token bucket can be overdrawn. Retries and pending repairs call the provider even if the
+        // bucket is empty. Without a cap, they could indefinitely block the `RESERVE` polls that are kept for
+        // membership changes.
         let paid_at_max = now + DEBT_MAX + self.cost * RESERVE;
         self.paid_at = (self.paid_at.max(now) + self.cost).min(paid_at_max);
     }

@@ -13,21 +13,22 @@ use crate::core::{Target, Warning};
 /// A provider does not respond, or rejects the token. The subject of the problem is the provider.
 const PROVIDER: Kind = Kind::new("failover-provider", Alerting::Shared("provider"));
 
-/// A record leads clients to an address that does not serve them, and scrimp may not remove it.
+/// The problem that a DNS record points to an address that serves no clients, and that scrimp may not remove the
+/// record.
 const DEAD_RECORD: Kind = Kind::new("dead-record", Alerting::Shared("DNS record"));
 
-/// A machine outside of the cluster has the floating address.
+/// The problem that the floating IP is assigned to a machine outside of the cluster.
 const FOREIGN_SERVER: Kind = Kind::new("floating-ip-stranger", Alerting::Shared("floating IP"));
 
-/// A silent balancer still makes changes at the provider. This sends no alert, because the silent balancer already
-/// causes one.
+/// The problem that another balancer does not respond to this one, but still changes DNS records or floating IPs, which
+/// suggests a network partition. It sends no alert, because the unresponsive balancer already causes one.
 const PARTITION: Kind = Kind::new("failover-partition", Alerting::Never);
 
 /// Records have a longer TTL than `lb.dns.ttl`: they were made by hand, or before that setting was lowered.
 const LONG_TTL: Kind = Kind::new("long-ttl", Alerting::Never);
 
-/// Clients are led to a machine that claims to be a ready balancer but is not a member. It may be an impostor at a
-/// freed IP address.
+/// The problem that a DNS record or floating IP points to a machine that claims to be a ready balancer but is not a
+/// member. It may be an impostor that has taken over a released IP address.
 const UNVERIFIED: Kind = Kind::new("unclaimed-address", Alerting::Shared("public address"));
 
 const KINDS: [Kind; 5] = [PROVIDER, DEAD_RECORD, FOREIGN_SERVER, PARTITION, UNVERIFIED];
@@ -108,8 +109,8 @@ pub(super) fn clear() {
     LONG_TTL.clear();
 }
 
-/// Returns the problem for a failed call to `provider`. Its message begins with `impact`, which says what the failure
-/// prevents.
+/// Describes a failed API call to a DNS or cloud `provider` for the status. The message begins with `impact`, which
+/// says what the failure prevents.
 pub(super) fn failure(impact: &str, provider: String, error: &ProviderError) -> Problem {
     let problem = Problem::new(provider, format!("{impact}: {error}")).logged_again_with(&error.remedy);
     match &error.remedy {
@@ -118,8 +119,8 @@ pub(super) fn failure(impact: &str, provider: String, error: &ProviderError) -> 
     }
 }
 
-/// Says what a provider's failure prevents. The message omits the DNS name, so that a failure that affects all names
-/// is reported as one problem.
+/// Says what scrimp cannot do while the API of the DNS or cloud provider for `target` fails. The message omits the DNS
+/// name, so that a failure that affects all names is reported as one problem.
 fn impact(target: &Target) -> &'static str {
     match target {
         Target::Floating(_) => "[lb.floating-ip] cannot move the address",
@@ -127,7 +128,7 @@ fn impact(target: &Target) -> &'static str {
     }
 }
 
-/// Returns the name of a target's provider, as it appears in the settings.
+/// Returns the configured name of the provider that manages `target`, a floating IP or DNS name.
 pub(super) fn provider_name(target: &Target, settings: &Settings) -> String {
     let name = match target {
         Target::Floating(_) => settings.floating.first().map(FloatingSettings::describe),

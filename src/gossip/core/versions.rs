@@ -19,7 +19,8 @@ const FORGET_AFTER: Duration = Duration::from_secs(20);
 /// Maximum number of remembered senders of unreadable datagrams.
 const SENDERS_MAX: usize = 64;
 
-/// The senders of datagrams with an unknown first byte, and when they sent the last one.
+/// The senders of datagrams whose first byte is unknown, as it would be in a newer wire format, and when each sent the
+/// last one.
 ///
 /// An attacker can send such a datagram too. So it is not reported by itself, and only explains the silence of a known
 /// node.
@@ -91,8 +92,8 @@ fn or_mismatch(firewall: Failure, name: &str, version: Option<&Release>) -> Fail
 }
 
 impl Peer {
-    /// Returns a version mismatch to show in the status, if this peer is active and its member record or its feedback
-    /// for backends cannot be decoded.
+    /// Returns a version mismatch to show in the status, if this peer is active and this node cannot decode its member
+    /// record, or its feedback (a balancer's verdict on a backend's offer).
     pub(super) fn version_problem(&self) -> Option<Problem> {
         let Unreadable { record, feedback, head } = &self.unreadable;
         if !self.state.is_active() || !(*record || *feedback) {

@@ -39,7 +39,8 @@ pub enum Applicant {
     Renewal(Credentials),
 }
 
-/// An [`Applicant`] without its secrets.
+/// The role and name that a joining machine asks for, as sent to the balancer: an [`Applicant`] without its secret
+/// keys.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Claim {
     Balancer(NodeName),
@@ -56,7 +57,8 @@ pub(crate) struct Request {
 }
 
 impl Request {
-    /// Creates a request, and the state that opens its response.
+    /// Creates the request with which `applicant` redeems `invitation`. Returns the handshake state that decrypts the
+    /// response, and the encoded request.
     pub(crate) fn create(invitation: &Invitation, applicant: &Applicant) -> (Pending, Vec<u8>) {
         let (claim, old_key) = match applicant {
             Applicant::Balancer(name) => (Claim::Balancer(name.clone()), None),
@@ -76,7 +78,8 @@ impl Request {
         decode(bytes.strip_prefix(&[VERSION])?)
     }
 
-    /// Opens the request. Returns `None` if it was not made with this secret.
+    /// Decrypts the request with the `secret` of an invitation. Returns `None` if the request was not made with this
+    /// secret.
     pub(super) fn open(&self, secret: [u8; 16]) -> Option<(noise::Responder, Claim)> {
         let (responder, payload) =
             noise::Handshake::new(&pre_shared_key(secret), &encode(&self.ticket)).accept(&self.message)?;
@@ -155,10 +158,10 @@ pub enum Refusal {
     OnlyBackend,
     /// The reusable invitation with this name was removed.
     Removed(NodeName),
-    /// Another member has the name that a renewal wants to keep.
+    /// A backend wants to renew its key and keep this name, but has not proven that it is the member with that name.
     NameTaken(NodeName),
-    /// The balancer has not loaded the members or the list of removed backends yet, or has admitted too many machines
-    /// just now.
+    /// The balancer has just started and does not know the members or the list of removed backends yet, or it has hit
+    /// its rate limit for admitting machines.
     TryLater,
     /// The invitation can only renew the key of the backend with this name, and the sender has not proven that it has
     /// that backend's current key.
@@ -177,7 +180,8 @@ pub enum Refusal {
 }
 
 impl Refusal {
-    /// Returns the reason and a hint on what to do. The machine prints them, and the balancer shows them in its status.
+    /// Returns the reason for the refusal and advice on what to do. The joining machine prints both, and the balancer
+    /// shows them in its status.
     pub(crate) fn explain(&self) -> (String, String) {
         const INVITE_AGAIN: &str = "run `scrimp invite` on a balancer for a new invitation";
         const WITH_DOMAINS: &str =

@@ -9,8 +9,9 @@ use super::*;
 
 const HOME: Site = Site::Home(40_000);
 
-/// Starts the hosts at these sites and waits until all see each other. The first `balancers` hosts are balancers. Only
-/// host 0 is a seed.
+/// Simulates a cluster with one host for each of `sites` (network locations, such as behind NAT), and waits until all
+/// see each other. The first `balancers` hosts are balancers. Host 0 is the only seed node, and `seed` is the random
+/// seed.
 fn cluster(seed: u64, balancers: u32, sites: &[Site]) -> Simulation {
     let mut sim = Simulation::new(seed, Mode::Scrimp, 10);
     for (host, site) in (0..).zip(sites) {
@@ -51,7 +52,8 @@ fn member(sim: &Simulation, observer: u32, host: u32) -> &Member {
     sim.host(observer).unwrap().roster.as_ref().unwrap().members.iter().find(|member| member.id == id).unwrap()
 }
 
-/// Checks that for `time` no host suspects another, and that all know each other's names and have no problem.
+/// Runs the simulation for `time`. Asserts that no host suspects another of having failed, that all know each other's
+/// names, and that none reports a problem.
 #[track_caller]
 fn assert_calm(sim: &mut Simulation, time: Duration) {
     let version = sim.view_version;
@@ -83,8 +85,8 @@ fn homes_with_one_address_are_never_suspected() {
     }
 }
 
-/// The cluster has 60 members, so that firewalls forget the flow between two backends before one probes the other
-/// again.
+/// Uses 60 members, so that each backend probes any other one only rarely. The firewalls' connection tracking entries
+/// then expire between two probes.
 #[test]
 #[ignore = "slow: 60 members"]
 fn backends_without_open_ports_are_never_suspected() {
@@ -160,8 +162,8 @@ fn backends_follow_a_balancer_to_its_new_address() {
         let moved = seed as u32 % 2;
         let address = router_of(moved, 7377);
 
-        // Move the balancer: with a forwarded port, it receives datagrams only at the router's address, and sends from
-        // there.
+        // Give the balancer a new address by moving it behind a router that forwards the gossip port. It now sends and
+        // receives datagrams only through the router's address.
         sim.sites.of.insert(moved, Site::Forwarded);
         sim.input(moved, Input::Advertise(address));
         sim.run(20 * SECOND);
@@ -256,8 +258,9 @@ fn no_member_changes_its_state_with_nat() {
     assert_met("nat-calm-10", 2);
 }
 
-/// A suspected backend misses all updates about itself, so it cannot refute them. The balancer that suspects it is cut
-/// off before it can mark it as down. The suspicion must still be cleared.
+/// A balancer suspects that a backend has failed. The backend misses all gossip about that, so it cannot refute it, and
+/// the balancer is cut off before it can mark the backend as down. The cluster must still clear the suspicion
+/// eventually.
 #[test]
 fn suspicion_that_its_member_has_missed_ends() {
     for seed in testing::seeds(20) {

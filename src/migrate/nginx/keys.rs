@@ -28,7 +28,8 @@ const OTHER_ADDRESS: &str = "scrimp finds a client's address as `real_ip_header 
 pub(super) struct Definitions<'a> {
     /// The rates of the `limit_req_zone` directives that count by client address, by zone name.
     rates: HashMap<String, Rate>,
-    /// Whether scrimp determines the same client address as all servers of nginx do.
+    /// Whether scrimp would determine a request's client address in the same way as every nginx `server` block does
+    /// with its `real_ip_*` directives.
     has_same_clients: bool,
     file_source: &'a dyn FileSource,
 }
@@ -50,8 +51,8 @@ impl<'a> Definitions<'a> {
             directive.name == "real_ip_header" && directive.arg(0).eq_ignore_ascii_case("x-forwarded-for")
         });
         let is_for_all_servers = !http.iter().any(|directive| has_real_ip(directive.inner()));
-        // Without `real_ip_recursive`, nginx takes the last address of the header even if it is a trusted proxy. scrimp
-        // skips those.
+        // scrimp skips trusted proxies when it takes the client address from `X-Forwarded-For`. nginx does that only
+        // with `real_ip_recursive`, and otherwise takes the header's last address.
         let is_recursive =
             http.iter().any(|directive| directive.name == "real_ip_recursive" && directive.arg(0) == "on");
         let has_same_clients = !has_real_ip(http) || (is_for_all_servers && is_recursive && uses_forwarded_for);
@@ -82,7 +83,7 @@ pub(super) struct Values {
     /// The `auth_basic` line, if the block requires a password.
     login: Option<Line>,
     users_file: String,
-    /// Whether `satisfy any` is set.
+    /// Whether nginx's `satisfy any` is set: a client needs either an allowed address or a password, not both.
     needs_only_one: bool,
 }
 
@@ -164,7 +165,8 @@ impl Values {
 
     /// Translates nginx's `expires`. The error is a message for the migration report.
     fn expire(&mut self, directive: &Directive) -> Result<(), &'static str> {
-        // Clear the inherited value first, so that it is gone after an error too.
+        // Clear the `expires` value inherited from the outer block first, so that it does not apply if this directive
+        // cannot be translated.
         self.expires = None;
         self.expires = match directive.arg(0) {
             "off" => None,
@@ -215,8 +217,8 @@ impl Values {
         keys
     }
 
-    /// Returns all settings of the block. The error is an access control directive that scrimp cannot express, and the
-    /// reason.
+    /// Returns all scrimp settings that an nginx block translates to. The error is an access control directive that
+    /// scrimp cannot express, and the reason.
     pub(super) fn keys(&self, definitions: &Definitions<'_>, plan: &mut Plan) -> Result<Keys, (Line, &'static str)> {
         let mut keys = self.open_keys(plan);
         if let Some(unsupported) = &self.deny {

@@ -81,7 +81,7 @@ impl Defaults {
         Self(all)
     }
 
-    /// Whether the server with this index is the default at `listen`.
+    /// Whether the nginx `server` block with this index is the default server for the address and port of `listen`.
     pub(super) fn is_default(&self, server: usize, listen: &Listen) -> bool {
         self.0.iter().find(|(other, _)| other.is_same_socket(listen)).is_some_and(|(_, at)| *at == server)
     }

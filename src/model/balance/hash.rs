@@ -23,10 +23,11 @@ use super::tried::TriedAddresses;
 use crate::backend::Backend;
 use crate::name::NodeName;
 
-/// Number of points that each machine has on the ring.
+/// Number of points (virtual nodes) that each machine has on the consistent hash ring.
 const POINTS: u64 = 32;
 
-/// Number of positions on the ring that are probed for each client.
+/// Number of positions on the consistent hash ring to which each client is hashed. The client gets the machine that is
+/// nearest to any of them.
 const PROBES: u64 = 8;
 
 /// 2^64 divided by the golden ratio: the step of SplitMix64 (Steele, Lea, Flood 2014).
@@ -93,7 +94,8 @@ impl Ring {
                 // Compare `distance / weight` by cross-multiplying, which avoids a division.
                 let is_nearer = |weight| nearest.is_none_or(|(least, other)| distance * other.weight < least * weight);
 
-                // Distances only grow from here. Stop once not even the heaviest machine could win.
+                // The remaining points of the ring are even farther away. Stop once not even a machine with the largest
+                // weight could beat `nearest`.
                 if !is_nearer(self.weight_max) {
                     break;
                 }
@@ -102,12 +104,13 @@ impl Ring {
                 }
             }
 
-            // Without a candidate, the probe has scanned the whole ring, so all backends were tried. Skip the other
-            // probes.
+            // If no machine was found, this iteration has scanned the whole ring, so every backend is in `tried`.
+            // Return `None` without scanning from the client's other positions.
             nearest?;
         }
 
-        // `min_by` computes no score if the machine has a single backend, which is the common case.
+        // Choose among the machine's backends by rendezvous hashing. This is cheap in the common case of a single
+        // backend, for which `min_by` never calls `score`.
         let (_, machine) = nearest?;
         let untried = machine.backends.iter().copied().filter(is_untried);
         untried.min_by(|one, other| score(&backends[*one], seed).total_cmp(&score(&backends[*other], seed)))
@@ -132,7 +135,8 @@ fn score(backend: &Backend, seed: u64) -> f64 {
     -draw.ln() / f64::from(backend.weight.get())
 }
 
-/// Returns position `number` of a client or machine with this seed: 32 random bits.
+/// Returns the pseudo-random position on the hash ring with index `number`, for the client or machine whose hash is
+/// `seed`.
 fn position(seed: u64, number: u64) -> u32 {
     (mix(seed.wrapping_add(number.wrapping_mul(STEP))) >> 32) as u32
 }
@@ -196,8 +200,8 @@ mod tests {
             }
 
             let share = f64::from(moved) / 20_000.0 * count as f64;
-            // The range is wide because, with 1,000 backends, each has only about 20 of the clients, with a standard
-            // deviation of 4.5.
+            // Allow a wide tolerance for the share of clients that have moved. With 1,000 backends, each has only about
+            // 20 clients, with a standard deviation of 4.5.
             assert!((0.3..1.9).contains(&share), "{share} times one of {count}");
         }
     }
@@ -218,8 +222,8 @@ mod tests {
             assert!(before.ip() == during.ip() && before.ip() == after.ip(), "{before}, {during}, {after}");
             on_new += u32::from(during == address);
         }
-        // The machine has 200 of the total weight of 700, and its new backend should get half of that: about 714
-        // clients.
+        // Expect about 714 of the 5,000 clients on the new backend: its machine has 200 of the total weight of 700, and
+        // splits that share between two backends.
         assert!((550..900).contains(&on_new), "{on_new}");
     }
 
@@ -278,7 +282,8 @@ mod tests {
 
     #[test]
     fn choices_are_the_same_in_all_versions() {
-        // Balancers of different versions must agree. Change these values only in a release that announces it.
+        // Balancers of different scrimp versions must choose the same backend for a client. Change the expected choices
+        // below only in a release that announces the change.
         let all = [backend(1, 100), backend(2, 100), backend(3, 300)];
         let ring = Ring::new(&all);
         let of = |client: &str| ring.find(&all, client.parse().unwrap(), &TriedAddresses::new(&[])).unwrap();
@@ -299,7 +304,7 @@ mod tests {
             let tried: Vec<SocketAddr> = tried.iter().filter_map(|at| Some(all.get(*at)?.address)).collect();
             let found = Ring::new(&all).find(&all, ip(host), &TriedAddresses::new(&tried));
 
-            // Another balancer with the backends in another order.
+            // A second balancer, which lists the backends in reverse order, must choose the same backend.
             let mut other = all.clone();
             other.reverse();
             let found_there = Ring::new(&other).find(&other, ip(host), &TriedAddresses::new(&tried));

@@ -3,7 +3,7 @@
 use rcgen::{CertificateParams, DistinguishedName, DnType, KeyPair};
 use rustls_pki_types::{CertificateDer, PrivatePkcs8KeyDer};
 
-/// A self-signed certificate with its key. Clients reject it, whatever name it has.
+/// A self-signed certificate with its key. Clients do not trust it, even if it has the right host name.
 #[derive(Debug)]
 pub struct SelfSigned {
     /// The certificate in DER encoding.

@@ -81,7 +81,7 @@ impl Node {
         }
     }
 
-    /// Returns the node as a backend from service discovery.
+    /// Converts this test node into a backend as service discovery would list it.
     fn listed(&self) -> ListedBackend {
         ListedBackend { member: self.member(), priority: 0 }
     }
@@ -109,14 +109,15 @@ impl Node {
     }
 }
 
-/// Returns all combinations of what gossip and probes can say about a member that has not left.
+/// Returns every combination of a member's gossip state (except `Left`) with the result of this balancer's own probes
+/// of it.
 fn all_views() -> Vec<(MemberState, Reach)> {
     let states = [MemberState::Alive, MemberState::Suspect, MemberState::Down];
     let reaches = [Reach::Unknown, Reach::Answers, Reach::Silent];
     states.into_iter().flat_map(|state| reaches.map(|reach| (state, reach))).collect()
 }
 
-/// Creates a balancer at `ip`. The balancer with `id` 0 is the one that computes the pools.
+/// Creates a balancer at `ip`. The tests compute their pools from the view of the balancer with `id` 0.
 fn balancer(id: u8, ip: &str) -> Node {
     Node { role: Role::Balancer, name: format!("lb{id}"), ..node(id, &[]) }.at(ip)
 }
@@ -166,7 +167,8 @@ fn found<'a>(pools: &'a Pools, host: &str, path: &str) -> Option<&'a Arc<Pool>> 
     }
 }
 
-/// Returns the application and the last octets of the backends that serve a host and path, such as `app 1 2`.
+/// Returns the application that serves `host` and `path`, followed by the last octet of each of its backends' IP
+/// addresses, such as `app 1 2`.
 fn served(pools: &Pools, host: &str, path: &str) -> String {
     found(pools, host, path).map_or_else(|| "nobody".to_owned(), |pool| shown(pool))
 }
@@ -191,7 +193,7 @@ fn refused(pools: &Pools) -> Vec<String> {
     pools.refused.iter().map(|refused| format!("{} {}: {}", refused.node.0, refused.app, refused.reason)).collect()
 }
 
-/// Picks a backend of a host and returns the last octet of its address.
+/// Routes a request for `host`, and returns the last octet of the chosen backend's IP address.
 fn pick(pools: &Pools, host: &str) -> u8 {
     let lease = found(pools, host, "/").unwrap().pick(client(), &[]).unwrap();
     match lease.backend().address.ip() {
@@ -204,7 +206,7 @@ fn client() -> IpAddr {
     IpAddr::from([9, 9, 9, 9])
 }
 
-/// Returns the key of application `a` at the node with this number.
+/// Returns the map key for the endpoint of application `a` at the address `10.0.0.OCTET`.
 fn key(octet: u8) -> EndpointKey {
     ("a".parse().unwrap(), SocketAddr::from(([10, 0, 0, octet], 8080)))
 }

@@ -17,8 +17,8 @@ const OVERHEAD_BYTES: usize = 256;
 /// The interim responses to one request.
 #[derive(Default)]
 pub(crate) struct Interims {
-    /// How many interim responses have arrived. An overflow fails the attempt, which stops a flood. A backend that
-    /// sends one each second reaches that only after 18 hours.
+    /// How many interim responses have arrived. If this counter overflows, the request to the backend fails, which
+    /// stops a flood. A backend that sends one each second needs 18 hours for that.
     count: u16,
     bytes: u32,
 }

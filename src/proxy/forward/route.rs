@@ -86,7 +86,8 @@ pub(super) fn find(client: &Client, host: &str, path: &RequestPath<'_>, is_from_
     })
 }
 
-/// Like [`find`], for a request whose head is already written. A request whose head was freed has no route.
+/// Like [`find`], but takes the host and path from a request whose head is already serialized for the backend. Finds no
+/// route if that head has been freed.
 ///
 /// The new route may belong to another application, so apply `rules::on_route` before the request uses it.
 pub(super) fn find_again(client: &Client, request: &Request) -> Result<Route, Page> {

@@ -82,7 +82,7 @@ const fn key(name: &[u8]) -> (u64, u64) {
 /// Header names up to this length are fully covered by their first and last 8 bytes, so comparing those is enough.
 const KEY_BYTES: usize = 16;
 
-/// The names, grouped by length: the index is the length.
+/// The HTTP header names that the proxy treats specially, grouped by length: `NAMES[n]` has the names of `n` bytes.
 static NAMES: [&[Name]; 20] = [
     &[],
     &[],

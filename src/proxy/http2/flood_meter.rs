@@ -16,11 +16,12 @@ use crate::http2::frames::{
 /// Maximum credit, which is also the initial one: enough for 500 PINGs or 2,000 useless window updates in a row.
 const CREDIT_MAX: u32 = 2000;
 
-/// Credit earned each second: enough for a peer that checks the connection with two PINGs a second.
+/// The flood protection credit that an HTTP/2 peer earns each second. It pays for two keep-alive PINGs a second.
 const CREDIT_A_SECOND: u32 = 10;
 
-/// Number of bytes, sent or received, that earn one credit. A download in full frames then earns 60 times as much as
-/// its window updates cost, while a download in single bytes earns almost nothing.
+/// Number of bytes, sent or received, that earn an HTTP/2 peer one unit of flood protection credit. A download in full
+/// frames earns 60 times as much as its `WINDOW_UPDATE` frames cost, while a download in single bytes earns almost
+/// nothing.
 const BYTES_A_CREDIT: u32 = 128;
 
 /// Maximum credit that is refunded for long header blocks once they turn out to be valid requests. It covers the cost
@@ -35,7 +36,7 @@ const RESETS_MAX: u32 = 200;
 /// not disconnected.
 const RESETS_A_SECOND: u32 = 20;
 
-/// The credit of one peer.
+/// The flood protection state of one HTTP/2 peer: a balance of credit, which its frames spend and useful work earns.
 #[derive(Debug)]
 pub(crate) struct FloodMeter {
     credit: u32,
@@ -44,7 +45,8 @@ pub(crate) struct FloodMeter {
     /// Whether the peer is a client. A reset from a client counts as a cancelled request, while a reset from a backend
     /// only rejects one.
     is_client: bool,
-    /// Transferred bytes that do not add up to a whole credit yet.
+    /// The remainder of the transferred bytes that is too small to earn the peer a unit of flood protection credit. It
+    /// carries over to the next frame.
     leftover_bytes: u32,
     /// How much of the peer's flood protection credit was recently spent on long header blocks. It is refunded if they
     /// turn out to be valid requests.
@@ -52,8 +54,9 @@ pub(crate) struct FloodMeter {
     /// Whether the next PING costs nothing. Each frame that the proxy sends allows one, because peers that measure the
     /// bandwidth, as gRPC does, send a PING in every round trip in which data arrived.
     has_free_ping: bool,
-    /// Whether the next window update for the connection costs nothing. Each frame that the proxy sends allows one,
-    /// because peers that measure the bandwidth send one in every round trip in which data arrived.
+    /// Whether the peer may send its next connection-level `WINDOW_UPDATE` without spending flood protection credit.
+    /// Each frame that the proxy sends sets this, because peers that measure the bandwidth send such an update in every
+    /// round trip in which data arrived.
     has_free_window: bool,
     /// How many more stream-level `WINDOW_UPDATE` frames the peer may send without spending credit. Some clients send
     /// one for each DATA frame.
@@ -137,7 +140,7 @@ impl FloodMeter {
         self.earn(8 + u32::try_from(header_bytes / 128).unwrap_or(CREDIT_MAX));
     }
 
-    /// Counts an interim response to a request, which earns back the cost of its frame.
+    /// Credits the peer for a valid interim (1xx) response, so that its HEADERS frame does not count towards a flood.
     pub(crate) fn count_interim(&mut self, header_bytes: usize) {
         self.earn(1);
         self.count_accepted(header_bytes);
@@ -150,8 +153,9 @@ impl FloodMeter {
         self.earn_bytes(u32::try_from(bytes).unwrap_or(u32::MAX));
     }
 
-    /// Makes one more window update for a stream free. Call it only after sending a DATA frame that the peer's window
-    /// did not truncate. Otherwise an attacker could get unlimited free updates with a window of one byte.
+    /// Lets the peer send one more stream-level `WINDOW_UPDATE` without spending flood protection credit. Call it only
+    /// after sending a DATA frame that the peer's window did not truncate. Otherwise an attacker could get unlimited
+    /// free updates with a window of one byte.
     pub(crate) fn allow_window_update(&mut self) {
         self.free_updates = (self.free_updates + 1).min(CREDIT_MAX);
     }
@@ -231,7 +235,8 @@ mod tests {
             assert!(count * (length + 9) <= 1 << 20, "{kind}: {count}");
         }
 
-        // Sending a single byte for each window update earns almost no credit, so the flood is still stopped.
+        // A flood of `WINDOW_UPDATE` frames is also stopped if the proxy sends one byte for each, because single bytes
+        // earn the peer almost no credit.
         assert!(flood(4, WINDOW_UPDATE, 0, |meter| meter.count_sent(1)) < 2100);
     }
 
@@ -258,7 +263,8 @@ mod tests {
                 meter.count_frame(&ping, now).unwrap();
             }
 
-            // Each frame that the proxy sends makes only one PING free, so a second PING uses up the credit.
+            // Each frame that the proxy sends exempts only one PING from flood protection. So a peer that sends two
+            // PINGs per frame soon runs out of credit.
             let count = (0..20_000).take_while(|_| {
                 meter.count_sent(5);
                 meter.count_frame(&ping, now).is_ok() && meter.count_frame(&ping, now).is_ok()

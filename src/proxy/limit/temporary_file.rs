@@ -34,24 +34,25 @@ use crate::settings::TemporaryFiles;
 /// Maximum number of bytes that are written or read at once.
 const PIECE_BYTES: usize = 64 * 1024;
 
-/// How many bytes of a piece read from disk stay in memory while the receiver is not accepting data.
+/// How many bytes that were read from a temporary file stay buffered in memory while the connection that they are sent
+/// to is stalled.
 const KEPT_BYTES: usize = 1024;
 
 /// The part of a file that was read is freed on disk in steps of this many bytes.
 const FREED_BYTES: u64 = 1 << 20;
 
-/// A tenth of the disk stays free for other programs, but at most 256 MiB.
+/// Temporary files leave a tenth of the disk free for other programs, but at most 256 MiB.
 const FREE_PART: u64 = 10;
 const FREE_BYTES_MAX: u64 = 256 << 20;
 
-/// A tmpfs lives in memory, so the files may take at most a quarter of it. By default, a tmpfs is half as large as the
-/// machine's memory.
+/// On a tmpfs, which lives in memory, temporary files may take at most a quarter of the file system. By default, a
+/// tmpfs is half as large as the machine's memory.
 const TMPFS_PART: u64 = 4;
 
 /// `TMPFS_MAGIC` in statfs(2), the type of a tmpfs.
 const TMPFS_MAGIC: rustix::fs::FsWord = 0x0102_1994;
 
-/// The body that a file holds.
+/// Whether a temporary file holds the body of a request or of a response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Purpose {
     Request,
@@ -66,18 +67,20 @@ pub(crate) struct Usage {
     last_failure: watch::Sender<Option<Problem>>,
 }
 
-/// The handles that are needed to evict a file: to truncate it, wake its task and reuse its slot.
+/// The handles that are needed to evict a temporary file: to truncate it, wake the task that uses it, and reuse its
+/// slot in the limit on file descriptors.
 #[derive(Debug)]
 struct Owner {
     storage: Arc<Storage>,
-    /// The admission slot that accounts for the file's descriptor.
+    /// The file descriptor's slot in the limit that temporary files share with backend connections.
     slot: BackendSlot,
     /// Wakes the task that has the file.
     waker: Option<Waker>,
 }
 
 impl Owner {
-    /// Wakes the task of an evicted file, so that it closes the file. Returns the file's slot.
+    /// Wakes the task that uses an evicted file, so that it closes the file. Returns the file's slot in the limit on
+    /// file descriptors, for reuse.
     fn notify(self) -> BackendSlot {
         if let Some(waker) = self.waker {
             waker.wake();
@@ -125,7 +128,7 @@ impl Usage {
         self.last_failure.send_replace(Some(error.problem(&settings.directory)));
     }
 
-    /// Returns the task that shows the recorded failures as a problem.
+    /// Returns the task that reports failures of temporary files in `scrimp status`.
     pub(crate) fn report_failures(&self) -> impl Future<Output = ()> + use<> {
         error::report(self.last_failure.subscribe())
     }
@@ -249,7 +252,7 @@ impl Disk {
 pub(crate) struct TemporaryFile {
     storage: Arc<Storage>,
     length: u64,
-    /// The piece that is being written, and its length.
+    /// The disk write in progress, and its length in bytes.
     writing: Option<(Operation<(), FileError>, usize)>,
 }
 
@@ -259,20 +262,20 @@ impl TemporaryFile {
         self.length
     }
 
-    /// Whether a response may append its next piece, of at most `rest` bytes. For fairness, the client's address may
-    /// hold no more than the space that remains free.
+    /// Whether the next chunk of a response body, of at most `rest` bytes, may be appended to this file. For fairness,
+    /// the files of one client address may take no more disk space than remains free.
     pub(crate) fn has_room(&self, rest: u64) -> bool {
         let Storage { settings, usage, address, .. } = &*self.storage;
         self.is_writing()
             || usage.shares.lock().is_within_share(*address, rest.min(PIECE_BYTES as u64), settings.size_max)
     }
 
-    /// Returns the memory of the piece that is being written, in bytes.
+    /// Returns how many bytes of memory the disk write in progress holds.
     pub(crate) fn memory(&self) -> usize {
         self.writing.as_ref().map_or(0, |(_, count)| *count)
     }
 
-    /// Whether a piece is being written.
+    /// Whether a disk write is in progress.
     pub(crate) fn is_writing(&self) -> bool {
         self.writing.is_some()
     }
@@ -304,7 +307,7 @@ impl TemporaryFile {
         Poll::Ready(Ok(count))
     }
 
-    /// Ready when the file was evicted. Its contents are lost then.
+    /// Completes when this file has been evicted to make room for another request's file. Its contents are lost.
     pub(crate) fn poll_evicted(&self, cx: &Context<'_>) -> Poll<()> {
         let mut shares = self.storage.usage.shares.lock();
         let Some(owner) = shares.owner(self.storage.id) else { return Poll::Ready(()) };
@@ -358,7 +361,7 @@ impl Reader {
         Self { frees_read_part: true, ..Self::default() }
     }
 
-    /// Returns the memory of the piece that was read or is being read, in bytes.
+    /// Returns how many bytes of memory the read buffer takes, also while a disk read is filling it.
     pub(crate) fn memory(&self) -> usize {
         if self.reading.is_some() { PIECE_BYTES } else { self.piece.capacity() }
     }

@@ -90,7 +90,7 @@ pub(crate) async fn serve(
 
 /// The next event on a connection.
 enum Next<P> {
-    /// A request whose head was parsed, with its remaining phases.
+    /// A request whose head was parsed, with the async closure that does the rest of its processing.
     Request(P),
     /// An invalid request, which gets this error page.
     Refused(Page),
@@ -197,7 +197,8 @@ impl Connection {
         }
     }
 
-    /// Updates the charge for the buffers. Call it before the task waits with buffers that may have changed.
+    /// Updates the memory accounting with the current size of the input and output buffers. Call it before the task
+    /// waits, if the buffers may have changed.
     #[inline(always)]
     fn count_buffers(&self) {
         self.buffers.set(self.input.memory() + self.output.memory());
@@ -303,7 +304,8 @@ impl Connection {
         }
     }
 
-    /// Parses the next request and begins its phases. Returns `None` if its head is incomplete.
+    /// Parses the head of the next request and starts to process it. Returns the async closure that does the rest of
+    /// the processing, or `None` if the head is incomplete.
     fn read_head(&mut self) -> Result<Option<impl LaterPhases<Self> + use<>>, Page> {
         // Skip a few empty lines before the request line.
         while let [b'\r', b'\n', ..] = self.input.filled()

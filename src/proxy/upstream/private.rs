@@ -23,7 +23,8 @@ const IDLE_MAX: usize = 6;
 /// Memory of an idle connection without TLS.
 const IDLE_BYTES: usize = 2 * 1024;
 
-/// The idle private connections of one client's connection, the most recently used one last.
+/// The idle backend connections that are reserved for one client connection, because it has authenticated on them with
+/// NTLM or Negotiate. The most recently used one is last.
 #[derive(Default)]
 pub(crate) struct PrivateConnections(RefCell<Vec<Idle>>);
 
@@ -79,8 +80,8 @@ impl PrivateConnections {
         backend: &Arc<Backend>,
         mut upstream: Box<Upstream>,
     ) {
-        // Release the connection's slot in the limit of backend connections first, so that it is available when a slot
-        // is requested again at the lowest priority.
+        // Exchange the connection's slot in the limit on backend connections for one of the lowest priority, which
+        // fails if slots are scarce. Release the old slot first, so that it counts as free.
         upstream.slot = None;
         upstream.slot = BackendSlot::take_spare(admission);
         if upstream.slot.is_none() {

@@ -57,7 +57,7 @@ const REASON_SETTLE: Duration = Duration::from_secs(10);
 
 type AppKey = (AppName, Port);
 
-/// The applications of this node as the log describes them.
+/// The last logged state of each application of this node, so that only changes are logged.
 #[derive(Default)]
 struct AppLog {
     /// Whether each application is ready.

@@ -9,7 +9,8 @@ use super::{Board, Problem};
 
 /// Whether a lasting problem causes an alert, and which problems share one alert. Only balancers send alerts.
 ///
-/// The *name* of a problem is its subject, or the value given to [`Problem::alerts_as`].
+/// An alert's subject may include the problem's *name*: what the problem is about, such as a domain, or the value given
+/// to [`Problem::alerts_as`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Alerting {
     /// No alert: the problem is part of a planned operation, the cluster compensates for it, or another kind of problem
@@ -19,10 +20,11 @@ pub enum Alerting {
     Site(Harm),
     /// A balancer has stopped responding. Problems that concern the same balancer share one alert.
     Balancer,
-    /// Several balancers may find the same problem, and share one alert. `Shared("certificate")` gives the subject
-    /// `certificate NAME`.
+    /// Several balancers may find the same problem, and share one alert. The alert's subject is this prefix followed by
+    /// the problem's name, as in `certificate example.com`.
     Shared(&'static str),
-    /// The problem concerns only this balancer. `Local("ports")` gives the subject `ports of balancer NODE`.
+    /// The problem concerns only this balancer. The alert's subject is this prefix followed by the balancer's name, as
+    /// in `ports of balancer lb1`.
     Local(&'static str),
 }
 
@@ -31,7 +33,7 @@ pub enum Alerting {
 pub struct Finding {
     /// The subject of the alert.
     pub subject: Subject,
-    /// The problem's text and its hint.
+    /// The description of the problem, followed by advice on how to fix it.
     pub sentence: String,
     /// Whether the problem has not yet lasted long enough to be logged. It may still be a normal transient, so it must
     /// not cause an alert even if the configured delay `after` is shorter.

@@ -52,14 +52,14 @@ impl Family {
         Ok(Self { first: child?.id(), mark })
     }
 
-    /// Returns a family that consists of the process group `first` only.
+    /// Tracks only the process group with the id `first`, without the descendants that have left that group.
     pub(super) fn of_group(first: u32) -> Self {
         Self { first, mark: u64::MAX }
     }
 
-    /// Sends SIGTERM to the program's process groups that are not yet in `terminated`. With `spares_jobs`, skips a
-    /// group while its parent process runs in another of these groups. Returns the signalled groups that still exist,
-    /// and which processes are left.
+    /// Sends SIGTERM to the program's process groups that are not yet in `terminated`. With `spares_jobs`, skips each
+    /// group that was started by a process that still runs in another of these groups, like a shell's job. Returns the
+    /// signalled groups that still exist, and which processes are left.
     pub(super) fn terminate(self, mut terminated: BTreeSet<u32>, spares_jobs: bool) -> (BTreeSet<u32>, Remaining) {
         let groups = self.groups();
         for (&group, &is_job) in &groups {
@@ -197,8 +197,8 @@ mod tests {
         let listener = TcpListener::bind((address, 0)).unwrap();
         let port = Port::new(listener.local_addr().unwrap().port()).unwrap();
 
-        // `setsid` leaves an orphaned `cat` behind. It keeps the listening socket open as its standard error, and exits
-        // when its standard input closes.
+        // Create an orphaned process that holds the listening socket: `setsid` forks `cat` and exits. `cat` has the
+        // socket as its standard error, and runs until its standard input closes.
         let (input, writer) = std::io::pipe().unwrap();
         let mut command = Command::new("setsid");
         command.args(["env", "-i", "cat"]).process_group(0).stdout(Stdio::null());

@@ -38,11 +38,11 @@ pub(crate) struct Publisher {
     saved_routes: String,
     /// Exchanges the known routes with the other balancers and the seed stores.
     pub(super) known_routes: KnownRoutes,
-    /// Whether this process takes its routes as complete: it has those of the previous process or of the other
-    /// balancers, or it has given up waiting for them.
+    /// Whether this balancer assumes that it knows all routes of the cluster: it has received them from its previous
+    /// process or from the other balancers, or it has given up waiting for them.
     pub(super) has_routes: bool,
-    /// The nodes that were removed from the cluster and have made no offer since. A balancer that has missed the
-    /// removal may still send their routes, which are then ignored.
+    /// The nodes that were removed from the cluster and have offered no applications since. Their routes are ignored if
+    /// another balancer, which has missed the removal, still sends them.
     removed: BTreeSet<NodeName>,
     /// The start of this process on the monotonic and on the wall clock, to convert the times in saved routes between
     /// the two.
@@ -79,8 +79,8 @@ impl Publisher {
         // learned and saved routes after the upgrade began.
         let inherited_routes = inherited_routes.filter(|text| !text.is_empty());
 
-        // Without a state directory there is no routes file. In that case, assume that the old process has handed over
-        // all routes of the cluster.
+        // A node without a state directory has no routes file to show that its saved routes are complete. After an
+        // upgrade, it assumes that the routes from the old process are all routes of the cluster.
         let has_only_handover = routes_in_file.is_empty() && inherited_routes.is_some();
         let has_routes = routes_in_file.ends_with(LAST_LINE) || has_only_handover;
 
@@ -107,8 +107,9 @@ impl Publisher {
         (publisher, receiver)
     }
 
-    /// Delays publishing any pools until they can reach the applications that the old process `reached`. So if an
-    /// upgrade fails, the new process has not accepted any client yet. Returns a channel with the result of each check.
+    /// In an upgrade, withholds the new process's pools until they can reach all applications that the old process
+    /// `reached`. So if the upgrade fails, the new process has not accepted any client yet. Returns a channel that says
+    /// whether the latest pools meet this condition.
     pub(crate) fn require(&mut self, reached: Option<Reached>) -> watch::Receiver<Verdict> {
         let first_verdict = if reached.is_none() { Some(Ok(())) } else { None };
         let (verdict, receiver) = watch::channel(first_verdict);
@@ -116,7 +117,8 @@ impl Publisher {
         receiver
     }
 
-    /// Returns whether the pools are still withheld because of [`Publisher::require`].
+    /// Returns whether the new process of an upgrade still withholds its pools, because they do not reach all
+    /// applications of the old process yet: see [`Publisher::require`].
     pub(super) fn is_withholding(&self) -> bool {
         self.required.is_some()
     }
@@ -132,9 +134,9 @@ impl Publisher {
         self.start.0 + ELECTION_DELAY
     }
 
-    /// Computes the next pools from the usable members in `roster`, and publishes them unless an upgrade still holds
-    /// them back. `source` is the roster before the offers of removed backends were taken out. Returns `None` if the
-    /// computation panicked.
+    /// Computes the next pools from the usable members in `roster`, and publishes them, unless this is the new process
+    /// of an upgrade and cannot yet reach all applications of the old one. `source` is the roster before the offers of
+    /// removed backends were taken out. Returns `None` if the computation panicked.
     pub(super) async fn update(
         &mut self,
         roster: Arc<Roster>,
@@ -191,8 +193,8 @@ impl Publisher {
     /// Returns the serialized route lists to merge into the next pools: those that other balancers have sent since the
     /// last call, and in the first update also this balancer's saved list. `last` is the current snapshot.
     fn take_route_texts(&mut self, last: &Pools) -> Vec<String> {
-        // Leave the routes from other balancers for a later update while this balancer loads its own saved routes. They
-        // can then be checked against its own.
+        // While this balancer is still loading its own saved routes, postpone the routes from other balancers to a
+        // later update. That update can compare them with the saved ones.
         let is_loading_own_routes = (last.is_provisional && !last.may_lack_routes) || self.is_withholding();
         let mut texts = if is_loading_own_routes { Vec::new() } else { self.known_routes.take() };
 
@@ -202,8 +204,8 @@ impl Publisher {
         texts
     }
 
-    /// Updates the set of nodes that were removed from the cluster: drops those that make an offer again, and adds the
-    /// newly removed ones.
+    /// Updates the set of nodes that were removed from the cluster: forgets those that offer applications again, and
+    /// adds the newly removed ones.
     fn track_removed(&mut self, roster: &Roster, inputs: &PoolInputs) {
         let has_offer = |name: &NodeName| {
             roster.members.iter().any(|member| member.name.as_ref() == Some(name) && member.offer.is_some())
