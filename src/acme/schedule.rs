@@ -43,7 +43,8 @@ const DOMAIN_CHECKS_MAX: usize = 16;
 /// Maximum number of orders at the same time.
 const ORDERS_MAX: usize = 8;
 
-/// Maximum number of other balancers' ACME challenges for which this balancer confirms that it can respond to them.
+/// Maximum number of other balancers' ACME challenges that this balancer confirms it can respond to. Their orders wait
+/// for that confirmation.
 const CONFIRMED_MAX: usize = 32 * ORDERS_MAX;
 
 /// CAs backdate a certificate's `notBefore` by at most this much.
@@ -52,7 +53,7 @@ const BACKDATE_MAX: Duration = minutes(60);
 /// Initial backoff between the checks whether a domain points to this cluster. It doubles after each check.
 const BACKOFF_INITIAL: Duration = Duration::from_millis(100);
 
-/// Maximum backoff between domain checks.
+/// Maximum backoff between the checks whether a domain points to this cluster.
 const BACKOFF_MAX: Duration = Duration::from_secs(60);
 
 /// Maximum backoff between domain checks while the name has a certificate from the current key and CA, and all its
@@ -66,8 +67,8 @@ const PORT_WAIT: Duration = Duration::from_millis(1500);
 /// Backoff after the first, second, third and any later failed order.
 const RETRIES: [Duration; 4] = [minutes(1), minutes(10), minutes(100), minutes(24 * 60)];
 
-/// Maximum backoff between orders while an address of the name is unreachable: a retry may reach another address. It
-/// also applies when the certificate is about to expire.
+/// Maximum backoff between failed certificate orders while one of the domain's addresses is unreachable, because a
+/// retry may reach another address. The same limit applies when the current certificate is about to expire.
 const RETRY_OFTEN: Duration = minutes(60);
 
 /// Time after a certificate's expiry in which failed orders are still retried every [`RETRY_OFTEN`]. Let's Encrypt
@@ -77,7 +78,7 @@ const RETRY_AFTER_EXPIRY: Duration = minutes(30 * 24 * 60);
 /// Backoff of the orders for all names while the CA does not respond.
 const OUTAGE_BACKOFF: Backoff = Backoff::new(minutes(1), minutes(60));
 
-/// Backoff of a name while the DNS provider fails.
+/// Backoff between the certificate orders for one name while calls to the DNS provider fail.
 const PROVIDER_BACKOFF: Backoff = Backoff::new(Duration::from_secs(2), minutes(5));
 
 /// Time after a failed order from which a change of the name's addresses allows a retry, even if the backoff is longer.
@@ -112,10 +113,10 @@ const fn minutes(count: u64) -> Duration {
     Duration::from_secs(60 * count)
 }
 
-/// A task to start.
+/// A task that the certificate scheduler tells its caller to start.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Action {
-    /// Run the domain check.
+    /// Check whether the name points to this cluster, so that its certificate can be ordered.
     CheckDomain(CertificateName),
     /// Order a certificate.
     Order(CertificateName),
@@ -135,7 +136,8 @@ fn entries(others: &Others) -> impl Iterator<Item = &Entry> {
     others.values().flat_map(|(_, index)| &index.entries)
 }
 
-/// The scheduler: the state of all names and balancers.
+/// The state of the certificate scheduler, which decides when the certificate for each name is ordered, and by which
+/// balancer.
 #[derive(Debug, Default)]
 pub(super) struct Core {
     names: BTreeMap<CertificateName, Name>,
@@ -295,7 +297,7 @@ impl Core {
     }
 
     /// Sets all certificates that this balancer has. Each item is the name, `notBefore`, `notAfter`, and whether the
-    /// certificate comes from the configured CA and the current cluster key.
+    /// certificate was issued by the configured CA for a key derived from the current cluster key.
     pub(super) fn set_certificates<'a>(
         &mut self,
         certificates: impl Iterator<Item = (&'a CertificateName, SystemTime, SystemTime, Fit)>,
@@ -313,7 +315,8 @@ impl Core {
                 continue;
             }
 
-            // Count a recent certificate against the quota, because another balancer may have ordered it.
+            // Count a recently issued certificate against the quota that protects the CA's rate limit. Another balancer
+            // may have ordered it, and the limit applies to all balancers together.
             if state.is_limited() && now.clock < not_before + BACKDATE_MAX + quota::PERIOD {
                 self.quota.add(name, state.backend.unwrap_or(Claimant(0)), now.instant);
             }
@@ -384,8 +387,8 @@ impl Core {
         Some(name.clone())
     }
 
-    /// Returns when to retry the request for the CA's time. `None` if the time is known, or was not requested yet: the
-    /// first ARI request then follows soon.
+    /// Returns when to ask the CA again for its current time, which is needed before a renewal. `None` if that time is
+    /// known, or was never requested: the first request for renewal information (ARI) will fetch it soon.
     fn date_due(&self, now: Now) -> Option<Instant> {
         if now.is_from_ca {
             return None;
@@ -505,12 +508,14 @@ impl Core {
         self.names.get(name).is_some_and(Name::uses_dns_01)
     }
 
-    /// Returns the results of earlier attempts that decide whether the next domain check of a name may choose `dns-01`.
+    /// Returns the results of earlier attempts to get a certificate for `name`. They decide whether the next attempt
+    /// may use the `dns-01` challenge.
     pub(super) fn history(&self, name: &CertificateName, now: Now) -> History {
         self.names.get(name).map(|state| state.history(now)).unwrap_or_default()
     }
 
-    /// Returns the URL of an order for the name that may still lead to a certificate.
+    /// Returns the URL of an unfinished ACME order for `name`, if an earlier attempt has left one that may still yield
+    /// a certificate.
     pub(super) fn unfinished(&self, name: &CertificateName) -> Option<String> {
         let state = self.names.get(name)?;
         let newest = state.provider_failure.as_ref().and_then(|failure| failure.unfinished.clone());
@@ -566,8 +571,8 @@ impl Core {
             state.failing_since = (is_wanted && !finding.is_ready()).then_some(since);
         }
 
-        // Forget the DNS provider's last failure unless an order is about to start. Only an order would show whether
-        // the provider works again.
+        // Forget the DNS provider's last failure unless a certificate order is about to start. Only an order shows
+        // whether the provider works again, so without one the failure would never be cleared.
         if !state.is_ready {
             state.provider_failure = None;
         }
@@ -654,7 +659,8 @@ impl Core {
         self.names.iter().filter(is_pending).map(|(name, _)| name.clone()).collect()
     }
 
-    /// Returns the names for which every active balancer has a certificate, unless this balancer's has expired.
+    /// Returns the names for which every active balancer has a certificate. Leaves out a name if this balancer's own
+    /// certificate for it has expired.
     pub(super) fn everywhere(&self, now: Now) -> Vec<CertificateName> {
         let mut counts: BTreeMap<&CertificateName, usize> = BTreeMap::new();
         for (node, (_, index)) in self.others.iter().filter(|(node, _)| self.balancers.contains_key(node)) {

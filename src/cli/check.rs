@@ -67,8 +67,8 @@ fn check_invitation(config: &Config) -> Result<(), ExitReason> {
     let internal = Config { apps: internal_apps, ..config.clone() };
 
     if scrimp_config::check_permissions(&[], &[], &internal).is_err() {
-        // Report the error for the whole configuration, so that the invitation that it suggests also has any missing
-        // domains.
+        // Check the whole configuration again to build the error. It suggests a new invitation, which should also allow
+        // any domains that the current one lacks.
         scrimp_config::check_permissions(&[], &[], config).map_err(ExitReason::Invalid)?;
     }
 
@@ -105,7 +105,8 @@ async fn is_shared_with_backend(config: &Config) -> Result<bool, ExitReason> {
     }
 }
 
-/// Returns a note for each of the balancer's keys that the backend's service on this machine can read.
+/// Returns a note for each file with a secret of the balancer, such as a private key or an API token, that the user of
+/// this machine's backend service can read.
 fn readable_key_notes(config: &Config) -> String {
     if !Unit::is_chosen(Role::Backend) {
         return String::new();

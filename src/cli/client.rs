@@ -29,7 +29,7 @@ const BODY_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// Maximum number of characters of a response body that are quoted in an error message.
 const REASON_CHARS_MAX: usize = 200;
 
-/// A client for one admin address. Each request opens a new connection.
+/// A client for the admin API of one node. Each request opens a new connection.
 #[derive(Debug, Clone)]
 pub struct Client {
     address: AdminAddr,

@@ -39,7 +39,7 @@ pub struct SiteFile {
 }
 
 impl SiteFile {
-    /// Returns the path of a site in [`ETC`].
+    /// Returns the path at which the file of the site `name` is saved, below the configuration directory [`ETC`].
     #[must_use]
     pub fn installed_path(name: &SiteName) -> PathBuf {
         Path::new(ETC).join(SITES_D).join(format!("{name}.toml"))
@@ -91,11 +91,11 @@ impl SiteFile {
 /// The paths that the file with a site's environment variables has in the three stages of a deploy.
 #[derive(Debug, Clone)]
 pub struct VariableFiles {
-    /// The path while the deploy tries the new release.
+    /// The path of the site's environment file while a deploy is still testing the new release.
     pub candidate: PathBuf,
-    /// The path while the deploy saves the site.
+    /// The temporary path of the site's environment file while a deploy saves the site's configuration.
     pub staged: PathBuf,
-    /// The path after the deploy: `NAME.env`.
+    /// The final path of the site's environment file after a deploy: `NAME.env`.
     pub installed: PathBuf,
 }
 
@@ -122,7 +122,8 @@ pub(super) struct Site<'n> {
     pub(super) is_fully_parsed: bool,
     /// The directory of the site's release, if it was deployed.
     pub(super) release: Option<PathBuf>,
-    /// The possible paths of its environment variables: see [`VariableFiles`].
+    /// The paths at which the site's environment file may be, depending on the stage of a deploy: see
+    /// [`VariableFiles`].
     pub(super) variables: Vec<PathBuf>,
 }
 

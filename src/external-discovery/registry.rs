@@ -21,15 +21,15 @@ const POD_SERVER: &str = "kubernetes.default.svc";
 /// The kind of a registry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Kind {
-    /// etcd. The list consists of the values of all keys with a prefix.
+    /// etcd. The backends are the values of all keys with a given prefix.
     Etcd,
-    /// Consul. The list consists of the healthy instances of a service.
+    /// Consul. The backends are the healthy instances of a service.
     Consul,
-    /// Redis. The list consists of the members of a set.
+    /// Redis. The backends are the members of a set.
     Redis,
-    /// ZooKeeper. The list consists of the data of a znode's children.
+    /// ZooKeeper. Each child of a given znode has a backend as its data.
     ZooKeeper,
-    /// Kubernetes. The list consists of the ready endpoints of a service, written `NAMESPACE/SERVICE`.
+    /// Kubernetes. The backends are the ready endpoints of a service, written `NAMESPACE/SERVICE`.
     Kubernetes,
 }
 
@@ -252,7 +252,7 @@ mod tests {
         let etcd = parse("etcd://me@10.0.0.9/web/?ca=/etc/ca.pem&password=/etc/secret").unwrap();
         assert_eq!((etcd.servers[0].0.as_str(), etcd.servers[0].1, etcd.key.as_str()), ("10.0.0.9", 2379, "web/"));
         assert_eq!((etcd.user.as_deref(), etcd.secret.as_deref()), (Some("me"), Some(Path::new("/etc/secret"))));
-        // The URL is displayed without its user and its files.
+        // The URL is displayed without its user name and without the options that specify files.
         assert_eq!(etcd.to_string(), "etcd://10.0.0.9:2379/web/");
 
         assert_eq!(parse("redis://[fd00::1]:7000/web").unwrap().to_string(), "redis://[fd00::1]:7000/web");

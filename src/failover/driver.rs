@@ -33,8 +33,8 @@ pub struct Handle {
     pub settings: watch::Sender<Settings>,
     /// The results of probing the balancers' ready path (their readiness URL), by address.
     pub probes: watch::Sender<Arc<Probes>>,
-    /// The addresses to which DNS records and floating addresses lead. They are probed even if they belong to no known
-    /// balancer.
+    /// The IP addresses to which the DNS records and floating IPs currently lead clients. Their readiness is probed
+    /// even if they belong to no known balancer.
     pub suspects: watch::Sender<BTreeSet<IpAddr>>,
     /// Whether a floating IP address or a DNS record leads new clients to this balancer.
     pub assignment: watch::Sender<Assignment>,
@@ -69,7 +69,7 @@ impl Handle {
     }
 }
 
-/// The failover of one balancer.
+/// Runs the failover on one balancer: keeps the floating IP and the DNS records pointing to balancers that are ready.
 #[derive(Debug)]
 pub struct Driver {
     /// The name of the cluster, for the TXT records that mark its address records.
@@ -78,7 +78,7 @@ pub struct Driver {
     pub node: NodeName,
     /// The state of this balancer and of the others.
     pub balancers: Balancers,
-    /// The channels to the other parts.
+    /// The channels between the failover and the rest of this balancer.
     pub handle: Handle,
 }
 

@@ -45,7 +45,8 @@ pub(crate) fn user(text: &str) -> Option<&str> {
     })
 }
 
-/// Selects the workers of one generation. The newest worker of each master is current, and all others are old.
+/// Returns either the current or the old HAProxy workers, as `generation` says. The newest worker of each master
+/// process is current, and all others are old.
 fn select(processes: &[Process], generation: Generation) -> BTreeSet<Worker> {
     let ours = || processes.iter().filter(|process| process.loads_target);
     let is_worker = |process: &&Process| ours().any(|master| master.id == process.parent);
@@ -164,7 +165,7 @@ pub fn conflicting_port(check: &[String], target: &Path, text: &str) -> Option<(
     })
 }
 
-/// Whether a configuration opens a port on all addresses.
+/// Whether the HAProxy configuration `text` listens on `port` at all addresses.
 #[must_use]
 pub fn opens(text: &str, port: u16) -> bool {
     open_ports(text).into_iter().any(|(_, open)| open == port)

@@ -45,7 +45,7 @@ impl<'a> Handshake<'a> {
     }
 }
 
-/// The side that has received a valid request.
+/// The side of a Noise handshake that has received a valid request, and can now respond.
 pub(super) struct Responder(HandshakeState);
 
 impl Responder {
@@ -55,7 +55,7 @@ impl Responder {
     }
 }
 
-/// The side that has sent a request.
+/// The side of a Noise handshake that has sent the request, and waits for the response.
 pub(super) struct Initiator(HandshakeState);
 
 impl Initiator {

@@ -201,7 +201,7 @@ pub struct Envelopes {
 /// The sets of cluster keys that the receiver may have. The legitimate sender has the keys 1 and 2.
 const RINGS: [&[u8]; 5] = [&[1], &[2], &[1, 2], &[2, 1], &[1, 2, 4]];
 
-/// The number of opened envelopes that are kept to test replays.
+/// The number of successfully decrypted messages (envelopes) that the fuzzer keeps in order to replay them.
 const OPENED_MAX: usize = 16;
 
 impl Default for Envelopes {
@@ -320,10 +320,10 @@ static FEW: LazyLock<Vec<(NodeId, Arc<Pass>)>> = LazyLock::new(|| {
     (0..8).map(|number| (RunSecret([number; 16]).node(), pass(number))).collect()
 });
 
-/// The maximum number of steps in a run.
+/// The maximum number of instructions that one fuzzer input applies to the node under test.
 const STEPS_MAX: usize = 256;
 
-/// A running node with a virtual clock.
+/// The gossip node that the fuzzer tests, with a virtual clock.
 pub struct Live {
     core: Core,
     now: Instant,
@@ -446,8 +446,8 @@ impl Live {
         self.act(64 + 8 * self.others);
     }
 
-    /// Returns the sender that decryption would have reported for this message. Every second node of [`FEW`] counts as
-    /// an invited backend.
+    /// Returns the authenticated sender of the message `bytes`, as decryption would have reported it: the fuzzer skips
+    /// encryption. Every second node of [`FEW`] is treated as a backend that joined by invitation.
     fn sender(&self, bytes: &[u8]) -> Sender {
         let inner = message::split_hop(bytes).map_or(bytes, |(_, inner)| inner);
         let node = message::decode(inner).map(|(stamp, _)| stamp.node);
@@ -473,7 +473,8 @@ impl Live {
         }
     }
 
-    /// Drains and checks the node's effects after one step. There may be at most `limit` of them.
+    /// Takes and checks the outputs (effects) that the node has queued, such as datagrams to send. Panics if there are
+    /// more than `limit`.
     fn act(&mut self, limit: usize) {
         let mut count = 0;
         while let Some(effect) = self.core.next_effect() {
@@ -569,7 +570,8 @@ impl Live {
         message::encode(&stamp, body)
     }
 
-    /// Generates a record, usually that of the node `from`. `number` selects its version and its second address.
+    /// Generates a gossiped member record, usually that of the node `from`. `number` selects the record's version, and
+    /// whether it has a second address.
     fn record(&self, from: Identity, number: u64, script: &mut Script<'_>) -> Record {
         let apps = apps(script);
         let states = apps.iter().map(|_| state(script.byte())).collect();

@@ -18,17 +18,19 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
-/// Interval between tests of a port that is open, or of a blocked port on a private network.
+/// Interval between connect tests of a tunnelled application's port, while that port is open, or is blocked on a
+/// private network.
 const INTERVAL: Duration = Duration::from_secs(5);
 
 /// Interval between connect tests of a tunnelled application's port at a public address, while that port is closed as
 /// it should be.
 const INTERVAL_WHILE_SAFE: Duration = Duration::from_secs(30);
 
-/// Maximum number of ports that are tested at the same time.
+/// Maximum number of concurrent connect tests of tunnelled applications' ports.
 const TESTS_MAX: usize = 4;
 
-/// Publishes the tunnelled endpoints of `pools` whose ports are open, until `closed`.
+/// Tests which tunnelled applications in `pools` also accept direct connections at their node's address, and publishes
+/// them in `open`. Runs until `closed` is cancelled.
 pub async fn run(
     mut pools: watch::Receiver<Arc<Pools>>,
     open: watch::Sender<Arc<HashSet<EndpointKey>>>,
@@ -78,7 +80,7 @@ struct Port {
     address: SocketAddr,
     is_public: bool,
     is_open: bool,
-    /// The time of the next test. `None` while a test is running.
+    /// When to test next whether the port accepts connections. `None` while a test is running.
     due: Option<Instant>,
 }
 

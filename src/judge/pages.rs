@@ -28,12 +28,13 @@ impl PageKey {
     }
 }
 
-/// The reason for a page check, the most urgent first. An attacker who makes up paths can cause only `Late`.
+/// Why a page (URL path) is queued for a test request to a backend, the most urgent reason first. An attacker who
+/// requests made-up paths can cause only `Late`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Reason {
     /// A newly deployed program has failed to serve the page, while the previous version has served it.
     Regressed,
-    /// The page has worked before, or belongs to the smoke test.
+    /// The page is expected to work: it has been served successfully before, or belongs to the smoke test.
     MustWork,
     /// A newly deployed program has responded late to a request for the page.
     Late,
@@ -46,11 +47,11 @@ pub(crate) struct Entry {
     pub(crate) reason: Option<Reason>,
     /// When a visitor's request last caused a check of this page to be queued.
     reported: Instant,
-    /// The earliest time for the next check.
+    /// The earliest time at which this page may be tested again.
     rests_until: Instant,
     pub(crate) broken: Option<Outlier>,
-    /// The number of checks in which the page failed and no other backend served it either, and the result of the
-    /// latest.
+    /// How often this page has failed a check while no other backend served it either, and the result of the latest
+    /// such check.
     failures: Option<(u32, PageResult)>,
 }
 
@@ -132,8 +133,8 @@ impl Pages {
     pub(crate) fn conclude(&mut self, page: &Arc<Page>, conclusion: Conclusion, now: Instant) {
         let is_checked_page = |entry: &Entry| Arc::ptr_eq(&entry.page, page);
 
-        // A more urgent page may have replaced this page's entry during the check. Restore the entry if the check has
-        // proved the backend broken, so that the proof is not lost.
+        // While this page was being checked, a more urgent page may have taken its place in the queue. Put it back if
+        // the check has shown the backend to be broken, so that this finding is not lost.
         if matches!(conclusion, Conclusion::Broken(_)) && !self.0.values().any(is_checked_page) {
             self.0.insert(PageKey::of(page), Entry::new(Arc::clone(page), Reason::Regressed, now));
         }

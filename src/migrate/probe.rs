@@ -10,44 +10,47 @@ use scrimp_model::name::PathPrefix;
 
 use crate::pattern::{End, Pattern};
 
-/// A name that no configuration mentions.
+/// A placeholder in the path of a sample request. It stands for any name that the old server's configuration does not
+/// mention.
 const OTHER: &str = "…";
 
-/// A method that no configuration mentions.
+/// A placeholder in a sample request. It stands for any HTTP method that the old server's configuration does not
+/// mention.
 const OTHER_METHOD: &str = "OTHER";
 
-/// Maximum number of probes of one site.
+/// Maximum number of sample requests (probes) that are generated to migrate one site.
 const PROBES_MAX: usize = 20_000;
 
-/// How the path of a probe relates to a path of the configuration, such as `/a`.
+/// How the path of a sample request relates to the configured path from which it is derived, such as `/a`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Shape {
-    /// The path itself, without a trailing slash: `/a`.
+    /// The configured path itself, without a trailing slash: `/a`.
     Bare,
-    /// Any path below it: `/a/…`.
+    /// Any path below the configured path: `/a/…`.
     Below,
-    /// The path with a trailing slash: `/a/`.
+    /// The configured path with a trailing slash: `/a/`.
     Slash,
-    /// A dotfile below the path: `/a/.…`.
+    /// A dotfile below the configured path: `/a/.…`.
     Hidden,
-    /// The path with a longer last segment: `/a…`, such as `/a.json`. No route or rule can select these paths, because
-    /// scrimp matches whole segments.
+    /// The configured path with a longer last segment, such as `/a.json` for `/a`. No route or rule can select these
+    /// paths, because scrimp matches whole segments.
     Suffixed,
 }
 
-/// A sample request.
+/// A sample request, used to find out how the old server's configuration handles one kind of request.
 #[derive(Debug, Clone)]
 pub(super) struct Probe {
     pub(super) path: String,
     pub(super) method: String,
-    /// The path of the configuration from which this probe is derived, without a trailing slash.
+    /// The path in the old server's configuration from which this sample request is derived, without a trailing slash.
     pub(super) base: String,
     pub(super) shape: Shape,
     /// The file extensions and methods that this sample request represents, as a rule with only these conditions.
     pub(super) conditions: Rule,
     /// Whether a letter of the path is in a different case than in the configuration.
     pub(super) has_other_case: bool,
-    /// Whether the configuration mentions exactly this path. `/` always counts as mentioned.
+    /// Whether the old server's configuration mentions exactly the path of this sample request. `/` always counts as
+    /// mentioned.
     pub(super) is_mentioned: bool,
 }
 
@@ -112,19 +115,20 @@ impl Mentions {
         self.extensions.extend(extensions.into_values());
     }
 
-    /// Adds methods that the old server treats alike.
+    /// Records a group of HTTP methods that the configuration being migrated treats alike.
     pub(super) fn add_methods<'m>(&mut self, methods: impl Iterator<Item = &'m str>) {
         let methods: Vec<String> = methods.map(str::to_owned).collect();
 
-        // scrimp's rules for GET also match HEAD, so HEAD needs a probe of its own to reveal a difference.
+        // scrimp's rules for GET also match HEAD, which the old server may treat differently. Give HEAD a sample
+        // request of its own to reveal that.
         if methods.iter().any(|method| method == "GET") {
             self.methods.push(vec!["HEAD".to_owned()]);
         }
         self.methods.push(methods);
     }
 
-    /// Returns the probes, the most general first. Probes with the same `base` are adjacent. Returns `None` if there
-    /// would be more than [`PROBES_MAX`].
+    /// Returns the sample requests (probes) for a site, the most general first. Those derived from the same configured
+    /// path (`base`) are adjacent. Returns `None` if there would be more than [`PROBES_MAX`].
     pub(super) fn probes(&self) -> Option<Vec<Probe>> {
         let paths = self.paths.iter().filter(|path| path.starts_with('/'));
         let bases: BTreeSet<&str> = paths.map(|path| path.strip_suffix('/').unwrap_or(path)).chain([""]).collect();
@@ -178,7 +182,8 @@ impl Mentions {
         endings
     }
 
-    /// Returns the probe for one spelling of `base`, one ending and one group of methods.
+    /// Builds the sample request whose path is `spelling` (the configured path `base`, perhaps in another letter case)
+    /// followed by `ending`, and which represents the group `methods`.
     fn probe(&self, base: &str, spelling: &str, ending: &Ending<'_>, methods: &[&str]) -> Probe {
         let Ending { shape, suffix, extensions } = ending;
         let path = format!("{spelling}{suffix}");

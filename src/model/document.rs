@@ -11,7 +11,7 @@ use crate::member::NodeId;
 /// Identifies a document by its content: the first half of its SHA-256 digest.
 pub type DocumentDigest = [u8; 16];
 
-/// The subject of a set of documents. Its number is part of the wire format.
+/// The subject of a set of documents that balancers fetch from each other. The discriminant is part of the wire format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Topic {
     /// The state that a balancer shares with the others, such as its readiness.
@@ -38,12 +38,12 @@ pub type Indexes = BTreeMap<NodeId, DocumentDigest>;
 /// Maximum length of a document in bytes.
 pub const DOCUMENT_BYTES_MAX: usize = 64 * 1024;
 
-/// The documents that a balancer offers to the others.
+/// The documents on one topic, such as certificates, that a balancer makes available for the other balancers to fetch.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Documents {
     /// The digest of the index, which is the document that lists all other documents.
     pub index: DocumentDigest,
-    /// All documents.
+    /// The content of each document, including the index, by its digest.
     pub all: HashMap<DocumentDigest, Arc<[u8]>>,
 }
 
@@ -54,7 +54,8 @@ impl Documents {
         self.all.insert(self.index, bytes.into());
     }
 
-    /// Returns the document with this digest, or the index if `digest` is empty.
+    /// Returns the document with this digest. An empty `digest` selects the index, which is the document that lists all
+    /// others.
     #[must_use]
     pub fn get(&self, digest: &[u8]) -> Option<&Arc<[u8]>> {
         self.all.get(if digest.is_empty() { &self.index[..] } else { digest })

@@ -298,10 +298,10 @@ impl fmt::Display for Hostname {
     }
 }
 
-/// The host of a fixed seed or of a listed backend.
+/// An IP address or host name: that of a configured seed node, or of a backend from service discovery.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Host {
-    /// An address.
+    /// An IP address.
     Ip(IpAddr),
     /// A host name, which the system's resolver looks up.
     Name(Hostname),

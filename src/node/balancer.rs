@@ -44,7 +44,8 @@ use crate::upgrade::check::Reached;
 /// Minimum time that other balancers get at a shutdown to finish their requests to the applications of this machine.
 const DRAIN_MIN: Duration = Duration::from_secs(5);
 
-/// Timeout for nginx or HAProxy to load a new file. It includes the delay between reloads, and the check of the file.
+/// Timeout for nginx or HAProxy to load a newly generated configuration. It allows for the minimum delay between
+/// reloads, and for validating the file.
 const RELOAD_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Runs a balancer until a stop signal, or until a new process replaces it.
@@ -191,8 +192,8 @@ impl Balancer {
             let _ = timeout(RELOAD_TIMEOUT, tunnel.aliases.wait_until_none_lingers()).await;
         }
 
-        // Rewrite the state file that lists the drained applications. If it were damaged, the new process would drain
-        // all databases.
+        // Make sure that the state file with the drained applications is up to date. If the new process found it
+        // damaged, it would drain all databases, because another machine may have become their primary.
         let _ = routing.offering.save_drains();
 
         let mut sockets = self.output.sockets()?;
@@ -268,8 +269,8 @@ impl Balancer {
     }
 }
 
-/// Publishes the settings in which all balancers must agree: to the other balancers, which compare them, and to the
-/// inviter, which hands them to a new balancer.
+/// Publishes the settings on which all balancers must agree. The other balancers get them to compare with their own,
+/// and the service that handles invitations gets them to pass on to a balancer that joins.
 fn share_settings(node: &Node) {
     let settings = node.config.lb.shared();
     node.balancers.publish(|state| state.settings = settings.iter().map(SharedSetting::brief).collect());

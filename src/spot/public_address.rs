@@ -22,7 +22,7 @@ const AZURE_STANDARD_PATH: &str = "/metadata/loadbalancer?api-version=2020-10-01
 /// A client that queries a metadata service for the public address of this machine.
 pub struct PublicAddress {
     endpoint: Endpoint,
-    /// `None` until the cloud is detected.
+    /// The cloud whose metadata service is queried. `None` until it is detected.
     cloud: Option<Cloud>,
     session: AwsSession,
 }

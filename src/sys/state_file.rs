@@ -19,7 +19,7 @@ const UNREADABLE: &str = "unreadable";
 /// The result of reading a document from a file or a store. It distinguishes an unreadable document from a missing one.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Stored<T> {
-    /// The document does not exist.
+    /// The file or stored document does not exist.
     Missing,
     /// The parsed content of the document.
     Read(T),

@@ -1,4 +1,5 @@
-//! The backend's side of the tunnel: keeps spare connections to each balancer.
+//! The backend's side of the tunnel: keeps idle connections open to each balancer, through which the balancer reaches
+//! this node's applications.
 
 pub(crate) mod dialer;
 

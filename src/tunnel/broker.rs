@@ -49,11 +49,12 @@ const CONNECTIONS_PER_PASS: usize = 512;
 /// idle.
 const CONNECTIONS_MAX: u64 = 2048;
 
-/// The number of connections is also limited to the process's file descriptor limit divided by this number.
+/// The connections that a balancer relays to internal applications are limited to its file descriptor limit divided by
+/// this number.
 const DESCRIPTORS_PER_CONNECTION: u64 = 8;
 
-/// Maximum number of watches (connections that report the availability of applications) of one node. A process needs
-/// two while it replaces its watch, and a node has several processes during upgrades.
+/// Maximum number of connections on which one node subscribes to the availability of internal applications (watches). A
+/// process needs two while it replaces its subscription, and a node has several processes during upgrades.
 const WATCHES_PER_PASS: usize = 8;
 
 /// Maximum number of watches (connections that report the availability of applications) of all nodes together. Also the
@@ -99,7 +100,7 @@ pub struct Broker {
     pools: watch::Receiver<Arc<Pools>>,
     /// Cancelled when this balancer stops.
     stopping: CancellationToken,
-    /// Has one task for each connection in use.
+    /// Tracks one task for each connection that is being relayed to an internal application.
     open: TaskTracker,
     reports: watch::Sender<Arc<Vec<UseReport>>>,
 }

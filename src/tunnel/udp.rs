@@ -44,13 +44,15 @@ use crate::{Tunnels, raise_descriptor_limit};
 /// Buffer size, larger than any datagram.
 const DATAGRAM_BYTES: usize = 64 * 1024;
 
-/// Maximum number of flows in one connection. Each takes one of the backend's 28,232 ephemeral ports.
+/// Maximum number of UDP flows in one tunnel connection. Each takes one of the backend's 28,232 ephemeral ports.
 const FLOWS_MAX: usize = 8192;
 
-/// The flows of one connection may use at most an eighth of the backend's hard limit of file descriptors.
+/// The UDP flows of one tunnel connection may use at most the backend's hard limit of file descriptors divided by this
+/// number.
 const DESCRIPTORS_PART: u64 = 8;
 
-/// Number of open file descriptors at which the usual soft limit of 1,024 is raised.
+/// Once the sockets of UDP flows bring the process to this many open file descriptors, it raises its soft limit, which
+/// is usually 1,024.
 const MANY_DESCRIPTORS: RawFd = 128;
 
 /// Timeout for the tunnel connection to open. The datagrams wait in the socket meanwhile.
@@ -68,8 +70,8 @@ const REFUSAL_TIME: Duration = Duration::from_millis(250);
 /// datagrams wait in the socket meanwhile.
 const LAST_RESPONSES_TIME: Duration = Duration::from_secs(1);
 
-/// Time after which the balancer checks again which local user owns the socket of a flow. The socket may have been
-/// closed, and another user may have taken its port.
+/// How long a local sender stays permitted to send datagrams into a tunnel before the balancer checks again which user
+/// owns its socket. The socket may have been closed, and another user may have taken its port.
 const ADMISSION_TIME: Duration = Duration::from_secs(1);
 
 /// Forwards the datagrams that arrive at an alias to `target`, and the responses back. A flow expires after the time
@@ -160,7 +162,8 @@ async fn connect_and_forward(
             () = outdated => {}
         }
 
-        // The target has changed or is gone. Keep the connection open for the responses that are still on their way.
+        // The backend behind this loopback socket has changed or is gone. Keep the tunnel connection open for the
+        // responses that are still on their way.
         sleep(if tunnels.is_closed() { UDP_UPGRADE_GRACE } else { LAST_RESPONSES_TIME }).await;
         Ok(())
     };

@@ -1,8 +1,10 @@
-//! The side of a backend that uses internal applications: passes each connection of its programs to a balancer.
+//! The client side of internal applications: passes the connections of a backend's programs to a balancer, which relays
+//! them to the application.
 //!
-//! The node keeps a watch at each balancer: a connection on which the balancer reports whether the applications are
-//! available there. A program's connection goes to the nearest balancer that has its application. After 1 s without a
-//! reply, it also tries the next balancer. That is safe, because no byte of the program is sent before the reply.
+//! The node keeps a *watch* connection to each balancer, on which the balancer reports whether it can reach the
+//! applications. A program's connection goes to the nearest balancer that can reach its application. After 1 s without
+//! a reply, the node also tries the next balancer. That is safe, because none of the program's data is sent before the
+//! reply.
 
 mod drops;
 mod listeners;
@@ -55,14 +57,16 @@ const WATCH_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration
 /// Time without a reply from a balancer after which the next balancer is tried in parallel.
 const HEDGE_DELAY: Duration = Duration::from_secs(1);
 
-/// Delay before a connection tries a balancer again that has failed it. Also the delay after a failed accept.
+/// Delay before a balancer is tried again after it has failed to connect a program to an internal application. Also the
+/// delay after a failed `accept`.
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 
 /// Delay before a balancer is tried again after a refusal at a connection limit. It is long, because each attempt costs
 /// the balancer a TLS handshake.
 const FULL_DELAY: Duration = Duration::from_secs(2);
 
-/// Interval at which a waiting connection looks for a balancer, or checks whether its program has closed it.
+/// While a program's connection to an internal application waits for a balancer, the interval at which to look for one
+/// again, and to check whether the program has closed the connection.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 const CANNOT_LISTEN: Kind = Kind::new("use-port", Alerting::Never);
@@ -83,7 +87,8 @@ struct Balancer {
     is_down: bool,
     /// Makes the watch task reconnect at once, to find out whether the balancer still responds.
     recheck: Arc<Notify>,
-    /// When the balancer last closed a watch connection, as happens when its process dies.
+    /// When the balancer last closed the connection on which it reports the availability of applications, as happens
+    /// when its process dies.
     watch_broke_at: Option<Instant>,
 }
 
@@ -342,7 +347,8 @@ impl InternalClient {
         }
     }
 
-    /// Relays one connection. A failure reaches the program as a reset.
+    /// Relays one connection of a local program to the internal application `app`, through a balancer. On a failure,
+    /// resets the program's connection.
     async fn serve(
         self,
         app: AppName,
@@ -389,8 +395,8 @@ impl InternalClient {
         }
     }
 
-    /// Whether the watch connection to a balancer broke within 500 ms of now, which suggests that its process has died.
-    /// Waits for 500 ms to find out.
+    /// Returns whether the process of `balancer` seems to have just died: the connection on which it reports the
+    /// availability of applications broke within 500 ms before or after this call. Waits for 500 ms to find out.
     async fn has_just_died(&self, balancer: Option<SocketAddr>) -> bool {
         /// The largest expected gap between the closes of two connections of a dead process. Its kernel closes them
         /// together, but one packet may be lost.
@@ -431,7 +437,8 @@ impl InternalClient {
             };
             match dialed {
                 Ok(Dialed { stream, states, .. }) if states == [Availability::Ready] => {
-                    // Demote the balancers that were tried earlier and have still not replied.
+                    // Make the balancers that were tried earlier, and have still not replied, the last choice for new
+                    // connections.
                     trying.iter().take_while(|slower| **slower != address).for_each(|slower| self.doubt(*slower));
                     return Some(stream);
                 }

@@ -124,8 +124,8 @@ fn quantiles_are_right_in_each_range() {
         let quick = lb.add("web", "a", 1);
         let slow = lb.add("web", "b", 2);
 
-        // All slow responses fall into the first time bucket of 2 s. In the longer buckets of the other ranges they are
-        // 2 % of the responses, and so determine p99.
+        // Serve all slow responses within the first 2 s, which is one time bucket of the shortest range. The other
+        // ranges have longer buckets, in which the slow responses make up 2 % and so determine p99.
         serve(&slow, 4, 200, millis * 5);
         for _ in 0..4 {
             serve(&quick, 49, 200, millis);

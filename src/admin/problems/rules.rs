@@ -18,7 +18,8 @@ const BACKENDS_DIFFER: Kind = Kind::new("backends-differ", Alerting::Never).show
 /// required key makes the balancer refuse the offer instead.
 const UNKNOWN_SETTING: Kind = Kind::new("unknown-setting", Alerting::Never);
 
-/// The problem that any client can forge the address that the keys `clients` and `rate` check.
+/// The problem that any client can forge its IP address, and so bypass the allowlist (`clients`) and the rate limit
+/// (`rate`).
 const FORGEABLE_CLIENT: Kind = Kind::new("forgeable-client", Alerting::Never);
 
 /// The problem that an application responds with 503, because its login server is missing. Logging is delayed, so that

@@ -38,7 +38,8 @@ const NOT_READY_WAIT: Duration = Duration::from_secs(2);
 /// replaced. The delay is needed because balancers take up to about 2 s to notice a change of a backend.
 const FEWER_APPS_WAIT: Duration = Duration::from_secs(5);
 
-/// Time for which an address of no known balancer must fail its probes before it is replaced or reported.
+/// How long a DNS record or the floating IP may lead to an address that fails its probes and belongs to no known
+/// balancer, before the failover replaces that address or warns about it.
 pub(super) const UNKNOWN_WAIT: Duration = Duration::from_secs(10);
 
 /// Delay between the attempts of different balancers at the same repair. Ready balancers take turns in the order of
@@ -166,7 +167,8 @@ impl PeerChange {
     }
 }
 
-/// Tracks the status of this balancer and of the others.
+/// The failure detector of the failover. Tracks the status of all balancers, to decide when one must lose its DNS
+/// record or the floating IP.
 #[derive(Debug)]
 pub(super) struct Detector {
     node: NodeName,
@@ -181,12 +183,12 @@ pub(super) struct Detector {
     /// The time until which this balancer counts as not ready after it has lost its floating IP or DNS record: see
     /// [`LOSS_HOLD`].
     held_until: Option<Instant>,
-    /// The other balancers that the gossip or a probe hears.
+    /// The other balancers that are alive according to the gossip, or respond to a probe.
     peers: Vec<Peer>,
     /// The time since which a ready peer [reaches more or fewer applications](Peer::has_other_apps) than this balancer.
     apps_differ_since: Option<Instant>,
-    /// The last time at which the floating IP may have moved because one balancer had reached more applications than
-    /// another for long enough.
+    /// The last time at which a balancer may have taken the floating IP from another because it reached more
+    /// applications. It tells such a move from an unexpected loss of the IP.
     apps_differed_at: Option<Instant>,
     histories: BTreeMap<RecordOwner, History>,
 }
@@ -344,8 +346,9 @@ impl Detector {
             probed_addresses().filter_map(|probed| self.balancer_response(facts, owner, balancer, *probed)).max();
         let is_probed = probed_addresses().any(|probed| facts.probes.contains_key(probed));
 
-        // A balancer may not have looked up its id at the cloud provider yet. So if `owner` is such a machine id, any
-        // present member with the name in the probe response verifies that response.
+        // Trust a probe response only if a live member with the name in it runs on the probed machine. If `owner` is a
+        // cloud provider's machine id, the name alone is enough, because that member may not have looked up its machine
+        // id yet.
         let is_machine = matches!(owner, RecordOwner::Machine(_));
         let is_verified = |name: &NodeName| {
             let mut members = facts.others.iter().filter(|other| other.is_present() && other.name == *name);
@@ -477,9 +480,9 @@ impl Detector {
         Some((turn, Reason::FewerApps(self.balancer(owner)?.clone())))
     }
 
-    /// Returns the last time at which another balancer may have moved the floating IP to itself because it reached more
-    /// applications than the holder. That balancer can notice the difference sooner than this one, so assume that it
-    /// may act after only half of [`FEWER_APPS_WAIT`].
+    /// Returns the last time at which another balancer may have taken the floating IP because it reached more
+    /// applications than the IP's holder. That balancer may have noticed the difference before this one did, so assume
+    /// that it can act after only half of [`FEWER_APPS_WAIT`].
     pub(super) fn apps_differed_at(&self, now: Instant) -> Option<Instant> {
         let has_lasted = self.apps_differ_since.is_some_and(|since| now >= since + FEWER_APPS_WAIT / 2);
         if has_lasted { Some(now) } else { self.apps_differed_at }
@@ -521,8 +524,8 @@ impl Detector {
         })
     }
 
-    /// Returns whether other balancers were allowed to take this one's DNS record or floating IP at some time since
-    /// `read_at`, when their state was read from the provider.
+    /// Returns whether other balancers were allowed to take this balancer's DNS record or floating IP at some time
+    /// since `read_at`, the time of the last read from the DNS or cloud provider.
     pub(super) fn self_may_be_replaced(&self, read_at: Instant, now: Instant) -> bool {
         if self.is_leaving {
             return true;
@@ -554,8 +557,8 @@ impl Detector {
             return;
         }
 
-        // Double the grace period in which the actor is not replaced only if the previous one has expired, and the
-        // actor is still silent.
+        // Start a grace period in which `actor` is not replaced. It is twice as long as the previous one if that has
+        // expired and `actor` is still silent.
         let length = match history.pause {
             Some(last) if now < last.start + last.length => last.length,
             Some(last) if history.unheard_since.is_some() => PAUSE.after(last.length),
@@ -586,8 +589,8 @@ impl Detector {
         is_unplanned
     }
 
-    /// Returns the warning for an address that responds with `ready` but is not a member, and the time at which the
-    /// warning begins.
+    /// Returns a warning if a machine responds to probes at `address` as a ready balancer, but is not a member of the
+    /// cluster. Also returns the time from which to show the warning.
     pub(super) fn unverified(
         &self,
         owner: &RecordOwner,

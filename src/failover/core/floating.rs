@@ -23,12 +23,12 @@ const HOLD_DOWN: Duration = Duration::from_hours(1);
 /// Longest time that a provider needs to move the address. The provider's client waits for a move for as long.
 const MOVE_TIME_MAX: Duration = Duration::from_secs(30);
 
-/// The result of the last read of the floating address's holder.
+/// The result of the last query to the cloud provider for which machine holds the floating IP.
 #[derive(Debug)]
 struct Read {
     holder: Option<Holder>,
     at: Instant,
-    /// The time of the first of the consecutive reads that have found this holder.
+    /// When the provider first reported `holder` as having the floating IP, with no other result since.
     since: Instant,
 }
 
@@ -46,8 +46,8 @@ pub(super) struct Floating {
     /// Whether this balancer has requested the floating IP from the provider since it last read which machine has the
     /// IP.
     has_requested: bool,
-    /// The approximate time at which another balancer began to move the floating IP. When the provider first rejects
-    /// this balancer's move because of that one, this is set to the time of the preceding read.
+    /// The approximate time at which another balancer began to move the floating IP. It is set when the provider
+    /// rejects this balancer's own move as a conflict, to the time at which this balancer last queried who has the IP.
     busy_since: Option<Instant>,
     /// When this balancer last lost the floating IP to a balancer that may have taken it because it reaches more
     /// applications.
@@ -124,8 +124,9 @@ impl Floating {
             self.gave_way_at = Some(now);
         }
 
-        // A move of the floating IP only proves that its new owner was alive when it requested the move. Moves can be
-        // slow, so use the time at which the provider became busy with this one, if known.
+        // A move of the floating IP only proves that its new holder was alive when it requested the move. Moves can be
+        // slow, so date this one from when it began (`busy_since`) if that is known, and otherwise from the previous
+        // query.
         let changed_since = busy_since.unwrap_or(last.at);
         detector.note_arrival(&new_holder, now);
         detector.note_change(new_holder, is_explained || apps_differed, changed_since, now);

@@ -1,10 +1,10 @@
-//! Decides when one target is read and written. Its provider calls come one at a time, in *rounds*. A round reads
-//! everything, and then makes the writes that are due, each between two reads. A failure ends the round. A round for
-//! which no repair is known must fit into the [`Budget`].
+//! Schedules the calls to the cloud or DNS provider's API for one floating IP or DNS name. The calls are made one at a
+//! time, in *rounds*. A round reads the current state, and then makes the writes that are due, each between two reads.
+//! A failure ends the round. Unless a repair is known to be needed, rounds are rate-limited by the [`Budget`].
 //!
-//! A round also makes the *write check* when it is due: a harmless write that tests the token's permissions. It is the
-//! only call that can be overtaken: a repair or a change of the balancers ends its round, and its result is ignored.
-//! This module does no I/O.
+//! A round also makes the *write check* when it is due: a harmless write that tests the API token's permissions. It is
+//! the only call that can be abandoned: if a repair is needed or the balancers change, its round ends and its result is
+//! ignored. This module does no I/O.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -23,7 +23,8 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(30);
 /// Interval at which the cloud or DNS provider is polled during the [`BUSY_TIME`] after a change.
 const BUSY_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Time after a write or a change of the balancers in which the provider is polled more often.
+/// How long the cloud or DNS provider is polled more often after this balancer has written to it, or the cluster's
+/// balancers have changed.
 const BUSY_TIME: Duration = Duration::from_secs(60);
 
 /// Interval at which the cloud provider is polled while this balancer is leaving, and waits for another one to take the
@@ -40,14 +41,15 @@ const IDLE_RETRY_INTERVAL: Duration = Duration::from_secs(60);
 /// treated as persistent.
 const QUICK_RETRIES: u32 = 3;
 
-/// Time without any write after which a harmless write checks that the token still works.
+/// Time without any write to the cloud or DNS provider after which a harmless write tests that the API token still
+/// works.
 const CHECK_INTERVAL: Duration = Duration::from_secs(24 * 3600);
 
 /// Longest time for which a running test of the API token's write permission delays other calls to the provider.
 const CHECK_WAIT: Duration = Duration::from_millis(500);
 
-/// Time after which a read or a write is reported as slow. Write checks are exempt, because they may take a minute at
-/// some providers.
+/// Time after which a call to the cloud or DNS provider is reported as slow. Tests of the API token's write permission
+/// are exempt, because they may take a minute at some providers.
 const SLOW: Duration = Duration::from_secs(5);
 
 /// A call to the provider's API whose result has not arrived yet.
@@ -58,11 +60,11 @@ struct Pending {
     since: Instant,
 }
 
-/// A write that was sent, and may have taken effect.
+/// A change of a DNS record or the floating IP that was sent to the provider, and may have taken effect.
 #[derive(Debug)]
 struct Written {
     change: Change,
-    /// Whether the provider has reported success.
+    /// Whether the provider has responded that the change succeeded.
     is_confirmed: bool,
 }
 
@@ -218,9 +220,9 @@ impl Schedule {
         let failures = self.failure_count();
         let backoff = failures.checked_sub(1).map_or(Duration::ZERO, |retries| RETRY.delay(retries));
 
-        // Retry the first few failures regardless of the rate limit for provider calls. A ready balancer keeps retrying
-        // until it has read the floating IP or DNS records once, because until then it must assume that they need
-        // correcting.
+        // Retry without regard to the rate limit for provider calls in two cases: after the first few failures, and
+        // while this balancer is ready but has never managed to read the floating IP or DNS records, which may
+        // therefore need a repair.
         let may_need_repair = || detector.is_ready() && self.rules.observation(detector).is_none();
         if failures > 0 && (failures <= QUICK_RETRIES || may_need_repair()) {
             return Some(ended_at + backoff);
@@ -303,7 +305,7 @@ impl Schedule {
         };
         let is_loss = self.rules.note_read(&request, reply, detector, now);
 
-        // If this read covers the last write, check whether the write has taken effect.
+        // If this request has read the data that the last write changed, check whether that write has taken effect.
         let mut events = Vec::new();
         let is_covered = |written: &mut Written| read_of(&written.change.write).as_ref() == Some(&request);
         if let Some(written) = self.written.take_if(is_covered) {

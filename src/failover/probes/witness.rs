@@ -1,9 +1,9 @@
-//! Lets backends probe a floating address on behalf of its holder. A balancer that has the address on an interface
-//! would only probe itself.
+//! Lets backends test whether a floating IP really reaches the balancer that holds it. A balancer that has the IP on an
+//! interface cannot test that itself, because its probe would never leave the machine.
 //!
-//! A provider may report a move without making it. A failed probe counts only if the holder responds at its own
-//! address, because the backend may have no route to the internet. A failure is reported as a problem, but does not
-//! move the address, because a backend may lie.
+//! The test is needed because a cloud provider may report that it has moved the IP without doing so. A failed probe
+//! counts as a failure only if the balancer responds at its own address, because the backend may have no route to the
+//! internet. A failure is reported as a problem in the status, but does not move the IP, because a backend may lie.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -25,11 +25,11 @@ use crate::{HeldBy, Holders};
 
 /// Maximum number of backends that a balancer requests to probe its floating addresses.
 pub const WITNESSES_MAX: usize = 8;
-/// Time between two rounds of probes.
+/// Interval at which a backend probes the balancers' floating IPs.
 const INTERVAL: Duration = Duration::from_secs(4);
 
-/// Number of consecutive failed rounds after which a backend reports a failure. Fewer are expected during a move, which
-/// takes some seconds.
+/// Number of consecutive failed probes after which a backend reports a floating IP as unreachable. Fewer are normal
+/// while the IP moves to another balancer, which takes some seconds.
 const FAILURES_MIN: u32 = 3;
 
 const MISSED: Kind = Kind::new("missed-floating-ip", Alerting::Shared("floating IP"));
@@ -74,8 +74,8 @@ impl Witness {
         Self { cluster, join, failures: 0 }
     }
 
-    /// Runs the next round of probes after a delay. Returns whether this node has repeatedly failed to reach a floating
-    /// address.
+    /// Waits for one interval, and then probes the balancers' floating IPs. Returns whether this backend has repeatedly
+    /// failed to reach one of them.
     pub async fn next(&mut self) -> bool {
         sleep(INTERVAL).await;
 

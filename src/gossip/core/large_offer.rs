@@ -16,8 +16,8 @@ use crate::record::{decode_apps, digest_of, encode_apps};
 /// Backoff between requests for a node's applications.
 const REQUEST_BACKOFF: Backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(5));
 
-/// A transfer is reported as failed once the backoff exceeds this value. By then, four requests within 3 s had no
-/// result.
+/// Fetching a backend's list of applications is reported as failed once the backoff between requests exceeds this
+/// value. By then, four requests within 3 s had no result.
 const OVERDUE_DELAY: Duration = Duration::from_secs(3);
 
 /// The progress of fetching a peer's applications over TCP.

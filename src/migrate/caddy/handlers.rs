@@ -23,8 +23,9 @@ use crate::site::Upstream;
 /// then.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3600);
 
-/// The keys of `reverse_proxy` that are known to refuse no request. `rewrite` and `handle_response` are not among them,
-/// because `forward_auth` is a `reverse_proxy` with these two.
+/// The JSON keys of Caddy's `reverse_proxy` that are known never to make it refuse a request. `rewrite` and
+/// `handle_response` are left out, because Caddy implements `forward_auth`, which does refuse requests, as a
+/// `reverse_proxy` with these two keys.
 const PROXY: &str = "dynamic_upstreams flush_interval handler headers health_checks load_balancing request_buffers \
     response_buffers stream_close_delay stream_timeout transport trusted_proxies upstreams verbose_logs";
 
@@ -108,8 +109,9 @@ fn is_outside(file: &str, root: &str) -> bool {
         return false;
     }
     if !file.starts_with('/') {
-        // Treat a relative path as outside of `root` only if it is the main Caddyfile, the one file that Caddy adds in
-        // this form. It must contain a slash, because a bare name would hide such files in every directory.
+        // `file` is a relative path. Ignore it only if it is the Caddyfile, which Caddy itself adds to `hide` in this
+        // form. It must also contain a slash, because a bare name would hide files of that name in every directory,
+        // including `root`.
         return file.contains('/') && file.contains("Caddyfile");
     }
 
@@ -325,8 +327,8 @@ impl<'j> Run<'_, 'j> {
         let [(_, basic)] = handler.get("providers")?.entries() else { return None };
         let accounts = basic.get("accounts")?.elements();
 
-        // Name the password file after the site and the URL path that it protects. That path is the last word of
-        // `handler.path`, which holds a label for messages here.
+        // Name the password file after the site and the URL path that it protects. `handler.path` is the handler's
+        // label for messages, and its last word is that URL path.
         let path = handler.path.rsplit(' ').next().filter(|path| path.starts_with('/')).unwrap_or_default();
         let file = format!("/etc/scrimp/{}.users", app_name(&format!("{}{path}", self.site.name)));
 

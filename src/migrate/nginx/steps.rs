@@ -15,14 +15,15 @@ use crate::site::Site;
 
 const NO_CONDITION: &str = "scrimp's rules depend only on host, path and method";
 
-/// Marks the position in a URL at which a part of the client's path begins.
+/// A marker character that is inserted into the target URL of an nginx redirect or rewrite, just before any part that
+/// is copied from the request's path.
 const PATH: char = '\u{1}';
 
-/// The effect of a `rewrite` on one request.
+/// The effect of an nginx `rewrite` directive on one request.
 enum Rewrite {
     /// The regular expression does not match the path.
     NoMatch,
-    /// The replacement, with `$1` filled in.
+    /// The directive rewrites the request to this URL or path, in which `$1` is already filled in.
     To(String),
     /// The regular expression, or its use of `$1`, is not understood.
     Unknown,

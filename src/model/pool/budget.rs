@@ -1,10 +1,11 @@
-//! Limits the memory that the offers made with one backend's cryptographic key can take on a balancer.
+//! Limits the memory that one backend's offers can take on a balancer. A backend is identified by its cryptographic
+//! key.
 //!
-//! An offer has at most 64 KiB, but a balancer expands it. Each path of an application gets a table, and each entry of
-//! that table has all inherited headers. In generate mode, each group of hosts gets a copy of all its tables, and of
-//! the tables of its wildcards. This module estimates the result (the *price*, in bytes) before anything is expanded,
-//! for all runs of a key together. It stops counting at the budget, because an exact count of hostile rules could take
-//! minutes.
+//! An offer has at most 64 KiB, but a balancer expands it. Each path of an application gets a table of rules, and each
+//! entry of that table has all inherited headers. In generate mode, each group of hosts gets a copy of all its tables,
+//! and of the tables of its wildcards. This module estimates the result (the *price*, in bytes) before anything is
+//! expanded, for all processes that use the same key together. It stops counting at the budget, because an exact count
+//! of hostile rules could take minutes.
 //!
 //! The prices are measured: `tests/offer_cost.rs` fails if an offer takes more than they allow.
 
@@ -21,8 +22,8 @@ use crate::balance::schedule_bytes;
 use crate::member::NodeId;
 use crate::name::{AppName, DomainPattern, PathPrefix, Port};
 
-/// The memory that the offers of one backend key may take, in bytes. The decoded rules in the offers count too, but
-/// their other decoded parts do not.
+/// The memory that the offers of one backend (identified by its cryptographic key) may take on a balancer, in bytes. It
+/// covers the routes and pools built from them, and of the offers themselves only the rules.
 const BUDGET_BYTES: usize = 10 << 20;
 
 /// The size in bytes of the table in which the built-in proxy remembers which paths of one site have had successful
@@ -82,8 +83,9 @@ impl Prices {
         bundle: 0,
     };
 
-    /// The memory estimates for an nginx that loads the system's CA bundle (about 1 MiB) for each block. The estimate
-    /// counts each block twice, in its pool and in its server, so `bundle` is only about half of that size.
+    /// The memory estimates for an nginx that loads the system's CA bundle (about 1 MiB) once for each block of its
+    /// configuration. `bundle` is only about half of that size, because each block is counted twice: as part of its
+    /// pool, and as part of its `server`.
     pub(super) const GENERATE_WITH_BUNDLE: Self = Self { bundle: 400 << 10, ..Self::GENERATE };
 
     /// Takes all applications that are offered with one backend key, and returns those that do not fit into its memory
@@ -212,8 +214,9 @@ impl Prices {
         sum + self.of_routes(&placed) + self.of_rates(rates.values().sum())
     }
 
-    /// Estimates the memory of the pool that a route gets from applications with these settings. `extra` bytes are
-    /// added for each entry of its `RuleTable`, or once if it has none.
+    /// Estimates the memory of the pool for a route at `path`, which merges the distinct application settings in
+    /// `variants`. Adds `extra` bytes for each entry of the pool's table of per-path settings (`RuleTable`), or once if
+    /// it needs no such table.
     fn of_merged(self, path: &PathPrefix, variants: &BTreeMap<&AppSettings, &Offered<'_>>, extra: usize) -> usize {
         if !variants.keys().any(|settings| settings.needs_rule_table()) {
             return self.block + extra;
@@ -307,9 +310,9 @@ impl Prices {
         // Hosts with the same locations share a server block.
         let mut servers = HashMap::new();
         for ((listen, host), Layer { locations, price }) in &hosts {
-            // The `server` block of a host also gets the locations of the wildcard domains that match it. Its own route
-            // for `/` overrides them, but that route may be refused later while its other paths stay. So leave out the
-            // wildcards only if `/` is the host's only path.
+            // In the generated file, a host's `server` block also gets the locations of the wildcard domains that match
+            // the host, so count those too. A route of its own for `/` overrides them, but may be refused later while
+            // the host's other routes stay. So skip the wildcards only if `/` is the host's only path.
             let has_only_root = locations.iter().all(|(path, _)| path.is_root());
             let heir = if has_only_root { None } else { *host };
             let parents = std::iter::successors(heir.and_then(|host| name(host).split_once('.')), |(_, rest)| {
@@ -325,7 +328,8 @@ impl Prices {
     }
 }
 
-/// Returns the refusal for an application that does not fit into the memory budget of its backend key.
+/// Returns the reason for refusing an application that does not fit into the memory that a balancer grants to one
+/// backend.
 pub(super) fn refusal() -> Refusal {
     Refusal {
         reason: format!("the applications of its node would take more than {} MiB on the balancer", BUDGET_BYTES >> 20),
@@ -360,7 +364,7 @@ struct Placed<'a> {
     price: usize,
 }
 
-/// The routes of one host.
+/// The routes of one host as generated `location` blocks, and their estimated memory.
 #[derive(Default)]
 struct Layer<'a> {
     locations: Vec<(&'a PathPrefix, usize)>,

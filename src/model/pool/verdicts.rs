@@ -14,11 +14,12 @@ use crate::tunnel::SOCKET_PORT;
 /// The hint for an application that requires a setting of a newer version.
 pub const UPGRADE_HINT: &str = "upgrade scrimp on the balancer, or remove the newer setting from the application";
 
-/// The hint for an application whose settings contradict each other.
+/// The suggested fix that is shown when a balancer refuses an application because its settings contradict each other.
 const CORRECT: &str = "run `scrimp check` on that node, and use the same version of scrimp there and on the balancer";
 
-/// The highest bcrypt cost that a limited backend may use in generate mode. A worker of nginx or HAProxy serves no
-/// other site while it verifies a password, which takes about 60 ms at this cost.
+/// The highest bcrypt cost of the password hashes that a balancer in generate mode accepts from a less trusted backend
+/// (one limited to certain domains). A worker of nginx or HAProxy serves no other site while it verifies a password,
+/// which takes about 60 ms at this cost.
 const WORKER_COST_MAX: u32 = 10;
 
 const HASH_AGAIN: &str = "make the lines of `users` again with `scrimp password`";
@@ -26,9 +27,9 @@ const HASH_AGAIN: &str = "make the lines of `users` again with `scrimp password`
 /// Why an application is not served.
 #[derive(Debug, Clone)]
 pub(super) enum Verdict {
-    /// The application claims no route.
+    /// The application is ignored entirely: it does not even claim its hosts and paths.
     Excluded(Refusal),
-    /// The application still claims its routes, but this backend gets no requests.
+    /// The application keeps its claim on its hosts and paths, but this backend gets no requests for it.
     Unusable(Refusal),
 }
 
@@ -91,7 +92,8 @@ fn apps(offers: &KeyOffers) -> impl Iterator<Item = (NodeId, &App)> {
 fn judge(offers: &KeyOffers, prices: Prices, is_limited: bool) -> Refusals {
     let excess = prices.excess(apps(offers));
 
-    // Slow password hashes and forged identity headers are a danger only with nginx or HAProxy.
+    // Check for slow password hashes and forgeable identity headers only in generate mode: they endanger nginx and
+    // HAProxy, but not the built-in proxy.
     let is_generated = prices != Prices::PROXY;
     let slow: Vec<_> = apps(offers).filter(|(_, app)| is_generated && is_limited && has_slow_hash(app)).collect();
     let with_auth: Vec<_> = apps(offers).filter(|(_, app)| is_generated && app.settings.has_auth()).collect();

@@ -63,7 +63,8 @@ pub(super) struct Observers {
     pub(super) takeover: TakeoverChannels,
 }
 
-/// The channels on which the checks of the backends report their results.
+/// The channels on which a balancer's checks of its backends report their findings, such as connect failures and
+/// outliers.
 #[derive(Default)]
 pub(super) struct BackendFindings {
     pub(super) connect_failures: watch::Sender<Arc<ConnectFailures>>,
@@ -81,7 +82,7 @@ pub(super) struct TakeoverChannels {
     pub(super) open_in_old_processes: watch::Sender<OpenInOldProcesses>,
 }
 
-/// The channels of service discovery.
+/// The channels to and from the task that discovers backends which run no scrimp.
 struct Discovery {
     apps: watch::Sender<Arc<Vec<AppConfig>>>,
     backends: watch::Receiver<Arc<Vec<ListedApp>>>,
@@ -98,7 +99,8 @@ impl Routing {
         let (offering, own_feedback) = start_offering(node).await;
         let (publisher, pools, verdict) = start_publisher(node);
 
-        // In an upgrade, the number of open requests is unknown until the old process reports it.
+        // After an upgrade, the number of requests that the old process still has open is unknown (`None`) until it
+        // reports them.
         let open_at_start = if node.old.is_some() { None } else { Some(HashMap::new()) };
         let observers = Observers {
             backends: BackendFindings::default(),
@@ -227,9 +229,9 @@ async fn start_offering(node: &mut Node) -> (Offering, watch::Sender<OwnFeedback
     (offering, own_feedback)
 }
 
-/// Creates the publisher of the pools, and starts to exchange the known routes with the other balancers. Also returns a
-/// channel with the pools, and one that says whether they reach all applications that the old process reached before an
-/// upgrade.
+/// Creates the publisher of the pools, and starts to exchange the known routes with the other balancers. Also returns
+/// two channels: one with the pools, and one that says, in an upgrade, whether this process reaches all applications
+/// that the old process reached.
 fn start_publisher(node: &mut Node) -> (Publisher, watch::Receiver<Arc<Pools>>, watch::Receiver<Verdict>) {
     let known_routes = KnownRoutes::default();
     node.spawn_until_closed(known_routes.run(&node.gossip, &node.locations()));

@@ -24,7 +24,7 @@ use crate::api::{Api, Endpoint, quote};
 use crate::pace::TIMEOUT;
 use crate::{ErrorKind, ProviderError, TokenFile};
 
-/// Maximum number of pages of records.
+/// Maximum number of pages to fetch when listing DNS records at a provider's API. A longer listing is an error.
 const PAGES_MAX: u64 = 40;
 
 /// A record as the provider lists it.
@@ -38,7 +38,7 @@ struct Listed {
     ttl: Option<u32>,
 }
 
-/// The client for one [`Service`].
+/// A client for the API of one DNS hosting [`Service`].
 pub(super) struct Hosted {
     service: &'static Service,
     token: TokenFile,
@@ -47,7 +47,7 @@ pub(super) struct Hosted {
     updater: Mutex<Option<(String, Arc<DnsUpdater>)>>,
 }
 
-/// A write that `dns-update` performs.
+/// A change of a DNS record that is made through the crate `dns-update`.
 enum Operation {
     /// Adds a record with this TTL in seconds.
     Add(DnsRecord, u32),
@@ -85,7 +85,8 @@ impl Hosted {
             let (Zones::Status(path) | Zones::Listed { path, .. }) = self.service.zones;
             let body = self.get::<Json>(&path.replace("{zone}", zone)).await?;
 
-            // With `Zones::Status`, any successful response means that the zone exists.
+            // With `Zones::Status`, the provider returns no list of zones to search: any successful response means that
+            // the zone exists.
             let Zones::Listed { list, key, .. } = self.service.zones else {
                 if body.is_some() {
                     return Ok(Some(Zone::named(zone)));

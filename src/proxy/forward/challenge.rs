@@ -17,10 +17,11 @@ use crate::http::headers::Header;
 use crate::http::own_response::OwnResponse;
 use crate::http::request::Request;
 
-/// The waiting page for browsers. It has no script, and nothing from the request.
+/// The page that asks a browser to wait while a site is overloaded. It contains no script, and no data from the
+/// request.
 ///
-/// It is a frameset, because Chromium reloads those. For any other page whose URL has a fragment, `Refresh` only
-/// scrolls.
+/// The `Refresh` header must make the browser reload it. It is a frameset because, if the URL has a fragment, Chromium
+/// reloads only framesets, and merely scrolls any other page.
 const PAGE: &str = "<!doctype html>
 <html lang=\"en\">
 <meta charset=\"utf-8\">
@@ -70,7 +71,8 @@ fn missing_cookie(client: &Client, request: &Request, pool: &Pool) -> Option<Box
     })
 }
 
-/// Returns the waiting page. Its status is 503, because a feed reader would take a 200 for the feed.
+/// Returns the response that asks a client to retry because the site is overloaded. Its status is 503, because a feed
+/// reader would mistake a 200 for the feed itself.
 pub(super) fn waiting_page(request: &Request) -> Box<OwnResponse> {
     let mut response = OwnResponse::message(503, "this site is busy: try again, with the cookie of this response");
     if request.accepts_html() {
@@ -141,7 +143,8 @@ fn cache_directives(head: &ResponseHead<'_, '_>) -> Vec<Vec<u8>> {
     directives.map(|directive| directive.trim_ascii().to_ascii_lowercase()).collect()
 }
 
-/// Returns the values of a header, from the backend and from rules.
+/// Returns all values of the response header `name`: those that the backend sent, and those that the application's
+/// rules add.
 fn values<'h>(head: &'h ResponseHead<'_, '_>, name: &'static str) -> impl Iterator<Item = &'h [u8]> {
     let fields = head.fields.iter().copied().chain(head.added.iter().map(Header::as_field));
     fields.filter(move |field| field.name.eq_ignore_ascii_case(name)).map(|field| field.value)

@@ -36,7 +36,8 @@ use crate::rules::max_body::BodyLimit;
 /// Maximum length of a body that stays in memory. A longer one goes to a temporary file, in pieces of this length.
 const MEMORY_BYTES_MAX: usize = 64 << 10;
 
-/// Replaces [`MEMORY_BYTES_MAX`] while memory is short. A form or a small JSON document still needs no file.
+/// Maximum length of a request body that is buffered in memory while memory is short, in place of [`MEMORY_BYTES_MAX`].
+/// It still fits a form or a small JSON document without a temporary file.
 const MEMORY_BYTES_MIN: usize = 4 << 10;
 
 /// Whether the body of `request` is streamed rather than buffered. That requires all backends of `pool` to accept a
@@ -94,16 +95,17 @@ pub(super) async fn receive<F: Downstream>(
         Err(page) => return Break(Err(page)),
     };
 
-    // The rules come first, so that a rejected client fills no temporary file.
+    // Apply the application's rules, such as access checks, before buffering the body, so that a rejected client cannot
+    // fill a temporary file.
     if rules::are_needed(request, &pool)
         && let Break(response) = Box::pin(rules::on_route(client, others, request, &pool)).await
     {
         return Break(Ok(Outcome::OwnResponse(response)));
     }
 
-    // An HTTP/2 connection is throttled while too many of its request heads wait to be sent to a backend, which would
-    // stall this upload. So count this head as sent, although it must stay in memory. Refuse the request if there is
-    // not enough memory for that.
+    // The proxy throttles an HTTP/2 client while too many of its request heads have not been sent to a backend, which
+    // would stall this upload. So mark this head as sent, although it must stay in memory until the body is buffered.
+    // Refuse the request if there is not enough memory to keep it.
     if !downstream.record_head_sent() {
         client.worker.shared.counters.requests_refused.inc();
         return Break(Ok(Outcome::Refused));

@@ -12,14 +12,13 @@ pub(crate) enum Page {
     /// The application's setting `clients` does not admit the client.
     Forbidden,
     NoRoute,
-    /// A backend that serves `files` does not have the file, and no other backend could be tried. Also used if
-    /// `dotfiles` hides the file.
+    /// No backend that could be tried has the requested static file, or the setting `dotfiles` hides it.
     FileNotFound,
     /// The TLS connection was opened for another host, whose certificate is not valid for the requested one.
     Misdirected,
     MethodNotAllowed,
     RequestTimeout,
-    /// The body exceeds the size limit of temporary files.
+    /// The request body is too large for the temporary files in which the proxy buffers uploads.
     BodyTooLarge,
     /// The body is larger than the application's `max-body`.
     OverMaxBody,

@@ -73,12 +73,12 @@ impl Field<'_> {
     }
 }
 
-/// Whether a block has a pseudo-header.
+/// Whether an HPACK header block contains a pseudo-header.
 pub(crate) fn has_pseudo_field(block: &[u8]) -> bool {
     fields(block).any(|field| field.is_pseudo())
 }
 
-/// Whether a block may add a pseudo-header to the dynamic table.
+/// Whether an HPACK header block may add a pseudo-header to the dynamic table.
 pub(crate) fn may_add_pseudo_field(block: &[u8]) -> bool {
     // Check the bytes first, to avoid parsing: most blocks consist only of indexed headers, whose bytes have the high
     // bit set.

@@ -27,24 +27,27 @@ const STREAM_BYTES_MAX: u32 = 8 << 20;
 /// so the window does not limit the sender's throughput.
 const FAST: Duration = Duration::from_millis(1);
 
-/// A window that takes longer than this to use up does not grow, because it is large enough for any round-trip time.
+/// An HTTP/2 flow-control window does not grow if the sender takes longer than this to use it up. The window is then
+/// large enough for any round-trip time.
 const SLOW: Duration = Duration::from_millis(250);
 
-/// The windows of one connection.
+/// The auto-tuned HTTP/2 flow-control windows for receiving on one connection: that of the connection, and that of its
+/// streams.
 pub(crate) struct ReceiveWindow {
-    /// The connection's window in bytes while its streams have the smallest window.
+    /// The base size of the connection's flow-control window in bytes. It applies while the stream windows have their
+    /// minimum size.
     connection_bytes: u32,
     /// How many streams can fill an enlarged stream window at once without exhausting the connection's window for the
     /// other streams.
     large_streams: u32,
-    /// For a client, the largest stream window that was announced to it. `None` for a backend, whose stream windows may
-    /// shrink.
+    /// On a client connection, the largest stream window announced so far, below which it must not shrink. `None` on a
+    /// backend connection, whose stream windows may shrink.
     stream_floor: Option<Cell<u32>>,
-    /// Window of each stream.
+    /// The flow-control window of each stream, in bytes.
     stream_bytes: Cell<u32>,
-    /// The value of `stream_bytes` at the last announcement.
+    /// The stream window size (`stream_bytes`) that was last announced to the peer.
     announced: Cell<u32>,
-    /// Bytes reserved for large windows.
+    /// The bytes reserved in the memory budget for flow-control windows that have grown beyond their minimum size.
     reserved: Charge,
     /// Bytes that were received but not forwarded yet.
     held: Cell<usize>,
@@ -68,14 +71,15 @@ impl ReceiveWindow {
         }
     }
 
-    /// Creates the windows of a client, which have room for one large upload.
+    /// Creates the flow-control windows for a client connection. The connection's window has room for one stream with
+    /// an enlarged window, such as a large upload.
     pub(crate) fn of_client(account: &Rc<Account>, connection_bytes: u32) -> Self {
         let mut window = Self::new(account, connection_bytes, 1);
         window.stream_floor = Some(Cell::new(STREAM_BYTES_MIN));
         window
     }
 
-    /// Counts received bytes of a body.
+    /// Records that `count` body bytes were received, and are held in memory until they are forwarded.
     pub(crate) fn add_held(&self, count: usize) {
         self.held.set(self.held.get() + count);
     }
@@ -106,8 +110,9 @@ impl ReceiveWindow {
         let size = self.stream_bytes.get();
         let held = self.held.get();
 
-        // Shrink for a backlog only if the stream windows can shrink too, which a client's cannot. With only a smaller
-        // connection window, the backlog of one body would fill it and block the other streams.
+        // Shrink the windows when received bytes pile up, but only on a backend connection. A client's stream windows
+        // cannot shrink, so only its connection window would, and one stalled body could then fill it and block the
+        // other streams.
         let piles_up = self.stream_floor.is_none() && held > size as usize / 4 * 3;
         if self.reserved.account().is_short() || piles_up {
             (size / 4).max(STREAM_BYTES_MIN)
@@ -136,7 +141,8 @@ impl ReceiveWindow {
         if size > STREAM_BYTES_MIN { (self.large_streams * size) as usize } else { 0 }
     }
 
-    /// Whether the peer may have a large window.
+    /// Whether the peer may still be entitled to a flow-control window above the minimum size, so that memory is
+    /// reserved for it.
     pub(crate) fn is_large(&self) -> bool {
         self.reserved.bytes() > 0
     }
@@ -181,7 +187,7 @@ impl ReceiveWindow {
 mod tests {
     use super::*;
 
-    /// Forwards one window of a stream within this time. Returns the next size of the window in KiB.
+    /// Simulates forwarding one full stream window of data in `time`. Returns the resulting window size in KiB.
     fn forward(window: &ReceiveWindow, time: Duration) -> u32 {
         let bytes = window.stream_bytes.get() as usize;
         window.since.set(Instant::now() - time);

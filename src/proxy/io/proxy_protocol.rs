@@ -14,7 +14,7 @@ const V1_BYTES_MAX: usize = 107;
 /// Maximum length of a header of version 2: enough for addresses and some kilobytes of TLVs.
 pub(crate) const V2_BYTES_MAX: usize = 4096;
 
-/// The first bytes of a header of version 2.
+/// The first bytes of a PROXY protocol header of version 2.
 const SIGNATURE: [u8; 12] = *b"\r\n\r\n\0\r\nQUIT\n";
 
 /// Length of the fixed part of version 2: signature, version and command, address family, length of the rest.
@@ -26,7 +26,7 @@ const VERSION_2: u8 = 2;
 /// The version 2 command for a connection that the proxy opened for itself, for example a health check.
 const COMMAND_LOCAL: u8 = 0;
 
-/// The version 2 command for a connection that the proxy relays for a client.
+/// The command in a PROXY protocol version 2 header for a connection that is relayed on behalf of a client.
 const COMMAND_PROXY: u8 = 1;
 
 /// The version 2 address family and transport for TCP over IPv4.
@@ -35,20 +35,20 @@ const FAMILY_TCP4: u8 = 0x11;
 /// The version 2 address family and transport for TCP over IPv6.
 const FAMILY_TCP6: u8 = 0x21;
 
-/// Result of [`parse`].
+/// The result of reading a PROXY protocol header with [`parse`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Parsed {
-    /// A complete header.
+    /// A complete PROXY protocol header.
     Whole {
         /// The length of the header in bytes.
         length: usize,
-        /// The client's address. `None` if the proxy does not know it, or if the connection is the proxy's own, for
-        /// example a health check.
+        /// The original client's address. `None` if the proxy that sent the header does not know it, or opened the
+        /// connection for itself, for example for a health check.
         source: Option<SocketAddr>,
     },
-    /// The beginning of a header: more bytes are needed.
+    /// The beginning of a PROXY protocol header: more bytes are needed.
     Partial,
-    /// Not a header.
+    /// Not a valid PROXY protocol header.
     Invalid,
 }
 

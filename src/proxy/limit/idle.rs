@@ -14,7 +14,7 @@ use crate::io::lru::{List, Table};
 /// Minimum idle time before a client can be evicted. Until then, it may be about to send another request.
 pub(crate) const IDLE_MIN: Duration = Duration::from_secs(1);
 
-/// Number of candidates for an eviction. They are the clients that have been idle longest.
+/// When an idle client must be evicted, it is chosen among this many clients that have been idle longest.
 const COMPARED: usize = 32;
 
 /// The idle keep-alive clients of one worker thread.
@@ -91,7 +91,7 @@ impl Inner {
 pub(crate) struct IdleClient {
     idle_clients: Rc<IdleClients>,
     address: IpAddr,
-    /// The client's position in the table. `None` until it is idle for the first time.
+    /// The client's index in the table of `idle_clients`. `None` until it is idle for the first time.
     at: Option<u32>,
 }
 

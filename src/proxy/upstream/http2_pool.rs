@@ -142,7 +142,8 @@ impl Drop for StreamPermit {
     fn drop(&mut self) {
         let Connection { open, idle_since, window, bytes, charge, .. } = &*self.connection;
 
-        // Move the charge for a new connection from the client that has opened it to the worker.
+        // If this request opened the connection, its client has been charged for the connection's memory so far. Charge
+        // the worker thread from now on.
         if let Some(opener) = self.opener.take() {
             drop(opener);
             charge.set(*bytes);
@@ -260,8 +261,8 @@ impl Connections {
             backend.shrink_if_crowded(&self.account);
             let mut connections = backend.connections.borrow_mut();
             connections.retain(is_wanted);
-            // Keep an empty entry if a request holds a reference to it, because that request may be about to open a
-            // connection.
+            // Keep the entry of a backend without connections if a request holds a reference to it, because that
+            // request may be about to open a connection.
             !connections.is_empty() || Rc::strong_count(backend) > 1
         });
     }

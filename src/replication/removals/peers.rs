@@ -123,7 +123,8 @@ fn encode(ledger: &Ledger, removals: &Removals, is_known: bool, obstacle: Option
     documents
 }
 
-/// Splits the lists of removed backends into pages, and encodes each with its own HMAC.
+/// Splits the lists of removed backends (one for each cluster key) into pages that are small enough to transfer, and
+/// encodes each page with its own HMAC.
 fn pages(ledger: &Ledger, removals: &Removals) -> BTreeMap<DocumentDigest, Vec<u8>> {
     let mut pages = BTreeMap::new();
     for (key, names) in removals.lists() {

@@ -129,7 +129,7 @@ struct WatchResult {
     text: String,
     /// Whether any request arrived during the `--watch` period.
     has_requests: bool,
-    /// Whether a request has failed or was late.
+    /// Whether the new program failed a request, or responded late, during the `--watch` period.
     has_incidents: bool,
 }
 
@@ -138,7 +138,8 @@ struct RestartResult {
     outcome: DeployOutcome,
     /// The message for the client.
     text: String,
-    /// Receives a suffix for `text` once the old program has stopped. `None` if no old program is left to wait for.
+    /// Resolves once the old program has stopped, with a note to append to the message `text`. `None` if no old program
+    /// is left to wait for.
     retired: Option<oneshot::Receiver<String>>,
 }
 
@@ -196,8 +197,8 @@ impl ProgramSupervisor {
         let guard = if is_deploy { Ok(lock.lock_owned().await) } else { lock.try_lock_owned() };
         let Ok(guard) = guard else { return reject(reply, OTHER_IN_PROGRESS) };
 
-        // A worker (a program without applications) releases the restart lock at once. It may take long to exit, and
-        // its old and new process never run together, so it needs no extra memory.
+        // The lock limits the memory that overlapping old and new processes need. A worker (a program without
+        // applications) never overlaps and may take long to exit, so its restart releases the lock at once.
         let _turn = if strategy == Strategy::Worker {
             drop(guard);
             None
@@ -277,7 +278,8 @@ impl ProgramSupervisor {
             self.keep_settings(restart.config.clone());
         }
 
-        // After a rollback or an early failure, the old process still runs, and the report keeps its release.
+        // Update the program's status report only if the process has changed. After a rollback or an early failure, the
+        // old process still runs, so its release must stay in the report.
         if self.report.get().pid != old_pid {
             self.report.send_modify(|report| {
                 report.release.clone_from(&restart.release);
@@ -316,7 +318,7 @@ impl ProgramSupervisor {
         self.launcher.check_settings(&config).map(|_| config)
     }
 
-    /// Uses the settings that the restart has read for all further starts.
+    /// Adopts `config`, which a successful restart has used, for all later starts of the program.
     fn keep_settings(&mut self, config: ProgramConfig) {
         self.launcher.keep(&config.name);
         self.is_checked = true;
@@ -403,8 +405,9 @@ impl ProgramSupervisor {
             info!("restart: process {new_pid} takes over from process {old_pid}");
         }
 
-        // Monitor the new program for a trial period only if a rollback is possible or `--watch` was given. A rollback
-        // needs a running old process, except in a deploy.
+        // Monitor the new program for a trial period only if a rollback is possible or `--watch` was given. `scrimp
+        // restart` can only roll back to an old process that still runs, while a deploy can restore the previous
+        // programs itself.
         let can_roll_back = !restart.is_rollback() && (self.previous.is_some() || restart.is_deploy());
         let verdict = if can_roll_back || restart.watch.is_some() {
             self.run_trial(restart, &new_apps, &unreachable_balancers).await
@@ -485,7 +488,7 @@ impl ProgramSupervisor {
 
         self.shared.offering.wait_until_confirmed().await;
 
-        // The demo recognizes a rollback by the words "serves again".
+        // Keep the words "serves again": `scrimp demo` recognizes a rollback by them.
         RestartResult::new(DeployOutcome::RolledBack, format!("process {old_pid} serves again: {reason}"))
     }
 
@@ -836,8 +839,8 @@ fn show_progress(report: &watch::Sender<ProgramReport>, progress: &str) {
     report.send_modify(|report| report.progress = Some(progress.to_owned()));
 }
 
-/// Returns the message for a failure before the new program got a request. Only `scrimp restart` adds that nothing has
-/// changed: a deploy, which has a `target`, may already have restarted other programs.
+/// Returns the error message for a restart that failed before the new program got a request. It says "nothing has
+/// changed" only for `scrimp restart`, because a deploy (`target` is set) may already have restarted other programs.
 fn early_failure(target: Option<&Target>, reason: &str) -> String {
     if target.is_some() { reason.to_owned() } else { format!("nothing has changed: {reason}") }
 }

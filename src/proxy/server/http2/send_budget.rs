@@ -23,8 +23,8 @@ const HELD_BYTES_MAX: usize = 256 * 1024;
 /// Lower bound of a connection's send limit, however short memory is.
 const BYTES_MIN: usize = 8 * 1024;
 
-/// A connection may buffer for sending 1/512 of the memory that its client's IP address may still use. With an unused
-/// budget of 128 MiB, that reaches the cap [`SEND_BYTES_MAX`].
+/// A connection's send buffer is limited to the memory that its client's IP address may still use, divided by this
+/// number. With an unused memory budget of 128 MiB, the result is capped at [`SEND_BYTES_MAX`].
 const MEMORY_PART: usize = 512;
 
 /// Memory overhead of a [`Piece`]: its frame in `h2`, and the stream and finished task that it keeps alive.
@@ -79,8 +79,9 @@ impl SendBudget {
         Poll::Pending
     }
 
-    /// Returns how many bytes of a body may be read at once, after [`Self::poll_room`] was ready. That is a quarter of
-    /// what is left of [`HELD_BYTES_MAX`], so that a dozen blocked streams still leave full reads to others.
+    /// Returns how many bytes of a response body one stream may read from its backend, after [`Self::poll_room`] was
+    /// ready. It gets a quarter of what is left of [`HELD_BYTES_MAX`], so that other streams can still make full-size
+    /// reads while a dozen are blocked.
     pub(crate) fn room(&self) -> usize {
         (HELD_BYTES_MAX.saturating_sub(self.held.get()) / 4).min(self.limit())
     }
@@ -91,7 +92,7 @@ impl SendBudget {
         self.limit().saturating_sub(self.bytes.get() + self.held.get()) / 2
     }
 
-    /// Whether everything was written.
+    /// Whether all response bytes that were handed to `h2` have been written.
     pub(crate) fn is_empty(&self) -> bool {
         self.bytes.get() == 0
     }
@@ -101,7 +102,8 @@ impl SendBudget {
         self.moved.get()
     }
 
-    /// Releases a piece of `bytes` bytes. Wakes the waiting streams once less than half of the limit is in use.
+    /// Returns `bytes` to the send budget, after `h2` has written or dropped a chunk of that size. Wakes the waiting
+    /// streams once less than half of the limit is in use.
     fn give_back(&self, bytes: usize) {
         let remaining = self.bytes.get().saturating_sub(bytes);
         self.bytes.set(remaining);
@@ -113,8 +115,8 @@ impl SendBudget {
     }
 }
 
-/// Bytes that were read for one stream and cannot be sent yet. They limit how much other streams read, not how much
-/// they send.
+/// Counts the response bytes that one stream has read from its backend but cannot send to the client yet. They reduce
+/// how much the connection's other streams may read, but not how much they may send.
 pub(crate) struct BlockedBytes {
     bytes: usize,
     budget: Rc<SendBudget>,
