@@ -68,8 +68,8 @@ pub(super) fn wanted(pools: &Pools, files: &[CertificateReport], addresses: &[Ip
     };
     let backend = pools.routes.iter().filter(is_web).find_map(|route| route.pool.backends.first());
 
-    // Skip the addresses if there are certificate files: an application without a domain then usually serves the names
-    // in those files.
+    // Order certificates for the balancer's IP addresses only if no certificate files are configured. With such files,
+    // an application without a domain usually serves the names in them.
     if files.is_empty()
         && let Some(backend) = backend
     {

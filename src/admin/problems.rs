@@ -133,8 +133,8 @@ fn update(sources: &Sources, now: SystemTime) {
 
     set_process(board, sources, now);
 
-    // A balancer without seeds that gets its backends from lists or from its own machine needs no other node, so
-    // being alone is not a problem for it.
+    // A balancer needs no other node if it has no seeds, and gets its backends from service discovery or from its own
+    // machine. So do not report that it is alone.
     let has_own_backends =
         lists.iter().any(|list| list.app.is_some()) || (sources.node.role == Role::Balancer && !apps.is_empty());
     if !has_own_backends || !stores.is_empty() {
@@ -455,7 +455,8 @@ fn set_feedback(board: &Board, join: &JoinReport) {
             .logged_again_with_text()
     });
 
-    // Log a problem as resolved only if its balancer still sends feedback. If the balancer is gone, nothing was fixed.
+    // Log a problem as resolved only if the balancer that reported it still sends this node feedback on its offer. If
+    // that balancer is gone, nothing was fixed.
     let ending = |ended: &Problem| join.feedback.contains_key(ended.reporter()?).then(|| ended.no_longer());
     board.set_with_endings(FEEDBACK, problems, ending);
 }
@@ -463,8 +464,8 @@ fn set_feedback(board: &Board, join: &JoinReport) {
 /// Returns a problem for each application that accepts connections but has failed all requests of the last minute. A
 /// typical cause is that it speaks another protocol than its backend has configured.
 fn failing(pools: &Pools, sites: &[sites::Site<'_>], now: Instant) -> Vec<Problem> {
-    // Ignore failures from before the backend became healthy, except those of requests that the application has
-    // received: it may be crashing on each request, and recovering in between.
+    // Ignore failures from before the backend last became healthy. The exception is failed requests that reached the
+    // application, because it may be crashing on each request and recovering in between.
     let failures = |endpoint: &Endpoint| {
         let attributable = endpoint.failures_in_condition().max(endpoint.load.recent_errors(now));
         endpoint.load.recent_failures(now).min(attributable)
@@ -492,7 +493,7 @@ fn without_certificate(pools: &Pools, certificates: &[CertificateReport]) -> Vec
     let certificates: Vec<_> =
         certificates.iter().filter(|report| !matches!(report.state, CertificateState::LeftOut { .. })).collect();
 
-    // With a certificate file, every port except 80 uses TLS.
+    // If any certificate file is configured, the balancer uses TLS on every HTTP port except 80.
     let has_files = certificates.iter().any(|report| report.state == CertificateState::File);
     let uses_tls = |port: u16| port == 443 || (port != 80 && has_files);
     let is_claimed = |route: &&Route| route.transport == Transport::Http && route.https != AutoHttps::Copy;
@@ -548,8 +549,9 @@ fn is_being_ordered(certificates: &[&CertificateReport], domain: &DomainPattern)
     let is_wildcard = matches!(domain, DomainPattern::Wildcard(_));
     let is_ordered = |report: &CertificateReport| match report.state {
         CertificateState::Failed { .. } => true,
-        // A pending wildcard order may be waiting for a manual step. That is only a problem if an HTTPS route needs the
-        // certificate, so let the route report it as missing.
+        // A pending order for a wildcard certificate may be waiting for a manual step, which is only a problem if an
+        // HTTPS route needs the certificate. So return `false`, and the caller reports the missing certificate for that
+        // route.
         CertificateState::Waiting { .. } => !is_wildcard,
         _ => false,
     };

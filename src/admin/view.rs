@@ -181,7 +181,8 @@ pub struct MemberCountsView {
     pub left: usize,
 }
 
-/// One cluster key. The lists hold other active members by name, or by id if the name is not known.
+/// The status of one cluster key. Its lists identify the other active members by name, or by id if the name is not
+/// known.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeyView {
     /// The id of the key. It does not reveal the key.
@@ -193,7 +194,8 @@ pub struct KeyView {
     pub missing_at: Vec<String>,
     /// Members whose keys are unknown, because they have not sent this node anything yet.
     pub unheard: Vec<String>,
-    /// The number of certificates whose private keys come from an old cluster key.
+    /// How many certificates have a private key that is derived from an old cluster key, and so need that key until
+    /// they are renewed. Always 0 for the current cluster key.
     #[serde(default)]
     pub certificates: usize,
 }
@@ -354,7 +356,8 @@ pub struct AppView {
     /// internal application, on a balancer.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub used_by: Option<Vec<String>>,
-    /// Whether balancers serve it on port 443 too, because they have a certificate for it.
+    /// Whether balancers serve the application on port 443 in addition to its listen port, because they have a
+    /// certificate for it.
     #[serde(default)]
     pub https: bool,
     /// Whether this balancer serves the maintenance page for the application. Left out of the JSON if not.
@@ -375,7 +378,7 @@ pub struct AppView {
     pub domains_hidden: bool,
     /// The first path prefix that it serves.
     pub path: String,
-    /// Its further path prefixes. Left out of the JSON if there are none.
+    /// The path prefixes that the application serves in addition to `path`. Left out of the JSON if there are none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub more_paths: Vec<String>,
     /// The clients that may use the application, whether configured or by default. Left out of the JSON if all may.
@@ -512,7 +515,8 @@ pub struct OverviewView {
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct HistoryView {
-    /// The length of a step: 2 s for 5 minutes, 30 s for an hour, and 300 s for a day.
+    /// The time between two data points: 2 s if the history covers 5 minutes, 30 s if it covers an hour, and 300 s for
+    /// a day.
     pub step_seconds: u64,
     /// The beginning of each step in seconds since 1970, the oldest first.
     pub times: Vec<u64>,
@@ -550,25 +554,29 @@ pub struct TrafficView {
     /// The 99th percentile of the response times of the last minute, in milliseconds. `None` without a response from a
     /// backend.
     pub p99_ms: Option<f64>,
-    /// The requests in each step. An HTTP application counts responses, including the balancer's own 5xx. A single
-    /// backend, and a TCP or UDP application, counts the requests, connections or flows that were started.
+    /// The number of requests in each time step of the history. For an HTTP application, these are its responses,
+    /// including the balancer's own 5xx. For a single backend, or a TCP or UDP application, they are the requests,
+    /// connections or flows that were started.
     pub requests: Vec<u32>,
-    /// The errors in each step. An HTTP application counts 5xx responses, from its backends or from the balancer. A
-    /// single backend, and a TCP or UDP application, counts 5xx responses and failures, even if a retry has succeeded.
+    /// The number of errors in each time step of the history. For an HTTP application, these are the 5xx responses from
+    /// its backends or from the balancer. For a single backend, or a TCP or UDP application, they are 5xx responses and
+    /// failures, even if a retry has succeeded.
     pub errors: Vec<u32>,
-    /// The median response time in each step, in milliseconds. `None` without a response from a backend.
+    /// The median response time in each time step of the history, in milliseconds. `None` if no backend responded in
+    /// that step.
     pub p50: Vec<Option<f64>>,
-    /// The 99th percentile of the response times in each step, in milliseconds. `None` without a response from a
-    /// backend.
+    /// The 99th percentile of the response times in each time step of the history, in milliseconds. `None` if no
+    /// backend responded in that step.
     pub p99: Vec<Option<f64>>,
 }
 
 /// The response to `GET /v1/revision`: the version numbers of the routing table. They restart at 1 in each process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RevisionView {
-    /// The revision that includes every change which the admin API has shown so far. It may not be computed yet.
+    /// The revision of the routing table that includes every change which the admin API has shown so far. That table
+    /// may not be computed yet.
     pub newest: u64,
-    /// The revision that new connections use, or 0 if there is none yet.
+    /// The revision of the routing table that new connections use, or 0 if there is none yet.
     pub in_use: u64,
 }
 

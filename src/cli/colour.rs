@@ -49,7 +49,8 @@ fn is_heading(line: &str) -> bool {
     line.contains(char::is_uppercase) && !line.contains(|c: char| c.is_lowercase() && c != 'x')
 }
 
-/// Colours the cell of a row that begins at byte `column`. Returns `None` if no state is there.
+/// Colours the state, such as `ready` or `down`, that begins at byte `column` of a table row. Returns `None` if no
+/// known state is there.
 fn with_state(row: &str, column: usize) -> Option<String> {
     let (before, rest) = row.split_at_checked(column).filter(|(before, _)| before.ends_with("  "))?;
     let (state, after) = rest.split_at(rest.find("  ").unwrap_or(rest.len()));

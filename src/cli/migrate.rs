@@ -16,7 +16,8 @@ use super::{ExitReason, print};
 /// Maximum size of an input file.
 const BYTES_MAX: u64 = 16 << 20;
 
-/// The general differences from nginx and Caddy. They apply to every migration, and do not affect the exit status.
+/// A note on how scrimp generally behaves differently from nginx and Caddy. It applies to every migration, and does not
+/// affect the exit status of `scrimp migrate`.
 const DIFFERENCES: &str = "unknown hosts get 404, and unclear paths 400; a protection also covers other cases and a last slash; \
     scrimp has its own error pages and X-Forwarded headers, and passes on headers with _ in their names; errors get all \
     `headers` but Cache-Control and Set-Cookie; a redirect that keeps the query is a 301, or a 308 for other methods than GET \

@@ -70,7 +70,7 @@ impl LbConfig {
         let mode = section.take("mode", |node| value::choice(node, &modes)).unwrap_or_default();
 
         let rules = allow(&mut section);
-        // An empty list allows nothing. Without the key, the default rules apply.
+        // An empty `lb.allow` allows nothing, whereas a missing one selects the default rules.
         let allow = if section.was_given("allow") { Allow { rules } } else { Allow::default() };
         let direct = match section.take_list("direct", networks) {
             Some(given) => given.concat(),
@@ -112,7 +112,8 @@ impl LbConfig {
         Self { mode, proxy, pools, generate, https, alerts, failover, given }
     }
 
-    /// Returns a sentence for each key that is set and has no effect in this mode. `generator` is `None` in proxy mode.
+    /// Returns a warning for each setting in `[lb]` that is given but has no effect in the current mode (proxy or
+    /// generate). `generator` is `None` in proxy mode.
     #[must_use]
     pub fn ignored_keys(&self, generator: Option<&Generator>) -> Vec<String> {
         let sentence = |position: &SourcePosition| {

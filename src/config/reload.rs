@@ -141,8 +141,8 @@ pub fn check_deploy(
         }
     }
 
-    // The old and the new programs run at the same time during a deploy, so their `[[use]]` listeners must not share an
-    // address, or together exceed the limit.
+    // The old and the new programs run at the same time during a deploy. So the local listeners through which they
+    // reach internal applications (`[[use]]`) must not share an address, or together exceed `USES_MAX`.
     let closing: Vec<&Use> = uses.iter().filter(|old| !new.uses.contains(old)).collect();
     let is_address_reused = |old: &Use| new.uses.iter().any(|new| new.address == old.address);
     if let Some(Use { app, address }) = closing.iter().find(|old| is_address_reused(old)) {

@@ -67,7 +67,7 @@ trait Rules: std::fmt::Debug + Send + Sync {
     /// Records that the provider has rejected the last write, so that it will not take effect.
     fn note_refusal(&mut self, _kind: ErrorKind) {}
 
-    /// Returns whether the last read shows the effect of a write.
+    /// Returns whether the state that was last read from the provider shows that `write` has taken effect.
     fn shows(&self, write: &Request) -> bool;
 
     /// Returns the writes that are due now or later, the most urgent first. Each is safe even if the other writes never
@@ -98,7 +98,8 @@ trait Rules: std::fmt::Debug + Send + Sync {
     /// read.
     fn observation(&self, detector: &Detector) -> Option<Observation>;
 
-    /// Returns whether this balancer is leaving, and waits for another balancer to take over the target.
+    /// Returns whether this balancer is leaving, and waits for another balancer to take over the floating address or
+    /// DNS name.
     fn expects_successor(&self, _detector: &Detector) -> bool {
         false
     }
@@ -109,12 +110,13 @@ trait Rules: std::fmt::Debug + Send + Sync {
     }
 }
 
-/// A write to the provider that the rules have decided on.
+/// A planned call to the provider's API that changes a floating address or DNS records.
 #[derive(Debug)]
 struct Change {
     /// The earliest time at which the write may be sent.
     due: Instant,
-    /// The read that must directly precede the write, so that the write is based on fresh data.
+    /// The request that reads the provider's state directly before `write` is sent, so that `write` is based on fresh
+    /// data.
     basis: Request,
     write: Request,
     /// The event to report once a read shows that the write has taken effect.

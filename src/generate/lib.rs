@@ -165,8 +165,8 @@ impl Error {
 /// intervals at which backends that lost their only balancer look for it.
 const START_GRACE: Duration = Duration::from_secs(30);
 
-/// The pools must be unchanged for this long before they replace the file of an earlier run, because members are
-/// discovered one by one.
+/// After a restart, the pools must be unchanged for this long before the existing configuration file is replaced.
+/// Members are discovered one by one, so the first pools are incomplete.
 const START_QUIET: Duration = Duration::from_secs(1);
 
 /// The backoff between failed attempts to apply a configuration.
@@ -245,8 +245,8 @@ impl Renderer {
         Ok(Self { source: config.template.clone(), template, environment })
     }
 
-    /// Renders the pools without the routes of `left_out`. While the file would be too large, also drops the routes of
-    /// the nodes that take the most space.
+    /// Renders the nginx or HAProxy configuration for `pools`, without the routes of `left_out`. As long as the result
+    /// is too large, also drops the routes of the nodes that take the most space in it.
     fn render(&self, pools: &Pools, acme: &AcmeCertificates, left_out: &Groups) -> Result<Rendered, Error> {
         let mut environment = self.environment.clone();
         environment.certificates.extend_from_slice(&acme.certificates);
@@ -275,9 +275,9 @@ impl Renderer {
                     return Ok(Rendered { omitted: warnings, text, user_lists: model.shared.user_lists });
                 }
                 (model, _) => {
-                    // The file is too large, so try again without the nodes whose routes take the most space. Also drop
-                    // the routes that they share with other nodes, which could otherwise receive requests that the
-                    // dropped routes protect.
+                    // The configuration is too large, so try again without the nodes whose routes take the most space.
+                    // Also drop the routes that they share with other nodes. A shared route could otherwise receive the
+                    // requests for a dropped, more specific route, without that route's access restrictions.
                     let nodes = oversize::largest(&routes, model.as_ref()).ok_or_else(|| self.template.too_large())?;
                     routes.retain(|route| *route.nodes != *nodes && route.nodes.is_disjoint(nodes));
                     warnings.push(oversize::warning(nodes));
@@ -302,9 +302,10 @@ fn hash_files(config: &Config) -> u64 {
 /// A rendered configuration.
 struct Rendered {
     text: String,
-    /// Warnings for the applications that the configuration does not serve as configured.
+    /// Warnings about applications that `text` omits, or serves with other settings than they request.
     omitted: Vec<Failure>,
-    /// The lists of users that `text` may refer to, by their password hashes or by their password files.
+    /// The lists of users for password-protected paths. `text` may contain their password hashes, or refer to their
+    /// password files.
     user_lists: Vec<rules::UserList>,
 }
 
@@ -405,10 +406,11 @@ impl Generator {
         omitted::caveats(&self.renderer.source)
     }
 
-    /// Checks an empty configuration together with nginx's current one. Changes nothing.
+    /// Checks that nginx accepts a generated file without any routes, together with the rest of its current
+    /// configuration. Changes nothing.
     ///
     /// # Errors
-    /// nginx would refuse it, or would not load the file.
+    /// nginx would reject the file, or would not load it.
     pub async fn check(&self) -> Result<(), Error> {
         let text = self.render(&Pools::default())?;
         self.apply.check(&text).await
@@ -434,11 +436,12 @@ struct Run {
     generator: Generator,
     report: watch::Sender<Arc<GenerateReport>>,
     limiter: ReloadLimiter,
-    /// Time of the next attempt, even without a change.
+    /// When to apply the configuration again, even if the pools and certificates have not changed.
     retry: Option<Instant>,
     /// The delay before the retry if the next attempt fails.
     backoff: Duration,
-    /// Time until which the file of an earlier run is kept if the cluster is not discovered.
+    /// Time until which the configuration file from before scrimp's restart is kept, unless the cluster is discovered
+    /// sooner.
     hold_until: Option<Instant>,
     /// When the pools last changed.
     changed_at: Instant,
@@ -451,12 +454,14 @@ struct Run {
 /// The result of writing and loading one file.
 struct Attempt {
     outcome: Result<Outcome, Error>,
-    /// Warnings about what the file leaves out or does not serve as configured, and about too many old workers.
+    /// Warnings about applications that the generated file omits or does not serve as configured, and about too many
+    /// worker processes left over from earlier reloads.
     warnings: Vec<Failure>,
 }
 
 impl Attempt {
-    /// Whether the new file stays in place: the program has loaded it, or will load it when it starts.
+    /// Whether the new configuration file stays in place: nginx or HAProxy has loaded it, or will load it when it
+    /// starts.
     fn is_installed(&self) -> bool {
         matches!(self.outcome, Ok(_) | Err(Error::NotRunning(_)))
     }
@@ -528,7 +533,8 @@ impl Run {
         }
     }
 
-    /// Applies the newest pools, unless the file of an earlier run must be kept. Schedules the next attempt.
+    /// Writes and loads the configuration for `pools`, unless the file from before scrimp's restart must still be kept.
+    /// Schedules the next attempt.
     async fn update(&mut self, pools: Arc<Pools>, managed: Arc<Managed>) {
         self.limiter.begin();
 
@@ -538,7 +544,8 @@ impl Run {
         }
         self.hold_until = None;
 
-        // Decide what the file leaves out. Earlier rejections may no longer apply.
+        // Review the ports and backends that are left out of the configuration because they made earlier attempts fail.
+        // They may work now.
         let taken_ports = self.review_ports(&pools, &managed).await;
         self.review_rejected_backend(&pools, &managed).await;
 
@@ -555,8 +562,8 @@ impl Run {
         self.finish(attempt, &pools, direct_backends);
     }
 
-    /// Returns the time until which the file of an earlier run is kept, provided that `pools` do not change again.
-    /// Returns `None` if there is no such file to keep.
+    /// Returns the time until which the configuration file from before scrimp's restart is kept, provided that `pools`
+    /// do not change again. Returns `None` if there is no such file to keep.
     fn hold_until(&self, pools: &Pools) -> Option<Instant> {
         let hold_until = self.hold_until?;
         let is_discovered = self.is_discovered(pools);
@@ -578,8 +585,9 @@ impl Run {
         (has_offers || needs_no_members) && are_lists_loaded
     }
 
-    /// Puts rejected ports back into the file if they are free or due for a retry. Returns the ports that automatic
-    /// HTTPS needs but that are already in use.
+    /// Reviews the listen ports that were left out of the configuration because another program used them, and readmits
+    /// those that are free or due for a retry. Returns the ports that automatic HTTPS needs but that are already in
+    /// use.
     async fn review_ports(&mut self, pools: &Pools, managed: &Managed) -> BTreeSet<Port> {
         let in_use = self.ports_in_use(self.rejected.ports()).await;
         let for_acme = self.ports_for_acme(pools, managed);
@@ -592,7 +600,8 @@ impl Run {
         taken
     }
 
-    /// If a rejected backend is due for a retry, checks a file that includes it, and readmits it if that file passes.
+    /// Retries one backend that was left out because it made the configuration invalid, if its retry is due. Readmits
+    /// it if a configuration that includes it now passes the check.
     async fn review_rejected_backend(&mut self, pools: &Arc<Pools>, managed: &Arc<Managed>) {
         let Some(backend) = self.rejected.due_backend(pools, Instant::now()) else { return };
 
@@ -613,8 +622,9 @@ impl Run {
         }
         let direct_backends = direct::note_loading(&self.report, pools);
 
-        // The last backend of a pool stays in the file while it drains, so the file may be unchanged. Reload anyway:
-        // its open requests then stay with nginx's old worker processes, whose exit shows that they have finished.
+        // The last backend of a pool stays in the configuration while it drains, so the file may be unchanged. Reload
+        // anyway, to learn when the drain is complete: the backend's open requests then stay with nginx's old worker
+        // processes, which exit when they have finished.
         let is_last = |drain: Option<Drain>| drain.is_some_and(|drain| drain.is_last);
         if public().any(|endpoint| is_last(pools.drain_of(endpoint)) && !is_last(endpoint.load.drain())) {
             self.generator.apply.force_reload();
@@ -623,8 +633,9 @@ impl Run {
         direct_backends
     }
 
-    /// Follows up on a failed attempt: writes the file again without the backends or ports that caused the failure.
-    /// Returns the attempt to report. `taken_ports` are the ports that are already known to be in use.
+    /// Follows up on a failed attempt to apply the configuration: tries again without the backends or listen ports that
+    /// caused the failure. Returns the attempt to report. `taken_ports` are the ports that other programs are already
+    /// known to use.
     async fn work_around(
         &mut self,
         mut attempt: Attempt,
@@ -639,8 +650,9 @@ impl Run {
             attempt = self.write(pools, managed).await;
         }
 
-        // A port that another program uses normally fails only the reload. But port 443 can also fail the configuration
-        // check, or keep a stopped nginx from starting. So retry without the occupied ports after any kind of error.
+        // A listen port that another program uses normally makes only nginx's reload fail. But an occupied port 443 can
+        // also fail the configuration check, or keep a stopped nginx from starting. So retry without the occupied ports
+        // after any kind of error.
         if matches!(attempt.outcome, Err(Error::Reload(_))) {
             taken_ports.extend(self.ports_in_use(rejected::claimed_ports(pools)).await);
         }
@@ -689,8 +701,9 @@ impl Run {
         }
 
         if attempt.is_installed() {
-            // Only now has nginx stopped using the backends that are not ready, so their health and readiness can be
-            // published too. Comparing with empty pools publishes them without reporting any backend as removed.
+            // Only now has nginx stopped using the backends that are not ready, so store the health and readiness of
+            // all backends in their shared state. Calling `update_loads` on empty pools does that without signalling
+            // that any backend was removed.
             Pools::default().update_loads(pools);
             direct::note_loaded(&self.report, direct_backends, self.generator.apply.program());
             self.has_written = true;
@@ -736,7 +749,8 @@ impl Run {
         if has_names && !has_files && is_optional { BTreeSet::from([HTTPS_PORT]) } else { BTreeSet::new() }
     }
 
-    /// Like [`Run::write`], without the `taken` ports. Returns `None` if that does not help.
+    /// Like [`Run::write`], but omits the listen ports that other programs have `taken`. Returns `None` if the
+    /// configuration still cannot be applied.
     async fn write_without_ports(
         &mut self,
         taken: &BTreeSet<Port>,
@@ -782,7 +796,8 @@ impl Run {
         Ok((rendered, acme))
     }
 
-    /// Renders the pools without the routes of `left_out`, and checks the result without loading it.
+    /// Renders a configuration for `pools` without the routes of `left_out`, and has nginx or HAProxy check it without
+    /// loading it.
     async fn try_out(&mut self, pools: &Arc<Pools>, managed: &Arc<Managed>, left_out: Groups) -> Check {
         let began = Instant::now();
         let outcome = match self.prepare(pools, managed, left_out).await {

@@ -13,7 +13,8 @@ use scrimp_model::app::Place;
 use scrimp_model::path::FOLDED_LETTERS;
 use serde::Serialize;
 
-/// A map from `"$request_uri\n$uri"` to the path of the location that may serve the request. It gives `/` if none of
+/// A lookup table (`map`) in the generated configuration. It maps a request's raw and decoded path,
+/// `"$request_uri\n$uri"`, to the path of the only nginx `location` that may serve it. The result is `/` if none of
 /// `rules` matches.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct PathMap {
@@ -28,7 +29,8 @@ pub struct PathMap {
 pub struct PathRule {
     /// The regular expression.
     pub pattern: String,
-    /// The path of the location that may serve a matching request. Empty if all locations must reject the request.
+    /// The path of the nginx `location` that may serve a request which matches `pattern`. Empty if all locations must
+    /// reject the request.
     pub path: String,
 }
 
@@ -65,7 +67,8 @@ fn unclear(depth: usize) -> String {
     // start do not count as special.
     let is_odd = r"(?=/++[^?\n]*(?:[%;\x5c\x23]|//))";
 
-    // Reject `#` as the built-in proxy does: nginx ends the path there, but still passes the rest on to the backend.
+    // Reject a `#` in the path, as scrimp's built-in proxy does. nginx would route by the part before it, but pass the
+    // whole path to the backend.
     let has_bad_byte = r"[^?\n]*[\x5c\x23]";
     let climbs = r"[^?\n]*(?:/|%2f)(?:\.|%2e){2}(?:/|%2f|[?\n])";
     let escaped_word = format!(r"[^\n]*\n(?:/[^/]*){{1,{depth}}}{ESCAPED_WORD}");
@@ -108,8 +111,8 @@ fn evasions(path: &str) -> [String; 4] {
     let slash = r"[/\x5c]|%(?:25)*+(?:2f|5c)";
     let semicolon = "(?:;|%(?:25)*+3b)";
 
-    // Match all that can separate two segments: slashes, single dots and parameters. The group is named, because
-    // numbered groups are not available in HAProxy here.
+    // Match everything that can separate two path segments: slashes, `.` segments and parameters (`;x`). The regex
+    // group has a name, because numbered groups are not available in the HAProxy configuration.
     let gap = format!(r"(?<scrimp_gap>(?:(?:{slash})(?:\.(?={slash}|{semicolon}))?|{semicolon}(?:(?!{slash}).)*+)++)");
     let loosest = folded(path.trim_start_matches('/')).replace('/', "(?&scrimp_gap)");
 

@@ -1,4 +1,5 @@
-//! Finds the offers that make nginx or HAProxy reject the file, so that it is still written for the other sites.
+//! Finds the offers that make nginx or HAProxy reject the generated configuration, so that it can be written without
+//! them and still serves the other sites.
 //!
 //! These programs have limits that scrimp's validation of an offer cannot foresee, such as the size of a hash bucket.
 //! So a binary search runs their own check on files with different sets of backends. Only backends invited with
@@ -19,18 +20,19 @@ use scrimp_model::app::IpProtocol;
 use scrimp_model::name::{HTTPS_PORT, NodeName, Port};
 use scrimp_model::pool::{AutoHttps, Pools, Route};
 
-/// Maximum number of checks in one search, because each can take 10 s. This is enough to find one backend among 128.
+/// Maximum number of configuration checks in one binary search for the backends that make nginx or HAProxy reject the
+/// configuration. Each check can take 10 s. This is enough to find one backend among 128.
 const CHECKS_MAX: usize = 15;
 
-/// Minimum time until a backend that is left out is checked again.
+/// Minimum time until a backend that made the generated configuration invalid is tried in it again.
 const RETRY_DELAY: Duration = Duration::from_secs(10);
 
-/// A rejected backend's retry is further delayed by this multiple of the time that its check took. A check holds up the
-/// changes of all other sites, so slow checks must be rare.
+/// The retry of a backend that made the configuration invalid is further delayed by this multiple of the time that the
+/// configuration check took. A check holds up the changes of all other sites, so slow checks must be rare.
 const RETRY_FACTOR: u32 = 6;
 
-/// Time until a rejected port is retried even though it is still in use. The listener may be nginx itself, in which
-/// case the file can use the port.
+/// Time until an occupied listen port is put back into the configuration even though it is still in use. The program
+/// that uses it may be nginx itself, in which case the configuration will load.
 const PORT_RETRY_DELAY: Duration = Duration::from_secs(600);
 
 /// A set of routes that can be left out of the generated file as a unit, if nginx or HAProxy rejects the file.
@@ -40,13 +42,15 @@ pub(crate) enum Group {
     Backend(NodeName),
     /// The routes of backends that were already down when this balancer learned of them.
     Down,
-    /// The routes of a TCP listen port. UDP needs no group, because backends with `--domain` cannot claim UDP ports.
+    /// The routes of a TCP listen port. There is no variant for UDP: ports are only left out for backends invited with
+    /// `--domain` or for automatic HTTPS, and neither can claim a UDP port.
     Port(Port),
 }
 
 pub(crate) type Groups = BTreeSet<Group>;
 
-/// Returns the backends that may be left out: those that were invited with `--domain`.
+/// Returns the backends that were invited with `--domain`. Only these less trusted backends may be left out of the
+/// generated configuration if they make it invalid.
 pub(crate) fn limited_backends(pools: &Pools) -> Groups {
     let endpoints = pools.public_endpoints().map(|(_, endpoint)| endpoint);
     let limited =
@@ -55,7 +59,8 @@ pub(crate) fn limited_backends(pools: &Pools) -> Groups {
     routes.flat_map(backends_of).chain(limited.map(|endpoint| Group::Backend(endpoint.node_name.clone()))).collect()
 }
 
-/// Returns the ports that may be left out: they are open only because [`limited_backends`] claim them.
+/// Returns the listen ports that only [`limited_backends`] claim. Such a port may be left out of the generated
+/// configuration if another program uses it.
 pub(crate) fn claimed_ports(pools: &Pools) -> BTreeSet<Port> {
     let limited = limited_backends(pools);
     let is_claimed =
@@ -78,10 +83,11 @@ pub(crate) fn claims_https_port(pools: &Pools) -> bool {
     pools.routes.iter().any(|route| tcp_port(route) == Some(HTTPS_PORT) && route.https != AutoHttps::Copy)
 }
 
-/// Returns the routes that belong to none of the groups in `left_out`.
+/// Returns the routes to put into the generated configuration: all except those of the backends and ports in
+/// `left_out`.
 ///
-/// A route that a left-out backend shares with other backends is dropped too. If it stayed, it could receive requests
-/// that the backend's more specific routes protect.
+/// A route that a left-out backend shares with other backends is dropped too. If it stayed, it could receive the
+/// requests for that backend's more specific routes, without their access restrictions.
 pub(crate) fn routes<'a>(pools: &'a Pools, left_out: &Groups) -> Vec<&'a Route> {
     if left_out.is_empty() {
         return pools.routes.iter().collect();
@@ -102,20 +108,23 @@ fn backends_of(route: &Route) -> impl Iterator<Item = Group> {
     route.nodes.iter().cloned().map(Group::Backend).chain(is_left_behind.then_some(Group::Down))
 }
 
-/// The backends and ports that are left out of the file.
+/// The backends and listen ports that are left out of the generated configuration, because nginx or HAProxy failed with
+/// them.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Rejected {
     backends: BTreeMap<Group, Rejection>,
-    /// The rejected ports, each with the time of its next retry.
+    /// The listen ports that are left out of the configuration because they were in use, each with the time of its next
+    /// retry.
     ports: BTreeMap<Port, Instant>,
-    /// The rejected port that the current attempt puts back into the file as a retry.
+    /// The left-out listen port that the current attempt puts back into the configuration, to test whether it works
+    /// now.
     retried: Option<Port>,
 }
 
-/// Why a backend is left out, and for how long.
+/// Why a backend is left out of the generated configuration, and until when.
 #[derive(Debug, Clone)]
 struct Rejection {
-    /// The error of the check that failed with this backend in the file.
+    /// The error that the configuration check reported while this backend was included.
     error: String,
     retry_at: Instant,
 }
@@ -129,7 +138,8 @@ impl Rejected {
         self.ports.keys().copied().collect()
     }
 
-    /// Forgets the backends that are gone, and returns the one whose next check is most overdue.
+    /// Returns the left-out backend whose retry is most overdue, if any. Also forgets those that are no longer in
+    /// `pools`.
     pub(crate) fn due_backend(&mut self, pools: &Pools, now: Instant) -> Option<Group> {
         if self.backends.is_empty() {
             return None;
@@ -142,8 +152,8 @@ impl Rejected {
         (rejection.retry_at <= now).then(|| backend.clone())
     }
 
-    /// Records the check of a file that included `backend`: rejects the backend if the check failed, or else readmits
-    /// it.
+    /// Records the result of checking a configuration that included `backend`. If the check failed, the backend is left
+    /// out until its next retry. Otherwise it is readmitted.
     pub(crate) fn record(&mut self, backend: Group, check: &Check) {
         if let Some(error) = &check.error {
             let retry_at = check.ended + RETRY_DELAY + RETRY_FACTOR * check.took;
@@ -153,10 +163,12 @@ impl Rejected {
         }
     }
 
-    /// Returns a copy that also leaves out the ports `in_use`, or `None` if all of them are already left out.
+    /// Returns a copy that also leaves the listen ports `in_use` out of the generated configuration, or `None` if all
+    /// of them are already left out.
     ///
-    /// A newly rejected port is due for a retry at once, because it may be innocent: another of the ports may be the
-    /// cause, or the reload may have failed by chance. Only a port that has just failed its own retry waits longer.
+    /// A newly rejected port is due for a retry at once, because it may not have caused the failed reload: another of
+    /// the ports may have, or the reload may have failed by chance. Only a port that has just failed its own retry
+    /// waits longer.
     pub(crate) fn without_ports(&self, in_use: &BTreeSet<Port>, now: Instant) -> Option<Self> {
         let new = in_use - &self.ports();
         if new.is_empty() {
@@ -171,8 +183,9 @@ impl Rejected {
         Some(next)
     }
 
-    /// Readmits the rejected ports that are no longer claimed or no longer `in_use`, and at most one port whose retry
-    /// is due. `for_acme` are the ports that automatic HTTPS claims.
+    /// Stops leaving out the listen ports that nothing claims any more, or that are no longer `in_use` by another
+    /// program. Also readmits at most one port whose retry is due. `for_acme` are the ports that automatic HTTPS
+    /// claims.
     pub(crate) fn retry_ports(
         &mut self,
         pools: &Pools,
@@ -194,7 +207,7 @@ impl Rejected {
         }
     }
 
-    /// Returns a warning for each backend and each port.
+    /// Returns a warning for each backend and each listen port that is left out of the generated configuration.
     pub(crate) fn warnings(&self, pools: &Pools) -> Vec<Failure> {
         let backends = self.backends.iter().map(|(backend, Rejection { error, .. })| {
             let whose = if let Group::Backend(name) = backend { name.as_str() } else { "backends that are down" };
@@ -225,7 +238,7 @@ impl Rejected {
     }
 }
 
-/// The result of one check.
+/// The result of having nginx or HAProxy check a generated configuration.
 pub(crate) struct Check {
     pub(crate) error: Option<String>,
     pub(crate) ended: Instant,
@@ -235,22 +248,23 @@ pub(crate) struct Check {
 /// A binary search for the backends whose routes make nginx or HAProxy reject the generated file. It starts from a file
 /// without any backend that could be the cause, adds them in batches, and splits each batch that fails the check.
 pub(crate) struct Search {
-    /// The batches that are not in the file yet. The last one is tried next.
+    /// The batches of suspected backends that still have to be checked. The last one is tried next.
     pending: Vec<Vec<Group>>,
     checks: usize,
     found: Rejected,
 }
 
 impl Search {
-    /// Begins a search for backends that make the generated file invalid, in addition to those already `found`. Returns
-    /// `None` if no further backend may be left out.
+    /// Begins a search for backends that make the generated configuration invalid, in addition to those already
+    /// `found`. Returns `None` if there is no suspect left: only backends invited with `--domain` are suspected.
     pub(crate) fn new(pools: &Pools, found: Rejected) -> Option<Self> {
         let mut suspects = Vec::from_iter(&limited_backends(pools) - &found.groups());
         if suspects.is_empty() {
             return None;
         }
 
-        // Sort large offers to the front. Batches are taken from the end, so small offers are tried first.
+        // Sort the backends with large offers to the front. The search checks batches from the end of the list, so it
+        // tries small offers first.
         suspects.sort_by_cached_key(|suspect| {
             let own = pools.routes.iter().filter(|route| backends_of(route).any(|backend| backend == *suspect));
             Reverse(own.map(|route| route.domain.as_ref().map_or(1, |host| host.to_string().len())).sum::<usize>())
@@ -265,7 +279,8 @@ impl Search {
         Some(search)
     }
 
-    /// Returns the groups that the next check leaves out, or `None` if the search is complete.
+    /// Returns the backends and ports to omit from the next configuration that is checked, or `None` if the search is
+    /// complete.
     pub(crate) fn left_out(&self) -> Option<Groups> {
         let (_, later) = self.pending.split_last()?;
         Some(later.iter().flatten().cloned().chain(self.found.groups()).collect())
@@ -301,7 +316,7 @@ impl Search {
         (!routes(pools, &self.found.groups()).is_empty()).then_some(self.found)
     }
 
-    /// Queues the two halves of `batch`.
+    /// Splits a batch of suspected backends in half, and queues each half for its own configuration check.
     fn split(&mut self, batch: &[Group]) {
         self.pending.extend(batch.chunks(batch.len().div_ceil(2).max(1)).map(<[Group]>::to_vec));
     }

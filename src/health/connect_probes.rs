@@ -232,7 +232,8 @@ impl Probe {
             }
         };
 
-        // A successful response shows that the application is alive, so it restarts the wait.
+        // Measure the waiting time from the last successful response at the earliest, because that response shows that
+        // the application was alive.
         self.waiting_since = if waiting_since.is_some() { waiting_since.max(last_success) } else { None };
 
         let heard = last_success.max(traffic.and_then(|traffic| traffic.last_received));
@@ -313,7 +314,8 @@ impl Probes {
         let needed = pools.endpoints.iter().filter(|(_, endpoint)| is_needed(endpoint));
         sockets.update(needed.map(|((_, address), _)| *address));
 
-        // In generate mode, no proxy records responses. So count any data from the application as a success.
+        // In generate mode, the responses go to nginx or HAProxy, so scrimp cannot record them. Instead, count any data
+        // that the kernel has received from the application as a successful response.
         if *is_generating {
             for ((_, address), endpoint) in &pools.endpoints {
                 if let Some(heard) = sockets.to(*address).last_received {
@@ -466,7 +468,7 @@ mod tests {
         bench.pools.loads().for_each(|load| load.record_success(bench.now + SECOND));
         assert_eq!(bench.run(SECOND * 5, Duration::ZERO, None), Vec::<u128>::new());
 
-        // Waiting requests cause a probe.
+        // Client requests that wait for a response trigger a probe after 0.7 s.
         bench.pools.loads().for_each(|load| {
             load.record_success(bench.now);
             load.active.fetch_add(1, Ordering::Relaxed);
@@ -503,7 +505,8 @@ mod tests {
     }
 
     impl Bench {
-        /// Creates a balancer whose requests only the kernel sees. The first probe has the result `first`.
+        /// Creates a test balancer that learns of waiting requests only from the kernel's socket statistics, as for TCP
+        /// applications or in generate mode. Its first probe has the result `first`.
         fn by_kernel(protocol: Protocol, is_generating: bool, first: TestResult) -> Self {
             let mut bench = Self::new(protocol, Reach::Answers);
             bench.probes.is_generating = is_generating;
@@ -513,8 +516,8 @@ mod tests {
             bench
         }
 
-        /// Lets a client's request wait from now on, for at most `limit`, while probe requests get no response. Returns
-        /// the number of probe requests, and after which time the endpoint was marked as failed.
+        /// Simulates a hung application for at most `limit`: a client's request waits, and probe requests get no
+        /// response. Returns the number of probe requests, and the time it took to mark the endpoint as failed.
         fn wait_in_vain(&mut self, limit: Duration) -> (usize, Option<Duration>) {
             let since = self.now;
             let mut count = 0;

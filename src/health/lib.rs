@@ -58,7 +58,8 @@ pub struct Target {
     pub app: App,
     /// Whether the node has chosen the application's port, and passes it to the program in an environment variable.
     pub has_auto_port: bool,
-    /// The uid under which the program runs. If another user's socket listens at the port, no connection is made to it.
+    /// The uid under which the application's program runs. If a socket of another user listens at the application's
+    /// port, the health check does not connect to it.
     pub user: Option<u32>,
     /// Whether the program has exited. The application is then down at once, even if something else responds at its
     /// port.
@@ -71,7 +72,7 @@ pub struct Target {
     pub directory: Option<PathBuf>,
     /// The kind of probe.
     pub check: Check,
-    /// Another port for the probes, and the expected statuses.
+    /// Options of the health check: a separate port to probe, and the HTTP statuses that count as healthy.
     pub options: CheckOptions,
     /// The time between two probes while the application is up.
     pub interval: Duration,
@@ -325,7 +326,8 @@ struct Watched {
 }
 
 impl Watched {
-    /// Returns the health with which this application continues after its target has been replaced by `target`.
+    /// Returns the health state that this application keeps when its health check configuration is replaced by
+    /// `target`.
     fn health_for(self, target: &Target, now: Instant) -> Health {
         if self.target.has_exited != target.has_exited {
             // Earlier probes say nothing about a program that has exited or restarted since.
@@ -352,8 +354,8 @@ impl Prober {
     fn retarget(&mut self, targets: &[Target], now: Instant) {
         self.has_changes = true;
 
-        // First remove the applications whose key is unchanged from `unmatched`. Those left in it are no longer
-        // configured, or have a different health check now.
+        // First take the applications whose `Key` is unchanged out of the old set. Those that remain in `unmatched` are
+        // no longer configured, or have a different kind of health check now.
         let mut unmatched = std::mem::take(&mut self.watched);
         let exact_matches: Vec<Option<Watched>> =
             targets.iter().map(|target| unmatched.remove(&Key::of(target))).collect();
@@ -421,9 +423,9 @@ impl Prober {
         let before = report(watched);
         watched.is_probing = false;
 
-        // Keep requiring that the program's user owns the listening socket, even if this search has found no socket.
-        // Once that user has owned one at the port, the socket cannot be missing merely because a NAT rule forwards the
-        // port.
+        // If the program's user has once owned the listening socket, keep requiring that, even if this probe has found
+        // no socket. A missing socket is otherwise tolerated because a NAT rule may forward the port, but the earlier
+        // socket rules that out.
         let last = watched.search.location.take();
         let user = last.as_ref().and_then(|last| last.user).and(watched.target.user);
         let location = search.location.map(|found| Location { user: found.user.or(user), ..found });
@@ -482,7 +484,7 @@ async fn find_and_check(
 ) -> (Search, Result<(), ProbeError>) {
     trace!("started: health check of {}", target.app.name);
 
-    // Declared outside of `work`, so that they survive a timeout.
+    // Keep these results outside of the future `work`, so that they can be returned even if it times out.
     let mut found = None;
     let mut other_address = None;
 
@@ -1028,7 +1030,8 @@ mod tests {
                 tokio::spawn(async move {
                     let _ = stream.read(&mut [0; 1024]).await;
                     sleep(Duration::from_millis(20)).await;
-                    // Decrement before responding, because the next probe can start right after the response.
+                    // Decrement the count of open probes before responding, because the next probe can start right
+                    // after the response.
                     open.fetch_sub(1, Ordering::SeqCst);
                     let _ = stream.write_all(b"HTTP/1.1 204 X\r\n\r\n").await;
                 });

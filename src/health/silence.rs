@@ -1,9 +1,8 @@
-//! Finds balancers that fell silent without leaving. The DNS may still send clients to them.
+//! Finds balancers that have stopped responding without leaving the cluster. The DNS may still send clients to them.
 //!
-//! Silence is detected with echo requests, because the gossip can need 20 s to declare a member down. A balancer does
-//! not count if it has announced its stop, or runs again under the same name. The problem is resolved when the silent
-//! balancer or a new one is ready, when its cluster key is deleted, or after an hour.
-//! This module does no I/O.
+//! Silence is detected with echo requests, because the gossip can need 20 s to declare a member down. A balancer is not
+//! reported if it has announced its stop, or runs again under the same name. The problem is resolved when the silent
+//! balancer or a new one is ready, when its cluster key is deleted, or after an hour. This module does no I/O.
 
 use std::collections::{BTreeSet, HashMap};
 use std::time::{Duration, Instant, SystemTime};
@@ -91,8 +90,9 @@ impl SilenceCheck {
         &self.silences
     }
 
-    /// Returns a problem for each silence, with the balancer's name as its subject. `has_failover` means that a
-    /// floating address or the DNS records move to the ready balancers, which changes the hint.
+    /// Returns a status problem for each balancer that has stopped responding, with its name as the subject.
+    /// `has_failover` means that a floating address or the DNS records move to the ready balancers, which changes the
+    /// suggested fix.
     pub fn problems(&self, others: &[OtherBalancer], has_failover: bool) -> impl Iterator<Item = Problem> {
         self.silences.silent.iter().map(move |(name, Silence { address, .. })| {
             let Some(back) = others.iter().find(|other| other.name == *name && other.is_present()) else {

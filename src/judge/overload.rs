@@ -46,13 +46,14 @@ pub(crate) struct Overloads {
     trends: BTreeMap<(AppName, NodeName), Trend>,
 }
 
-/// Request counters, either as totals or for one step.
+/// A backend's request counters, either as totals or for one measuring interval.
 #[derive(Debug, Clone, Copy, Default)]
 struct Flow {
     came: u64,
     answered: u64,
     slow: u64,
-    /// The requests that the balancer has rejected for the whole site, not only for this backend.
+    /// The requests that the balancer has rejected because all backends were at their connection limit. This count is
+    /// for the whole application, not for one backend.
     turned_away: u64,
 }
 

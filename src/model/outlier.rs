@@ -17,9 +17,10 @@ use crate::pool::EndpointKey;
 pub struct Findings {
     /// The backends that should get no visitors.
     pub outliers: BTreeMap<EndpointKey, Outlier>,
-    /// The A/B tests in progress, keyed by the suspected backend.
+    /// The A/B tests in progress, each of which compares a backend suspected of failing with a reference backend. Keyed
+    /// by the suspected backend.
     pub splits: BTreeMap<EndpointKey, Arc<Split>>,
-    /// The worst symptom of each application on each machine.
+    /// For each application on each machine, the worst problem that ejecting a backend cannot fix, such as an overload.
     pub symptoms: BTreeMap<(AppName, NodeName), Symptom>,
 }
 
@@ -41,8 +42,8 @@ pub enum Severity {
     SmokeTest,
     /// The backend fails other requests.
     Requests,
-    /// The backend is slow, and is avoided until a page check has finished. `scrimp status` does not list this as a
-    /// problem.
+    /// The backend is slow, and is avoided until scrimp's test requests have compared it with another backend. `scrimp
+    /// status` does not list this as a problem.
     Unproven,
 }
 

@@ -71,7 +71,7 @@ pub(super) async fn follow_interface(
 pub(super) struct SeedSource {
     pub(super) node: NodeName,
     pub(super) started: SystemTime,
-    /// Whether the node finds its address by itself.
+    /// Whether the node's advertised address is detected automatically, rather than configured.
     pub(super) is_auto: bool,
 }
 

@@ -74,7 +74,7 @@ pub(crate) struct Cached {
     pub(crate) stored_at: Instant,
     /// The request headers that select this response among those for its URL: see [`Terms::variant`].
     variant: Vec<u8>,
-    /// Whether a request such as a POST has changed the URL since the response was fetched.
+    /// Whether a request such as a POST may have modified the resource at this URL since the response was fetched.
     is_outdated: AtomicBool,
     charge: SharedCharge,
 }
@@ -135,7 +135,7 @@ struct Pending {
     /// Sends the new response to the waiting requests, or `None` if no backend could respond. It closes without a value
     /// if the response cannot be shared, or the fetch was abandoned.
     result: watch::Sender<Option<Arc<Cached>>>,
-    /// Whether a request such as a POST has changed the URL during the fetch.
+    /// Whether a request such as a POST may have modified the resource at this URL during the fetch.
     is_outdated: bool,
 }
 
@@ -221,7 +221,8 @@ impl Cache {
         let mut has_purged = false;
         for source in state.sources.iter().rev().filter_map(Weak::upgrade) {
             let mut validity = source.validity.lock();
-            // Check the previous pools too: only they show that a machine was removed from the cluster.
+            // Purge the responses of a machine that was removed from the cluster. Check the previous pools too, because
+            // the new ones no longer contain that machine.
             *validity = validity.max(source.origin.validity(&last)).max(source.origin.validity(pools));
 
             stale_sources += usize::from(*validity == Validity::Stale);
@@ -317,8 +318,8 @@ fn capacity(budget: &Budget, bytes: usize) -> u64 {
     bytes.min(budget.limit() / 2) as u64
 }
 
-/// A request's claim to fetch a response for the cache. If it is dropped without a result, a waiting request takes
-/// over.
+/// Marks a request as the one that fetches a response for the cache, while other requests for the same response wait.
+/// If this is dropped without a result, a waiting request takes over.
 pub(crate) struct Fill {
     cache: Arc<Cache>,
     id: FillId,
@@ -362,7 +363,8 @@ impl Fill {
         self.pass();
     }
 
-    /// Keeps the old cached response, and lets each waiting request go to a backend itself.
+    /// Ends this fetch without storing a response. The old cached response is kept, and each waiting request goes to a
+    /// backend itself.
     pub(crate) fn pass(self) {
         self.cache.state.lock().passes.insert(self.id.url, Instant::now() + PASS_TIME);
     }

@@ -13,7 +13,8 @@ use tokio::time::{Instant, sleep};
 /// Maximum wait for a name server that still answers without the TXT value. Route 53 needs about 60 s.
 const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(150);
 
-/// Maximum wait for name servers that do not answer, if all that do answer have the TXT value.
+/// Maximum wait for DNS servers that do not answer, once all that do answer return the TXT record of the ACME
+/// challenge.
 const WAIT_FOR_SOME: Duration = Duration::from_secs(3);
 
 /// Time after which the TXT value is assumed to be published, if no name server is found or none answers.
@@ -22,8 +23,9 @@ const WAIT_FOR_ALL: Duration = Duration::from_secs(10);
 /// Backoff between the queries to one name server.
 const QUERY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(2));
 
-/// Waits until each name server of `name` has `value`, apart from those that never answer. For `primary` see
-/// [`Zone::find`]. The error is a server that still lacks the value after [`PROPAGATION_TIMEOUT`].
+/// Waits until all name servers of `name` return the TXT record `value`, apart from those that never answer. `primary`
+/// is a known server of the zone: see [`Zone::find`]. Fails with the address of a server that still lacks the record
+/// after [`PROPAGATION_TIMEOUT`].
 pub(super) async fn wait(name: &str, value: &str, primary: Option<&str>) -> Result<(), SocketAddr> {
     let start = Instant::now();
     let zone = Zone::find(name, primary).await;

@@ -28,7 +28,8 @@ const EXIT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Number of lines of each log that are shown if a process does not start.
 const LOG_LINES: usize = 15;
 
-/// The balancer, the backends, nginx and their directory.
+/// The processes of `scrimp demo` (a balancer, backends and optionally nginx), and the temporary directory that they
+/// share.
 pub(super) struct Processes {
     directory: PathBuf,
     /// The path of the running `scrimp` binary.
@@ -92,7 +93,7 @@ impl Processes {
             .with_context(|| format!("cannot write {}", path.display()))
     }
 
-    /// Returns the address for the clients.
+    /// Returns the address to which the demo's clients send their requests.
     pub(super) fn target(&self) -> SocketAddr {
         self.listen
     }

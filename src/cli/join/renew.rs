@@ -85,7 +85,8 @@ fn write_key(path: &Path, new: &Credentials) -> Result<(), ExitReason> {
 
 /// Makes a running backend use its new key, and waits until it has joined the cluster again.
 async fn reload_backend(client: &args::Client, old: &Pass, new: &Pass) -> Result<(), ExitReason> {
-    // Look for the backend again: one that has started during the renewal may have read the old key.
+    // Check again whether a backend runs on this machine: one may have started during the key renewal, and read the old
+    // key.
     let Some((node, _)) = running_node(client).await? else {
         return print("No backend runs here. It will use the key when it starts.");
     };
@@ -177,8 +178,8 @@ async fn running_node(args: &args::Client) -> anyhow::Result<Option<(Client, Nod
     }
 }
 
-/// Returns the backend's current credentials, with which it proves its name when it renews its key. Fails if the key
-/// file may be that of a balancer.
+/// Returns the backend's current credentials, with which it proves its name when it renews its key. Fails if `keys` may
+/// belong to a balancer, which must keep its cluster key.
 fn old_credentials(keys: KeyFile, config: &Config, running: Option<&NodeView>) -> anyhow::Result<Credentials> {
     let is_backend =
         running.map_or_else(|| config.role == Some(Role::Backend), |node| node.role == Role::Backend.as_str());

@@ -22,12 +22,13 @@ const LOCK: &str = "lock";
 const LOCK_RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// The files of one site, and the exclusive lock for changing the sites of this machine. Dropping this deletes the
-/// candidate.
+/// site's new version (the candidate) from `/run`.
 pub(super) struct SiteFiles {
     name: SiteName,
     /// The directory `sites.d`, which contains the saved sites.
     directory: PathBuf,
-    /// The candidate's file, locked while the deploy runs. When it is closed, the backend reverts to the saved files.
+    /// The file with the site's new, unsaved version, locked while the deploy runs. When it is closed, the backend
+    /// reverts to the saved version.
     candidate: Option<File>,
     /// The locked file [`LOCK`].
     pub(super) lock: File,
@@ -84,7 +85,8 @@ impl SiteFiles {
         VariableFiles::new(&self.directory, &self.name, site.and_then(SiteFile::variables_id).as_deref())
     }
 
-    /// Writes and locks the candidate, the new version of the site that the backend tries out, with its variables.
+    /// Writes the site's new version (the candidate) and its environment variables to files from which the backend can
+    /// try it out. Locks the candidate's file.
     pub(super) fn write_candidate(&mut self, site: &SiteFile, variables: Option<&str>) -> anyhow::Result<()> {
         let path = SiteFile::candidate_path(&self.name);
         let write = || -> io::Result<File> {
@@ -110,8 +112,8 @@ impl SiteFiles {
         self.candidate = None;
     }
 
-    /// Saves the site with its variables, or deletes both if the site is empty. The change is atomic, even across a
-    /// power failure: a single rename or removal of the site's file commits it.
+    /// Saves the site with its environment variables, or deletes both if the site is empty. The change is atomic, even
+    /// across a power failure: a single rename or removal of the site's file commits it.
     pub(super) fn save(&self, site: &SiteFile, variables: Option<&str>) -> anyhow::Result<()> {
         let path = SiteFile::installed_path(&self.name);
         let files = self.variable_files(Some(site));

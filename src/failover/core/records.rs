@@ -23,8 +23,8 @@ use super::detector::{Detector, RecordOwner, Status, UNKNOWN_WAIT};
 use super::{Change, Event, Observation, Reason, Reply, Request, Rules, Setup, Target, Warning};
 use crate::assignment::{Assignment, CACHE_MARGIN};
 
-/// Additional delay before a balancer removes the record of a lower address, if the provider has no conditional writes.
-/// It makes it rare that two balancers remove each other at the same time.
+/// Additional delay before a balancer removes the DNS record of a balancer with a lower IP address, if the DNS provider
+/// has no conditional writes. It makes it rare that two balancers remove each other's records at the same time.
 const CROSSING_WAIT: Duration = Duration::from_secs(5);
 
 /// Time after the removal of its record in which a balancer refills an empty record set, even if it is not ready.

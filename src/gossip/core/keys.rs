@@ -99,8 +99,8 @@ impl Core {
         self.effects.push_back(Effect::Keys(Arc::clone(&self.keyring)));
     }
 
-    /// Resets which key this node uses for each peer, because it becomes an invited backend, stops being one, or gets a
-    /// new backend key.
+    /// Resets which encryption key this node uses for each peer. That is needed when this node becomes an invited
+    /// backend, stops being one, or gets a new backend key.
     fn reset_peer_keys(&mut self, next: &Keyring) {
         for peer in self.peers.values_mut().filter(|peer| peer.trust.is_proved()) {
             let is_balancer = peer.is_balancer() || peer.trust.sender == Some(Sender::Balancer);
@@ -245,8 +245,8 @@ fn clone_problem(runs: &[&Peer]) -> Option<Problem> {
 }
 
 impl Peer {
-    /// Returns the cluster keys that the peer lists in its record, the preferred one first. Returns none unless its
-    /// last message was sealed with a cluster key.
+    /// Returns the cluster keys that the peer lists in its member record, the preferred one first. The list is empty
+    /// unless the peer's last message was encrypted with a cluster key.
     pub(super) fn claimed_keys(&self) -> &[KeyId] {
         let holder = self.record.as_ref().and_then(|record| record.holder.as_ref());
         match (self.trust.sender, holder) {

@@ -182,7 +182,8 @@ impl Core {
         self.emit(addr, node, &bytes);
     }
 
-    /// Encodes a message to `node` together with its header. A packet of foca is shortened if possible.
+    /// Encodes a message to `node` together with its header. A packet of the gossip library foca is shortened, if
+    /// possible, by omitting what the receiver already knows.
     pub(super) fn encode(&self, node: NodeId, message: Message<'_>) -> Vec<u8> {
         let me = self.foca.identity();
         let stamp = Stamp { node: me.node, to: Tag::of(node), addr: me.addr, version: self.record.version };
@@ -198,7 +199,8 @@ impl Core {
         }
     }
 
-    /// Returns the advertised address and the source address of a node, each only if datagrams should go there.
+    /// Returns where to send datagrams for `node`: its advertised address `addr`, and the source address of its own
+    /// datagrams. Each is `None` if it should not be used.
     fn addresses(&self, addr: SocketAddr, node: NodeId) -> [Option<SocketAddr>; 2] {
         let peer = self.peers.get(&node);
         let unknown = Route::default();
@@ -231,8 +233,8 @@ impl Core {
         addr != me && (!is_private(addr.ip()) || is_inside())
     }
 
-    /// Returns whether this node probes a peer's advertised address `addr` although the peer's datagrams come from
-    /// `source`. A backend never probes another backend in this way.
+    /// Returns whether to test if a peer is reachable at its advertised address `addr`, when its datagrams come from
+    /// another address, `source`. A backend never tests another backend in this way.
     fn is_probed_at(&self, addr: SocketAddr, source: SocketAddr, peer: Option<&Peer>) -> bool {
         !is_hidden(addr, source)
             && addr != self.foca.identity().addr

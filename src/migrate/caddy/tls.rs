@@ -24,8 +24,8 @@ pub(super) fn files(tls: &Json, plan: &mut Plan) {
                     }
                 }
             }
-            // Only check for unknown keys here. The function `certificates` translates the automation policy of each
-            // site.
+            // Only check the automation policies for unknown keys here. The function `certificates` translates them
+            // later, for each site.
             "automation" => {
                 value.note_unknown_keys(&["policies"], &mut plan.notes);
                 for policy in value.get("policies").map(Json::elements).unwrap_or_default() {

@@ -15,8 +15,8 @@ use parking_lot::Mutex;
 
 use super::AppLoad;
 
-/// How much unused time a late transfer may make up for by sending faster. A busy machine wakes tasks late, which would
-/// otherwise lower the rate.
+/// How far a rate-limited transfer may fall behind its schedule and still catch up by sending faster. A busy machine
+/// wakes tasks late, which would otherwise lower the rate.
 const LATE_MAX: Duration = Duration::from_millis(100);
 
 /// Transfers are sent in pieces that each take about 1/100 s at the full rate. Larger pieces would make other transfers
@@ -63,8 +63,8 @@ impl Pace {
     }
 }
 
-/// Returns the maximum size of a piece at `rate` bytes per second. It is a power of two, so that the 16 KiB that are
-/// read at once divide into full pieces.
+/// Returns the maximum size of the pieces in which a transfer is sent when it is limited to `rate` bytes per second. It
+/// is a power of two, so that each 16 KiB read divides into full pieces.
 #[must_use]
 pub fn piece_bytes(rate: NonZeroU64) -> usize {
     1 << (rate.get() / PIECES_PER_SECOND).clamp(PIECE_MIN, PIECE_MAX).ilog2()
@@ -84,7 +84,8 @@ pub struct Transfer {
     app: Arc<AppLoad>,
     direction: Direction,
     client: Option<IpAddr>,
-    /// The number of this client's transfers that wait to send a piece. All transfers of the client share it.
+    /// The number of this client's transfers that are waiting for their turn to send. All transfers of the client share
+    /// this counter.
     waiting: Arc<AtomicU32>,
     /// Whether this transfer waits to send a piece, and so counts in `waiting`.
     is_waiting: bool,
@@ -107,8 +108,8 @@ impl Transfer {
             self.waiting.fetch_add(1, Ordering::Relaxed);
         }
 
-        // Divide the piece among the client's waiting transfers, so that opening more connections gains it no
-        // bandwidth.
+        // Divide the piece size by the number of the client's waiting transfers, so that a client gains no bandwidth by
+        // opening more connections.
         let waiting = self.waiting.load(Ordering::Relaxed).max(1) as usize;
         let bytes = (piece_bytes(rate) / waiting).max(PIECE_MIN as usize).min(wanted);
         (self.app.pace(self.direction).pace.reserve(bytes, rate, now), bytes)

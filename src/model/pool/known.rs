@@ -24,8 +24,8 @@ use crate::balance::Balancer;
 use crate::member::Roster;
 use crate::name::{AppName, DomainPattern, NodeName};
 
-/// How long a route stays while this balancer has not heard from its nodes. The routes of a node that is down stay
-/// equally long.
+/// How long a balancer keeps a saved route without hearing from the nodes that offered it. The routes of a node that is
+/// down are kept equally long.
 pub(super) const KEPT: Duration = Duration::from_secs(3600);
 
 /// Maximum number of routes that are serialized or parsed.
@@ -94,8 +94,8 @@ fn supersedes(learned: &Route, known: &Route) -> bool {
         // The known route is drained, and no member offers it any more. Prefer the learned, undrained one if it is more
         // recent than the drain.
         (Some(since), None) if is_unclaimed => learned.confirmed_at.is_some_and(|at| is_before(since, at)),
-        // Report an outage instead of planned maintenance if the outage involves a machine that this balancer does not
-        // see as drained.
+        // The known route is drained, but the learned one is not. Prefer the learned one if it reports an outage that
+        // involves a machine which this balancer does not see as drained, because that is not planned maintenance.
         (Some(_), None) => is_outage(learned) && !learned.nodes.is_subset(&known.nodes),
         // Accept a more recent drain only if it covers all known machines of the route. Otherwise an outage of the
         // remaining ones would look like planned maintenance.

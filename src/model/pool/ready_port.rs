@@ -1,6 +1,6 @@
-//! Keeps port 80 open for the ready path while the failover is on.
+//! Reserves port 80 for the balancers' readiness endpoint (the ready path) while the failover is on.
 //!
-//! Balancers consider a peer unreachable if it does not respond at its ready path. So no application may take port 80.
+//! Balancers consider a peer unreachable if that endpoint does not respond. So no application may take port 80.
 
 use std::collections::BTreeMap;
 

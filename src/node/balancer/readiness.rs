@@ -43,7 +43,8 @@ pub(super) struct Inputs {
 pub(super) async fn publish(balancers: Balancers, inputs: Inputs) {
     let Inputs { mut roster, mut pools, mut managed, mut files, ports, generate, mut failover, mut losses } = inputs;
 
-    // Each mode lacks one of these channels. A closed channel with an empty report stands in for it.
+    // `ports` is `None` in generate mode, and `generate` in proxy mode. Replace the missing one with a closed channel
+    // that holds an empty report.
     let mut ports = ports.unwrap_or_else(|| watch::channel(Arc::default()).1);
     let mut generate = generate.unwrap_or_else(|| watch::channel(Arc::default()).1);
 

@@ -58,8 +58,8 @@ pub(crate) struct RequestHead<'h, 'b> {
     pub(crate) method: &'b str,
     /// A path with an optional query, a query alone (for the path `/`), or `*`.
     pub(crate) path: &'b str,
-    /// The original query with its `?`. Set only if the target was not UTF-8, so that `path` is percent-encoded: see
-    /// [`raw_bytes`].
+    /// The raw bytes of the query, with its `?`. Set only if the request target was not UTF-8, in which case `path`
+    /// holds a percent-encoded copy: see [`raw_bytes`].
     pub(crate) raw_query: Option<&'b [u8]>,
     pub(crate) host: Host<'b>,
     /// The raw text of the headers. Empty for HTTP/2, where headers are not text.
@@ -132,7 +132,7 @@ impl ResponseHead<'_, '_> {
 pub(crate) struct Scan {
     /// Number of bytes that were searched.
     at: usize,
-    /// Start of the first incomplete line.
+    /// The byte offset at which the first incomplete line starts.
     line: usize,
     /// Whether a line has ended with a bare line feed, without a carriage return.
     has_bare_feed: bool,

@@ -153,7 +153,8 @@ impl FrameReader {
         self.has_settings
     }
 
-    /// Returns the memory in bytes of the read buffers that a client's HPACK table may keep alive.
+    /// Returns an estimate in bytes of the read buffers that `h2` cannot free, because entries of the client's HPACK
+    /// table point into them.
     pub(crate) fn pinned_bytes(&self) -> usize {
         self.pinned.memory()
     }

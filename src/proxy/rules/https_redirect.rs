@@ -26,7 +26,8 @@ pub(super) fn apply(request: &RequestContext<'_>) -> Verdict {
     Verdict::Break(OwnResponse::redirect(request.head.is_get_or_head(), "this host is served over HTTPS", location))
 }
 
-/// Whether the request is served on port 443, with a certificate that every balancer has.
+/// Whether the request must be redirected to HTTPS: port 443 serves its host and path, with a certificate that every
+/// balancer has.
 fn must_use_https(request: &RequestContext<'_>) -> bool {
     let client = request.client;
     let Target { host, path, .. } = request.target;

@@ -134,7 +134,8 @@ pub(crate) fn run<'a>(
         };
 
         if outcome != Outcome::Drained {
-            // Account for the extra buffer that `linger` may take.
+            // Count one more buffer against the memory budget: `linger` may need it to read and discard the remaining
+            // input.
             buffers.set(buffers.bytes() + BUFFER_BYTES);
         }
 
@@ -387,7 +388,7 @@ struct Direction<'a> {
     /// A read error that came right after the buffered bytes. It is reported once they are written.
     broke: Option<io::Error>,
     readiness: Readiness,
-    /// Nothing is buffered, so that the next step is a read.
+    /// Whether nothing is buffered, so that this direction waits for input to read.
     is_waiting: bool,
     /// All available input was read, so the next read returns bytes that have newly arrived.
     is_drained: bool,
@@ -601,8 +602,8 @@ impl<'a> Direction<'a> {
         }
         self.start += count;
         if self.start == self.end && self.buffer.as_ref().is_some_and(|bytes| bytes.len() != BUFFER_BYTES) {
-            // Drop the buffer with the bytes from before the relay, instead of reusing it: it has the wrong size for
-            // reads.
+            // This buffer held the bytes that were read before the relay began. Drop it instead of reusing it, because
+            // it has the wrong size for reads.
             self.buffer = None;
         }
 
@@ -730,8 +731,8 @@ impl<'a> Direction<'a> {
         }
     }
 
-    /// Takes a pipe unless this direction already has one, and returns whether it has one now. With a pipe, it gives
-    /// its buffer back.
+    /// Acquires a kernel pipe for splicing unless this direction already has one, and returns whether it has one now.
+    /// If so, returns the read buffer to its pool, since it is not needed.
     fn take_pipe(&mut self) -> bool {
         if self.pipe.is_none() {
             self.pipe = Pipe::take();

@@ -106,7 +106,8 @@ impl<T> Flows<T> {
         self.table.get_mut(id.0).map(|entry| &mut entry.value)
     }
 
-    /// Adds a flow that is not proven yet. Its key must be new, and its group open.
+    /// Adds a new UDP flow, whose client address is not yet proven to be real. `key` must not be in the table, and its
+    /// group must exist: see `open_group`.
     pub(super) fn insert(&mut self, key: Key, value: T, now: Instant) -> FlowId {
         let at = self.table.insert(Entry { key, value, is_proven: false, last_active: now });
         self.index.insert(key, at);
@@ -135,7 +136,7 @@ impl<T> Flows<T> {
         self.hosts.remove(entry.key.client.ip());
 
         if self.index.is_empty() {
-            // Release the capacity that a flood has left behind in the index.
+            // The last flow is gone, so free the capacity that the hash map may have grown to during a flood.
             self.index.shrink_to_fit();
         }
         Some(entry.value)

@@ -16,7 +16,7 @@ use scrimp_sys::users;
 
 const REFUSED: Kind = Kind::new("alias-client", Alerting::Never);
 
-/// The nginx or HAProxy that connects to the aliases in generate mode.
+/// The nginx or HAProxy of generate mode, which connects to the loopback addresses (aliases) that lead into tunnels.
 #[derive(Debug, Clone, Copy)]
 pub struct ExternalProxy {
     /// The user ID of its worker processes, if known.
@@ -38,9 +38,9 @@ impl Gate {
     /// Returns whether the socket at `client` may connect to the loopback address `alias`, which leads into a tunnel.
     /// Decides by the socket's user, and reports a refusal in the status.
     ///
-    /// The kernel reports no user for a socket that is already closed. nginx leaves such a socket if its own client
-    /// only sends and closes. In generate mode such a socket is admitted if `is_open`, which means that any process of
-    /// this machine could reach the application through nginx anyway.
+    /// The kernel reports no user for a socket that is already closed, as nginx's socket is if nginx's own client sends
+    /// its data and closes at once. In generate mode, a socket without a user is therefore admitted if `is_open`, which
+    /// means that any process of this machine could reach the application through nginx anyway.
     pub(crate) fn admits(&self, protocol: IpProtocol, client: SocketAddr, alias: SocketAddr, is_open: bool) -> bool {
         let proxy = *self.0.lock();
         let Some(user) = user_of_client(protocol, client, alias) else {

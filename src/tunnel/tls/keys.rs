@@ -112,7 +112,7 @@ fn is_key_of(pair: &CertifiedKey, presented: &CertificateDer<'_>) -> bool {
     pair.cert.first().is_some_and(|public| public.as_ref() == presented.as_ref())
 }
 
-/// The keys of the node that dials.
+/// The TLS keys and the SNI of the node that opens a tunnel connection to a balancer.
 #[derive(Debug)]
 pub(super) struct NodeSide {
     pub(super) name: Name,

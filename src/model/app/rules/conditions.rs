@@ -103,7 +103,7 @@ pub(super) fn is_among<'w>(words: impl Iterator<Item = &'w str>, word: &str) -> 
 /// How a rule applies to a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Fit {
-    /// All keys of the rule apply.
+    /// The request matches exactly, so all settings of the rule apply.
     Full,
     /// Only the rule's access restrictions and limits apply. The request's path differs from the rule's only in case or
     /// a trailing slash, which many servers ignore.

@@ -42,15 +42,15 @@ pub struct RuleTable {
     pub prefix: PathPrefix,
     /// The host to which the application's other domains redirect.
     pub canonical: Option<Hostname>,
-    /// The `strip-path` that most ready backends have. It is for nginx and HAProxy, which cannot use the value of the
-    /// chosen backend.
+    /// The value of the setting `strip-path` that most ready backends have. Only nginx and HAProxy use it, because they
+    /// cannot vary this setting by the backend that gets the request.
     pub strip_path: bool,
     /// Whether the application requires a password anywhere, even outside of this route.
     pub has_users: bool,
     /// Whether the application uses a login server (`auth`) anywhere, even outside of this route.
     #[serde(default)]
     pub has_auth: bool,
-    /// Whether an entry has `cache`.
+    /// Whether the setting `cache` is on for any path of the route.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_cache: bool,
     /// Whether a rule has `extensions` or `methods`.
@@ -66,7 +66,7 @@ pub struct RuleTable {
     /// How many leading segments of a request's path matter for finding its rule: the length of the longest rule path.
     /// At least 1 if there is a rule or `auth`, otherwise 0.
     pub depth: usize,
-    /// The keys in which the backends differ, sorted.
+    /// The names of the settings on which the route's backends disagree, sorted.
     pub differences: Vec<String>,
     /// The [required](crate::app::AppKey::is_required) keys of all backends, including those that are not ready.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
@@ -83,7 +83,7 @@ pub struct PathValues {
     /// methods.
     #[serde(default)]
     pub case: Case,
-    /// The clients that may pass. It replaces `clients` in the settings of the pool.
+    /// The client addresses that may access these paths. This overrides the pool's setting `clients`.
     pub clients: Option<Clients>,
     /// The rate limit.
     pub rate: Option<RateLimit>,
@@ -109,7 +109,7 @@ pub struct PathValues {
 /// The value of `auth` for all backends of a route.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum LoginServer {
-    /// The application with `auth-path` and this domain.
+    /// The login server is the application that has this domain and the setting `auth-path`.
     At(Hostname),
     /// The backends disagree, and several servers have the same number of votes. No client is admitted by `auth` then.
     Disputed,
@@ -126,8 +126,8 @@ pub struct Found<'t> {
 }
 
 impl<'t> Found<'t> {
-    /// Returns the fixed response, if any. An error response (400 or more) of `guard` takes precedence over the
-    /// response of `values`.
+    /// Returns the fixed response (the setting `respond`) for the request, if any. An error response (400 or more) in
+    /// the access control entry, `self.guard`, takes precedence over the response in `self.values`.
     #[must_use]
     pub fn respond(&self) -> Option<&'t FixedResponse> {
         self.guard.respond.as_ref().filter(|response| response.is_refusal()).or(self.values.respond.as_ref())
@@ -137,7 +137,8 @@ impl<'t> Found<'t> {
 /// The [`BackendValues`] of a minority of a route's backends, which is identified by its `settings`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 struct OtherResponse {
-    /// In an `Arc`, because settings can take 64 KiB and each entry of each route refers to them.
+    /// The settings that identify these backends. They are in an `Arc` because they can take 64 KiB, and each entry of
+    /// each route's table refers to them.
     settings: Arc<AppSettings>,
     values: BackendValues,
 }
@@ -147,7 +148,7 @@ struct OtherResponse {
 pub struct RateLimit {
     /// The sustained rate.
     pub rate: Rate,
-    /// The number of requests at once, at most [`Rate::COUNT_MAX`].
+    /// The number of requests that a client may send in one burst, at most [`Rate::COUNT_MAX`].
     pub burst: NonZeroU32,
     /// The path of the rule that sets the limit, in lower case, or `/` if the application sets it. Together with the
     /// application's name and `conditions`, it is the key of the rate limiter's counters.
@@ -161,7 +162,8 @@ pub struct RateLimit {
 /// A redirect with its rule.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct RuleRedirect {
-    /// The path of the rule, in lower case. A `*` in `to` stands for the part of the request's path after it.
+    /// The path of the rule, in lower case. A `*` in the redirect target `to` is replaced with the part of the
+    /// request's path that follows this prefix.
     pub rule: PathPrefix,
     /// The address to redirect to.
     pub to: Redirect,
@@ -205,7 +207,8 @@ impl RuleTable {
         let mut below = merger.sorted_entries(&root, if is_too_large { &[] } else { &rules });
         let mut base = below.pop()?;
 
-        // Fail closed: the rules of an oversized table were left out, and they may have protected something.
+        // If there are too many rules for the table, they were left out. They may have restricted access, so fail
+        // closed and reject all clients.
         if is_too_large {
             required_keys.insert("clients");
             base.clients = Some(Clients::none());
@@ -249,13 +252,14 @@ impl RuleTable {
             return Found { guard: values, values };
         }
 
-        // If the application may see another method, no rule with `methods` may lift a protection.
+        // The application may see another method than the balancer does, for example through an override header. In
+        // that case, ignore the rules with `methods` for access control, so that they cannot lift a restriction.
         let is_method_certain =
             !has_override && !method.contains(char::is_lowercase) && !path.query().is_some_and(overrides_method);
         let guard = self.entry(path, if is_method_certain { method } else { "" }, None);
 
-        // A rule with `extensions` may lift an error response only if the extension is at the very end of the path.
-        // Most servers find no extension in `/a.css;x`.
+        // A rule with `extensions` may exempt a request from a fixed error response only if the extension is at the
+        // very end of the path. For example, most servers would not treat `/a.css;x` as a CSS file.
         if !path.is_plain() {
             let literal_extension = path.resolved().rsplit_once('.').map_or("", |(_, end)| end);
             let literal = self.entry(path, method, Some(literal_extension));
@@ -308,12 +312,12 @@ impl RuleTable {
 
     /// Whether a backend could interpret the path so that another rule applies than the one that the balancer finds.
     ///
-    /// This is stricter than the check for routes, because the same backend serves the paths of both rules. The most
-    /// lenient reading must select the same rule. So must the undecoded path, which Express routes by, because a rule
-    /// may lift a protection.
+    /// This is stricter than the ambiguity check for routes, because the same backend serves the paths of both rules.
+    /// The path must select the same rule when it is normalized as the most lenient server would do it. It must also do
+    /// so undecoded, as Express routes it, because a rule may lift an access restriction.
     pub(crate) fn is_unclear(&self, path: &RequestPath<'_>) -> bool {
-        // Reject `..` if there is a login server. It may admit all requests below `/public/`, and so also
-        // `/public/../admin`.
+        // Reject paths with `..` if the application uses a login server (`auth`). That server may admit all paths that
+        // begin with `/public/`, which would include `/public/../admin`.
         if self.has_auth && path.climbs() {
             return true;
         }
@@ -353,11 +357,11 @@ impl RuleTable {
         others.any(|rule| rule.segments().last().is_some_and(|last| names.contains(last)))
     }
 
-    /// Whether a server could find another extension or exact path in the request, whose rule has a protection that the
-    /// request would bypass. For example, Tomcat reads `/a%3b.sql;b` as `/a;.sql`, and a regular expression can find
-    /// `.sql` in `/a.sql%0ab` and in `/a.ſql`.
+    /// Whether a backend server could see another file extension or exact path in the request than the balancer does,
+    /// so that the request would bypass a stricter rule. For example, Tomcat reads `/a%3b.sql;b` as `/a;.sql`, and a
+    /// regular expression can find `.sql` in `/a.sql%0ab` and in `/a.ſql`.
     fn may_hide_case(&self, path: &RequestPath<'_>, loose: &str, folded: &str) -> bool {
-        // Collect each extension that some server could find.
+        // Collect each file extension that some backend server could see in the path.
         let decoded = fold_letters(path.fully_decoded());
         let readings: Vec<&str> = if decoded.contains([';', '\\']) {
             decoded.split(['/', '\\', ';', '\n']).collect()
@@ -520,8 +524,8 @@ impl Merger<'_> {
         let servers = self.column("auth", each().map(Chain::auth));
 
         let rates = self.column("rate", each().map(rate));
-        // Take the smallest burst separately, so that a backend with a slower rate but a huge burst cannot lift the
-        // limit of the others.
+        // Merge the backends' rate limits into the slowest rate and the smallest burst. Choose the burst separately, so
+        // that a backend with a slower rate but a huge burst cannot weaken the limit of the others.
         let burst = rates.iter().flatten().map(|limit| limit.burst).min();
         let slowest = rates.into_iter().flatten().max_by_key(|limit| limit.rate.interval());
 
@@ -627,7 +631,8 @@ fn redirect(chain: &Chain<'_>, request: &RuleInput<'_>) -> Option<RuleRedirect> 
 fn backend_values(chain: &Chain<'_>) -> BackendValues {
     let timeout_ms = chain.rules().find_map(|rule| rule.response_timeout_ms);
     BackendValues {
-        // The merge cannot fail: `App::check` has rejected headers that are too large together.
+        // Merging the rules' headers cannot fail, because `App::check` has already rejected headers whose combined size
+        // is too large.
         headers: FixedHeaders::merge(chain.rules().map(|rule| &rule.headers)).unwrap_or_default(),
         request_headers: FixedHeaders::merge(chain.rules().map(|rule| &rule.request_headers)).unwrap_or_default(),
         timeout: timeout_ms.map(|ms| Duration::from_millis(ms.get().into())),

@@ -84,8 +84,8 @@ fn http_claim_keeps_no_port_from_an_unlimited_backend() {
     let all = [node(1, &[stream("db", Protocol::Tcp, 5432)]), thief(&[evil(Protocol::Http, 5432)])];
     assert_eq!(tcp(&after(&[&all[1..], &all], &listing(5432, &[])), 5432), "db 1");
 
-    // A certificate does not win the port for the attacker, not even while its route is retained after it has left the
-    // cluster.
+    // Having a certificate does not let the attacker take port 80 or 443 from the TCP application. That also holds
+    // while the attacker's route is retained after it has left the cluster.
     let inputs = with_certificates(&["evil.com"]);
     for listen in [80, 443] {
         let all = [node(1, &[stream("mail", Protocol::Tcp, listen)]), thief(&[evil(Protocol::Http, 80)])];
@@ -175,7 +175,7 @@ fn costly_changes_of_one_key_wait_and_those_of_another_do_not() {
         pace.charge(Duration::from_millis(if has_passed && tick > 0 { 300 } else { 1 }), now);
     }
 
-    // One backend's offers may use a twentieth of the test's 60 s plus the 10 s burst: 3.5 s of CPU time, or about 12
-    // changes of 300 ms.
+    // Applying one backend's changed offers may take a twentieth of the elapsed time in CPU time. For the test's 60 s
+    // plus the limiter's 10 s burst, that is 3.5 s, or about 12 changes of 300 ms.
     assert!((11..=14).contains(&passed), "{passed}");
 }

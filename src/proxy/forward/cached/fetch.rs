@@ -1,7 +1,7 @@
-//! Fetches a response for the cache and for one client, each at its own speed.
+//! Fetches a response from a backend for the cache and for one client, each at its own speed.
 //!
-//! The attempts write into a [`Fetch`] in place of the client. The delivery to the client runs in the same task and is
-//! polled after them, so the attempts need not wake it.
+//! The future that tries the backends writes the response into a [`Fetch`] instead of to the client. The future that
+//! sends it to the client runs in the same task and is polled second, so it needs no wake-up.
 
 use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
@@ -84,7 +84,7 @@ pub(crate) struct Fetch {
     /// `None` if a retry was routed to an application without rules: the filters then run while the response is read
     /// from the backend.
     backend: Cell<Option<Arc<Backend>>>,
-    /// The response's head, from its arrival until the delivery takes it.
+    /// The head of the backend's response, from its arrival until it is taken to be sent to the client.
     head: Cell<Option<FetchedHead>>,
     outbox: RefCell<Outbox>,
     client: Cell<ClientState>,
@@ -182,8 +182,8 @@ impl Fetch {
         }
     }
 
-    /// Runs the attempts, and sends the response to the client. If no response has begun by `stale_at`, the client gets
-    /// a stale one if possible.
+    /// Requests the response from the backends, with retries, and sends it to the client. If no response has begun by
+    /// `stale_at`, the client gets a stale cached one if possible.
     pub(super) async fn run<S: Server>(
         &self,
         recipient: &Recipient<'_>,
@@ -245,8 +245,8 @@ impl Fetch {
         if self.head.take().is_some() { Ok(Outcome::ClientGone) } else { outcome }
     }
 
-    /// Sends the fetched response or a stale one to the client. Returns `None` if nothing was sent: the attempts have
-    /// brought no response, or the client has disconnected.
+    /// Sends the fetched response or a stale cached one to the client. Returns `None` if nothing was sent, because no
+    /// backend has responded or the client has disconnected.
     async fn deliver<S: Server>(&self, recipient: &Recipient<'_>, server: &mut S, stale_at: Instant) -> Option<Sent> {
         let delivery = poll_fn(|cx| self.poll_delivery(cx, server, stale_at)).await?;
         let headers = self.headers();
@@ -352,7 +352,8 @@ impl Fetch {
     }
 }
 
-/// Returns a head without the headers that differ between hits, and with a date (RFC 9110, 6.6.1).
+/// Returns a copy of `head` for the cache. Removes `Age` and the request id, which differ between cache hits, and adds
+/// `Date` if it is missing (RFC 9110, 6.6.1).
 fn stored_head(head: &ResponseHead<'_, '_>) -> OwnedHead {
     let mut head = OwnedHead::new(head);
     head.fields.retain(|(name, _)| !name.eq_ignore_ascii_case("age") && !name.eq_ignore_ascii_case(REQUEST_ID));
@@ -427,8 +428,8 @@ impl Downstream for Sink<'_> {
         self.fetch.accept(bytes).map(Ok)
     }
 
-    /// Reports progress while buffered bytes wait for the client, so that the request to the backend does not time out.
-    /// The code that sends them has its own timeout for a slow client.
+    /// Returns `true` while buffered bytes wait for the client. That counts as progress, so the request to the backend
+    /// does not time out because of a slow client. The code that sends these bytes has its own timeout.
     fn take_has_written(&mut self) -> bool {
         self.fetch.fill.borrow().is_none() && !self.fetch.outbox.borrow().unsent().is_empty()
     }

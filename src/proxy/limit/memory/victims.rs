@@ -30,7 +30,7 @@ pub(crate) struct Candidate {
     pub(crate) bytes: usize,
 }
 
-/// The connections of one address.
+/// The connections of one client address, and the memory that they hold.
 #[derive(Default)]
 struct Holder {
     bytes: usize,
@@ -109,8 +109,8 @@ fn holders(mut candidates: Vec<Candidate>, limit: usize) -> Vec<Holder> {
 mod tests {
     use super::*;
 
-    /// Returns the positions of the victims in a budget of 6,400 bytes. `all` has the address and the bytes of each
-    /// connection, the oldest first. Address 0 is a trusted proxy.
+    /// Returns the indices of the connections that are evicted to free `wanted` bytes of a 6,400-byte budget. `all` has
+    /// the client address and the memory of each connection, the oldest first. Address 0 is a trusted proxy.
     fn victims(all: impl IntoIterator<Item = (u32, usize)>, wanted: usize) -> Vec<usize> {
         let candidate = |(at, (address, bytes)): (usize, (u32, usize))| {
             let network = (address > 0).then(|| IpAddr::from(address.to_be_bytes()));
