@@ -29,10 +29,10 @@ use crate::webhook;
 /// The problem that the webhook is unreachable, or has not accepted a message that is still due.
 const WEBHOOK: Kind = Kind::new("alert-webhook", Alerting::Never);
 
-/// Interval of updates while there is a problem or an alert.
+/// Interval at which the alerting state machine is updated while there is a problem or an alert.
 const BUSY_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Interval of updates while there is neither a problem nor an alert.
+/// Interval at which the alerting state machine is updated while there is neither a problem nor an alert.
 const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Maximum time that a stopping balancer waits for the other balancers to learn which alerts it has sent.
@@ -47,7 +47,7 @@ const SAVE_RETRY: Duration = Duration::from_secs(2);
 /// Maximum time that a stopping balancer waits for the last write of its alerts to the state file.
 const SAVE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The parts of a balancer that alerts need.
+/// The state of a balancer that its alerting task reads.
 #[derive(Debug)]
 pub struct Inputs {
     /// The name of the cluster.
@@ -146,7 +146,7 @@ struct Driver {
     started: Instant,
     /// Passes each new version of the known alerts to the task [`keep_saved`], which writes it to the state file.
     saved: watch::Sender<Ledger>,
-    /// The message in flight, and the task that posts it.
+    /// The alert message that is being sent to the webhook, and the task that sends it.
     post: Option<(Message, JoinHandle<Result<(), String>>)>,
     /// The error of the last post that has failed.
     post_error: Option<String>,
@@ -156,7 +156,8 @@ impl Driver {
     fn new(inputs: Inputs) -> Self {
         let saved = read(&inputs.file);
 
-        // Start from the state that an upgrade has passed on: it is complete even if the file could not be written.
+        // After an upgrade, start from the alerts that the old process has passed on. They are complete even if it
+        // could not write them to the state file.
         let mut ledger = inputs.balancers.own().get().alerts.clone().unwrap_or_default().ledger;
         ledger.merge(&saved, clock());
 
@@ -173,7 +174,8 @@ impl Driver {
     fn update(&mut self, others: &[OtherBalancer], probe: &Probe) -> Option<Instant> {
         let Settings { webhook, after, .. } = self.inputs.settings.get();
 
-        // A balancer without a webhook still shares its alerts as long as another balancer can send them.
+        // A balancer without a webhook still shares its alerts with the other balancers, as long as one of them has a
+        // webhook to send them to.
         let can_another_send = others.iter().filter_map(state_of).any(|state| state.rank.is_some());
         if webhook.is_none() && !can_another_send {
             self.inputs.balancers.publish(|state| state.alerts = None);
@@ -202,8 +204,8 @@ impl Driver {
         Some(Instant::now() + if self.core.is_idle() { IDLE_INTERVAL } else { BUSY_INTERVAL })
     }
 
-    /// Sets or clears the problem of the webhook. The error of a post is preferred to that of a probe, because it is
-    /// more informative.
+    /// Reports in the node's status whether the alert webhook is failing. Shows the error from sending an alert if
+    /// there is one, because it is more informative than that of the connectivity `probe`.
     fn show_problem(&self, probe: &Probe) {
         let post_error = if self.core.is_failing() { self.post_error.as_deref() } else { None };
         let error = post_error.or(probe.error.as_deref());
@@ -245,7 +247,8 @@ impl Driver {
         self.post = Some((message, tokio::spawn(async move { webhook::send(&url, post).await })));
     }
 
-    /// Waits for the outcome of the post in flight. Never returns if there is none. It is cancel safe.
+    /// Waits for the webhook request in flight, and records its outcome. Never returns if there is none. It is cancel
+    /// safe.
     async fn finish_post(&mut self) {
         let Some((_, task)) = &mut self.post else { return pending().await };
         let outcome = task.await.unwrap_or_else(|error| Err(format!("cannot send an alert: {error}")));

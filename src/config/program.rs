@@ -37,8 +37,8 @@ pub struct ProgramConfig {
     pub stop_timeout: Duration,
     /// The site whose file in `sites.d` defines this program. `None` if the main configuration file defines it.
     pub site: Option<SiteName>,
-    /// The release of the program's site, if that was deployed. With `None`, the release is named after the program's
-    /// directory.
+    /// The name of the deployed release of the program's site. `None` if the site was not deployed: the name of the
+    /// program's directory then serves as the release name.
     pub release: Option<Release>,
 }
 
@@ -53,8 +53,8 @@ pub enum ProgramSyntax {
     List,
 }
 
-/// The settings that decide what a program may do. Before the launcher starts a program, it checks that the
-/// configuration files have the same settings.
+/// The security-relevant settings of a program: its command, directory, environment and user. The launcher (the
+/// privileged process that starts programs) accepts them only if they match the configuration files.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ProcessConfig {
@@ -94,8 +94,8 @@ pub struct WrittenProcess {
 /// The programs as they are written in the configuration, including those with errors.
 pub(super) struct ProgramTables {
     tables: Vec<Table>,
-    /// Whether the applications and programs were read without an error. If not, an application may have been dropped,
-    /// so a program without an application is not reported.
+    /// Whether the applications and programs were read without an error. If not, an invalid application may have been
+    /// dropped, so it is not reported as a further error that a program has no application.
     is_complete: bool,
 }
 
@@ -108,8 +108,8 @@ struct Table {
     /// How the program is started. The command is empty if it is missing or invalid.
     process: ProcessConfig,
     has_user: bool,
-    /// Whether every key that sets `name` or `process` was valid. If not, defaults have replaced the user's values, and
-    /// the launcher must not start the program.
+    /// Whether all settings that make up the fields `name` and `process` were valid. If not, defaults have replaced the
+    /// user's values, so the program must not be started.
     is_process_valid: bool,
     stop_timeout: Duration,
     /// Whether the program comes only from `-- COMMAND`, without a `[program]` table.
@@ -250,7 +250,8 @@ impl ProgramTables {
         }
     }
 
-    /// Returns the programs for the launcher. Leaves out those with an invalid name or process setting.
+    /// Returns the settings with which each program may be started. Leaves out a program if its name or one of these
+    /// settings is invalid.
     pub(super) fn into_processes(self) -> Vec<WrittenProcess> {
         let written = |Table { name, process, position, .. }| WrittenProcess {
             name,
@@ -304,7 +305,7 @@ impl ProgramTables {
         default_owners: &[Option<usize>],
         config_errors: &ErrorCollector,
     ) {
-        // Only the first table can be unnamed.
+        // A `[program]` without a name is always the first entry of `tables`.
         let Some(table) = self.tables.first_mut().filter(|table| table.form == ProgramSyntax::Unnamed) else { return };
         let first_app = apps.iter().zip(default_owners).find(|(_, owner)| **owner == Some(0));
         table.name = first_app.map(|((_, app), _)| app.app.name.clone().into());
@@ -329,7 +330,8 @@ impl ProgramTables {
         position: &SourcePosition,
         config_errors: &ErrorCollector,
     ) {
-        // The application may mean a program whose name is missing or invalid. Do not add a follow-up error then.
+        // If a program's own name is missing or invalid, the application may be referring to that program. That error
+        // is already reported, so do not add another.
         if self.tables.iter().any(|table| table.name.is_none()) {
             return;
         }
@@ -368,8 +370,9 @@ impl ProgramTables {
         };
         let owner = in_site.iter().find(|(_, table)| is_owner(table)).map(|(at, _)| *at);
 
-        // An automatic port without a program is an error, except in the main file of a backend that has no programs at
-        // all. Its program may be given later on the command line, after `--`.
+        // An application with `port = "auto"` needs a program that listens at that port. Allow an exception in the main
+        // file if no program is configured at all, because the program may be given later on the command line, after
+        // `--`.
         let may_get_program_later = site.is_none() && self.tables.is_empty();
         if owner.is_none() && *has_auto_port && !may_get_program_later {
             let message = if in_site.is_empty() {

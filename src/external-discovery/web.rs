@@ -13,7 +13,7 @@ use url::Url;
 use super::provider::{BYTES_MAX, Listing, Provider, Work};
 use super::registry_client::system_trust;
 
-/// Time between two reads.
+/// Interval at which the list of backends is fetched from the URL.
 const INTERVAL: Duration = Duration::from_secs(5);
 
 /// The URL from which a list of backends is fetched: `http://[USER:PASSWORD@]HOST[:PORT]/PATH` or `https://…`.

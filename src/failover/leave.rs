@@ -28,22 +28,22 @@ const MOVE_TIMEOUT: Duration = Duration::from_secs(20);
 /// of it, and its own failover may be in the middle of taking the floating IP or adding a DNS record.
 const SETTLE_TIME: Duration = Duration::from_millis(500);
 
-/// How long a draining or stopping balancer waits for a substitute when no other balancer is ready. One that has
-/// cancelled its own drain needs 3 s to become ready. After an upgrade, the new process must first hear from the
-/// others.
+/// How long a draining or stopping balancer waits for another balancer to become ready and take over its clients. This
+/// covers the 3 s that a balancer needs after cancelling its own drain, and the time until the new process of an
+/// upgrade has heard from the other balancers.
 const RETURN_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// The inputs that decide whether and when a draining or stopping balancer can hand its clients over to other
 /// balancers.
 #[derive(Debug, Clone, Copy)]
 pub struct Facts {
-    /// Whether new clients are led to this balancer.
+    /// Whether this balancer has the floating IP or a DNS record, and so gets new clients.
     pub assignment: Assignment,
     /// The TTL of this balancer's DNS records. `None` if it manages none.
     pub ttl: Option<Duration>,
     /// Whether the cloud has sent a termination notice for this machine.
     pub has_notice: bool,
-    /// Whether another balancer is ready and is not leaving.
+    /// Whether another balancer could take over this one's clients: it is ready, and is not draining or stopping.
     pub has_substitute: bool,
     /// Whether another live balancer has a name that sorts before this one's. This breaks the tie if two drain at once:
     /// the lower name cancels its drain.
@@ -51,7 +51,8 @@ pub struct Facts {
 }
 
 impl Facts {
-    /// Collects the facts of the balancer `name`.
+    /// Collects what the balancer `name` needs to decide on handing its clients over. `others` are the other balancers,
+    /// and `has_notice` says whether its machine has a termination notice.
     #[must_use]
     pub fn new(
         assignment: Assignment,
@@ -69,11 +70,12 @@ impl Facts {
 /// How far a draining or stopping balancer has come in handing its clients over to other balancers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Stage {
-    /// The balancer has no reason to leave.
+    /// The balancer has no reason to hand its clients over: it is neither draining nor about to stop.
     Staying,
     /// The balancer should leave, but the failover is off, so it has no floating IP or DNS record to give up.
     Unmanaged,
-    /// The balancer should leave, but keeps its floating IP or DNS records, because no other balancer is ready.
+    /// The balancer should hand its clients over, but keeps its floating IP or DNS records, because no other balancer
+    /// is ready.
     Last,
     /// The balancer waits for its floating IP to move or its DNS records to be removed, at most until this time.
     Moving(Instant),
@@ -86,15 +88,15 @@ pub enum Stage {
 }
 
 impl Stage {
-    /// Returns whether the balancer is handing its clients over. If so, it tells the other balancers, and closes client
-    /// connections between requests.
+    /// Returns whether the balancer is handing its clients over to other balancers. While it does, it announces that to
+    /// them, and closes client connections between requests.
     #[must_use]
     pub fn is_leaving(self) -> bool {
         !matches!(self, Self::Staying | Self::Unmanaged | Self::Last)
     }
 
-    /// Returns the deadline of this stage, if a stop signal and `scrimp drain` must wait for the stage to finish.
-    /// Otherwise `None`.
+    /// Returns the deadline of this stage if it delays the balancer's shutdown or the completion of `scrimp drain`.
+    /// Otherwise returns `None`.
     #[must_use]
     pub fn waits_until(self) -> Option<Instant> {
         match self {
@@ -107,7 +109,7 @@ impl Stage {
 /// The progress of `scrimp drain` on a balancer. An upgrade passes it to the new process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub enum Drain {
-    /// Clients may still arrive. The drain fails if no other balancer is ready.
+    /// The drain is in progress, and new clients may still arrive. It fails if no other balancer is ready to take them.
     Waiting,
     /// The drain is complete. The user may already rely on that, so only `scrimp undrain` cancels it, even if no other
     /// balancer is ready.
@@ -159,12 +161,14 @@ impl Leave {
         self.restart_timeout(now);
     }
 
-    /// Handles `scrimp undrain`. A leave for a termination notice or a stop signal continues.
+    /// Cancels the drain, for `scrimp undrain`. The balancer still hands its clients over if it has received a
+    /// termination notice or a stop signal.
     pub fn end_drain(&mut self) {
         self.drain = None;
     }
 
-    /// Handles a stop signal. If the balancer is already leaving, the timeout restarts.
+    /// Handles a stop signal. If the balancer is already handing its clients over, this restarts the timeout for giving
+    /// up its floating IP or DNS records.
     pub fn stop(&mut self, now: Instant) {
         self.is_stopping = true;
         self.restart_timeout(now);
@@ -232,12 +236,12 @@ impl Leave {
     /// Returns the deadline until which this draining or stopping balancer waits for another balancer to become ready.
     /// `None` if it must give up the handover now.
     fn wait_for_return(&mut self, facts: &Facts, now: Instant) -> Option<Instant> {
-        // Wait only if the handover was already under way. A new drain is refused at once if no other balancer is
-        // ready.
+        // Wait for another balancer only if this one had already begun to hand its clients over. A new drain is refused
+        // at once if no other balancer is ready.
         self.since?;
 
-        // If two balancers drain at once, the one with the lower name cancels its drain. If there is such a balancer,
-        // wait for it to be ready again.
+        // If two balancers drain at once, the one whose name sorts first cancels its drain. So if another balancer's
+        // name sorts before this one's, wait for it to become ready again.
         let timeout_at = *self.last_since.get_or_insert(now) + RETURN_TIMEOUT;
         let lower_returns_by = facts.has_lower_name.then_some(timeout_at);
 

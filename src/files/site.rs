@@ -24,8 +24,8 @@ pub struct Site {
     pub stripped: Vec<String>,
     /// The settings of the application. Its rules say which files only some clients or users may get.
     pub settings: Arc<AppSettings>,
-    /// During a deploy, the directory of the new release. Missing files are looked up there, because the pages of the
-    /// new program already refer to them.
+    /// During a deploy, the directory of the new release. Files that the current release lacks are looked up there,
+    /// because pages from the newly started program already link to them.
     pub next: Option<Arc<Self>>,
 }
 
@@ -43,7 +43,7 @@ pub struct FileRequest<'a> {
 /// An open regular file.
 #[derive(Debug)]
 pub struct OpenedFile {
-    /// The path below the directory, without a leading slash.
+    /// The file's path relative to the served directory, without a leading slash.
     pub name: String,
     /// The file, open for reading.
     pub file: File,
@@ -59,7 +59,8 @@ pub enum LookupError {
     /// The path is a directory with an index, but lacks the trailing slash. Holds the redirect target: the client's
     /// path with that slash.
     Directory(String),
-    /// The name is hidden or malformed, or is a PHP script, or is not a readable regular file.
+    /// The requested path must not be served: it is malformed, or leads to a dotfile, a PHP script, or anything but a
+    /// readable regular file.
     Refused,
     /// The file must not be published: other users have no permission to read it, or a link leads out of the directory.
     /// The error says how to fix that.
@@ -168,9 +169,9 @@ impl Site {
         }
     }
 
-    /// Returns whether serving a file at `url` would bypass a rule that protects another URL of that file. Balancers
-    /// check only the request's URL, but a file has several: with and without `.html` or `index.html`, behind each
-    /// stripped prefix, and through links. `real` is the file's `name` with links resolved.
+    /// Returns whether serving the file `name` at `url` would bypass an access rule for another URL of the same file.
+    /// `real` is `name` with symbolic links resolved. Balancers check only the requested URL, but a file has several:
+    /// with and without `.html` or `index.html`, below each prefix that balancers strip, and through links.
     fn bypasses_rule(&self, url: &str, name: &str, real: &Path) -> bool {
         let paths = [format!("/{name}"), format!("/{}", real.display())];
         let mut paths = paths.iter().flat_map(|path| {

@@ -46,7 +46,8 @@ pub(crate) fn largest<'a>(routes: &[&'a Route], model: Option<&Model>) -> Option
         let size = sizes.entry(&route.nodes).or_default();
         *size += 1;
 
-        // Add a server block's size only once for each set of nodes, even if they have several routes in that block.
+        // Attribute the size of a server block only once to each set of nodes, even if these nodes offer several routes
+        // in that block.
         let host = (route.listen.get(), route.domain.as_ref().map(ToString::to_string));
         if let Some(server_bytes) = servers.get(&host)
             && counted.insert((&route.nodes, host))

@@ -1,5 +1,5 @@
-//! The identity of a node in the SWIM protocol (the `foca` crate): its address, its id, the epoch of its run and the
-//! pass of a backend.
+//! The identity of a node in the SWIM protocol (the `foca` crate): its address, its id, its start time and, for a
+//! backend, the digest of its credential.
 //!
 //! This module does no I/O.
 
@@ -30,7 +30,7 @@ pub(crate) struct Identity {
 /// replaces its previous identity.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub(crate) enum MemberKey {
-    /// A balancer is known by its address.
+    /// A balancer is identified by its address.
     Address(SocketAddr),
     /// A backend is identified by its pass (credential), because backends in two home networks may have the same
     /// private address.
@@ -64,7 +64,8 @@ impl Identity {
         self.pass.map_or(MemberKey::Address(self.addr), MemberKey::Pass)
     }
 
-    /// Creates an identity for an address whose node is unknown. Only announcements can be sent to it.
+    /// Creates a placeholder identity for an address whose node is not known yet, such as a seed. Only join requests
+    /// (foca's announcements) can be sent to it.
     pub(crate) fn unknown_at(addr: SocketAddr) -> Self {
         Self::new(addr, 0, NodeId(0))
     }
@@ -81,8 +82,8 @@ impl foca::Identity for Identity {
         self.member_key()
     }
 
-    /// Decides which of two identities with the same key stays in the member list. The order must be strict: on a tie,
-    /// two nodes would replace each other forever.
+    /// Decides which of two identities for the same member stays in the member list: the newer one. There must be no
+    /// ties, or two nodes would replace each other forever.
     fn win_addr_conflict(&self, adversary: &Self) -> bool {
         (self.epoch, self.node) > (adversary.epoch, adversary.node)
     }

@@ -25,7 +25,8 @@ use crate::invitation::wire::Request;
 /// Maximum number of balancers whose addresses a new machine gets.
 const BALANCERS_MAX: usize = 8;
 
-/// The problem that a machine with the secret of an invitation was refused a key.
+/// The problem in the status when a machine has presented an invitation's secret, but this balancer has refused to
+/// issue it a key.
 const REFUSED: Kind = Kind::new("refused-invitation", Alerting::Never);
 
 /// Creates, lists and revokes the invitations of a balancer, and responds to the machines that use them. Any thread can
@@ -38,12 +39,12 @@ pub struct Inviter {
     join_settings: watch::Sender<Arc<JoinSettings>>,
 }
 
-/// The parts of a balancer's configuration that new machines get.
+/// The parts of a balancer's configuration that it sends to a machine which joins with an invitation.
 #[derive(Debug, Default)]
 pub struct JoinSettings {
     /// The configured seeds.
     pub seeds: Vec<String>,
-    /// The settings in which balancers must agree. Only balancers get them.
+    /// The settings that must be the same on all balancers. They are sent only to machines that join as balancers.
     pub settings: Vec<SharedSetting>,
 }
 
@@ -125,7 +126,8 @@ impl Inviter {
         Some(outcome.response)
     }
 
-    /// Calls `decide` with a snapshot of the balancer's state. `local` are this machine's addresses.
+    /// Calls `decide` with a snapshot of the balancer's state that invitations depend on, such as the roster and the
+    /// seeds. `local` are this machine's addresses.
     fn with_facts<T>(&self, local: &[IpAddr], decide: impl FnOnce(&Facts<'_>) -> T) -> T {
         // Read the flag before the list of removed backends. The flag is set only after the list is loaded, so in this
         // order a set flag guarantees a complete list.

@@ -13,7 +13,7 @@ use super::codec::{get_address, put_address};
 pub(crate) struct Stamp {
     /// The id of the sender.
     pub(crate) node: NodeId,
-    /// Identifies the intended receiver. It changes with each restart of that node.
+    /// Identifies the intended receiver by a part of its node id, which changes each time that node restarts.
     pub(crate) to: Tag,
     /// The address that the sender advertises.
     pub(crate) addr: SocketAddr,
@@ -22,8 +22,8 @@ pub(crate) struct Stamp {
     pub(crate) version: u32,
 }
 
-/// The length of the longest header: the kind of message (1), the sender's id (8), the tag (4), an IPv6 address with
-/// its port (19), the record version (4) and a [`Hop`] (9).
+/// The length of the longest message header: the kind of message (1), the sender's id (8), the receiver's tag (4), an
+/// IPv6 address with its port (19), the version of the sender's member record (4) and a forwarding prefix ([`Hop`], 9).
 pub(crate) const STAMP_BYTES_MAX: usize = 1 + 8 + 4 + 19 + 4 + 9;
 
 /// The first byte of a [`Hop::To`].
@@ -35,13 +35,13 @@ const HOP_THROUGH: u8 = 0x81;
 /// Precedes a message that a balancer forwards from one backend to another.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Hop {
-    /// Requests that the balancer forward the message to the backend with this id.
+    /// Asks the receiving balancer to forward the message to the backend with this id.
     To(NodeId),
     /// Marks a message that the balancer with this id has forwarded.
     Through(NodeId),
 }
 
-/// Puts a hop before an encoded message.
+/// Prepends the forwarding prefix `hop` to an encoded message.
 pub(crate) fn wrap(hop: Hop, message: &[u8]) -> Vec<u8> {
     let (kind, node) = match hop {
         Hop::To(node) => (HOP_TO, node),
@@ -50,7 +50,7 @@ pub(crate) fn wrap(hop: Hop, message: &[u8]) -> Vec<u8> {
     [&[kind][..], &node.0.to_be_bytes(), message].concat()
 }
 
-/// Splits bytes into a hop and an encoded message. Returns `None` if they do not begin with a hop.
+/// Splits a packet into its forwarding prefix and the encoded message. Returns `None` if it has no such prefix.
 pub(crate) fn split_hop(mut bytes: &[u8]) -> Option<(Hop, &[u8])> {
     let hop = match bytes.try_get_u8().ok()? {
         HOP_TO => Hop::To,
@@ -82,7 +82,7 @@ impl Tag {
 pub(crate) enum Message<'a> {
     /// A packet of foca, which implements the SWIM protocol.
     Swim(&'a [u8]),
-    /// A packet of foca with a shortened header: see [`super::codec::shorten`].
+    /// A packet of the SWIM library `foca`, with a shortened header: see [`super::codec::shorten`].
     ShortSwim(&'a [u8]),
     /// Requests the receiver's member record (its description of itself).
     RecordRequest,
@@ -96,14 +96,15 @@ pub(crate) enum Message<'a> {
     EchoReply(u32),
     /// Replies to a join request. The newcomer learns the sender's id from the header and can then join.
     JoinReply,
-    /// Replies to a join request that came from this address, which is not the one that the newcomer advertises.
+    /// Tells a joining node that its join request came from this address, which differs from the address that it
+    /// advertises.
     ObservedAddress(SocketAddr),
     /// Requests from a balancer the current addresses of the other balancer with this id.
     AddressRequest(NodeId),
     /// Replies to an address request with one address of the balancer with this id.
     OtherAddress(NodeId, SocketAddr),
-    /// Tells the receiver that a node with a later start (this epoch) is known at its address. Either the receiver's
-    /// clock went back, or another node uses the same address.
+    /// Tells the receiver that the cluster knows a node at its address with a later start time (epoch), given here.
+    /// Either the receiver's clock went back, or another node uses the same address.
     NewerEpoch(u64),
     /// Reports to a backend which problems the sender, a balancer, has with its applications.
     Feedback(&'a [u8]),

@@ -12,7 +12,7 @@ use scrimp_model::smoke::{Page, PageResult};
 
 use crate::rules::{REFERENCE_TIMEOUT, ROUND_PAUSE, SLOW_FACTOR, SLOW_MIN};
 
-/// The settings of one check.
+/// The settings of one page check, which tests a backend that is suspected of failing by requesting a page from it.
 #[derive(Debug)]
 pub(crate) struct Plan {
     pub(crate) page: Arc<Page>,
@@ -53,7 +53,7 @@ pub(crate) struct Check {
     step: Step,
     /// When the next test request is due.
     due: Instant,
-    /// When the request of this step was sent. `None` if no request is in flight.
+    /// When the test request in flight was sent. `None` if there is none.
     sent: Option<Instant>,
     /// The consecutive comparisons in which the suspected backend did worse than the reference backend.
     worse: Option<Streak>,
@@ -103,9 +103,9 @@ impl Check {
         }
     }
 
-    /// Returns the time since which the next test request is due, or `None` if it is not due. `has_visitors` says
-    /// whether the suspected backend still gets visitors' requests. If the check has asked to divert them, it waits
-    /// until that has happened.
+    /// Returns when the next test request became due, or `None` if it must not be sent yet. `has_visitors` says whether
+    /// the suspected backend still gets real traffic. If this check has asked to divert that traffic, no test request
+    /// is due until it has stopped.
     pub(crate) fn due_since(&self, has_visitors: bool, now: Instant) -> Option<Instant> {
         let must_wait = self.sent.is_some() || (self.avoids && has_visitors);
         (!must_wait && now >= self.due).then_some(self.due)
@@ -127,8 +127,9 @@ impl Check {
             // Divert visitors from a suspected backend whose response is overdue. The network latency is not known
             // before the response, so allow a distant backend at least `REFERENCE_TIMEOUT`.
             (Step::Suspect(slow), Some(sent)) => self.avoids |= now >= sent + slow.max(REFERENCE_TIMEOUT),
-            // Give up comparing the two backends if the request could not be sent for too long: the reference backend
-            // is busy with a long check of its own, or the suspected one cannot be ejected.
+            // Give up comparing the two backends if the test request is long overdue. That happens if the reference
+            // backend is busy with a long check of its own, or if traffic cannot be diverted from the suspected
+            // backend.
             (Step::Reference | Step::Suspect(_), None) if now >= self.due + 2 * REFERENCE_TIMEOUT => {
                 return self.continue_alone();
             }
@@ -171,8 +172,8 @@ impl Check {
         if rounds >= self.plan.rounds { self.proof() } else { None }
     }
 
-    /// Continues without a reference backend to compare with. That ends the check without a result, unless the page is
-    /// expected to work.
+    /// Continues the check with only the suspected backend, because no other backend is available for comparison. The
+    /// check then finishes as inconclusive, unless the page is expected to work.
     fn continue_alone(&mut self) -> Option<Conclusion> {
         self.step = Step::Alone;
         self.avoids = false;

@@ -69,9 +69,11 @@ const fn slow(seconds: f64) -> Reply {
     Reply { seconds, ..status(200) }
 }
 
-/// Poisson arrivals of one request. The first comes at the start of `time`.
+/// Simulated traffic: the same request, repeated at random intervals (a Poisson process) during `time`. The first one
+/// is sent at the start of `time`.
 struct Stream {
-    /// The method and the target of the request. `N` is replaced by a random number.
+    /// The method and the target of the simulated request, such as `GET /product/N`. `N` is replaced by a random
+    /// number.
     line: &'static str,
     rate: f64,
     time: Range<f64>,
@@ -160,7 +162,8 @@ impl Scenario {
         })
     }
 
-    /// Adds the request `line` once a second before the fault begins, so that each balancer has seen its path succeed.
+    /// Sends the request `line`, such as `GET /cart`, once a second before the simulated fault begins. Each balancer
+    /// has then seen that path succeed.
     fn has_worked(self, line: &'static str) -> Self {
         self.during(-WARM_UP..-5.0, line, 1.0)
     }
@@ -300,7 +303,8 @@ fn release_without_enough_evidence_is_not_judged() {
         deploy("a random half fails at 0.3/s", HALF_FAILS).during(2.0..99.0, "GET /product/N", 0.3),
         deploy("all POSTs fail at 0.1/s", POSTS_FAIL).during(2.0..99.0, "POST /cart", 0.1),
         deploy("a page is removed", |visit| visit.at_suspect("GET /cart").then_some(status(404))).busy(),
-        // The flood stalls the old release too, so there is no working baseline to compare the new one with.
+        // The flood of requests stalls both the old and the new release, so there is no working baseline to compare the
+        // new one with.
         deploy("500 on one page in a flood without `connections`", CART_FAILS).busy().flood(-5.0, 3.0),
         deploy("a page hangs in a flood without `connections`", CART_HANGS).busy().flood(-5.0, 3.0),
     ];

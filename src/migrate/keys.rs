@@ -1,4 +1,5 @@
-//! The values of scrimp's keys for one request, such as `max-body` and `clients`.
+//! The values that scrimp's settings, such as `max-body` and `clients`, have for one request. `scrimp migrate` compares
+//! them with the behavior of the old server.
 
 use std::collections::BTreeMap;
 use std::num::{NonZeroU32, NonZeroU64};
@@ -48,8 +49,8 @@ pub(super) struct Keys {
 }
 
 impl Keys {
-    /// Returns the values that an application with `settings` applies to a request. `found` is the request's entry in
-    /// the rule table, or `None` if the application has no such table.
+    /// Returns the effective settings for one request to an application with `settings`. `found` is the result of
+    /// looking the request up in the application's rules, or `None` if it has no lookup table for rules.
     pub(super) fn of(settings: &AppSettings, found: Option<Found<'_>>) -> Self {
         let own =
             Self { compress: settings.compress, streams_requests: settings.streams_requests(), ..Self::default() };
@@ -57,7 +58,7 @@ impl Keys {
 
         let response = values.of_backend(None);
         let by_name = |headers: &FixedHeaders| {
-            // Adding an empty value changes nothing, so leave such headers out.
+            // Leave out headers that only append an empty value, because they have no effect.
             let changes = headers.as_slice().iter().filter(|header| !header.is_added() || !header.value().is_empty());
             changes.map(|header| (header.lower_name().to_owned(), header.clone())).collect()
         };
@@ -115,8 +116,9 @@ impl Keys {
         if is_fixed { Ok(()) } else { Err(NO_FIXED_VALUE) }
     }
 
-    /// Returns the values for a response that scrimp makes itself, without a backend. Only `clients`, `users` and the
-    /// response headers apply to it. These headers replace scrimp's own, instead of being added to them.
+    /// Returns the subset of these settings that applies to a response which scrimp generates itself, without a
+    /// backend: `clients`, `users` and the response headers. These headers replace scrimp's own, instead of being added
+    /// to them.
     pub(super) fn for_own_response(&self) -> Self {
         let mut keys = Self { clients: self.clients.clone(), users: self.users.clone(), ..Self::default() };
         for sent in self.headers.values().filter(|header| !header.value().is_empty()) {
@@ -132,12 +134,13 @@ impl Keys {
         self.headers.values().map(|one| (one.lower_name(), one.value())).filter(|(_, value)| !value.is_empty())
     }
 
-    /// Whether these settings never ask for a password before a 403: they require none, or they refuse all clients.
+    /// Whether a request that is to get a 403 gets it without a password prompt first. That holds if these settings
+    /// require no password, or refuse all client addresses.
     pub(super) fn refuses_at_once(&self) -> bool {
         self.users.is_none() || self.clients == Some(Clients::none())
     }
 
-    /// Whether both sets of values lead to the same responses. Compression and buffering are ignored.
+    /// Whether these settings and `other` lead to the same responses. Compression and buffering are ignored.
     pub(super) fn has_same_effect(&self, other: &Self) -> bool {
         let relevant = |keys: &Self| {
             let response_timeout = Some(keys.response_timeout.unwrap_or(RESPONSE_TIMEOUT));
@@ -180,8 +183,8 @@ impl Keys {
             rule.clients = Some(self.clients.clone().unwrap_or_else(Clients::any));
         }
 
-        // Cancel the headers that only `current` has. A header `+NAME` with an empty value does that: it overrides the
-        // header of another rule, and adds nothing.
+        // Cancel the response headers that `current` sets and `self` does not. To cancel one, write `+NAME` (append)
+        // with an empty value: that overrides the other rule's header, and appends nothing.
         let surplus = current.headers.values().filter(|header| reaches_backend || !header.value().is_empty());
         let surplus = surplus.filter(|header| !self.headers.contains_key(header.lower_name()));
         let cancellations = surplus.filter_map(|surplus| header(&format!("+{}", surplus.name()), "").ok());
@@ -206,8 +209,8 @@ impl Keys {
     }
 }
 
-/// Adds to `list` the headers of `own` that differ from `current`, and those of `more`. If the list gets too large for
-/// a rule, drops the headers with the longest values.
+/// Adds to a rule's header `list` the wanted headers (`own`) that differ from those already in effect (`current`), and
+/// all of `more`. If the list gets too large for a rule, drops the headers with the longest values.
 fn write_headers(
     own: &Headers,
     current: &Headers,

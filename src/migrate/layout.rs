@@ -32,7 +32,7 @@ pub(super) struct Draft {
 }
 
 impl Draft {
-    /// Creates an application without rules, which applies `keys` to all of its requests.
+    /// Creates an application without per-path rules, which applies the settings `keys` to all of its requests.
     pub(super) fn new(line: Line, path: PathPrefix, target: Target, keys: &Keys) -> Self {
         let strip_path = !target.stripped.is_empty();
         let mut settings = AppSettings {
@@ -84,8 +84,9 @@ impl Draft {
         } else if let Some(to) = found.and_then(|found| found.values.redirect(&path)) {
             Action::Redirect(301, to)
         } else if lacks_slash {
-            // scrimp redirects GET and HEAD to add the trailing slash, and forwards other methods to the backend. Model
-            // only the redirect here: `Self::exposes` checks separately whether the other methods bypass a protection.
+            // With `strip-path`, a request for the bare prefix, such as `/app`, is redirected to `/app/` if it is a GET
+            // or HEAD, and otherwise forwarded. Model only the redirect here: `Self::exposes` checks whether the
+            // forwarded methods bypass an access restriction.
             Action::Redirect(301, format!("{}/", probe.path))
         } else {
             Action::Pass(self.target.clone())
@@ -97,8 +98,8 @@ impl Draft {
     pub(super) fn exposes(&self, Sample { probe, old }: &Sample) -> bool {
         let mut new = self.handle(probe);
 
-        // `strip-path` redirects only GET and HEAD to add a missing slash. Other methods reach the backend, so assume
-        // the worst case: that the request is forwarded.
+        // With `strip-path`, only a GET or HEAD for the bare prefix, such as `/app`, is redirected to `/app/`. Other
+        // methods reach the backend, so assume the worst case: that the request is forwarded.
         let is_slash_redirect = self.settings.strip_path
             && !self.settings.is_handled_by_balancer(&probe.path)
             && matches!(new.action, Action::Redirect(..));
@@ -106,8 +107,9 @@ impl Draft {
             new.action = Action::Pass(self.target.clone());
         }
 
-        // `is_exposed_by` accepts that a backend gets requests which the old server served from static files. Be
-        // stricter at the application's own path: there, any change of the destination counts as exposing the request.
+        // `is_exposed_by` tolerates that a request goes to a backend although the old server served it from static
+        // files. Be stricter for the path that this application was created for: there, any other destination than the
+        // old server's is treated as a loss of protection.
         let is_own_path = self.path.as_str() == probe.base
             && probe.is_general()
             && !matches!(probe.shape, Shape::Hidden | Shape::Suffixed);
@@ -135,7 +137,8 @@ impl Draft {
             return false;
         }
 
-        // Validate the settings as a part of an application, with placeholders for its name and ports.
+        // Validate the changed settings. Only a whole application can be validated, so build one with a placeholder
+        // name and ports.
         let app = App::new(app_name(""), Protocol::Http, HTTP_PORT, HTTP_PORT);
         let app =
             App { domains: domains.to_vec(), paths: vec![self.path.clone()], settings: Arc::new(settings), ..app };
@@ -199,8 +202,9 @@ impl Draft {
             Some(())
         };
 
-        // An empty `clients` allowlist in an exact rule for `/a` would also refuse `/a/`. Where that must be avoided,
-        // use only a fixed 403 response.
+        // A rule can refuse a request with an empty `clients` allowlist, or with a fixed 403 response. But the
+        // allowlist of an exact rule for `/a` also applies to `/a/`. Where that would refuse too much, try only the
+        // 403.
         let may_cover_more = !selector.exact || sample.old.refusal().is_some() || sample.probe.has_other_case;
         (may_cover_more && self.try_rule(selector, sample, domains, by_clients))
             || self.try_rule(selector, sample, domains, by_status)
@@ -270,17 +274,17 @@ impl<'s> Layout<'s> {
             self.drafts.push(draft);
         }
 
-        // A rule that protects `/a/` covers `/a` too. So process the request for `/a` again at the end: it may now need
-        // a rule of its own.
+        // An access rule for `/a/` also applies to `/a`. So process the sample request for `/a` again at the end: it
+        // may now need a rule of its own to be handled as on the old server.
         let bare = samples.iter().filter(|sample| sample.probe.shape == Shape::Bare && sample.probe.is_mentioned);
         for sample in samples.iter().chain(bare) {
             self.add_rules(sample, ignores_case);
         }
     }
 
-    /// Returns a new application for the configured path from which a sample request was derived. Returns `None` if a
-    /// rule in an existing application is enough, or if no application can serve the request. `ignores_case` says
-    /// whether the old server matched that path case-insensitively.
+    /// Returns a new application for the path in the old configuration that `sample` tests. Returns `None` if a rule in
+    /// an existing application is enough, or if no application can serve that sample request. `ignores_case` says
+    /// whether the old server matched the path case-insensitively.
     fn application(&self, sample: &Sample, ignores_case: bool) -> Option<Draft> {
         let Sample { probe, old } = sample;
         let is_below = probe.shape == Shape::Below;
@@ -288,8 +292,9 @@ impl<'s> Layout<'s> {
             return None;
         }
 
-        // Rules match paths case-insensitively, which is fine for access restrictions. If the old server applied other
-        // settings to only one letter case, the path needs its own application, because routes are case-sensitive.
+        // scrimp's rules match paths case-insensitively, which is fine for access restrictions. But if the old server
+        // applied other settings to `/a` and not to `/A`, the path needs its own application, because only routes are
+        // case-sensitive.
         let current = self.handle(sample);
         let needs_case =
             is_below && !ignores_case && old.refusal().is_none() && !current.with_guards_of(old).is_same(old);
@@ -304,14 +309,15 @@ impl<'s> Layout<'s> {
                 }
                 (target.clone(), old.keys.clone())
             }
-            // An application cannot serve only the exact path `/`: routes match by prefix, so it would take all other
-            // paths from the existing application.
+            // Do not create an application for just the exact path `/`. Routes match by prefix, so it would take all
+            // other paths away from the application that serves them now.
             (Some(_), Some(_)) if !is_below && probe.base.is_empty() => return None,
             (Some(target), _) => (target.clone(), old.keys.clone()),
             (None, Some(_)) if !needs_case => return None,
             (None, None) if old.is_same(&current) => return None,
-            // A fixed response or redirect is a rule, and a rule needs an application with backends. Borrow any
-            // backends of the site: they will get none of these requests.
+            // The old server sent a fixed response or a redirect. In scrimp that takes a rule, which must belong to an
+            // application with backends. So give the new application any backends of the site: they will get none of
+            // these requests.
             (None, _) => {
                 let targets = self.site.samples.iter().filter_map(|sample| sample.old.target());
                 let upstream = targets.map(|target| &target.upstream).find(|upstream| !upstream.serves_files())?;
@@ -340,13 +346,15 @@ impl<'s> Layout<'s> {
             *draft = draft.with_settings(AppSettings { denies_dotfiles: true, ..AppSettings::clone(&draft.settings) });
         }
 
-        // An exact rule is case-sensitive. If the old server ignored case, use a prefix rule for `/a` instead: together
-        // with a rule for `/a/`, it separates `/a` from the paths below, in any letter case.
+        // Choose between an exact rule and a prefix rule. Exact rules are case-sensitive, so if the old server matched
+        // a path such as `/a` in any letter case, use a prefix rule. A second rule for `/a/` then overrides it for the
+        // paths below.
         let is_prefix = probe.shape == Shape::Below || (ignores_case && draft.path.trimmed().as_str() != probe.base);
         let Some(selector) = selector(probe, probe.shape == Shape::Slash || !is_prefix) else { return };
 
-        // Rules ignore case, so a rule for a sample request such as `/ADMIN` would also apply to the configured
-        // `/admin`. Add one only if the old server treated both spellings alike.
+        // Some sample requests test another spelling of a configured path, such as `/ADMIN` for `/admin`. Rules ignore
+        // case, so a rule for one spelling would also change the other. Add it only if the old server treated both
+        // alike.
         let may_imitate = !probe.has_other_case || (ignores_case && !matches!(old.action, Action::Redirect(..)));
         if may_imitate && (!is_done || draft.exposes(sample)) {
             draft.imitate(&selector, sample, domains);
@@ -355,8 +363,9 @@ impl<'s> Layout<'s> {
             draft.refuse(&selector, sample, domains);
         }
 
-        // If all backends of an application with access restrictions leave, its requests fall through to the
-        // applications with shorter paths. Make those refuse such requests.
+        // If all backends of a restricted application such as `/admin` leave, its requests are routed to an application
+        // with a shorter path, such as `/`. Make those applications refuse these requests, so that the restriction
+        // cannot be bypassed.
         let is_guarded =
             old.target().is_some() && old.is_restricted() && probe.shape == Shape::Below && probe.is_general();
         if is_guarded {
@@ -374,9 +383,9 @@ impl<'s> Layout<'s> {
         for sample in &site.samples {
             let probe = &sample.probe;
 
-            // An application that serves static files is only printed as a comment in the generated configuration.
-            // Until the user sets it up, its requests go to the closest application without files, so check that one
-            // too.
+            // An application that serves static files is commented out in the generated configuration. Until the user
+            // sets it up, its requests go to the closest application that has backends. So that application must not
+            // expose them either.
             let fallback = if sample.old.is_restricted() {
                 self.drafts.iter().rposition(|draft| draft.path.covers(&probe.path) && !draft.serves_files())
             } else {
@@ -389,8 +398,8 @@ impl<'s> Layout<'s> {
                     continue;
                 }
 
-                // Try a rule for just this sample request, and then one for the whole configured path that it was
-                // derived from. Skip a rule that would refuse all requests.
+                // To refuse the sample request, first try a rule for just that request, and then one for the whole path
+                // in the old configuration that it tests. Skip a rule that would refuse all requests.
                 let base = probe.prefix(false).filter(|path| path.segments().count() > draft.path.segments().count());
                 let selectors = selector(probe, probe.shape != Shape::Below).into_iter().chain(base.map(Rule::new));
                 let is_refused = selectors
@@ -404,11 +413,12 @@ impl<'s> Layout<'s> {
         None
     }
 
-    /// Adds a note for each line of the old configuration whose requests scrimp handles differently, about the first
-    /// such request. If `has_lost_one`, an application was left out and has its own note, so paths without an
-    /// application get none.
+    /// Adds a note to the migration report for each line of the old configuration whose requests scrimp handles
+    /// differently, with one such request as an example. `has_lost_one` says that an application was left out. That is
+    /// reported separately, so requests that reach no application then get no note.
     fn note_differences(&self, has_lost_one: bool, notes: &mut Notes) {
-        // Start with the most typical requests, so that they become the examples in the messages.
+        // Sort the most typical sample requests first, because each note uses the first request that differs as its
+        // example.
         let mut samples: Vec<&Sample> = self.site.samples.iter().collect();
         samples.sort_by_key(|sample| (sample.probe.has_other_case, sample.probe.shape != Shape::Below));
 

@@ -141,7 +141,7 @@ pub(super) struct SiteRedirect<'s> {
     pub(super) host: &'s str,
 }
 
-/// Hosts that the old server treats alike at one port.
+/// A virtual host of the server that is being migrated: the host names that it treats alike at one port.
 #[derive(Debug, Clone)]
 pub(super) struct Site {
     /// The prefix for the names of this site's applications. It need not be valid or unique.
@@ -151,16 +151,16 @@ pub(super) struct Site {
     pub(super) is_tls: bool,
     /// The hosts; empty for any host.
     pub(super) domains: Vec<DomainPattern>,
-    /// The sample requests of an HTTP site, in the order of `Mentions::probes`. Empty if the translator has made the
-    /// applications itself.
+    /// Sample requests that show how the old server handles this HTTP site, the most general first. Empty if the
+    /// applications were translated directly from the old configuration instead.
     pub(super) samples: Vec<Sample>,
     /// The site's applications. `layout.rs` builds them from the sample requests.
     pub(super) drafts: Vec<Draft>,
-    /// Whether scrimp does not serve this site. Its sample requests are still needed, so that no application of another
-    /// site exposes requests that this site protected.
+    /// Whether this site of the old server is left out of scrimp's configuration. Its sample requests are still needed,
+    /// so that no application of another site exposes requests that this site protected.
     pub(super) is_unserved: bool,
-    /// Whether the old server let this site intercept the requests for the hosts of all other sites at its port. The
-    /// applications of those sites must then not expose what this site blocked.
+    /// Whether this site of the old server may have intercepted requests for any host at its port, including the hosts
+    /// of other sites. The applications of those sites must then not let through what this site blocked.
     pub(super) hides_all_hosts: bool,
     /// The lines with limits, checks and response headers that this site loses in the translation.
     pub(super) weaker: Vec<Line>,
@@ -187,9 +187,9 @@ impl Site {
         if self.is_tls { "https" } else { "http" }
     }
 
-    /// Fills the site with sample requests for the paths and methods in `mentions`. `handle` says what the old server
-    /// does with each. If there would be too many, the handling of all requests is marked as unknown, and `line`, the
-    /// site's first line, is reported.
+    /// Fills the site with sample requests for the paths and methods that its old configuration `mentions`. `handle`
+    /// says what the old server does with each. If there would be too many, the whole site is marked as having unknown
+    /// behavior, which is reported at `line`, its first line.
     pub(super) fn sampled(
         self,
         line: &Line,
@@ -209,8 +209,8 @@ impl Site {
         Self { samples, ..self }
     }
 
-    /// Returns the sample requests that show how this site handles `path`, which its configuration does not mention.
-    /// These are the ones for the longest mentioned path that `path` begins with.
+    /// Returns the sample requests that show how this site handles a `path` that is not in its configuration: those for
+    /// the longest configured path that is a prefix of `path`.
     pub(super) fn samples_for<'s>(&'s self, path: &str) -> impl Iterator<Item = &'s Sample> {
         let stands_for = move |Sample { probe, .. }: &&Sample| {
             let shape = |rest: &str| if rest.starts_with('/') { Shape::Below } else { Shape::Suffixed };
@@ -229,7 +229,8 @@ impl Site {
 
     /// Returns the redirect, if the old server sent all requests of this site to the same path at one origin.
     pub(super) fn redirects_all(&self) -> Option<SiteRedirect<'_>> {
-        /// Returns the status and the origin of a redirect that keeps the path and applies to all clients.
+        /// Returns the status and the target origin if the old server redirected this sample request to the same path
+        /// at that origin, without any access restriction.
         fn status_and_origin(Sample { probe, old }: &Sample) -> Option<(u16, &str)> {
             let Action::Redirect(status, to) = &old.action else { return None };
             if old.keys.clients.is_some() || old.keys.users.is_some() {
@@ -254,8 +255,9 @@ impl Site {
         format!("{}{}", if upstream.is_empty() { &self.name } else { upstream }, draft.path)
     }
 
-    /// Returns the message for an application that is left out because it would let through a sample request that this
-    /// site protected. `is_own` says whether the application belongs to this site too.
+    /// Returns the message that explains why the migration leaves out an application: it would let through this sample
+    /// request, which the old server protected in this site. `is_own` says whether that application belongs to this
+    /// site or to another.
     pub(super) fn reason_for_leaving_out(&self, Sample { probe, old }: &Sample, is_own: bool) -> String {
         const REMOVE: &str =
             "If that line refuses requests, let the application refuse them. Then remove the line and run this again";

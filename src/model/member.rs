@@ -157,7 +157,7 @@ pub enum Owner {
 }
 
 impl Member {
-    /// Returns the identity against which the member's limits are counted.
+    /// Returns the identity under which this member's use of its memory budget and rate limit is counted.
     #[must_use]
     pub fn owner(&self) -> Owner {
         self.pass.as_ref().map_or(Owner::Run(self.id), |pass| Owner::Key(pass.digest()))

@@ -135,7 +135,7 @@ pub enum RequestLogFormat {
 pub struct TemporaryFiles {
     /// The directory for the files.
     pub directory: PathBuf,
-    /// Maximum size of all files together, in bytes. 0 turns them off. Default: 1 GiB.
+    /// Maximum total size of all temporary files, in bytes. 0 disables them. Default: 1 GiB.
     pub size_max: u64,
 }
 
@@ -150,10 +150,10 @@ impl Default for TemporaryFiles {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, serde::Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum OnRemoval {
-    /// Connections may finish.
+    /// Open connections to the removed backend may finish.
     #[default]
     Drain,
-    /// Connections are cut.
+    /// Open connections to the removed backend are closed at once.
     Kill,
 }
 

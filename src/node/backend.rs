@@ -38,7 +38,8 @@ use super::upgrade::check::{CHECK_TIMEOUT, Offered};
 use super::upgrade::{self, Executable, FINISH_TIMEOUT, OldNode, Successor, has_service_manager, sockets};
 use super::{Node, NodeEvent, ReadConfig, notify_systemd};
 
-/// Timeout for notifying all members that the only program has exited.
+/// How long a backend that shuts down because its only program has exited waits for the other members to learn that its
+/// applications are unavailable.
 const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Time that a shutdown requests from systemd in addition to the drain and the `stop-timeout` of the programs.
@@ -71,7 +72,7 @@ pub fn prepare(config: &Config) -> Result<Option<Arc<Launcher>>, CommandError> {
 /// restarted. Returns the exit status of that program, or else 0.
 ///
 /// # Errors
-/// If it cannot start, or if one of its parts has stopped.
+/// If it cannot start, or if one of its background tasks has failed.
 pub async fn run(config: Config, launcher: Option<Arc<Launcher>>, read: ReadWithSite) -> anyhow::Result<u8> {
     let executable = Executable::current();
     let (deploys, mut deploy_requests) = mpsc::channel(offering::REQUESTS_MAX);
@@ -140,7 +141,8 @@ pub async fn run(config: Config, launcher: Option<Arc<Launcher>>, read: ReadWith
 /// Something that the backend's main loop must act on.
 enum Event {
     Node(NodeEvent),
-    /// The only program has exited with this status, and is not restarted. See [`ProgramEvent::Exit`].
+    /// The backend runs a single program, which has exited with this status and is not restarted. See
+    /// [`ProgramEvent::Exit`].
     Exit(u8),
     /// The `scrimp deploy` command has exited before the last step of its deploy.
     Abandoned,
@@ -150,7 +152,7 @@ enum Event {
 struct Change {
     new: Config,
     listeners: UseListeners,
-    /// The applications of the new configuration, with a port chosen for each `auto`.
+    /// The applications of the new configuration. Those with `port = "auto"` have been assigned a port.
     apps: Vec<AppConfig>,
     /// The applications of removed programs. They stay in the offer until their programs have stopped.
     retired: Vec<AppConfig>,
@@ -175,7 +177,7 @@ struct Backend {
     engine: watch::Sender<Option<Engine>>,
     read_with_site: ReadWithSite,
     deployment: Option<Deployment>,
-    /// A stop event that has interrupted a step of a deploy. The main loop handles it next.
+    /// An event, such as a stop signal, that has interrupted a step of a deploy. The main loop handles it next.
     postponed: Option<Event>,
 }
 
@@ -191,7 +193,8 @@ impl Backend {
         let read = Arc::clone(&read_with_site);
         let read_config: ReadConfig = Arc::new(move || read(None));
 
-        // 1. Join the cluster, and take what a previous process has left: sockets, the launcher and its programs.
+        // 1. Join the cluster, and inherit what a previous scrimp process has left: its sockets, its running programs,
+        //    and the launcher (their parent process).
         ports::take_stored().context("cannot take the sockets that systemd has kept (LISTEN_FDS)")?;
         let mut node = Node::start(config, Role::Backend).await?;
         let mut old = node.old.take();
@@ -211,7 +214,8 @@ impl Backend {
         let uses = watch::Sender::new(UseListeners::default().next(&node.config.uses));
         let listeners = uses.subscribe();
         let shared = Shared {
-            // No program may start while one of these ports is not open, because another user could take it.
+            // No program may start while a local port for an internal application (`[[use]]`) is not bound. Another
+            // user could bind it and receive the program's connections.
             obstacle: Arc::new(move || listeners.get().error(&[])),
             offering: offering.clone(),
             events: Arc::clone(&node.events),
@@ -230,7 +234,8 @@ impl Backend {
         sources.lists = Some(container_lists.clone());
         sources.deploys = Some(deploys);
 
-        // 4. Start the programs, or take them over once the balancers can use this process.
+        // 4. Start the programs. In an upgrade, take the running ones over from the old process instead, once the
+        //    balancers have accepted this process.
         match old {
             None => {
                 inherited::close_unused();
@@ -250,12 +255,13 @@ impl Backend {
             }
         }
 
-        // 5. Relay the connections of `[[use]]`, and keep the offer up to date.
+        // 5. Relay the programs' connections to internal applications (`[[use]]`), and keep this backend's offer up to
+        //    date.
         let internal_client = InternalClient::new(node.gossip.credentials.subscribe(), node.relays.clone());
         node.spawn_until_closed(internal_client.clone().run(uses.clone(), node.gossip.roster.clone()));
         follow_offer(&mut node, &offering);
 
-        // 6. Serve the admin API, with the commands that drain and restart.
+        // 6. Serve the admin API, including its commands to drain applications and restart programs.
         let (commands, requests) = mpsc::channel(offering::REQUESTS_MAX);
         node.spawn(offering.clone().serve(requests, Some(restarts), node.stopping.clone()));
         sources.backend = Some(commands);
@@ -280,7 +286,8 @@ impl Backend {
         })
     }
 
-    /// Runs the supervisors of the programs until the next event. This is cancellation safe.
+    /// Supervises the programs until something happens that the main loop must handle, and returns that event. This is
+    /// cancellation safe.
     async fn next_event(&mut self) -> Event {
         if let Some(event) = self.postponed.take() {
             return event;
@@ -292,7 +299,8 @@ impl Backend {
                 event = self.node.next_event() => return Event::Node(event),
                 () = deploy::wait_until_abandoned(self.deployment.as_ref()) => return Event::Abandoned,
                 event = self.programs.next() => match event {
-                    // During a deploy, skip this bookkeeping: the deploy's last step does it for all its programs.
+                    // A restart of a program normally updates the offer and the status of the configuration. Skip that
+                    // during a deploy, whose last step does it for all its programs.
                     ProgramEvent::Restarted if self.deployment.is_some() => {}
                     ProgramEvent::Restarted => {
                         self.accept_program_changes();
@@ -305,8 +313,8 @@ impl Backend {
         }
     }
 
-    /// Marks edited configuration files as applied, if only their programs have changed and restarts have applied all
-    /// those changes. The status then stops asking for a reload.
+    /// Marks the edited configuration files as applied, if the edits concern only programs and all of these have been
+    /// restarted with their new settings. The status then stops asking for a reload.
     fn accept_program_changes(&self) {
         let Ok(mut new) = (self.read_config)() else { return };
         let running = self.programs.configs();
@@ -442,7 +450,8 @@ impl Backend {
                 self.check_releases(&new).map_err(anyhow::Error::msg)?;
             }
 
-            // Rewrite the file of drains in case it is damaged: the new process would then drain all databases.
+            // Save the list of drained applications again, in case its file is damaged. If the new process could not
+            // read that file, it would drain all databases as a precaution.
             let _ = self.offering.save_drains();
 
             let mut sockets = self.file_servers.sockets()?;
@@ -473,7 +482,7 @@ impl Backend {
 
         let relays = node.relays.clone();
         let relays_finished = async {
-            // Wait for the parts to stop first: until then, they can accept more connections.
+            // Wait for the node's tasks to exit first: until then, they can accept more connections to relay.
             parts_stopped.await;
             timeout(FINISH_TIMEOUT, relays.wait()).await
         };
@@ -497,7 +506,8 @@ impl Backend {
         notify_systemd(&[NotifyState::ExtendTimeoutUsec(u32::try_from(needed.as_micros()).unwrap_or(u32::MAX))]);
 
         let status = match exit_status {
-            // The program is gone, so there are no requests to drain. Just withdraw its applications.
+            // The backend's only program has exited, so there are no requests to drain. Just tell the balancers that
+            // its applications are not ready.
             Some(status) => {
                 offering.override_state(&[], Some(AppState::Starting)).await;
 
@@ -546,8 +556,8 @@ async fn wait_for_containers(lists: &mut watch::Receiver<Arc<Vec<ListReport>>>) 
     let _ = timeout(CONTAINERS_TIMEOUT, lists.wait_for(is_read)).await;
 }
 
-/// Publishes the first offer of the new process in an upgrade, and waits until the balancers use it like that of the
-/// `old` one.
+/// Publishes the first offer of the new process in an upgrade, and waits until the balancers accept and reach this
+/// process as they did the `old` one.
 ///
 /// # Errors
 /// If an application that worked fails its health check or is refused, or if a balancer is not reached by the
@@ -558,8 +568,8 @@ async fn offer_like_old_process(
     old: &OldNode,
     deadline: Instant,
 ) -> Result<(), String> {
-    // The balancers keep using the applications. Check their health before the first offer, which would otherwise
-    // announce them as starting.
+    // The applications keep running and serving during an upgrade. Wait for their health checks before publishing the
+    // first offer, which would otherwise announce them as still starting and so interrupt their traffic.
     offering.wait_until_checked().await;
     old.offered.check_health(&offering.checked())?;
 

@@ -15,10 +15,11 @@ use self::ec2::Ec2;
 use self::hetzner::Hetzner;
 use crate::{Endpoint, Program, ProviderError, TokenFile};
 
-/// Maximum length of the node name that an `exec:` program prints. It is the limit for a host name.
+/// Maximum length of the node name that a user's failover program (`exec:`) prints as the holder of the floating IP. It
+/// equals the limit for a host name.
 const NAME_BYTES_MAX: usize = 253;
 
-/// The address, the provider and its credentials, from `[lb.floating-ip]`.
+/// The settings in `[lb.floating-ip]`: the floating IP address, and the provider that moves it, with its credentials.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FloatingSettings {
     /// The floating IP address, which the provider moves between the balancers.

@@ -213,7 +213,7 @@ pub(super) async fn read_sni(
     may_be_silent: bool,
     charge: &Charge,
 ) -> Option<(Bytes, Option<Hostname>)> {
-    /// How many bytes are read at once.
+    /// Size of each read from the client while looking for its SNI.
     const READ_BYTES: usize = 2048;
 
     let mut received = BytesMut::new();

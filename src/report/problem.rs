@@ -126,7 +126,7 @@ pub struct Problem {
     revision: u64,
     impact: Option<Impact>,
     reporter: Option<NodeName>,
-    /// The name in the subject of its alert, if that is not `subject`.
+    /// The name by which alerts refer to this problem, if it differs from `subject`.
     alert_name: Option<String>,
     /// Whether another problem quotes this one as its cause. See [`Problem::quoted`].
     is_quoted: bool,
@@ -239,15 +239,15 @@ fn cut(mut text: String) -> String {
 /// How a problem of a balancer affects backends. The balancer sends this to the affected backends.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Impact {
-    /// The balancer does not serve what this node offers. The node is notified at once, because a configuration reload
-    /// there waits for the balancer's reply.
+    /// The balancer does not serve something that the node with this id offers. That node is notified at once, because
+    /// a reload of its configuration waits for the balancer's verdict on the new offer.
     Offer(NodeId, OfferProblem),
     /// A listen port is not open. The nodes that offer applications on it are notified once the problem has lasted long
     /// enough to be logged.
     ClosedPort {
         /// The listen port that is closed.
         port: Port,
-        /// `http`, `tcp` or `udp`.
+        /// The protocol of the listen port that is not open: `http`, `tcp` or `udp`.
         transport: Transport,
     },
 }
@@ -263,14 +263,15 @@ pub struct ProblemView {
     pub text: String,
     /// A hint on how to fix the problem. `None` if none is known.
     pub remedy: Option<String>,
-    /// When the node noticed it.
+    /// When the node noticed the problem.
     pub since: Time,
 }
 
 /// A snapshot of a node's current problems. The kind that has had problems for the longest time comes first.
 #[derive(Debug, Default)]
 pub struct Summary {
-    /// One sentence for each problem in `details`. A kind with further problems gets another sentence that counts them.
+    /// One sentence for each problem in `details`. If a kind has more problems than are listed there, another sentence
+    /// says how many more.
     pub sentences: Vec<String>,
     /// The first 10 problems of each kind.
     pub details: Vec<ProblemView>,
@@ -281,7 +282,7 @@ pub struct Summary {
 /// The current problems of a node.
 #[derive(Debug, Default)]
 pub struct Board {
-    /// One section for each kind. The kind that has had problems for the longest time comes first.
+    /// The current problems, grouped by kind. The kind that has had problems for the longest time comes first.
     sections: Mutex<Vec<Section>>,
     /// One-off events that are shown as problems for a minute: see [`Kind::note`].
     notes: Mutex<Vec<Note>>,
@@ -337,7 +338,8 @@ impl Board {
         if !section.entries.iter().map(|entry| &entry.problem).eq(&problems) {
             section.replace(problems, ending, now);
             if was_empty {
-                // Move the section to the end, so that the sections stay ordered by the age of their problems.
+                // This kind had no problems until now. Move it to the end, so that the kinds stay ordered by how long
+                // they have had problems.
                 sections[index..].rotate_left(1);
             }
         }

@@ -43,7 +43,7 @@ const PAGES_MAX: usize = 4;
 /// Maximum number of objects that are fetched at the same time.
 const FETCHES_MAX: usize = 8;
 
-/// Timeout for connecting to the store.
+/// Timeout for connecting to the S3 service.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Timeout for one attempt of an operation. The client makes at most two.
@@ -283,8 +283,8 @@ impl Bucket {
             loader = loader.profile_name(profile);
         }
 
-        // With a custom endpoint the region hardly matters. Setting one here avoids a lookup in the instance metadata,
-        // which can take seconds.
+        // With a custom S3 endpoint the region hardly matters, so use a default. Without a region, the SDK would look
+        // it up in the EC2 instance metadata, which can take seconds.
         let default_region = |url: &S3Url| url.endpoint.is_some().then(|| Region::from_static(COMPATIBLE_REGION));
         if let Some(region) = url.region.clone().map(Region::new).or_else(|| default_region(url)) {
             loader = loader.region(region);

@@ -186,8 +186,8 @@ pub fn listen(path: &Path) -> io::Result<UnixListener> {
         std::fs::remove_file(directory.stable_path().join(name))?;
     }
 
-    // Bind to the configured path instead of the stable one. After an upgrade, the new process finds the inherited
-    // socket by that address.
+    // Bind to the configured path, not to its equivalent below `/proc/self/fd`. After an upgrade, the new process
+    // identifies the inherited socket by the path to which it is bound.
     let listener = UnixListener::bind(path)?;
     let socket = find_socket().ok_or(ErrorKind::NotFound)?;
     std::fs::set_permissions(socket.stable_path(), Permissions::from_mode(0o666))?;
@@ -300,12 +300,13 @@ impl Part {
         names.into_iter().rev().collect()
     }
 
-    /// Returns a path that leads to this part for as long as it is open, even if it is renamed or replaced.
+    /// Returns a path below `/proc/self/fd` that leads to this opened path component, even if it is renamed or
+    /// replaced.
     fn stable_path(&self) -> PathBuf {
         format!("/proc/self/fd/{}", self.file.as_raw_fd()).into()
     }
 
-    /// Returns whether `other` describes the same file.
+    /// Returns whether `other` is the metadata of the same file as this path component.
     fn is(&self, other: &Metadata) -> bool {
         (self.metadata.dev(), self.metadata.ino()) == (other.dev(), other.ino())
     }
@@ -336,8 +337,8 @@ struct UntrustedLink {
     /// The user who may have created the link, and whose permissions therefore apply to the rest of the path. Becomes
     /// `Anyone` if the path later has a link from a different user.
     maker: Maker,
-    /// The directory that contains the link. The administrator has configured it, so the link's target may pass
-    /// through it and its parents even if they are not accessible to `maker`.
+    /// The directory that contains the link. It is part of the path that the administrator has configured, so the
+    /// link's target may pass through it and its parents even if the link's creator (`maker`) cannot access them.
     directory: Arc<Part>,
 }
 
@@ -370,7 +371,7 @@ impl Resolved {
         Self { base: Some(Arc::clone(&self.last)), ..self.clone() }.walk(path)
     }
 
-    /// Returns the metadata.
+    /// Returns the metadata of the file or directory that the path leads to.
     #[must_use]
     pub fn metadata(&self) -> &Metadata {
         &self.last.metadata
@@ -489,8 +490,8 @@ impl Resolved {
 
         match (&mut self.link, maker) {
             (Some(first), Some(maker)) if first.maker != maker => first.maker = Maker::Anyone,
-            // For files that are served to clients, even a trusted user's link restricts the rest of the path, because
-            // a deployed release can contain a link to anywhere.
+            // For files that are served to clients, treat even a trusted user's link as untrusted, because a deployed
+            // release can contain a link to anywhere.
             (None, _) if maker.is_some() || self.purpose == Purpose::Publish => {
                 self.link = Some(UntrustedLink {
                     path: link.path().into(),
@@ -502,15 +503,16 @@ impl Resolved {
         }
     }
 
-    /// Returns the permission bit for other users that a file needs for this purpose: read or write.
+    /// Returns the permission that the file must grant to all users: write if scrimp opens it for writing, and
+    /// otherwise read.
     fn needed(&self) -> Mode {
         if self.purpose == Purpose::Write { Mode::WOTH } else { Mode::ROTH }
     }
 
     /// Runs the checks that apply only to the last component of `path`.
     fn check_last(&self, path: &Path) -> io::Result<()> {
-        // Never publish a file in /proc. Those in /proc/self are readable by all users, but would expose this process.
-        // Their size is 0, so all other files skip the system call.
+        // Never serve a file in /proc to clients. Those in /proc/self are readable by all users, but would expose this
+        // process. Files in /proc have size 0, so test that first to save a system call for all other files.
         if self.purpose == Purpose::Publish && self.metadata().len() == 0 && self.is_in_proc()? {
             return Err(refuse(Failure::new(
                 format!("{} leads into /proc", path.display()),
@@ -518,7 +520,8 @@ impl Resolved {
             )));
         }
 
-        // scrimp may create files in a directory that it opens for writing, so that needs the write permission too.
+        // A directory that is opened for writing is one in which scrimp will create files. So check its write
+        // permission, as for a file.
         if self.purpose == Purpose::Write && self.metadata().is_dir() {
             self.check(&self.last, Mode::WOTH)
         } else {
@@ -537,7 +540,8 @@ impl Resolved {
         let is_published = self.purpose == Purpose::Publish && (self.base.is_some() || !part.metadata.is_dir());
         let user = match &self.link {
             Some(link) => Some(link.maker),
-            // Allow any file that the administrator has configured, if no other user can have put it there.
+            // Skip the permission check if the administrator has configured this very path, and no untrusted user can
+            // have put the file there.
             None if self.base.is_none() && self.last.controller().is_none() => return Ok(()),
             None if is_published => self.base.as_ref().unwrap_or(&self.last).controller(),
             None => return Ok(()),
@@ -635,7 +639,8 @@ mod tests {
         let pipe = top.path().join("pipe");
         rustix::fs::mkfifoat(CWD, &pipe, Mode::RWXU).unwrap();
 
-        // Keep both ends of the pipe open. If the check is missing, the test then fails instead of blocking.
+        // Keep both ends of the pipe open. If `open` wrongly accepted the pipe, the test would then fail instead of
+        // blocking forever.
         let _ends = File::options().read(true).write(true).open(&pipe).unwrap();
         open(&pipe).unwrap();
 

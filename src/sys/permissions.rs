@@ -15,13 +15,13 @@ const PARTS_MAX: usize = 2048;
 /// The users that must not be able to change a path.
 #[derive(Debug, Clone, Copy)]
 pub enum Untrusted {
-    /// The user of this thread, with its groups. It must not be able to replace the file or write to it.
+    /// The user of this thread, with its groups, must not be able to replace the checked file or write to it.
     ThisUser,
-    /// All users but root. They must not be able to put another file at the path. Any symbolic or hard link counts as
-    /// unsafe, because one of them may have created it.
+    /// No user but root may be able to put another file at the checked path. Any symbolic or hard link counts as
+    /// unsafe, because another user may have created it.
     AllButRoot,
-    /// All users but root and its group. They must not be able to replace the file or write to it. Root's links are
-    /// safe.
+    /// No user but root and the members of root's group may be able to replace the checked file or write to it. Links
+    /// that root owns count as safe.
     Others,
 }
 

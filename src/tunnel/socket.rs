@@ -82,7 +82,8 @@ impl Socket {
         Self { tcp, in_use: InUse(None), ahead: VecDeque::new(), is_busy: false }
     }
 
-    /// Moves the socket to the current runtime by registering a duplicate of it there. Returns the original socket.
+    /// Moves the socket to the current tokio runtime by registering a duplicate of it there. Returns the original
+    /// socket.
     pub(crate) fn move_here(&mut self) -> io::Result<std::net::TcpStream> {
         let duplicate = TcpStream::from_std(self.tcp.as_fd().try_clone_to_owned()?.into())?;
         std::mem::replace(&mut self.tcp, duplicate).into_std()
@@ -110,7 +111,7 @@ impl InUse {
         }
     }
 
-    /// Returns when any connection of the same node last delivered data.
+    /// Returns when any tunnel connection from the same backend node last delivered data.
     pub(crate) fn last_data(&self) -> Option<Instant> {
         self.0.as_ref()?.last_data.get()
     }

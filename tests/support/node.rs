@@ -427,7 +427,8 @@ impl Node {
         (status.code().unwrap(), text)
     }
 
-    /// Runs a command, and checks its exit status and that its output has all `fragments`.
+    /// Runs a scrimp command for this node, such as `remove web-1`. Asserts that it exits with `status`, and that its
+    /// output contains all `fragments`.
     #[track_caller]
     pub fn expect(&self, words: &str, status: i32, fragments: &[&str]) {
         let (code, text) = self.command(words);

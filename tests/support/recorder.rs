@@ -105,7 +105,7 @@ impl Gate {
     }
 }
 
-/// All connections and requests of an origin.
+/// All connections and requests that a test's backend server has received.
 #[derive(Debug, Clone, Default)]
 pub struct Log {
     pub connections: Vec<Connection>,

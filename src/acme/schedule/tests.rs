@@ -374,7 +374,8 @@ fn failed_orders_are_repeated_less_and_less_often() {
     let problem = world.report()[0].problem.clone().unwrap();
     assert_eq!(problem, "shop.de has no certificate: it is down");
 
-    // Let's Encrypt's limit of five failures an hour must hold even if the name keeps changing its address.
+    // Let's Encrypt allows five failed orders an hour. The balancer must stay within that limit even if the domain
+    // keeps resolving to a new IP address.
     world.orders.clear();
     for part in 0..24 * 6 {
         world.address = [203, 0, 113, part].into();
@@ -534,7 +535,8 @@ fn only_so_many_orders_run_at_once() {
     assert_eq!(actions.iter().filter(|action| matches!(action, Action::Order(_))).count(), ORDERS_MAX);
 }
 
-/// Returns the certificate lists of the other balancers: only balancer 2 has one, and it contains only `name`.
+/// Returns what the other balancers have announced about their certificates: balancer 2 lists the certificate `name`,
+/// which it does not have yet. `is_ordering` says whether it is ordering it.
 fn says(name: CertificateName, is_ordering: bool) -> Arc<Others> {
     let entry = Entry { name, certificate: None, challenge: None, is_ordering, is_public: true, problem: None };
     let index = Index { entries: vec![entry], ..Index::default() };
@@ -567,7 +569,7 @@ fn balancer_orders_only_after_it_has_heard_the_others() {
     world.run(minutes(60));
     assert_eq!(world.orders, [], "the other balancer orders it");
 
-    // The other balancer disappears in the middle of its order, so this one takes over.
+    // The other balancer disappears while it is ordering the certificate, so this balancer orders it instead.
     world.core.set_balancers(&roster(&[1]), Arc::default(), world.now);
     world.run(minutes(1));
     assert_eq!(world.orders.len(), 1);
@@ -636,8 +638,8 @@ fn authority_can_ask_for_an_early_renewal_now_and_then() {
     world.run(minutes(1));
     assert_eq!(world.issued, 1);
 
-    // The CA plans to revoke the certificate, so it suggests a window in the past. It does so for each new certificate
-    // too.
+    // The CA plans to revoke the certificate, so it suggests a renewal window in the past, which means "renew now". It
+    // suggests the same window for each replacement certificate.
     world.window = Some((world.now.clock - minutes(2), world.now.clock - minutes(1)));
     world.run(DAY);
     assert_eq!(world.issued, 2);

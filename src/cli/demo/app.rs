@@ -38,7 +38,7 @@ pub(super) struct Release {
     pub(super) fault: Option<Fault>,
 }
 
-/// The defect of a bad version.
+/// The defect that a deliberately broken version of the demo's application simulates.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub(super) enum Fault {
     /// Every page except the health check has status 500, so the smoke test fails.

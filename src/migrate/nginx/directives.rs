@@ -1,6 +1,6 @@
-//! The directives of nginx that are known to be harmless. Any other directive counts as access control. So add a name
-//! here only if no argument can make it refuse a request, or hide a path of the application. Add it to `UNNEEDED` only
-//! if no argument can make it change a response.
+//! The nginx directives that are known to be harmless, which means that they never block a request. The migration
+//! treats any other directive as access control. So add a directive here only if no argument can make it refuse a
+//! request, or hide a path of the application. Add it to `UNNEEDED` only if no argument can make it change a response.
 
 use super::parse::Directive;
 use crate::notes::{Notes, UNKNOWN};
@@ -20,7 +20,8 @@ const TRANSLATED: &str = "access_log add_header allow auth_basic_user_file brotl
     satisfy send_timeout alias root index types default_type autoindex real_ip_recursive server server_name set_real_ip_from ssl ssl_certificate ssl_certificate_key ssl_preread \
     zstd";
 
-/// Harmless directives that have no message of their own. A name that ends with `_` stands for all that begin with it.
+/// Further nginx directives that never block a request, and for which the migration report has no specific message. A
+/// name that ends with `_` stands for all that begin with it.
 const OTHERS: &str = "add_header_inherit aio_write brotli_ charset_map fastcgi_ geoip_ \
     geoip2 grpc_buffer_size grpc_next_upstream grpc_socket_keepalive grpc_ssl_ gzip_ http2_ http3 http3_ \
     ignore_invalid_headers limit_conn_ limit_req_ open_log_file_cache proxy_bind proxy_cache_ \

@@ -99,7 +99,8 @@ mod tests {
         let random = Random::new(&weights);
 
         let to_heavy = (0..100_000).filter(|_| random.draw().unwrap() % 100 == 7).count();
-        // The heavy backends have 900 of 10,800, which is 8.33 %. The range is seven standard deviations of 87 draws.
+        // The backends with weight 900 have 8.33 % of the total weight, so they should get 8,333 draws. The range
+        // allows seven standard deviations, of 87 draws each, on either side.
         assert!((7730..8940).contains(&to_heavy), "{to_heavy}");
     }
 }

@@ -45,7 +45,7 @@ struct State {
     failed_clients: BTreeSet<IpAddr>,
 }
 
-/// A split is equal only to itself.
+/// Compares by identity: each A/B test is equal only to itself.
 impl PartialEq for Split {
     fn eq(&self, other: &Self) -> bool {
         std::ptr::eq(self, other)
@@ -128,9 +128,9 @@ impl SplitRequest {
     /// Records a complete response, or a failure that the backend has caused.
     pub fn finish(self, has_failed: bool) {
         // In this A/B test, a failure raises the failure score of its backend, and lowers that of the other one. A
-        // request to the reference backend was already scored as a failure, in case it never completes: at its start
-        // for the suspected backend's score, and in `record_late` for the reference's. So only a success, or a missing
-        // part, changes the scores now.
+        // request to the reference backend was scored as a failure in advance, in case it never completes: `toss`
+        // lowered the suspected backend's score, and `record_late`, if called, raised the reference's. So undo these
+        // changes on success, and on failure only add what `record_late` has not.
         let counted_as_late = i32::from(self.is_late.get());
         match (self.is_at_reference, has_failed) {
             (true, true) => self.add(0, 1 - counted_as_late),

@@ -21,8 +21,8 @@ pub struct Machine {
     pub addresses: Vec<IpAddr>,
     /// The addresses that this node has bound for gossip and the admin API.
     pub sockets: Vec<(SocketAddr, IpProtocol)>,
-    /// The secret from which the loopback aliases of tunnelled endpoints are derived. A backend that knew it could make
-    /// its alias collide with that of another endpoint.
+    /// The secret from which the balancer derives a local loopback address (alias) for each application that it reaches
+    /// through the tunnel. A backend that knew the secret could make its alias collide with that of another backend.
     pub alias_secret: u128,
     /// Whether this balancer may open ports below 1024.
     pub has_low_ports: bool,
@@ -46,7 +46,7 @@ pub(super) struct Refusal {
 }
 
 impl Refusal {
-    /// Adds the node and the application whose offer is refused.
+    /// Completes this refusal of an offer with the node and the application that it concerns.
     pub(super) fn of(self, node: NodeId, app: &AppName) -> Refused {
         Refused { node, app: app.clone(), reason: self.reason, remedy: self.remedy }
     }
@@ -84,7 +84,8 @@ pub(super) struct ClusterMap<'a> {
 impl<'a> ClusterMap<'a> {
     pub(super) fn new(roster: &Roster, machine: &'a Machine) -> Self {
         let ip = |member: &Member| unwrap_ipv4(member.address.ip());
-        // Count a balancer that is down, because it may come back at any time. Do not count one that has left.
+        // Include the address of a balancer that is down, because it may come back at any time. Leave out one that has
+        // left the cluster.
         let is_balancer = |member: &&Member| member.role == Some(Role::Balancer) && member.state != MemberState::Left;
 
         let active = roster.members.iter().filter(|member| member.state.is_active() && !member.is_behind_nat);
@@ -156,8 +157,8 @@ impl<'a> ClusterMap<'a> {
         let is_scrimp = self.gossip.contains(&(address, app.protocol.transport().ip_protocol()))
             || self.is_own_socket(ip, app)
             || (app.settings.is_local_only && self.is_here(ip) && self.own_binds(app).next().is_some());
-        // Behind NAT, `ip` is the router's address and the application's port is on another machine, so there is no
-        // conflict.
+        // For a member behind NAT, `ip` is its router's address and the application listens on another machine. So its
+        // port cannot conflict with one that scrimp uses at `ip`.
         if is_scrimp && !member.is_behind_nat {
             return refuse(format!("{address} is a port of scrimp itself, for gossip or the admin API"), NAME_PORT);
         }

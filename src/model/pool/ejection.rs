@@ -50,8 +50,8 @@ impl Ejection {
             return Self::default();
         }
 
-        // If backups are serving too, they replace all outliers with a better priority, so those may all be ejected. Of
-        // the backends with the worst priority, at most half may be.
+        // Limit the number of ejected backends. Of those with the lowest priority, at most half may be ejected.
+        // Outliers with a higher priority may all be ejected, because the backups of lower priority replace them.
         let last_priority = ready.iter().map(|ready| ready.backend.priority).max();
         let replaced = ready.iter().filter(|ready| Some(ready.backend.priority) < last_priority).count();
         let ejected_max = replaced + (ready.len() - replaced) / 2;

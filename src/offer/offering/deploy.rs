@@ -18,13 +18,14 @@ use scrimp_sys::watch::Watched as _;
 use super::{AppKey, Apps, Offering, Run, contains_app};
 
 impl Offering {
-    /// Requests that the balancers compare the old and the new program of each `watched` application. An empty list
-    /// stops the comparison, and so does [`Offering::end_deploy`].
+    /// Asks the balancers to compare the old and the new program of each application in `watched`, so that a bad deploy
+    /// can be rolled back. An empty list stops the comparison, and so does [`Offering::end_deploy`].
     pub async fn watch_traffic(&self, watched: Vec<Takeover>) {
         self.change_deploys(|deploys| deploys.watched = watched).await;
     }
 
-    /// Sends the traffic of the watched applications to the old program if `old_serves`, and otherwise to the new one.
+    /// Chooses which program gets the traffic while a deploy runs the old and the new one side by side: the old one if
+    /// `old_serves`, and otherwise the new one.
     pub async fn let_old_serve(&self, old_serves: bool) {
         if self.apps.get().old_serves != old_serves {
             self.apps.send_modify(|own| own.old_serves = old_serves);
@@ -82,7 +83,8 @@ impl Offering {
         self.apps.send_modify(|own| own.served_releases = Some(own.file_releases()));
     }
 
-    /// Offers the releases of static files that the file servers serve now. Returns whether they have changed.
+    /// Announces to the balancers which releases of static files this node serves now. Returns whether they differ from
+    /// those announced before.
     pub async fn publish_file_releases(&self) -> bool {
         let mut has_changed = false;
         self.apps.send_modify(|own| has_changed = own.served_releases.take() != Some(own.file_releases()));
@@ -90,10 +92,11 @@ impl Offering {
         has_changed
     }
 
-    /// Records the process of the program that serves `apps`. The next offer includes the release that it runs.
+    /// Records information about the running process of the program that serves `apps`, so that the next offer can
+    /// announce which release they run.
     pub fn set_run(&self, apps: &[AppConfig], run: &Run) {
         self.change_apps(|own| {
-            // Forget the processes at ports that no application uses any more.
+            // The process information is stored by port. Drop it for ports that no application uses any more.
             let ports: Vec<Port> = own.all().map(|app| app.app.port).collect();
             own.runs.retain(|port, _| ports.contains(port));
 
@@ -124,9 +127,9 @@ impl Offering {
         self.change_apps(|own| own.runs = runs);
     }
 
-    /// Gives a finished deploy the next sequence number, and logs it as an event on this node and on all balancers.
-    /// Only this node's event includes `details`. If `was_watched`, the balancers were comparing the old and the new
-    /// program, and now stop.
+    /// Gives a finished deploy the next sequence number, and adds it to the event logs of this node and all balancers.
+    /// Only this node's event includes `details`. `was_watched` says that the balancers were comparing the old and the
+    /// new program, which they now stop doing.
     pub async fn end_deploy(&self, mut deploy: Deploy, was_watched: bool, details: &str, events: &EventLog) {
         deploy.apps.truncate(DEPLOY_APPS_MAX);
         deploy.number = self.deploys.get().last.map_or(1, |last| last.number.wrapping_add(1));
@@ -144,7 +147,8 @@ impl Offering {
         .await;
     }
 
-    /// Adds or updates the worker `name` in the offer. `None` removes it.
+    /// Adds or updates the worker (a program without an application) called `name` in this node's offer. `None` removes
+    /// it.
     pub async fn set_worker(&self, name: &ProgramName, worker: Option<Worker>) {
         if self.apps.get().workers.get(name) == worker.as_ref() {
             return;

@@ -35,7 +35,7 @@ struct ReservedIp {
     /// The Droplet that has the address. Only `null` means that it is not assigned: a missing field is a parse error.
     #[serde(deserialize_with = "Option::deserialize")]
     droplet: Option<Droplet>,
-    /// Whether an action is in progress.
+    /// Whether DigitalOcean is running an action on this reserved IP, such as an assignment to a Droplet.
     #[serde(default)]
     locked: bool,
 }
@@ -86,8 +86,9 @@ impl DigitalOcean {
         let Some(droplet) = self.reserved_ip().await?.droplet else { return Ok(None) };
         let machine = droplet.machine();
 
-        // If the Droplet has no other public address, report the reserved IP as the address to probe. No balancer has
-        // that on a local interface, so a probe reaches the Droplet to which it is assigned.
+        // Tell the other balancers at which address to probe the Droplet that has the reserved IP. If it has no other
+        // public address, use the reserved IP itself. No balancer has that on a local interface, so the probe does
+        // reach this Droplet.
         let address = machine.own_address(self.address).unwrap_or(self.address);
         Ok(Some(Holder { machine: machine.id, address: Some(address) }))
     }
@@ -113,17 +114,17 @@ impl DigitalOcean {
             return Ok(());
         }
 
-        // The API responded with 404 for the status of the move, which happens for an address that the customer owns
-        // (BYOIP). Poll the address itself instead, until it is at this Droplet.
+        // The status of the assignment cannot be polled: the API responds with 404 for it if the customer owns the IP
+        // address (BYOIP). So poll the reserved IP instead, until it is assigned to this Droplet.
         while !self.is_at(id).await? {
             deadline.wait_for_next_poll(&self.json.api).await?;
         }
         Ok(())
     }
 
-    /// Checks the token's write permission by requesting an action that does not exist, because a reserved address has
-    /// no field that could be rewritten. A token without the scope gets status 403. With the scope, the API only
-    /// rejects the unknown action, which counts as success.
+    /// Checks that the API token may move the reserved IP, without changing anything. The API has no harmless write for
+    /// that, so this requests an action that does not exist. A token without write permission gets status 403. Any
+    /// rejection of just the unknown action means that the token has the permission.
     pub(super) async fn check_write(&self) -> Result<(), ProviderError> {
         let reply = self.json.call(Method::POST, &self.actions(), Some(json!({ "type": "check" }))).await?;
         match reply.status().as_u16() {

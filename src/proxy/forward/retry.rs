@@ -39,10 +39,12 @@ struct Retries {
     /// While a deploy runs the old and the new program side by side: the program on which to retry the request after it
     /// has failed on the other.
     fallback: Option<Arc<Backend>>,
-    /// The last failure of a backend. If a later attempt succeeds, it is reported as a request that a retry has saved.
+    /// The last failure of a backend for this request. If a later attempt succeeds, the failure is reported with a note
+    /// that a retry has saved the request.
     unlisted: Option<Box<FailedRequest>>,
     hold: Option<Hold>,
-    /// Whether a backend's 404 was dropped. If no other backend responds, the client gets the proxy's own 404.
+    /// Whether a backend's 404 response was discarded in order to try another backend. If no other backend responds,
+    /// the client gets the proxy's own 404.
     lacks_file: bool,
 }
 
@@ -108,7 +110,7 @@ pub(super) async fn until_response<F: Downstream>(
         let timeout = retries.attempts.connect_timeout(&client.worker, &client.config, &route.pool, lease.backend());
         let mut attempt = retries.begin_attempt(client, others, request, &lease, route, timeout);
         let result = match has_filters {
-            // The future is boxed, so that requests without filters need no memory for it.
+            // Box the future, so that requests without body filters (such as compression) need no memory for it.
             true => Box::pin(attempt.run_with_filters(downstream)).await,
             false => attempt.run(downstream).await,
         };
@@ -281,9 +283,9 @@ impl Retries {
             retry_or_fail(client, error, lease, request).map_err(|page| self.give_up(client, request, page))?;
         }
 
-        // Two kinds of failed attempts are not counted as having reached a backend. One is retried on the other program
-        // of a deploy, which takes nothing from the retry budget. The other is a 404 for a static file, which does the
-        // backend no harm.
+        // Only a limited number of backends may receive the same request. Besides an attempt that was never sent, two
+        // kinds are exempt from that limit: one that is retried on the other program (old or new) of a running deploy,
+        // and a 404 for a static file, which does the backend no harm.
         let was_received =
             self.fallback.is_none() && !matches!(error, AttemptError::NotSent | AttemptError::FileNotFound);
         self.attempts.record_failure(

@@ -9,7 +9,7 @@ const ENTRY_BYTES: usize = 8;
 
 /// Records the lengths of each header's name and value in an index, while a request head is being written.
 pub(crate) struct IndexWriter {
-    /// Position of the next entry.
+    /// The offset in the output buffer at which the next header's index entry is written.
     at: usize,
 }
 

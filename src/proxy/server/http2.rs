@@ -168,7 +168,8 @@ impl Driver {
                 return Poll::Ready(end.unwrap_or(ConnectionEnd::ClientGone));
             }
 
-            // After each of these decisions, poll the connection again so that `h2` sends the `GOAWAY`.
+            // Each of the following checks may shut the connection down. It then restarts the loop, because `h2` sends
+            // the `GOAWAY` only when it is polled again.
             if self.must_announce_drain() {
                 self.draining_since = Some(Instant::now());
                 self.connection.graceful_shutdown();
@@ -198,7 +199,7 @@ impl Driver {
                 continue;
             }
 
-            // The deadline has passed.
+            // The connection's deadline has passed. Shut it down, or give up if it is already shutting down.
             if self.shut_down_at.is_some() {
                 return Poll::Ready(ConnectionEnd::TimedOut);
             }
@@ -311,10 +312,11 @@ impl Driver {
         let written = self.session.budget.last_progress().max(self.session.wire.blocked_since()).unwrap_or(self.since);
         let idle_since = self.session.idle_since.get().max(written);
         let mut deadline = match self.session.open.get() {
-            // Response data is waiting to be written, so the client must keep reading.
+            // Response data is waiting to be written, so time out if the client stops reading.
             _ if self.session.is_sending() => written + timeouts.body_progress,
             0 => idle_since + timeouts.idle,
-            // Requests in progress have their own timeouts, so only check again later.
+            // Requests are in progress and have their own timeouts. The connection needs none, so just compute its
+            // deadline again later.
             _ => Instant::now() + timeouts.idle,
         };
 

@@ -48,7 +48,7 @@ pub(super) fn read(bytes: &[u8]) -> Hello {
     }
 }
 
-/// Why no message was found.
+/// Why no TLS handshake message could be extracted from the received bytes.
 enum NoMessage {
     Incomplete,
     Invalid,
@@ -265,7 +265,8 @@ pub(super) mod tests {
 
     #[test]
     fn search_is_limited() {
-        // With one byte per record, the record headers make the input exceed the limit before the message is complete.
+        // Put each byte of the `ClientHello` in a TLS record of its own. The record headers then make the input exceed
+        // `HELLO_BYTES_MAX` before the message is complete.
         let endless = records(&[&[CLIENT_HELLO, 0, 0x3f, 0xff], &[0; 8000][..]].concat(), 1);
         assert_eq!(read(&endless[..HELLO_BYTES_MAX - 1]), Hello::Incomplete);
         assert_eq!(read(&endless[..HELLO_BYTES_MAX]), Hello::Other);

@@ -58,8 +58,8 @@ pub(crate) async fn backend(
         }
         waited += timeout;
 
-        // Keep treating the application as busy even if it has recovered: the kernel may need seconds to retransmit the
-        // SYN.
+        // Once the application was seen busy, keep extending the connect timeout even if it has recovered since: the
+        // kernel may need seconds to retransmit a dropped SYN.
         was_busy |= worker.with_pools(|pools| pools.is_busy(backend));
         let has_no_alternative = !worker.with_pools(|pools| pools.has_healthy_besides(backend));
         let extension = match &backend.tunnel {
@@ -173,7 +173,8 @@ pub(crate) fn keep_alive<'a>(socket: impl Into<SockRef<'a>>) {
     let _ = socket.into().set_tcp_keepalive(&keepalive);
 }
 
-/// Whether this machine has caused the error and not the backend: it has run out of file descriptors, ports or memory.
+/// Whether the error is the fault of this machine rather than the backend: it has run out of file descriptors, ports or
+/// memory.
 pub(crate) fn is_local_error(error: &io::Error) -> bool {
     is_out_of_descriptors(error)
         || matches!(Errno::from_io_error(error), Some(Errno::NOMEM | Errno::NOBUFS | Errno::ADDRNOTAVAIL))

@@ -10,12 +10,14 @@ use tokio::time::{Instant, Sleep};
 use crate::io::alarm::Alarm;
 use crate::worker::Worker;
 
-/// Watches for drains on behalf of one request or connection to a backend. Its task must listen to [`Worker::changes`].
+/// Tells one request or connection to a backend when it must close because that backend or this proxy is draining. The
+/// task that polls it must also listen to [`Worker::changes`].
 #[derive(Default)]
 pub(crate) struct DrainWatch(Option<Box<Watching>>);
 
 impl DrainWatch {
-    /// Whether [`Self::poll`] has anything to do. Without a drain, this check is the only cost for a request.
+    /// Whether [`Self::poll`] must be called, because the backend is draining or removed, or the proxy is stopping.
+    /// This is a cheap test, so that requests pay almost nothing while there is no drain.
     #[inline]
     pub(crate) fn is_needed(&self, worker: &Worker, load: &Load) -> bool {
         load.is_draining() || load.is_removed() || worker.is_stopping.get() || self.0.is_some()

@@ -68,16 +68,18 @@ const OUTPUT_INTERVAL: Duration = Duration::from_millis(10);
 pub(super) enum Request {
     /// Returns the launcher's version.
     Version,
-    /// Checks the settings of a program, and reads its variables. Returns whether it runs as a user of its own.
+    /// Checks the settings of a program, and reads its environment variables. Returns whether the program runs as a
+    /// different user than the node.
     Read(ProgramName, ProcessConfig),
-    /// Uses the settings of the last `Read` for all further starts of the program.
+    /// Makes the settings from the last `Read` request for this program apply to all its further starts.
     Keep(ProgramName),
     /// Forgets the settings of a program.
     Forget(ProgramName),
     /// Starts a program, and returns its process id. With `is_next`, it gets the settings of the last `Read` instead of
     /// those in use, and the launcher keeps its last output.
     Start { name: ProgramName, is_next: bool, ports: Vec<(String, Port)> },
-    /// Returns the last component of the working directory that `Start` would use, or `None` if there is none.
+    /// Returns the name of the working directory that a `Start` request with the same arguments would give the program,
+    /// or `None` if it has none.
     DirectoryName { name: ProgramName, is_next: bool },
     /// Returns whether the program can still write output, and the last lines that the launcher has kept.
     Output(ProgramName),
@@ -93,7 +95,8 @@ pub(super) enum Request {
     Kill(u32),
     /// Kills the program, and forgets it.
     Release(u32),
-    /// Keeps the sockets that are attached to the packet open, and closes those of the previous `Hold`.
+    /// Makes the launcher keep the listening sockets that are attached to this request open, so that their ports stay
+    /// bound if the node dies. Closes the sockets of the previous `Hold`.
     Hold,
     /// Returns whether the last `Read` request for this program has found the same settings, release and environment
     /// variables as those in use.
@@ -117,13 +120,14 @@ type Response = (u64, Outcome);
 /// The node's connection to its launcher. When the connection closes, the launcher kills its programs and exits.
 #[derive(Debug)]
 pub struct Launcher {
-    /// `None` after an upgrade has handed the connection to the new process.
+    /// The connection to the launcher. `None` after an upgrade has handed it to the new process.
     socket: Mutex<Option<OwnedFd>>,
     /// Cancelled when the launcher has exited or does not respond.
     lost: CancellationToken,
     /// The task that detects the launcher's exit. It holds a duplicate of the socket.
     watcher: AbortHandle,
-    /// The process ids of the programs that have not been released yet, to kill them if the launcher is lost.
+    /// The process ids of the programs that the launcher has started and still tracks. The node kills them if the
+    /// launcher exits or stops responding.
     pub(crate) programs: Mutex<BTreeSet<u32>>,
 }
 
@@ -222,8 +226,8 @@ impl Launcher {
         self.request(&Request::Version).ok()
     }
 
-    /// Checks that a program could start, and reads its variables. Its earlier settings stay in use until `keep`.
-    /// Returns whether it runs as a different user than this process.
+    /// Checks that a program could start with these settings, and reads its environment variables. The settings stay
+    /// pending until `keep` is called. Returns whether the program runs as a different user than this process.
     ///
     /// # Errors
     /// The first reason why the program could not start.
@@ -231,12 +235,14 @@ impl Launcher {
         self.request(&Request::Read(program.name.clone(), program.process.clone()))
     }
 
-    /// Returns whether the last [`Launcher::check_settings`] has found the same settings as those in use.
+    /// Returns whether the program's pending settings, from the last [`Launcher::check_settings`], equal those that it
+    /// runs with.
     pub(crate) fn is_unchanged(&self, name: &ProgramName) -> bool {
         self.request(&Request::IsUnchanged(name.clone())).unwrap_or(false)
     }
 
-    /// Uses the settings from [`Launcher::check_settings`] for all further starts.
+    /// Makes the program's pending settings, from the last [`Launcher::check_settings`], apply to all its further
+    /// starts.
     pub(crate) fn keep(&self, name: &ProgramName) {
         let _ = self.request::<()>(&Request::Keep(name.clone()));
     }
@@ -252,8 +258,8 @@ impl Launcher {
         let _ = self.request::<()>(&Request::Forget(name.clone()));
     }
 
-    /// Returns the last output lines of the process that the last restart has started. Waits up to 300 ms for the
-    /// launcher to forward all its output.
+    /// Returns the last lines of output from the process that the latest restart of program `name` has started. Waits
+    /// up to 300 ms for the launcher to read all of that output.
     pub(crate) async fn last_lines(&self, name: &ProgramName) -> Vec<String> {
         let deadline = Instant::now() + OUTPUT_TIMEOUT;
         loop {

@@ -15,14 +15,14 @@ use crate::name::PathPrefix;
 /// A subset of the paths that a prefix covers.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Place {
-    /// All paths that the prefix covers.
+    /// All paths that a rule's path prefix covers.
     #[default]
     Any,
-    /// The prefix itself with a trailing slash, ignoring case.
+    /// Only the path prefix itself with a trailing slash, such as `/a/`, in any letter case.
     Slash,
-    /// The prefix itself without a trailing slash, ignoring case.
+    /// Only the path prefix itself without a trailing slash, such as `/a`, in any letter case.
     Bare,
-    /// Only this exact spelling of the prefix.
+    /// Only the path prefix itself, in exactly this spelling.
     Written(PathPrefix),
 }
 
@@ -31,15 +31,15 @@ pub enum Place {
 pub struct Case {
     /// The paths of the requests.
     pub place: Place,
-    /// The file extensions of the requests. Empty means all.
+    /// The file extensions that a request's path may have to belong to this case. Empty means any.
     pub extensions: Vec<String>,
     /// The methods of the requests. Empty means all.
     pub methods: Vec<String>,
 }
 
 impl Case {
-    /// Whether `request` belongs to this case of the prefix `path`. The caller has checked that `path` covers the
-    /// request.
+    /// Whether `request` belongs to this subset of the requests below `path`. The caller must have checked that the
+    /// request is below `path`.
     pub(super) fn has(&self, path: &PathPrefix, request: &RuleInput<'_>) -> bool {
         let has_place = match &self.place {
             Place::Any => true,
@@ -57,20 +57,21 @@ impl Case {
 /// Divides the requests for one path into cases, so that the same rules apply to all requests of a case.
 pub(super) struct Cases<'a> {
     pub(super) path: PathPrefix,
-    /// A sample path below `path` that is not the path of any rule. It represents [`Place::Any`].
+    /// A made-up path below `path` that no rule is written for. It serves as the sample path for [`Place::Any`].
     below: String,
     places: Vec<Place>,
-    /// The extensions, grouped by the set of rules that list them. The first group is empty, and stands for all
-    /// unlisted ones.
+    /// The file extensions that rules match on, grouped so that the same rules apply to all extensions of a group. The
+    /// first group is empty, and stands for all extensions that no rule lists.
     extensions: Vec<Vec<&'a str>>,
-    /// The methods, grouped by the set of rules that list them. The first group is empty, and stands for all unlisted
-    /// ones.
+    /// The HTTP methods that rules match on, grouped so that the same rules apply to all methods of a group. The first
+    /// group is empty, and stands for all methods that no rule lists.
     methods: Vec<Vec<&'a str>>,
 }
 
 impl<'a> Cases<'a> {
-    /// Returns the cases of `base`, and then those of each rule's path below it. `base` must be
-    /// [folded](PathPrefix::folded).
+    /// Divides the requests into cases (sets of requests with the same rules): first for the path `base`, and then for
+    /// each path below it that has a rule. `base` must be in lower case and without a trailing slash
+    /// ([folded](PathPrefix::folded)).
     pub(super) fn of_paths(base: &PathPrefix, rules: &[&'a Rule]) -> impl Iterator<Item = Self> {
         let inside = rules.iter().map(|rule| rule.path.folded()).filter(|path| base.covers(path.as_str()));
         let mut paths: Vec<PathPrefix> = inside.chain([base.clone()]).collect();

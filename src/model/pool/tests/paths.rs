@@ -85,7 +85,8 @@ fn machines_with_one_address_have_their_own_endpoints() {
     let other = PoolInputs { machine: Machine { alias_secret: 1, ..Machine::default() }, ..inputs.clone() };
     assert_ne!(aliases(&next_with(&Pools::default(), &nodes, &other), &nodes), before, "with another secret");
 
-    // An endpoint keeps its loopback alias when another endpoint disappears, even if their nodes have the same name.
+    // A tunnelled backend keeps its loopback address (alias) when another one disappears, even if their nodes have the
+    // same name.
     nodes.remove(0);
     assert_eq!(aliases(&next_with(&first, &nodes, &inputs), &nodes), before[1..]);
 }
@@ -217,8 +218,8 @@ fn machine_behind_the_balancers_router_reserves_no_port() {
 #[test]
 fn open_requests_leave_the_former_address_of_a_node() {
     let first = pools(&[node(1, &[web()]).at("10.0.0.1")]);
-    // The node has moved to a new address. It has no applications here, because its offer is used again only after it
-    // has responded at that address.
+    // The node moves to a new address. It is given no applications there, because a balancer ignores a moved node's
+    // offer until the node has responded at the new address.
     first.update_loads(&next(&first, &[node(1, &[]).at("10.0.0.2")]));
     assert_eq!(only(&first).1.load.health(), BackendHealth::Suspected);
 }

@@ -1,5 +1,5 @@
-//! Edits the written head of a request for one application or backend. If the request is routed again, the original
-//! head is restored first.
+//! Edits the serialized head of a request, such as its path and headers, to suit the chosen application or backend. If
+//! the request is routed again, the original head is restored first.
 
 use scrimp_model::app::is_same_header;
 
