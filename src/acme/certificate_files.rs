@@ -15,8 +15,8 @@ use scrimp_sys::pem_file::read_chain;
 use scrimp_sys::watch::SendIfNew as _;
 use tokio::sync::watch;
 
-/// Poll interval. A change counts only when two polls in a row find the same files, because a tool writes the chain and
-/// the key one after the other.
+/// Interval at which the certificate files are polled. They are reloaded only once two polls in a row find them in the
+/// same state, because a renewal tool writes the chain and the key one after the other.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Time after which rejected files are loaded again even if they are unchanged. A new certificate may not have been
@@ -37,15 +37,16 @@ type Stamp = (u64, u64, i64, i64);
 /// The files of `[[lb.certificate]]` and `lb.backend-tls.ca` at one moment.
 #[derive(Debug, Clone, Default)]
 pub struct Snapshot {
-    /// The stamp of each file, or `None` if it is missing. Changes are detected by the stamps, not by the content,
-    /// because in generate mode only nginx may have permission to read the files.
+    /// The inode, size and `ctime` of each file, or `None` if it is missing. They are compared instead of the content
+    /// to detect changes, because in generate mode only nginx may have permission to read the files.
     stamps: Vec<(PathBuf, Option<Stamp>)>,
     /// The content of each chain's file, or why it cannot be read.
     chains: Vec<(PathBuf, Result<Chain, String>)>,
 }
 
 impl Snapshot {
-    /// Reads the files. Call it before the proxy or the generator loads them, so that no change is missed.
+    /// Takes a snapshot of the certificate, key and CA files. Call it before the built-in proxy or the configuration
+    /// generator loads them, so that no change is missed.
     pub async fn take(certificates: &[Certificate], backend_tls: &BackendTls) -> Self {
         let files =
             certificates.iter().flat_map(|certificate| [&certificate.chain, &certificate.key]).chain(&backend_tls.ca);
@@ -135,7 +136,7 @@ impl Watcher {
         }
     }
 
-    /// Records that the files are in use.
+    /// Records that the certificate files in this snapshot were loaded successfully.
     pub fn set_loaded(&mut self, files: Snapshot) {
         self.loaded = files;
         self.refused = None;
@@ -154,8 +155,8 @@ impl Watcher {
         CERTIFICATE_CHANGE.set([problem.logged_again_with_text()]);
     }
 
-    /// Publishes the reports and problems. The message about a certificate that expires soon changes daily, so it is
-    /// logged daily.
+    /// Publishes a report for each certificate, and shows its problems in the status. The message about a certificate
+    /// that expires soon changes daily, so it is logged daily.
     fn publish(&self, current: &Snapshot) {
         let now = SystemTime::now();
         let unknown = Chain::new();

@@ -19,14 +19,15 @@ pub(super) struct Record {
     domain: Hostname,
     /// The CA's issuer domain name, such as `letsencrypt.org`.
     issuer: String,
-    /// The accepted values of `accounturi`: the current key's first, then those of old keys.
+    /// The accepted values of the TXT record's `accounturi` parameter: first for the ACME account's current key, then
+    /// for its old keys.
     accounts: Vec<String>,
 }
 
 impl Record {
-    /// Computes the record for a domain from the CA's directory, the URL of the account, and the thumbprints of its
-    /// keys, the current one first. Returns `None` if the directory has no issuer domain name, or a value cannot be
-    /// written in a record.
+    /// Computes the `dns-persist-01` TXT record for a domain from the CA's ACME directory, the account's URL, and the
+    /// thumbprints of the account's keys, the current one first. Returns `None` if the directory has no issuer domain
+    /// name, or a value cannot be written in a TXT record.
     pub(super) fn new<'k>(
         domain: &Hostname,
         directory: &Value,

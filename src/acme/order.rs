@@ -40,7 +40,8 @@ const RETRY_AFTER_MAX: Duration = Duration::from_secs(20);
 /// anyway, because one of them may be dead.
 const SPREAD_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Time for a balancer to hand a challenge to its proxy.
+/// Time to wait after the balancers have received an ACME challenge, so that their proxies can serve it when the CA
+/// validates it.
 const HANDOVER_TIME: Duration = Duration::from_millis(500);
 
 /// The challenge type for wildcards outside of the zones of `[lb.dns]`. It needs only one permanent TXT record.
@@ -74,7 +75,7 @@ pub(super) struct OrderError {
     pub(super) manual_step: Option<ManualStep>,
 }
 
-/// A manual step that a wildcard needs.
+/// A step that the user must take before a wildcard certificate can be issued.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum ManualStep {
     /// Add a record to the DNS.
@@ -530,8 +531,8 @@ impl StepRetries {
     }
 }
 
-/// Whether an immediate retry is pointless. The state of an order can change between two requests, so errors about it
-/// are transient.
+/// Whether the CA's refusal of a request makes an immediate retry pointless. An error about the order's state is
+/// transient, because that state can change between two requests.
 fn is_permanent(refused: &Refused) -> bool {
     let is_about_state = matches!(refused.kind.as_str(), "orderNotReady" | "malformed");
     match refused.retry_after {

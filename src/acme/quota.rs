@@ -13,20 +13,22 @@ use scrimp_model::certificate::CertificateName;
 /// balancers that order at the same time.
 pub(super) const ORDERS_MAX: usize = 270;
 
-/// The sliding window of the rate limit.
+/// The sliding window of the CA's rate limit on certificate orders.
 pub(super) const PERIOD: Duration = Duration::from_secs(3 * 3600);
 
 /// A backend may order a certificate while its own orders are fewer than this multiple of the remaining quota. So a
 /// first backend can take 203 of the 270 orders, and a second one 51 of the remaining 67.
 const SHARE: usize = 3;
 
-/// The identity under which a backend's orders count against the quota.
+/// The identity under which a backend's certificate orders are counted, to give each backend a fair share of the CA's
+/// rate limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Claimant(pub(super) u64);
 
 impl Claimant {
-    /// Returns the identity of a backend. All backends that were invited for the same domains count as one. Otherwise
-    /// each restart, and each use of a reusable invitation, would give an attacker a new share of the quota.
+    /// Returns the identity under which a backend's certificate orders are counted. All backends that were invited for
+    /// the same domains share one. Otherwise each restart, and each use of a reusable invitation, would give an
+    /// attacker a new share of the CA's rate limit.
     pub(super) fn of(backend: &Backend) -> Self {
         let pass = backend.load.pass();
         let domains = pass.as_ref().and_then(|pass| pass.permissions.domains.as_ref());
@@ -34,10 +36,10 @@ impl Claimant {
     }
 }
 
-/// The orders within [`PERIOD`].
+/// The certificate orders within the last [`PERIOD`], tracked to stay below the CA's rate limit.
 #[derive(Debug, Default)]
 pub(super) struct Quota {
-    /// When each order was made, and which backend offers the name. The oldest ones come first.
+    /// For each certificate order, oldest first: its time, its domain name, and the backend that offers that domain.
     orders: VecDeque<(Instant, CertificateName, Claimant)>,
     counts: BTreeMap<Claimant, usize>,
 }
@@ -52,7 +54,7 @@ impl Quota {
         }
     }
 
-    /// Forgets the orders that no longer count.
+    /// Forgets the certificate orders that have left the rate limit's sliding window.
     pub(super) fn expire(&mut self, now: Instant) {
         while let Some((.., backend)) = self.orders.pop_front_if(|(at, ..)| now >= *at + PERIOD) {
             let count = self.counts.entry(backend).or_default();

@@ -41,7 +41,7 @@ const BLOCKED: &str = "this balancer cannot connect to its port, so requests use
 /// for it.
 const ONE_MACHINE: &str = "a database has one machine, and the balancers have not chosen this one";
 
-/// Maximum number of refused offers in a status.
+/// Maximum number of refused offers that the status lists.
 const REFUSED_MAX: usize = 1000;
 
 impl Lifecycle {
@@ -151,7 +151,8 @@ pub(super) fn overview(sources: &Sources, history: HistoryView, now: SystemTime)
     }
 }
 
-/// Counts the machines with active members. Machines behind NAT can share an IP address, so their names count too.
+/// Returns the number of machines with active members. Machines are identified by IP address, and behind NAT, where
+/// they can share one, also by node name.
 fn machine_count(roster: &Roster) -> usize {
     let active = roster.members.iter().filter(|member| member.state.is_active());
     let machines = active.map(|member| (member.address.ip(), member.is_behind_nat.then_some(&member.name)));
@@ -258,7 +259,7 @@ struct AppKey<'a> {
 #[derive(Default)]
 struct AppEntry {
     backends: Vec<BackendView>,
-    /// The clients that each offer admits.
+    /// The IP allowlist (`clients`) of each offer of the application.
     clients: Vec<Clients>,
 }
 
@@ -294,8 +295,9 @@ impl<'a> Context<'a> {
             for (app, state) in member.offer.iter().flat_map(|offer| &offer.apps) {
                 let App { name, listen, protocol, .. } = app;
 
-                // A backend does not learn the domains and settings of other backends. If it offers the same
-                // application, substitute its own values, so that both offers end up in one entry.
+                // A backend does not learn the domains and settings in other backends' offers. If this node offers the
+                // same application, assume its domains and paths for the other offer, so that `/v1/apps` lists the
+                // application only once.
                 let is_me = member.id == self.roster.me;
                 let known = if is_me { app } else { self.own_app(name, *listen, *protocol).unwrap_or(app) };
                 let key =
@@ -314,8 +316,8 @@ impl<'a> Context<'a> {
         entries
     }
 
-    /// Adds the routes that this balancer only remembers, because it has received no offer from one of the machines
-    /// that served them. These machines are shown as down.
+    /// Adds the routes that no member offers now, but that this balancer keeps because it has not heard from a machine
+    /// that used to serve them. Such machines are shown as down.
     fn add_orphaned_routes(&self, entries: &mut BTreeMap<AppKey<'a>, AppEntry>) {
         let is_unheard = |node: &NodeName| {
             let mut runs = self.roster.members.iter().filter(|member| member.name.as_ref() == Some(node));
@@ -589,7 +591,8 @@ pub(super) fn keys(sources: &Sources) -> Vec<KeyView> {
                 continue;
             };
 
-            // A member depends on a key if it encrypts with it, or if it has no other key in common with this node.
+            // List a member as a user of a cluster key if it encrypts with that key, or if that is the only key that it
+            // shares with this node.
             let has_key = keys.opens.contains(id);
             let has_another_key = || report.own.iter().any(|other| other != id && keys.opens.contains(other));
             if keys.sealed_with == *id || (has_key && !has_another_key()) {

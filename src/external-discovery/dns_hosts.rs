@@ -1,4 +1,4 @@
-//! Resolves the host names in a list with the system's resolver.
+//! Resolves the host names in a list of backends from service discovery, using the system's resolver.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, ToSocketAddrs as _};
@@ -13,16 +13,16 @@ use tokio::time::timeout;
 use super::admission::Admission;
 use super::line::{Line, List};
 
-/// Time between two reads of a list with host names.
+/// Time between two reads of a list of backends, if it has host names to resolve.
 pub(super) const INTERVAL: Duration = Duration::from_secs(5);
 
-/// Timeout for resolving all host names of a list.
+/// Timeout for resolving all host names in a list of backends.
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Maximum number of names that are looked up at the same time. The system's resolver blocks a thread for each.
 const LOOKUPS_MAX: usize = 16;
 
-/// The host names of one list with their last known addresses.
+/// The host names in one list of backends, with their last known IP addresses.
 #[derive(Debug, Default)]
 pub(super) struct NameCache {
     known: BTreeMap<Hostname, Vec<IpAddr>>,

@@ -38,8 +38,8 @@ impl Settings {
         self.floating.iter().map(|floating| floating.address).collect()
     }
 
-    /// Returns the floating address that replaces its holder's own public address, as an Elastic IP at AWS does. `None`
-    /// if no configured address works that way.
+    /// Returns the floating IP address that replaces a machine's own public address while it is assigned to that
+    /// machine, as an Elastic IP at AWS does. `None` if no configured address works that way.
     #[must_use]
     pub fn replacing_address(&self) -> Option<IpAddr> {
         self.floating.iter().find(|floating| floating.replaces_own_address()).map(|floating| floating.address)
@@ -51,7 +51,7 @@ impl Settings {
         !self.floating.is_empty() || self.dns.as_ref().is_some_and(|dns| !dns.names.is_empty())
     }
 
-    /// Returns the files with the providers' tokens.
+    /// Returns the paths of the files with the API tokens of the floating IP provider and the DNS provider.
     pub fn token_files(&self) -> impl Iterator<Item = &Path> {
         let floating = self.floating.first().and_then(FloatingSettings::token);
         let dns = self.dns.as_ref().and_then(|dns| dns.provider.token());

@@ -37,7 +37,7 @@ pub struct Environment {
     pub certificates: Vec<CertificateNames>,
     /// The thumbprint of the ACME account key, for HTTP-01 challenges. Empty if automatic HTTPS is off.
     pub thumbprint: String,
-    /// Whether port 443 is left out of the file, because another program uses it.
+    /// Whether port 443 is left out of the generated configuration, because another program uses it.
     pub is_https_port_taken: bool,
     /// The names whose ACME certificate every balancer has.
     pub everywhere: BTreeSet<String>,
@@ -78,8 +78,8 @@ pub struct Model {
     pub thumbprint: String,
     /// The URL path of the readiness check, and the address at which scrimp serves it.
     pub ready: ReadyModel,
-    /// For hosts with several paths: the maps that tell which path rule a request matches in its raw form, before
-    /// decoding.
+    /// The lookup tables (`map`) with which nginx or HAProxy rejects ambiguous request paths on hosts that have routes
+    /// or rules for several paths.
     pub path_maps: Vec<PathMap>,
     /// HTTP listen ports, in order.
     pub http: Vec<HttpPort>,
@@ -148,8 +148,8 @@ pub struct HttpServer {
     pub grpc: bool,
     /// Whether some location has rules.
     pub has_rules: bool,
-    /// The number of the server's [`PathMap`], or 0 if it needs none. The map finds the path rule that the raw,
-    /// undecoded request matches. A location rejects the request if that rule is not its own.
+    /// The number of the server's [`PathMap`], or 0 if it needs none. The map gives the only location that may serve a
+    /// request, judging by its undecoded path. Any other location rejects the request as ambiguous.
     pub path_map: usize,
     /// Whether the server responds to ACME HTTP-01 challenges.
     pub challenges: bool,
@@ -400,8 +400,8 @@ fn standing_ports(needs_port_80: bool, environment: &Environment) -> Vec<u16> {
 #[derive(Default)]
 struct PathMaps {
     maps: Vec<PathMap>,
-    /// The number of each map, keyed by the arguments of [`paths::rules`]. This is a cache, because that function is
-    /// too slow to call for each host.
+    /// The number of each path map, keyed by the arguments of [`paths::rules`], which builds the map. This is a cache,
+    /// because that function is too slow to call for each host.
     numbers: HashMap<(Vec<String>, BTreeSet<String>, usize), usize>,
 }
 

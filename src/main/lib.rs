@@ -26,7 +26,8 @@ pub fn main() -> ExitCode {
         Err(error) => return wrong_usage(&error),
     };
 
-    // In an upgrade, connect to the old process first, so that it learns of any error from here on.
+    // If this process is taking over from an old one in an upgrade, connect to the old process first, so that any later
+    // startup error is reported to it.
     if let Command::Lb(_) | Command::Backend(_) = cli.command {
         if let Some(status) = scrimp_node::detach() {
             return status;

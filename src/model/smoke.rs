@@ -14,7 +14,7 @@ use crate::path::RequestPath;
 /// Maximum number of paths in the key `smoke-test`.
 pub const SMOKE_PATHS_MAX: usize = 8;
 
-/// Timeout for a page, unless the application sets `response-timeout`.
+/// Timeout for one request of a smoke test, unless the application sets `response-timeout`.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The requests of one application's smoke test.
@@ -39,7 +39,8 @@ pub struct Page {
     pub host: Option<String>,
     /// The path as a visitor writes it, perhaps with a query.
     pub path: String,
-    /// The path as the application gets it, after `strip-path`. Empty if the visitor's request must not be repeated.
+    /// The path as the application gets it, after `strip-path`. Empty if this describes a visitor's request that scrimp
+    /// must not send again, such as a POST.
     pub target: String,
     /// The names and values of the visitor's headers. If this is empty, the request is sent with typical browser
     /// headers.

@@ -93,8 +93,9 @@ impl Site {
 fn with_body(head: Response<()>, method: &Method, first: Bytes, mut output: Output) -> Response<Body> {
     let status = head.status();
 
-    // These responses can be complete while their script still runs. Keep reading its output even if the body is
-    // dropped, because closing the FastCGI connection would abort the script.
+    // A response without a body, or with a `Content-Length`, can be complete while its script still runs. In that case
+    // keep reading the script's output after the body is dropped, because closing the FastCGI connection would abort
+    // the script.
     let may_complete_early = method == Method::HEAD
         || matches!(status, StatusCode::NO_CONTENT | StatusCode::NOT_MODIFIED)
         || head.headers().contains_key(CONTENT_LENGTH);

@@ -12,7 +12,7 @@ use tokio::process::Command;
 
 use crate::{ErrorKind, ProviderError};
 
-/// Time after which a program is killed, with its child processes.
+/// Time after which the program of an `exec:` provider is killed, with its child processes.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Maximum size of a program's standard output. It matches the maximum size of a DNS message.

@@ -70,9 +70,9 @@ impl Worker {
         }
     }
 
-    /// Whether a change of an allowlist has revoked a client's access to a backend. If so, counts and logs that.
-    /// `since` is the notification count of `Worker::changes` at the previous check. `path` is the path of the HTTP
-    /// request, if it is known.
+    /// Whether a change of an IP allowlist has revoked a client's access to a backend. If so, counts and logs the
+    /// rejection. Only changes after `since` are considered, which is the change counter of `Worker::changes` at the
+    /// previous check. `path` is the path of the HTTP request, if it is known.
     pub(crate) fn is_revoked(&self, backend: &Backend, client: IpAddr, path: Option<&str>, since: u64) -> bool {
         if self.list_changes.changed_at.get() <= since
             || self.with_pools(|pools| pools.still_admits(backend, client, path))

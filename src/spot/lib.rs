@@ -27,7 +27,8 @@ pub use planner::{Planner, can_hand_over};
 pub use public_address::{PublicAddress, droplet_anchor};
 pub use watch::{PollResults, watch};
 
-/// The setting `node.notices`, with the environment variables that affect it.
+/// The setting `node.notices`, which says where to watch for termination notices, combined with the environment
+/// variables that affect it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Setting {
     /// Watch nothing.
@@ -119,7 +120,7 @@ pub struct Notice {
 pub enum Event {
     /// The machine stops, restarts or moves. All its processes are terminated.
     Stop,
-    /// The machine pauses for some seconds, or is more likely to be stopped than others.
+    /// The machine will be paused for some seconds, or the cloud warns of an elevated risk that it will be stopped.
     Disturbance,
 }
 

@@ -188,7 +188,7 @@ impl Shared {
     }
 }
 
-/// Running clients.
+/// Test clients that keep sending requests in the background.
 pub struct Traffic {
     shared: Arc<Shared>,
     clients: Vec<JoinHandle<Vec<Request>>>,

@@ -24,9 +24,9 @@ use crate::rotation::KEEP_OLD_KEY;
 /// come from a balancer that has not learned the domain or the new cluster key yet.
 const CHECKS_BEFORE_REPORT: u32 = 6;
 
-/// How long the domain checks must fail before a valid certificate is renewed with `dns-01`. The wait is long because
-/// the checks also fail while the balancers restart, and because the challenge's TXT record can stop a DNS wildcard
-/// from matching the name.
+/// How long the probes of whether a domain leads to this cluster must fail before its valid certificate is renewed with
+/// the `dns-01` challenge instead. The wait is long because the probes also fail while the balancers restart, and
+/// because the challenge's TXT record can stop a DNS wildcard from matching the domain.
 const RENEWAL_WAIT: Duration = minutes(60);
 
 /// How long the probes of a domain must fail before the `dns-01` challenge is used to replace an outdated certificate:
@@ -34,7 +34,7 @@ const RENEWAL_WAIT: Duration = minutes(60);
 /// than a restart of the balancers, during which the probes also fail.
 const REPLACEMENT_WAIT: Duration = minutes(2);
 
-/// A task in progress.
+/// The operation that is in progress for a domain's certificate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Task {
     CheckDomain,
@@ -49,7 +49,8 @@ pub(super) struct Name {
     pub(super) backend: Option<Claimant>,
     /// Whether this balancer orders the certificate.
     pub(super) is_mine: bool,
-    /// How many balancers have already tried to get the certificate, without success. It selects the next owner.
+    /// How many balancers have already tried to get the certificate, without success. It determines which balancer
+    /// tries next.
     pub(super) turn: u64,
     /// When this balancer first learned that this domain name needs a certificate.
     pub(super) since: Instant,
@@ -60,13 +61,13 @@ pub(super) struct Name {
     pub(super) suggested: Option<SystemTime>,
     /// When the next request for ACME renewal information (ARI) is due.
     pub(super) ari_at: Instant,
-    /// The earliest time for another certificate, which keeps the name within the CA's rate limit. `None` if this
-    /// balancer has not ordered one yet.
+    /// The earliest time at which another certificate may be ordered for this domain without exceeding the CA's rate
+    /// limit. `None` if this balancer has not ordered one yet.
     pub(super) free_at: Option<Instant>,
     /// The result of the last domain check.
     pub(super) finding: Option<DomainCheck>,
-    /// Whether any balancer has found a public address for the name. This stays true if that balancer stops: the
-    /// remaining ones must keep responding to the CA, which may be validating the name.
+    /// Whether any balancer has seen the domain resolve to a public IP address. This stays true if that balancer stops,
+    /// because the remaining ones must keep responding to the CA, which may be validating the domain.
     pub(super) was_public: bool,
     /// How often the domain was probed since it was added or last got a certificate. It is the exponent of the backoff
     /// between probes.
@@ -134,7 +135,8 @@ impl Dates {
         let share = if lifetime < SHORT { 0.5 } else { 2.0 / 3.0 };
         let spread = jitter_of(name) * 0.02 - 0.01;
 
-        // A certificate from an old cluster key or another CA is due for renewal at once.
+        // A certificate is due for renewal at once if its key derives from an old cluster key, or if it is from another
+        // CA than the configured one.
         let used = if fit == Fit::Current { lifetime.mul_f64(share + spread) } else { Duration::ZERO };
         Self { not_after, renew_at: not_before + used, lifetime, fit }
     }
@@ -271,9 +273,9 @@ impl Name {
         }
     }
 
-    /// Returns when the next request for ACME renewal information (ARI) is due. Its response also tells the CA's time,
-    /// so `date_at`, the retry time for learning that time, can bring it forward. `None` if there is no certificate, or
-    /// if this balancer needs no such request.
+    /// Returns when the next request for ACME renewal information (ARI) is due. `None` if there is no certificate, or
+    /// if this balancer needs no such request. The response's `Date` header also gives the CA's clock, so the request
+    /// is due no later than `date_at`, the next attempt to read that clock.
     pub(super) fn ari_due(&self, date_at: Option<Instant>, now: Now) -> Option<Instant> {
         let can_request = self.backend.is_some() && self.task.is_none() && self.held.is_some() && !self.is_ready;
         // A balancer that is not responsible for this certificate still needs the CA's time from the response's `Date`
@@ -319,7 +321,7 @@ impl Name {
         }
     }
 
-    /// Whether this balancer's last domain check found a public address.
+    /// Whether the domain resolved to a public IP address when this balancer last probed it.
     pub(super) fn is_public(&self) -> bool {
         self.finding.as_ref().is_some_and(DomainCheck::is_public)
     }
@@ -425,8 +427,8 @@ impl Name {
                 None => report.set_problem(text, None),
             }
         } else if self.is_mine {
-            // Only the balancer that orders a name still runs its domain checks, so only there is the last result
-            // current.
+            // Report the last probe of the domain only if this balancer is responsible for its certificate. Other
+            // balancers have stopped probing it, so their result is outdated.
             let finding = self.finding.as_ref().filter(|last| last.has_unreachable());
             if let Some(failure) = &self.provider_failure {
                 failure.reason.set_cause_of(&format!("{subject} cannot be renewed"), report);

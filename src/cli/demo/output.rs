@@ -56,7 +56,7 @@ pub(super) struct Memory {
     pub(super) backend: u64,
 }
 
-/// The measurements of the cluster's start.
+/// The startup times and the memory use of the demo's cluster.
 #[derive(Debug)]
 pub(super) struct Start {
     pub(super) first_request: Duration,
@@ -64,12 +64,12 @@ pub(super) struct Start {
     pub(super) memory: Memory,
 }
 
-/// The results of a demo that has taken all steps.
+/// The results of a `scrimp demo` that has run to completion.
 #[derive(Debug)]
 pub(super) struct Outcome {
     pub(super) backends: u8,
     pub(super) start: Start,
-    /// The backends that got the good version.
+    /// The backends to which the demo has deployed the working version of its application.
     pub(super) deployed: Vec<String>,
     pub(super) counts: Counts,
 }

@@ -1,5 +1,5 @@
-//! Checks the DNS provider's API token if `[lb.dns]` lists no DNS names, and so is only used for ACME `dns-01`
-//! challenges. If it lists names, the DNS failover calls the API anyway, which reveals a bad token.
+//! Checks the DNS provider's API token if the provider is used only for ACME `dns-01` challenges, that is, if
+//! `[lb.dns]` lists no DNS names. Otherwise the DNS failover calls the API anyway, which reveals a bad token.
 
 use std::collections::BTreeSet;
 use std::future::pending;
@@ -22,20 +22,22 @@ use crate::Settings;
 /// The DNS provider does not respond, or rejects the token.
 const TOKEN_FAILS: Kind = Kind::new("dns-01-provider", Alerting::Shared("provider"));
 
-/// Interval of the checks while they succeed.
+/// Interval between checks of the DNS provider's API token while they succeed.
 const INTERVAL: Duration = Duration::from_hours(24);
 
-/// The backoff after checks that have failed, or have found no DNS zone to write to.
+/// The backoff after a check of the DNS provider's API token has failed, or has found no zone in which to test a write.
 const RETRY: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_mins(1));
 
-/// Maximum number of domains whose zone one check looks up. A limit is needed because backends choose the domains.
+/// Maximum number of domains whose DNS zone is looked up in one check of the API token. A limit is needed because
+/// backends choose the domains.
 const DOMAINS_MAX: usize = 4;
 
-/// The domain whose zone is looked up while no application has a wildcard domain. The lookup finds nothing, but still
-/// tests the token, because the API authenticates the request first.
+/// The domain whose zone is requested from the DNS provider while no application has a wildcard domain. The request
+/// finds nothing, but still tests the API token, because the provider authenticates it first.
 const PLACEHOLDER: &str = "example.com";
 
-/// Checks the token at the start, after each reload, and once a day. Returns when the sender of `settings` is dropped.
+/// Checks the DNS provider's API token at startup, after each reload, and once a day. Returns when the sender of
+/// `settings` is dropped.
 pub async fn run(mut settings: watch::Receiver<Settings>, pools: watch::Receiver<Arc<Pools>>, node: NodeName) {
     let mut last = None;
 
@@ -80,8 +82,8 @@ async fn follow(settings: &DnsSettings, mut pools: watch::Receiver<Arc<Pools>>, 
 
         match outcome.map_err(|error| error.kind) {
             Ok(true) => sleep(INTERVAL).await,
-            // No wildcard domain has a DNS zone in which to test a write. Try again when these domains change, or after
-            // a day.
+            // The provider has no zone for any wildcard domain, so the API token's write permission could not be
+            // tested. Try again when these domains change, or after a day.
             Ok(false) => {
                 sleep(backoff).await;
                 let changed = async { pools.wait_for(|pools| wildcards(pools) != domains).await.is_ok() };
@@ -103,8 +105,8 @@ fn wildcards(pools: &Pools) -> Vec<Hostname> {
     domains.collect::<BTreeSet<_>>().into_iter().take(DOMAINS_MAX).cloned().collect()
 }
 
-/// Tries a harmless write for the first of `domains` whose DNS zone the token can access. Returns whether there is such
-/// a zone.
+/// Tests the API token's write permission with a harmless write to the DNS zone of the first of `domains` that it can
+/// access. Returns whether there is such a zone.
 async fn check(dns: &Dns, domains: &[Hostname], node: &NodeName) -> Result<bool, ProviderError> {
     for domain in domains {
         if dns.zone(domain).await?.is_some() {

@@ -78,7 +78,7 @@ impl Echo {
         }
     }
 
-    /// Starts a new request with this nonce.
+    /// Starts a new echo request (ping) with this nonce.
     fn begin_request(&mut self, now: Instant, nonce: u32) {
         self.nonce = nonce;
         self.began = now;
@@ -86,7 +86,8 @@ impl Echo {
         self.proves_address = true;
     }
 
-    /// Extends the backend's timeout by a stall of this node, during which it could not receive replies.
+    /// Extends the timeout for the backend's echo reply by `gap`, a time in which this node was stalled and could not
+    /// receive replies.
     pub(super) fn extend(&mut self, gap: Duration) {
         self.unanswered_since = self.unanswered_since.map(|since| since + gap);
     }

@@ -46,12 +46,13 @@ const SHARE_MAX: usize = 512;
 /// The state for relaying one backend's gossip through a balancer.
 #[derive(Debug, Default)]
 pub(super) struct Link {
-    /// When this node sent the backend the first request since the last direct datagram from it.
+    /// Since when this node has waited for a direct reply from the other backend: the time of the first gossip request
+    /// after its last direct datagram.
     requested_at: Option<Instant>,
     /// The balancer that has forwarded the backend's last indirect message.
     through: Option<NodeId>,
-    /// On a balancer: the start of the current one-second window, and how many datagrams the backend has sent in it for
-    /// forwarding.
+    /// The start of the current one-second rate limit window, and how many datagrams the backend has sent in it for
+    /// forwarding. Only balancers use this.
     forwarded: Option<(Instant, usize)>,
 }
 
@@ -103,7 +104,8 @@ fn is_request(message: Message<'_>) -> bool {
 }
 
 impl Core {
-    /// Sends a copy of a message for another backend through a balancer, unless the direct route is open.
+    /// Sends a copy of a gossip message to another backend through a balancer, unless the two backends can reach each
+    /// other directly.
     pub(super) fn forward_if_needed(&mut self, node: NodeId, message: Message<'_>, bytes: &[u8]) {
         if self.settings.role == Role::Balancer || !self.has(Extension::Forwarding) {
             return;

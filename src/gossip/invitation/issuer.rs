@@ -54,7 +54,7 @@ pub(super) const RESERVED_MAX: usize = 256;
 const NO_KEY: &str = "this cluster has no key yet: stop this balancer, and run `scrimp init`";
 const NO_REMOVALS: &str = "this balancer does not know yet which names were removed: it must first reach another balancer or one of its seed stores";
 
-/// What the balancer knows at the time of a request.
+/// The balancer's current state, as needed to create an invitation or to decide on a join request.
 pub(crate) struct Facts<'a> {
     pub(crate) now: Instant,
     pub(crate) wall: SystemTime,
@@ -74,8 +74,8 @@ pub(crate) struct Issuer {
     started: Instant,
     /// The cluster keys, the one in use first.
     keys: Vec<ClusterKey>,
-    /// The most recently deleted cluster keys. They serve only to verify the name and the permissions of a backend that
-    /// is out of the cluster and renews its key.
+    /// The most recently deleted cluster keys. They serve only to verify the name and the permissions of a backend
+    /// whose own key derives from one of them, when it asks for a new key to rejoin the cluster.
     retired: Vec<ClusterKey>,
     open: Vec<Open>,
     /// The one-time invitations that are no longer valid, each with the reason, the oldest first.
@@ -135,9 +135,9 @@ struct Proved {
     renews: Option<NodeName>,
     /// The refusal to send, if the invitation is no longer valid.
     ended: Option<Refusal>,
-    /// The cluster key from which the backend's key is derived. For a reusable invitation it is the invitation's own
-    /// cluster key, so that deleting that key invalidates both. Otherwise an attacker with an old cluster key could get
-    /// a backend key that survives the rotation.
+    /// The cluster key from which the invited backend's key will be derived. For a reusable invitation it is the
+    /// cluster key that the invitation derives from, so that deleting it invalidates both the invitation and the
+    /// backend's key. Otherwise an attacker with an old cluster key could get a backend key that survives the rotation.
     key: ClusterKey,
 }
 
@@ -149,14 +149,14 @@ impl Proved {
     }
 }
 
-/// The result of a valid request.
+/// The result of a join request that was made with a known invitation.
 pub(crate) struct Outcome {
     pub(crate) response: Vec<u8>,
-    /// The machine that was admitted. `None` for a refusal or a replay.
+    /// The machine that was admitted to the cluster. `None` if its join request was refused or was a replay.
     pub(crate) admitted: Option<Admitted>,
 }
 
-/// A machine that has got a key, for the log.
+/// A machine that was admitted to the cluster with an invitation, described for the log.
 pub(crate) struct Admitted {
     /// The id of the invitation that the machine has used, from [`Invitation::id`].
     pub(crate) invitation: String,
@@ -360,7 +360,8 @@ impl Issuer {
 
         let ended = match end {
             None => None,
-            // Ignore a replay instead of reporting a second use: any eavesdropper can send the request again.
+            // Ignore a replay of the join request instead of reporting that the invitation was used twice: any
+            // eavesdropper can send the request again.
             Some(End::Used(by, _)) if *by == request.id() => return Vec::new(),
             Some(End::Used(_, refusal)) => Some(refusal.clone()),
             Some(End::Expired) => Some(Refusal::Expired((now - open.until).as_secs() / 60 + 1)),
@@ -404,7 +405,8 @@ impl Issuer {
 
         let (wanted, old) = match claim {
             Claim::Balancer(_) if proved.role != Role::Balancer => return Err(Refusal::OnlyBackend),
-            // Only active members block the name, so that a balancer can replace a dead one under the same name.
+            // Treat the wanted name as taken only if an active member has it, so that a new balancer can replace a dead
+            // one under the same name.
             Claim::Balancer(wanted) => {
                 let name = free_name(&wanted, request.id(), |name| is_active_member(facts.roster, name));
                 return Ok(Grant::Balancer { name, keys: self.keys.clone(), settings: facts.settings.to_vec() });
@@ -445,8 +447,8 @@ impl Issuer {
         // member.
         let may_reclaim_name = || proves(&self.retired) && !is_active_member(roster, name);
         let id = if proves(&self.keys) {
-            // An invited backend keeps the id of its credential. If the rest of the credential and the cluster key are
-            // unchanged too, it remains the same member.
+            // Reuse the id of the old credential if the backend joined by invitation. It then remains the same member,
+            // provided that the rest of the credential and the cluster key are unchanged too.
             if old.origin == Origin::ClusterKey { request.id() } else { old.id }
         } else if !self.is_taken(name, &proved.origin, roster, removals) || may_reclaim_name() {
             request.id()
@@ -491,9 +493,9 @@ impl Issuer {
         if now < self.started + WARM_UP || admitted >= RESERVED_MAX { Err(Refusal::TryLater) } else { Ok(()) }
     }
 
-    /// Returns whether a name belongs to a member, even one that is down, or to a machine that is about to join. The
-    /// names of reusable invitations are taken too, because `scrimp remove` would revoke the invitation together with
-    /// the machine.
+    /// Returns whether a node name belongs to a member, even one that is down, or to a machine that is about to join.
+    /// The name of a reusable invitation is taken too. Otherwise `scrimp remove NAME` would revoke that invitation
+    /// along with the machine of the same name.
     fn is_taken(&self, name: &NodeName, origin: &Origin, roster: &Roster, removals: &Removals) -> bool {
         let names_invitation =
             |origin: &Origin| matches!(origin, Origin::Reusable(one) if is_same_name(&one.name, name));
@@ -512,8 +514,8 @@ impl Issuer {
     }
 }
 
-/// Returns the permissions of the backend with this name: those of the active members with the name, or else of the
-/// last such member. Fails if they are unknown or differ between these members.
+/// Returns the permissions of the backend `name`, read from the credentials of the active members with that name, or of
+/// the newest one if none is active. Fails if they are unknown or differ between these members.
 fn current_permissions(name: &NodeName, Facts { roster, removals, .. }: &Facts<'_>) -> Result<Permissions, String> {
     let removals = removals.ok_or(NO_REMOVALS)?;
     let runs = roster.members.iter().filter(|member| member.state.is_active()).chain(roster.last_runs());
@@ -551,9 +553,9 @@ fn is_active_member(roster: &Roster, name: &NodeName) -> bool {
     roster.members.iter().any(|member| member.state.is_active() && has_name(member, name))
 }
 
-/// Returns whether active invited backends have the name in the credential `old`, but none of them uses that
-/// credential. Then `old` may be an earlier one with more permissions, or one that an attacker has forged with a stolen
-/// cluster key.
+/// Returns whether the credential `old` has been replaced: active invited backends have its node name, but all use
+/// other credentials. `old` may then be an earlier one with more permissions, or one that an attacker has forged with a
+/// stolen cluster key.
 fn is_superseded(old: &Pass, roster: &Roster) -> bool {
     let passes =
         roster.members.iter().filter(|member| member.state.is_active()).filter_map(|member| member.pass.as_deref());

@@ -9,8 +9,9 @@ use scrimp_model::pass::PassDigest;
 use crate::keyring::{Keyring, Seal, Sender};
 use crate::seal::{Cipher, OpenError, Opened};
 
-/// The length of the label that stands in for encryption by identifying a message's key: 1 byte for the kind of key,
-/// and 16 for the digest of a pass (credential) or the first bytes of the key that backends share.
+/// The length of the label that the simulation appends to a message instead of encrypting it. The label identifies the
+/// encryption key: 1 byte for its kind, and 16 for the digest of a credential (pass) or the first bytes of the key that
+/// backends share.
 const LABEL_BYTES: usize = 1 + 16;
 
 /// Encrypts and decrypts messages like the driver, or pretends to.

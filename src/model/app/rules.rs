@@ -323,9 +323,9 @@ impl AppSettings {
             || chain.clients() == Some(&Clients::none())
     }
 
-    /// Returns settings that keep only `clients`, `users` and `auth`, of the application and of its rules. If there are
-    /// too many rules or users, the result rejects all clients instead: merging them could keep a balancer busy for
-    /// seconds.
+    /// Returns a copy with only the access restrictions (`clients`, `users` and `auth`) of the application and of its
+    /// rules. If there are too many rules or users, the copy rejects all clients instead, because merging them with
+    /// other backends' settings could keep a balancer busy for seconds.
     pub(crate) fn protections(&self) -> Self {
         if self.rules.len() > RULES_MAX || self.user_lists().any(|users| users.check().is_err()) {
             return Self { root: Rule { clients: Some(Clients::none()), ..Rule::default() }, ..Self::default() };

@@ -54,7 +54,8 @@ pub(crate) struct Compression {
     coding: Option<Coding>,
     /// Created only when the client has room for bytes, and `None` until then.
     encoder: Option<Encoder>,
-    /// Reserves the encoder's memory as soon as the head is sent, because the head promises the coding.
+    /// The encoder's share of the client's memory budget. It is reserved when the response head is sent, because after
+    /// announcing a `Content-Encoding` the proxy must compress.
     charge: Charge,
 }
 
@@ -64,8 +65,8 @@ impl Compression {
         Self { coding: accepted, encoder: None, charge: account.charge(0) }
     }
 
-    /// Reserves the memory for an encoder. Returns `false` if there is not enough. One connection may use at most as
-    /// much as remains for the other connections from its address.
+    /// Reserves an encoder's memory in the budget of the client's IP address. Returns `false` if this connection would
+    /// then use more than remains for the other connections from that address.
     fn reserve(&self, coding: Coding) -> bool {
         let account = self.charge.account();
         let has_room = account.bytes() + coding.memory() <= account.spare();

@@ -94,7 +94,7 @@ impl Stream {
         Pin::new(self).poll_write_vectored(cx, pieces)
     }
 
-    /// Whether the client or the application speaks TLS.
+    /// Whether the connection uses TLS to the client or the application. The tunnel's own encryption does not count.
     pub(crate) fn is_tls(&self) -> bool {
         matches!(self, Self::Tls(_))
     }
@@ -113,9 +113,9 @@ impl Stream {
         self.tunnel().is_some_and(Tunnel::is_stale)
     }
 
-    /// Returns the bytes of memory to charge for the TLS layers of a backend connection while a client uses it. The
-    /// amount grows while the backend accepts no more data, so call this again after a write that may be longer than
-    /// one TLS record.
+    /// Returns the bytes of memory that the TLS layers of a backend connection count against the budget of the client
+    /// that uses it. The amount grows while the backend accepts no more data, so call this again after a write that may
+    /// be longer than one TLS record.
     pub(crate) fn encryption_bytes(&self) -> usize {
         let layer = |has_unsent: bool| BACKEND_BYTES + if has_unsent { UNSENT_BYTES } else { 0 };
         let tunnel = |tunnel: &Tunnel| layer(tunnel.has_unsent()) + READ_AHEAD_BYTES;

@@ -53,9 +53,9 @@ pub(super) struct Login {
     reply: Reply,
 }
 
-/// Removes the identity headers that a trusted proxy has sent, if the request's host or its machine has `auth`. That
-/// proxy may pass on forged headers of its client, and an application trusts them on all of its routes. Untrusted peers
-/// cannot send these headers at all.
+/// Removes the headers that identify a logged-in user, if the request's host is served by a machine on which any
+/// application uses a login server (`auth`). Only a trusted proxy can send these headers, but it may pass on forged
+/// ones from its client, and an application trusts them on all of its routes.
 pub(super) fn remove_identity(client: &Client, request: &mut Request) {
     if !request.has_identity() {
         return;
@@ -112,8 +112,8 @@ fn unavailable(route: &RouteContext<'_>, request: &Request, reason: &str) -> Ver
     Verdict::Break(OwnResponse::application_failure(Page::NoLogin, request, client.config.error_page(Some(app))))
 }
 
-/// Sends the check to the login server, and returns its response, whose status is below 500. The error message
-/// completes a sentence that starts with "the login server NAME".
+/// Asks the login server whether to admit `request`, and returns its response, whose status is below 500. The error
+/// message completes a sentence that starts with "the login server NAME".
 async fn ask(route: &RouteContext<'_>, server: &Hostname, request: &Request) -> Result<Reply, String> {
     let client = route.client;
     let mut tried = Vec::new();
@@ -123,8 +123,8 @@ async fn ask(route: &RouteContext<'_>, server: &Hostname, request: &Request) -> 
         let Some((lease, server_route)) = queue::pick(route, server, request.client, &tried).await? else { break };
         let Some(mut check) = check_request(route, server, &lease, request) else { break };
 
-        // Disable the fallback between the old and the new program during a deploy with `--watch`. It would discard a
-        // failed response in order to retry on the other program, and this loop does not make that retry.
+        // During a deploy with `--watch`, the proxy normally discards a failed response, to retry the request on the
+        // other version (old or new) of the program. Disable that, because this loop does not make that retry.
         check.has_fallen_back = true;
 
         let mut reply = Reply::new(&client.account);
@@ -164,8 +164,9 @@ async fn ask(route: &RouteContext<'_>, server: &Hostname, request: &Request) -> 
     })
 }
 
-/// Writes the request for the login server. It describes the client's request as the balancer has routed it: no header
-/// of the client or of a trusted proxy can change that.
+/// Builds the request that asks the login server whether to admit a client's request. Its `X-Forwarded-*` headers give
+/// the method, host and path as the balancer has routed them: no header of the client or of a trusted proxy can change
+/// them.
 fn check_request(route: &RouteContext<'_>, server: &Hostname, lease: &Lease, request: &Request) -> Option<Request> {
     let host = format!("{}{}", request.host()?, request.port_suffix());
     let target = request.path()?;
@@ -200,7 +201,8 @@ fn check_request(route: &RouteContext<'_>, server: &Hostname, lease: &Lease, req
 
     let peer = request.client.to_string();
     let is_tls = route.client.is_tls() || request.is_from_https;
-    // Mark the peer as trusted. Otherwise `Request::new` would drop the `X-Forwarded-*` headers of the check.
+    // Mark the peer as trusted. Otherwise `Request::new` would drop the `X-Forwarded-*` headers meant for the login
+    // server.
     let info = ClientInfo { peer: &peer, address: request.client, is_trusted: true, is_tls };
     Some(Request::new(&head, &info, request.is_from_https, &route.client.account))
 }
@@ -226,7 +228,7 @@ pub(super) fn add_cookies(login: &Login, fields: &[Field<'_>], headers: &mut Hea
     let control = ["private"].into_iter().chain(kept).collect::<Vec<_>>().join(", ");
     headers.set("cache-control", control);
 
-    // Remove the headers that CDNs prefer to `Cache-Control` (RFC 9213).
+    // Remove the headers that CDNs obey instead of `Cache-Control` (RFC 9213), so that they cannot override `private`.
     for name in ["cdn-cache-control", "cloudflare-cdn-cache-control", "surrogate-control"] {
         headers.set(name, "");
     }

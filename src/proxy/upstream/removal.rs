@@ -43,14 +43,14 @@ pub(crate) struct RemovalWatch<'a, 'l> {
     cancelled: Pin<&'a mut WaitForCancellationFuture<'l>>,
     /// The waker that is registered with `cancelled`.
     waker: Option<Waker>,
-    /// Waits for the backend's node to be expelled from the cluster. Set once the backend is removed but its
-    /// connections may finish, because expelling the node still aborts them.
+    /// Completes when the backend's node is expelled from the cluster. It is set if the backend was removed gracefully:
+    /// its connections may then finish, but a later expulsion must still abort them.
     revoked: Option<Pin<Box<WaitForCancellationFutureOwned>>>,
 }
 
 impl<'a, 'l> RemovalWatch<'a, 'l> {
-    /// Creates a watch for the backend of `load`. `cancelled` must be the future of `load.removed`. An earlier removal
-    /// is not missed, because a cancelled token stays cancelled.
+    /// Starts to watch for the removal of the backend whose live state is `load`. `cancelled` must be the future of the
+    /// cancellation token `load.removed`. An earlier removal is not missed, because the token stays cancelled.
     pub(crate) fn new(
         shared: &'l Shared,
         load: &'l Load,

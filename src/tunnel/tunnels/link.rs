@@ -45,7 +45,7 @@ pub(super) struct Link {
     pass: Option<Arc<Pass>>,
     /// The idle connections, oldest first.
     spares: VecDeque<Watched>,
-    /// The clients that wait for a spare, the oldest first.
+    /// The clients that wait for an idle tunnel connection, the oldest first.
     waiters: VecDeque<oneshot::Sender<Spare>>,
     in_use: Vec<Weak<Handle>>,
     /// When a connection in use last delivered data, or a waiting client got a new tunnel connection.
@@ -160,8 +160,8 @@ impl Link {
         self.round_trips[0].min(self.round_trips[1])
     }
 
-    /// Retires the connections in use that are outdated, if a new tunnel connection shows that the node has a new
-    /// backend key or IP address.
+    /// Handles a new tunnel connection that shows that the node has a new backend key or IP address. Connections with
+    /// the old key are no longer reused, and those to the old address are reset.
     fn follow_source(&mut self, new: &Source) {
         let has_new_key = self.key.replace(new.key.clone()).is_some_and(|old| old != new.key);
         if has_new_key {
@@ -207,7 +207,7 @@ impl Link {
         }
     }
 
-    /// Returns for how much longer the tunnel counts as delivering data, or `None` if it is silent.
+    /// Returns the time left until the tunnel counts as silent if no more data arrives, or `None` if it already does.
     pub(super) fn delivers_for(&self, now: Instant) -> Option<Duration> {
         let silent_at = self.last_data.get()? + SILENCE_MAX;
         silent_at.checked_duration_since(now).filter(|remaining| !remaining.is_zero())

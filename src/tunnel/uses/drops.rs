@@ -1,4 +1,5 @@
-//! Counts the connections of programs that did not reach their internal application, and reports them.
+//! Counts and reports the connections from local programs to internal applications that were dropped before they
+//! reached the application.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};

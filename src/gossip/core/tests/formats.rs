@@ -137,8 +137,9 @@ fn unknown_variant_in_a_record_spoils_only_its_own_part() {
         record
     };
 
-    // The first function of each pair changes one enum, which locates the byte to overwrite with an unknown variant.
-    // The second turns the original record into the expected result of decoding.
+    // Each case has two functions. The first changes one enum in the member record, so that comparing the encodings
+    // finds the byte to overwrite with an unknown variant. The second turns the original record into what the corrupted
+    // bytes should decode to.
     let cases: [(Change, Change); 6] = [
         (|new| new.role = Role::Backend, |read| read.role = Role::Backend),
         (|new| new.presence = Presence::Leaving, |read| read.presence = Presence::Staying),
@@ -258,7 +259,8 @@ fn format_of_datagrams() {
     }
 }
 
-/// foca assembles the parts of a packet, so an update of that library can change this format.
+/// Checks the wire format of SWIM packets. The gossip library foca assembles them, so an update of it can change the
+/// format.
 #[test]
 fn format_of_swim_packets() {
     use rand::SeedableRng as _;
@@ -295,7 +297,8 @@ fn format_of_requests_and_invitations() {
 
     check_format("pass", Growth::Never, backend().pass.encode(), Pass::decode);
 
-    // Only parse the vectors here. `invitations_match_the_vectors` compares them with the bytes that this build writes.
+    // Only check that the invitations in the protocol's test vectors parse. `invitations_match_the_vectors` compares
+    // them with the bytes that this build writes.
     for (name, text) in [("invitation-once", "one-time invitation"), ("invitation-reusable", "reusable invitation")] {
         check_text(name, Growth::Never, &vector(text), |text| text.parse::<Invitation>().ok());
         let newer = vector(text).replace("scrimp1-", "scrimp9-").parse::<Invitation>();

@@ -59,7 +59,7 @@ impl fmt::Display for UserName {
 pub struct PasswordHash(Box<str>);
 
 impl PasswordHash {
-    /// The highest cost. One verification then takes about a second.
+    /// The highest bcrypt cost that is accepted. Verifying a password at this cost takes about a second.
     pub const COST_MAX: u32 = 14;
 
     /// The placeholder that JSON shows instead of a hash. It is read back as a hash that no password matches.

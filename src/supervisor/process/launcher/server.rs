@@ -59,7 +59,7 @@ pub fn serve(read: ReadProcesses) -> io::Result<()> {
     let socket = io::stdin().as_fd().try_clone_to_owned()?;
     rustix::net::sockopt::socket_type(&socket)?;
 
-    // Open the file first: once this process is not dumpable, its files in `/proc` belong to root.
+    // Open this process's OOM score file first: once the process is not dumpable, its files in `/proc` belong to root.
     let oom_score = OomScore::open();
     set_dumpable_behavior(DumpableBehavior::NotDumpable)?;
 
@@ -81,7 +81,8 @@ pub fn serve(read: ReadProcesses) -> io::Result<()> {
     let runs = server.runs.clone();
     let _ports = Arc::clone(&server.ports);
 
-    // A request can block, so a second thread handles them. This thread only waits for the connection to close.
+    // Handle the node's requests on a second thread, because they can block. This thread only waits for the node's
+    // connection to close.
     let requests = socket.try_clone()?;
     let (done, finished) = mpsc::channel();
     thread::Builder::new().spawn(move || {
@@ -113,16 +114,17 @@ struct Server {
 /// The settings and the output that the launcher keeps for one program.
 #[derive(Default)]
 struct ProgramEntry {
-    /// The settings in use.
+    /// The program's settings in use.
     current: Option<ProcessSpec>,
-    /// The new settings for a restart. They replace `current` if the node decides to keep them.
+    /// The settings that the program is being restarted with. They replace `current` if the node decides to keep them.
     next: Option<ProcessSpec>,
     /// The last output of the process that the latest restart has started.
     output: Output,
 }
 
 impl ProgramEntry {
-    /// Returns the settings that a restart is trying if `is_next`, and otherwise those in use.
+    /// Returns the program's new settings, which a restart is trying out, if `is_next`, and otherwise its settings in
+    /// use.
     fn spec(&self, is_next: bool) -> Option<&ProcessSpec> {
         if is_next { self.next.as_ref() } else { self.current.as_ref() }
     }
@@ -132,8 +134,8 @@ impl ProgramEntry {
 /// the programs.
 type Runs = Arc<Mutex<BTreeMap<u32, Run>>>;
 
-/// A started program that the node has not released yet. Its main process is not reaped until then, so that the id of
-/// its process group cannot be reused.
+/// A started instance of a program. Its main process is not reaped until the node tells the launcher to forget the
+/// instance, so that the id of its process group cannot be reused.
 #[derive(Clone)]
 struct Run {
     name: ProgramName,
@@ -189,8 +191,8 @@ impl Server {
         while let Some((packet, sockets)) = receive(socket)
             && let Ok((id, request)) = serde_json::from_slice(&packet)
         {
-            // Killing needs a helper process or a thread, and fails while none can start. So retry the kills of
-            // released programs before each request.
+            // Before each request, retry killing the programs that the node no longer tracks. An earlier attempt may
+            // have failed because it could not start the helper process or thread that it needs.
             self.reap();
 
             let request = serde_json::from_value(request).ok();
@@ -209,7 +211,8 @@ impl Server {
         let _ = shutdown(socket, Shutdown::Both);
     }
 
-    /// Kills the remaining processes of the released programs, and forgets the programs that have fully exited.
+    /// Kills the remaining processes of the programs that the node no longer tracks, and forgets those that have fully
+    /// exited.
     fn reap(&mut self) {
         self.dying.retain(|run| run.kill() || run.status(WaitIdOptions::empty()).is_none());
     }
@@ -285,7 +288,8 @@ impl Server {
     /// Returns whether the node may start another instance of the program `name`, with the environment variables in
     /// `ports`.
     fn may_start(&self, name: &ProgramName, ports: &[(String, Port)]) -> bool {
-        // Allow only port variables. With others, such as `LD_PRELOAD`, the node could run its own code as the user.
+        // Allow only `PORT` and `PORT_*`. With other environment variables, such as `LD_PRELOAD`, a compromised node
+        // could run its own code as the program's user.
         let is_port_variable =
             |(name, _): &(String, Port)| name == "PORT" || (name.starts_with("PORT_") && !name.contains('='));
 
