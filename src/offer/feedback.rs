@@ -13,7 +13,6 @@ use scrimp_model::app::{App, AppState, Offer, Protocol, Switch};
 use scrimp_model::backend::{Drain, Load};
 use scrimp_model::deploy::{Takeover, TrafficReport};
 use scrimp_model::member::{Member, NodeId, Roster};
-use scrimp_model::name::Port;
 use scrimp_model::pool::{AutoHttps, Endpoint, EndpointKey, Pools, Route};
 use scrimp_report::problem::{Board, Impact};
 use scrimp_report::{CountOldWorkers, IdleApps, OfferFeedback, OfferProblem};
@@ -210,27 +209,10 @@ impl Feedback {
             let counter = if counts_only_lasting { &load.lasting } else { &load.active };
             Some(counter.load(Ordering::SeqCst))
         };
-        let open = pools.all_loads().filter_map(count).sum::<u32>();
-
-        // A watch can send a new request to its draining program at any time, so count that program as busy. A count of 0
-        // would still stand when the watch ends, and the backend would stop the program while a request is on its way.
-        let is_watched = relayed_here.iter().any(|app| is_compared_in_watch(member, app));
-
-        old_workers + open + u32::from(is_watched)
+        old_workers + pools.all_loads().filter_map(count).sum::<u32>()
     }
 }
 
-/// Returns whether a watched deploy of `member` compares the draining `app` with a program that still gets requests.
-fn is_compared_in_watch(member: &Member, app: &App) -> bool {
-    let gets_requests = |port: Port| {
-        let mut offered = member.offer.iter().flat_map(|offer| &offer.apps);
-        offered.any(|(other, state)| other.port == port && !state.is_draining())
-    };
-
-    member.deploys.watched.iter().any(|Takeover { old, new, .. }| {
-        (*old == app.port && gets_requests(*new)) || (*new == app.port && gets_requests(*old))
-    })
-}
 /// Returns a problem for each login server that an application of `member` requires, but no backend offers.
 fn missing_login_servers(member: &Member, pools: &Pools) -> BTreeSet<OfferProblem> {
     let mut problems = BTreeSet::new();
@@ -323,6 +305,7 @@ pub async fn refusals(gossip: &Gossip) -> String {
 #[cfg(test)]
 mod tests {
     use scrimp_model::member::Reach;
+    use scrimp_model::name::Port;
     use scrimp_model::pool::PoolInputs;
 
     use super::*;
@@ -335,14 +318,15 @@ mod tests {
     }
 
     impl Balancer {
-        /// Creates a balancer that watches the deploy. The programs have these states.
-        fn watching(old_state: AppState, new_state: AppState) -> Self {
+        /// Creates a balancer that compares the draining old program with the new one, as for `restart --watch`.
+        fn watching() -> Self {
             let port = |number| Port::new(number).unwrap();
             let app = |number| App::new("web".parse().unwrap(), Protocol::Http, port(number), port(80));
 
             let mut roster = Roster::of_one(([10, 0, 0, 2], 8080).into(), Protocol::Http, port(80), Reach::Answers);
             let backend = &mut roster.members[1];
-            backend.offer = Some(Arc::new(Offer::new(vec![(app(8080), old_state), (app(8081), new_state)])));
+            backend.offer =
+                Some(Arc::new(Offer::new(vec![(app(8080), AppState::Draining), (app(8081), AppState::Ready)])));
             backend.deploys.watched = vec![Takeover { old: port(8080), new: port(8081), deadline_seconds: 30 }];
 
             let no_old_process = watch::channel(Some(HashMap::new())).1;
@@ -362,23 +346,13 @@ mod tests {
     }
 
     #[test]
-    fn draining_program_is_not_idle_before_its_watch_ends() {
-        for (old, new) in [(AppState::Draining, AppState::Ready), (AppState::Ready, AppState::Draining)] {
-            let mut balancer = Balancer::watching(old, new);
-            assert_eq!(balancer.open_after(Duration::ZERO), None);
-            assert_eq!(balancer.open_after(SETTLE_TIME), Some(1), "the watch can still send it a request");
-
-            balancer.roster.members[1].deploys.watched.clear();
-            assert_eq!(balancer.open_after(SETTLE_TIME), None, "a proxy thread may not have seen the end yet");
-            assert_eq!(balancer.open_after(SETTLE_TIME), Some(0));
-        }
-    }
-
-    #[test]
-    fn watch_does_not_delay_the_drain_of_both_programs() {
-        let mut balancer = Balancer::watching(AppState::Draining, AppState::Draining);
-
+    fn end_of_a_watch_restarts_the_settle_time() {
+        let mut balancer = Balancer::watching();
         assert_eq!(balancer.open_after(Duration::ZERO), None);
+        assert_eq!(balancer.open_after(SETTLE_TIME), Some(0));
+
+        balancer.roster.members[1].deploys.watched.clear();
+        assert_eq!(balancer.open_after(SETTLE_TIME), None, "a proxy thread may still choose the old program");
         assert_eq!(balancer.open_after(SETTLE_TIME), Some(0));
     }
 }

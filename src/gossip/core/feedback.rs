@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use scrimp_model::deploy::TrafficReport;
+use scrimp_model::deploy::{Takeover, TrafficReport};
 use scrimp_model::name::NodeName;
 use scrimp_model::wire;
 use scrimp_report::{OfferFeedback, OfferProblem};
@@ -62,12 +62,21 @@ fn shorten(OfferFeedback { problems, traffic, floating, .. }: &mut OfferFeedback
 /// The feedback (a balancer's report about a backend's offer) that this node has sent to one peer or received from it.
 #[derive(Debug, Default)]
 pub(super) struct PeerFeedback {
-    /// On a balancer: the last offer of the backend that it has evaluated, and its feedback about that offer.
-    evaluated: Option<(Arc<Offer>, OfferFeedback)>,
+    /// On a balancer: its last evaluation of the backend.
+    evaluated: Option<Evaluation>,
     /// On a balancer: the last encoded feedback that it has sent to the backend.
     sent: Vec<u8>,
     /// On a backend: the last feedback from the balancer, and when it arrived.
     received: Option<(Instant, Feedback)>,
+}
+
+/// A balancer's feedback for a backend, with the state of that backend from which it was computed.
+#[derive(Debug)]
+struct Evaluation {
+    offer: Arc<Offer>,
+    /// The backend's deploys with `--watch`. During these, even a draining program can get new requests.
+    watched: Vec<Takeover>,
+    feedback: OfferFeedback,
 }
 
 impl PeerFeedback {
@@ -84,7 +93,9 @@ impl Core {
             if let (Some(peer), Some(offer)) = (self.peers.get_mut(&member.id), &member.offer) {
                 let mut feedback = by_node.remove(&member.id).unwrap_or_default();
                 shorten(&mut feedback);
-                peer.feedback.evaluated = Some((Arc::clone(offer), feedback));
+
+                let watched = member.deploys.watched.clone();
+                peer.feedback.evaluated = Some(Evaluation { offer: Arc::clone(offer), watched, feedback });
                 self.send_feedback(member.id);
             }
         }
@@ -224,7 +235,8 @@ impl Core {
 impl Peer {
     /// Returns this balancer's feedback for the backend, or `None` if its current offer is not evaluated yet.
     fn current_feedback(&self) -> Option<Feedback> {
-        let version = self.record.as_ref()?.version;
+        let record = self.record.as_ref()?;
+        let version = record.version;
         if let Some(error) = self.fetch_error() {
             let problems = vec![OfferProblem::NotFetched(error.clone().into())];
             // A balancer that has no offer of the backend routes nothing to it, so it can report zero open requests.
@@ -232,8 +244,11 @@ impl Peer {
             return Some(Feedback { version, offer: OfferFeedback { problems, open, ..OfferFeedback::default() } });
         }
 
-        let (offer, feedback) = self.feedback.evaluated.as_ref()?;
-        let is_current = self.missing_apps().is_none() && self.offer.as_ref() == Some(offer);
+        // A count of open requests from during a watched deploy must not confirm the end of that watch. The backend
+        // would stop its old program while this balancer can still send it requests.
+        let Evaluation { offer, watched, feedback } = self.feedback.evaluated.as_ref()?;
+        let is_current =
+            self.missing_apps().is_none() && self.offer.as_ref() == Some(offer) && record.deploys.watched == *watched;
         is_current.then(|| Feedback { version, offer: feedback.clone() })
     }
 

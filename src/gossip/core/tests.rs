@@ -627,6 +627,45 @@ fn feedback_fits_a_datagram_and_is_forgotten() {
 }
 
 #[test]
+fn end_of_a_watch_is_not_confirmed_with_an_older_count() {
+    let now = Instant::now();
+    let mut lb = balancer(now);
+    let backend = identity(1, 1);
+    introduce(&mut lb, now, backend, &[]).unwrap();
+
+    let record = |version, watched| {
+        let mut record = record_of(backend, version, &offer(1, 1, 1));
+        record.deploys.watched = watched;
+        record.encode()
+    };
+    let report_idle = |lb: &mut Core| {
+        let mut members = Roster::clone(&roster(lb, now));
+        let member = members.members.iter_mut().find(|member| member.id == backend.node).unwrap();
+        member.offer.clone_from(&lb.peers[&backend.node].offer);
+
+        let feedback = HashMap::from([(backend.node, OfferFeedback { open: Some(0), ..OfferFeedback::default() })]);
+        lb.handle(now, Input::OfferFeedback { roster: Arc::new(members), feedback }).unwrap();
+    };
+    let has_sent_feedback = |lb: &mut Core| {
+        sent_messages(lb).iter().any(|(_, bytes)| matches!(message::decode(bytes).unwrap().1, Message::Feedback(_)))
+    };
+
+    // During the watch, the old program happens to have no open request.
+    let port = "8080".parse().unwrap();
+    let watched = vec![scrimp_model::deploy::Takeover { old: port, new: port, deadline_seconds: 30 }];
+    receive(&mut lb, now, backend, Message::Record(&record(2, watched))).unwrap();
+    report_idle(&mut lb);
+    assert!(has_sent_feedback(&mut lb));
+
+    // The watch ends, and the offer stays the same.
+    receive(&mut lb, now, backend, Message::Record(&record(3, Vec::new()))).unwrap();
+    assert!(!has_sent_feedback(&mut lb), "the balancer has not applied the end of the watch yet");
+
+    report_idle(&mut lb);
+    assert!(has_sent_feedback(&mut lb));
+}
+
+#[test]
 fn feedback_counts_once_it_is_published() {
     let now = Instant::now();
     let mut core = balancer(now);
