@@ -28,8 +28,8 @@ use crate::reason::Reason;
 /// The hint for the user while a certificate still needs the old cluster key.
 pub(super) const KEEP_OLD_KEY: &str = "leave the old key in the key file until this message is gone";
 
-/// Longest time that orders wait for a balancer with a different cluster key. Without a limit, a balancer that was
-/// never reloaded would let the certificates expire.
+/// Longest time that ACME orders are delayed while another balancer prefers a different cluster key. Without a limit, a
+/// balancer that was never reloaded would let the certificates expire.
 const ORDER_DELAY_MAX: Duration = Duration::from_secs(3600);
 
 /// Delay from the moment when all balancers have a new certificate to the revocation of the old one. It gives nginx and
@@ -57,7 +57,7 @@ struct Revocation {
     /// When the next revocation request is due. `None` while a balancer may still serve the certificate.
     at: Option<Instant>,
     failures: u32,
-    /// Why the last request has failed.
+    /// Why the last request to revoke the certificate has failed.
     error: Option<String>,
 }
 
@@ -85,7 +85,7 @@ impl Rotation {
         last.is_some() && self.other_key.is_none()
     }
 
-    /// Whether orders must wait for another balancer to switch to this balancer's cluster key.
+    /// Whether ACME orders must wait until another balancer has switched to this balancer's cluster key.
     pub(super) fn delays_orders(&self, now: Instant) -> bool {
         self.other_key.is_some_and(|(_, since)| now < since + ORDER_DELAY_MAX)
     }
@@ -113,7 +113,8 @@ impl Rotation {
         }
     }
 
-    /// Returns when the next revocation is due, or when orders stop waiting for a balancer with a different key.
+    /// Returns the earlier of two times: when the next certificate revocation is due, and when ACME orders stop waiting
+    /// for a balancer with a different cluster key.
     pub(super) fn due(&self, now: Instant) -> Option<Instant> {
         let orders = self.other_key.map(|(_, since)| since + ORDER_DELAY_MAX).filter(|end| now < *end);
         let next_revocation =
@@ -121,7 +122,8 @@ impl Rotation {
         next_revocation.into_iter().chain(orders).min()
     }
 
-    /// Adds a problem to each report whose certificate is held up by the rotation of the cluster key.
+    /// Adds an explanation for the user to each report whose certificate is waiting for the rotation of the cluster
+    /// key.
     pub(super) fn explain(&self, reports: &mut [CertificateReport], roster: &Roster, now: Instant) {
         let other_key = self.other_key.map(|(node, _)| {
             let name = roster.members.iter().find(|member| member.id == node).and_then(|member| member.name.as_ref());

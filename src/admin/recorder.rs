@@ -20,17 +20,18 @@ use tokio::time::sleep;
 use super::history::{OwnResponses, Record, STEP};
 use super::{NodeInfo, Sources};
 
-/// Minimum time between two regular writes of the file. A crash loses at most this much.
+/// Minimum time between two regular writes of the state file with the traffic history and the events. A crash loses at
+/// most this much of them.
 const SAVE_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The version of the file's format.
+/// The format version of the state file with the traffic history and the events.
 const FORMAT: u64 = 1;
 
-/// The content of the state file, as JSON.
+/// The content of the JSON state file that keeps a node's traffic history and events across restarts.
 #[derive(Serialize, Deserialize)]
 struct Saved {
     version: u64,
-    /// Identifies the node that has written the file, by its [`StateDirectory::prefix`].
+    /// Identifies the node that has written this state file, by its [`StateDirectory::prefix`].
     owner: String,
     events: EventsView,
     history: Record,
@@ -149,7 +150,7 @@ fn start_event(node: &NodeInfo, is_upgrade: bool) -> EventView {
     EventView { number: 0, at: node.started.into(), bad: false, node: Some(node.name.to_string()), text, deploy: None }
 }
 
-/// Returns the time from `now` to the beginning of the next step of the history.
+/// Returns the time from `now` until the next sampling interval of the traffic history begins.
 fn until_next_step(now: SystemTime) -> Duration {
     let passed = now.duration_since(UNIX_EPOCH).unwrap_or_default().as_nanos() % STEP.as_nanos();
     STEP - Duration::from_nanos(passed as u64)

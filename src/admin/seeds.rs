@@ -73,7 +73,8 @@ mod tests {
         Member::new(NodeId(id), address.parse().unwrap())
     }
 
-    /// Returns what the status says about a seed that is a fixed address.
+    /// Returns the contact state that the status shows for the seed address `seed` in a fixed test cluster, such as
+    /// whether a member has responded there.
     fn contact(seed: &str) -> &'static str {
         let retired = Member { state: MemberState::Left, ..member(4, "10.0.0.4:7377") };
         let members = vec![member(1, "10.0.0.1:7377"), member(2, "10.0.0.2:7377"), retired];

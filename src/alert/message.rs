@@ -12,17 +12,19 @@ const MESSAGE_BYTES_MAX: usize = 2000;
 /// Bytes of a message that are reserved for its title and for the note about the hourly limit.
 const FRAME_BYTES: usize = 200;
 
-/// The problems or the recoveries that are due together.
+/// One webhook notification. It bundles the alerts that are due at the same time, either all problems or all
+/// recoveries.
 #[derive(Debug, Clone)]
 pub(crate) struct Message {
     pub(crate) news: News,
     pub(crate) alerts: Vec<Alert>,
-    /// Whether this message uses up the hourly limit, so that further messages will be delayed.
+    /// Whether this message is the last that the hourly limit on alert messages allows, so that further ones will be
+    /// delayed.
     pub(crate) reaches_limit: bool,
 }
 
 impl Message {
-    /// Lists the subjects, for the log.
+    /// Returns a comma-separated list of what the alerts in this message are about, for the log.
     pub(crate) fn subjects(&self) -> String {
         self.alerts.iter().map(|alert| alert.subject.to_string()).collect::<Vec<_>>().join(", ")
     }
@@ -54,12 +56,12 @@ impl Message {
 /// The content of a message, independent of the webhook's format.
 #[derive(Debug)]
 pub(crate) struct Content {
-    /// `problem`, `resolved` or `test`.
+    /// The kind of alert message: `problem`, `resolved` or `test`.
     pub(crate) state: &'static str,
     pub(crate) text: String,
 }
 
-/// The headers and the body of a post.
+/// The headers and the body of a POST request to a webhook.
 #[derive(Debug)]
 pub(crate) struct Post {
     pub(crate) headers: Vec<(&'static str, String)>,

@@ -55,8 +55,8 @@ pub(super) async fn deploy(args: &args::Deploy) -> Result<(), ExitReason> {
 
     let files = SiteFiles::lock(&name)?;
 
-    // The id selects the file that stores the site's environment variables. Generate a new one only if the variables
-    // differ from the saved ones.
+    // A site's environment variables are stored in a file that is identified by a random id. Generate a new id only if
+    // the given variables differ from the saved ones.
     let variables = given.filter(|new| files.variables().as_ref() != Some(new));
     let id = match variables {
         Some(_) => Some(format!("{:016x}", rand::random::<u64>())),
@@ -212,8 +212,8 @@ impl Change<'_> {
         for role in &nodes.roles {
             let mut config = load(Purpose::Check(Some(*role)))?;
 
-            // Check that the service can read all configured files, except for the site's own configuration file: the
-            // nodes read a copy of that.
+            // Check that this role's systemd service can read all configured files. Skip the site's own configuration
+            // file, because the nodes read a copy of it.
             config.files.retain(|file| *file != site.path);
             if let Some(message) = Unit::of(*role).and_then(|unit| unit.inaccessible_files(&config, *role)) {
                 return Err(ExitReason::Invalid(message));
@@ -290,8 +290,8 @@ impl Change<'_> {
         Ok(RunningNodes { balancer, backend })
     }
 
-    /// Runs the migration, and makes the backend run the candidate, the site's new version. Returns `false` if nothing
-    /// has changed. Updates `migration` with a sentence about how far the migration got, for an error message.
+    /// Runs the user's migration command, and makes the backend run the site's new version. Returns `false` if nothing
+    /// has changed. Updates `migration` with a sentence about how far that command got, for an error message.
     async fn apply(
         &self,
         backend: Option<&Client>,
@@ -366,8 +366,8 @@ async fn node_client(config: &Config, role: Role) -> Result<Client, ExitReason> 
     }
 }
 
-/// Reloads a balancer without a backend, and restores the `old` site if that fails. A balancer cannot try a change
-/// before it is saved, so this reload is its first test.
+/// Reloads the balancer after a site was saved on a machine that runs no backend, and restores the `old` site file if
+/// that fails. Unlike a backend, a balancer cannot try a change before it is saved, so this reload is its first test.
 async fn reload_or_restore(balancer: &Client, files: &SiteFiles, old: &SiteFile) -> Result<(), ExitReason> {
     match balancer.post("/v1/reload").await {
         Ok(report) => {

@@ -1,4 +1,5 @@
-//! The TCP port of a balancer. It has its own thread, so that handshakes never delay the gossip.
+//! The TCP listener at which a balancer accepts connections from other nodes. It has its own thread, so that handshakes
+//! never delay the gossip.
 //!
 //! A connection takes a slot until it has got its response, or has become an idle tunnel connection. Connections from
 //! the addresses of members and from unknown addresses have separate slots, so a flood from any number of addresses
@@ -63,8 +64,8 @@ struct SlotLimit {
 }
 
 impl SlotLimit {
-    /// Returns the number of slots. Reads the file descriptor limit each time, because the proxy raises it when it
-    /// starts.
+    /// Returns how many connections this limit allows. Reads the file descriptor limit each time, because the proxy
+    /// raises it when it starts.
     fn count(self) -> usize {
         let descriptors = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
         (descriptors / self.descriptor_divisor).clamp(1, self.max) as usize
@@ -146,7 +147,8 @@ impl KnownAddresses {
 /// The result of a connection's task.
 struct Outcome {
     network: IpAddr,
-    /// Whether the connection has one of the slots for members.
+    /// Whether the connection counts against the limit for members' addresses, rather than the one for unknown
+    /// addresses.
     is_member: bool,
     slot: Key<IpAddr>,
     /// The node that has authenticated itself on the connection, if any.
@@ -173,7 +175,8 @@ impl Listener {
                 biased;
                 changed = is_open.changed() => if changed.is_err() { return },
                 Some(finished) = self.tasks.join_next() => {
-                    // An aborted task has no outcome. Its slot was freed when it was evicted.
+                    // An evicted connection's task was aborted and returns no outcome. It needs no cleanup, because the
+                    // eviction has already freed its connection slot.
                     if let Ok(outcome) = finished {
                         self.finish(outcome);
                     }

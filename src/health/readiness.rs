@@ -31,7 +31,7 @@ use scrimp_model::pool::{Endpoint, Pool, Pools, Route};
 use scrimp_report::balancers::{BalancerState, OtherBalancer, Readiness};
 use scrimp_report::{CertificateReport, GenerateReport, ListenReport};
 
-/// Time for which all conditions must hold.
+/// Time for which all conditions of readiness must hold before a balancer becomes ready.
 const WAIT: Duration = Duration::from_secs(3);
 
 /// How long a balancer must be able to serve before it is ready again after losing its floating IP or DNS record. It
@@ -42,7 +42,8 @@ const WAIT_AFTER_LOSS: Backoff = Backoff::new(Duration::from_secs(10), Duration:
 /// Time for which the loss of a floating IP or DNS record lengthens the backoff.
 const LOSS_MEMORY: Duration = Duration::from_secs(3600);
 
-/// Number of losses that are remembered. The seventh leads to the longest wait.
+/// How many losses of its floating IP or DNS record a balancer remembers. Each lengthens the wait before it is ready
+/// again, and the seventh reaches the maximum.
 const LOSSES_MAX: usize = 7;
 
 /// Time after an upgrade for which the new process stays ready while it learns the backends and certificates. This
@@ -54,10 +55,11 @@ const UPGRADE_GRACE: Duration = Duration::from_secs(5);
 /// ready.
 const ANNOUNCE_DELAY: Duration = Duration::from_secs(2);
 
-/// Maximum length of the announced names in JSON. Further names are left out.
+/// Maximum length in JSON of the certificate names that a balancer announces to the others. Further names are left out.
 const ANNOUNCED_BYTES_MAX: usize = 16 * 1024;
 
-/// Maximum number of applications that balancers compare. Their digests take 6 kB of JSON.
+/// Maximum number of reachable applications whose digests a balancer shares with the others for comparison. These
+/// digests take 6 kB of JSON.
 const APPS_MAX: usize = 512;
 
 /// The facts on which readiness depends.
@@ -65,9 +67,9 @@ const APPS_MAX: usize = 512;
 pub struct Facts<'a> {
     /// Whether this balancer is about to stop, because of a signal or a termination notice.
     pub is_leaving: bool,
-    /// See [`reaches_backend`].
+    /// Whether this balancer can reach a ready backend: see [`reaches_backend`].
     pub reaches_backend: bool,
-    /// See [`accepts_clients`].
+    /// Whether this balancer accepts client connections: see [`accepts_clients`].
     pub accepts_clients: bool,
     /// The state of port 443.
     pub https: Https,
@@ -75,7 +77,7 @@ pub struct Facts<'a> {
     pub certificates: &'a ServedNames,
     /// The other balancers.
     pub others: &'a [OtherBalancer],
-    /// The facts of the failover. `None` if it is off.
+    /// The state of the failover by floating IP or DNS record. `None` if the failover is off.
     pub failover: Option<&'a FailoverFacts>,
 }
 
@@ -151,15 +153,16 @@ pub enum Https {
 }
 
 impl Https {
-    /// Finds the state from the reports of the proxy, or of generate mode.
+    /// Determines the state of port 443 from the reports of the built-in proxy (`ports`), or of nginx or HAProxy
+    /// (`generate`).
     #[must_use]
     pub fn new(pools: &Pools, certificates: &ServedNames, ports: &[ListenReport], generate: &GenerateReport) -> Self {
         let has_certificate = |route: &Route| {
             route.domain.as_ref().map_or(!certificates.names.is_empty(), |name| certificates.covers(name))
         };
 
-        // Routes of port 80 are normally copied to port 443 for HTTPS, but not while a local application uses port 443.
-        // In that case, look at the routes of port 80.
+        // To see whether any site needs HTTPS, look at the routes of port 443. While a local application uses that
+        // port, look at those of port 80 instead, because they are then not copied to port 443.
         let is_reserved = pools.local_ports.contains_key(&(HTTPS_PORT, IpProtocol::Tcp));
         let listen = if is_reserved { HTTP_PORT } else { HTTPS_PORT };
         let mut routes =
@@ -181,8 +184,8 @@ impl Https {
 #[derive(Debug, Clone, Default)]
 pub struct ServedNames {
     names: BTreeSet<DomainPattern>,
-    /// Whether a certificate file is readable only for nginx or HAProxy. Its names are unknown, so it is assumed to
-    /// cover all.
+    /// Whether there is a certificate file that nginx or HAProxy can read, but scrimp cannot. Its names are unknown, so
+    /// it is assumed to cover every name.
     has_unknown: bool,
 }
 
@@ -236,7 +239,8 @@ pub enum Obstacle {
     /// address, and `lb.bind` does not include that.
     #[error("the balancer does not listen at the anchor address of {0}")]
     NotAtAnchor(IpAddr),
-    /// The balancer has not been ready yet, and has no address that another balancer could probe.
+    /// The balancer has no public address. A new balancer needs one, because the others must probe it there before it
+    /// first becomes ready.
     #[error("it has no public address")]
     NoPublicAddress,
     /// The balancer has not been ready yet, and no probe has reached this address.
@@ -251,7 +255,7 @@ pub enum Obstacle {
 }
 
 impl Obstacle {
-    /// Returns the reason, with a hint if the user can fix it.
+    /// Returns this obstacle as an error message, with a hint if the user can fix it.
     #[must_use]
     pub fn failure(&self) -> Failure {
         let hint = match self {
@@ -273,7 +277,8 @@ impl Obstacle {
 }
 
 impl Facts<'_> {
-    /// Returns the first failed condition, apart from those about certificates and the failover.
+    /// Returns the first reason why this balancer cannot be ready, ignoring the conditions about certificates and the
+    /// failover.
     fn own_obstacle(&self) -> Option<Obstacle> {
         if self.is_leaving {
             return Some(Obstacle::Leaving);
@@ -285,8 +290,8 @@ impl Facts<'_> {
             return Some(Obstacle::NoPort);
         }
 
-        // A closed port 443 counts only if another balancer serves HTTPS. If none does, the failover must still work
-        // for the other ports.
+        // A closed port 443 makes this balancer unready only if another balancer serves HTTPS. If none does, the
+        // failover must still work for the other ports.
         let serves_https = |other: &OtherBalancer| {
             let state = other.state.as_ref().filter(|state| other.is_present() && state.failover.serves_https);
             state.is_some_and(|state| state.readiness.is_ready() || !state.certificates.is_empty())
@@ -321,7 +326,7 @@ pub struct ReadinessCheck {
     grace_ends: Option<Instant>,
     /// The times at which this balancer lost its floating IP or DNS record, the newest first.
     losses: Vec<Instant>,
-    /// The served names, each with the time from which it is announced.
+    /// The names in this balancer's certificates, each with the time from which it is announced to the other balancers.
     names: BTreeMap<DomainPattern, Instant>,
     /// When this balancer becomes ready if all conditions keep holding.
     ready_at: Option<Instant>,
@@ -334,8 +339,8 @@ pub struct ReadinessCheck {
 }
 
 impl ReadinessCheck {
-    /// Starts the check. `last` is the state of the process that this one has replaced, or the default. A balancer
-    /// that was ready stays ready through an upgrade.
+    /// Creates the readiness check. After a binary upgrade, `last` is the state of the replaced process, so that a
+    /// balancer that was ready stays ready. Otherwise it is the default.
     #[must_use]
     pub fn new(last: &BalancerState, now: Instant) -> Self {
         let grace_ends = last.readiness.is_ready().then(|| now + UPGRADE_GRACE);
@@ -391,8 +396,9 @@ impl ReadinessCheck {
     }
 
     /// Records that this balancer's floating IP or DNS record was taken away unexpectedly. The balancer becomes
-    /// unready, and waits longer after each such loss, so that the failover does not flap. A loss caused by a missing
-    /// certificate does not lengthen the wait, because a new file reaches the balancers one after the other.
+    /// unready, and waits longer after each such loss before it is ready again, so that the failover does not flap. A
+    /// loss caused by a missing certificate does not lengthen the wait, because a new certificate file cannot reach all
+    /// balancers at once.
     pub fn lose_assignment(&mut self, now: Instant) {
         if !self.lacked_certificate {
             self.losses.insert(0, now);
@@ -429,7 +435,8 @@ impl ReadinessCheck {
         times.filter(|at| *at > now).min()
     }
 
-    /// Returns how long all conditions must hold: [`WAIT`], or the backoff if there were recent losses.
+    /// Returns how long all conditions must hold before this balancer is ready: [`WAIT`], or a longer backoff if it has
+    /// recently lost its floating IP or DNS record.
     fn next_wait(&self, now: Instant) -> Duration {
         let recent = self.losses.iter().filter(|loss| now < **loss + LOSS_MEMORY);
         (0..).zip(recent).last().map_or(WAIT, |(earlier, _)| WAIT_AFTER_LOSS.delay(earlier))

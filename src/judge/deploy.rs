@@ -135,7 +135,8 @@ struct WatchedApp {
 }
 
 impl Watch {
-    /// Watches these applications of a new program until `ends`. `deadline` is the maximum duration of a page check.
+    /// Starts monitoring the traffic of a newly deployed program's `apps` until `ends`. `deadline` is the maximum
+    /// duration of a check that compares one page of the old and the new program.
     pub fn new(apps: impl IntoIterator<Item = App>, ends: Instant, deadline: Duration) -> Self {
         let apps = apps.into_iter().map(|app| WatchedApp { app, reports: BTreeMap::new() }).collect();
         Self {
@@ -153,7 +154,7 @@ impl Watch {
         for (run, (name, report)) in balancers {
             let TrafficReport::Counted(counted) = report else { continue };
             for traffic in counted {
-                // Skip a report about an unknown port: it is left over from an earlier deploy.
+                // Skip a report about a port that no monitored application has: it is left over from an earlier deploy.
                 let Some(app) = self.apps.iter_mut().find(|watched| watched.app.port == traffic.port) else { continue };
                 if app.reports.get(run).is_none_or(|(last, _)| last.sequence < traffic.sequence) {
                     app.reports.insert(*run, (traffic.clone(), now));
@@ -252,7 +253,8 @@ impl WatchedApp {
         self.sections().first().map_or(total, |(_, worst)| total.max(worst.score.into()))
     }
 
-    /// Returns the message that explains why the new program is broken, or `None` if that is not proved.
+    /// Returns a message that explains why the newly deployed program is broken, or `None` if the balancers' traffic
+    /// reports do not prove that it is.
     fn proof(&self) -> Option<String> {
         let name = &self.app.name;
         let lines = self.lines();

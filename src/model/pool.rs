@@ -138,7 +138,7 @@ pub struct PoolSettings {
     /// Whether `lb.hold = "0s"` turns off the built-in proxy's queue, so that no request waits for a backend.
     pub lacks_queue: bool,
     /// Whether the proxy loads another copy of the system's CA bundle for each configuration block that has a backend
-    /// with TLS. nginx does, which makes such offers more expensive.
+    /// with TLS. nginx does, so such backends cost it more memory.
     pub copies_ca_bundle: bool,
     /// Whether port 80 stays open even without routes, because the failover is on and needs the readiness check there.
     pub keeps_port_80: bool,
@@ -166,9 +166,10 @@ impl Default for PoolSettings {
 }
 
 impl PoolSettings {
-    /// Returns the memory cost of the parts of an offer in this balancer's mode: the built-in proxy, or generate mode.
+    /// Returns how much memory each endpoint, route and rule of an offer takes in this balancer's mode: the built-in
+    /// proxy, or generate mode.
     fn prices(&self) -> Prices {
-        // Only the built-in proxy can hold requests, so that flag also tells the mode.
+        // `can_hold` also tells the mode, because only the built-in proxy can make requests wait for a backend.
         let is_proxy = self.can_hold;
         match (is_proxy, self.copies_ca_bundle) {
             (true, _) => Prices::PROXY,
@@ -193,7 +194,8 @@ pub struct PoolInputs {
     pub connect_failures: Arc<ConnectFailures>,
     /// The nodes that have a tunnel to this balancer.
     pub tunnels: Arc<HashSet<PassDigest>>,
-    /// The tunnelled endpoints whose port also accepts connections at their node's address.
+    /// The endpoints that this balancer reaches through the tunnel, but whose port also accepts direct connections at
+    /// their node's address.
     pub open_ports: Arc<HashSet<EndpointKey>>,
     /// The loopback addresses that cannot be assigned to tunnelled endpoints as aliases, because another process
     /// listens there.
@@ -215,13 +217,13 @@ pub struct PoolInputs {
 /// An application whose backends run no scrimp. This balancer gets their addresses from a list (service discovery).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ListedApp {
-    /// The application. Its port and weight are the defaults for backends whose entry in the list has none.
+    /// The application. Its port and weight are the defaults for backends for which service discovery reports none.
     pub app: App,
     /// The backends that service discovery currently lists.
     pub backends: Vec<ListedBackend>,
 }
 
-/// A backend that runs no scrimp.
+/// A backend that runs no scrimp, and that the balancer knows from service discovery.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ListedBackend {
     /// The backend represented as if it were a cluster member that offers just this one application.
@@ -235,8 +237,9 @@ pub struct ListedBackend {
 pub struct Pool {
     /// The application that the route belongs to.
     pub app: AppName,
-    /// The application's first domain in alphabetical order, if all backends of the route were invited only for certain
-    /// domains. It tells apart applications of different sites with the same name: see [`Pool::scope`].
+    /// The application's first domain in alphabetical order, if all backends of the route are restricted to certain
+    /// domains. It distinguishes applications that have the same name but belong to different sites: see
+    /// [`Pool::scope`].
     pub site: Option<DomainPattern>,
     /// The settings that hold for the whole pool, before a backend is chosen: see [`AppSettings::of_pool`].
     pub settings: Arc<AppSettings>,
@@ -348,8 +351,9 @@ impl Pool {
         keys
     }
 
-    /// Returns the application's load if a backend that is not in `tried` has a connection limit. If [`Pool::pick`] has
-    /// found no backend, that limit is reached, and requests can wait: see [`AppLoad::join_queue`].
+    /// Returns the application's load counters, where a request can queue for a free backend, if a backend that is not
+    /// in `tried` has a connection limit. Call this when [`Pool::pick`] has found no backend, which means that the
+    /// limit is reached. See [`AppLoad::join_queue`].
     #[must_use]
     pub fn limited_app(&self, tried: &[SocketAddr]) -> Option<&Arc<AppLoad>> {
         let is_limited =
@@ -382,7 +386,7 @@ pub struct Refused {
 pub struct Pools {
     /// Grows by one with each call of [`Pools::next`].
     pub revision: u64,
-    /// The roster of the gossip that these pools follow. The admin API may show a newer one.
+    /// The gossip roster from which these pools were computed. The admin API may show a newer one.
     pub roster: Weak<Roster>,
     /// The routes of each listen port.
     pub ports: BTreeMap<(Port, IpProtocol), PortRoutes>,
@@ -397,7 +401,8 @@ pub struct Pools {
     pub own_address: Option<IpAddr>,
     /// The names of the cluster and of this node, which this balancer includes in its responses to the readiness check.
     pub identity: Option<Identity>,
-    /// The addresses that the entry `members` of the setting `clients` stands for, in canonical form.
+    /// The canonical IP addresses of the cluster's members. The keyword `members` in an IP allowlist (the setting
+    /// `clients`) stands for them.
     pub members: BTreeSet<IpAddr>,
     /// The address of each member in the roster, including members whose offers these pools do not use.
     pub node_addresses: HashMap<NodeId, IpAddr>,
@@ -570,7 +575,7 @@ impl Pools {
             clients_revision: self.clients_revision + u64::from(clients_changed),
             recheck_at,
 
-            // Routes and pools.
+            // The routes, their pools and the related tables.
             ports,
             routes: assigned.routes,
             refused: assigned.refused,
@@ -580,7 +585,7 @@ impl Pools {
             databases,
             elections,
 
-            // Endpoints.
+            // The endpoints that members offer, and the data derived from them.
             former_loads: self.former_loads(&offers.endpoints, &offers.addresses),
             exposed: exposed_endpoints(&offers.endpoints, &inputs.open_ports),
             endpoints: offers.endpoints,
@@ -589,20 +594,20 @@ impl Pools {
             watched: offers.watched,
             verdicts: offers.verdicts,
 
-            // Facts about the members.
+            // The addresses and names of the members, from the roster.
             own_address: roster.this_node().map(|me| me.address.ip()),
             identity: own_identity(roster),
             members: access::member_addresses(roster),
             remote_members: access::remote_members(roster, &map, &inputs.settings.direct),
             node_addresses: roster.members.iter().map(|member| (member.id, member.address.ip())).collect(),
 
-            // Inputs that are copied because the code that reads the pools needs them too.
+            // These fields are copies from `inputs`, because the code that reads the pools needs them too.
             settings: inputs.settings.clone(),
             cookie_key: inputs.cookie_key.clone(),
             listed: Arc::clone(&inputs.listed),
             findings: Arc::clone(&inputs.findings),
 
-            // Defaults. The code that publishes the pools overrides them where needed.
+            // The remaining fields get defaults, which the code that publishes the pools overrides where needed.
             roster: Weak::new(),
             is_provisional: false,
             may_lack_routes: false,
@@ -669,7 +674,7 @@ impl Pools {
         }
     }
 
-    /// Returns the drain of an endpoint in these pools, or `None` if it does not drain.
+    /// Returns how the open connections of `endpoint` must be drained, or `None` if it does not drain.
     #[must_use]
     pub fn drain_of(&self, endpoint: &Endpoint) -> Option<Drain> {
         let Endpoint { condition, load, protocol, settings, .. } = endpoint;
@@ -761,8 +766,8 @@ impl Pools {
 
     /// Passes the changes in `next` on to the open requests of the endpoints for which `is_selected` returns true.
     fn update_some_loads(&self, next: &Self, is_selected: fn(&EndpointKey) -> bool) {
-        // A firewall that now blocks the direct path may have cut the open connections too. Suspect the old endpoint,
-        // so that its requests fail over if they can.
+        // If an endpoint has moved to the tunnel because a firewall now blocks its direct path, its open connections
+        // may be cut too. Mark the old endpoint as suspected to be down, so that its requests fail over if they can.
         for (old, new) in self.moves(&next.addresses).filter(|(old, _)| is_selected(old)) {
             let is_blocked = next.endpoints.get(&new).is_some_and(|new| new.path == Path::Blocked);
             if is_blocked && let Some(endpoint) = self.endpoints.get(&old) {
@@ -805,8 +810,8 @@ impl Pools {
         }
     }
 
-    /// Tells the open requests of `endpoint` that their backend is removed, unless `next` still uses the same load
-    /// counters.
+    /// Tells the open requests of `endpoint` that their backend is removed, unless the endpoint continues in `next`
+    /// with the same load counters.
     fn remove_unused_load(&self, next: &Self, key: &EndpointKey, endpoint: &Endpoint) {
         let Endpoint { load, node, .. } = endpoint;
         let successor = next.endpoints.get(key);
@@ -822,7 +827,8 @@ impl Pools {
         {
             load.set_condition(&successor.condition);
         } else if node_has_moved {
-            // No response will come from the node's former address, so let the open requests fail over.
+            // The node's IP address has changed, so no response will come from the former one. Let the open requests
+            // fail over.
             load.suspect();
         }
         load.mark_removed();
@@ -871,7 +877,7 @@ impl Pools {
         }
     }
 
-    /// For tests: returns the load of each endpoint.
+    /// For tests: returns the load counters of each endpoint.
     pub fn loads(&self) -> impl Iterator<Item = &Arc<Load>> {
         self.endpoints.values().map(|endpoint| &endpoint.load)
     }

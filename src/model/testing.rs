@@ -24,7 +24,8 @@ pub fn quick_or_usual<T>(quick: T, usual: T) -> T {
     if variable("SCRIMP_TEST_OPTIMIZED").is_some() { usual } else { quick }
 }
 
-/// Returns the first `count` seeds for a simulation. `cargo test` runs a tenth of them, and at least one.
+/// Returns `count` seeds for the random number generator of a simulation. In `cargo test`, returns only a tenth of
+/// them, and at least one.
 #[must_use]
 pub fn seeds(count: u64) -> Range<u64> {
     0..quick_or_usual(count.div_ceil(10), count)
@@ -54,7 +55,7 @@ pub fn test_seed() -> u64 {
 /// The cluster key of all test vectors in `deploy/docs/protocol.md`.
 pub const CLUSTER_KEY: ClusterKey = ClusterKey([1; 32]);
 
-/// Returns the pass and the key of the backend in the test vectors of `deploy/docs/protocol.md`.
+/// Returns the credential and the key of the backend in the test vectors of `deploy/docs/protocol.md`.
 ///
 /// # Panics
 /// Never.
@@ -86,7 +87,7 @@ pub fn vector(name: &str) -> String {
     value.unwrap_or_else(|| panic!("{path} has no vector {name}")).replace(' ', "")
 }
 
-/// Returns the bytes of the test vector `name`, which is written in hexadecimal.
+/// Returns the bytes of the hexadecimal test vector `name` from `deploy/docs/protocol.md`.
 ///
 /// # Panics
 /// If the page has no such vector.

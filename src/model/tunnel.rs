@@ -62,14 +62,15 @@ pub fn is_alias(address: SocketAddr) -> bool {
 /// An application that a balancer reaches through the tunnel.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct TunnelTarget {
-    /// The node that offers the application.
+    /// The node that offers the application, identified by the digest of its credential.
     pub node: PassDigest,
     /// The name of the application to which the tunnel connects.
     pub app: AppName,
-    /// The port in the offer. It distinguishes the old and the new program of an application during a restart.
+    /// The application's port in the node's offer. It distinguishes the old and the new program of an application
+    /// during a restart.
     pub port: Port,
-    /// The node's IP address with `port`, for messages and for the name in the application's certificate. No request
-    /// goes there.
+    /// The node's IP address with `port`. It is used only in messages for the user, and as the name to expect in the
+    /// application's TLS certificate. Nothing connects to it.
     pub node_address: SocketAddr,
 }
 
@@ -111,7 +112,7 @@ pub struct Use {
     pub address: LocalAddress,
 }
 
-/// The address at which a node has found one of its applications.
+/// The local address at which one of this node's applications listens.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Location {
     /// The address to which health checks and the tunnel connect.

@@ -96,7 +96,8 @@ impl Node {
         // members are no longer in the roster.
         let lost = self.lost_without(&ids);
 
-        // Keep the running name, because a new name in the configuration only takes effect at a restart.
+        // Issue the credential for the node's current name, because a new name in the configuration only takes effect
+        // at a restart.
         let self_issued = || Credentials::self_issued(keys, &self.config.node.name, self.first_address);
         let credentials = new.cluster.invited.clone().unwrap_or_else(self_issued);
 

@@ -97,7 +97,8 @@ fn apps_of(containers: &[Container]) -> (Vec<AppConfig>, Vec<Failure>) {
     (apps, problems)
 }
 
-/// Parses one application of a label, and replaces the container's ports with those published on the host.
+/// Parses one application `spec` from a container's `scrimp.app` label, and replaces the container's ports with those
+/// published on the host.
 fn parse_app(container: &Container, spec: &str) -> Result<AppConfig, Failure> {
     let mut config = scrimp_config::container_app(spec)?;
 

@@ -24,9 +24,9 @@ pub struct FailoverState {
     /// it has a result.
     #[serde(rename = "probed_ports", deserialize_with = "known_results")]
     pub probes: BTreeMap<SocketAddr, Reachability>,
-    /// The id of the balancer's machine at the provider of the floating address, once it is known.
+    /// The cloud provider's id of the balancer's machine, once it is known. It is used for floating IPs.
     pub machine: Option<Remark>,
-    /// Whether the balancer's last call to a provider's API got no response.
+    /// Whether the balancer seems unable to reach the API of a DNS or floating IP provider.
     pub misses_provider: bool,
 }
 

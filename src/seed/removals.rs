@@ -110,7 +110,7 @@ impl StoredRemovals {
     }
 }
 
-/// Returns the bytes over which the proof of a list is computed.
+/// Returns the bytes over which the HMAC of a list of removed backends is computed.
 fn proven_text(names: &Generations) -> Vec<u8> {
     serde_json::to_vec(names).unwrap_or_default()
 }
@@ -151,7 +151,8 @@ mod tests {
             [true, false]
         );
 
-        // An attacker who has stolen the old key labels a list with the id of the new key.
+        // An attacker who has stolen the old cluster key authenticates a list of removed backends with it, but labels
+        // the list with the id of the new key.
         let mut forged = StoredRemovals::new(&of_old, &cluster, &both[1..]);
         forged.lists[0].key = new.id();
         assert!(forged.proven(&cluster, &both).is_empty());

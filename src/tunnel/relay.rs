@@ -103,8 +103,8 @@ async fn connect(protocol: Protocol, location: &Location) -> io::Result<Box<dyn 
 
 /// Connects to the application, reports the result to the balancer, and copies data until both directions are closed.
 async fn relay(tls: &mut Stream, target: &LocalTarget) -> io::Result<()> {
-    // Treat an internal application as plain TCP. Its clients then do not come from 127.0.0.1, which an HTTP server
-    // would trust as a local proxy.
+    // Treat an internal application as plain TCP, so that connections to it come from 127.0.0.2. Those for HTTP come
+    // from 127.0.0.1, which an HTTP server would trust as a local proxy.
     let protocol = if target.is_internal { Protocol::Tcp } else { target.protocol };
     let mut app = match unless_abandoned(tls, connect(protocol, &target.location)).await {
         Ok(app) => app,
@@ -352,7 +352,7 @@ impl<'a, T: AsyncBufRead + AsyncWrite + Unpin, A: AsyncRead + AsyncWrite + Unpin
     }
 }
 
-/// The failure of a [`copy`].
+/// Describes how a [`copy`] between a balancer and a local program has failed.
 pub(crate) struct Cut {
     pub(crate) error: io::Error,
     /// Whether the local program had finished sending, and got no response to its last data. In that case, nothing

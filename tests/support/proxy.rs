@@ -169,7 +169,7 @@ impl TestProxy {
         }
     }
 
-    /// Returns a listen port that no other test and no origin has.
+    /// Returns a listen port that no other test and no test backend server (origin) uses.
     pub fn free_port(&self) -> Port {
         Port::new(free_port()).unwrap()
     }

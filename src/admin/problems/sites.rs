@@ -57,7 +57,8 @@ pub(crate) fn all(pools: &Pools) -> Vec<Site<'_>> {
     sites.into_values().collect()
 }
 
-/// Sets the problems of `sites`. Returns the vanished machines that these problems already report as their cause.
+/// Diagnoses `sites`, and puts their problems on the `board` that the status shows. Returns the machines that are down
+/// and that these problems already give as their cause.
 pub(super) fn set<'a>(
     board: &Board,
     sites: &[Site<'_>],
@@ -72,8 +73,8 @@ pub(super) fn set<'a>(
     let mut reported_nodes = Vec::new();
 
     for site in sites {
-        // Blame the machines that are down only if the site has no other machine. If one of its machines still runs,
-        // the cause is on that one.
+        // Blame a site's outage on dead machines only if all its machines are dead. If one still runs, the cause lies
+        // on that one.
         let down: Vec<&NodeName> = vanished.iter().filter_map(|member| site.name_if_backend(member)).collect();
         let are_all_down = !down.is_empty() && site.route.nodes.iter().all(|node| down.contains(&node));
 
@@ -217,8 +218,8 @@ impl Site<'_> {
         let worst =
             symptoms.min_by_key(|(_, symptom)| *symptom).map(|((_, node), symptom)| self.describe(symptom, node));
 
-        // A site whose backends are all stuck is worse than a single failing page, but any other symptom is more
-        // specific.
+        // Report that all backends are stuck if outlier detection has found nothing, or only a single failing page,
+        // which is less severe. Prefer any other symptom, because it is more specific.
         if worst.as_ref().is_none_or(|(kind, _)| *kind == PAGE_ERRORS)
             && let Some(problem) = self.stuck(pools, now)
         {

@@ -17,12 +17,13 @@ pub(super) struct Secure<'a> {
     redirected: HashSet<&'a DomainPattern>,
 }
 
-/// The properties in which HTTPS-only hosts must agree to share a server on port 80.
+/// The key for grouping HTTPS-only hosts: those with equal keys share one generated `server` block on port 80.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct HttpsOnlyKey {
-    /// See [`HttpServer::otherwise`].
+    /// The response for paths that match no location, such as `redirect`: see [`HttpServer::otherwise`].
     otherwise: &'static str,
-    /// The number of the `PathMap` that matches undecoded request paths against `locations`, or 0 if none is needed.
+    /// The number of the generated nginx `map` that checks which of `locations` may serve a request's undecoded path,
+    /// or 0 if no map is needed.
     path_map: usize,
     /// The host's `location` blocks on port 443, if port 80 must also serve them to a trusted proxy that has terminated
     /// TLS.
@@ -147,9 +148,9 @@ fn behind_proxy(
     HttpServer { challenges: server.challenges, redirects: true, path_map, ..served }
 }
 
-/// Moves the hosts of `lb.https.pass-challenges` to copies of their servers that pass ACME challenges on to the
-/// application. A template cannot tell scrimp's tokens from the application's. So this applies only to hosts with a
-/// configured certificate file, for which scrimp orders no certificate.
+/// Makes the hosts in `lb.https.pass-challenges` forward ACME challenges to their application, by moving them to copies
+/// of their `server` blocks. The generated configuration cannot tell scrimp's challenge tokens from the application's.
+/// So this applies only to hosts with a configured certificate file, for which scrimp orders no certificate.
 pub(super) fn pass_challenges(servers: &mut Vec<HttpServer>, environment: &Environment) {
     let listed: Vec<_> = environment.lb.pass_challenges.iter().filter(|one| environment.is_in_file(one)).collect();
     if listed.is_empty() {

@@ -19,7 +19,8 @@ use serde::{Deserialize, Serialize};
 use super::{Core, Dropped, Message, NodeId, Offer, Peer, Roster};
 use crate::record::RECORD_BYTES_MAX;
 
-/// Time after which a backend forgets problems that the balancer has not repeated.
+/// Time after which a backend forgets the problems that a balancer has reported about its offer, unless the balancer
+/// repeats them.
 const FORGET_AFTER: Duration = Duration::from_secs(15);
 
 /// Maximum encoded length of the fixed part of a balancer's feedback to a backend. That excludes the problems and the
@@ -239,7 +240,8 @@ impl Peer {
         let version = record.version;
         if let Some(error) = self.fetch_error() {
             let problems = vec![OfferProblem::NotFetched(error.clone().into())];
-            // A balancer that has no offer of the backend routes nothing to it, so it can report zero open requests.
+            // If this balancer has never received an offer from the backend, it routes nothing there, so it can report
+            // zero open requests.
             let open = self.offer.is_none().then_some(0);
             return Some(Feedback { version, offer: OfferFeedback { problems, open, ..OfferFeedback::default() } });
         }

@@ -12,21 +12,23 @@ use scrimp_model::document::{DocumentDigest, Indexes, Topic};
 
 use super::{Core, Effect, Message, NodeId, Reach, Timer};
 
-/// Delays after which a changed index is announced again. At 10 % loss, all four messages are lost once in 10,000
-/// changes.
+/// Delays after which a balancer announces again that its list (index) of shared documents has changed. At 10 % packet
+/// loss, all four messages are lost once in 10,000 changes.
 const REPEATS: [Duration; 3] = [Duration::from_millis(200), Duration::from_millis(500), Duration::from_millis(900)];
 
-/// The digests of the document indexes of this node and of the other balancers.
+/// The digests of this balancer's and the other balancers' indexes. An index lists the documents that a balancer shares
+/// about one topic, such as certificates or routes.
 #[derive(Debug, Default)]
 pub(super) struct Index {
-    /// The digest of this node's index for each topic about which it has documents.
+    /// For each topic, such as certificates, the digest of this node's index: the list of the documents that it shares.
     own: BTreeMap<Topic, DocumentDigest>,
-    /// The last published digests of the other balancers.
+    /// The digests of the other balancers' document indexes, as last published to the rest of this node.
     published: Arc<BTreeMap<Topic, Indexes>>,
 }
 
 impl Core {
-    /// Replaces this node's index about a topic. If it has changed, announces it to the other balancers.
+    /// Sets the digest of this node's index (its list of shared documents) about `topic`. If it has changed, announces
+    /// it to the other balancers.
     pub(super) fn set_index(&mut self, now: Instant, topic: Topic, digest: DocumentDigest) {
         if self.index.own.insert(topic, digest) != Some(digest) {
             self.repeat_index();
@@ -38,7 +40,7 @@ impl Core {
         }
     }
 
-    /// Announces the indexes of this node to all other balancers.
+    /// Sends all other balancers the digests of this node's indexes, which list the documents that it shares.
     pub(super) fn repeat_index(&mut self) {
         let nodes: Vec<NodeId> = self.peers.keys().copied().collect();
         for node in nodes {
@@ -46,7 +48,8 @@ impl Core {
         }
     }
 
-    /// Announces the indexes of this node to `node`, if that is a balancer that is active or replies to echo requests.
+    /// Sends `node` the digests of this node's indexes, which list the documents that it shares. Does nothing unless
+    /// `node` is a balancer that is active or replies to echo requests.
     pub(super) fn send_index(&mut self, node: NodeId) {
         let Some(peer) = self.peers.get(&node).filter(|peer| peer.is_balancer()) else { return };
         let replies = peer.echo.as_ref().is_some_and(|echo| echo.reach == Reach::Answers);
@@ -68,9 +71,10 @@ impl Core {
         }
     }
 
-    /// Publishes the digests of the active balancers' document indexes, if they have changed. A restarted balancer's
-    /// previous process is included while the roster lists it as active. Its documents hold its votes in the election
-    /// of database primaries, and without these a database that several machines offer would take no connections.
+    /// Publishes the digests of the active balancers' indexes (lists of shared documents) to the rest of this node, if
+    /// they have changed. Includes a restarted balancer's previous process while the roster lists it as active, because
+    /// its documents hold its votes in the election of database primaries. Without these votes, a database that several
+    /// machines offer would take no connections.
     pub(super) fn publish_indexes(&mut self) {
         let members = self.published.roster.as_ref().map(|roster| roster.members.as_slice()).unwrap_or_default();
         let is_listed = |node: NodeId| members.iter().any(|member| member.id == node && member.state.is_active());

@@ -54,7 +54,7 @@ const PUSH_BURST_INTERVAL: Duration = Duration::from_millis(10);
 
 /// This node's record, encoded once for each kind of receiver.
 pub(super) struct EncodedRecord {
-    /// The record for balancers.
+    /// The complete member record, which is sent to balancers.
     full: Vec<u8>,
     /// The reduced member record that is sent to backends. It omits the domains and settings of the applications.
     outline: Vec<u8>,
@@ -105,8 +105,8 @@ impl Core {
         }
 
         self.offer_mesh(now, id.node);
-        // Echo requests normally start when a new record arrives. Start them here too: a backend may return after a
-        // long absence with a record that this node already has.
+        // Probing a member with echo requests normally starts when a new member record arrives from it. Start it here
+        // too: a backend may return after a long absence with a record that this node already has.
         self.start_echo(now, id.node);
     }
 
@@ -190,8 +190,8 @@ impl Core {
             return;
         }
 
-        // Once the backoff is long enough, the peer is considered silent. The status derives firewall problems from
-        // that, so check whether it changes.
+        // A peer counts as silent once the backoff of these requests is long enough. Check whether this request changes
+        // that, because the status infers firewall problems from silent peers.
         let was_silent = peer.is_silent();
         let next_delay = REQUEST_BACKOFF.after(delay);
         let is_member = self.foca.iter_members().any(|member| member.id().node == node);
@@ -285,8 +285,8 @@ impl Core {
 
     /// Handles a member's acknowledgement of this node's record.
     pub(super) fn handle_record_ack(&mut self, now: Instant, node: NodeId, version: u32) {
-        // If this machine was restored from a memory snapshot, the member knows a higher version and ignores the
-        // current record. Continue from the member's version.
+        // If this machine was restored from a memory snapshot, the member already knows a higher version of this node's
+        // member record, and ignores the current one. Continue from that higher version.
         let own_version = self.record.version;
         let is_member_ahead = version > own_version && version - own_version <= VERSION_JUMP_MAX;
         if is_member_ahead && self.is_from_holder(node) {
@@ -325,7 +325,8 @@ impl Peer {
         self.record.as_ref().is_none_or(|record| record.version < self.exchange.announced_version)
     }
 
-    /// Returns the digest of applications that still have to be fetched.
+    /// Returns the digest of this peer's list of applications, if its member record has only that digest and the list
+    /// still has to be fetched.
     pub(super) fn missing_apps(&self) -> Option<AppsDigest> {
         match self.record.as_ref()?.apps {
             Apps::Digest(wanted) if self.apps.as_ref().is_none_or(|(digest, _)| *digest != wanted) => Some(wanted),
@@ -333,7 +334,8 @@ impl Peer {
         }
     }
 
-    /// Rebuilds the offer from the record. While applications are missing, the last complete offer remains.
+    /// Rebuilds this peer's offer from its member record. Keeps the previous offer while the peer's list of
+    /// applications still has to be fetched.
     pub(super) fn refresh_offer(&mut self) {
         if let (None, Some((_, apps)), Some(record)) = (self.missing_apps(), &self.apps, &self.record) {
             self.offer = build_offer(apps, &record.states).or_else(|| self.offer.take());

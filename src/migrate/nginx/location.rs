@@ -221,8 +221,8 @@ impl<'d> LimitExcept<'d> {
             exempt.push("HEAD");
         }
 
-        // nginx skips `rewrite` and `try_files` for the limited methods. With either of them, treat these methods as
-        // unknown.
+        // For the methods that `limit_except` restricts, nginx skips `rewrite` and `try_files`. If the location has
+        // either directive, treat requests with these methods as untranslatable.
         let inner = scope.enter(limit.inner(), path, plan, |_| false);
         let is_plain = location.find("rewrite").is_none()
             && location.find("try_files").is_none()
@@ -325,9 +325,9 @@ impl<'d> Location<'d> {
             && self.directive.inner().iter().any(|directive| directive.name.ends_with("_pass"))
     }
 
-    /// Returns the location for a path: this one, or one nested in it. Also returns whether that match is final, so
-    /// that outer regular expressions are not tried. Adds to `maybe` the locations that would win if their regular
-    /// expression, which is not understood, matched.
+    /// Returns the location that nginx chooses for `path`: this one, or one nested in it. Also returns whether that
+    /// match is final, so that outer regular expressions are not tried. Adds to `maybe` each location that might win
+    /// instead, but whose regular expression scrimp cannot evaluate.
     fn find<'l>(&'l self, path: &str, maybe: &mut Vec<&'l Self>) -> (&'l Self, bool) {
         let of_kind = |kinds: &'static [Kind]| self.inner.iter().filter(move |inner| kinds.contains(&inner.kind));
         if let Some(exact) = of_kind(&[Kind::Exact]).find(|inner| inner.text == path) {
@@ -434,8 +434,9 @@ fn content<'d>(
     }
 }
 
-/// Returns the target for the files of a `root` or `alias`. `path` is the location's path for an `alias`, and empty for
-/// a `root`. Returns `None` if nginx does more here than the keys `files` and `fallback` can.
+/// Translates nginx's `root` or `alias` directive into a target that serves static files. `path` is the location's path
+/// for an `alias`, and empty for a `root`. Returns `None` if nginx does more here than scrimp's settings `files` and
+/// `fallback` can.
 fn files(root: &Directive, path: &str, tries: Option<&Directive>) -> Option<Target> {
     const SAME_FILE: [&str; 4] = ["$uri", "$uri/", "$uri.html", "$uri/index.html"];
 

@@ -1,4 +1,4 @@
-//! Translates redirects of whole hosts into `canonical`.
+//! Translates the old server's redirects from one host to another into scrimp's setting `canonical`.
 
 use scrimp_model::name::{DomainPattern, HTTP_PORT, HTTPS_PORT, Hostname};
 
@@ -21,7 +21,7 @@ pub(super) struct Alias {
 }
 
 impl Plan {
-    /// Adds a redirect of the hosts of `site` to the host `to`.
+    /// Records that the old server redirects the hosts of `site` to the host `to`.
     pub(super) fn add_alias(&mut self, position: &SourceLine, setting: &str, site: &Site, to: &str) {
         let has_usual_port = [HTTP_PORT, HTTPS_PORT].contains(&site.port);
         let to = match to.parse::<Hostname>() {
@@ -40,8 +40,9 @@ impl Plan {
         });
     }
 
-    /// Adds the redirected hosts to the applications of the host that they redirect to, and sets `canonical` there.
-    /// Reports the redirect instead if such an application has further domains, which `canonical` would redirect too.
+    /// Translates the old server's host redirects: adds the redirected hosts to the applications of the target host,
+    /// and gives these the setting `canonical`. Leaves a note for the user instead if such an application has further
+    /// domains, which `canonical` would redirect too.
     pub(super) fn apply_aliases(&mut self) {
         let aliases = std::mem::take(&mut self.aliases);
         for Alias { position, setting, from, to, .. } in &aliases {

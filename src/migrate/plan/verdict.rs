@@ -78,7 +78,7 @@ fn is_usual(sample: &Sample) -> bool {
     !sample.serves_nothing() && !probe.has_other_case && (probe.is_mentioned || probe.shape == Shape::Below)
 }
 
-/// Whether both actions lead to the same content. The status of a redirect may differ.
+/// Whether the old server's action and scrimp's give a request the same content. The status of a redirect may differ.
 fn has_same_content(old: &Action, new: &Action) -> bool {
     old == new || matches!((old, new), (Action::Redirect(_, old), Action::Redirect(_, new)) if old == new)
 }

@@ -68,13 +68,13 @@ impl Default for SecureHosts {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum AutoHttps {
-    /// The route is neither a copy nor redirected.
+    /// Automatic HTTPS has neither created this route nor redirects its clients.
     #[default]
     None,
     /// A copy on port 443 of a route of port 80.
     Copy,
-    /// Port 80 redirects the clients of the route's host to port 443. The host's routes on port 80 have this mark, or
-    /// its route on port 443 if it has none on port 80.
+    /// Port 80 redirects the clients of the route's host to port 443. This value is set on the host's routes on port
+    /// 80, or on its route on port 443 if it has none on port 80.
     Redirect,
 }
 
@@ -96,8 +96,8 @@ impl SecureHosts {
             let is_rival = |key: &RouteKey| (key.0, key.1) == (port, Transport::Tcp);
             let mut users = sites.iter().filter(|site| self.uses_port(&site.key, port, may_redirect));
 
-            // If only backends that are restricted to certain domains want the port for TCP, any site that needs it for
-            // HTTP wins.
+            // Decide between sites that need this port for HTTP and rivals that want it for plain TCP. If all rivals
+            // are less trusted backends (restricted to certain domains), any site wins.
             let mut rivals = claims.iter().filter(|(key, _)| is_rival(key)).flat_map(|(_, claims)| claims.values());
             let rivals_are_limited = rivals.all(|claim| !claim.has_unlimited);
             let wins = |site: &&Site| rivals_are_limited || self.beats_unlimited(site, port, last);
@@ -108,8 +108,8 @@ impl SecureHosts {
                 }
             }
 
-            // A remembered TCP route that no member offers now may be stale. So it loses the port to any site with a
-            // certificate, even one whose backends are restricted to certain domains.
+            // A TCP route that is only remembered from an earlier offer may be stale. So it loses this port to any site
+            // with a certificate, even a less trusted one whose backends are restricted to certain domains.
             let orphans_are_limited = orphans.iter().all(|route| route.is_limited || !is_rival(&route.key()));
             if users.any(|site| orphans_are_limited || self.is_issued(site.domain())) {
                 builder.http_ports.push(port);
@@ -155,8 +155,8 @@ impl SecureHosts {
         }
     }
 
-    /// Protects the routes that automatic HTTPS has copied from port 80 to port 443 in the previous pools (`last`).
-    /// Refuses other applications that claim such a route, as long as its original is among `sites`.
+    /// Keeps other applications from taking over the routes that automatic HTTPS has copied from port 80 to port 443 in
+    /// the previous pools (`last`). Refuses their claims on such a copy as long as its original route is among `sites`.
     fn defend_copies(
         &self,
         sites: &BTreeSet<Site>,
@@ -178,17 +178,17 @@ impl SecureHosts {
         }
     }
 
-    /// Whether a site needs `port` for HTTP.
+    /// Whether the site with this route key needs `port`, which is 80 or 443, for HTTP or HTTPS.
     fn uses_port(&self, (listen, _, domain, _): &RouteKey, port: Port, may_redirect: bool) -> bool {
         // Every site needs port 443 and its own port. Port 80 is also needed for redirects, and for ACME challenges
         // unless the certificate comes from a file.
         port == self.tls_port || port == *listen || may_redirect || !self.is_in_file(domain)
     }
 
-    /// Whether `site` gets `port` although a backend without domain restrictions wants it for TCP. A site of restricted
-    /// backends never does. Any other site does if it has a certificate, no matter which came first, because a
-    /// restarted balancer does not know that order. Before its first certificate, it does only if the port does not
-    /// serve TCP yet.
+    /// Whether `site` gets `port` for HTTP although a fully trusted backend (one without domain restrictions) wants it
+    /// for plain TCP. A site whose backends are restricted never wins. Any other site wins if it has a certificate,
+    /// regardless of who claimed the port first, because a restarted balancer does not know that order. Without a
+    /// certificate yet, it wins only if the port does not already serve TCP.
     fn beats_unlimited(&self, site: &Site, port: Port, last: &Pools) -> bool {
         let serves_tcp = matches!(last.tcp_port_routes(port), Some(PortRoutes::Tcp(_)));
         !site.is_limited && (self.is_issued(site.domain()) || !serves_tcp)
@@ -224,8 +224,8 @@ impl SecureHosts {
         }
     }
 
-    /// Marks the routes whose hosts are redirected to HTTPS. Returns the offers for port 80 that get no requests then,
-    /// because another application has their route on port 443.
+    /// Marks the routes whose hosts are redirected to HTTPS. Returns the offers on port 80 that the redirect leaves
+    /// without requests, because another application serves the same host and path on port 443.
     pub(super) fn add_redirects(&self, routes: &mut [Route]) -> Vec<Refused> {
         let owners: HashMap<RouteKey, AppName> =
             http_routes(routes, self.tls_port).map(|route| (route.key(), route.pool.app.clone())).collect();

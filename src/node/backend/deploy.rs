@@ -86,7 +86,8 @@ pub(super) fn refuse(event: NodeEvent) {
 }
 
 impl Backend {
-    /// Takes one step of a deploy, and replies to the command.
+    /// Runs one step of a deploy (prepare, apply or finish), and sends the result to the CLI command that has requested
+    /// it.
     pub(super) async fn deploy(&mut self, DeployRequest { site, step, limit, watch, reply }: DeployRequest) {
         self.finish_abandoned().await;
 
@@ -106,7 +107,8 @@ impl Backend {
         if let Some(Deployment { site, limit, .. }) = self.deployment.take_if(|deployment| deployment.is_abandoned()) {
             warn!("the deploy of {} was interrupted: the site follows its saved file again", site.name);
 
-            // No command waits for the result. `finish` reports a failure in the status.
+            // Ignore the result: `scrimp deploy` is no longer there to receive it, and `finish` reports a failure in
+            // the status.
             let _ = self.finish(&site.name, limit).await;
         }
     }
@@ -152,7 +154,8 @@ impl Backend {
         let mut new = self.read_site(Some(site))?;
         self.keep_uses(&mut new);
 
-        // Remember the state before the deploy, so that only new failures count against it.
+        // Remember the applications' states and refusals from before the deploy, so that only new failures make the
+        // deploy fail.
         let offering = self.offering.clone();
         let old_apps = offering.apps();
         let old_states = offering.offered().get();
@@ -173,8 +176,8 @@ impl Backend {
             }
         }
 
-        // An application that belongs to a program is drained when the program stops. Drain the other removed
-        // applications here.
+        // Drain the removed applications whose program scrimp does not run. The others are drained when their program
+        // stops.
         let is_removed =
             |old: &&AppConfig| old.program.is_none() && new.apps.iter().all(|app| app.app.name != old.app.name);
         let removed: Vec<AppName> = old_apps.iter().filter(is_removed).map(|old| old.app.name.clone()).collect();
@@ -247,8 +250,8 @@ impl Backend {
         }
         self.wait_for_programs(site).await?;
 
-        // After a failed rollback, the new program still runs. Do not reload then: the saved rules may not protect its
-        // paths.
+        // If the rollback of a program has failed, its new release still runs. Do not reload the saved configuration
+        // then, because the old access rules may not protect the new release's paths.
         let outcome =
             if failures.is_empty() { self.reload().await } else { Err(Refusal::only_of_reload(failures.join("\n"))) };
         let failure = outcome.as_ref().err().cloned().map(Refusal::into_reason);
@@ -290,7 +293,7 @@ impl Backend {
 
     /// Waits until no program of the site restarts or stops.
     async fn wait_for_programs(&mut self, site: &SiteName) -> Result<(), String> {
-        // Poll the supervisors once, so that they have taken up their pending requests before `is_busy` is read.
+        // Poll the programs' supervisors once, so that they begin any pending restart or stop before `is_busy` is read.
         self.supervise(async {}).await?;
         while self.programs.is_busy(|program| program.site.as_ref() == Some(site)) {
             self.supervise(sleep(POLL_INTERVAL)).await?;
@@ -298,8 +301,8 @@ impl Backend {
         Ok(())
     }
 
-    /// Runs the supervisors of the programs until `work` completes. Fails if the node must stop, or if the command has
-    /// exited.
+    /// Drives the supervisors of this backend's programs until `work` completes. Fails if the node must stop, or if the
+    /// `scrimp deploy` command has exited.
     async fn supervise<T>(&mut self, work: impl Future<Output = T>) -> Result<T, String> {
         let mut work = pin!(work);
         while self.postponed.is_none() {
@@ -339,8 +342,8 @@ impl Backend {
         Ok(new)
     }
 
-    /// Adds the open local ports for internal applications (`[[use]]`) to `new`, so that they stay open: the old
-    /// programs need them until the deploy has finished.
+    /// Adds the `[[use]]` entries (local ports for internal applications) that are open now to the configuration `new`.
+    /// The old programs need these ports until the deploy has finished.
     fn keep_uses(&self, new: &mut Config) {
         let mut used = self.uses.get().uses();
         used.retain(|old| !new.uses.contains(old));
@@ -380,8 +383,9 @@ async fn wait_for_refusal(
     STOPPING.to_owned()
 }
 
-/// Returns the programs of a site in the order in which to restart them. Workers come last: a worker's old process
-/// stops before its new one starts, so that should only happen once the other programs have succeeded.
+/// Returns the programs of a site in the order in which to restart them. Workers (programs without an application) come
+/// last: a worker's old process stops before its new one starts, so that should only happen once the other programs
+/// have succeeded.
 fn targets(site: &SiteName, config: &Config, is_rollback: bool) -> Vec<Target> {
     let target = |program: &ProgramConfig| Target {
         config: program.clone(),

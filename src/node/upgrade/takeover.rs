@@ -29,7 +29,8 @@ use super::{OldNode, drains};
 /// tells the new one to restart itself as a child of systemd: see [`detach`].
 pub(crate) const ATTACHED: &str = "attached";
 
-/// The value of [`VARIABLE`] in the new process once it has detached.
+/// The value of the environment variable [`VARIABLE`] once the new process of an upgrade has restarted itself as a
+/// child of systemd.
 const DETACHED: &str = "detached";
 
 /// During an upgrade, how long the new process waits for each step that the old process must take.
@@ -141,7 +142,8 @@ impl Takeover {
         Ok(())
     }
 
-    /// Publishes the open requests of the old process, and tells it which backends in `pools` drain, until it exits.
+    /// Follows the old process after an upgrade, until it exits. Publishes its counts of open requests in `open`, and
+    /// tells it which backends in `pools` drain.
     pub(crate) async fn follow(mut self, open: watch::Sender<OpenInOldProcesses>, pools: watch::Receiver<Arc<Pools>>) {
         let mut told = String::new();
         loop {
@@ -183,7 +185,7 @@ impl Takeover {
     }
 }
 
-/// Reads an address and a count from a text like `10.0.0.11:8080=3`.
+/// Parses a backend's address and its number of open requests from a string like `10.0.0.11:8080=3`.
 fn read_count(text: &str) -> Option<(SocketAddr, u32)> {
     let (address, count) = text.split_once('=')?;
     Some((address.parse().ok()?, count.parse().ok()?))

@@ -43,8 +43,8 @@ impl Attempt<'_> {
     }
 }
 
-/// Returns the counterpart of the backend of `lease` while a deploy runs the old and the new program side by side.
-/// Returns `None` if there is none, or if the request may not be retried on it.
+/// While a deploy runs an old and a new program side by side, returns the one of them that `lease` does not refer to.
+/// Returns `None` if there is no such deploy, or if the request may not be retried.
 #[cold]
 fn other_program(lease: &Lease, request: &Request) -> Option<Arc<Backend>> {
     let may_repeat = !request.has_fallen_back
@@ -54,9 +54,9 @@ fn other_program(lease: &Lease, request: &Request) -> Option<Arc<Backend>> {
     if may_repeat { lease.backend().load.other_program() } else { None }
 }
 
-/// Starts a fallback after the backend of `lease` has failed a request, while a deploy runs the old and the new program
-/// side by side. Counts the failure, and returns the other program, or `None` if the request is not retried there.
-/// `chosen` is the program that [`Attempt::check_fallback`] has remembered, if any.
+/// Prepares to retry a failed request on the other program, while a deploy runs an old and a new program side by side.
+/// Counts the failure of the backend of `lease`, and returns the other program, or `None` if the request is not retried
+/// there. `chosen` is the other program if [`Attempt::check_fallback`] has already selected it.
 #[cold]
 pub(super) fn begin(
     request: &mut Request,
@@ -66,12 +66,13 @@ pub(super) fn begin(
 ) -> Option<Arc<Backend>> {
     let now = Instant::now().into();
     if chosen.is_some() {
-        // The program has sent a valid response, so it is alive, even though the response was dropped.
+        // `chosen` is set only if the first program has sent a valid response, which was dropped for the retry. So
+        // record that this program is alive.
         lease.backend().load.record_success(now);
     }
 
-    // Do not fall back if the backend is suspected to be down. That concerns its whole machine, and the old and the new
-    // program run on the same machine.
+    // Do not retry on the deploy's other program if the backend is suspected to be down. That suspicion concerns the
+    // whole machine, on which both the old and the new program run.
     let has_failed = failed.status().is_some() && failed.error != AttemptError::BackendSuspected;
     let other = match chosen {
         Some(other) => other,

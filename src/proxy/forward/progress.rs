@@ -14,7 +14,7 @@ use crate::http::body_timeout::BodyTimeout;
 /// because many applications ignore the header. curl waits 1 s before it sends the body anyway.
 const CONTINUE_WAIT: Duration = Duration::from_millis(400);
 
-/// The stage of an exchange, which selects its timeout.
+/// The stage of a request's exchange with a backend, which decides the timeout that applies.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Stage {
     /// No response has begun. If `is_stream`, as in a gRPC call, the client may stay silent as long as a streaming
@@ -28,14 +28,15 @@ pub(crate) enum Stage {
 pub(crate) struct Progress {
     /// Time of the last progress. The timeouts count from here.
     pub(crate) since: Instant,
-    /// Whether something made progress after `since` was set. A flag saves reading the clock for each step.
+    /// Whether the exchange has made progress since `since` was set. Setting a flag is cheaper than reading the clock
+    /// at each read or write.
     pub(crate) has_moved: bool,
     /// Whether the client has accepted all of the response's body that the backend has sent.
     pub(crate) waits_for_backend: bool,
     /// Until the response begins: whether the proxy waits for the client to send more, not for the backend.
     waits_for_client: bool,
-    /// Whether the client expects a stream. The backend may then stay silent before the head as long as between
-    /// messages.
+    /// Whether the client expects a streaming response. The backend may then take as long to send the response head as
+    /// it may stay silent within a stream.
     expects_stream: bool,
     body_timeout: BodyTimeout,
     /// Whether the response was already reported to outlier detection as late.
@@ -64,8 +65,8 @@ impl Progress {
         self.waits_for_client = waits_for_client;
     }
 
-    /// Counts activity of the backend as progress, unless the proxy waits for the client: a slow client must not gain
-    /// time from it.
+    /// Restarts the timeout because the backend was active. Does nothing while the proxy waits for the client, so that
+    /// the backend's activity cannot extend a slow client's timeout.
     pub(crate) fn record_backend_activity(&mut self) {
         self.has_moved |= !self.waits_for_client;
     }
@@ -109,8 +110,8 @@ impl Progress {
         attempt: &Attempt<'_>,
         stage: Stage,
     ) -> Poll<AttemptError> {
-        // Bytes written to the client count as progress, because flushing the end of a response may take a while.
-        // Interim responses do not count.
+        // Bytes written to the client count as progress and restart the timeout, because flushing the end of a response
+        // may take a while. Interim (1xx) responses do not restart it.
         let has_written = downstream.take_has_written() && matches!(stage, Stage::Body { .. });
         if std::mem::take(&mut self.has_moved) || has_written {
             let now = Instant::now();
@@ -121,10 +122,10 @@ impl Progress {
         if downstream.awaits_continue() && matches!(stage, Stage::Head { .. }) {
             ready!(downstream.poll_deadline(cx, self.since + CONTINUE_WAIT));
             downstream.send_continue();
-            // Ignore a failed flush: the error occurs again when the body is read.
+            // Ignore a failure to flush `100 Continue`: the error occurs again when the request body is read.
             let _ = downstream.poll_flush(cx);
 
-            // Poll the exchange again, so that it notices that it now waits for the client.
+            // Have this task polled again, so that it notices that it now waits for the client's request body.
             cx.waker().wake_by_ref();
             return Poll::Pending;
         }
@@ -150,8 +151,8 @@ impl Progress {
             }
             Stage::Head { is_stream: true } => (timeouts.response_pause, AttemptError::ClientTimeout),
             Stage::Head { is_stream: false } => (self.body_timeout.remaining(), AttemptError::ClientTimeout),
-            // A stream's events may be rare, so the timeout for silence in a response applies. TCP keepalive detects a
-            // dead peer meanwhile.
+            // The backend may be streaming rare events, so use the timeout for silence within a response. TCP keepalive
+            // detects a dead peer meanwhile.
             Stage::Body { is_upload_open: false } if self.waits_for_backend => {
                 (timeouts.response_pause, AttemptError::BackendTimeout)
             }

@@ -251,13 +251,14 @@ impl Input {
             readable?;
 
             let size = match limit {
-                // Use a large buffer even if the limit allows only half of it, because that still saves system calls.
+                // Use a large buffer even if the read `limit` would fill only half of it, because that still saves
+                // system calls.
                 _ if (self.is_bulk || self.expects_bulk) && limit >= BULK_BYTES / 2 => BULK_BYTES,
                 BUFFER_BYTES.. => BUFFER_BYTES,
                 _ => SMALL_BYTES[usize::from(limit < SMALL_BYTES[0])],
             };
 
-            // Swap an empty buffer of the wrong size, and grow a small buffer that is full.
+            // Replace an empty buffer that has the wrong size, and grow a small buffer that is full.
             self.buffer.take_if(|buffer| buffer.filled().is_empty() && buffer.bytes.len() != size);
             let buffer = self.buffer.get_or_insert_with(|| Buffer::new(size));
             if buffer.is_full() && buffer.bytes.len() < BUFFER_BYTES {

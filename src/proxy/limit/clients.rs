@@ -24,19 +24,21 @@ struct Table {
     slots: Vec<Option<Client>>,
     free: Vec<u32>,
     hosts: Hosts,
-    /// Number of open connections from trusted proxies, which count for no address. Evicted ones are not included.
+    /// Number of open connections from trusted proxies, which are not attributed to any client address. Evicted ones
+    /// are not included.
     proxy_connections: usize,
     last_number: u64,
 }
 
 #[derive(Debug)]
 struct Client {
-    /// `None` for a trusted proxy, which forwards many clients, and for a connection that was evicted.
+    /// The client's IP address. `None` for a trusted proxy, which forwards many clients, and for a connection that was
+    /// evicted.
     address: Option<IpAddr>,
     /// The task that serves the connection.
     task: Option<AbortHandle>,
     is_evicted: bool,
-    /// Later connections have higher numbers.
+    /// The connection's sequence number: later connections have higher numbers.
     number: u64,
     usage: Arc<Usage>,
 }
@@ -100,7 +102,8 @@ impl Clients {
             table.free = Vec::new();
         }
 
-        // The entry may hold the last handle of a task, so drop it outside of the lock.
+        // Release the lock before dropping the removed client: it may hold the last handle of its task, and dropping
+        // that frees the task.
         drop(table);
         drop(client);
     }

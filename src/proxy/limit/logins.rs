@@ -29,8 +29,8 @@ use crate::limit::hosts::network;
 const WRONG_MAX: usize = 10;
 const WINDOW: Duration = Duration::from_secs(60);
 
-/// How long a correct password stays cached after its last use. The cache keeps active users from waiting behind a
-/// flood.
+/// How long a correct password stays cached after its last use. With the cache, active users need not wait for bcrypt
+/// behind a flood of login attempts.
 const REMEMBERED: Duration = Duration::from_secs(300);
 
 /// Maximum time that a request waits for its password to be verified.
@@ -60,7 +60,8 @@ pub(crate) enum LoginError {
 struct WrongPasswords([Duration; WRONG_MAX]);
 
 impl Allowance for WrongPasswords {
-    /// 8,192 entries take 1.3 MiB. That is more clients than can have a password verified in a minute.
+    /// The number of clients whose wrong passwords are tracked, which takes 1.3 MiB. That is more clients than can have
+    /// a password verified in a minute.
     const ENTRIES: usize = 8192;
 
     fn used(&self, now: Duration) -> f64 {
@@ -80,7 +81,8 @@ impl WrongPasswords {
         }
     }
 
-    /// Takes back the newest wrong password, because it has turned out to be correct.
+    /// Removes the newest failed attempt. Each password is counted as wrong before it is verified, and this one has
+    /// turned out to be correct.
     fn remove_last(&mut self, _now: Duration) {
         if let Some(newest) = self.0.iter_mut().max() {
             *newest = Duration::ZERO;
@@ -124,7 +126,7 @@ pub(crate) struct Logins {
     right: Allowances<RightPassword>,
     wrong: Allowances<WrongPasswords>,
     clients: Mutex<HashMap<IpAddr, ClientQueue>>,
-    /// Locked while hashes are verified.
+    /// The lock that lets only one request at a time run bcrypt.
     verifier: Arc<Turns<()>>,
 }
 
@@ -158,8 +160,8 @@ impl Logins {
         let (slot, turns) = QueueSlot::take(self, network(client));
         let deadline = tokio::time::Instant::now() + WAIT_MAX;
         let turn = timeout_at(deadline, turns.lock_owned()).await.map_err(|_| LoginError::Busy)?;
-        // Give up if the wait for the lock has used up the deadline. No time would be left for bcrypt, and an
-        // unverified password is counted as a wrong guess.
+        // Give up if waiting for the client's earlier requests has used up the deadline. No time would be left for
+        // bcrypt, and the unverified password would count as a wrong one.
         if tokio::time::Instant::now() >= deadline {
             return Err(LoginError::Busy);
         }
@@ -178,7 +180,8 @@ impl Logins {
             return Ok(user.clone());
         }
 
-        // Count the password as wrong in advance, so that a guess counts even if the client abandons its request.
+        // Count the password as wrong before verifying it, so that an attacker cannot avoid the limit on wrong
+        // passwords by abandoning the request.
         self.wrong.update(&key, now, WrongPasswords::add);
 
         // Verify the password of an unknown name against another user's hash, so that timing does not reveal which
@@ -190,7 +193,8 @@ impl Logins {
         let verifier = timeout_at(deadline, Arc::clone(&self.verifier).lock_owned()).await;
         let verifier = verifier.map_err(|_| LoginError::Busy)?;
 
-        // Move the locks to the blocking thread, because it keeps running even if the request is dropped.
+        // Move the lock guards to the blocking thread, so that they are held until bcrypt has finished, even if the
+        // request is dropped.
         let verify = move || {
             let slot = slot;
             let _locks = (turn, verifier);

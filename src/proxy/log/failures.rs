@@ -135,11 +135,11 @@ impl Batch {
         true
     }
 
-    /// Returns the lines for the log. The last one counts the failures that are not described.
+    /// Returns the lines for the log. If some failures have no line of their own, a last line gives their number.
     fn into_lines(self) -> Vec<String> {
         let mut lines: Vec<String> = self.lines.into_iter().map(|(_, line)| line).collect();
 
-        // Count the failures without a line for each application, and sort the largest count first.
+        // For each application, count the failures that have no log line of their own. Sort the largest count first.
         let omitted = self.apps.into_iter().map(|(app, failures)| (failures.count - failures.described, app));
         let mut omitted: Vec<(usize, AppName)> = omitted.filter(|(count, _)| *count > 0).collect();
         omitted.sort_unstable_by(|one, other| other.0.cmp(&one.0).then_with(|| one.1.cmp(&other.1)));

@@ -6,8 +6,8 @@ use crate::http::headers::Headers;
 use crate::http::request::{HeadEdit, Request};
 use crate::rules::{AppRules, ResponseContext};
 
-/// Applies the key `headers` to a response. A header without the prefix `+` also replaces the value from an earlier
-/// rule, such as HSTS.
+/// Sets the response headers from the application's setting `headers`. A header without the prefix `+` also replaces a
+/// value that another setting has added, such as HSTS.
 pub(super) fn apply<'a>(rules: &'a AppRules, response: &ResponseContext<'a>, headers: &mut Headers<'a>) {
     let mut values = rules.response();
     if let Some(of_html) = rules.response_of_html()
@@ -26,7 +26,8 @@ pub(super) fn apply<'a>(rules: &'a AppRules, response: &ResponseContext<'a>, hea
     }
 }
 
-/// Replaces the client's headers by those in `request-headers` of the chosen backend.
+/// Applies the chosen backend's setting `request-headers` to the request. These headers replace the client's headers of
+/// the same names.
 pub(super) fn apply_to_request(request: &mut Request) {
     let has_headers = |rules: &&AppRules| !rules.response().request_headers.is_empty();
     let Some(rules) = request.rules.as_deref().filter(has_headers).cloned() else { return };

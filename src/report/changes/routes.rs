@@ -79,7 +79,7 @@ type RouteKey = (Port, Transport, Option<DomainPattern>, PathPrefix);
 type RouteLog = ChangeLog<RouteKey, Service>;
 
 impl Service {
-    /// Returns the state of `route`. Without `listeners`, its port counts as open.
+    /// Returns whether and how `route` is served. If `listeners` is `None`, its port is assumed to be open.
     fn of(route: &Route, listeners: Option<&[ListenReport]>) -> Self {
         let is_its_port = |listener: &ListenReport| {
             listener.port == route.listen
@@ -133,7 +133,7 @@ fn update_routes(
 /// that a verb can go between them.
 fn route_name((port, transport, domain, path): &RouteKey) -> (String, String) {
     let path = path.as_str().trim_end_matches('/');
-    // Leave out port 80 for a website, because its route also stands for HTTPS on port 443.
+    // Do not mention port 80 in the name of an HTTP route, because such a route also stands for HTTPS on port 443.
     let is_website = *transport == Transport::Http && *port == HTTP_PORT;
     let port = if *transport == Transport::Udp { format!("UDP port {port}") } else { format!("port {port}") };
 
@@ -170,7 +170,8 @@ fn update_offers(log: &mut OfferLog, pools: &Pools, now: Instant) -> (Vec<Line>,
             (Some(AppState::Ready), AppState::Starting) => {
                 Line::bad(format!("{app} of {node} fails its health check: `scrimp status` on {node} says why"))
             }
-            // Log no other changes: the lines about the member or the route already cover them.
+            // Log no other changes of an application's state: the log lines about its member or its route already cover
+            // them.
             _ => return None,
         };
         Some(line.about(node))

@@ -59,8 +59,8 @@ pub(super) struct Outcome<'a> {
     pub(super) is_incomplete: bool,
 }
 
-/// Formats the line of a request that arrived at `now`, without its outcome. Also returns the offset at which the
-/// outcome must be inserted.
+/// Formats the log line of a request that arrived at `now`, without its outcome, such as the status. Also returns the
+/// offset at which the outcome must be inserted later.
 pub(super) fn begin(config: &RequestLog, facts: &Facts<'_>, now: SystemTime) -> (Vec<u8>, usize) {
     let path = if config.query { facts.target } else { facts.target.split('?').next().unwrap_or_default() };
     let mut out = Vec::with_capacity(512);

@@ -17,7 +17,7 @@ use tracing::{info, warn};
 
 use crate::log::requests::Batch;
 
-/// Time after which a hanging write is logged.
+/// Time after which a write to the request log that has not finished is reported as hanging.
 const HANGS_AFTER: Duration = Duration::from_secs(5);
 
 const REFUSED: Kind = Kind::new("refused-log", Alerting::Never);
@@ -41,7 +41,8 @@ struct Writer {
 }
 
 impl Writer {
-    /// Writes a batch and returns whether that succeeded. Logs the first failure and the next success.
+    /// Writes a batch of lines to the request log, and returns whether that succeeded. Logs only the first of a series
+    /// of failures, and the recovery.
     async fn write(&mut self, Batch { config, text, .. }: Batch) -> bool {
         let name = |path: &PathBuf| path.to_string_lossy().into_owned();
         let destination = config.file.as_ref().map_or_else(|| "standard output".to_owned(), name);

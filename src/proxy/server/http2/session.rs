@@ -113,7 +113,8 @@ impl OpenRequest {
         Self { session: Rc::clone(session), header_bytes, head: Head::Waiting, others }
     }
 
-    /// Records that the head was sent to a backend. Returns whether it may be kept for a retry.
+    /// Records that the request's head was sent to a backend. Returns whether the memory limits allow keeping it for a
+    /// retry.
     pub(crate) fn record_head_sent(&mut self) -> bool {
         if self.head == Head::Waiting {
             self.head_freed();
