@@ -9,9 +9,10 @@ use url::Url;
 /// The settings of `[lb.alerts]`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Settings {
-    /// Where messages go. `None` if this balancer sends none.
+    /// The webhook to which alerts are posted. `None` if this balancer sends no alerts.
     pub webhook: Option<Webhook>,
-    /// How long a problem must last before it is sent, and how long it must be gone before its recovery is sent.
+    /// How long a problem must last before an alert is sent, and how long it must be gone before a recovery message is
+    /// sent.
     pub after: Duration,
     /// The URL that a ready balancer requests regularly, if any.
     pub heartbeat: Option<SecretUrl>,
@@ -26,7 +27,7 @@ impl Default for Settings {
     }
 }
 
-/// A receiver of messages.
+/// An HTTP endpoint that receives alerts.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Webhook {
     /// The URL to which messages are posted.
@@ -35,7 +36,7 @@ pub struct Webhook {
     pub format: Format,
 }
 
-/// The format of a message.
+/// The format in which an alert is posted to a webhook.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Format {
     /// A JSON object with the fields `cluster`, `node`, `state` and `text`.

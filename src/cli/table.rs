@@ -161,9 +161,9 @@ fn add_program_facts(facts: &mut Facts, view: &StatusView) {
 #[must_use]
 pub fn members(view: &MembersView, now: SystemTime, width: usize) -> String {
     const RTT_COLUMN: usize = 4;
-    /// The narrowest column of applications that still shares a line with the other columns.
+    /// Minimum width of the `APPS` column. If the other columns leave less room, it moves to a continuation line.
     const APPS_WIDTH_MIN: usize = 12;
-    /// The width of the applications on a continuation line.
+    /// Width of the `APPS` column when it does not fit next to the other columns and moves to a continuation line.
     const APPS_WIDTH_WRAPPED: usize = 40;
 
     let mut table = Table::default();
@@ -215,7 +215,8 @@ fn unready_balancers(view: &MembersView, width: usize) -> String {
     view.members.iter().filter(|member| shows_readiness(member)).filter_map(line).collect()
 }
 
-/// Returns lines that describe what the active backends may claim. Backends with the same permissions share a line.
+/// Returns lines that list the permissions of the active backends: which domains they may serve, and which applications
+/// they may offer or use. Backends with the same permissions share a line.
 fn permissions(view: &MembersView, width: usize) -> String {
     let is_backend = |member: &&MemberView| {
         member.role.as_deref() == Some("backend") && matches!(member.state.as_str(), "alive" | "suspect")
@@ -403,7 +404,7 @@ fn app(app: &AppView, now: SystemTime, width: usize) -> String {
 
 /// Formats a table of backends, with the reasons for their states.
 fn backends(backends: &[BackendView], now: SystemTime, width: usize) -> String {
-    /// The index of `WEIGHT`, the first of the columns with numbers.
+    /// Index of the table column `WEIGHT`, which is the first numeric column.
     const WEIGHT_COLUMN: usize = 5;
 
     let mut table = Table::indented("  ");

@@ -45,7 +45,8 @@ pub struct AppConfig {
     pub socket: Option<PathBuf>,
     /// The kind of health check.
     pub health: Check,
-    /// Another port for the health check, and the statuses that it expects.
+    /// The optional settings of the health check: a separate port to probe, and the HTTP statuses that count as
+    /// healthy.
     pub health_options: CheckOptions,
     /// The time between two health checks while the application is healthy.
     pub health_interval: Duration,
@@ -65,7 +66,7 @@ impl AppConfig {
         self.backends.is_empty() && (self.has_auto_port || self.files.is_some())
     }
 
-    /// Returns a sentence for each key that is set and has no effect on this kind of application.
+    /// Returns a message for each configuration key that is set but has no effect on this kind of application.
     #[must_use]
     pub fn ignored_keys(&self) -> Vec<String> {
         let mut messages = Vec::new();
@@ -91,8 +92,8 @@ pub(super) type PositionedApp = (SourcePosition, AppConfig);
 
 /// Reads the table of one application. Returns `None` if it has errors, which are recorded.
 pub(super) fn read(mut section: Section<'_>) -> Option<PositionedApp> {
-    // All keys are taken before the first early return, so that all errors are recorded. The result of `require` or
-    // `take_or` is `None` after an error.
+    // Read all keys before the first early return, so that the user gets the errors of all of them at once. `require`
+    // and `take_or` record an error and return `None`.
     let name = section.require("name", "for example name = \"web\"", value::parse::<AppName>);
     let has_socket = section.has("socket");
     let socket = section.take_or("socket", None, |node| socket_path(node).map(Some));
@@ -192,8 +193,9 @@ pub(super) fn read(mut section: Section<'_>) -> Option<PositionedApp> {
     Some((section.own_position().clone(), config))
 }
 
-/// Normalizes an application. That can reorder its domains and paths, but health checks and smoke tests must keep using
-/// the first ones that the user wrote. So these are saved in the settings if they have moved.
+/// Normalizes an application, which can reorder its domains and paths. Health checks and smoke tests must keep using
+/// the domain and the path that the user wrote first, so these are saved in the application's settings if they have
+/// moved.
 fn normalize(app: &mut App) {
     let host = app.probe_host();
     let path = app.paths.first().cloned();
@@ -340,7 +342,8 @@ fn read_settings<'n>(
     let root = rule_reader.values(section);
     let rules = rule_reader.rules(section);
 
-    // Take the keys that only rules can have, so that they get a better error than "not known here".
+    // Reject the keys that are valid only in an `[[app.rule]]` explicitly, so that the user gets a better error than
+    // the generic one for an unknown key.
     for key in ["redirect", "respond", "exact", "extensions", "methods"] {
         section.take::<()>(key, |_| {
             Err("only a rule can have it: move it to an [[app.rule]] with a path, or in --app behind rule=PATH"
@@ -423,7 +426,7 @@ pub(super) fn check_auto_ports(apps: &[PositionedApp], may_start: bool, config_e
 /// Records an error if `port` is the well-known port of a service that does not speak HTTP. This is for applications
 /// without `protocol`, which would get HTTP by default.
 fn check_port_is_for_http(section: &Section<'_>, port: Port) {
-    /// The port, the name and the `protocol` of each service.
+    /// Well-known services that do not speak HTTP, each as its port, its name and the `protocol` setting that it needs.
     const SERVICES: [(u16, &str, &str); 14] = [
         (22, "SSH", "tcp"),
         (25, "SMTP", "tcp"),

@@ -45,7 +45,8 @@ impl Provider for Srv {
     }
 }
 
-/// Writes a line for each address of each target, or for its name if the server sent no address.
+/// Formats SRV targets as a list of backends, with one line for each IP address of a target. A target for which the DNS
+/// server sent no address is listed by its host name.
 fn lines(targets: &[Target]) -> String {
     let mut text = String::new();
     for target in targets {

@@ -1,8 +1,9 @@
-//! The ready path in generate mode. nginx or HAProxy passes its requests to a loopback address of scrimp.
+//! Serves a balancer's readiness endpoint when nginx or HAProxy serves the clients (generate mode). That server
+//! forwards readiness checks to a loopback address at which scrimp listens.
 //!
-//! This way a change of readiness needs no reload, and a crash of scrimp is noticed, which a static response in the
-//! file could not show. If scrimp does not respond, the template responds with `not-ready`: nginx still serves, but
-//! with a list of backends that nothing updates, and without the tunnel.
+//! Compared with a static response in the generated configuration, a change of readiness needs no reload, and a crash
+//! of scrimp is noticed. If scrimp does not respond, nginx or HAProxy responds with `not-ready`: it still serves
+//! clients, but with a list of backends that nothing updates, and without the tunnel.
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -29,7 +30,8 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
-/// The problem that is reported while scrimp cannot listen on the loopback address.
+/// The problem that is reported while scrimp cannot listen on the loopback address to which nginx or HAProxy forwards
+/// readiness checks.
 const CANNOT_LISTEN: Kind = Kind::new("ready-path", Alerting::Local("ready path"));
 
 /// Maximum number of requests that are handled at once. Further ones wait in the listen backlog.
@@ -38,7 +40,7 @@ const REQUESTS_MAX: usize = 32;
 /// Length of the listen backlog. The kernel's `somaxconn` may lower it.
 const BACKLOG: u32 = 4096;
 
-/// Timeout for one request.
+/// Timeout for serving one readiness check.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Time until a failed bind or accept is repeated.
@@ -49,7 +51,7 @@ const RETRY: Duration = Duration::from_secs(1);
 pub struct ReadyModel {
     /// The URL path at which a balancer reports whether it is ready.
     pub path: &'static str,
-    /// The address at which scrimp serves the ready path, as `IP:PORT`.
+    /// The loopback address to which nginx or HAProxy forwards readiness checks for scrimp to respond to, as `IP:PORT`.
     pub address: String,
     /// The name of the cluster, for the readiness response. Empty if it is not known.
     pub cluster: String,
@@ -85,7 +87,8 @@ impl Address {
     }
 }
 
-/// Responds to the requests for the ready path that nginx or HAProxy passes on, until it is dropped.
+/// A small HTTP server that responds to the readiness checks that nginx or HAProxy forwards to scrimp. It stops when
+/// dropped.
 #[derive(Debug)]
 pub struct Responder {
     address: Address,

@@ -152,8 +152,8 @@ enum Command {
     Rekey(oneshot::Sender<()>),
     WaitForDelivery(oneshot::Sender<()>),
     Sockets(oneshot::Sender<std::io::Result<Vec<PassedSocket>>>),
-    /// Confirms on `paused` that the gossip is paused, and waits for `resumed`. If its sender is dropped, the gossip
-    /// stops.
+    /// Pauses the gossip thread: it confirms on `paused`, and continues when `resumed` receives a value. If the sender
+    /// of `resumed` is dropped instead, the gossip stops for good.
     Pause {
         paused: oneshot::Sender<()>,
         resumed: oneshot::Receiver<()>,
@@ -398,8 +398,8 @@ impl Gossip {
         self.command(Command::Input(Input::OfferFeedback { roster, feedback })).await;
     }
 
-    /// Replaces the documents about a topic that other balancers can fetch from this one, and announces the new index
-    /// to them.
+    /// Replaces the documents on a topic, such as certificates, that other balancers can fetch from this one. Announces
+    /// to them the new index, which lists these documents.
     pub async fn publish_documents(&self, topic: Topic, documents: Arc<Documents>) {
         self.command(Command::Documents(topic, documents)).await;
     }

@@ -34,11 +34,11 @@ pub(super) struct Listener {
     user: Option<u32>,
 }
 
-/// Finds the application's address, and stores its listener in `last` for the next search. `advertised` is the node's
-/// address. `limit` is the timeout of each connect test.
+/// Finds the local address at which the application `target` listens. Stores that address and the socket's owner in
+/// `last`, for the next search. `advertised` is the node's address. `limit` is the timeout of each test connection.
 ///
 /// # Errors
-/// If nothing listens at its port, or only another user's program at another address.
+/// If nothing listens at the application's port, or only another user's program at another address.
 pub(super) async fn find(
     target: &Target,
     advertised: Option<IpAddr>,
@@ -58,9 +58,9 @@ pub(super) async fn find(
         user,
     };
 
-    // A port from the configuration may belong to another user's service, such as a database. So require that the
-    // socket belongs to the user who runs the program only if scrimp has chosen the port, or if that user has listened
-    // there before.
+    // Require that the listening socket belongs to the program's user only if scrimp has chosen the port, or if that
+    // user has listened there before. A port from the configuration may rightly belong to another user's service, such
+    // as a database.
     let program_user = target.user.filter(|user| *user != 0);
     let is_programs_port = target.has_auto_port || last.is_some_and(|last| last.user == program_user);
     let expected = if is_programs_port { program_user } else { None };
@@ -89,16 +89,17 @@ pub(super) async fn find(
     let user = if listener.user == program_user { program_user } else { listener.user.and(expected) };
     let found = location(listener.ip, user);
 
-    // Prefer the node's own address to loopback, so that the tunnel and direct connections reach the same socket. An
-    // internal application stays on loopback, because only the tunnel connects to it, and it expects these connections
-    // to come from 127.0.0.2.
+    // If the application listens both on loopback and at the node's address, prefer the latter, so that tunneled and
+    // direct connections reach the same socket. An internal application stays on loopback: only the tunnel connects to
+    // it, and the application expects these connections to come from 127.0.0.2.
     let is_preferred =
         |own: IpAddr| own != listener.ip && search.user(own) == listener.user && !target.app.is_internal();
     let Some(own) = own.filter(|own| is_preferred(*own)) else { return Ok(found) };
 
     Ok(match search.test(own).await {
         PortState::Open => location(own, user),
-        // A firewall may keep this machine from connecting to itself and still admit the balancers, so let them try.
+        // The application has a socket at the node's address, but the test connection failed. A firewall may block this
+        // machine's connections to itself and still admit the balancers, so let them try to connect directly.
         PortState::Silent => Location { is_local_only: false, ..found },
         PortState::Closed => found,
     })
@@ -112,7 +113,7 @@ fn check_owner(ip: IpAddr, port: u16, is_udp: bool, expected: u32) -> Result<Opt
     Ok(Some(expected))
 }
 
-/// Returns the location of an application at a Unix socket, which needs no search.
+/// Returns the configured Unix socket of `target` as its location, or `None` if the application listens at a port.
 pub(super) fn of_socket(target: &Target) -> Option<Location> {
     target.socket.clone().map(|path| LocalAddress::Unix(path).into())
 }
@@ -159,9 +160,9 @@ struct Search {
 }
 
 impl Search {
-    /// Like [`Self::listener`], but searches again if the program began to listen after `sockets` was read. The
-    /// listener would otherwise be recorded without an owner, and the program's sockets at other addresses would count
-    /// as another user's.
+    /// Like [`Self::listener`], but searches again if the program began to listen after the kernel's socket list was
+    /// read into `sockets`. The result would otherwise lack the socket's owner, and later searches would mistake the
+    /// program's sockets at other addresses for another user's.
     async fn confirmed_listener(&mut self, last: Option<Listener>) -> Result<Listener, ProbeError> {
         let listener = self.listener(last).await?;
         if listener.user.is_some() || last == Some(listener) {
@@ -233,8 +234,8 @@ impl Search {
 
         match timeout(self.limit, test_connect(SocketAddr::new(ip, self.port))).await {
             Ok(Ok(())) => PortState::Open,
-            // A refused connect overrides the kernel's socket list, which does not show whether a socket at `::` is
-            // IPv6-only.
+            // Treat the port as closed if the connection is refused, even if the kernel lists a socket for it: a socket
+            // at `::` may be IPv6-only, which the list does not show.
             Ok(Err(error)) if ConnectFailure::of(&error) == Some(ConnectFailure::Refused) => PortState::Closed,
             _ if has_socket => PortState::Silent,
             _ => PortState::Closed,
@@ -248,7 +249,8 @@ mod tests {
 
     const OWN: &str = "10.0.0.2";
 
-    /// Returns a search among UDP sockets, each with its address and user.
+    /// Returns a `Search` for a UDP application, with a fake socket list. `bound` has the IP address and the owner's
+    /// uid of each socket.
     fn search(bound: &[(&str, u32)]) -> Search {
         let socket =
             |&(ip, user): &(&str, u32)| Socket { address: SocketAddr::new(ip.parse().unwrap(), 53), inode: 1, user };
@@ -278,8 +280,7 @@ mod tests {
             (Some("::1"), vec![("::1", 1), ("127.0.0.1", 2)], Some("::1")),
             (Some("127.0.0.1"), vec![(OWN, 2)], None),
             (Some("127.0.0.1"), vec![("127.0.0.1", 2)], Some("127.0.0.1")),
-            // The application was last found at an address that the node no longer has, so it is found at the node's
-            // new one.
+            // The node's address has changed since the last search. The application must be found at the new address.
             (Some("10.0.0.3"), vec![(OWN, 1)], Some(OWN)),
         ] {
             let last = last.map(|ip| Listener { ip: ip.parse().unwrap(), user: Some(1) });
@@ -294,7 +295,8 @@ mod tests {
         let port = socket.local_addr().unwrap().port();
         let limit = Duration::from_secs(30);
 
-        // An empty list of sockets simulates that it was read before the program began to listen.
+        // Start with an empty socket list, as if the search had read the kernel's list just before the program began to
+        // listen.
         let mut early = Search { port, is_udp: false, own: None, limit, ..search(&[]) };
         let listener = early.confirmed_listener(None).await.unwrap();
         assert!(listener.user.is_some(), "{listener:?}");

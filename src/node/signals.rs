@@ -24,7 +24,8 @@ impl Signals {
         })
     }
 
-    /// Returns a value whose methods never complete. It stands in while the shutdown task owns the real signals.
+    /// Returns a `Signals` that never receives a signal. It is a placeholder for the real one after that has been moved
+    /// into the shutdown task.
     pub(super) fn none() -> Self {
         Self { stop: None, reload: None, reopen: None, upgrade: None }
     }

@@ -17,7 +17,7 @@ const LOST_AFTER: Duration = Duration::from_secs(4);
 /// Time for which a slow request extends the timeout of writes.
 const SLOWNESS_KEPT: Duration = Duration::from_mins(5);
 
-/// Minimum average interval between resent requests. It allows 180 resends an hour.
+/// Minimum average interval at which slow requests to a provider's API are resent. It allows 180 resends an hour.
 const RESEND_COST: Duration = Duration::from_secs(20);
 
 /// Maximum number of resent requests in one burst, after a period without any.

@@ -104,8 +104,9 @@ fn connect(
         if is_by_name {
             let has_any = has_app_without_domain(&worker, port);
             let Some(found) = Box::pin(tls::read_sni(&client, since, &config.timeouts, has_any, &hello)).await else {
-                // Log a timeout, because it may point to a wrong configuration. In some protocols, such as MySQL's, the
-                // server speaks first, and such a client needs an application without a domain.
+                // Log it if the client has sent no `ClientHello` in time, because that may point to a wrong
+                // configuration. In protocols where the server speaks first, such as MySQL's, routing by SNI cannot
+                // work, so the application must have no domain.
                 if since.elapsed() >= config.timeouts.first_byte {
                     log_unserved(&worker, peer, port, None);
                 }

@@ -6,11 +6,12 @@
 //!  seed stores (stores) ─────┘                       └──► other balancers (peers)
 //! ```
 //!
-//! Merging takes the higher generation of each name, so the order of the copies does not matter, and none can undo a
-//! removal. A balancer that starts may have missed a removal, so `wait` decides when it may use invited backends.
+//! The list counts how often each name was removed. Merging two copies takes the higher count, so their order does not
+//! matter, and none can undo a removal. A balancer that starts may have missed a removal, so the module `wait` decides
+//! when it may use invited backends.
 //!
-//! Each cluster key has its own list of removals. A balancer uses only the lists of its current keys, and accepts a
-//! list only if its proof matches one of them.
+//! Each cluster key has its own list. A balancer uses only the lists of its current keys, and accepts a list only if
+//! its HMAC is valid under its key.
 
 mod command;
 mod effect;
@@ -45,26 +46,28 @@ use tracing::info;
 
 use crate::store::Locations;
 
-/// Maximum number of names that one merge logs. Without a limit, a new balancer would log all removals of the past at
-/// once.
+/// Maximum number of newly removed backends that are logged when another copy of the list of removed backends is merged
+/// in. Without a limit, a new balancer would log all past removals at once.
 const LOGGED_MAX: usize = 10;
 
-/// Longest time that connected clients wait for the list of removals to load after a start.
+/// Longest time for which a balancer that has just started makes clients wait while it loads the list of removed
+/// backends.
 const CLIENT_WAIT_MAX: Duration = Duration::from_secs(3);
 
 /// Interval at which the old process of an upgrade checks for newly removed backends.
 const SUCCESSOR_INTERVAL: Duration = Duration::from_millis(250);
 
-/// The list of removals of a cluster key is full, so no more backends can be removed under that key.
+/// The problem that the list of removed backends is full. Each cluster key has its own list, so no more backends can be
+/// removed under that key.
 const FULL: Kind = Kind::new("removals-full", Alerting::Local("removals"));
 
 /// A handle to this balancer's list of removed backends.
 #[derive(Clone)]
 struct Ledger {
     removals: watch::Sender<Arc<Removals>>,
-    /// Whether this balancer has loaded the list of removals since its start.
+    /// Whether this balancer has loaded the list of removed backends since its start.
     is_known: watch::Sender<bool>,
-    /// Whether the list of removals in the state directory was unreadable at the start.
+    /// Whether the list of removed backends that is saved in the state directory was unreadable at startup.
     has_lost_copy: bool,
     effect: Effect,
     cluster: ClusterName,
@@ -159,7 +162,7 @@ pub struct Inputs {
     pub locations: Locations,
 }
 
-/// The handles for the other parts of a balancer.
+/// The handles through which the rest of a balancer changes and enforces the list of removed backends.
 pub struct Handles {
     /// The channel for the requests of `scrimp remove` and `scrimp admit`.
     pub requests: mpsc::Sender<RemovalRequest>,
@@ -167,8 +170,9 @@ pub struct Handles {
     pub trust: Trust,
     /// Records the names of new reusable invitations, so that `scrimp remove` accepts them without `--force`.
     pub invitations: SeenInvitations,
-    /// Tells whether this balancer has stopped sending requests to removed backends. It must be given the [`Senders`]
-    /// of requests once they have started. Until then, the balancer confirms no removal.
+    /// Tells whether this balancer has stopped sending requests to removed backends. The caller must give it the
+    /// [`Senders`] (the components that send requests to backends) once they run. Until then, the balancer confirms no
+    /// removal.
     pub effect: Effect,
 }
 
@@ -219,7 +223,8 @@ impl Trust {
         Self { removals, is_known, last: None, reported: None }
     }
 
-    /// Cuts the connections of `pools` to removed nodes. Returns the roster without the offers that must not be used.
+    /// Closes the connections of `pools` to removed backends. Returns `roster` without the offers of these backends, or
+    /// without those of all invited backends while the list of removed backends is not loaded yet.
     pub fn apply(&mut self, mut roster: Arc<Roster>, pools: &Pools) -> Arc<Roster> {
         // Read `is_known` first. It becomes true only after the list of removed backends is complete, so this order
         // misses no removal.
@@ -242,8 +247,8 @@ impl Trust {
         roster
     }
 
-    /// Returns the names that were removed since the last call. The removals that a balancer loads at its start do not
-    /// count as new.
+    /// Returns the names of the backends that were removed from the cluster since the last call. Removals that a
+    /// balancer loads at its start do not count as new.
     pub fn newly_removed(&mut self) -> BTreeSet<NodeName> {
         let removals = self.removals.get();
         let baseline = self.is_known.get().then(|| Arc::clone(&removals));
@@ -265,7 +270,7 @@ impl Trust {
         }
     }
 
-    /// Whether the list of removals is loaded, so that invited backends may be used.
+    /// Whether the list of removed backends is loaded, so that invited backends may get requests.
     #[must_use]
     pub fn are_removals_loaded(&self) -> bool {
         self.is_known.get()

@@ -118,7 +118,7 @@ pub struct GossipCounters {
     pub datagrams_sent: Counter,
     /// Bytes of datagrams sent, without IP and UDP headers.
     pub bytes_sent: Counter,
-    /// Datagrams dropped: too short, too long, or not an envelope of a known version.
+    /// Datagrams dropped: too short, too long, or in an unknown version of the encryption format.
     pub dropped_malformed: Counter,
     /// Datagrams dropped: this node does not have their key.
     pub dropped_unknown_key: Counter,
@@ -131,15 +131,16 @@ pub struct GossipCounters {
     /// Datagrams dropped: addressed to an earlier process of this node, or captured before this process started and
     /// replayed.
     pub dropped_misaddressed: Counter,
-    /// Datagrams dropped: their sender introduced more members than allowed, or exceeded its rate limit for forwarded
-    /// messages.
+    /// Datagrams dropped: they would add more new members than this node accepts, or their sender exceeded its rate
+    /// limit for messages that this node forwards.
     pub dropped_excess: Counter,
     /// How often this node has started a new incarnation in the gossip. It does so when other members declare it down
     /// or mistake it for another node, and when it rejoins after a partition.
     pub renewals: Counter,
     /// Offers received over TCP because they do not fit a datagram.
     pub offers_pulled: Counter,
-    /// Offers that could not be sent over TCP. The balancer retries the pull.
+    /// Failed attempts to send this node's offer over TCP to a balancer that has requested it. The balancer requests it
+    /// again.
     pub offer_pulls_failed: Counter,
     /// TCP connections closed without a response, because they sent no valid request in time.
     pub connections_refused: Counter,
@@ -163,7 +164,7 @@ pub struct SeedCounters {
 /// Counters of the proxy.
 #[derive(Debug, Default)]
 pub struct ProxyCounters {
-    /// The revision of the pools that new requests use.
+    /// The revision number of the pools that new requests use. It grows by one each time the pools are rebuilt.
     pub revision: Gauge,
     /// Client connections accepted.
     pub connections: Counter,
@@ -270,7 +271,7 @@ pub enum CacheResult {
     Stale,
     /// The request was anonymous and so could use the cache, but no cached response was available.
     Miss,
-    /// The request bypassed the cache, because it was not anonymous.
+    /// The request bypassed the cache, because it has a header or cookie that may make the response personal.
     Bypass,
 }
 
@@ -296,7 +297,8 @@ pub enum RuleStep {
     Rate,
     /// Password protection: status 401, or 429 after too many wrong passwords.
     Users,
-    /// The redirect or refusal of a login server, or status 503 if the login server does not respond.
+    /// Forward authentication: the redirect or refusal of the external login server that checks each request, or status
+    /// 503 if that server does not respond.
     Auth,
     /// Status 404 for a path with a dotfile.
     Dotfiles,
@@ -437,7 +439,7 @@ pub struct JoinReport {
     /// them as down.
     #[serde(skip)]
     pub misses_balancers: bool,
-    /// The results for all seeds that were tried while alone.
+    /// The result of contacting each seed address while this node had not found another member.
     #[serde(default)]
     pub contacts: Vec<ContactReport>,
     /// Maps each address at which a member has responded to a join request to the address that this member advertises.
@@ -449,8 +451,8 @@ pub struct JoinReport {
     /// The feedback of each active balancer about the applications of this node.
     #[serde(skip)]
     pub feedback: BTreeMap<NodeName, OfferFeedback>,
-    /// The active balancers that have confirmed an offer of this node. If this node has no applications, all active
-    /// balancers.
+    /// The active balancers that have acknowledged receiving this node's offer (its list of applications), in any
+    /// version. If this node has no applications, all active balancers.
     #[serde(skip)]
     pub has_offer: BTreeSet<NodeName>,
     /// The name of each active balancer, and its traffic report during a deploy ([`OfferFeedback::traffic`]). Unlike
@@ -482,7 +484,7 @@ pub struct OfferFeedback {
     pub open: Option<u32>,
     /// The applications that have none of the open requests or connections counted in `open`.
     pub idle: IdleApps,
-    /// The traffic of the applications that the backend watches during a deploy.
+    /// The balancer's statistics of the requests to the applications that the backend is monitoring during a deploy.
     #[serde(with = "wire::part")]
     pub traffic: TrafficReport,
     /// Up to two floating IP addresses that the backend should probe. Each is paired with the balancer's own address,
@@ -528,8 +530,8 @@ impl IdleApps {
     }
 }
 
-/// A balancer's problem with the applications that a backend offers. Balancers send these to the backend. The message
-/// has no subject, so put the name of the balancer in front of it.
+/// A problem that a balancer has found with a backend's offered applications, and reports to that backend. Its
+/// `Display` text is a sentence without a subject, so prefix it with the balancer's name.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, thiserror::Error)]
 #[error("{}", self.failure())]
 pub enum OfferProblem {
@@ -537,17 +539,18 @@ pub enum OfferProblem {
     Refused(AppName, RemoteFailure),
     /// The balancer cannot connect to an application at this address.
     Unreachable(AppName, SocketAddr, RemoteFailure),
-    /// The balancer cannot fetch the list of applications.
+    /// The balancer cannot fetch this backend's offer (its list of applications).
     NotFetched(RemoteFailure),
-    /// The number of further problems, which did not fit into the message.
+    /// Stands for this many further problems, which did not fit into the balancer's message to the backend.
     More(u32),
     /// The application at this address does not respond. It may only be busy, so this problem does not cause a deploy
     /// to be rolled back.
     Silent(AppName, SocketAddr),
-    /// This backend's instance of a database gets no connections, because the balancers send all of them to one other
-    /// machine, which is given. `None` means that they have not chosen a machine.
+    /// This backend's instance of a database is on standby: the balancers send all connections to the instance on the
+    /// given node. `None` means that they have not chosen a primary.
     Waits(AppName, Option<NodeName>),
-    /// The balancer responds with 503 for this application, because no application offers its login server.
+    /// The balancer responds with 503 for this application, because it requires authentication by a login server at
+    /// this host name, and no application serves that name.
     NoLoginServer(AppName, scrimp_model::name::Hostname),
 }
 
@@ -679,7 +682,8 @@ pub struct KeyReport {
     pub own: Vec<KeyId>,
     /// The keys of other members, as reported in their last datagrams.
     pub members: BTreeMap<NodeId, MemberKeys>,
-    /// The former members whose keys this node no longer accepts.
+    /// The nodes that were expelled from the cluster because this node no longer accepts their encryption key or
+    /// credential.
     pub expelled: BTreeSet<NodeId>,
 }
 
@@ -688,7 +692,7 @@ pub struct KeyReport {
 pub struct MemberKeys {
     /// The key with which the other node encrypts its datagrams to this node.
     pub sealed_with: KeyId,
-    /// The keys that the other node accepts, the preferred one first.
+    /// The cluster keys with which the other node can decrypt messages, the preferred one first.
     pub opens: Vec<KeyId>,
 }
 
@@ -739,7 +743,8 @@ pub struct ConfigReport {
     /// The applications in a balancer's configuration. They are ignored, because only a backend can offer applications.
     #[serde(skip)]
     pub ignored_apps: Vec<AppName>,
-    /// Whether a balancer's configuration has a `[[use]]`. It is ignored, because only a backend opens such a port.
+    /// Whether a balancer's configuration has a `[[use]]` table, which would open a local port to an internal
+    /// application. It is ignored, because only backends support it.
     #[serde(skip)]
     pub ignores_uses: bool,
 }
@@ -756,9 +761,9 @@ pub struct InvitationReport {
 /// Counts the orders of certificates.
 #[derive(Debug, Default)]
 pub struct HttpsCounters {
-    /// Orders that have led to a certificate.
+    /// ACME orders that have led to a certificate.
     pub issued: Counter,
-    /// Orders that have failed.
+    /// ACME orders of certificates that have failed.
     pub failed: Counter,
 }
 
@@ -777,7 +782,8 @@ pub struct CertificateReport {
     pub state: CertificateState,
     /// Why port 80 does not redirect to HTTPS although there is a certificate. Set only for certificates from ACME.
     pub no_redirect: Option<String>,
-    /// Whether its private key comes from an old cluster key, which must stay in the key file until the renewal.
+    /// Whether the certificate's private key is derived from an old cluster key. That cluster key must then stay in the
+    /// key file until the certificate is renewed.
     #[serde(default)]
     pub needs_old_key: bool,
     /// Why clients reject the certificate now or soon, or why a restart would fail. Set it with
@@ -789,7 +795,8 @@ pub struct CertificateReport {
 }
 
 impl CertificateReport {
-    /// Sets the problem and its hint. The state `Waiting` then becomes `Failed`, and `Held` becomes `Overdue`.
+    /// Sets the certificate's problem and a hint on how to fix it. Also changes the state `Waiting` to `Failed`, and
+    /// `Held` to `Overdue`.
     pub fn set_problem(&mut self, text: String, remedy: Option<String>) {
         self.problem = Some(text);
         self.remedy = remedy;
@@ -827,29 +834,29 @@ pub enum CertificateState {
         #[serde(rename = "missing_reason")]
         reason: String,
     },
-    /// The name has no certificate yet, which is normal.
+    /// The domain has no certificate yet, and nothing has gone wrong so far.
     Waiting {
-        /// The reason for the wait.
+        /// Why the certificate has not been issued yet.
         #[serde(rename = "missing_reason")]
         reason: String,
     },
-    /// The name has no certificate, and has a problem.
+    /// The domain has no certificate, and a problem is reported for it.
     Failed {
         /// Why the name has no certificate.
         #[serde(rename = "missing_reason")]
         reason: String,
     },
-    /// The name has a certificate.
+    /// The domain has a certificate from ACME, and no problem is reported for it.
     Held {
         /// When it is renewed.
         renews: Time,
     },
-    /// The name has a certificate and a problem, usually a late renewal.
+    /// The domain has a certificate, but a problem is reported for it, usually a late renewal.
     Overdue {
         /// When it is or was due for renewal.
         renews: Time,
     },
-    /// The name has a certificate that this balancer lets expire.
+    /// The domain has a certificate, but this balancer will not renew it.
     NotRenewed {
         /// Why it is not renewed.
         #[serde(rename = "not_renewed_reason")]
@@ -891,7 +898,7 @@ pub struct GenerateReport {
     /// Whether the error is that nginx or HAProxy is not running.
     #[serde(skip)]
     pub is_down: bool,
-    /// Whether the file leaves out port 443, because another program listens there.
+    /// Whether the generated nginx or HAProxy configuration leaves out port 443, because another program listens there.
     #[serde(skip)]
     pub lacks_https: bool,
     /// Applications and sites that are not served although the newest configuration is in use.
@@ -902,8 +909,7 @@ pub struct GenerateReport {
     pub direct: Arc<DirectBackends>,
 }
 
-/// The passes (name and permissions) of the invited backends to which the generated configuration connects directly,
-/// without the tunnel.
+/// The credentials of the invited backends to which nginx or HAProxy connects directly, without the tunnel.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct DirectBackends {
     /// The passes (credentials) of the backends in the current generated configuration file and in the next one. `None`
@@ -996,7 +1002,7 @@ pub struct ProgramReport {
     pub next_start: Option<Time>,
     /// The step of `scrimp restart`, as a sentence. `None` if no restart is in progress.
     pub progress: Option<String>,
-    /// The release with which the program was last started. `None` if the release has no name.
+    /// The name of the release (deployed version) with which the program was last started. `None` if it has no name.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub release: Option<Release>,
     /// Whether the running process comes from a restart that failed and was not rolled back. Left out of the JSON if
@@ -1027,7 +1033,7 @@ impl ProgramReport {
 pub struct LocalAppReport {
     /// The application with its settings, as this node offers it.
     pub app: App,
-    /// The address for its health checks, if it is configured.
+    /// The IP address at which the application's health is checked, if the configuration sets one.
     pub address: Option<IpAddr>,
     /// The address at which the application was last found to listen. `None` if it was never found.
     pub location: Option<Location>,
@@ -1041,7 +1047,8 @@ pub struct LocalAppReport {
     pub since: Option<Time>,
 }
 
-/// The state of one source of service discovery: a list of backends that run no scrimp, or the containers of a backend.
+/// The state of one service discovery source: an external list of backends that do not run scrimp, or the container
+/// engine on a backend.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ListReport {
     /// The application. `None` for containers, whose labels specify their applications.

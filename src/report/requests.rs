@@ -14,13 +14,15 @@ pub struct BackendRequest {
     pub scope: Scope,
     /// The applications to drain or to offer again. Empty means all.
     pub apps: Vec<AppName>,
-    /// For a restart: the program. `None` means the only one.
+    /// For a restart: the program to restart. `None` means the node's only program.
     pub program: Option<ProgramName>,
-    /// How long to wait for the balancers or the applications.
+    /// How long to wait for the change to take effect: for the balancers to confirm it, or for the applications to
+    /// become ready.
     pub limit: Duration,
     /// For a restart: how long to monitor the responses of the new program, and roll it back if it is broken.
     pub watch: Option<Duration>,
-    /// For an undrain: whether this node's database may take over from one on a machine that is down.
+    /// For an undrain: whether the database on this node may become the primary even though the current primary's
+    /// machine is down (`--force`).
     pub is_forced: bool,
     /// Receives a sentence about the result.
     pub reply: BackendReply,
@@ -29,7 +31,8 @@ pub struct BackendRequest {
 /// The parts of a balancer that a drain applies to. A backend has only applications.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Scope {
-    /// The balancer's floating address or DNS records, and then its applications.
+    /// Drains everything: first moves the floating IP or DNS records away from the balancer, and then drains its own
+    /// applications.
     All,
     /// `apps=web` or `for=restart`: only the balancer's applications.
     Apps,
@@ -46,12 +49,14 @@ pub enum BackendError {
     /// The change is not possible, or was rolled back.
     #[error("{0}")]
     Failed(String),
-    /// The change was made, but the balancers or the applications were not ready at the deadline.
+    /// The change was made, but had not taken effect by the deadline: for example, the applications were not drained or
+    /// not ready yet.
     #[error("{0}")]
     Deadline(String),
 }
 
-/// The operation that a `BackendRequest` asks for. Balancers must confirm the resulting change of the backend.
+/// The operation that a `BackendRequest` asks for. It is complete only when the balancers have confirmed the backend's
+/// new state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum BackendAction {
     /// `POST /v1/drain`: take the applications out of use until [`BackendAction::Undrain`].
@@ -69,11 +74,13 @@ pub enum BackendAction {
 /// A command that changes the list of removed backends.
 #[derive(Debug)]
 pub enum RemovalAction {
-    /// `POST /v1/remove`: remove the backends with a name, or a reusable invitation.
+    /// `POST /v1/remove`: revoke the credentials of all backends that have the given name, or revoke the reusable
+    /// invitation with that name.
     Remove {
-        /// The name of the backends or of the invitation.
+        /// The node name of the backends to remove, or the name of the reusable invitation to revoke.
         name: NodeName,
-        /// Whether to remove the name even if the balancer has never seen a backend or invitation with it.
+        /// Whether to add `name` to the list of removed backends even if the balancer has never seen a backend or
+        /// invitation with that name.
         is_forced: bool,
     },
     /// `POST /v1/admit`: recover when the list of removed backends could not be loaded. Removes the backends with these
@@ -125,7 +132,7 @@ impl DeployStep {
     /// All steps, in their order.
     pub const ALL: [Self; 3] = [Self::Prepare, Self::Apply, Self::Finish];
 
-    /// Returns the value of `step` in the query.
+    /// Returns this step's name, as used in the query parameter `step` of `POST /v1/deploy`.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {

@@ -19,7 +19,8 @@ use socket2::{SockAddr, Socket, Type};
 /// Maximum number of file descriptors in one message. The kernel allows 253 (`SCM_MAX_FD`).
 const BATCH_MAX: usize = 128;
 
-/// Label of a message with sockets that systemd keeps open too.
+/// The byte that labels a message which passes sockets to the new process of an upgrade, if systemd keeps these sockets
+/// open too.
 const KEPT: u8 = b'k';
 
 /// Label of a message with sockets that only scrimp has open.

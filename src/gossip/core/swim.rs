@@ -28,7 +28,8 @@ pub(super) fn foca_config(has: impl Fn(Extension) -> bool) -> foca::Config {
         })
     };
 
-    // The values for disabled extensions are those of foca's preset for a local network of 50 members.
+    // A simulation can disable one of scrimp's extensions of the gossip protocol. The affected settings then get the
+    // values of foca's preset for a local network of 50 members.
     let transmissions = const { [NonZeroU8::new(6).unwrap(), NonZeroU8::new(30).unwrap()] };
     let [announce, announce_to_down] = if has(Extension::Announcements) { [5, 5] } else { [30, 65] };
 
@@ -74,7 +75,7 @@ impl Core {
         }
     }
 
-    /// Handles a packet of foca whose sender knows the id of this node.
+    /// Handles a packet of foca (the gossip library) that is addressed to this node's id.
     pub(super) fn handle_packet(&mut self, now: Instant, stamp: &Stamp, packet: &[u8]) -> Result<(), Dropped> {
         let mut updates = packet;
         let header = read_header(stamp, &mut updates)?;
@@ -127,8 +128,9 @@ impl Core {
                 self.suspicions.begin(now, member_id.node, *incarnation);
             }
 
-            // Keep only one `RemoveDown` timer for each entry of the member list. The timer runs for a day, so timers
-            // would pile up if forged updates kept replacing the entry's identity with another dead one.
+            // Keep only one `RemoveDown` timer for each entry of foca's member list. Such a timer makes foca forget a
+            // dead member after a day, so timers would pile up if forged updates kept replacing the entry with another
+            // dead identity.
             if let foca::Timer::RemoveDown(id) = &timer {
                 self.timers.cancel(|other| match other {
                     Timer::Foca(foca::Timer::RemoveDown(last)) => last.member_key() == id.member_key(),
@@ -190,7 +192,8 @@ impl Core {
 
         let mut packet = Vec::new();
         Codec.encode_header(&foca::Header { message: foca::Message::Gossip, ..*probe }, &mut packet).ok()?;
-        // The header is followed by the number of updates, here one.
+        // In foca's packet format, the header is followed by the number of member updates. This packet has one: the
+        // suspicion.
         packet.extend(1_u16.to_be_bytes());
         Codec.encode_member(suspect, &mut packet).ok()?;
         Some(packet)

@@ -66,7 +66,7 @@ pub(super) fn change_request(request: Option<&Json>, site: &Site, keys: &mut Key
 pub(super) struct Changes<'j> {
     /// Changes that Caddy applies before the backend responds. The backend's headers are added to their result.
     early: Vec<&'j Json>,
-    /// The `header_down` of the proxy, which changes the backend's headers.
+    /// The `header_down` setting of Caddy's `reverse_proxy`, which changes the headers of the backend's response.
     pub(super) of_backend: Option<&'j Json>,
     /// Changes that Caddy applies to the complete response, in reverse order.
     pub(super) deferred: Vec<&'j Json>,

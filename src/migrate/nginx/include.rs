@@ -16,7 +16,8 @@ const FILE_MARK: &str = "# configuration file ";
 /// Maximum number of directives after all includes are expanded.
 const DIRECTIVES_MAX: usize = 200_000;
 
-/// Standard files of nginx's packages and of certbot. They are known to refuse no request, so a missing one is ignored.
+/// Standard include files from nginx's packages and from certbot. They contain no access control, so an `include` of
+/// one can safely be ignored if the file is missing.
 const STANDARD_FILES: [&str; 7] = [
     "mime.types",
     "proxy_params",
@@ -270,7 +271,8 @@ fn matches(pattern: &str, name: &str) -> bool {
 mod tests {
     use super::*;
 
-    /// Expands one input. Returns its directives, each with file and line, and the findings.
+    /// Expands the `include` directives of one nginx configuration file. Returns the resulting directives, each with
+    /// file and line, and the notes for the migration report.
     fn expanded(name: &str, text: &str, file_source: &[(&str, &str)]) -> Result<(String, String), MigrateError> {
         let file_source: BTreeMap<&str, &str> = file_source.iter().copied().collect();
         let mut notes = Notes::default();

@@ -16,10 +16,10 @@ use crate::site::Site;
 #[derive(Clone)]
 pub(super) struct Scope<'a> {
     pub(super) definitions: &'a Definitions<'a>,
-    /// The number of blocks that were entered. It is 1 in `http`.
+    /// The nesting depth of the nginx block. It is 1 in `http`.
     depth: usize,
     pub(super) values: Values,
-    /// The directives that may refuse requests: all that are not known to be harmless.
+    /// The nginx directives that the migration must treat as access control, because they are not known to be harmless.
     pub(super) unknown: Vec<&'a Directive>,
     /// The `root` or `alias` directive in effect. An `alias` is paired with the path of its `location`, and a `root`
     /// with an empty path.
@@ -81,8 +81,9 @@ impl<'a> Scope<'a> {
         let mut scope = Self { depth: self.depth + 1, ..self.clone() };
         scope.values.enter(block, self.definitions);
 
-        // A block with its own `proxy_set_header` or `grpc_set_header` inherits none with that name, and `off` ends
-        // inherited access control.
+        // Apply nginx's inheritance rules. A block with its own `proxy_set_header` (or `grpc_set_header`) inherits none
+        // of the outer ones. An access control directive that is set to `off` cancels the inherited one with the same
+        // name.
         scope.request_headers.retain(|outer| !block.iter().any(|own| own.name == outer.name));
         scope
             .unknown

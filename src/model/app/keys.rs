@@ -6,20 +6,23 @@ use std::collections::BTreeSet;
 use super::encoding::{Field, HTTP};
 use super::{AppSettings, FixedHeader, Rule};
 
-/// A key of an application or a rule that the proxy, nginx or HAProxy has to apply.
+/// The name of a setting of an application or of one of its rules, such as `max-body`. Whatever serves the clients has
+/// to implement it: scrimp's proxy, nginx or HAProxy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct AppKey {
     /// The key as it is written in a file, such as `max-body`.
     pub name: &'static str,
-    /// Whether the application must not be served unless the key is applied. This is true for `users`, for example.
+    /// Whether the application must not be served by a proxy that cannot apply this setting. An example is `users`
+    /// (password protection).
     pub is_required: bool,
 }
 
 impl AppKey {
-    /// A pseudo key for the entries of `headers` that begin with `+`, which add a value instead of replacing it.
+    /// A pseudo setting that stands for those entries of the `headers` setting that begin with `+`. They add a header
+    /// value instead of replacing it.
     const ADDED_HEADERS: Self = Self { name: "+headers", is_required: false };
 
-    /// Returns all keys.
+    /// Returns the keys of all settings that a proxy may have to apply for an application or its rules.
     #[must_use]
     pub fn all() -> BTreeSet<Self> {
         let mut settings = AppSettings::default();
@@ -33,9 +36,9 @@ impl AppKey {
 }
 
 impl AppSettings {
-    /// Returns the setting keys that the application or one of its rules uses, except those that are `"off"`. A key in
-    /// a rule, such as `exact`, is marked `is_required` only if ignoring that whole rule would expose something
-    /// protected or cause a wrong response.
+    /// Returns the keys of the settings that the application or one of its rules uses, except those set to `"off"`. A
+    /// setting in a rule is marked `is_required` (no serving without it) only if ignoring the whole rule would expose
+    /// something protected or cause a wrong response.
     #[must_use]
     pub fn keys(&self) -> BTreeSet<AppKey> {
         let keys_of = |fields: Vec<Field<'_>>| -> BTreeSet<AppKey> {

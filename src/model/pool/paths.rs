@@ -1,4 +1,4 @@
-//! Chooses the path to each application: direct, in clear text, or through the tunnel.
+//! Chooses how a balancer reaches each application: directly (in clear text), or through the encrypted tunnel.
 //!
 //! The path is direct only if all of this holds:
 //!
@@ -7,9 +7,9 @@
 //! - The backend is not behind NAT, and the application listens at its address.
 //! - No probe has found that the direct connect fails while the tunnel works.
 //!
-//! A failing tunnel never makes a path direct. Listed backends have no tunnel. A balancer reaches its own applications
-//! directly, with two exceptions: a Unix socket, and TCP or UDP at a loopback address. Such a program may trust every
-//! client at 127.0.0.1, so its connections go through the tunnel, which connects from 127.0.0.2.
+//! A failing tunnel never makes a path direct. Backends from service discovery have no tunnel. A balancer reaches its
+//! own applications directly, with two exceptions: a Unix socket, and TCP or UDP at a loopback address. Such a program
+//! may trust every client at 127.0.0.1, so its connections go through the tunnel, which connects from 127.0.0.2.
 
 use std::collections::{HashMap, HashSet};
 use std::net::{IpAddr, SocketAddr};
@@ -25,10 +25,10 @@ use crate::name::{AppName, Port};
 use crate::pass::PassDigest;
 use crate::tunnel::{LocalAddress, SOCKET_PORT, TunnelTarget, alias_port};
 
-/// The kind of path to an endpoint.
+/// How a balancer connects to an application on a backend: directly or through the tunnel, and why.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Path {
-    /// The balancer connects to the application.
+    /// The balancer connects directly to the application's address, without the tunnel.
     Direct {
         /// The tunnel to try if the direct connect fails. `None` while the node has no tunnel.
         fallback: Option<Arc<TunnelTarget>>,
@@ -36,17 +36,18 @@ pub enum Path {
     /// A direct connection without TLS, to a backend from service discovery that is outside the networks in which
     /// `lb.direct` allows clear text.
     Unencrypted,
-    /// The tunnel, because the direct connect fails, most likely at a firewall. The path becomes direct again when a
-    /// probe succeeds.
+    /// The balancer uses the tunnel because direct connections fail, most likely at a firewall. It connects directly
+    /// again when a probe succeeds.
     Blocked,
     /// The tunnel, because the direct path is not allowed or not possible.
     Tunnel {
-        /// Whether the application would be open to the internet if it accepted connections at its node's address.
+        /// Whether the backend has a public IP address. The balancer then probes the application's port there, to warn
+        /// the user if it is open to the internet.
         is_public: bool,
     },
 }
 
-/// The address of each offered application that has an endpoint.
+/// The address at which the balancer reaches each offered application, by node, application name and offered port.
 pub type Addresses = HashMap<(NodeId, AppName, Port), SocketAddr>;
 
 /// How this balancer reaches one application: the address to connect to, and the kind of path.
@@ -132,12 +133,13 @@ impl<'a> Paths<'a> {
         Ok(Some(Way { address, tunnel: Some(target), path }))
     }
 
-    /// Returns the way to a backend from service discovery.
+    /// Returns how to reach a backend that comes from service discovery. The connection is always direct, and is marked
+    /// `Unencrypted` if it sends clear text over an untrusted network.
     pub(super) fn listed(&self, map: &ClusterMap<'_>, app: &App, destination: Destination) -> Way {
         let address = destination.address();
         let ip = address.ip().to_canonical();
 
-        // A TCP application with a domain is routed by SNI, so its clients already speak TLS with it.
+        // A TCP application with a domain is routed by SNI, so its traffic is already encrypted by the client's TLS.
         let has_tls = app.protocol.is_tls() || (app.protocol == Protocol::Tcp && !app.domains.is_empty());
         let is_safe = has_tls || ip.is_loopback() || map.is_here(ip) || self.allows_clear_text(ip);
         Way { address, tunnel: None, path: if is_safe { Path::Direct { fallback: None } } else { Path::Unencrypted } }
@@ -148,7 +150,8 @@ impl<'a> Paths<'a> {
         self.inputs.tunnels.contains(&target.node)
     }
 
-    /// Returns the address of an application of this balancer, or `None` if it needs the tunnel.
+    /// Returns the address at which this balancer connects directly to an application that it offers itself, or `None`
+    /// if the application must be reached through the tunnel.
     fn own_address(&self, me: &Member, app: &App, advertised: SocketAddr) -> Option<SocketAddr> {
         if !app.settings.is_local_only && !me.is_behind_nat {
             return Some(advertised);

@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 
 use super::check::{Offered, Reached};
 
-/// Maximum number of [`Absent`] members in a handover.
+/// Maximum number of [`Absent`] members that the old process of an upgrade passes to the new one.
 const ABSENT_MAX: usize = 256;
 
 /// The state of the node, as the old process knows it. It is passed directly, because the state directory may be full
@@ -27,7 +27,8 @@ const ABSENT_MAX: usize = 256;
 pub(crate) struct OldNode {
     /// When the node started: the start of its first process, before all upgrades.
     pub(crate) started: Option<SystemTime>,
-    /// The addresses of the balancers, followed by those of the backends whose offer the old process has.
+    /// The gossip addresses of the other active members: first the balancers, then the backends whose offers the old
+    /// process has received. The new process uses them as seeds, and waits for these members.
     pub(crate) members: Vec<SocketAddr>,
     #[serde(with = "wire::parts")]
     pub(crate) absent: Vec<Absent>,
@@ -35,17 +36,20 @@ pub(crate) struct OldNode {
     pub(crate) drained: Option<Vec<AppName>>,
     /// The progress of `scrimp drain` on the balancer itself.
     pub(crate) drain: Option<Drain>,
-    /// The state that the old process has shared with the other balancers.
+    /// The status that this balancer has shared with the other balancers before the upgrade, such as its readiness.
     pub(crate) state: BalancerState,
     pub(crate) removals: Option<StoredRemovals>,
-    /// The known routes, in the format of [`Pools::known_routes`](scrimp_model::pool::Pools::known_routes).
+    /// The routes that members offer and the state of each database's primary election, serialized by
+    /// [`Pools::known_routes`](scrimp_model::pool::Pools::known_routes).
     pub(crate) routes: String,
     /// The certificates from ACME, as the JSON of [`Inbox::to_json`](scrimp_acme::Inbox::to_json).
     pub(crate) certificates: Option<String>,
     pub(crate) programs: Handover,
-    /// The applications that the old process of a balancer reaches. The upgrade fails unless the new one does too.
+    /// The applications that this balancer could reach before the upgrade. The upgrade fails unless the new process
+    /// reaches them too.
     pub(crate) reached: Reached,
-    /// The applications that the old process of a backend serves. The upgrade fails unless the new one does too.
+    /// The applications that this backend served before the upgrade. The upgrade fails unless the new process serves
+    /// them too.
     pub(crate) offered: Offered,
 }
 

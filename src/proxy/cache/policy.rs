@@ -65,7 +65,7 @@ pub(crate) type RequestHeader<'a> = (&'a [u8], &'a [u8]);
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Personal<'a> {
     Header(&'a [u8]),
-    /// The request differs from an anonymous one only by its cookies.
+    /// The name of a cookie that may make the response personal. No other header of the request prevents caching.
     Cookie(&'a [u8]),
 }
 
@@ -235,7 +235,7 @@ fn refusal(head: &ResponseHead<'_, '_>, lifetime: Option<Duration>, vary: &[Box<
     refusals.into_iter().find(|(_, applies)| *applies).map(|(reason, _)| reason)
 }
 
-/// The directives of `Cache-Control` that allow storing.
+/// The parsed `Cache-Control` directives of a response that may be cached.
 #[derive(Default)]
 struct Directives {
     max_age: Option<Duration>,

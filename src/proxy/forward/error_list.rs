@@ -46,8 +46,8 @@ impl Client {
 }
 
 impl FailedAttempt {
-    /// Returns the entry for `scrimp errors` to record if a retry of the request succeeds. `None` if the backend is not
-    /// to blame for this failed attempt.
+    /// Describes this failed attempt as an entry for `scrimp errors`, which the caller records if a retry succeeds.
+    /// Returns `None` if the backend is not to blame for the failure.
     #[cold]
     pub(super) fn entry(&self, request: &Request) -> Option<Box<FailedRequest>> {
         Some(Box::new(entry(request, &self.backend.app, Some(&self.backend), self.status()?)))

@@ -23,15 +23,17 @@ use crate::forward::{challenge, route};
 use crate::http::request::Request;
 use crate::shared::Shared;
 
-/// How often a held request looks for a backend, while fewer than [`REQUESTS_PER_INTERVAL`] are held.
+/// How often a request that waits for an available backend checks for one, while fewer than [`REQUESTS_PER_INTERVAL`]
+/// requests are waiting.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The interval grows by [`POLL_INTERVAL`] for each multiple of this many held requests.
+/// Requests that wait for a backend poll less often when there are many: their polling interval grows by
+/// [`POLL_INTERVAL`] for each multiple of this many waiting requests.
 const REQUESTS_PER_INTERVAL: usize = 2000;
 
-/// How long a GET or HEAD without a visitor's cookie (the second rank) waits before it gets the waiting page. This
-/// applies only from the first timeout in the queue until the queue is empty. At other times, the request waits for all
-/// of `lb.hold`.
+/// How long a low-priority GET or HEAD (one without a visitor cookie) waits in an overloaded queue before it gets the
+/// waiting page. The queue counts as overloaded from its first timeout until it is empty. At other times, the request
+/// waits for the full `lb.hold` timeout.
 const SECOND_RANK_WAIT: Duration = Duration::from_secs(1);
 
 /// A request that waits for a backend. It counts in `Shared::held_requests` until this is dropped.
@@ -39,7 +41,8 @@ pub(crate) struct Hold {
     shared: Arc<Shared>,
     /// When the wait times out, and the client gets an error.
     until: Instant,
-    /// When the request was put in the second rank, behind those with a visitor's cookie. `None` in the first rank.
+    /// When the request got low priority in the queue, because it lacks the cookie of a returning visitor. `None` at
+    /// normal priority.
     second_since: Option<Instant>,
 }
 
@@ -55,7 +58,8 @@ pub(crate) enum HoldEnd {
 }
 
 impl Hold {
-    /// Begins to hold a request for `lb.hold`, at most until `deadline`. Returns `None` if `lb.hold` is 0.
+    /// Starts a request's wait for an available backend. The wait may last as long as the setting `lb.hold`, but at
+    /// most until `deadline`. Returns `None` if `lb.hold` is 0.
     pub(crate) fn begin(client: &Client, request: &mut Request, deadline: Option<Instant>) -> Option<Self> {
         if client.config.hold.is_zero() {
             return None;
@@ -165,7 +169,8 @@ fn shed_second_rank(client: &Client, request: &Request, since: Instant, queued: 
     }
 }
 
-/// Counts a request that got no backend as turned away, if all backends are at their connection limit.
+/// Counts a request that got no backend in its application's number of rejected requests, but only if all backends are
+/// at their connection limit.
 pub(super) fn record_if_full(client: &Client, request: &Request) {
     let pool = route::current_pool(client, request).filter(|pool| pool.are_backends_full());
     if let Some(app) = pool.as_ref().and_then(|pool| pool.limited_app(&[])) {

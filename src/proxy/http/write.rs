@@ -150,7 +150,7 @@ pub(crate) struct Written {
     pub(crate) authenticates_connection: bool,
     /// Whether the client expects a streaming response: it makes a gRPC call, or accepts Server-Sent Events.
     pub(crate) expects_stream: bool,
-    /// Whether a trusted proxy has sent an identity header.
+    /// Whether a trusted proxy has sent a header that identifies a logged-in user, such as `X-Forwarded-User`.
     pub(crate) has_identity: bool,
 }
 
@@ -546,7 +546,8 @@ mod tests {
     use crate::http::headers::Headers;
     use crate::settings::Limits;
 
-    /// Returns the lines that follow `host` in the head for a backend.
+    /// Rewrites a request with the header lines `fields` as the proxy would for a backend, and returns the resulting
+    /// lines after `host`.
     fn written(fields: &str, is_trusted: bool) -> String {
         let limits = Limits { header_bytes: 8000, target_bytes: 100, ..Limits::default() };
         let text = format!("POST http://a?q HTTP/1.1\r\nHost: a\r\n{fields}\r\n\r\n");

@@ -1,4 +1,5 @@
-//! The key `users`: HTTP basic authentication (RFC 7617). `limit::logins` verifies the passwords.
+//! HTTP basic authentication (RFC 7617) for applications with the setting `users`. `limit::logins` verifies the
+//! passwords.
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use scrimp_model::app::User;
@@ -17,7 +18,7 @@ const AUTHORIZATION: &str = "authorization";
 const ENCODED_BYTES_MAX: usize = 1024;
 
 /// Responds with status 401, unless the request has a user's valid password. The backend then gets the user's name in
-/// place of the password. `earlier` is the user that a previous route of this request has verified.
+/// place of the password. `earlier` is the user who was already authenticated, if this request has been routed before.
 pub(super) async fn apply(route: &RouteContext<'_>, request: &mut Request, earlier: Option<User>) -> Verdict {
     let Some(users) = &route.found.guard.users else {
         // Remove the user header on unprotected paths too. A trusted proxy may pass on a forged one from its client,

@@ -1,4 +1,5 @@
-//! Watches the limits that clients share, and reports a problem while clients are evicted.
+//! Monitors the proxy's memory budget and connection limits, and reports a problem in the status while clients are
+//! evicted because of them.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -17,13 +18,13 @@ const MEMORY_SHORT: Kind = Kind::new("memory-short", Alerting::Local("memory"));
 /// The problem that clients need more connections or TLS handshakes than the limits allow.
 const CONNECTIONS_SHORT: Kind = Kind::new("connections-short", Alerting::Local("connections"));
 
-/// How often the limits are checked.
+/// How often the memory budget and the connection limits are checked.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How long a problem stays after the last eviction.
+/// How long the status keeps reporting a shortage of memory or connections after the last client was evicted.
 const PROBLEM_STAYS: Duration = Duration::from_secs(10);
 
-/// Checks the limits until the proxy stops.
+/// Periodically enforces the memory budget and reports shortages of memory or connections, until the proxy stops.
 pub(crate) async fn run(shared: Arc<Shared>) {
     let memory = &shared.memory;
     let mut crowding = Crowding::default();

@@ -39,7 +39,8 @@ use crate::store::{FirstRead, StoreState};
 /// the balancer that could supply a newer list may be gone for good.
 const OUTDATED_MAX: Duration = Duration::from_secs(3600);
 
-/// Invited backends get no requests, because this balancer cannot tell whether they were removed.
+/// The problem that invited backends get no requests, because this balancer has not loaded the list of removed backends
+/// and so cannot tell which of them are on it.
 const UNKNOWN: Kind = Kind::new("removals-unknown", Alerting::Local("removals"));
 
 /// Invited backends get requests, although this balancer may have missed their removal.
@@ -88,7 +89,7 @@ struct Wait {
     fixed_seeds: Vec<String>,
     /// Whether this node knew another balancer before it was restarted.
     knew_peer: bool,
-    /// The list of removals in the state directory, as it was at the start.
+    /// The list of removed backends that was saved in the state directory, as it was at startup.
     saved: Stored<Removals>,
     removals: watch::Receiver<Arc<Removals>>,
 }
@@ -122,8 +123,8 @@ impl Wait {
             let seed_stores = &stores[1..];
             let other_seeds = other_seeds(&self.fixed_seeds, &self.seeds.get_and_update(), &members);
 
-            // Never reset this flag. Otherwise deleting an unreadable list of removed backends from a store would
-            // readmit the backends on it.
+            // Never reset `has_unreadable`. Otherwise deleting an unreadable list of removed backends from a seed store
+            // would readmit the backends on it.
             has_unreadable |= seed_stores.iter().any(|store| matches!(store.content, Stored::Unreadable(_)));
 
             let copy = match self.saved {
@@ -167,9 +168,9 @@ impl Wait {
         }
     }
 
-    /// Summarizes the first attempts to read the list of removed backends from the seed stores. If any copy of that
-    /// list was unreadable, a store with an empty or missing list counts as failed, because it cannot replace that
-    /// copy.
+    /// Combines the results of each seed store's first read of the list of removed backends. `has_unreadable` says that
+    /// some copy of that list was unreadable. A store with an empty or missing list then counts as failed, because it
+    /// cannot tell which backends that copy listed.
     fn state_of_stores(&self, seed_stores: &[StoreState<Arc<Removals>>], has_unreadable: bool) -> Option<FirstRead> {
         let has_removals = |store: &StoreState<_>| store.content == Stored::Read(()) && !self.removals.get().is_empty();
         let read = |store: &StoreState<_>| match store.first_read {
@@ -181,8 +182,8 @@ impl Wait {
         combine(&reads)
     }
 
-    /// Reports [`OUTDATED`] until a seed store or another balancer was read, or [`OUTDATED_MAX`] has passed since the
-    /// start.
+    /// Reports that the list of removed backends may be [`OUTDATED`], until a copy was read from a seed store or
+    /// another balancer, or [`OUTDATED_MAX`] has passed since the start.
     async fn report_while_outdated(&mut self) {
         let deadline = self.began + OUTDATED_MAX;
         while Instant::now() < deadline {

@@ -22,7 +22,7 @@ const JOURNAL: &str = "/run/systemd/journal/stdout";
 /// Number of bytes that are kept from the end of a program's output.
 const BYTES_MAX: usize = 4096;
 
-/// Maximum number of output lines in the message about a failed restart.
+/// Maximum number of lines of a program's output that the error message about a failed restart quotes.
 const LINES_MAX: usize = 20;
 
 /// Size of the copy buffer: the default capacity of a pipe on Linux. One read can then empty the pipe, and does not
@@ -32,7 +32,8 @@ const PIPE_BYTES: usize = 64 * 1024;
 /// The most recent output of a program.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Output {
-    /// The last bytes. Each copying thread holds a reference, so the reference count shows whether one still runs.
+    /// The last bytes that the program has written. Each thread that copies its output holds a reference, so the
+    /// reference count shows whether such a thread still runs.
     tail: Arc<Mutex<VecDeque<u8>>>,
 }
 

@@ -29,8 +29,9 @@ const ACK_TIMEOUT_MAX: Duration = Duration::from_secs(2);
 /// behind that data.
 const ACK_TIMEOUT_BEHIND_DATA: Duration = Duration::from_secs(4);
 
-/// An idle spare is closed if the backend acknowledges nothing for this time. The balancer thus notices a blocked
-/// tunnel even without clients. Closing an idle spare fails no request, so the timeout can be short.
+/// An idle tunnel connection is closed if the backend acknowledges no keepalive probe for this time. The balancer thus
+/// notices a blocked tunnel even without clients. Closing an idle connection fails no request, so the timeout can be
+/// short.
 const SPARE_SILENCE_MAX: Duration = Duration::from_secs(11);
 const SPARE_KEEPALIVE: TcpKeepalive =
     TcpKeepalive::new().with_time(Duration::from_secs(6)).with_interval(Duration::from_secs(1));

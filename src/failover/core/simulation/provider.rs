@@ -47,7 +47,7 @@ pub(super) struct Fate {
     pub(super) applied: Option<u64>,
     /// When the caller gets the result.
     pub(super) responded: u64,
-    /// A result that the caller gets instead of the real one.
+    /// An injected result that the caller gets instead of the simulated provider's real one.
     pub(super) faked_result: Option<Result<Reply, ProviderError>>,
 }
 
@@ -82,7 +82,7 @@ impl Health {
     }
 }
 
-/// The machine that makes a call.
+/// The machine that calls the simulated provider's API.
 #[derive(Debug)]
 pub(super) struct Caller {
     pub(super) machine: MachineId,

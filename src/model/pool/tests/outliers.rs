@@ -18,7 +18,7 @@ fn pool_with(nodes: &[Node], findings: Findings) -> Arc<Pool> {
     Arc::clone(&next_with(&Pools::default(), nodes, &inputs).routes[0].pool)
 }
 
-/// Returns the pool in which the first backends are outliers.
+/// Returns a pool of `nodes` whose first backends are flagged as outliers, one for each entry of `severities`.
 fn with_outliers(nodes: &[Node], severities: &[Severity]) -> Arc<Pool> {
     let outlier = |severity: &Severity| Outlier { severity: *severity, since: Instant::now(), reason: String::new() };
     pool_with(
