@@ -15,7 +15,7 @@ pub(super) struct DomainCheck {
     pub(super) probes: Vec<(IpAddr, ProbeResult)>,
     /// Why the name could not be resolved.
     pub(super) dns_error: Option<String>,
-    /// Whether the TXT record that a wildcard needs is missing.
+    /// Whether the name is a wildcard, and the DNS lacks the TXT record that authorizes its certificate.
     pub(super) lacks_record: bool,
     /// Whether the CA validates the name through a zone of `[lb.dns]`. The name then needs no address, and `probes` is
     /// empty.
@@ -29,18 +29,20 @@ pub(super) struct History {
     /// Whether the checks that the domain points to this cluster have failed for long enough to switch to `dns-01`: for
     /// 3 s, or for up to an hour if the name still has a valid certificate.
     pub(super) is_failure_lasting: bool,
-    /// Whether the DNS provider did not fail in the last attempt.
+    /// Whether the DNS provider can be used for `dns-01`. `false` if it failed in the last attempt to get the
+    /// certificate.
     pub(super) is_provider_usable: bool,
 }
 
-/// The result of probing one address with a made-up challenge.
+/// The result of requesting a made-up ACME challenge from one address of a domain name, to see whether it leads to this
+/// cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum ProbeResult {
     /// A balancer of this cluster has responded.
     Ours,
     /// A balancer of this cluster has responded over TLS, but not on port 80.
     OursOverTls,
-    /// Another server has responded, with this HTTP status.
+    /// A server that is not a balancer of this cluster has responded, with this HTTP status.
     Other(u16),
     /// The connection or the request failed, for this reason.
     Unreachable(String),
@@ -49,9 +51,9 @@ pub(super) enum ProbeResult {
 }
 
 impl DomainCheck {
-    /// Whether the CA can validate the name: either it uses `dns-01`, or it points only to this cluster and has the TXT
-    /// record that a wildcard needs. An unreachable address does not prevent that, because the CA may choose another
-    /// one.
+    /// Whether the CA can validate the domain name. It can if the name uses `dns-01`. Otherwise the name must point
+    /// only to this cluster, and a wildcard also needs the TXT record that authorizes its certificate. An unreachable
+    /// address is tolerated, because the CA may choose another one.
     pub(super) fn is_ready(&self) -> bool {
         let is_wrong = |result: &ProbeResult| matches!(result, ProbeResult::Other(_) | ProbeResult::Private);
         let points_here = self.reaches_us() && !self.probes.iter().any(|(_, result)| is_wrong(result));
@@ -68,7 +70,8 @@ impl DomainCheck {
         self.probes.iter().any(|(_, result)| matches!(result, ProbeResult::Ours | ProbeResult::OursOverTls))
     }
 
-    /// Whether the order must use TLS-ALPN-01, because port 80 is closed.
+    /// Whether the certificate order must use the TLS-ALPN-01 challenge, because an address of the name responds only
+    /// over TLS and not on port 80.
     pub(super) fn needs_tls(&self) -> bool {
         self.probes.iter().any(|(_, result)| *result == ProbeResult::OursOverTls)
     }

@@ -28,8 +28,8 @@ impl Reason {
         report.set_problem(self.text.to_string(), self.remedy.clone().map(String::from));
     }
 
-    /// Shows `EFFECT: REASON` as the problem in a certificate's status report. If the report's state is `Failed`, this
-    /// also becomes the reason of that state.
+    /// Shows this reason in a certificate's status report, as the problem `EFFECT: REASON`. `effect` is what the reason
+    /// causes. If the report's state is `Failed`, also replaces the reason of that state.
     pub(super) fn set_cause_of(&self, effect: &str, report: &mut CertificateReport) {
         report.set_problem(format!("{effect}: {}", self.text), self.remedy.clone().map(String::from));
         if let CertificateState::Failed { reason } = &mut report.state {
@@ -38,7 +38,7 @@ impl Reason {
     }
 }
 
-/// Joins the message and the hint as `scrimp status` does for a problem.
+/// Formats the message and its suggested fix in the same way as `scrimp status` formats a problem.
 impl fmt::Display for Reason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.remedy {

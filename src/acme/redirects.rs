@@ -18,7 +18,7 @@ use crate::reason::Reason;
 /// certificates has priority.
 const CHECKS_MAX: usize = 2;
 
-/// Backoff between the checks of a name until the first success.
+/// Backoff between the HTTPS checks of a domain name, until one succeeds.
 const CHECK_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(60));
 
 /// Time between two checks after a success. The checks continue because the name may later point to a CDN that uses
@@ -50,7 +50,8 @@ pub(super) enum TlsCheck {
     Closed(Reason),
 }
 
-/// The HTTPS checks of the names whose certificate every balancer has. They decide which names port 80 redirects.
+/// Decides which domain names port 80 redirects to HTTPS. It tracks a check of port 443 for each name whose certificate
+/// every balancer has.
 #[derive(Debug, Default)]
 pub(super) struct Redirects {
     names: BTreeMap<CertificateName, Check>,
@@ -60,16 +61,16 @@ pub(super) struct Redirects {
 struct Check {
     /// The last confirmed result. Port 80 redirects the name to HTTPS only while this is `Secure`.
     result: TlsCheck,
-    /// Number of checks since the last success.
+    /// Number of HTTPS checks of this domain name since the last successful one.
     failures: u32,
     next_at: Instant,
     is_running: bool,
 }
 
 impl Redirects {
-    /// Starts checking HTTPS for the names in `everywhere`, whose certificate every balancer has. A name stays as long
-    /// as this balancer has its certificate, even if it drops out of `everywhere`: that happens briefly whenever
-    /// another balancer starts without the certificate.
+    /// Starts checking HTTPS for the domain names in `everywhere`: those whose certificate every balancer has. Checks
+    /// of a name continue as long as this balancer has its certificate, because names briefly drop out of `everywhere`
+    /// whenever another balancer starts without their certificates.
     pub(super) fn set_names(
         &mut self,
         everywhere: Vec<CertificateName>,
@@ -101,7 +102,8 @@ impl Redirects {
         due.into_iter().take(free).map(start).collect()
     }
 
-    /// Returns when [`Redirects::start`] must be called again at the latest.
+    /// Returns when the next HTTPS check is due, so that the caller runs [`Redirects::start`] by then. `None` if no
+    /// check can start.
     pub(super) fn due(&self) -> Option<Instant> {
         let is_full = self.names.values().filter(|check| check.is_running).count() >= CHECKS_MAX;
         self.names.values().filter(|check| !check.is_running && !is_full).map(|check| check.next_at).min()

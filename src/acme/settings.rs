@@ -18,7 +18,7 @@ pub struct Settings {
     pub authority: Authority,
     /// The credentials for external account binding (EAB), if the CA requires it.
     pub binding: Option<Binding>,
-    /// The file with the credentials for `binding`.
+    /// The file that holds the credentials for external account binding (EAB).
     pub binding_file: Option<PathBuf>,
     /// The domains whose applications may respond to ACME challenges themselves.
     pub pass_challenges: Vec<DomainPattern>,
@@ -30,7 +30,7 @@ pub enum Mode {
     /// Get certificates only if the cluster may be reachable from the internet. In generate mode, also require the
     /// built-in nginx or HAProxy template, because a custom one may not serve HTTPS.
     Auto,
-    /// Always.
+    /// Always get certificates automatically.
     On,
 }
 

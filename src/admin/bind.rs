@@ -55,7 +55,7 @@ pub enum AdminError {
     },
 }
 
-/// One bound address.
+/// A listening socket of the admin server.
 #[derive(Debug)]
 pub(super) enum Listener {
     Unix { listener: UnixListener, address: AdminAddr, file: SocketFile },

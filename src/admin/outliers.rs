@@ -10,10 +10,10 @@ use scrimp_report::problem::{Alerting, Board, Kind, Problem};
 
 use crate::problems::sites::Site;
 
-/// The problem that a backend fails requests which the other backends serve.
+/// The kind of status problem for a backend that fails requests which the other backends serve successfully.
 const BACKEND_ERRORS: Kind = Kind::new("backend-errors", Alerting::Shared("backend"));
 
-/// Sets a problem for each backend that outlier detection has proven to be broken.
+/// Reports a problem in the status for each backend that outlier detection has proven to be broken.
 pub(super) fn set_problems(board: &Board, pools: &Pools, sites: &[Site<'_>]) {
     let in_use = pools.all_pools().flat_map(|pool| pool.all_backends());
     let in_use: BTreeSet<(&AppName, SocketAddr)> = in_use.map(|backend| (&backend.app, backend.address)).collect();

@@ -75,7 +75,8 @@ pub(super) async fn run(args: &args::Join) -> Result<(), ExitReason> {
     services::start(&setup, &ports::to_open(&setup)).await
 }
 
-/// Checks that the invitation allows the internal applications of this machine, and that their ports are free.
+/// Checks that the invitation allows the internal applications (such as databases) that this machine offers or uses,
+/// and that the local ports for those it uses are free.
 fn check_internal(given: &Config, invitation: &Invitation, role: Role) -> Result<(), ExitReason> {
     let permissions = invitation.permissions().cloned().unwrap_or_default();
     let invalid = |reason: String| ExitReason::Invalid(format!("{reason}. The invitation was not used"));
@@ -106,12 +107,13 @@ fn check_internal(given: &Config, invitation: &Invitation, role: Role) -> Result
     }
 }
 
-/// Describes a backend's name, and what it may offer and use.
+/// Returns a sentence for the user with the backend's name and the permissions that its credential `pass` grants.
 fn describe(pass: &Pass) -> String {
     format!("This machine is the backend {}, and {}.", pass.node.name, pass.permissions)
 }
 
-/// Prints the settings that the user must copy by hand. Fails if the balancer cannot start without them.
+/// Prints the settings that an invitation cannot carry, which the user must copy from another balancer. Fails if the
+/// new balancer's configuration is invalid without them.
 fn report_missing_settings(keys: &[&str]) -> Result<(), ExitReason> {
     if keys.is_empty() {
         return Ok(());

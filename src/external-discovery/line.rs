@@ -10,7 +10,7 @@ use scrimp_model::Failure;
 use scrimp_model::name::{Host, Hostname, Port, Weight};
 use scrimp_model::redact;
 
-/// Maximum number of backends in a list.
+/// Maximum number of backends in a list from a discovery source, such as a file or a service registry.
 pub(super) const LINES_MAX: usize = 1024;
 
 /// Maximum number of characters of an invalid line that an error message quotes.

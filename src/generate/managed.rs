@@ -98,7 +98,7 @@ impl CertificateDirectory {
         self.0.join(format!("{:.200}-{leaf_hash}.pem", name.to_string().replace([':', '*'], "_")))
     }
 
-    /// Removes the files that `acme` does not need.
+    /// Deletes the files in this directory that belong to no certificate in `acme`, except the placeholder certificate.
     pub(super) fn tidy(&self, acme: &AcmeCertificates) {
         let used: BTreeSet<&Path> = acme.certificates.iter().map(|one| one.files.chain.as_path()).collect();
         for entry in fs::read_dir(&self.0).into_iter().flatten().flatten() {

@@ -32,7 +32,8 @@ pub(crate) fn is_forgeable(route: &Route, pools: &Pools) -> bool {
     }
     let Some(clients) = &route.pool.settings.root.clients else { return false };
 
-    // There is nothing to bypass if `clients` admits this machine anyway.
+    // A local user gains nothing by forging datagrams if the `clients` restriction already admits this machine's
+    // addresses.
     let mut own_addresses = pools.own_address.into_iter().chain([Ipv4Addr::LOCALHOST.into()]);
     !own_addresses.any(|ip| pools.list_admits(clients, ip))
 }
@@ -49,8 +50,8 @@ fn forgeable_warning(route: &Route) -> Failure {
     )
 }
 
-/// Returns the warnings about all that the template does not serve as configured. `routes` are the routes in `model`,
-/// and `forgeable` the routes that were left out because of [`is_forgeable`].
+/// Returns a warning for each way in which the nginx or HAProxy template does not serve the applications as configured.
+/// `routes` are the routes in `model`, and `forgeable` the routes that were left out because of [`is_forgeable`].
 pub(crate) fn warnings(
     source: &TemplateSource,
     declaration: &Declaration,
@@ -58,13 +59,14 @@ pub(crate) fn warnings(
     routes: &[&Route],
     forgeable: &[&Route],
 ) -> Vec<Failure> {
-    // Skip transports that the template does not serve: another balancer may serve them.
+    // Do not warn about routes whose transport, such as UDP, the template does not support: another balancer may serve
+    // them.
     let mut missing: BTreeMap<&AppName, BTreeSet<AppKey>> = BTreeMap::new();
     for route in routes.iter().filter(|route| declaration.serves(route.transport)) {
         missing.entry(&route.pool.app).or_default().extend(declaration.missing_keys(route));
     }
 
-    // Put applications that are not served at all first, because the list may be truncated.
+    // Warn first about applications that are not served at all, because the list of warnings may be truncated.
     let mut warnings: Vec<Failure> = missing.iter().filter_map(|(app, keys)| closed(source, app, keys)).collect();
     if declaration.serves(Transport::Udp) {
         warnings.extend(forgeable.iter().copied().map(forgeable_warning));
@@ -141,7 +143,7 @@ pub fn caveats(source: &TemplateSource) -> &'static [&'static str] {
     }
 }
 
-/// Returns the warnings for the rules of all pools, each one once.
+/// Calls `warnings` for each path rule of each pool, and returns the results without duplicates.
 fn of_rules(model: &Model, warnings: fn(&PoolModel, &RuleModel) -> Vec<Failure>) -> BTreeSet<Failure> {
     model.all_pools().flat_map(|pool| pool.settings.rules.iter().flat_map(move |rule| warnings(pool, rule))).collect()
 }

@@ -72,7 +72,7 @@ impl Program {
         Self::Nginx(Nginx::of(reload))
     }
 
-    /// Returns the name for messages.
+    /// Returns `nginx` or `HAProxy`, for use in messages.
     #[must_use]
     pub fn name(&self) -> &'static str {
         match self {
@@ -147,15 +147,16 @@ pub struct Workers {
 }
 
 impl Workers {
-    /// Returns the running workers, or `None` if there are none.
+    /// Returns the program's worker processes that accept new clients, or `None` if there are none.
     #[must_use]
     pub fn running(program: &Program) -> Option<Self> {
         let pids = program.workers(Generation::Current);
         (!pids.is_empty()).then(|| Self { program: program.clone(), pids })
     }
 
-    /// Waits until the program has a new worker, then drops the workers of masters that were not reloaded from this
-    /// snapshot. `check` is how long the configuration check took; loading the configuration takes about as long.
+    /// Waits until the program has a worker that is not in this snapshot, which shows that a reload has succeeded. Then
+    /// keeps in the snapshot only the workers whose master process has started a new one. `check` is how long the
+    /// configuration check took; loading the configuration takes about as long.
     ///
     /// # Errors
     /// If no new worker appears within 5 s plus three times `check`. The message is for the administrator.
@@ -237,9 +238,9 @@ impl Nginx {
         [&self.directives, &text].into_iter().find_map(|text| include::main_setting(text, name)).map(str::to_owned)
     }
 
-    /// Returns the workers of one generation whose master is the process in the pid file. If the pid file does not lead
-    /// to a master, for example because nginx was built with other paths, every master of root or of scrimp's user
-    /// counts.
+    /// Returns the worker processes of one generation whose master process is the one in the pid file. If the pid file
+    /// leads to no master, for example because nginx was built with other paths, accepts every master that runs as root
+    /// or as scrimp's user.
     fn workers(&self, generation: Generation) -> BTreeSet<Worker> {
         let in_pid_file = if self.is_local { self.master() } else { None };
         let wants_old = generation == Generation::Old;

@@ -60,8 +60,8 @@ fn node(node: &Json, has_apps: bool, plan: &mut Plan) {
     let is_balancer = plan.origin == Origin::ScrimplbBalancer;
     for (key, value) in node.entries() {
         match key.as_str() {
-            // Other functions translate these keys: `read` handles `lb`, `bind` the address and port, and `seeds` the
-            // provider.
+            // Skip the keys that are translated elsewhere: `lb` in `read()`, the address and port in `bind()`, and the
+            // provider in `seeds()`.
             "lb" | "bind-address" | "port" | "provider" | "provider-config" => {}
             "resolver" => resolver(value, plan),
             "load-balancer-config" if is_balancer => balancer(value, plan),

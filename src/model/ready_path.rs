@@ -14,8 +14,8 @@ pub const PATH: &str = "/.well-known/scrimp-ready";
 /// The port at which balancers probe each other.
 pub const PORT: Port = HTTP_PORT;
 
-/// Maximum length in bytes of a response's body. This is enough, because the names of the cluster and the node take at
-/// most 128 bytes.
+/// Maximum length in bytes of the body of a readiness response. The body holds little more than the names of the
+/// cluster and the node, which take at most 128 bytes.
 pub const BODY_BYTES_MAX: usize = 256;
 
 /// Returns the sockets at `address` that must work for clients: port 80, and then 443 if the balancer `serves_https`.

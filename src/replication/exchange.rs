@@ -104,7 +104,8 @@ async fn fetch_index<R: Reader>(
         Err(()) => None,
     };
 
-    // Unless the reader now has the announced index, the caller fetches again at once. Wait, to avoid a busy loop.
+    // If the reader still lacks the announced version of the document index, the caller fetches it again as soon as
+    // this function returns. So wait here, to avoid a busy loop.
     if refusal.is_some() || index.map(|index| digest_of(&index)) != Ok(announced) {
         let _ = timeout(RETRY_DELAY, indexes.changed()).await;
     }

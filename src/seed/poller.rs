@@ -94,8 +94,9 @@ impl PollIntervals {
         if reads_alone < self.lost_reads { delay.min(jittered(self.lost_max, rng)) } else { delay }
     }
 
-    /// Like [`PollIntervals::after_read`], for a balancer whose store charges for each read. `reads` counts the reads
-    /// since `is_alone` last changed. A balancer that stays alone slows down too, because it may be the only machine.
+    /// Returns the delay until the next read of a seed store, like [`PollIntervals::after_read`], for a balancer whose
+    /// store charges for each read. `reads` counts the reads since `is_alone` last changed. Even a balancer that finds
+    /// no other member slows down eventually, because it may be the cluster's only machine.
     fn after_metered_read(&self, is_alone: bool, reads: u32, rng: &mut fastrand::Rng) -> Duration {
         if is_alone && reads < self.lost_reads {
             return self.after_read(Role::Balancer, true, reads, rng);
@@ -110,7 +111,7 @@ impl PollIntervals {
     }
 }
 
-/// The time of the first failure since the last success.
+/// Tracks an outage of a seed store: the time of the first failed attempt since the last successful one.
 #[derive(Default)]
 struct Outage(Option<Instant>);
 
@@ -213,8 +214,8 @@ impl SeedPoller {
     }
 }
 
-/// How long the first read of a store waits for the first write. The wait is limited, because a store in which writes
-/// hang may still be readable.
+/// How long a balancer delays its first read of a seed store so that it can first write its own addresses there. The
+/// wait is limited, because a store in which writes hang may still be readable.
 const FIRST_WRITE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Timeout for removing the stale objects of one store. Any that remain are removed in the next round.
@@ -232,9 +233,9 @@ const REMOVE_TIMEOUT: Duration = Duration::from_secs(3);
 /// random number generator's seed for that store.
 const GOLDEN_RATIO: u64 = 0x9e37_79b9_7f4a_7c15;
 
-/// Reads and writes one store.
+/// The task that polls one seed store and, on a balancer, keeps this node's addresses in it.
 struct StoreTask {
-    /// The position of the store in the report.
+    /// The index of this seed store in the list that `report` publishes.
     index: usize,
     url: String,
     store: SeedStore,
@@ -273,10 +274,10 @@ impl Isolation {
     }
 }
 
-/// What the node has learned about a store so far.
+/// The results of this node's reads and writes of one seed store.
 #[derive(Default)]
 struct StoreStatus {
-    /// Whether a read has ever succeeded.
+    /// Whether a read of the seed store has ever succeeded.
     was_read: bool,
     /// Whether this run of the node has written its seed object. After that write, an object with this node's name but
     /// another epoch proves a name conflict. Before it, such an object may be left over from this node's previous run.
@@ -332,8 +333,9 @@ impl StoreTask {
         let mut next_prune = Instant::now() + jittered(self.intervals.prune, &mut rng);
 
         while !self.shutdown.is_cancelled() && !found.is_closed() {
-            // Read this flag before listing the store. If the listing began before this node's first write, an object
-            // with this node's name may be left from before a restart, and proves no name conflict.
+            // Read `was_written` before listing the seed store. If the listing begins before this node's first write,
+            // an object with this node's name may be left from before a restart, and does not prove that another node
+            // uses the name.
             let was_written = self.status.lock().was_written;
             let listing = tokio::select! {
                 listing = self.store.list() => listing,
@@ -353,8 +355,8 @@ impl StoreTask {
                     let _ = found.try_send(addresses);
                 }
 
-                // Do not remove other balancers' stale objects while this node knows no other member: the fault may be
-                // its own.
+                // Do not remove other balancers' stale objects from the seed store while this node knows no other
+                // member, because this node may be the faulty one.
                 if own.is_some() && !alone.get() && Instant::now() >= next_prune {
                     self.prune(listing).await;
                     next_prune = Instant::now() + jittered(self.intervals.prune, &mut rng);
@@ -390,7 +392,7 @@ impl StoreTask {
         }
     }
 
-    /// Returns the delay until the next read, without the shortening for a retry.
+    /// Returns the regular delay until the next read of the seed store. The caller shortens it after a failed read.
     fn poll_interval(&self, is_alone: bool, isolation: &Isolation, rng: &mut fastrand::Rng) -> Duration {
         match self.role {
             Role::Backend if is_alone && isolation.had_members => self.intervals.after_loss(isolation.reads_alone, rng),
@@ -519,7 +521,8 @@ impl StoreTask {
 
                 let seeds = listing.len();
                 if !status.was_read {
-                    // Listing a fixed host does not contact it, so do not log that it responds.
+                    // A seed that is just a fixed host address is read without contacting that host, so do not log that
+                    // it responds.
                     let state =
                         if self.store.keeps_objects() { "seed store responds" } else { "asking this seed for members" };
                     info!(store = %self.url, seeds, "{state}");
@@ -729,8 +732,8 @@ mod tests {
         assert!((499..=500).contains(&listing.lag(&listing.objects[1]).as_secs()));
         assert_eq!(listing.lag(&listing.objects[0]), Duration::ZERO);
 
-        // Give both objects the same time stamp in the store. The second then looks old only by the clock of the node
-        // that wrote it, which must not count as lag.
+        // Give both seed objects the same time stamp in the store. The second is then old only by the clock of the node
+        // that wrote it, which alone must not make it look stale.
         listing.objects[1].stored_at = listing.objects[0].stored_at;
         assert_eq!(listing.lag(&listing.objects[1]), Duration::ZERO);
 
@@ -738,7 +741,7 @@ mod tests {
         listing.objects[1].object.written_at = listing.objects[0].object.written_at;
         assert_eq!(listing.lag(&listing.objects[1]), Duration::ZERO, "old by the store's clock, new by the writer's");
 
-        // A writer whose clock is far ahead must not make the other objects look old.
+        // A node whose clock is far ahead must not make the other nodes' objects in the seed store look old.
         listing.objects.push(ListedObject { stored_at: SystemTime::now(), ..listing.objects[1].clone() });
         listing.objects[2].object.written_at = SystemTime::now() + Duration::from_secs(1_000_000);
         assert!(listing.lag(&listing.objects[0]) < Duration::from_secs(5));

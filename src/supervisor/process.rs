@@ -81,7 +81,8 @@ pub enum CommandError {
     NotAllowed(String, String),
     /// The configuration has errors.
     Config(String),
-    /// No program may start now. See [`Shared::obstacle`](crate::program::Shared::obstacle).
+    /// No program may start yet, because scrimp does not listen at the local ports of all internal applications that
+    /// programs use. See [`Shared::obstacle`](crate::program::Shared::obstacle).
     Obstacle(Failure),
     /// The configuration file was edited after the node read it and before the launcher process read it.
     Edited,
@@ -95,7 +96,7 @@ pub enum CommandError {
     FromLauncher(u8, Failure),
     /// The launcher has exited, or does not respond.
     LauncherLost,
-    /// Any other error.
+    /// Starting the program failed with an I/O error that no other variant covers.
     Other(String, io::Error),
 }
 
@@ -230,8 +231,9 @@ pub(crate) struct Program {
 }
 
 impl Program {
-    /// Starts a program with the environment variables in `ports`. With `is_next`, it gets the new settings from the
-    /// last [`Launcher::check_settings`] instead of those in use, and the launcher keeps the last lines that it prints.
+    /// Has the launcher process start the program `name`. `ports` are environment variables that tell the program its
+    /// ports. With `is_next`, the program gets the new settings from the last [`Launcher::check_settings`] instead of
+    /// those in use, and the launcher keeps the last lines of its output.
     pub(crate) fn start(
         launcher: &Arc<Launcher>,
         name: &ProgramName,
@@ -302,8 +304,8 @@ impl Program {
         let mut round = 0;
 
         loop {
-            // From the second iteration on, always spare jobs (children in their own process group) whose parent still
-            // runs. A new child may be a cleanup command that SIGTERM has triggered.
+            // From the second iteration on, send no SIGTERM to a child in its own process group while its parent still
+            // runs. Such a new child may be a cleanup command that the parent started in response to SIGTERM.
             let request = Request::Terminate { id: self.id, spares_jobs: spares_jobs || round > 0 };
             let remaining = self.launcher.request(&request).unwrap_or(Remaining::None);
             if remaining == Remaining::None || Instant::now() >= deadline {

@@ -26,7 +26,7 @@ pub enum HostAt {
 }
 
 impl Case {
-    /// Returns the request's head as bytes.
+    /// Returns the request's head as bytes. If the test case has no `Host` header, adds one at the position `host`.
     pub fn head(&self, host: HostAt) -> Vec<u8> {
         let mut head = [&self.method, &b" "[..], &self.uri].concat();
         if !self.version.is_empty() {
@@ -56,7 +56,8 @@ pub fn cases() -> Vec<Case> {
     files.sort();
     let cases: Vec<Case> = files.iter().flat_map(|path| parse(&fs::read_to_string(path).unwrap())).collect();
 
-    // Compare with the known counts for this version of the crate. A difference means that `parse` misreads the files.
+    // Check the numbers of test cases and headers against those known for this version of `http_desync_guardian`. A
+    // difference means that `parse` misreads its files.
     let count = |tier: &str| cases.iter().filter(|case| case.tier == tier).count();
     assert_eq!((cases.len(), count("Severe"), count("Ambiguous")), (159, 58, 58), "in {}", directory.display());
     assert_eq!(cases.iter().map(|case| case.headers.len()).sum::<usize>(), 503);

@@ -68,9 +68,9 @@ impl<T: Default> Steps<T> {
         }
     }
 
-    /// Drops the steps that are too old for the axis that ends at `end`. Steps after `end` are kept while there is
-    /// room, because the clock may be behind for a moment, for example after a boot. There is always room for the first
-    /// step after `end`.
+    /// Drops the values of the time steps that lie before the range of `axis`, when that range ends at `end`. Steps
+    /// after `end` are kept, because the clock may be behind for a moment, for example after a boot. At most
+    /// `axis.steps + 1` values remain, so the first step after `end` always fits.
     pub(super) fn prune(&mut self, axis: Axis, end: SystemTime) {
         let first = *axis.until(end).start();
         let room = axis.steps as usize + 1;

@@ -26,7 +26,7 @@ fn name(index: usize) -> NodeName {
 struct Process {
     core: Core,
     started: Duration,
-    /// The message in flight, and when its post began.
+    /// The alert that is being posted to the webhook, and when that request began.
     post: Option<(Message, Duration)>,
     /// The uptime at which this process last reached the webhook.
     reached: Option<Duration>,
@@ -37,7 +37,7 @@ struct Process {
 #[derive(Default)]
 struct Machine {
     process: Option<Process>,
-    /// The process that an upgrade has replaced. It only finishes its post.
+    /// The old balancer process after an upgrade. It only finishes its pending request to the webhook.
     replaced: Option<Process>,
     file: Ledger,
     has_no_webhook: bool,
@@ -60,10 +60,10 @@ struct World {
     time: Duration,
     step: Duration,
     after: Duration,
-    /// The duration of a post. The webhook receives the message after half of this time.
+    /// The duration of a request to the webhook. The webhook receives the message after half of this time.
     post_time: Duration,
     machines: Vec<Machine>,
-    /// Problems that all balancers have.
+    /// The problems that every simulated balancer currently detects.
     problems: BTreeSet<Subject>,
     served: BTreeSet<SiteName>,
     attempts: Vec<Duration>,
@@ -145,7 +145,8 @@ impl World {
         }
     }
 
-    /// Delivers the states of the other balancers to one balancer. A state arrives up to two steps late.
+    /// Delivers the alert states of the other balancers to the balancer `index`. A state arrives up to two simulation
+    /// steps late.
     fn listen(&mut self, index: usize, process: &mut Process) {
         let own = &self.machines[index];
         let is_due = (self.time.as_millis() / self.step.as_millis()).is_multiple_of(2);
@@ -262,7 +263,7 @@ impl World {
 /// Number of steps from the beginning of an outage until after its recovery has been sent.
 const OUTAGE_STEPS: u32 = 120;
 
-/// Returns the steps of an outage at which a test injects its fault.
+/// Returns the times at which tests inject a fault, as numbers of simulation steps since an outage began.
 fn fault_steps() -> impl Iterator<Item = u32> {
     (0..OUTAGE_STEPS).step_by(quick_or_usual(11, 1))
 }
@@ -296,7 +297,8 @@ fn kill_of_the_sender_at_any_moment_loses_nothing() {
                 }
             });
 
-            // A duplicate is allowed if the sender was killed before the other balancers could learn of its delivery.
+            // Allow a duplicate alert if its sender was killed before the other balancers could learn that the webhook
+            // had received it.
             let is_delivering = |(at, _, _): &(Duration, usize, Message)| (*at..=*at + SECOND).contains(&killed);
             if world.received.iter().any(is_delivering) {
                 told.dedup();
@@ -626,7 +628,8 @@ fn last_balancer_sends_when_the_webhook_is_back() {
     world.problems.extend([silent.clone(), app("web")]);
     world.run(MINUTE * 2);
 
-    // While the webhook is unreachable, the application's route expires, and its problem disappears with it.
+    // While the webhook is unreachable, the route of the failed application expires, so the balancer no longer detects
+    // that the application is down.
     world.problems.remove(&app("web"));
     world.served.clear();
     world.run(MINUTE);
@@ -644,7 +647,8 @@ fn suspended_sender_repeats_nothing() {
         world.run(SECOND * 20);
         world.machines[0].process = suspended;
 
-        // The gossip needs a moment to find the other balancer again.
+        // Keep the resumed balancer isolated for a moment, because its gossip needs time to find the other balancer
+        // again.
         world.machines[0].side = 1;
         world.run(SECOND * 3);
         world.machines[0].side = 0;

@@ -9,7 +9,7 @@ use serde_json::json;
 /// Name of the main configuration file.
 pub(super) const MAIN_FILE: &str = "nginx.conf";
 
-/// Name of the file that nginx writes when it is ready for a reload.
+/// Name of nginx's pid file. Once nginx has written it, nginx has started and can be reloaded.
 pub(super) const PID_FILE: &str = "nginx.pid";
 
 /// Name of the directory that the main file includes.
@@ -51,7 +51,7 @@ impl Nginx {
     }
 }
 
-/// Returns the path of the file that the balancer writes.
+/// Returns the path of the nginx configuration file that the demo's balancer generates.
 pub(super) fn target(directory: &Path) -> PathBuf {
     directory.join(INCLUDED_DIRECTORY).join("scrimp.conf")
 }

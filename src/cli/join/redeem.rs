@@ -16,8 +16,9 @@ use tokio::time::sleep;
 /// The backoff between two attempts.
 const RETRY: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(2));
 
-/// Number of consecutive attempts in which a balancer closes the connection without a reason, after which a reusable
-/// invitation counts as invalid. One is not enough, because a balancer also closes connections during a flood.
+/// Number of consecutive join attempts in which a balancer closes the connection without a reason, after which a
+/// reusable invitation counts as invalid. One is not enough, because a balancer also does that when it is flooded with
+/// connections.
 const REFUSALS_MAX: u32 = 4;
 
 /// How long a machine with a one-time invitation keeps retrying while the balancer is still starting.

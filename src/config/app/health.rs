@@ -46,7 +46,7 @@ pub(super) fn read(section: &mut Section<'_>, protocol: Option<Protocol>) -> Opt
 }
 
 fn read_table(mut table: Section<'_>, default: Check) -> Option<Health> {
-    // A check on another port uses TCP by default, even for a UDP application.
+    // A health check with its own `port` uses TCP by default, even for a UDP application.
     let default = if table.has("port") { Check::Tcp } else { default };
     let check = table.take_or("path", default, check);
     let range = Duration::from_millis(100)..=Duration::from_hours(1);

@@ -195,7 +195,7 @@ impl World {
             }
         }
 
-        // Wait for writes that have timed out, because they may still take effect.
+        // Wait for write requests to the provider that have timed out, because the provider may still apply them.
         self.pass(2 * TIMEOUT);
         while let Some(flaw) = self.flaw() {
             assert!(self.now < began + SETTLE_TIME_MAX, "{flaw}");

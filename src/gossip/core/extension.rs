@@ -13,7 +13,7 @@ pub(crate) enum Extension {
     Forwarding,
     /// foca's "you are dead" message (`TurnUndead`) is not sent to a member that refuted the suspicion in time.
     TurnUndeadFilter,
-    /// Each member passes an update on 30 times, even in a small cluster.
+    /// Each member retransmits a membership update 30 times, even in a small cluster.
     Transmissions,
     /// A node announces itself to a random live member and to a random dead member every 5 s, so that a network
     /// partition heals quickly.
@@ -33,7 +33,7 @@ pub(crate) enum Extension {
 }
 
 impl Core {
-    /// Disables one extension.
+    /// Disables one of scrimp's extensions of foca's gossip protocol, so that a simulation can measure its effect.
     #[cfg(any(test, feature = "testing"))]
     pub(crate) fn without(mut self, extension: Option<Extension>) -> Self {
         self.without = extension;

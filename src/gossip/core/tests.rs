@@ -45,7 +45,8 @@ fn holder() -> Sender {
     Sender::Holder(*KEY)
 }
 
-/// Lets the core receive a message from a node that has the cluster key and knows the id of the core.
+/// Delivers a message to the gossip core under test. Its sender `from` has the cluster key and knows the core's node
+/// id.
 pub(super) fn receive(core: &mut Core, now: Instant, from: Identity, message: Message<'_>) -> Result<(), Dropped> {
     let stamp = Stamp { node: from.node, to: Tag::of(ME), addr: from.addr, version: 1 };
     core.handle(now, Input::Message { from: from.addr, sender: holder(), bytes: &message::encode(&stamp, message) })
@@ -79,7 +80,8 @@ pub(super) fn record_of(id: Identity, version: u32, apps: &Offer) -> Record {
     Record { version, states, apps: Apps::Inline(apps.into()), ..Record::new(id.node, name, Role::Backend) }
 }
 
-/// Wakes the core 30 ms after `now`, when pending changes are published, and returns the newest roster.
+/// Advances the gossip core to 30 ms after `now`, so that it publishes its pending changes, and returns the newest
+/// roster.
 pub(super) fn roster(core: &mut Core, now: Instant) -> Arc<Roster> {
     core.handle(now + Duration::from_millis(30), Input::Wake).unwrap();
     let mut found = core.published.roster.clone();
@@ -91,8 +93,9 @@ pub(super) fn roster(core: &mut Core, now: Instant) -> Arc<Roster> {
     found.unwrap()
 }
 
-/// foca 2.0.0 declares a member dead even if the member refuted the suspicion in time. `Core::send_packet` drops that
-/// message. If this test fails, foca has fixed the defect: remove the filter and this test.
+/// foca 2.0.0 tells a suspected member that it is dead (`TurnUndead`), even if the member refuted the suspicion in
+/// time. `Core::send_packet` filters out that message. If this test fails, foca has fixed the defect: remove the filter
+/// and this test.
 #[test]
 fn foca_still_sends_turn_undead_after_refutation() {
     let me = identity(7, 1);
@@ -181,8 +184,8 @@ fn renewal_is_reported_but_address_change_is_not() {
     introduce(&mut core, now, other, &[]).unwrap();
     assert!(!is_renewed(&mut core));
 
-    // Another member knows this node under a newer epoch (the timestamp in its identity), from before the clock went
-    // back.
+    // Another member knows this node under a higher epoch (the timestamp in its identity), which dates from before this
+    // node's clock was set back. The node must renew its identity with an epoch above that.
     receive(&mut core, now, other, Message::NewerEpoch(50)).unwrap();
     assert_eq!((core.identity().epoch, is_renewed(&mut core)), (51, true));
 
@@ -217,8 +220,9 @@ fn one_member_introduces_at_most_1024_unheard_members() {
     assert_eq!(core.foca.num_members(), 1 + UNHEARD_MEMBERS_MAX);
     assert_eq!(roster(&mut core, now).members.len(), 2 + UNHEARD_MEMBERS_MAX);
 
-    // The limit is per introducer, so other members can still introduce nodes. And a node that has sent a message no
-    // longer counts towards the limit of the faulty member that introduced it.
+    // The limit on nodes that were only heard of applies to each member that gossips about them, so another member can
+    // still introduce nodes. Once such a node sends a message itself, it no longer counts towards the limit of the
+    // faulty member.
     introduce(&mut core, now, identity(2, 1), &[identity(3, 1)]).unwrap();
     for heard in &made_up[..32] {
         receive(&mut core, now, *heard, Message::RecordRequest).unwrap();
@@ -278,7 +282,8 @@ fn record_is_accepted_only_from_its_owner_and_if_newer() {
 
     for too_much in [offer(APPS_MAX + 1, 0, 1), offer(APPS_MAX, 1 + DOMAINS_MAX / APPS_MAX, 1)] {
         let record = record_of(web, 9, &too_much);
-        // Encode the record directly, because `Record::encode` would replace such a long list by its digest.
+        // Serialize the member record directly, because `Record::encode` would replace such a long list of applications
+        // by its digest.
         let bytes = postcard::to_allocvec(&record).unwrap();
         assert_eq!(receive(&mut core, now, web, Message::Record(&bytes)), Err(Dropped::Invalid));
     }
@@ -338,7 +343,8 @@ fn balancer_uses_offer_only_after_reply_from_its_address() {
     for after in (0..5000).step_by(10) {
         let then = now + Duration::from_millis(after);
         core.handle(then, Input::Wake).unwrap();
-        // The backend does not receive the echo requests, so it can only guess the number that its reply must repeat.
+        // The test simulates a backend that never receives the balancer's echo requests. It can only guess the number
+        // in them, which a valid reply must repeat.
         receive(&mut core, then, web, Message::EchoReply(after as u32)).unwrap();
 
         let mut requests =
@@ -356,7 +362,8 @@ fn balancer_uses_offer_only_after_reply_from_its_address() {
     assert!(has_offer(&core));
 }
 
-/// Lets the core receive a reply to its join request, in which `by` reports that it sees the core at `ip`.
+/// Delivers a reply to a join request to the gossip core. In it, the member `by` reports that the request came from
+/// `ip`.
 fn observe(core: &mut Core, now: Instant, by: Identity, ip: [u8; 4]) {
     receive(core, now, by, Message::ObservedAddress((ip, 7377).into())).unwrap();
 }
@@ -432,16 +439,16 @@ fn machine_restored_with_its_memory_gets_a_newer_record() {
     let web = identity(1, 1);
     introduce(&mut core, now, web, &[]).unwrap();
 
-    // The last member record repeats version 10 with different applications. The balancer must acknowledge a higher
-    // version, which makes the sender raise its own.
+    // The last member record repeats version 10 with different applications, as after a restore from a snapshot. The
+    // balancer must acknowledge version 11, which makes the backend publish its record with a higher version.
     for (version, apps, known) in [(9, 1, 9), (5, 1, 9), (10, 1, 10), (10, 1, 10), (10, 2, 11)] {
         let record = record_of(web, version, &offer(apps, 1, 1)).encode();
         receive(&mut core, now, web, Message::Record(&record)).unwrap();
         assert_eq!(acknowledged(&mut core, web), [known]);
     }
 
-    // Now swap roles: the core is the machine that was restored from a snapshot, so a member acknowledges a higher
-    // version of the core's member record than the core has.
+    // Now the node under test is the one that was restored from a snapshot. Another member acknowledges a version of
+    // its member record that is higher than its current one, so it must raise its version above that.
     let own = core.record.version;
     receive(&mut core, now, web, Message::RecordAck(own + 4)).unwrap();
     assert_eq!(core.record.version, own + 5);
@@ -524,7 +531,8 @@ fn private_address_is_preferred_if_all_members_see_it() {
     core.handle(now + Duration::from_millis(310), Input::Wake).unwrap();
     assert_eq!(core.identity().addr, ([10, 9, 0, 7], 7377).into());
 
-    // If only one of the two members sees the private address, the public one stays.
+    // If only one of the two members sees this balancer at its private address, the balancer keeps advertising its
+    // public one.
     let mut core = joining_balancer(now);
     receive(&mut core, now, other, Message::JoinReply).unwrap();
     receive(&mut core, now, one, Message::JoinReply).unwrap();
@@ -603,7 +611,7 @@ fn feedback_fits_a_datagram_and_is_forgotten() {
     let [(to, message), ..] = &sent_messages(&mut lb)[..] else { panic!("expected a message") };
     assert!(*to == other.addr && message.len() + seal::OVERHEAD_BYTES <= DATAGRAM_BYTES_MAX, "{}", message.len());
 
-    // A second core plays the backend, and receives the balancer's feedback about its offer.
+    // Deliver that message to a second gossip core, which plays the node whose offer the balancer's feedback is about.
     let mut core = balancer(now);
     introduce(&mut core, now, other, &[]).unwrap();
     let record = Record { role: Role::Balancer, ..record_of(other, 1, &offer(0, 0, 0)) };

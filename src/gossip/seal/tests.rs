@@ -83,7 +83,8 @@ fn envelope_opens_only_with_its_key_and_cluster() {
     assert_eq!(open(&mut other_cluster, &envelope), Err(OpenError::Unauthenticated));
 }
 
-/// An envelope identifies its key by only one byte, so two keys collide in one of 256 key changes.
+/// An encrypted message identifies its key by only one byte of the key's id, so in one of 256 key rotations the old and
+/// the new key look the same.
 #[test]
 fn keys_whose_ids_share_the_first_byte_are_not_confused() {
     let old = 3;

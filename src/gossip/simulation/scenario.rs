@@ -35,7 +35,7 @@ pub struct Setup {
     pub seed: u64,
     /// The implementation to run.
     pub mode: Mode,
-    /// Whether to run a shorter version.
+    /// Whether to run a shortened version of the benchmark case.
     pub quick: bool,
     /// The extension of the gossip protocol that is disabled, to measure its effect.
     pub(super) without: Option<Extension>,
@@ -50,7 +50,8 @@ impl Setup {
         Self { seed, mode, quick, without: None, homes: None }
     }
 
-    /// Puts every second backend behind NAT, in a cluster with this many balancers.
+    /// Puts every second backend behind NAT. `balancers` is the number of balancers, which tells where the backends'
+    /// host numbers begin.
     pub(super) const fn with_homes(self, balancers: u32) -> Self {
         Self { homes: Some(balancers), ..self }
     }
@@ -64,7 +65,7 @@ impl Setup {
         sim
     }
 
-    /// Selects a value for the full or for the short version.
+    /// Returns `quick` if the benchmark runs in its shortened version, and `full` otherwise.
     fn pick<T>(&self, full: T, quick: T) -> T {
         if self.quick { quick } else { full }
     }
@@ -99,7 +100,7 @@ pub struct Measure {
     pub name: &'static str,
     /// The unit of its values.
     pub unit: &'static str,
-    /// The limits for its values.
+    /// The limits that the measured values must stay within.
     pub goal: Goal,
     /// The measured values. Infinity stands for an event that never happened.
     pub values: Vec<f64>,
@@ -113,7 +114,7 @@ pub fn percentile(sorted: &[f64], share: f64) -> f64 {
 }
 
 impl Measure {
-    /// Returns whether the values, which must be sorted, are within the limits.
+    /// Returns whether the measured values meet all limits of the goal. `self.values` must already be sorted.
     #[must_use]
     pub fn is_met(&self) -> bool {
         let goal = &self.goal;
@@ -133,7 +134,7 @@ pub struct Case {
     pub name: String,
     /// How many random seeds the case is run with by default.
     pub seeds: u64,
-    /// Whether plain foca can run it for comparison.
+    /// Whether the case can also run with plain foca, without scrimp's extensions, as a baseline for comparison.
     pub has_baseline: bool,
     /// Whether the case measures CPU time, and so must not run in parallel with others.
     pub runs_alone: bool,
@@ -190,7 +191,7 @@ pub fn cases() -> Vec<Case> {
     cases.push(case("one-link-50", |setup| one_link(setup, 50)));
     cases.push(case("partition-50", |setup| partition(setup, 50)));
 
-    // The speed and the cost of spreading changes.
+    // Cases that measure how fast changes spread through the cluster, and how much traffic that costs.
     cases.push(case("cold-start-50", |setup| cold_start(setup, 50, 3.0)));
     for (size, goal) in [(10, 6.0), (100, 8.0)] {
         cases.push(case(format!("change-{size}"), move |setup| change(setup, size, goal)));
@@ -246,7 +247,7 @@ pub struct Ablation {
     pub name: String,
     /// The case to run.
     pub case: Case,
-    /// The measure that gets worse without the extension.
+    /// The name of the measurement that gets worse when the protocol extension is disabled.
     pub what: &'static str,
     extension: Extension,
 }
@@ -259,7 +260,7 @@ impl Ablation {
     }
 }
 
-/// Returns one entry for each extension.
+/// Returns an ablation study for each of scrimp's extensions of the gossip protocol.
 #[must_use]
 pub fn ablations() -> Vec<Ablation> {
     use Extension::{
@@ -310,7 +311,7 @@ pub(crate) fn offer(apps: usize, domains: usize, tag: u16) -> Offer {
 const BALANCERS: u32 = 3;
 
 impl Simulation {
-    /// Starts a host. The first hosts are balancers.
+    /// Starts a simulated host: as a balancer if its number is below `balancers`, and otherwise as a backend.
     pub(super) fn begin(&mut self, host: u32, balancers: u32, seeds: Seeds) {
         let role = if host < balancers { Role::Balancer } else { Role::Backend };
         self.start(Start::new(host, role, seeds, offer(1, 1, 1)));
@@ -356,8 +357,8 @@ impl Simulation {
         self.wait(limit, |sim| sim.has_converged() && sim.has_all_offers())
     }
 
-    /// Returns for each balancer the seconds from `began` until its view of the watched host met a condition, and kept
-    /// meeting it. Infinity if that did not happen.
+    /// Returns for each balancer the seconds from `began` until its view of the host in `self.watched` satisfied
+    /// `wanted` for good. Infinity if that did not happen.
     fn times_seen_by_balancers(
         &self,
         balancers: u32,
@@ -548,8 +549,8 @@ pub(super) fn restart_storm(setup: &Setup, size: u32, time: Duration) -> Vec<Mea
     sim.run(MINUTE);
 
     vec![
-        // The first two counts include false verdicts about restarted nodes: a node counts as healthy as soon as it
-        // runs again.
+        // The first two counts include restarted nodes that are wrongly considered down, because the simulation treats
+        // a node as healthy as soon as it runs again.
         count("healthy backends removed", Goal::ZERO, sim.false_removals),
         count("healthy members marked as down", Goal::SHOWN, sim.false_downs),
         count("identity changes of other members", Goal::ZERO, sim.identity_changes_of(|host| staying.contains(&host))),
@@ -565,7 +566,7 @@ pub(super) fn restart_storm(setup: &Setup, size: u32, time: Duration) -> Vec<Mea
 pub(super) fn throttled(setup: &Setup, size: u32, time: Duration) -> Vec<Measure> {
     let mut sim = converged_cluster(setup, size, BALANCERS, ordinary(0.01));
 
-    // With odd seeds one of the throttled hosts is a balancer.
+    // If the random seed is odd, the first host to be throttled is a balancer. All others are backends.
     let victim = sim.any_victim(BALANCERS);
     sim.throttle(victim);
     for _ in 1..size / 10 {
@@ -659,7 +660,8 @@ pub(super) fn one_link(setup: &Setup, size: u32) -> Vec<Measure> {
     measure_impaired(sim, victim)
 }
 
-/// Measures what an impaired host does to the others in 5 minutes, and after its connection is restored.
+/// Measures how the host `victim`, whose network is faulty, disturbs the other members: for 5 minutes, and after its
+/// network is repaired.
 fn measure_impaired(mut sim: Simulation, victim: u32) -> Vec<Measure> {
     sim.set_impaired(victim, true);
     sim.run(5 * MINUTE);
@@ -703,8 +705,8 @@ pub(super) fn partition(setup: &Setup, size: u32) -> Vec<Measure> {
     sim.keeps_pools = true;
     form_cluster(&mut sim, size, 4);
 
-    // Give each backend an application of its own. During the partition, that pool has no reachable backend in the
-    // other half, which must not make its route disappear.
+    // Give each backend an application that only it offers. During the partition, the balancers in the other half
+    // cannot reach that application, but must keep its route.
     for host in 4..size {
         let mut own = offer(1, 1, 1);
         let (mut app, state) = own.apps[0].clone();
@@ -899,7 +901,7 @@ pub(super) fn metadata(setup: &Setup, backends: u32) -> Vec<Measure> {
     vec![took("all balancers have all offers after the last join", 5.0, converged), largest]
 }
 
-/// Measures the CPU time that the core needs.
+/// Measures the CPU time that the gossip protocol needs in a cluster of `size` nodes.
 pub(super) fn work(setup: &Setup, size: u32) -> Vec<Measure> {
     let mut sim = setup.simulation(size);
     sim.seals = true;

@@ -1,4 +1,5 @@
-//! Rewrites roundabout forms of a `server` into plain ones with the same meaning, before it is translated.
+//! Simplifies an nginx `server` block before it is translated to scrimp's configuration: replaces indirect constructs,
+//! such as variables in `proxy_pass`, with plain ones that mean the same.
 
 use super::parse::Directive;
 use super::steps::condition;
@@ -35,8 +36,8 @@ fn assignments(block: &[Directive], all: &mut Vec<Assignment>) {
     }
 }
 
-/// Simplifies the block of a server or location. `all` are the assignments in the whole server, and `outer` the
-/// variables that the server sets for every request.
+/// Simplifies the directives in an nginx `server` or `location` block. `all` are the variable assignments in the whole
+/// server, and `outer` the variables that the server sets for every request.
 fn block(owner: &mut Directive, all: &[Assignment], outer: &[String], notes: &mut Notes) {
     let is_server = owner.name == "server";
     let Some(inner) = &mut owner.block else { return };
@@ -58,7 +59,8 @@ fn block(owner: &mut Directive, all: &[Assignment], outer: &[String], notes: &mu
                     *url = plain;
                 }
             }
-            // Pass on only the server's variables: nginx does not run the `set` of an outer location for a nested one.
+            // Give a nested location only the variables that the `server` block sets, because nginx does not run an
+            // outer location's `set` directives for it.
             ("location", _) => block(directive, all, if is_server { &known } else { outer }, notes),
             _ => {}
         }
@@ -92,7 +94,8 @@ fn plain_url(url: &str, all: &[Assignment], known: &[String]) -> Option<String> 
             return None;
         }
 
-        // The variable must have one constant value, or stand at the end of the URL and hold only the client's query.
+        // A variable can be removed from the URL only in two cases: it always has the same constant value, or it ends
+        // the URL and holds only the client's query string.
         let values: Vec<&str> = all.iter().filter(|set| set.name == name).map(|set| set.value.as_str()).collect();
         let first = *values.first()?;
         if values.iter().all(|value| *value == first && !value.contains('$')) {
@@ -124,8 +127,9 @@ fn is_for_certbot(location: &Directive) -> bool {
     serves_challenges || only_allows_challenges
 }
 
-/// Removes the `if` directives that test for a file, where the translation can do without them. `if (!-f
-/// $request_filename)` is replaced by its `proxy_pass`, and a test for a maintenance page is dropped. Both get a note.
+/// Removes nginx `if` directives that test whether a file exists, where the translation to scrimp can do without them.
+/// `if (!-f $request_filename)` is replaced by the `proxy_pass` inside it, and a test for a maintenance page is
+/// dropped. Adds a note for the user in both cases.
 fn file_conditions(block: &mut Vec<Directive>, notes: &mut Notes) {
     let tests_file = |step: &Directive, operators: [&str; 2], file: &str| {
         step.name == "if"

@@ -16,7 +16,7 @@ const NAME_BYTES_MAX: usize = 64;
 pub struct IgnoredName(String);
 
 impl IgnoredName {
-    /// Maximum number of entries.
+    /// Maximum number of names in the setting `cache-ignore`.
     pub const COUNT_MAX: usize = 32;
 
     /// Whether this entry matches a header name, ignoring case.

@@ -53,7 +53,7 @@ impl fmt::Debug for RawField {
 /// One setting that this version knows, with its value in an [`AppSettings`] or a [`Rule`].
 pub(super) struct Field<'a> {
     pub(super) tag: u16,
-    /// The key as it is written in a file.
+    /// The setting's name in a configuration file.
     pub(super) name: &'static str,
     pub(super) is_required: bool,
     /// Whether the value requires any action from a balancer. The default does not, and neither does `"off"`.
@@ -68,7 +68,7 @@ pub(super) struct Field<'a> {
 }
 
 impl<'a> Field<'a> {
-    /// Describes a setting that a balancer may ignore.
+    /// Describes a setting that a balancer may ignore if it does not understand it.
     pub(super) fn optional<T>(tag: u16, name: &'static str, value: &'a mut T, protocols: &'static [Protocol]) -> Self
     where
         T: Default + PartialEq + Serialize + DeserializeOwned,
@@ -94,8 +94,8 @@ impl<'a> Field<'a> {
         rules: &'a mut Vec<Rule>,
         protocols: &'static [Protocol],
     ) -> Self {
-        // `is_for_templates` is false, because support by the nginx or HAProxy template is checked for each setting
-        // inside the rules, not for the list.
+        // `is_for_templates` is false, because whether the nginx or HAProxy template supports path rules is checked for
+        // each setting inside a rule, and not for the list as a whole.
         Self {
             tag,
             name,
@@ -114,7 +114,7 @@ impl<'a> Field<'a> {
         Self { is_on: self.is_on && !is_off, ..self }
     }
 
-    /// Marks a setting that only a rule can have, and not the application itself.
+    /// Marks a setting as allowed only inside a path rule, and not for the application as a whole.
     pub(super) fn only_in_rules(self) -> Self {
         Self { is_only_in_rules: true, ..self }
     }
@@ -316,7 +316,8 @@ mod tests {
         RawField { tag, is_required, value: value.to_vec() }
     }
 
-    /// Decodes an HTTP application with these fields. Returns `None` if it is malformed.
+    /// Encodes an HTTP application with these raw fields, and returns the settings that a receiver decodes from it.
+    /// Returns `None` if decoding fails.
     fn receive(fields: &[RawField]) -> Option<AppSettings> {
         let sent = EncodedApp { fields: fields.to_vec(), ..app(Protocol::Http).into() };
         let app: App = postcard::from_bytes(&postcard::to_allocvec(&sent).unwrap()).ok()?;

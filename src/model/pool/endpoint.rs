@@ -52,14 +52,14 @@ pub struct Endpoint {
     pub condition: Condition,
     /// The load counters of this balancer for the endpoint.
     pub load: Arc<Load>,
-    /// Whether `load` has already been replaced since the node went down. Replacing it makes open requests fail over,
-    /// which must happen only once: a tunnelled backend that is down still serves as a last resort, and alternates
-    /// between healthy and down as its [`EVIDENCE`] comes and goes.
+    /// Whether the counters in `load` were already replaced since the backend's node went down. Replacing them makes
+    /// open requests fail over to another backend, which must happen only once: a tunnelled backend that is down still
+    /// gets requests as a last resort, and counts as healthy again for [`EVIDENCE`] each time it sends data.
     is_load_renewed: bool,
-    /// The value of [`Load::failures`] when `condition` began.
+    /// The failure count ([`Load::failures`]) at the time when the endpoint entered its current `condition`.
     former_failures: u64,
-    /// The domains that the application serves at this endpoint. Endpoints of the same application share their limits
-    /// if they have a domain in common: see [`sites`].
+    /// The domains that the application serves at this endpoint. Endpoints of the same application share its limits,
+    /// such as for bandwidth and retries, if they have a domain in common: see [`sites`].
     sites: Vec<Site>,
 }
 
@@ -67,9 +67,9 @@ pub struct Endpoint {
 /// is not restricted to certain domains.
 type Site = Option<DomainPattern>;
 
-/// Returns the domains by which endpoints of an application are grouped: those with the same application name and a
-/// common domain share one [`AppLoad`], and so their limits. The name alone is not enough: a staging copy or a
-/// compromised backend could use up the limits of another site.
+/// Returns the domains by which an application's endpoints are grouped. Endpoints with the same application name and a
+/// common domain share one [`AppLoad`], which tracks limits such as those for bandwidth and retries. Grouping by name
+/// alone would let a staging copy or a compromised backend use up the limits of another site.
 fn sites(member: &Member, app: &App) -> Vec<Site> {
     if app.domains.is_empty() && !member.is_limited() {
         return vec![None];
@@ -105,13 +105,15 @@ impl Endpoint {
         matches!(self.condition.reason, HealthReason::CannotConnect { failure: ConnectFailure::NoTunnel, .. })
     }
 
-    /// Returns the number of failures since the endpoint's current condition began.
+    /// Returns the number of failed requests and connections since the endpoint's health or application state last
+    /// changed.
     #[must_use]
     pub fn failures_in_condition(&self) -> u64 {
         self.load.failures.load(Ordering::Relaxed).saturating_sub(self.former_failures)
     }
 
-    /// Whether the endpoint is suspected or down. A busy one does not count as gone.
+    /// Whether the endpoint is down or suspected to be down. An application that is merely slow to respond (`Busy`) is
+    /// neither.
     pub(super) fn seems_gone(&self) -> bool {
         matches!(self.condition.health(), BackendHealth::Suspected | BackendHealth::Down)
     }
@@ -122,7 +124,8 @@ impl Endpoint {
 pub struct Unreachable {
     /// The name of the unreachable application.
     pub app: AppName,
-    /// The application's real address, never the loopback alias of a tunnel.
+    /// The address at which the application runs, even if this balancer reaches it through a tunnel's local loopback
+    /// address.
     pub address: SocketAddr,
     /// Whether the failed connection attempts go through the tunnel, rather than directly to the application.
     pub is_tunnelled: bool,
@@ -168,9 +171,10 @@ pub(super) struct Endpoints<'a> {
     connect_failures: &'a ConnectFailures,
     now: Instant,
     next: HashMap<EndpointKey, Endpoint>,
-    /// The load counter that all endpoints of an application share, by application and site.
+    /// The load counters that are shared between an application's endpoints, by application name and domain.
     app_loads: HashMap<AppName, HashMap<Site, Arc<AppLoad>>>,
-    /// Time at which the first endpoint stops being healthy if its backend sends nothing until then.
+    /// The earliest time at which an endpoint's health must be re-evaluated, because it counts as alive only due to
+    /// data that its backend sent recently.
     recheck_at: Option<Instant>,
 }
 
@@ -188,7 +192,8 @@ impl<'a> Endpoints<'a> {
         endpoints
     }
 
-    /// Registers `load` as the application's shared load counter for each of the `sites` that has none yet.
+    /// Registers `load` as the counters that the endpoints of `app` share, for each domain in `sites` that has no
+    /// counters yet.
     fn share(&mut self, app: &AppName, sites: &[Site], load: &Arc<AppLoad>) {
         let loads = self.app_loads.entry(app.clone()).or_default();
         for site in sites {
@@ -206,7 +211,8 @@ impl<'a> Endpoints<'a> {
 
         match (reason.health(), failure) {
             (BackendHealth::Healthy, None) => reason,
-            // The probe got no response, but a request has succeeded recently. So ignore the probe.
+            // The connection probe got no response, but the backend has recently served a request successfully. So keep
+            // treating it as healthy.
             (BackendHealth::Healthy, Some(ConnectFailure::Silent)) if self.is_serving(key, Load::since_success) => {
                 reason
             }
@@ -258,8 +264,9 @@ impl<'a> Endpoints<'a> {
                 return None;
             }
 
-            // Both members are equally healthy: a process that was just killed still looks healthy, so it is unclear
-            // which one owns the address. Send requests there if either reports the application as ready.
+            // The restarted node's old and new member look equally healthy, because a killed process is not noticed at
+            // once. So it is unclear which one owns the address. Send requests there if either reports the application
+            // as ready.
             if app_state == AppState::Ready {
                 condition.app_state = app_state;
                 condition.since = since(last, condition, self.now);

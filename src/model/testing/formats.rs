@@ -1,4 +1,5 @@
-//! Checks a format against the bytes that a release has written: see `tests/fixtures/formats/README.md`.
+//! Compatibility tests for serialized formats: checks that this build still reads the bytes that an earlier release has
+//! written. See `tests/fixtures/formats/README.md`.
 #![expect(clippy::missing_panics_doc, reason = "a check that fails panics")]
 
 use std::fmt::Debug;
@@ -12,13 +13,15 @@ use serde_json::{Value, json};
 /// Number of randomly extended versions of each fixture that a reader must accept.
 const CASES: usize = 64;
 
-/// The JSON objects whose keys are data, and not the names of fields.
+/// The names of the JSON fields that hold maps rather than structs. The compatibility tests add no unknown fields to
+/// them, because their keys are data.
 const MAPS: [&str; 9] = ["apps", "closed", "episodes", "joined", "names", "probed_ports", "runs", "silent", "series"];
 
 /// The way in which a later version may extend a format.
 #[derive(Debug, Clone, Copy)]
 pub enum Growth {
-    /// The format cannot be extended. A change needs a new first byte or prefix.
+    /// The format cannot be extended. A changed format must begin with a different first byte or prefix, so that
+    /// readers can tell the two apart.
     Never,
     /// A later version may append bytes.
     Bytes,
@@ -62,8 +65,9 @@ fn add_fields(value: &mut Value, name: &str, random: &mut fastrand::Rng) {
                 add_fields(field, name, random);
             }
 
-            // Only our own structs can gain fields. An object with one field is an enum variant, except for the struct
-            // that has only `pages`. Objects with a field like `secs` are times, whose format serde defines.
+            // Add an unknown field only to objects that represent scrimp's own structs. An object with a single field
+            // is an enum variant, unless that field is `pages`. An object with a field like `secs` is a time in serde's
+            // format.
             let is_struct = fields.len() > 1 || fields.contains_key("pages");
             let is_time = fields.keys().any(|key| key.starts_with("secs"));
             if is_struct && !MAPS.contains(&name) && !is_time && random.bool() {
@@ -78,7 +82,7 @@ fn path(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/fixtures/formats").join(name)
 }
 
-/// Writes a fixture if it is missing, and `SCRIMP_TEST_NEW_FIXTURES` is set.
+/// Saves `written` as the fixture `name`, if that file is missing and `SCRIMP_TEST_NEW_FIXTURES` is set.
 pub fn add_fixture(name: &str, written: &[u8]) {
     if super::variable("SCRIMP_TEST_NEW_FIXTURES").is_some() && !path(name).exists() {
         fs::write(path(name), written).expect("the repository can be written");
@@ -89,8 +93,9 @@ fn fixture(name: &str) -> Vec<u8> {
     fs::read(path(name)).unwrap_or_else(|error| panic!("fixture {name}: {error}: see tests/fixtures/formats/README.md"))
 }
 
-/// Checks that `read` returns the same value for the fixture `name`, for random extensions of it, and for the bytes
-/// that this build has `written`. Returns that value.
+/// Checks that a serialized format stays compatible. `read` must return the same value for the fixture `name`, for
+/// copies of it that are randomly extended as `growth` allows, and for the bytes that this build has `written`. Returns
+/// that value.
 pub fn check_format<T: PartialEq + Debug>(
     name: &str,
     growth: Growth,
@@ -155,8 +160,9 @@ fn assert_contains(new: &Value, old: &Value, path: &str) {
     }
 }
 
-/// Returns copies of the encoding `one` in which an enum's variant is replaced with each unknown index from 32 to 127.
-/// `other` must differ from `one` first in that variant, which locates its byte.
+/// Returns copies of the serialized value `one` in which an enum's variant index is replaced with each unknown index
+/// from 32 to 127. `other` is a serialized value with a different variant: the first byte in which the two differ is
+/// taken as that index.
 pub fn with_unknown_variants(one: Vec<u8>, other: &[u8]) -> impl Iterator<Item = Vec<u8>> + use<> {
     let at = one.iter().zip(other).position(|(one, other)| one != other).expect("two encodings");
     (32..128).map(move |number| [&one[..at], &[number], &one[at + 1..]].concat())

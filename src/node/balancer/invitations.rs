@@ -14,14 +14,14 @@ use tokio_util::sync::CancellationToken;
 
 use crate::Node;
 
-/// Capacity of the channel for requests.
+/// Capacity of the channel for requests to create, list or revoke invitations.
 const REQUESTS_MAX: usize = 4;
 
-/// How long the creation of a reusable invitation waits for the list of removals. That list decides the invitation's
-/// generation number, which keeps an earlier removal of the same name from revoking it.
+/// How long the creation of a reusable invitation waits for the list of removed backends to load. The invitation gets
+/// its generation number from that list, so that an earlier removal of a backend with the same name does not revoke it.
 const REMOVALS_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Interval at which refused joins that have grown old are removed from the status.
+/// Interval at which old reports of refused join attempts are removed from the status.
 const UPDATE_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Starts to handle requests for invitations. Returns the channel for them.

@@ -46,8 +46,8 @@ pub(super) struct Observations {
 }
 
 impl Observations {
-    /// Returns the current state of the failover on which this balancer's readiness depends, or `None` if the failover
-    /// is off.
+    /// Returns the facts from which this balancer decides whether it is ready for clients, such as its public addresses
+    /// and the balancers that it reaches. Returns `None` if failover between balancers is off.
     pub(super) fn facts(&mut self) -> Option<FailoverFacts> {
         let holders = self.holders.get_and_update().into_iter();
         let facts = FailoverFacts {
@@ -171,8 +171,8 @@ impl Finder {
     }
 
     /// Returns the addresses at which clients reach this machine: the configured ones, or else at most one IPv4 and one
-    /// IPv6 address. A floating IP is included only if it replaces the machine's own address. Returns `None` if the
-    /// interfaces cannot be read.
+    /// IPv6 address. A floating IP is included only if it replaces the machine's own public address, as an Elastic IP
+    /// at AWS does. Returns `None` if the network interfaces cannot be read.
     async fn find(&mut self, settings: &Settings) -> Option<Vec<IpAddr>> {
         if let Some(given) = &settings.public_addresses {
             return Some(given.clone());

@@ -9,7 +9,7 @@ use scrimp_model::backend::{BackendHealth, Condition, Drain, HealthReason};
 use scrimp_model::pool::Pools;
 use scrimp_model::tunnel::is_internal;
 
-/// The first word of the line that lists the draining backends.
+/// The keyword that begins the line with which the new process of an upgrade tells the old one which backends drain.
 pub(super) const WORD: &str = "drains";
 
 /// Formats the draining backends as words like `web@10.0.0.11:8080`, with `!` appended if the drain has reached its

@@ -70,16 +70,17 @@ impl Offering {
         self.override_state(names, Some(AppState::Draining)).await;
     }
 
-    /// Marks the next drain of the databases in `names` as final, so that the balancers can elect another machine as
-    /// their primary. Returns a function that undoes this. The mark is not saved, so a restart undoes it too.
+    /// Makes the next drain of the databases in `names` last until `scrimp undrain`, so that the balancers can elect
+    /// another machine as their primary. Returns a function that undoes this. The change is not saved to disk, so a
+    /// restart undoes it too.
     pub fn give_up_databases(&self, names: &[AppName]) -> impl FnOnce() + use<> {
         let persistent = self.drains.persistent.clone();
         let databases = self.apps().into_iter().filter(|app| app.app.is_database()).map(|app| app.app.name);
         let in_use: Vec<AppName> =
             databases.filter(|name| names.contains(name) && persistent.get().of(name).is_none()).collect();
 
-        // Call `change` with one name at a time. It treats an empty list as "all applications", and `in_use` may be
-        // empty.
+        // Call `change` once for each name instead of passing the whole list. `in_use` may be empty, which `change`
+        // would take as "all applications".
         let set = move |state| {
             for name in &in_use {
                 persistent.send_modify(|drains| drains.change(std::slice::from_ref(name), |_| state));
@@ -149,7 +150,7 @@ impl Offering {
             sleep(POLL_INTERVAL).await;
         }
 
-        // Drain the databases again whose election this machine has lost.
+        // Drain again each database for which the balancers have elected another machine as the primary.
         let waiting = self.waiting_databases().into_iter().filter(|database| is_named(&database.name));
         let lost: BTreeMap<_, _> = waiting.filter_map(|database| Some((database.name, database.primary?))).collect();
         for (name, primary) in lost {

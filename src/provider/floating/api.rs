@@ -1,4 +1,5 @@
-//! The steps that the APIs for floating addresses share: tokens, pages and actions.
+//! Code shared by the clients of the cloud providers' floating IP APIs: bearer tokens, pagination, and polling of
+//! asynchronous actions.
 
 use std::time::{Duration, SystemTime};
 
@@ -32,7 +33,7 @@ const ACTION_TIMEOUT: Duration = Duration::from_secs(30);
 pub(super) struct JsonApi {
     pub(super) api: Api,
     token: TokenFile,
-    /// Upper limit for the delay that is derived from the `RateLimit-Reset` header.
+    /// Maximum time to wait after a 429 response, if that time comes from the `RateLimit-Reset` header.
     reset_wait_max: Duration,
 }
 
@@ -44,7 +45,7 @@ pub(super) struct Reply<'a> {
     token: String,
 }
 
-/// The body of a response about an action.
+/// The body of an API response that describes an asynchronous action, such as moving a floating IP.
 #[derive(Deserialize)]
 struct ActionBody {
     action: Action,
@@ -108,8 +109,8 @@ impl JsonApi {
         Err(too_many_pages(&self.api))
     }
 
-    /// Polls the action that `reply` describes at `PATH/ID`, until it succeeds. Returns `false` if the API does not
-    /// find the action there, and an error if it fails or times out.
+    /// Waits until the provider's asynchronous action in `reply` succeeds, by polling `path` followed by the action's
+    /// id. Returns `false` if the API does not find the action there, and an error if the action fails or times out.
     pub(super) async fn await_action<'a>(&'a self, mut reply: Reply<'a>, path: &str) -> Result<bool, ProviderError> {
         let deadline = Deadline::new();
         loop {

@@ -20,7 +20,7 @@ pub(crate) trait BodyFilter {
         Poll::Ready(Ok(available))
     }
 
-    /// Records that `count` bytes of the request's body have passed.
+    /// Tells the filter that `count` more bytes of the request's body were forwarded.
     fn request_body_passed(&mut self, _count: usize) {}
 
     /// Passes the head of the response to `next`, as [`Downstream::begin_response`] describes.
@@ -50,7 +50,8 @@ pub(crate) trait BodyFilter {
 /// How much of its buffered bytes a filter must pass on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Drain {
-    /// Pass on only the output that is already produced, because more input follows.
+    /// Pass on only the output that the filter has already produced, without flushing, because more of the body
+    /// follows.
     Ready,
     /// Pass on the output for all input so far, because the backend has nothing more to send for now.
     Flush,

@@ -65,8 +65,8 @@ pub(crate) async fn run<F: Downstream + ?Sized>(
         };
         permit.connection.wire.with_meter(|meter| meter.count_sent(0));
 
-        // Charge the copies of the request to the memory budget: `h2` holds a copy of the head, and `up` a copy of the
-        // buffered body. If more body follows, each of them can also hold one further piece of it.
+        // Count the copies of the request against the proxy's memory limit: `h2` holds a copy of the head, and `up` a
+        // copy of the buffered body. If more of the body follows, each of the two can also hold one chunk of it.
         let pieces = if up.is_done { 0 } else { 2 * PIECE_BYTES };
         let copies = attempt.client.account.charge(STATE_BYTES + attempt.request.bytes().len() + pieces);
         if !downstream.record_head_sent() {
@@ -121,7 +121,7 @@ struct Exchange<'x, 'a, F: ?Sized> {
     connection_ended: bool,
 }
 
-/// The request, on its way to the backend.
+/// The state of sending a request's body to the backend.
 struct Up {
     body: RequestBody,
     /// Bytes of the body that wait to be sent.
@@ -131,7 +131,7 @@ struct Up {
     is_done: bool,
 }
 
-/// The response, on its way to the client.
+/// The state of relaying the backend's response to the client.
 enum Down {
     Head(ResponseFuture),
     Body { body: IncomingBody, piece: Bytes, trailers: Vec<u8>, is_read: bool },
@@ -207,8 +207,8 @@ impl<F: Downstream + ?Sized> Exchange<'_, '_, F> {
         }
     }
 
-    /// Ready when a drain cuts off the response. If a gRPC call has no response yet, sends a head, so that the gRPC
-    /// status can follow in trailers.
+    /// Ready when the response must be cut off because its backend drains. If it is a gRPC call without a response yet,
+    /// first sends a response head to the client, so that the gRPC status can follow in trailers.
     fn poll_drain(&mut self, cx: &mut Context<'_>) -> Poll<AttemptResult> {
         let is_waiting = matches!(self.down, Down::Head(_));
         let usage = match self.down {
@@ -459,7 +459,7 @@ impl<F: Downstream + ?Sized> Exchange<'_, '_, F> {
             return if self.up.has_taken {
                 AttemptError::ConnectionLost
             } else if self.attempt.request.bytes().is_empty() {
-                // The request's head was freed, so only the client can send the request again.
+                // The proxy has already freed its copy of the request's head, so it cannot retry. Only the client can.
                 AttemptError::Refused
             } else {
                 AttemptError::NotSent

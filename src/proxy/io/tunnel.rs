@@ -96,8 +96,8 @@ impl Drop for Tunnel {
     fn drop(&mut self) {
         let is_graceful = SockRef::from(self.tcp()).linger().is_ok_and(|linger| linger.is_none());
         if is_graceful {
-            // Try only once to send `close_notify`. If the socket is full, the application misses bytes, so it is right
-            // that it gets a reset.
+            // Try only once to send `close_notify`. If that fails because the socket is full, the application also
+            // misses buffered data, so it should see a reset and not a clean close.
             let _ = Pin::new(&mut self.0.tls).poll_shutdown(&mut Context::from_waker(Waker::noop()));
         }
     }

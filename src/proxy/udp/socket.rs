@@ -22,11 +22,11 @@ pub(super) fn connect(backend: SocketAddr) -> io::Result<Socket> {
     Ok(socket)
 }
 
-/// Binds the socket of a UDP flow whose destination is a loopback alias, the local address of a tunnelled application.
-/// It binds to the alias's own `port`, at a random address in 127.128.0.0/9.
+/// Binds the socket of a UDP flow to a tunnelled application, which the balancer reaches at a local loopback address.
+/// The socket gets a random source address in 127.128.0.0/9, and the destination's `port` as its source port.
 ///
-/// An ephemeral port would not identify the flow, because any local user can send from any loopback address with
-/// `IP_PKTINFO`. But no other user can send from `port`, if it is below 1024.
+/// An ephemeral source port would not prove that a datagram belongs to this flow, because any local user can send from
+/// any loopback address with `IP_PKTINFO`. But no other user can send from `port`, if it is below 1024.
 fn bind_for_alias(socket: &Socket, port: u16) -> io::Result<()> {
     let bind = || {
         let ip = Ipv4Addr::new(127, fastrand::u8(128..), fastrand::u8(..), fastrand::u8(1..255));
@@ -53,7 +53,7 @@ impl Default for Control {
 pub(super) struct Received {
     pub(super) length: usize,
     pub(super) client: SocketAddr,
-    /// The address of this machine to which it was sent.
+    /// The address of this machine to which the datagram was sent.
     pub(super) local: IpAddr,
 }
 

@@ -1,4 +1,5 @@
-//! Checks whether this balancer has stopped using the removed backends. Only then does it confirm a removal.
+//! Checks whether this balancer has stopped sending requests to the backends that were removed from the cluster. The
+//! balancer confirms a removal only after that.
 
 use std::sync::{Arc, OnceLock};
 
@@ -23,7 +24,8 @@ pub struct Senders {
 pub struct Effect(Arc<OnceLock<Senders>>);
 
 impl Effect {
-    /// Sets the parts of the balancer that are checked for removed backends. Later calls are ignored.
+    /// Provides the pools and the state of nginx or HAProxy, which this handle inspects to see whether removed backends
+    /// can still get requests. Later calls are ignored.
     pub fn set_senders(&self, senders: Senders) {
         let _ = self.0.set(senders);
     }

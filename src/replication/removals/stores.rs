@@ -1,8 +1,9 @@
-//! Keeps the removals in the state directory and in the seed stores, so that they survive the loss of all balancers.
+//! Keeps the list of removed backends in the state directory and in the seed stores, so that it survives the loss of
+//! all balancers.
 //!
-//! An attacker may be able to write to a seed store, so its objects carry proofs. The state directory belongs to this
-//! node, so its file needs none. That file also keeps the lists of deleted cluster keys, in case a key was only missing
-//! from the key file by mistake.
+//! An attacker may be able to write to a seed store, so the copies there are authenticated with HMACs. The state
+//! directory belongs to this node, so its file needs none. Each cluster key has its own list, and that file also keeps
+//! the lists of deleted keys, in case a key was only missing from the key file by mistake.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -28,7 +29,7 @@ const FORMER_NAMES_MAX: usize = 4096;
 pub(super) type Stores = StoreStates<Arc<Removals>>;
 
 impl StoreState<Arc<Removals>> {
-    /// Whether an attempt to store `removals` has finished, with or without an error.
+    /// Whether an attempt to write this list of removed backends to the store has finished, with or without an error.
     pub(super) fn has_tried(&self, removals: &Removals) -> bool {
         self.tried.as_ref().is_some_and(|tried| tried.covers(removals))
     }
@@ -88,8 +89,8 @@ struct List {
 enum Form {
     /// For a seed store: one list of removed backends for each current cluster key, authenticated with an HMAC.
     Proven,
-    /// For the state directory: the lists of removed backends without HMACs, merged with the `former` content of the
-    /// file.
+    /// For the state directory: the lists of removed backends without HMACs. `former` is the file's earlier content,
+    /// which each write preserves.
     Local { former: Removals },
 }
 
@@ -122,8 +123,8 @@ impl Document for List {
         let removals = self.version();
         match &self.form {
             Form::Proven => (!removals.is_empty()).then(|| self.ledger.encode(&removals)),
-            // Write the file even if no backend was removed. Its existence tells the next start that this balancer has
-            // loaded the list before.
+            // Write the state file even if no backend was removed. At the next start, its existence shows that this
+            // balancer has loaded the list of removed backends before.
             Form::Local { former } => {
                 let mut merged = former.clone();
                 merged.merge(&removals);
@@ -132,8 +133,9 @@ impl Document for List {
         }
     }
 
-    /// Waits for a change, and always asks to read the store before the write. A new balancer reads only the newest
-    /// objects in the store, so each object must also list the removed backends of the older ones.
+    /// Waits until the list of removed backends or the credentials change. Always requests that the store be read
+    /// before it is written: a new balancer reads only the newest objects in the store, so each object must include the
+    /// removed backends of the older ones.
     async fn changed(&mut self) -> Update {
         tokio::select! {
             _ = self.changes.changed() => {}
