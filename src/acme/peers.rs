@@ -1,4 +1,5 @@
-//! Receives the certificates of the other balancers through the exchange of documents.
+//! Fetches the ACME certificates of the other balancers. Each balancer publishes an index that lists the certificates
+//! it has.
 
 use std::sync::Arc;
 
@@ -11,8 +12,8 @@ use tracing::warn;
 
 use crate::Inbox;
 
-/// Combines the digest of an index with the fingerprint of the cluster keys, so that a change of the keys makes the
-/// index look outdated and it is read again.
+/// Combines the digest of another balancer's certificate index with the fingerprint of the cluster keys. When the keys
+/// change, the result changes, so the index looks outdated and is fetched again.
 fn read_with(index: DocumentDigest, key_tags: &str) -> DocumentDigest {
     digest_of(&[&index, key_tags.as_bytes()].concat())
 }
@@ -20,7 +21,8 @@ fn read_with(index: DocumentDigest, key_tags: &str) -> DocumentDigest {
 impl Reader for Inbox {
     const TOPIC: Topic = Topic::Certificates;
 
-    /// Returns the balancers whose index must be fetched. Also forgets the balancers that are not in `announced`.
+    /// Returns the balancers whose certificate index must be fetched, because its digest in `announced` is not that of
+    /// the stored copy. Also forgets the balancers that are not in `announced`.
     fn outdated(&self, announced: &Indexes) -> Vec<(NodeId, DocumentDigest)> {
         self.others.send_if_modified(|others| {
             let has_departed = others.keys().any(|node| !announced.contains_key(node));
@@ -40,8 +42,8 @@ impl Reader for Inbox {
     /// Handles `bytes`, the certificate index of the balancer `node`: fetches the listed certificates that this
     /// balancer lacks, and then stores the index.
     async fn accept(&self, gossip: &Gossip, node: NodeId, bytes: &[u8]) -> Result<(), String> {
-        // Take the fingerprint of the cluster keys before fetching. If the keys change in the meantime, the stored
-        // digest is outdated, and the index is read again.
+        // Combine the index's digest with the fingerprint of the cluster keys before fetching its certificates. If the
+        // keys change during the fetch, the stored digest then looks outdated, and the index is read again.
         let digest = read_with(digest_of(bytes), &self.key_tags());
         let (index, wanted) = self.read(bytes)?;
 

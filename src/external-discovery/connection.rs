@@ -1,4 +1,4 @@
-//! Connections to registries and container engines.
+//! Connections to the service registries and container engines from which backends are discovered.
 
 use http::{Response, StatusCode};
 use scrimp_model::Failure;

@@ -12,7 +12,8 @@ use crate::registry_client::RegistryClient;
 
 pub(super) struct Kubernetes {
     client: RegistryClient,
-    /// The `resourceVersion` of the last list. The watch starts after it.
+    /// The `resourceVersion` of the last listing of the service's endpoints. A watch request asks Kubernetes for the
+    /// changes after this version.
     version: String,
 }
 
@@ -50,8 +51,8 @@ impl Provider for Kubernetes {
         Box::pin(async {
             let response = self.query(&format!("&watch=true&resourceVersion={}", self.version)).await?;
 
-            // Do not parse the event. It reports either a change or that the version is too old, and both call for a
-            // new read.
+            // Do not parse the watch event. It reports either a change or that `resourceVersion` is too old, and in
+            // both cases the endpoints must be listed again.
             let event = response.into_body().chunk().await.map_err(|error| error.to_string())?;
             match event {
                 Some(_) => Ok(()),

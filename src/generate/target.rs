@@ -17,7 +17,8 @@ use scrimp_model::Failure;
 use super::Error;
 use super::template::RENDERED_BYTES_MAX;
 
-/// Content of the `previous` file if there was no file before.
+/// Content of the backup (the `previous` file) if the generated file did not exist before, so that there was nothing to
+/// back up.
 const NO_FILE: &str = "# scrimp: there was no file before this one\n";
 
 /// The mode of files without secrets. All users can read them, because nginx may run as another user.
@@ -38,7 +39,7 @@ pub struct Target {
     /// The path in `lb.generate.target`.
     pub path: PathBuf,
     directory: PathBuf,
-    /// The new file while it is checked.
+    /// The temporary file that holds a new configuration while it is checked, before it replaces the file at `path`.
     pub candidate: PathBuf,
     previous: PathBuf,
     rejected: PathBuf,
@@ -162,7 +163,7 @@ impl Target {
         Ok(was_interrupted)
     }
 
-    /// Writes the candidate and syncs it to the disk.
+    /// Writes a new configuration to the temporary `candidate` file, and syncs it to the disk.
     ///
     /// # Errors
     /// If it cannot be written. No partial file remains.
@@ -176,7 +177,7 @@ impl Target {
         })
     }
 
-    /// Removes the candidate.
+    /// Removes the temporary `candidate` file with the new configuration, without installing it.
     ///
     /// # Errors
     /// If it cannot be removed.
@@ -209,8 +210,9 @@ impl Target {
             Err(_) => fs::read(&self.path)?,
         };
 
-        // Borrow the path of the `rejected` file for the temporary copy. That file keeps the last configuration that
-        // failed its check, which is of no interest now that there is a newer one.
+        // Write the copy to a temporary path and then rename it, so that it appears atomically. Use the path of the
+        // `rejected` file for that: its content, an older configuration that failed its check, is no longer of
+        // interest.
         let mode = fs::metadata(&self.path).map_or(MODE, |metadata| metadata.mode() & 0o777);
         let copied =
             write_whole(&self.rejected, &content, mode).and_then(|()| fs::rename(&self.rejected, &self.previous));
@@ -243,7 +245,8 @@ impl Target {
             .map_err(|error| self.failed("remove the old version of", &error))
     }
 
-    /// Removes the candidate, and keeps its text in the `rejected` file for the administrator. Errors are ignored.
+    /// Removes the temporary `candidate` file after its configuration has failed the check, and keeps `text` in the
+    /// `rejected` file for the administrator. Errors are ignored.
     pub fn reject(&self, text: &str) {
         let _ = remove_if_exists(&self.candidate);
         if write_whole(&self.rejected, text.as_bytes(), self.mode()).is_err() {

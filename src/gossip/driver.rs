@@ -48,14 +48,16 @@ const WARN_EVERY: Duration = Duration::from_secs(60);
 /// Capacity of the channel for the results of TCP requests. There are never more than a few at a time.
 const RESULTS_MAX: usize = 64;
 
-/// Capacity of the channel from the listener. Each entry has up to 64 KiB.
+/// Capacity of the channel that passes requests from the TCP listener to the gossip's event loop. Each request has up
+/// to 64 KiB.
 const RECEIVED_MAX: usize = 8;
 
-/// Capacity of the channel for requests for spare tunnel connections. If it is full, the oldest request is dropped.
+/// Capacity of the channel for the balancers' requests for more idle tunnel connections. If it is full, the oldest
+/// request is dropped.
 const SPARE_REQUESTS_MAX: usize = 64;
 
-/// Problems between this node and others. They are logged only after a delay, because lost datagrams cause some of them
-/// for a few seconds.
+/// The kind of problem in the status for gossip trouble between this node and others. Such a problem is logged only
+/// after a delay, because lost datagrams can cause one for a few seconds.
 const GOSSIP: Kind = Kind::new("gossip", Alerting::Local("gossip")).logged_after(Duration::from_secs(15));
 
 /// The channels through which the gossip publishes its state.
@@ -107,7 +109,7 @@ enum Event {
         outcome: Failure,
         version: Option<Release>,
     },
-    /// The listener has received a request for the core.
+    /// The TCP listener has received a request that the gossip's state machine (`Core`) must handle.
     Received(Received),
     RemovalsChanged,
     /// All handles to the gossip were dropped.
@@ -194,7 +196,8 @@ impl Driver {
     }
 }
 
-/// Creates the core for a run that starts now. Its epoch is the current Unix time in milliseconds.
+/// Creates the gossip's state machine for a node that starts now. The epoch of its identity, which ranks it above those
+/// of earlier starts, is the current Unix time in milliseconds.
 fn new_core(config: Config, secret: RunSecret, advertise: SocketAddr, keyring: Arc<Keyring>) -> Core {
     let wall = SystemTime::now();
     let epoch = wall.duration_since(UNIX_EPOCH).map_or(1, |since| u64::try_from(since.as_millis()).unwrap_or(1));
@@ -261,11 +264,11 @@ struct EventLoop {
     access: Access,
     core: Core,
     cipher: Cipher,
-    /// The documents that the listener serves to other balancers.
+    /// The documents, such as ACME certificates, that other balancers can fetch from this node's TCP listener.
     documents: watch::Sender<BTreeMap<Topic, Arc<Documents>>>,
     commands: mpsc::Receiver<Command>,
     requests: TcpRequests,
-    /// The requests that the listener has received for the core.
+    /// The requests from the TCP listener that the gossip's state machine (`Core`) must handle.
     received: mpsc::Receiver<Received>,
     outputs: Outputs,
     warnings: Limiter,
@@ -330,8 +333,8 @@ impl EventLoop {
         ControlFlow::Continue(())
     }
 
-    /// Handles a call of a method of [`super::Gossip`]. Returns `Break` if another process has taken over during a
-    /// pause.
+    /// Handles a call of a method of [`super::Gossip`]. Returns `Break` if the call paused the gossip for an upgrade,
+    /// and the new process has taken over.
     async fn handle_command(&mut self, command: Command) -> ControlFlow<()> {
         match command {
             Command::Input(input) => self.feed_core(input),
@@ -381,7 +384,8 @@ impl EventLoop {
         }
     }
 
-    /// Passes an event to the core, counts it if the core drops it, and carries out the effects.
+    /// Passes `input` to the gossip's state machine (`Core`), and carries out the resulting effects. If the state
+    /// machine drops the input, increments the counter for the reason.
     fn feed_core(&mut self, input: Input<'_>) {
         let counters = &self.outputs.counters;
         match self.core.handle(Instant::now(), input) {
@@ -451,8 +455,8 @@ impl EventLoop {
         });
     }
 
-    /// Signals `done` once every member has acknowledged the newest record of this node, or has ignored all attempts to
-    /// send it.
+    /// Signals `done` once every member has acknowledged this node's newest member record, or has ignored all attempts
+    /// to send it.
     fn wait_for_delivery(&mut self, done: oneshot::Sender<()>) {
         self.waiters.delivery.retain(|waiter| !waiter.is_closed());
 

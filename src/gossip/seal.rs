@@ -83,7 +83,8 @@ const TO_BALANCER: u8 = 0x59;
 const TO_BACKEND: u8 = 0x5a;
 const MESH: u8 = 0x5b;
 
-/// Whether a datagram may be an envelope of a newer version, which would have another first byte.
+/// Whether a datagram may come from a newer version of scrimp with another encryption format: it is long enough, but
+/// its first byte is unknown.
 pub(crate) fn may_be_newer(datagram: &[u8]) -> bool {
     datagram.len() >= HEADER_BYTES + TAG_BYTES && !(CLUSTER..=MESH).contains(&datagram[0])
 }
@@ -303,9 +304,9 @@ impl Cipher {
         Err(if is_missing { kind.missing(&self.keyring) } else { OpenError::Unauthenticated })
     }
 
-    /// Evicts the least recently used session if the table is full. The datagrams of an evicted session can be
-    /// replayed. So if one key exceeds its share, one of its own sessions is evicted, and a flood cannot expose those
-    /// of other keys.
+    /// Evicts the least recently used decryption session if the table of sessions is full. That loses the session's
+    /// replay protection. So if one key has more than `SESSIONS_SHARE` sessions, one of those is evicted, and a flood
+    /// under one key cannot expose other keys to replays.
     fn make_room(&mut self) {
         if self.receiving.len() < SESSIONS_MAX {
             return;
@@ -366,7 +367,7 @@ fn nonce(counter: u32) -> Nonce {
     Nonce::assume_unique_for_key(bytes)
 }
 
-/// Encryption without a network, for benchmarks.
+/// Encrypts and decrypts gossip datagrams without a network, for benchmarks.
 #[cfg(feature = "testing")]
 pub mod sealing {
     use std::sync::Arc;

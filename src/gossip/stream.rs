@@ -35,15 +35,15 @@ pub(super) const RESPONSE_BYTES_MAX: usize = 1 + DOCUMENT_BYTES_MAX;
 pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 pub(super) const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The first byte of a response with a document.
+/// The status byte that begins a response if the requested document was found.
 const FOUND: u8 = 0;
 
-/// A request that concerns the gossip's core.
+/// A request that has arrived over TCP, and that the gossip's state machine (`Core`) must handle.
 #[derive(Debug)]
 pub(super) enum Received {
-    /// The node with this address, name and version probes over TCP, because it gets no reply over UDP.
+    /// A node with this address, name and version has connected over TCP to find out why it gets no reply over UDP.
     Hello(IpAddr, NodeName, Option<Release>),
-    /// A node has sent encoded applications.
+    /// A node has sent its encoded list of applications, which does not fit into a datagram.
     Apps(Vec<u8>),
 }
 
@@ -60,8 +60,8 @@ pub(super) struct Server {
 }
 
 impl Server {
-    /// Handles a TLS connection: hands it to the tunnel, or responds to its request. Returns the node name in the
-    /// client's credential.
+    /// Handles a member's TLS connection: hands a tunnel connection over to `Tunnels`, or responds to a single request.
+    /// Returns the node name in the member's credential.
     pub(super) async fn serve_member(&self, stream: TcpStream, from: IpAddr) -> io::Result<NodeName> {
         let mut accepted = tls::accept(stream, &self.access.credentials.get(), &self.access.removals.get()).await?;
         let node = accepted.pass.node.name.clone();
@@ -112,8 +112,8 @@ impl Server {
         self.received.send(received).await.map_err(|_| refused("the gossip has stopped"))
     }
 
-    /// Returns the response with a document, or with the topic's index if there is no digest. The response is empty if
-    /// this balancer does not have the document.
+    /// Builds the response to a request for the document with this `digest`, or without a digest for the index of all
+    /// documents of `topic`. The response is empty if this balancer does not have the document.
     fn document_response(&self, topic: Topic, digest: Option<DocumentDigest>) -> Vec<u8> {
         let by_topic = self.documents.get();
         let digest = digest.as_ref().map_or(&[][..], |digest| digest);
@@ -165,7 +165,8 @@ pub(super) async fn send_request(
     timeout(EXCHANGE_TIMEOUT, exchange).await.map_err(|_| StreamError::Timeout)?.map_err(StreamError::Closed)
 }
 
-/// Fetches a document from another balancer. Without a digest, fetches its newest index.
+/// Fetches the document with this `digest`, such as a certificate, from another balancer. Without a digest, fetches
+/// that balancer's newest index of the documents of `topic`.
 pub(super) async fn fetch(
     from: SocketAddr,
     credentials: &Credentials,

@@ -45,7 +45,8 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time after which a draining proxy has closed all its idle client connections.
 const IDLE_CLOSE_DELAY: Duration = Duration::from_secs(2);
 
-/// How long to wait for the exit status of the new process after it has closed the link.
+/// How long to wait for the exit status of an upgrade's new process, after it has closed its connection to this
+/// process.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Timeout for a replaced process to finish its open connections.
@@ -105,7 +106,8 @@ impl Executable {
         identity(&self.0).is_some_and(|found| Some(found) != identity(Path::new("/proc/self/exe")))
     }
 
-    /// Returns a note for users if the binary was replaced, or an empty string.
+    /// Returns a hint that tells the user how to upgrade if the binary on disk differs from the running one, or else an
+    /// empty string.
     pub(super) fn note(&self) -> String {
         if self.is_replaced() {
             let remedy = if has_service_manager() { "run `scrimp reload` again" } else { "send this node USR2" };
@@ -207,8 +209,8 @@ impl Successor {
             .arg0(arguments.next().unwrap_or_default())
             .args(arguments)
             .env(VARIABLE, ATTACHED)
-            // The sockets from systemd are passed through the link too, so the new process must not look for them by
-            // itself.
+            // The new process gets the sockets from systemd over its connection to this process, like all other
+            // sockets. Remove systemd's variable, so that it does not look for them by itself.
             .env_remove("LISTEN_PID")
             .stdin(OwnedFd::from(theirs))
             .kill_on_drop(true)
@@ -254,16 +256,17 @@ impl Successor {
         Ok(())
     }
 
-    /// Reports the open requests of this process and older ones to the new process, until that closes the link. The new
-    /// process needs them, because it must not confirm a backend's drain before they have finished. In return it
-    /// reports which backends drain, and `notify` passes that on to the open connections.
+    /// Reports the open requests of this process and older ones to the new process, until the new process disconnects.
+    /// It must not confirm a backend's drain before these requests have finished. In return, it reports which backends
+    /// drain, and `notify` passes that on to the open connections.
     pub(super) async fn report_open(
         mut self,
         pools: watch::Receiver<Arc<Pools>>,
         older: watch::Receiver<OpenInOldProcesses>,
         notify: Option<impl Fn() + Send>,
     ) {
-        // Report nothing until the idle connections are closed, because clients could still send new requests on them.
+        // Do not report the number of open requests until the idle client connections are closed, because clients could
+        // still send new requests on them.
         sleep(IDLE_CLOSE_DELAY).await;
 
         let mut last = None;

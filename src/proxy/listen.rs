@@ -59,7 +59,7 @@ pub(super) fn descriptors(protocol: IpProtocol, workers: usize) -> usize {
 }
 
 impl Listening {
-    /// Identifies the sockets by their address in memory.
+    /// Returns an id for this port's sockets: their address in memory.
     pub(super) fn key(&self) -> usize {
         match self {
             Self::Tcp(socket) => Arc::as_ptr(socket) as usize,

@@ -34,10 +34,11 @@ const DELAY_FACTOR: u32 = 20;
 /// A summary of the activity on this machine's connections to one remote address.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Traffic {
-    /// The earliest time at which a connection last sent data and has had no response since. `None` if no connection
-    /// waits.
+    /// When the connection that has waited longest for a response last sent data. `None` if no connection waits for a
+    /// response.
     pub oldest_wait: Option<Instant>,
-    /// The latest time at which a connection sent data and has had no response since. `None` if no connection waits.
+    /// The latest time at which a connection that still waits for a response sent data. `None` if no connection waits
+    /// for a response.
     pub newest_wait: Option<Instant>,
     /// When data last arrived from the address. `None` if no open connection has received any.
     pub last_received: Option<Instant>,
@@ -54,7 +55,7 @@ pub struct KernelSockets {
 }
 
 impl KernelSockets {
-    /// Returns the traffic to an address.
+    /// Returns the activity on this machine's connections to `address`, as of the last query of the kernel.
     pub fn to(&self, address: SocketAddr) -> Traffic {
         self.traffic.get(&plain(address)).copied().unwrap_or_default()
     }

@@ -97,7 +97,8 @@ pub struct AliasListeners {
     pub(crate) linger: Duration,
 }
 
-/// The socket of an open loopback alias, which [`AliasListeners::run`] shares with the other methods of that type.
+/// The listening socket at a loopback alias. [`AliasListeners::run`] publishes it, so that other methods can use it,
+/// for example to pass it to the new process in an upgrade.
 #[derive(Debug, Clone)]
 struct Published {
     alias: SocketAddr,
@@ -140,8 +141,8 @@ struct Listening {
     /// The id and the name of the node at the far end of the tunnel. Unlike its credential, they stay the same when the
     /// node gets a new backend key.
     node: (NodeId, NodeName),
-    /// Whether any process of this machine can reach the application at its listen port anyway. See
-    /// [`is_open_to_this_machine`].
+    /// Whether every process of this machine can reach the application through the balancer's listen port, so that
+    /// connecting directly to this loopback alias gains an attacker nothing. See [`is_open_to_this_machine`].
     is_open: watch::Sender<bool>,
     /// When this listener closes. `None` while the tunnelled endpoint behind it is still in the pools.
     closes_at: Option<Instant>,
@@ -209,8 +210,8 @@ impl AliasListeners {
         let _sockets = ClearOnDrop(&self);
         let mut connected = self.tunnels.connected();
         let mut open = HashMap::<Key, Listening>::new();
-        // The sockets that this process has bound. A socket may stay bound for a moment after its listener is removed
-        // from `open`.
+        // Weak handles to the sockets that this process has bound, to tell them from those of other processes. A socket
+        // may stay bound for a moment after its listener is removed from `open`.
         let mut own = HashMap::new();
         // The loopback aliases that another process has bound.
         let mut foreign = HashSet::<Key>::new();
@@ -382,8 +383,8 @@ impl AliasListeners {
     /// # Errors
     /// If all file descriptors are in use.
     pub fn sockets(&self) -> io::Result<Vec<PassedSocket>> {
-        // Skip the listeners whose endpoints have left the pools: the new process would wait in vain for these
-        // endpoints to appear.
+        // Skip the listeners whose endpoints have left the pools. The new process waits until its own pools have an
+        // endpoint for each socket that it gets, and these would never appear.
         self.sockets
             .get()
             .iter()
@@ -421,7 +422,7 @@ impl AliasListeners {
     }
 }
 
-/// Closes the listening sockets that [`AliasListeners::run`] has shared with the other methods, when its future is
+/// A guard that closes the listening sockets at the loopback aliases when the future of [`AliasListeners::run`] is
 /// dropped.
 struct ClearOnDrop<'a>(&'a AliasListeners);
 
@@ -437,9 +438,9 @@ fn slots_for_descriptors() -> Arc<Slots> {
     Arc::new(Slots::new(usize::try_from(connections).unwrap_or(usize::MAX)))
 }
 
-/// Whether every process of this machine can reach a TCP application through the balancer's listen port anyway, and the
-/// application does not trust client addresses in PROXY protocol headers. An attacker then gains nothing by connecting
-/// directly to the application's loopback alias.
+/// Whether an attacker on this machine gains nothing by connecting directly to an application's loopback alias. That is
+/// so for a TCP application that every local process can reach through the balancer's listen port anyway, unless it
+/// trusts client addresses in PROXY protocol headers.
 fn is_open_to_this_machine(Endpoint { protocol, settings, .. }: &Endpoint, pools: &Pools) -> bool {
     let admits_localhost =
         settings.root.clients.as_ref().is_none_or(|clients| pools.list_admits(clients, Ipv4Addr::LOCALHOST.into()));
@@ -466,7 +467,7 @@ fn bind(alias: SocketAddr) -> io::Result<TcpListener> {
         None => {
             let socket = Socket::new(Domain::IPV4, Type::STREAM, None)?;
             socket.set_reuse_address(true)?;
-            // Accepted connections inherit these options.
+            // Set these options on the listener, so that each accepted connection inherits them.
             socket.set_tcp_nodelay(true)?;
             socket.set_out_of_band_inline(true)?;
             socket.set_tcp_keepalive(&KEEPALIVE)?;

@@ -11,8 +11,8 @@ use tokio::sync::broadcast;
 
 use crate::socket::wait_until_dead;
 
-/// Broadcasts the addresses of lost balancers. A connection that lags and misses one still closes when its peer has
-/// been silent for 55 s.
+/// Broadcasts the addresses of balancers that are declared dead, so that the connections through them close. A
+/// connection that misses a broadcast still closes when its balancer has been silent for 55 s.
 static LOSSES: LazyLock<broadcast::Sender<SocketAddr>> = LazyLock::new(|| broadcast::Sender::new(64));
 
 /// Declares the balancer at this address as lost, which closes the connections to internal applications through it.
@@ -26,7 +26,7 @@ pub fn subscribe() -> broadcast::Receiver<SocketAddr> {
     LOSSES.subscribe()
 }
 
-/// Waits until the balancer at the other end of `tcp` is lost or silent.
+/// Waits until the balancer at the other end of `tcp` is declared dead, or stops responding on this connection.
 pub(crate) fn wait_for(tcp: &TcpStream) -> impl Future<Output = ()> + use<> {
     let balancer = tcp.peer_addr().ok();
     let silence = wait_until_dead(tcp);

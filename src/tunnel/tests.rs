@@ -547,8 +547,9 @@ async fn removal_and_deleted_key_cut_connections() {
         assert_eq!(pair.open_error(&pair.target).await, ErrorKind::HostUnreachable);
         pair.wait_until_connected(false).await;
 
-        // The balancer has asked for new tunnel connections five times a second for up to 5 s, and has closed each one
-        // after its handshake. The backend must not have dialed much more often than that.
+        // The balancer has asked the now unauthorized backend for new tunnel connections five times a second for up to
+        // 5 s, and has closed each one after its handshake. Check that the backend has not dialed much more often than
+        // it was asked to.
         let dials = pair.dials.load(Ordering::Relaxed);
         assert!(dials < 100, "the backend has dialed {dials} times, without a backoff");
     }

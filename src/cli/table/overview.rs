@@ -14,7 +14,7 @@ const BARS: [char; 9] = [' ', '▁', '▂', '▃', '▄', '▅', '▆', '▇', '
 /// Number of bars for the last minute.
 const BARS_MAX: usize = 15;
 
-/// The rows that `scrimp top` shows.
+/// The user's row filter and selected row in the table of `scrimp top`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Choice {
     /// Only rows whose application, node or state contains this text are shown, ignoring case.

@@ -22,7 +22,7 @@ const STALL: Duration = Duration::from_millis(50);
 /// Time in which a suspected member can refute the suspicion before it is marked as down.
 pub(super) const SUSPICION_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Interval at which a postponed decision to mark a suspect as down is checked again.
+/// How often this node reconsiders a postponed decision to mark a suspected member as down.
 const RECHECK: Duration = Duration::from_millis(250);
 
 /// A node marks a suspected member as down only if it has heard from this many other members since the suspicion began,
@@ -44,7 +44,7 @@ struct Suspicion {
     stage: Stage,
 }
 
-/// The progress of a suspicion whose timeout has expired.
+/// How far this node is in deciding whether to mark a suspected member as down, after the suspicion has timed out.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Stage {
     /// The initial stage: the decision to mark the suspected member as down has not been postponed yet.
@@ -69,9 +69,9 @@ impl Suspicions {
 pub(super) type NewMembers = Vec<(NodeId, SocketAddr)>;
 
 impl Core {
-    /// If this node did not run for a while, extends the timeouts for all other nodes by that time, because their
-    /// replies may still wait in the socket. foca alone would send a probe, give up on it at once and suspect the
-    /// member.
+    /// If this process was stalled, extends the timeouts for all other nodes by the length of the stall, because their
+    /// replies may still wait in the socket. Otherwise foca, the SWIM library, would send a probe, time it out at once
+    /// and suspect the member.
     pub(super) fn correct_for_stall(&mut self, now: Instant) {
         let last_event = std::mem::replace(&mut self.last_event, now);
         let gap = self.next_deadline().map_or(Duration::ZERO, |deadline| now - deadline.max(last_event));
@@ -129,7 +129,7 @@ impl Core {
             return None;
         };
 
-        // Send an echo request at each check until the suspect replies, because a request may be lost.
+        // Send an echo request at each check until the suspected member replies, because a single request may be lost.
         if next.stage == Stage::Probing && !has_replied {
             // Prefer the address in this node's own `peers` table, because the one in foca's member list may come from
             // an unverified update.
@@ -170,8 +170,8 @@ impl Core {
         let count = usize::from(updates.try_get_u16().unwrap_or(0));
         let free = MEMBERS_MAX.saturating_sub(self.foca.iter_membership_state().len());
 
-        // Searching foca's member list is slow, so skip the search while the list has room for all members in the
-        // packet.
+        // Check whether a member needs a new entry in foca's member list only if the list might lack room for all
+        // members in the packet, because searching the list is slow.
         let needs_entry = |id: &Identity| count >= free && id != me && self.listed_identity(id.member_key()).is_none();
 
         let mut new_members = NewMembers::new();
@@ -191,7 +191,8 @@ impl Core {
         if fits { Ok(new_members) } else { Err(Dropped::Excess) }
     }
 
-    /// Remembers the sender of a packet as the introducer of the new members that the packet mentions.
+    /// Records the sender of a packet as the node that introduced `new_members`, so that the number of unverified
+    /// members that one node can add is limited.
     pub(super) fn note_introducer(&mut self, now: Instant, stamp: &Stamp, new_members: &NewMembers) {
         for (node, addr) in new_members {
             let peer = self.peer_entry(now, *node, *addr);

@@ -1,4 +1,4 @@
-//! Tests of a single balancer that gets forged claims from a compromised backend.
+//! Tests of a single balancer that gets forged gossip from a compromised backend.
 
 use bytes::BufMut as _;
 use foca::{Codec as _, State};
@@ -109,8 +109,8 @@ fn false_members_of_one_pass_crowd_out_nobody() {
     flood(&mut core, &thief, 1000);
     assert_eq!(entries(&core), 1 + HINTS_PER_PASS_MAX);
 
-    // Another balancer repeats the forged members. They must stay unconfirmed and still count against the attacker's
-    // limit, so that it cannot add more.
+    // Another balancer relays the members that the attacking backend has forged. They must stay unconfirmed and still
+    // count against the number of members that the attacker may introduce, so that it cannot add more.
     let repeated: Vec<Identity> = (1000..1020).map(|number| identity(number, 1)).collect();
     introduce(&mut core, now, identity(2, 1), &repeated).unwrap();
     flood(&mut core, &thief, 2000);

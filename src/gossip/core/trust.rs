@@ -106,18 +106,18 @@ impl Core {
             Sender::Invited(..) if !is_balancer => return Err(Dropped::Misaddressed),
             Sender::Invited(..) if peer.is_some_and(|peer| peer.trust.sender == Some(sender)) => {}
             Sender::Invited(..) => {
-                // The key is valid, but this balancer has not admitted this node id yet, so request the sender's
-                // credential. Do not do that in response to a join request: a credential request triggers another join
-                // request, which could loop forever.
+                // The sender's key is valid, but this balancer has not admitted its node id yet, so request its
+                // credential. Skip that if the message is a join request: the sender responds to a credential request
+                // with another join request, which could loop forever.
                 if stamp.to != Tag::ANY {
                     self.send_sealed(plain(from), stamp.node, sender.reply_seal(), Message::PassRequest);
                 }
                 return Err(Dropped::Misaddressed);
             }
             Sender::Mesh => {
-                // All backends share the mesh key, so reject it for a peer that has authenticated with another key. For
-                // a backend, do so only if it has used that key recently: a backend legitimately switches to the mesh
-                // key when it gives up the cluster key and becomes an invited backend.
+                // Any backend can forge a message under the shared mesh key, so reject that key for a peer that has
+                // authenticated with another one. If the peer is a backend, reject it only if the other key was used
+                // recently, because a backend legitimately switches to the mesh key when it gives up the cluster key.
                 let is_proved =
                     |peer: &Peer| peer.trust.is_proved() && (peer.is_balancer() || peer.is_recently_verified(now));
                 if is_balancer || self.is_known_balancer(stamp.node) || peer.is_some_and(is_proved) {
@@ -215,8 +215,9 @@ impl Core {
             return Ok(());
         }
 
-        // A credential that is not addressed to this balancer's current node id may be a replay. Request it again: the
-        // request contains that id, and only a live backend can put it into a new message.
+        // A message with a credential may be a replay unless it is addressed to this balancer's current node id. So
+        // request the credential again: the request contains that id, and only a live backend can put it into a new
+        // message.
         if stamp.to != Tag::of(self.settings.identity.node) {
             self.send_sealed(plain(from), stamp.node, sender.reply_seal(), Message::PassRequest);
             return Ok(());
@@ -224,8 +225,8 @@ impl Core {
 
         if self.removals.revokes(&pass) {
             self.send_sealed(plain(from), stamp.node, sender.reply_seal(), Message::Refused(Refusal::Removed));
-            // Do not expel a node that has authenticated with another key. This datagram may have been delayed, and
-            // date from before the node got a new credential.
+            // The credential is revoked, but do not expel a node that has already authenticated with another key. This
+            // datagram may have been delayed, and date from before the node got a new credential.
             if self.peers.get(&stamp.node).is_some_and(|peer| peer.trust.sender.is_none()) {
                 self.expel(now, stamp.node);
             }
@@ -260,8 +261,8 @@ impl Core {
         self.note_arrival(now);
         self.offer_mesh(now, stamp.node);
 
-        // If the backend is a member already, exchange member records with it again. Until now neither side could
-        // decrypt the other's.
+        // If the backend is a member already, exchange member records with it again, because before its admission
+        // neither side could decrypt the other's messages.
         let member = self.foca.iter_members().map(|member| *member.id()).find(|id| id.node == stamp.node);
         if let Some(id) = member {
             self.member_up(now, id);
@@ -271,9 +272,9 @@ impl Core {
         self.schedule_publish(now);
     }
 
-    /// Makes room for another node id with this credential (each restart creates one), by forgetting the id that has
-    /// been silent longest. Never forgets the id in foca's member list: delayed datagrams can make dead ids look more
-    /// recent than that one.
+    /// Limits the node ids that are remembered for the backend with credential `pass`, which gets a new id at each
+    /// restart. At the limit, forgets the id that has been silent longest, but never the one in foca's member list:
+    /// delayed datagrams can make dead ids look more recent than that one.
     fn limit_runs(&mut self, pass: PassDigest) {
         let runs = self.peers.iter().filter(|(_, peer)| peer.trust.invited() == Some(pass));
         let runs: Vec<_> = runs.map(|(node, peer)| (peer.last_heard, *node)).collect();
@@ -318,7 +319,7 @@ impl Core {
         }
     }
 
-    // === sending ===
+    // === sending messages, and choosing their encryption keys ===
 
     /// Sends a message, once under each key that the receiver may have. `node` is the receiver, or 0 if that is
     /// unknown. An invited backend sends its credential before each join request.
@@ -367,8 +368,8 @@ impl Core {
         if self.keyring.is_invited() { vec![Seal::ToBalancer] } else { self.keyring.ids().map(Seal::Cluster).collect() }
     }
 
-    /// Returns the keys with which to encrypt a join request. They cover both possible receivers: an unknown node, and
-    /// the peer that was last heard at `to`.
+    /// Returns the keys with which to encrypt a join request to the address `to`. The receiver may be an unknown node
+    /// or the peer that was last heard at that address, so the keys for both are included.
     fn seals_to_join(&self, to: SocketAddr) -> Vec<Seal> {
         let mut seals = self.seals_for_unknown_node();
 
@@ -405,7 +406,7 @@ impl Core {
 }
 
 impl Peer {
-    /// Forgets all that the node has said about itself.
+    /// Forgets all that this peer has reported about itself, such as its member record, offer and credential.
     pub(super) fn forget_claims(&mut self) {
         self.record = None;
         self.apps = None;

@@ -29,7 +29,7 @@ const NO_CONDITION: &str =
 /// Caches the translation of each `reverse_proxy` handler, by the memory address of its JSON value.
 pub(super) type Upstreams = HashMap<*const Json, Option<Rc<Upstream>>>;
 
-/// The routes of a server, for one group of hosts.
+/// The routes of a Caddy server, and what is needed to evaluate them for one group of hosts.
 pub(super) struct Context<'j> {
     pub(super) routes: &'j [Json],
     /// Caddy's `host` matchers that match the group of hosts that is being translated.
@@ -47,7 +47,7 @@ struct Guess<'j> {
     /// The addresses of a `remote_ip` or `client_ip` matcher, or `None` for other matchers. The first evaluation of the
     /// routes assumes that the client has one of these addresses, and that other matchers do not match.
     clients: Option<Clients>,
-    /// Whether this guess is the opposite of the one that is tried first.
+    /// Whether the matcher's assumed result is the opposite of the one in the first evaluation of the routes.
     is_reversed: bool,
 }
 
@@ -69,7 +69,8 @@ impl Outcome<'_> {
     }
 }
 
-/// One pass of a request through the routes, with one combination of guesses.
+/// One evaluation of Caddy's routes for a request. It assumes one combination of results for the matchers that cannot
+/// be decided.
 pub(super) struct Run<'r, 'j> {
     pub(super) context: &'r Context<'j>,
     pub(super) site: &'r Site,
@@ -80,7 +81,7 @@ pub(super) struct Run<'r, 'j> {
     /// The route groups in which a route has already run. Caddy runs at most one route of each group.
     groups: Vec<&'j str>,
     guesses: Vec<Guess<'j>>,
-    /// How many of `guesses` this evaluation of the routes has used so far.
+    /// How many of the assumed matcher results in `guesses` this evaluation of the routes has used so far.
     used: usize,
 }
 
@@ -128,8 +129,8 @@ impl<'j> Context<'j> {
             }
         }
 
-        // If this route always responds, later routes never see a path from which it has stripped a prefix. So forget
-        // its prefixes.
+        // If this route always responds, later routes never see a path from which it has stripped a prefix. So remove
+        // the prefixes that it has added to `stripped`.
         if json.get("handle").is_some_and(always_responds) {
             stripped.truncate(before);
         }
@@ -169,7 +170,8 @@ impl<'j> Context<'j> {
             guesses = run.guesses;
             outcomes.push(Outcome { handling, guesses: guesses.clone() });
 
-            // Backtrack: reverse the last guess that is not reversed yet, and forget the guesses after it.
+            // Go to the next combination of assumed matcher results: flip the last one that is not flipped yet, and
+            // forget those after it.
             let Some(last) = guesses.iter().rposition(|guess| !guess.is_reversed) else { break };
             if outcomes.len() == RUNS_MAX {
                 return Handling::unknown(guesses[last].matcher.line(), NO_CONDITION);
@@ -184,16 +186,17 @@ impl<'j> Context<'j> {
 }
 
 /// Merges the results of evaluating a request under different assumed matcher results, so that scrimp lets through
-/// nothing that Caddy might block. `usual` is the result of the first evaluation. Reports the matchers whose effect is
-/// lost.
+/// nothing that Caddy might block. `usual` is the result of the first evaluation. Notes in `plan` the matchers whose
+/// effect scrimp cannot reproduce.
 fn combine(mut usual: Handling, others: &[Outcome<'_>], probe: &Probe, plan: &mut Plan) -> Handling {
-    // If Caddy refuses the clients outside of a list of addresses, that list becomes the key `clients`.
+    // If Caddy refuses the clients outside of a list of addresses, that list becomes scrimp's IP allowlist, the setting
+    // `clients`.
     let clients = others.iter().filter(|other| !other.handling.is_same(&usual)).find_map(Outcome::refuses_outside_of);
     usual.keys.clients = clients;
 
     for Outcome { handling, guesses } in others {
-        // Find out whether this outcome applies to clients inside or outside the IP allowlist. If the allowlist was
-        // never checked on the way to it, it applies to both.
+        // Find out whether this evaluation of Caddy's routes stands for clients inside or outside the IP allowlist. If
+        // it never checked the allowlist, it stands for both.
         let clients = usual.keys.clients.clone();
         let check = guesses.iter().find(|guess| clients.is_some() && guess.clients == clients);
         let has_outsiders = clients.is_some() && check.is_none_or(|guess| guess.is_reversed);
@@ -252,7 +255,8 @@ impl<'j> Run<'_, 'j> {
         None
     }
 
-    /// Whether all matchers of a set match. Guesses a result only if none of the other matchers rules the set out.
+    /// Whether all matchers of a set match. Assumes a result for a matcher that cannot be decided, unless another
+    /// matcher already rules the set out.
     fn matches(&mut self, set: &'j Json) -> bool {
         let known: Vec<Option<bool>> =
             set.entries().iter().map(|(name, matcher)| self.evaluate(name, matcher)).collect();
@@ -279,7 +283,8 @@ impl<'j> Run<'_, 'j> {
         }
     }
 
-    /// Returns the result that this run assumes for a matcher. Records a new guess if the run has none for it yet.
+    /// Returns the result that this evaluation of the routes assumes for a matcher that cannot be decided. Adds an
+    /// assumption to `guesses` if there is none for the matcher yet.
     fn guess(&mut self, name: &str, matcher: &'j Json) -> bool {
         let clients = self.clients_of(name, matcher);
 
@@ -296,8 +301,8 @@ impl<'j> Run<'_, 'j> {
         matches_at_first != guess.is_reversed
     }
 
-    /// Returns the addresses of a matcher. `None` unless it is a plain list of networks that the key `clients` can
-    /// replace.
+    /// Returns the client addresses that a Caddy matcher accepts. `None` unless the matcher is a plain list of
+    /// networks, which scrimp's IP allowlist (the setting `clients`) can replace.
     fn clients_of(&self, name: &str, matcher: &Json) -> Option<Clients> {
         if !self.context.address_matchers.contains(&name) || matcher.entries().len() != 1 {
             return None;

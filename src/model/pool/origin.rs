@@ -14,13 +14,14 @@ use crate::name::Release;
 pub enum Validity {
     /// The backend is still ready, and its settings have not changed.
     Current,
-    /// The responses may be served only while no backend can respond.
+    /// The cached responses may be served only as a fallback, while no backend can respond.
     Stale,
-    /// The responses must be dropped: their release was replaced, or their machine was removed from the cluster.
+    /// The cached responses must be dropped: a deploy has replaced the release that made them, or their backend's
+    /// machine was removed from the cluster.
     Purged,
 }
 
-/// A backend at the time when it made a response.
+/// A snapshot of a backend at the time of a response, to decide later whether the cached response is still valid.
 #[derive(Debug)]
 pub struct Origin {
     /// The backend that made the response.
@@ -49,8 +50,8 @@ impl Origin {
         Arc::ptr_eq(&self.backend.load, &other.backend.load) && self.backend.settings == other.backend.settings
     }
 
-    /// Returns the validity of this origin's cached responses, judged by `pools`. The caller keeps the worst result
-    /// that it has seen.
+    /// Returns whether the backend's cached responses are still valid, given its current state in `pools`. The caller
+    /// keeps the worst result that it has seen.
     #[must_use]
     pub fn validity(&self, pools: &Pools) -> Validity {
         let Backend { node, node_name, settings, load, .. } = &*self.backend;

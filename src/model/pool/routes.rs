@@ -19,7 +19,7 @@ use crate::ready_path;
 pub struct Route {
     /// The port at which clients connect.
     pub listen: Port,
-    /// The transport of that port: HTTP, TCP or UDP.
+    /// The transport of the listen port: HTTP, TCP or UDP.
     pub transport: Transport,
     /// The host that the route serves. `None` stands for any host. Always `None` for UDP.
     pub domain: Option<DomainPattern>,
@@ -38,9 +38,11 @@ pub struct Route {
     /// When a balancer last saw a member begin to offer the route, or saw its maintenance begin or end. `None` in a
     /// route that was rebuilt from a serialized snapshot.
     pub confirmed_at: Option<Instant>,
-    /// The application that lost the route while all of its members were gone, and until when it can reclaim the route.
+    /// The application that had this route until another one took it over while all its backends were gone, and until
+    /// when it can reclaim the route.
     pub former: Option<(AppName, Instant)>,
-    /// Whether the route is a copy from port 80 to port 443, or redirects clients there.
+    /// The route's role in automatic HTTPS: it may be a copy on port 443 of a route of port 80, or its clients may be
+    /// redirected to port 443.
     pub https: AutoHttps,
 }
 

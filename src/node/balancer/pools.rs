@@ -34,7 +34,8 @@ use tokio_util::sync::CancellationToken;
 
 use crate::Node;
 
-/// How long a new balancer delays its first pools to get the routes of the other balancers and of the seed stores.
+/// How long a new balancer waits to learn the routes that the other balancers and the seed stores know, before it
+/// computes its first pools.
 const ROUTES_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// How much longer than [`ROUTES_TIMEOUT`] a new balancer waits for the routes that other balancers and the seed stores
@@ -68,15 +69,16 @@ pub(super) struct Updater {
     pub(super) closed: CancellationToken,
 }
 
-/// The result of one update of the pools, and the events that call for the next update.
+/// The result of one update of the pools, with the deadlines and state that determine when the next update is due.
 struct Round {
-    /// The roster without the offers that must not be used.
+    /// The roster, without the offers of backends that were removed from the cluster, or may have been.
     members: Arc<Roster>,
     pools: Arc<Pools>,
     /// The CPU time that the update took.
     cost: Duration,
     computed_at: Instant,
-    /// When the rate limit admits a changed offer that this update had to postpone.
+    /// When the rate limit on changes of offers will allow the first change that this update had to postpone. `None` if
+    /// it postponed none.
     admit_at: Option<Instant>,
     /// When this balancer's startup delay ends, after which it may choose the one machine that serves each database.
     /// `None` if the delay was already over in this update.
@@ -99,16 +101,17 @@ impl Updater {
         let mut roster = self.gossip.roster.clone();
         let mut pace = OfferPace::default();
 
-        // A balancer without saved routes would respond with 404 for the sites that only its peers know, so it waits
-        // for their routes. It must load the list of removed backends first. Without a cluster key, there are no peers
-        // on other machines to wait for.
+        // A balancer without saved routes would respond with 404 for the sites that only its peers know, so it must
+        // wait for their routes. Before that, wait for the list of removed backends to load. Without a cluster key,
+        // skip both: there are no peers on other machines.
         self.publisher.has_routes |= self.inputs.credentials.get().cluster_keys.is_empty();
         if !self.publisher.has_routes {
             self.closed.run_until_cancelled(self.inputs.trust.wait_until_known()).await;
         }
 
-        // Then it waits for those routes in two phases: briefly before its next pools, and after that in the background,
-        // until `routes_deadline`. The deadline is `None` until the first phase is over.
+        // A balancer without saved routes waits for those of its peers in two phases: first it briefly delays the
+        // update of the pools, and then it waits in the background until `routes_deadline`, which is `None` until the
+        // first phase is over.
         let mut routes_deadline = None;
         loop {
             if !self.publisher.has_routes && routes_deadline.is_none() && self.inputs.trust.are_removals_loaded() {
@@ -151,7 +154,8 @@ impl Updater {
         let members = self.inputs.trust.apply(newest, &self.publisher.current());
         let inputs = self.inputs.read(Machine { addresses, ..self.machine.clone() });
 
-        // Read these before the update, so that a change during the update causes another one.
+        // Read these two values before updating the pools, so that a change of either during the update triggers
+        // another update.
         let elects_at = Some(self.publisher.elects_at()).filter(|at| *at > Instant::now());
         let has_tried_stores = self.publisher.known_routes.has_tried_stores();
 
@@ -179,8 +183,9 @@ impl Updater {
             by_node.entry(witness.id).or_default().floating = self.inputs.witnessed.get();
         }
 
-        // Send no feedback during an upgrade until this process has published its pools. The old process still forwards
-        // the requests, so this one could wrongly tell a draining backend that none are open.
+        // During an upgrade, send no feedback to the backends until this new process has published its pools. The old
+        // process still forwards the requests, so this one could wrongly tell a draining backend that it has no open
+        // requests.
         if !self.publisher.is_withholding() {
             self.gossip.send_feedback(Arc::clone(members), by_node).await;
         }
@@ -309,13 +314,13 @@ mod tests {
         rosters.send_replace(roster(Reach::Silent));
         pools.changed().await.unwrap();
         let is_postponed = pools.get_and_update().unhealthy() == 0;
-        // A recent successful request keeps the silent backend healthy. On a busy test machine, that success may
-        // already be too old.
+        // A recent successful request keeps the backend healthy although the gossip reports it as silent. On a busy
+        // test machine, that success may already be too old.
         let is_old = load.since_success(Instant::now()).unwrap() >= scrimp_model::pool::EVIDENCE;
         assert!(is_postponed || is_old, "the recent success postpones the suspicion");
 
-        // Once the successful request is too old, the silent backend must become unhealthy, although no further roster
-        // arrives.
+        // Once its last successful request is too old, the backend that the gossip reports as silent must become
+        // unhealthy, even though the roster does not change again.
         let soon = timeout(Duration::from_secs(20), pools.wait_for(|pools| pools.unhealthy() > 0));
         assert!(soon.await.is_ok_and(|pools| pools.is_ok()));
         assert!(load.since_success(Instant::now()).unwrap() >= scrimp_model::pool::EVIDENCE);

@@ -5,7 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use scrimp_model::app::AppState;
 use scrimp_model::name::AppName;
 
-/// A state for all applications, with exceptions by name. `None` leaves the state to the health check.
+/// The drain states that override the applications' health checks: a default for all applications, and exceptions by
+/// name. With `None`, the health check decides.
 ///
 /// In all methods, an empty list of names means all applications, including future ones.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -19,8 +20,8 @@ impl Overrides {
         self.named.get(name).copied().unwrap_or(self.all)
     }
 
-    /// Returns whether the application has an override of its own, by name. That stays true while it is briefly missing
-    /// from the node, for example while its container is replaced.
+    /// Returns whether the application `name` has a drain state of its own, apart from the default for all. It keeps
+    /// that state while it is briefly missing from the node, for example while its container is replaced.
     pub(super) fn knows(&self, name: &AppName) -> bool {
         self.named.contains_key(name)
     }

@@ -16,7 +16,7 @@ use dns_update::DnsUpdater;
 use serde_json::Value as Json;
 use url::form_urlencoded::byte_serialize;
 
-/// A provider whose HTTP API needs only a token.
+/// A DNS provider whose HTTP API needs only a token for authentication.
 pub struct Service {
     /// The provider's name in `lb.dns.provider`.
     pub name: &'static str,
@@ -32,7 +32,7 @@ pub struct Service {
     pub(super) authorization: (&'static str, &'static str),
     pub(super) zones: Zones,
     pub(super) layout: Layout,
-    /// Creates the client of `dns-update` from a token and a timeout.
+    /// Creates this provider's client of the `dns-update` crate from an API token and a timeout.
     pub(super) updater: fn(String, Option<Duration>) -> dns_update::Result<DnsUpdater>,
 }
 
@@ -78,7 +78,8 @@ pub(super) enum Pages {
     One,
     /// The response has the total number of pages.
     Count(&'static str),
-    /// The response has the URL of the next page. That URL is not followed, so that the token goes to no other server.
+    /// The response has the URL of the next page, if there is one. That page is requested by number and not by this
+    /// URL, so that the API token cannot be sent to another server.
     Link(&'static str),
     /// The response has a cursor for the next page, which is empty on the last page.
     Cursor(&'static str),

@@ -220,7 +220,8 @@ impl Decoder {
         Ok(())
     }
 
-    /// Consumes `consumed` bytes of framing. If the output is framed, forwards the first `count` of them.
+    /// Consumes `consumed` bytes of chunk framing, such as a size line. If the output keeps the chunked framing,
+    /// forwards the first `count` of these bytes.
     fn put(&self, bytes: &mut [u8], at: &mut Step, count: usize, consumed: usize) {
         if self.output == Output::Framed {
             at.pass(bytes, count);

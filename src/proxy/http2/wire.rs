@@ -21,9 +21,9 @@ use crate::upstream::http1_pool::Upstream;
 /// How many bytes are read before other tasks get their turn.
 const TURN_BYTES: usize = 16 * 1024;
 
-/// The limit that `h2` gets for small DATA frames that are buffered but not yet read. It charges 256 bytes for each.
-/// The connection's task yields after reading [`TURN_BYTES`], and the tasks of the streams then consume their frames.
-/// The limit has room for twice that many bytes of the smallest frames, which have 10 bytes with their header.
+/// The budget that `h2` gets for small DATA frames that are buffered but not yet read. Each such frame uses 256 bytes
+/// of it. Frames pile up only until the connection's task has read [`TURN_BYTES`] and yields to the tasks that consume
+/// them. The budget covers twice that input in the smallest frames, which have 10 bytes with their header.
 pub(crate) const SMALL_FRAMES_BUDGET: usize = 2 * 256 * (TURN_BYTES / 10);
 
 /// A connection that is handed to `h2`. Clones refer to the same connection, so the proxy can still observe its state
@@ -34,7 +34,8 @@ pub(crate) struct Wire(Rc<State>);
 struct State {
     stream: RefCell<Stream>,
     is_client: bool,
-    /// Declared after the stream, so that the slot is released after the stream was closed. `None` for clients.
+    /// This connection's slot in the limit on backend connections, or `None` for a client's connection. Declared after
+    /// `stream`, so that the slot is released only after the stream is closed.
     _slot: Option<BackendSlot>,
     /// Bytes that were read before `h2` got the connection.
     ahead: RefCell<Bytes>,
@@ -57,7 +58,8 @@ struct State {
     header_blocks: Cell<usize>,
     /// When a write or flush first returned `Pending`. A complete flush resets it to `None`.
     blocked_since: Cell<Option<Instant>>,
-    /// Whether `h2` runs inside [`Wire::poll_batch`].
+    /// Whether a call of [`Wire::poll_batch`] is in progress, which collects the frames that `h2` writes and sends them
+    /// together.
     is_batching: Cell<bool>,
 }
 
@@ -92,7 +94,8 @@ impl Wire {
         }))
     }
 
-    /// Allows another [`TURN_BYTES`] to be read.
+    /// Resets the read budget, so that the connection's task may read another [`TURN_BYTES`] before it must yield to
+    /// other tasks.
     pub(crate) fn begin_turn(&self) {
         self.0.turn.set(TURN_BYTES);
         self.0.frames.set(0);
@@ -178,12 +181,14 @@ impl Wire {
         self.0.header_block_since.get()
     }
 
-    /// Calls `count` with the connection's flood meter, to record useful work that earns the peer credit.
+    /// Calls `count` with the connection's flood protection state, to record useful work. Such work allows the peer to
+    /// send more frames before they are treated as a flood.
     pub(crate) fn with_meter(&self, count: impl FnOnce(&mut FloodMeter)) {
         count(&mut self.0.meter.borrow_mut());
     }
 
-    /// Counts a stream that the proxy has reset because of what the peer has sent on it.
+    /// Records for flood protection that the proxy has reset a stream because of what the peer sent on it. Too many
+    /// such resets close the connection.
     pub(crate) fn count_cancelled(&self) {
         let counted = self.0.meter.borrow_mut().count_cancelled(Instant::now().into());
         if let Err(reason) = counted {

@@ -39,7 +39,8 @@ pub(crate) enum Rpc {
     Connect,
 }
 
-/// The position in a stream of messages from a backend.
+/// Tracks the message boundaries in a backend's streaming response, so that a drain can close the stream between two
+/// messages.
 #[derive(Debug, Clone)]
 pub(crate) struct Boundaries {
     format: Format,

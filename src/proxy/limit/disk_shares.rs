@@ -99,8 +99,8 @@ impl<T> DiskShares<T> {
         self.addresses.get(&network(address)).copied().unwrap_or_default()
     }
 
-    /// Whether `address` may take `more` bytes. Afterwards, it must hold no more than the part of `limit` that is still
-    /// free.
+    /// Whether the client at `address` may use `more` bytes of disk space. For fairness, its files must afterwards take
+    /// no more than the part of `limit` that is still free.
     pub(super) fn is_within_share(&self, address: IpAddr, more: u64, limit: u64) -> bool {
         self.bytes + self.held_by(address).bytes + 2 * more <= limit
     }
@@ -117,8 +117,8 @@ impl<T> DiskShares<T> {
         self.evict(self.held_by(address).files as u64 + 1, |held| held.files as u64, |share| u64::MAX - share.bytes)
     }
 
-    /// Finds the address with the highest `amount`, and evicts its unpinned file with the highest `rank`. Evicts
-    /// nothing unless that amount is above `wanted`.
+    /// Evicts a temporary file of the client address with the highest usage, which `amount` measures in bytes or files.
+    /// Picks the unpinned file with the highest `rank`. Evicts nothing unless that usage is above `wanted`.
     fn evict(&mut self, wanted: u64, amount: fn(Held) -> u64, rank: fn(&Share<T>) -> u64) -> Option<T> {
         let candidates = self.files.iter().filter(|(_, share)| !share.is_pinned);
         let (most, _, id) =
@@ -136,7 +136,8 @@ mod tests {
         text.parse().unwrap()
     }
 
-    /// Creates files with these addresses and sizes. Their owners are their numbers, from 0.
+    /// Creates a `DiskShares` with one file for each pair of client address and size. A file's index in `files` is both
+    /// its id and the value that its eviction returns.
     fn shares(files: &[(&str, u64)]) -> DiskShares<FileId> {
         let mut shares = DiskShares::default();
         for (id, (address, bytes)) in (0..).zip(files) {

@@ -6,27 +6,29 @@ use parking_lot::Mutex;
 use scrimp_model::fair_table::{FairTable, Key};
 use tokio::sync::oneshot;
 
-/// The party for which a handshake counts: a client's network, or, for a trusted proxy, a unique number. A proxy
-/// forwards many clients, so each of its handshakes counts as a separate address.
+/// Whom a TLS handshake is attributed to when the limit on handshakes is shared fairly: the client's network, or a
+/// unique number for a trusted proxy. A proxy forwards many clients, so each of its handshakes is treated as a separate
+/// client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Owner {
     Network(IpAddr),
     Alone(u64),
 }
 
-/// The handshakes of all workers.
+/// The TLS handshakes in progress on all worker threads.
 #[derive(Debug, Default)]
 pub(crate) struct Handshakes(Mutex<Table>);
 
 #[derive(Debug, Default)]
 struct Table {
-    /// Dropping a sender evicts its handshake.
+    /// The TLS handshakes in progress, each with a channel sender. Dropping the sender signals to the handshake that it
+    /// is evicted.
     handshakes: FairTable<Owner, oneshot::Sender<()>>,
     /// Number of handshakes begun so far. It provides a unique ID for each [`Owner::Alone`].
     begun: u64,
 }
 
-/// A handshake in progress. It counts until it is dropped or evicted.
+/// A TLS handshake in progress. It counts against the limit on concurrent handshakes until it is dropped or evicted.
 pub(crate) struct Handshake<'a> {
     handshakes: &'a Handshakes,
     key: Key<Owner>,
@@ -71,8 +73,8 @@ mod tests {
     fn oldest_handshake_of_the_busiest_address_is_evicted() {
         let handshakes = Handshakes::default();
         let mut all = Vec::new();
-        // Begins a handshake, and returns the positions of all evicted ones. An empty address stands for a trusted
-        // proxy.
+        // This closure begins a handshake from `address`, and returns the indexes in `all` of the handshakes evicted so
+        // far. An empty address stands for a trusted proxy.
         let mut begin = |address: &str| {
             all.push(handshakes.begin(address.parse().ok(), 5));
             (0..all.len()).filter(|at| all[*at].evicted.try_recv() == Err(TryRecvError::Closed)).collect::<Vec<_>>()

@@ -56,7 +56,8 @@ pub(crate) struct Manager {
     sockets: watch::Sender<Sockets>,
     reports: watch::Sender<Arc<Vec<ListenReport>>>,
     worker_count: usize,
-    /// When to start serving the ports from systemd that no application uses. `None` once that time has passed.
+    /// When to start accepting clients on the ports that systemd has passed to this process, but that no application
+    /// uses. `None` once that time has passed.
     open_unused_at: Option<Instant>,
     /// The state of each listen port at each address.
     ports: BTreeMap<PortKey, PortState>,

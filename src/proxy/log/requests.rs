@@ -48,7 +48,7 @@ pub(crate) fn queue() -> (mpsc::Sender<Batch>, mpsc::Receiver<Batch>) {
 
 /// Collects the lines of one worker.
 pub(crate) struct Lines {
-    /// `None` if there are no lines.
+    /// The log lines that were not sent to the writer yet, or `None` if there are none.
     batch: RefCell<Option<Batch>>,
     /// Size of the previous batch in bytes, used to preallocate the next one.
     last_bytes: Cell<usize>,

@@ -1,4 +1,4 @@
-//! The key `clients`: rejects a client that is not in the IP allowlist for the request's path.
+//! Enforces the setting `clients`: rejects a client that is not in the IP allowlist for the request's path.
 
 use crate::http::own_response::OwnResponse;
 use crate::http::page::Page;

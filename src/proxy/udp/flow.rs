@@ -41,14 +41,14 @@ impl Default for Udp {
     }
 }
 
-/// A flow as the table holds it.
+/// An entry in a worker's table of UDP flows: the flow, and the resources that are released with it.
 #[derive(Debug)]
 pub(crate) struct Entry {
     pub(crate) flow: Rc<Flow>,
     /// The task that forwards the backend's replies.
     pub(crate) reply_task: AbortHandle,
     pub(crate) _slot: FlowSlot,
-    /// Backends that were unreachable since the last reply.
+    /// The backends that this UDP flow has found unreachable since its client last got a reply.
     pub(crate) tried: Vec<SocketAddr>,
 }
 
@@ -58,7 +58,7 @@ impl Drop for Entry {
     }
 }
 
-/// The datagrams of one client, and their backend.
+/// A UDP flow: the state for relaying datagrams between one client and the backend chosen for it.
 #[derive(Debug)]
 pub(crate) struct Flow {
     pub(crate) listener: Rc<Listener>,
@@ -67,12 +67,13 @@ pub(crate) struct Flow {
     pub(crate) local: IpAddr,
     pub(crate) backend: AsyncFd<Socket>,
     pub(crate) lease: Lease,
-    /// The latest pool in which the backend was found.
+    /// The most recent version of the pool that still contained this flow's backend.
     pub(crate) pool: RefCell<Arc<Pool>>,
-    /// The flow's position in the table. `None` before it is inserted, and after the client was moved to another
-    /// backend.
+    /// The flow's id in its worker's table of UDP flows. `None` before it is inserted, and after the client was moved
+    /// to another backend.
     pub(crate) id: Cell<Option<FlowId>>,
-    /// When the first datagram since the last reply was sent. `None` if none was sent since.
+    /// When the oldest datagram that the backend has not replied to was sent to it. `None` if none was sent since its
+    /// last reply.
     pub(crate) awaiting_since: Cell<Option<Instant>>,
     /// When the last datagram was sent.
     pub(crate) sent_at: Cell<Instant>,

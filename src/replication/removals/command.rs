@@ -26,10 +26,11 @@ use crate::store::StoreState;
 /// Capacity of the queue of `scrimp remove` and `scrimp admit` requests.
 const REQUESTS_MAX: usize = 4;
 
-/// Timeout for the stores and for the confirmations of the other balancers.
+/// How long `scrimp remove` waits for the seed stores to save a backend's removal, and for the other balancers to
+/// confirm it.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Interval of the checks whether all balancers have confirmed a removal.
+/// How often `scrimp remove` checks whether all balancers have confirmed a backend's removal.
 const CONFIRM_INTERVAL: Duration = Duration::from_millis(50);
 
 const REPLACE_THE_KEY: &str = "\
@@ -54,7 +55,7 @@ impl SeenInvitations {
     /// remove` needs `--force`.
     const NAMES_MAX: usize = 256;
 
-    /// Remembers a name, unless 256 are known.
+    /// Remembers the name of a reusable invitation, unless 256 names are already remembered.
     pub fn add(&self, name: &NodeName) {
         self.0.send_if_modified(|names| names.len() < Self::NAMES_MAX && names.insert(name.clone()));
     }
@@ -87,8 +88,8 @@ pub(super) fn serve(
     let remover = Arc::new(Remover { ledger, peers, stores, roster, balancers, invitations });
     tasks.spawn(async move {
         while let Some(RemovalRequest { action, reply }) = received.recv().await {
-            // Handle each request in its own task, so that a removal does not wait for the confirmations of another
-            // one.
+            // Handle each request in its own task, so that one `scrimp remove` is not blocked while another waits for
+            // the other balancers to confirm.
             let remover = Arc::clone(&remover);
             tokio::spawn(async move {
                 reply.send(match action {
@@ -129,8 +130,8 @@ impl Remover {
         let roster = self.roster.get();
         let mut removals = Removals::clone(&self.ledger.removals.get());
 
-        // A removal revokes only credentials with a lower generation number, and that of an offline machine is unknown.
-        // Use the Unix time, which is higher than any of them.
+        // Removing a backend revokes only its credentials whose generation number is below that of the removal. The
+        // number of an offline backend is unknown, so use the Unix time, which is higher than any credential's.
         let generation = std::time::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs() as u32;
         for name in exceptions {
             for key in &keys {
@@ -192,8 +193,8 @@ impl Remover {
         }
     }
 
-    /// Returns the running balancers, including this one, that may still use the removed backend: each name with the
-    /// reason.
+    /// Returns the running balancers, including this one, that may still send requests to the backend in `removal`, as
+    /// pairs of name and reason.
     fn unconfirmed(&self, removal: &Removals) -> Vec<(String, String)> {
         let lists = self.peers.get();
         let others = self.balancers.others().get();
@@ -214,8 +215,8 @@ impl Remover {
     }
 }
 
-/// Returns the balancers that are down or have left, but may still serve clients: each name with the reason. If a name
-/// has run several times, only its latest run counts.
+/// Returns the balancers that are down or have left, and so cannot confirm a backend's removal, but may still serve
+/// clients. Maps each name to the reason. Of a balancer that has restarted, only the latest process is considered.
 fn absent(others: &[OtherBalancer], roster: &Roster) -> BTreeMap<String, String> {
     let reason = |other: &OtherBalancer| match other.membership {
         MemberState::Left if other.state.as_ref().is_some_and(|state| state.generates) => {
@@ -235,8 +236,8 @@ fn absent(others: &[OtherBalancer], roster: &Roster) -> BTreeMap<String, String>
     last_runs.filter_map(|run| Some((run.name.to_string(), reason(run)?.to_owned()))).collect()
 }
 
-/// Returns the entries for the list of removed backends that revoke `name` under each of the cluster `keys`, and the
-/// first lines of the command's output. An error says why nothing can be removed.
+/// Prepares `scrimp remove`. Returns the entries to add to the list of removed backends, which revoke `name` under each
+/// of the cluster `keys`, and the first lines of the command's output. An error says why nothing can be removed.
 fn plan(
     name: &NodeName,
     is_forced: bool,
@@ -251,9 +252,9 @@ fn plan(
         member.role == Some(Role::Balancer) || member.pass.as_deref().is_some_and(|pass| !is_removable(pass))
     };
     let mut holders = roster.members.iter().filter(|member| member.name.as_ref() == Some(name)).filter(has_key);
-    // A node that has the cluster key cannot be removed. But after a backend has switched to its own key, the roster
-    // still lists its previous process with the cluster key. So ignore inactive processes if there is a credential to
-    // revoke.
+    // A node that has the cluster key cannot be removed. But after a backend has replaced the cluster key with a
+    // revocable credential, the roster still lists its previous process, which had that key. So ignore inactive
+    // processes if there is a credential to revoke.
     let keeps_key = holders.any(|holder| revoked.is_empty() || holder.state.is_active());
     let refusal = keeps_key.then(|| format!("{name} has the cluster key, so it cannot be removed. {REPLACE_THE_KEY}"));
 
@@ -339,7 +340,8 @@ struct Reply {
 }
 
 impl Reply {
-    /// Adds a warning for each store that may lack the removal, and an error if all of them may.
+    /// Adds a warning for each seed store that may have failed to save the backend's `removal`, and an error if that
+    /// applies to all of them.
     fn add_stores(&mut self, stores: &[StoreState<Arc<Removals>>], removal: &Removals) {
         let failure = |store: &StoreState<Arc<Removals>>| match store.has_tried(removal) {
             true => store.problem.as_ref().map(|problem| format!("Warning: {problem}.")),

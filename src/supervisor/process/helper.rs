@@ -33,7 +33,8 @@ use super::{CommandError, Outcome, environment, with_huge_pages};
 /// task.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Interval at which the launcher checks whether a program has suspended the helper.
+/// Interval for checking whether a helper process was suspended. A program can do that, because the helper runs as the
+/// program's user.
 const CHECK_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Work that needs the permissions of a program's user.
@@ -47,11 +48,12 @@ pub(super) enum Task {
     Verify(ProcessSpec),
     /// See [`ProcessSpec::directory`].
     Directory(ProcessSpec),
-    /// Replaces the helper with the program, which gets these port variables. Only a failure sends a result.
+    /// Replaces the helper process with the program (`exec`), and passes it these ports as environment variables. The
+    /// helper sends a reply only if that fails.
     Start(ProcessSpec, Vec<(String, Port)>),
     /// See [`Family::has_socket`].
     HasSocket(Family, Port),
-    /// See [`Family::terminate`].
+    /// Sends SIGTERM to the program's process groups. See [`Family::terminate`].
     Terminate { family: Family, terminated: BTreeSet<u32>, spares_jobs: bool },
     /// See [`Family::kill`].
     Kill(Family),

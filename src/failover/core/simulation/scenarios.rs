@@ -66,9 +66,9 @@ impl World {
         self.holder() == Some(index) || self.names.iter().any(|name| self.records(name).contains(&address))
     }
 
-    /// Returns the extra milliseconds until the DNS record of the unresponsive balancer `index` is removed. If the
-    /// provider has no conditional writes, the balancer with the higher address waits longer, so that two rarely remove
-    /// each other at once.
+    /// Returns the extra milliseconds that the other balancer waits before it removes the DNS record of the
+    /// unresponsive balancer `index`. If the provider has no conditional writes, the balancer with the higher address
+    /// waits longer, so that two balancers rarely remove each other's records at once.
     fn crossing_wait(&self, index: usize) -> u64 {
         if self.kind == Kind::PlainDns && index == 0 { 5000 } else { 0 }
     }
@@ -143,7 +143,8 @@ fn returning_balancer_is_not_removed_because_of_an_old_probe() {
         world.set_backend(index, true);
         world.pass(9990);
 
-        // Keep the last probe result at `not-ready` for a second, by making the next probe time out.
+        // Block the other balancer's probes of the returning balancer. Its last probe result then stays `not-ready` for
+        // another second, until the next probe times out.
         world.set_link(1 - index, index, true, false);
         world.time_until(|world| world.leads_to(index));
         world.reload(1 - index);
@@ -666,8 +667,9 @@ fn flapping_backend_leaves_the_quota_for_repairs() {
         assert!(times.len() <= 2000, "{} calls in an hour for {names} names", times.len());
         assert!(times.windows(251).all(|calls| calls[250] > calls[0] + 60_000), "over 250 calls in a minute");
 
-        // Removing a dead balancer's DNS record must stay fast when the budget of API calls is used up. That holds even
-        // if it restarts and dies again before the survivor could afford to read its new record.
+        // Removing a dead balancer's DNS record must stay fast when the rate limit for API calls is used up. That holds
+        // even if the balancer restarts and dies again before the limit has let the surviving balancer read the new
+        // record.
         world.kill(1);
         assert!(world.time_until(|world| !world.leads_to(1)) <= 2500);
 
@@ -706,8 +708,8 @@ fn mark_outlasts_a_late_write_of_a_dead_balancer() {
         world.pass(28_000);
         world.put(RecordSet::A(name), address.to_string());
 
-        // The dead balancer's delayed write has restored its DNS record. That makes it look alive, so the second
-        // removal takes longer.
+        // Simulate a delayed API call of the dead balancer that has restored its DNS record. That makes the balancer
+        // look alive, so removing the record again takes longer.
         world.pass(150_000);
         assert!(!world.leads_to(1) && !world.has_stray_mark());
     });

@@ -111,7 +111,8 @@ enum Step {
         about: usize,
         is_timeout: bool,
     },
-    /// Probe responses arrive. With `is_timeout`, the probes without a response time out too.
+    /// The responses to the balancer's readiness probes arrive. With `is_timeout`, the probes that got no response time
+    /// out as well.
     Probe {
         is_timeout: bool,
     },
@@ -149,7 +150,7 @@ pub(super) struct World {
     /// For each machine, the last time at which it was started, killed or reloaded, or a provider fault affected its
     /// calls.
     pub(super) troubled_at: Vec<u64>,
-    /// Each call with its time and machine.
+    /// Each call to the provider's API, with its time and the index of the calling machine.
     pub(super) calls: Vec<(u64, usize, Request)>,
     /// The scheduled simulation events, ordered by time and sequence number. Each has the index of its machine and the
     /// id of its process.
@@ -346,7 +347,7 @@ impl World {
         }
     }
 
-    /// Sets the links between one machine and all others.
+    /// Sets whether gossip and HTTP probes get through between machine `index` and all others, in both directions.
     pub(super) fn set_links(&mut self, index: usize, gossip: bool, http: bool) {
         for other in 0..self.machines.len() {
             self.set_link(index, other, gossip, http);
@@ -391,7 +392,8 @@ impl World {
 
             let is_alive = self.machines[index].run.as_ref().is_some_and(|run| run.process == process);
             match step {
-                // A call takes effect even if its process has died, but then nothing receives the reply.
+                // A call to the provider's API takes effect even if the calling process has died, but then nothing
+                // receives the reply.
                 Step::Apply { call, caller, reply_delay } => {
                     self.apply(index, call, &caller, if is_alive { reply_delay } else { None });
                 }
@@ -422,7 +424,7 @@ impl World {
         Some(OtherBalancer {
             id: run.id,
             name: machine.name.clone(),
-            // The port identifies the simulated machine.
+            // Encode the index of the simulated machine as the port, so that the address identifies the machine.
             address: ([10, 0, 0, 1], about as u16).into(),
             membership: MemberState::Alive,
             reach: Reach::Answers,
@@ -449,7 +451,8 @@ impl World {
             }
         }
 
-        // A newly started balancer first appears without its state, which arrives after a further delay.
+        // A newly started balancer first appears in the gossip without its `BalancerState`, which arrives after a
+        // further delay.
         let mut state_delay = None;
         match (others.iter_mut().find(|other| Some(other.id) == id), heard) {
             (Some(known), Some(heard)) => *known = heard,
@@ -699,7 +702,8 @@ impl World {
         }
 
         self.change(index, |run| {
-            // Record only the results that the core uses. It ignores those of calls from before a reload.
+            // Record the result of a provider call only if the balancer's failover logic still expects it. That logic
+            // ignores the results of calls from before a reload.
             if run.core.targets.values().any(|schedule| schedule.expects(call.id)) {
                 match (&call.request, &result) {
                     (Request::List(set), Ok(Reply::Values(values))) => {

@@ -128,7 +128,7 @@ fn offer_of_a_scrimp_port_is_refused() {
     let inputs = PoolInputs { machine, ..PoolInputs::default() };
 
     for (ip, number, protocol, is_served) in [
-        // The ports that this balancer has bound are refused at each of its addresses.
+        // An offer that points to a port that this balancer has bound is refused, at each of the balancer's addresses.
         ("10.0.0.9", 9377, Protocol::Tcp, false),
         ("10.1.0.9", 9377, Protocol::Tcp, false),
         ("10.1.0.9", 7377, Protocol::Udp, false),
@@ -207,7 +207,8 @@ fn application_on_its_listen_port_is_refused_beside_a_balancer() {
     let other = App { port: port(5353), name: "other".parse().unwrap(), ..dns.clone() };
     let offers = [1, 2].map(|id| node(id, &[web.clone(), db.clone(), dns.clone(), other.clone()]));
 
-    // Every balancer refuses the offers of node 1, not only the balancer on that node's machine.
+    // Node 1 shares its machine with a balancer, whose listen ports would conflict with those of its applications.
+    // Every balancer refuses these applications, not only the one on that machine.
     for me in ["10.0.0.9", "10.0.0.1"] {
         let mut nodes = vec![balancer(7, "10.0.0.1"), balancer(0, me)];
         nodes.extend(offers.clone());

@@ -14,7 +14,8 @@ use tokio::time::timeout;
 
 use super::{GONE_TEXT, LAST_TEXT, STUCK_TEXT};
 
-/// Maximum number of drains that wait for the clients to move. Beyond that, the oldest one fails.
+/// Maximum number of `scrimp drain` requests that wait for this balancer's clients to move to other balancers. Beyond
+/// that, the oldest request fails.
 const WAITING_MAX: usize = 16;
 
 /// How long `undrain` waits for the balancer to become ready, which normally takes 3 s.
@@ -26,7 +27,7 @@ const UNMANAGED_TEXT: &str = "warning: clients still come to this balancer, beca
 /// The requests to drain this balancer.
 pub(super) struct Requests {
     offering: Offering,
-    /// Takes the requests about the applications of this machine.
+    /// Forwards drain and undrain requests to the task that manages this machine's own applications.
     apps: mpsc::Sender<BackendRequest>,
     balancers: Balancers,
     waiting: VecDeque<BackendRequest>,
@@ -119,8 +120,8 @@ impl Requests {
         }
     }
 
-    /// Applies `request` to the applications of this machine, if it concerns them. The reply has their result, followed
-    /// by the message that `failover` returns.
+    /// Applies a drain or undrain `request` to this machine's own applications, if it concerns them. Then replies with
+    /// their result, followed by the message about the balancer itself that `failover` returns.
     fn finish(&self, mut request: BackendRequest, failover: impl Future<Output = String> + Send + 'static) {
         // Forward `undrain` even if this machine has no applications now. It clears the saved drain state, which would
         // otherwise apply to an application that is added again later.

@@ -9,7 +9,8 @@ async fn pair() -> (TcpStream, TcpStream) {
     (one.unwrap(), other.unwrap().0)
 }
 
-/// Moves `bytes` bytes step by step. Returns how many reads showed that the sender is alive.
+/// Relays `bytes` bytes from `from` to `to`, step by step. Returns how many steps read newly arrived bytes, which the
+/// relay takes as proof that the sender is alive.
 async fn signs_of_life(direction: &mut Direction<'_>, from: &TcpStream, to: &TcpStream, bytes: usize) -> usize {
     let mut from_side = StreamRef::Plain(from);
     let mut to_side = StreamRef::Plain(to);
@@ -27,8 +28,9 @@ async fn signs_of_life(direction: &mut Direction<'_>, from: &TcpStream, to: &Tcp
     signs
 }
 
-/// Polls a direction once, after its sender has sent five bytes and closed. `before_close` is applied to the sender's
-/// socket. Returns the forwarded bytes, and the result, which is `None` if the direction waits for more.
+/// Polls one direction of a TCP relay once, after its sender has sent five bytes and closed. `before_close` is applied
+/// to the sender's socket. Returns the forwarded bytes and the poll's result, which is `None` if the relay waits for
+/// more.
 async fn after_five_bytes(before_close: fn(&TcpStream)) -> (Vec<u8>, Option<Result<(), BrokenSide>>) {
     let (mut backend, from) = pair().await;
     let (to, mut client) = pair().await;
