@@ -166,7 +166,7 @@ pub(super) async fn nodes(args: &args::Client) -> Result<Vec<Client>, ExitReason
     let mut nodes = Vec::new();
     for address in &admin.listen {
         let node = Client::new(address.clone(), token.clone());
-        // Configured addresses all belong to one node, so the first one is enough.
+        // If the user has configured the admin addresses, they all belong to one node, so the first one is enough.
         if !admin.is_default {
             return Ok(vec![node]);
         }

@@ -78,8 +78,8 @@ impl Unit {
         Some(format!("{} runs as the user {name}, which cannot use these files:\n{}", self.name, fixes.join("\n")))
     }
 
-    /// Returns a note for each key of the balancer that this unit's user can read. The list is empty if that cannot be
-    /// checked.
+    /// Returns a warning for each of the balancer's secret files (private keys and tokens) that the user of this
+    /// systemd unit can read. The list is empty if the permissions cannot be checked.
     pub(super) fn readable_keys(&self, config: &Config) -> Vec<String> {
         let Some(account) = self.account() else { return Vec::new() };
 
@@ -108,7 +108,7 @@ impl Unit {
     }
 }
 
-/// The user of a unit, with all its groups.
+/// The Unix user that a systemd unit runs as, with all its groups.
 struct Account<'a> {
     name: &'a str,
     user: users::User,
@@ -132,7 +132,7 @@ fn name(role: Role) -> &'static str {
 /// A file or directory that a node needs, according to its configuration.
 struct RequiredFile {
     path: PathBuf,
-    /// The path without symbolic links. Both paths must be accessible to the user.
+    /// `path` with symbolic links resolved. The user that scrimp runs as needs access to both paths.
     real: PathBuf,
     needs: Access,
 }
@@ -143,7 +143,8 @@ impl RequiredFile {
     fn fix(&self, group: &str) -> Option<String> {
         let paths = [&self.path, &self.real];
         let mut directories: Vec<&Path> = paths.into_iter().flat_map(|path| path.ancestors().skip(1)).collect();
-        // Begin with the topmost directory, because those in an inaccessible one cannot be checked.
+        // Check the file's parent directories from the top down, because those below an inaccessible one cannot be
+        // checked.
         directories.sort_by_key(|directory| directory.components().count());
 
         let is_closed =

@@ -21,7 +21,8 @@ const NAMES_MAX: usize = 16;
 /// The default of `lb.standby-timeout`. It is longer than a reboot or the replacement of a spot instance takes.
 const STANDBY_TIMEOUT: Duration = Duration::from_mins(15);
 
-/// Takes the settings of the failover from `[lb]`. If `needs_files`, the token files and programs must exist.
+/// Reads the settings for failover between balancers from the table `[lb]`. If `needs_files`, the token files and
+/// programs that they refer to must exist.
 pub(super) fn read(lb: &mut Section<'_>, needs_files: bool) -> Settings {
     let public_addresses = public_addresses(lb);
     let floating = table(lb, "floating-ip").and_then(|section| super::floating::read(section, needs_files));

@@ -6,10 +6,11 @@ use std::collections::BTreeMap;
 use super::error::{ErrorCollector, SourcePosition};
 use super::tree::{Entry, Node, Value, quote};
 
-/// A table that is being read.
+/// A table of the configuration that is being read. The caller takes (removes) each key that it knows, and the
+/// remaining keys are reported as unknown.
 pub(super) struct Section<'n> {
     position: SourcePosition,
-    /// The entries that were not taken yet.
+    /// The table's entries that the caller has not read yet.
     entries: BTreeMap<String, Entry>,
     /// Every key that the caller has tried to take, with the source position of its value if the table had one. These
     /// are the keys that an error about an unknown key suggests.

@@ -23,7 +23,8 @@ use crate::registry_client::RegistryClient;
 /// client publishes them.
 const INTERVAL: Duration = Duration::from_secs(2);
 
-/// Maximum size of a reply: the longest list, and 16 bytes of framing for each of its 1,024 lines.
+/// Maximum size of a Redis reply: the largest allowed list of backends, plus 16 bytes of framing for each of its 1,024
+/// lines.
 const REPLY_BYTES_MAX: usize = BYTES_MAX + 16 * 1024;
 
 pub(super) struct Redis {
@@ -159,7 +160,7 @@ impl Budget {
     }
 }
 
-/// The receiving half of a connection. Its reads fail once its budget is spent.
+/// The receiving half of a Redis connection. Reads fail once it has received as many bytes as `budget` allows.
 struct Limited {
     reader: ReadHalf<Connection>,
     budget: Budget,

@@ -76,7 +76,7 @@ fn elements(value: &Value) -> &[Value] {
     value.as_array().map_or(&[], Vec::as_slice)
 }
 
-/// Appends `HOST[:PORT]`.
+/// Appends a backend's address to `list`, as `HOST[:PORT]`.
 fn push_line(list: &mut String, host: &str, port: Option<u64>) {
     match port {
         Some(port) if host.contains(':') => list.push_str(&format!("[{host}]:{port}")),

@@ -1,4 +1,5 @@
-//! Builds the pools for one application, so that `scrimp check` can warn about it. This module does no I/O.
+//! Builds the pools that a balancer would have if a made-up backend offered one application. `scrimp check` renders the
+//! nginx or HAProxy template with them, to find warnings for that application. This module does no I/O.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;

@@ -92,7 +92,8 @@ enum Seeds {
     Store,
 }
 
-/// A change in how `observer` sees the host in [`Simulation::watched`].
+/// A change in the state that the host `observer` believes another host to be in. Recorded only for the host in
+/// [`Simulation::watched`].
 #[derive(Debug, Clone, Copy)]
 struct ViewChange {
     at: Instant,
@@ -120,7 +121,8 @@ struct Simulation {
     twins: HashMap<u32, u32>,
     /// The number of nodes started so far.
     runs: u32,
-    /// The number of the latest run of each host, even if that run has stopped.
+    /// For each host, the run number of the node that it started last, even if that node has stopped. Each start of a
+    /// node gets a new run number.
     latest_runs: Vec<u32>,
     /// Incremented whenever a host's view of another one changes. Conditions on the views only need checking then.
     view_version: u64,
@@ -139,15 +141,15 @@ struct Simulation {
     events: u64,
     /// Whether messages are encrypted.
     seals: bool,
-    /// Whether new backends are invited. Otherwise they have the cluster key.
+    /// Whether new backends join with an invitation. Otherwise they have the cluster key.
     invites: bool,
-    /// The host and the run of each node that was started.
+    /// For each node that was started: its host, and the sequence number of that start in the simulation.
     ids: HashMap<NodeId, (u32, u32)>,
     /// Whether CPU time is measured.
     measures_work: bool,
     /// Whether balancers build pools from their rosters.
     keeps_pools: bool,
-    /// Reused buffers, which avoid an allocation for each event.
+    /// A reused buffer for the actions that a node requests, which avoids an allocation for each event.
     actions: Vec<Action>,
     scratch: Vec<PeerView>,
 }
@@ -165,7 +167,8 @@ fn host_of(addr: SocketAddr) -> u32 {
     }
 }
 
-/// Returns the secret from which a node's id is derived. `run` numbers the node starts in the simulation.
+/// Returns the secret from which a node's id is derived. `run` is the sequence number of the node's start in the
+/// simulation.
 fn secret_of(run: u32) -> RunSecret {
     RunSecret(u128::from(run).to_be_bytes())
 }
@@ -230,8 +233,8 @@ impl Simulation {
                 self.input(host, Input::Seeds(seeds));
             }
             Seeds::Store => {
-                // A balancer writes to the store before it reads. If two start together, at least one of them then
-                // sees the other.
+                // A balancer writes its address to the seed store before it reads the store. If two start together, at
+                // least one of them then sees the other.
                 let event = if is_balancer { Event::Write { host, run } } else { Event::Read { host, run } };
                 self.queue.push(self.now, event);
             }
@@ -317,7 +320,8 @@ impl Simulation {
         self.latest_runs[index] = node.run;
         self.hosts[index] = Some(Box::new(node));
 
-        // Reset every view of this host: a new run is a new node that no other host has seen yet.
+        // Reset what the other hosts know about this host: after a restart it is a new node, which none of them has
+        // seen yet.
         for other in self.hosts.iter_mut().flatten() {
             if let Some(seen) = other.view.get_mut(index) {
                 other.active -= usize::from(seen.is_active());
@@ -365,7 +369,8 @@ impl Simulation {
         }
     }
 
-    /// Adds all members to each plain foca, which would need minutes to find them in a large cluster.
+    /// Tells each node that runs plain `foca` (the gossip library without scrimp's extensions) about all members. It
+    /// would otherwise need minutes to find them in a large cluster.
     fn introduce_all(&mut self) {
         let members: Vec<Identity> = self.alive().map(|(_, node)| node.identity).collect();
 
@@ -626,7 +631,8 @@ impl Simulation {
 
         let identity = node.core.identity();
         if identity != node.identity {
-            // Do not count an identity change that comes with a new address, because the node chose that itself.
+            // Count only the identity changes that were forced on the node. If its address has changed too, the node
+            // chose the new identity itself.
             node.counters.identity_changes += u64::from(identity.addr == node.identity.addr);
             node.identity = identity;
         }
@@ -664,8 +670,8 @@ impl Simulation {
                 }
             }
             Action::Core(Effect::RecordDelivered) => node.times_heard += 1,
-            // Nothing to do: `act` detects identity changes by comparing the old and the new identity. That also works
-            // for plain foca, which does not report them.
+            // Ignore the event that the node has a new identity: `act` detects that by comparing the old and the new
+            // one. That also works for the plain `foca` library, which has no such event.
             Action::Core(Effect::Renewed) => {}
             Action::Core(Effect::NewSession) => node.envelope.begin_sessions(),
             Action::Core(Effect::AddressConflict(_)) => node.counters.times_contested += 1,
@@ -709,7 +715,7 @@ impl Simulation {
         }
     }
 
-    /// Sends applications to a balancer over TCP.
+    /// Simulates that the host `from` sends its serialized list of applications over TCP to the balancer at `to`.
     fn send_apps(&mut self, from: u32, to: SocketAddr, apps: Arc<[u8]>) {
         let host = host_of(to);
         if !self.is_connected(from, host) {
@@ -792,7 +798,7 @@ impl Simulation {
         }
     }
 
-    // === views of the hosts ===
+    // === tracking which hosts each host considers up or down ===
 
     /// Updates how a host sees all others from its new roster.
     fn update_views(&mut self, observer: u32) {
@@ -832,7 +838,7 @@ impl Simulation {
         self.scratch = next;
     }
 
-    /// Updates how a host with plain foca sees one other host.
+    /// Records that the host `observer`, which runs the plain `foca` gossip library, now sees `node` in `state`.
     fn update_plain_view(&mut self, observer: u32, node: NodeId, state: MemberState) {
         let Some(&(host, run)) = self.ids.get(&node) else { return };
         if host == observer || self.latest_runs.get(host as usize) != Some(&run) {

@@ -62,8 +62,8 @@ impl Suspect {
         Self { load, node, watch: watch.cloned(), counts: BTreeMap::new(), pages, check: None, split: None }
     }
 
-    /// Returns whether the collected evidence still applies to `endpoint`: it is the same program, and the watch period
-    /// of a deploy has neither begun nor ended since.
+    /// Returns whether the evidence collected against this suspected backend still applies to `endpoint`. It does if
+    /// that is the same program, and no deploy has begun or ended its observation period (`watch`) since.
     pub(crate) fn is_about(&self, endpoint: &Endpoint, watch: Option<&ProgramPair>) -> bool {
         Arc::ptr_eq(&self.load, &endpoint.load) && self.watch.is_some() == watch.is_some()
     }
@@ -205,7 +205,8 @@ impl Suspect {
         }
     }
 
-    /// Returns the split that currently divides requests, or `None` if there is none or it is paused.
+    /// Returns the running split: the A/B test that divides requests between this suspected backend and others. Returns
+    /// `None` if there is none or it is paused.
     pub(crate) fn split(&self, now: Instant) -> Option<&Arc<Split>> {
         let is_running = |state: &&SplitState| self.watch.is_some() || (state.begins..state.pauses_at).contains(&now);
         self.split.as_ref().filter(is_running).map(|state| &state.split)

@@ -32,7 +32,8 @@ const TEMPORARY_BYTES_MAX: u64 = 1 << 40;
 /// The longest `connect` timeout that is copied. A longer one would delay the failover to another backend too much.
 const CONNECT_MAX: Duration = Duration::from_secs(10);
 
-/// The message for a port that the old server opened at some addresses only.
+/// The note for the user when a migration leaves out a port because nginx or Caddy listened on it only at some of the
+/// machine's addresses.
 pub(super) const ONE_ADDRESS: &str = "scrimp opens all ports at the same addresses, so this is left out: it would be open \
                                       to other machines. Add an [[app]] that lists its clients in `clients`, or use a \
                                       second balancer with lb.bind";
@@ -45,9 +46,9 @@ pub enum Origin {
     Nginx,
     /// Caddy.
     Caddy,
-    /// scrimplb, on a balancer.
+    /// A balancer's configuration for scrimplb, another load balancer.
     ScrimplbBalancer,
-    /// scrimplb, on a backend.
+    /// A backend's configuration for scrimplb, another load balancer.
     ScrimplbBackend,
 }
 
@@ -72,7 +73,7 @@ pub(super) struct Redirect {
     pub(super) to: Vec<DomainPattern>,
 }
 
-/// An application with its backends.
+/// An application that was translated from the old server's configuration, with its backends.
 #[derive(Debug, Clone)]
 pub(super) struct Service {
     position: SourceLine,
@@ -359,7 +360,8 @@ impl Plan {
         }
     }
 
-    /// Raises `lb.temporary-files.max-size` to the largest `max-body`.
+    /// Raises the disk space for temporary files (`lb.temporary-files.max-size`) if the largest request body that an
+    /// application allows (`max-body`) would not fit.
     fn make_room_for_uploads(&mut self) {
         for Service { position, setting, app, .. } in &self.services {
             if app.settings.body_conflict(TEMPORARY_BYTES_DEFAULT).is_none() {
@@ -511,7 +513,8 @@ impl Plan {
             }
         }
 
-        // scrimplb always redirects to HTTPS without configuring it, so its redirect must stay on.
+        // Turn the redirect to HTTPS off if the old server had none. Keep it on when migrating from scrimplb, which
+        // always redirects although its configuration does not say so.
         let serves_https = !self.certificates.is_empty() || secure.iter().any(|app| app.listen == HTTPS_PORT);
         if serves_https && !has_redirects && !self.is_from_scrimplb() {
             self.settings.entry("lb").or_default().insert("https-redirect", Setting::Flag(false));
@@ -529,7 +532,8 @@ impl Plan {
         }
         let invalid_count = dropped.len();
 
-        // Cut to the maximum number of applications first. Then drop more until the offer is valid.
+        // All applications must fit into one offer. First drop those beyond the maximum number, and then drop more
+        // until the offer is valid.
         dropped.extend(self.services.split_off(self.services.len().min(scrimp_model::app::APPS_MAX)));
         self.make_names_unique();
         let offer = |services: &[Service]| {

@@ -68,7 +68,8 @@ pub struct Load {
     /// Cancelled by [`Load::mark_removed`]: no member offers the application at this address any more, or its node went
     /// down.
     pub removed: CancellationToken,
-    /// Copy of `removed` for frequent checks: the token takes a lock that all threads share.
+    /// Whether the token `removed` is cancelled. Frequent checks use this flag, because checking the token takes a lock
+    /// that all threads share.
     is_removed: AtomicBool,
     /// Cancelled by [`Load::revoke`]: the node is no longer trusted, so its connections must be cut instead of drained.
     pub revoked: CancellationToken,
@@ -95,7 +96,7 @@ pub struct Load {
     succeeded_ms: AtomicU64,
     /// Time of the last data on an upgraded connection, counted like `succeeded_ms`.
     upgraded_ms: AtomicU64,
-    /// Refused datagrams of a UDP application.
+    /// Tracks whether a UDP backend refuses datagrams, so that new flows skip it for a while.
     pub refusals: Refusals,
     /// Time of the last failed connect, as counted by [`clock_ms`]; 0 if the backend has accepted a connection since.
     refused_ms: AtomicU64,
@@ -334,12 +335,12 @@ fn clock_ms(now: Instant) -> u64 {
     u64::try_from(since.as_millis()).unwrap_or(u64::MAX).saturating_add(1)
 }
 
-/// One application at one address. Pools hold these.
+/// A target to which a balancer can send requests: one application at one address. A pool consists of these.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Backend {
     /// The name of the application that this backend serves.
     pub app: AppName,
-    /// The node that runs it.
+    /// The node that runs this backend's application.
     #[serde(skip)]
     pub node: NodeId,
     /// The node's name.
@@ -369,7 +370,8 @@ pub struct Backend {
     /// Whether the policy `nearest` sends only a few requests to this backend, because others have a lower latency.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_far: bool,
-    /// How many tenths of its full share the backend currently gets. Less than [`FULL_SHARE`] during slow start.
+    /// The fraction of its weight that currently applies to the backend, in tenths. Less than [`FULL_SHARE`] during
+    /// slow start.
     #[serde(skip, default = "full_share")]
     pub tenths: u8,
     /// The value of the sticky session cookie for this backend, in a pool with the policy `cookie`. Backups have none.
@@ -484,7 +486,8 @@ impl Lease {
         }
     }
 
-    /// Wakes a queued request, if the backend has a connection limit.
+    /// Wakes one request that is queued because of the connection limit, now that this lease no longer counts against
+    /// it. Does nothing if the backend has no limit.
     fn offer_room(&self) {
         if self.backend.limits.connections.is_some() {
             self.backend.load.app.offer_room();

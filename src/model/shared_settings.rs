@@ -23,7 +23,8 @@ pub struct SharedSetting {
 }
 
 impl SharedSetting {
-    /// Returns a form that is enough for a comparison: a digest replaces a value that would not fit into a message.
+    /// Returns this setting in a short form that is enough to compare it between balancers: a long value is replaced by
+    /// its digest.
     #[must_use]
     pub fn brief(&self) -> Self {
         let value = match &self.value {

@@ -35,14 +35,17 @@ const SETTLE_TIME: Duration = Duration::from_millis(100);
 /// backend address. `None` as long as an older process may still send new requests.
 pub type OpenInOldProcesses = Option<HashMap<SocketAddr, u32>>;
 
-/// The feedback of this balancer for the backends.
+/// Computes what this balancer reports back to each backend: problems with its offer, its open requests while it
+/// drains, and traffic statistics during a deploy.
 pub struct Feedback {
-    /// Counts the old workers of nginx or HAProxy in generate mode. `None` in proxy mode.
+    /// Counts the nginx or HAProxy workers that still finish requests with an earlier configuration. `None` if the
+    /// balancer uses its built-in proxy.
     old_workers: Option<CountOldWorkers>,
-    /// For each draining backend, the state that decides where its requests go, and since when this balancer applies it.
+    /// For each draining backend: the state (offer and deploys) by which this balancer routes requests to it, and since
+    /// when that state is in effect.
     in_effect_since: HashMap<NodeId, (Routing, Instant)>,
     open_in_old_processes: watch::Receiver<OpenInOldProcesses>,
-    /// The effects of this balancer's problems on backends.
+    /// This balancer's current problems that affect backends, and must be reported to them.
     impacts: watch::Receiver<Arc<Vec<Impact>>>,
     /// The traffic statistics of recent deploys that can still be rolled back.
     watch_reports: watch::Receiver<WatchReports>,
@@ -52,13 +55,14 @@ pub struct Feedback {
 #[derive(PartialEq)]
 struct Routing {
     offer: Arc<Offer>,
-    /// The deploys that are being watched. Both programs of each can get requests.
+    /// The deploys that can still be rolled back automatically. Both the old and the new program of each can get
+    /// requests.
     watched: Vec<Takeover>,
 }
 
 impl Feedback {
-    /// Creates a balancer's feedback to its backends. `board` lists the balancer's current problems. `old_workers` is
-    /// `None` in proxy mode.
+    /// Creates the state from which a balancer computes its reports to backends. `board` lists the balancer's current
+    /// problems. `old_workers` counts the outdated workers of nginx or HAProxy, and is `None` with the built-in proxy.
     pub fn new(
         old_workers: Option<CountOldWorkers>,
         open_in_old_processes: watch::Receiver<OpenInOldProcesses>,
@@ -111,7 +115,8 @@ impl Feedback {
                 continue;
             }
 
-            // Report a count only once this balancer applies the drain. Until then, it could still send new requests.
+            // Report the number of open requests to a draining backend only once the drain is in effect on this
+            // balancer. Until then, the balancer could still send it new requests.
             let feedback = by_node.entry(member.id).or_default();
             if endpoints(member, &draining, pools).iter().all(|endpoint| is_in_effect(endpoint, pools)) {
                 let routing = Routing { offer: Arc::clone(offer), watched: member.deploys.watched.clone() };
@@ -126,8 +131,8 @@ impl Feedback {
                 }
             }
 
-            // An application in the state `Finishing` may still get new requests, so its number of open requests can
-            // rise again after it has reached zero.
+            // Count the open requests again soon, unless they have reached zero for good. In the state `Finishing`, a
+            // draining application may still get new requests, so the number can rise again.
             let is_finishing = offer.apps.iter().any(|(_, state)| *state == AppState::Finishing);
             needs_recount |= feedback.open != Some(0) || is_finishing;
         }
@@ -140,8 +145,8 @@ impl Feedback {
     fn problems_by_node(&mut self, pools: &Pools) -> HashMap<NodeId, OfferFeedback> {
         let mut by_node: HashMap<NodeId, OfferFeedback> = HashMap::new();
 
-        // First list the databases that get no connections at this backend, because the balancers have not chosen it
-        // for them. The backend must react to that, and later problems may not fit into the datagram.
+        // First report to each backend the databases for which it gets no connections because it is not their primary.
+        // These come first because the backend must react to them, and later problems may not fit into the datagram.
         for (app, database) in &pools.databases {
             for offer in &database.waiting {
                 let problem = OfferProblem::Waits(app.clone(), offer.behind.clone());
@@ -169,7 +174,8 @@ impl Feedback {
         let open = in_old_processes + self.count_open(member, draining, pools, now);
         feedback.open = Some(open);
 
-        // Only the built-in proxy can attribute open requests to single applications.
+        // Also report which of the draining applications are already idle. Only the built-in proxy can tell: with nginx
+        // or HAProxy, open requests are not known per application.
         let is_proxy_mode = self.old_workers.is_none();
         if open > 0 && is_proxy_mode {
             let is_busy = |app: &App| {
@@ -245,8 +251,8 @@ fn is_in_effect(endpoint: &Endpoint, pools: &Pools) -> bool {
     load_matches_pools && (may_serve || !is_serving)
 }
 
-/// Adds the open requests of this process to those of older processes. After an upgrade, the sum goes to the new
-/// process.
+/// Returns the number of open requests for each backend address, summed over this process and the balancer's older
+/// processes. After a binary upgrade, this process sends the result to its successor.
 pub fn count_all(pools: &Pools, in_old_processes: &OpenInOldProcesses) -> OpenInOldProcesses {
     let mut open = in_old_processes.clone()?;
     for ((_, address), count) in pools.open_counts() {

@@ -214,7 +214,8 @@ impl Worker {
         })
     }
 
-    /// Frees unused backend connections and buffers, and reports the worker's exact memory usage to the budget.
+    /// Frees unused backend connections and buffers, and reports the worker's exact memory usage to the proxy's shared
+    /// memory budget.
     fn free_unused(&self) {
         self.upstreams.sweep();
         self.http2_connections.sweep();
@@ -260,7 +261,8 @@ impl Worker {
             },
         };
 
-        // An error means that no file descriptor was left. `update_sockets` soon starts this task again.
+        // Listening fails only if no file descriptor was left. Just count the failure, because `update_sockets` soon
+        // starts this task again.
         if result.is_err() {
             self.shared.counters.accept_failures.inc();
         }
@@ -291,7 +293,7 @@ impl Worker {
 
     /// Serves a new client as soon as there is a free slot.
     fn admit(self: &Rc<Self>, port: Port, client: TcpStream, peer: SocketAddr) {
-        // A trusted proxy forwards connections of many clients, so it does not count as one address.
+        // Exempt a trusted proxy from the limits per address, because it forwards the connections of many clients.
         let address = if self.config().trusts(peer.ip()) { None } else { Some(peer.ip()) };
 
         self.thin_out_idle();
@@ -300,8 +302,8 @@ impl Worker {
         }
 
         let Some(waiting) = Waiting::take(&self.shared.admission) else {
-            // The queue is full, possibly with clients of a single address. Try to evict a busy client before rejecting
-            // this one.
+            // The queue of clients that wait for a connection slot is full, possibly with clients of a single address.
+            // Before rejecting the new client, try to evict another one, even one that is not idle.
             if let Some(slot) = self.find_slot(address, true) {
                 return self.serve(port, client, peer, address, slot);
             }
@@ -331,8 +333,8 @@ impl Worker {
         }
     }
 
-    /// Starts a task for an admitted client. A panic in it closes only this connection. `address` is `None` for a
-    /// trusted proxy.
+    /// Starts the task that serves a client which has got a connection slot. A panic in it closes only this connection.
+    /// `address` is the client's IP address for the limits per address, or `None` for a trusted proxy.
     fn serve(self: &Rc<Self>, port: Port, client: TcpStream, peer: SocketAddr, address: Option<IpAddr>, slot: Slot) {
         self.shared.counters.connections.inc();
         let memory = slot.open_account(&self.ledger, address).charge(CONNECTION_BYTES);
@@ -365,7 +367,8 @@ impl Worker {
     /// it.
     fn spawn(self: &Rc<Self>, at: u32, task: impl Future<Output = ()> + 'static) {
         let worker = Rc::clone(self);
-        // Box the task and use `poll_fn`: an `async` block around the task would reserve room for it twice.
+        // Box the task and wrap it with `poll_fn` to save memory: an `async` block around it would reserve space for
+        // its future twice.
         let mut task = Box::pin(task);
         let task = poll_fn(move |cx| {
             ready!(worker.poll_memory(cx, Some(at)));
@@ -515,7 +518,8 @@ mod tests {
         tracing::subscriber::set_global_default(Logger).unwrap();
         let _sockets = scrimp_sys::inherited::TEST_LOCK.lock().await;
 
-        // No other test uses this address, so the port stays free.
+        // Listen on a loopback address that no other test uses, so that none can take the port before the proxy binds
+        // it.
         let ip = [127, 0, 0, 72].into();
         let listen = Port::new(std::net::TcpListener::bind((ip, 0)).unwrap().local_addr().unwrap().port()).unwrap();
         let counters = Arc::new(ProxyCounters::default());

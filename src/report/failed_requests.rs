@@ -37,13 +37,13 @@ pub enum RequestOutcome {
 /// A request that was slow or failed, for its client or only at one backend.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FailedRequest {
-    /// When it failed.
+    /// When the request failed.
     pub at: Time,
     /// The name of the application to which the request was routed.
     pub app: AppName,
     /// The HTTP method of the request.
     pub method: String,
-    /// Its host, without the port.
+    /// The request's host, without the port.
     pub host: String,
     /// The request's path, without the query, and truncated to 100 characters.
     pub path: String,

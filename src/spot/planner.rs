@@ -114,8 +114,8 @@ pub fn can_hand_over(roster: &Roster) -> bool {
 
     let is_role_covered = match me.role {
         Some(Role::Balancer) => others().any(|member| member.role == me.role && !member.is_stopping),
-        // A backend's offer is empty until its first health checks have finished. Until then, it is unknown which
-        // applications need a stand-in.
+        // A backend's offer is empty until its first health checks have finished. Until then it cannot hand over,
+        // because it does not know which applications other nodes would have to serve.
         _ => apps.peek().is_some(),
     };
     is_role_covered && apps.all(|(app, _)| others().any(|member| can_serve(member, app)))
@@ -251,7 +251,7 @@ mod tests {
         assert!(!with(&[Member { offer: Some(Arc::new(offer)), ..other.clone() }]));
         assert!(with(&[Member { offer: None, ..other }]), "its offer is too large for this node to know it");
 
-        // A balancer needs another balancer that is not stopping.
+        // A balancer can hand over its requests only if there is another balancer that is not stopping.
         let balancer = base.members[0].clone();
         let second = Member { id: NodeId(3), ..balancer.clone() };
         assert!(!can_hand_over(&base));

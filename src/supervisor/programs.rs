@@ -44,7 +44,7 @@ pub struct Programs {
     report: watch::Sender<ProgramsReport>,
 }
 
-/// The channels of one supervisor.
+/// The channels to the supervisor task that runs one program.
 struct Handle {
     config: watch::Receiver<ProgramConfig>,
     report: watch::Receiver<ProgramReport>,
@@ -53,7 +53,7 @@ struct Handle {
     busy: watch::Sender<()>,
     requests: mpsc::Sender<RestartRequest>,
     policy: RestartPolicy,
-    /// `None` once the supervisor has been requested to stop.
+    /// Tells the program's supervisor to stop. `None` once that has been requested.
     stop: Option<oneshot::Sender<StopReason>>,
 }
 
@@ -119,8 +119,8 @@ impl Handover {
         new.keep_program_name(&running);
         check_moves(&running, |app| self.apps.get(app)?.program.clone(), new)?;
 
-        // Keep a port only if the same program or file server still serves the application. The port is in use, so a
-        // different one could not open it.
+        // Let an application keep its port only if the same program or file server still serves it. Another one could
+        // not bind the port, because it is still in use.
         let keep = |app: &AppConfig| {
             let Served { program, has_files, port } = self.apps.get(&app.app.name)?;
             (*program == app.program && *has_files == app.files.is_some()).then_some(*port)
@@ -262,7 +262,8 @@ impl Programs {
         Ok(self.shared.offering.apps().into_iter().filter(is_retired).collect())
     }
 
-    /// Lets the launcher check the settings of a new program, without keeping them.
+    /// Has the launcher (the helper process that starts programs) validate the settings of a new program, and then
+    /// forget them.
     fn check_settings(&mut self, program: &ProgramConfig) -> Result<(), CommandError> {
         let launcher = self.start_launcher()?;
         launcher.check_settings(program)?;
@@ -365,16 +366,15 @@ impl Programs {
             && listeners(apps) == listeners(&self.shared.offering.apps())
             && !report.has_failed_trial;
 
-        // For a rollback, it is enough that the failed deploy has not changed the program. It is then not restarted,
-        // even if it is down.
+        // A rollback skips the restart if the failed deploy has not changed the program, even if the program is down.
         if *is_rollback {
             return Ok(is_same);
         }
 
         launcher.check_settings(config).map_err(|error| self.describe_rejection(name, &error))?;
 
-        // One restart does not make the program unhealthy: after a failed deploy, a worker is restarted once with its
-        // last good release.
+        // Count the program as running well even after one restart, because a failed deploy restarts a worker program
+        // once with its last good release.
         let runs_well = report.pid.is_some() && report.restarts <= 1;
         Ok(is_same && runs_well && launcher.is_unchanged(name))
     }
@@ -388,8 +388,8 @@ impl Programs {
     }
 
     /// Requests that the program of `target` is started or replaced, and returns a receiver for the result. Dropping
-    /// the receiver aborts the new program's trial period. `limit` bounds the waits for the new program and for the
-    /// drain of the old one.
+    /// the receiver aborts the period in which the new program is tested. `limit` is the timeout for the new program to
+    /// become ready, and for the old one to drain.
     ///
     /// # Errors
     /// If the launcher cannot start, or too many restarts are waiting.
@@ -435,7 +435,8 @@ impl Programs {
                 Some((name, status)) = self.supervisors.next() => {
                     drop(config_changes);
 
-                    // A supervisor returns without a stop request only if the node must exit with its program.
+                    // If the supervisor has returned without being told to stop, its program has exited for good, and
+                    // the node must exit with the same status.
                     let mut finished = self.handles.extract_if(.., |handle| handle.name() == name);
                     if finished.any(|handle| handle.is_active()) {
                         return ProgramEvent::Exit(status);

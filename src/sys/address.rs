@@ -35,7 +35,7 @@ pub enum Advertise {
 /// One address of this machine.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LocalAddress {
-    /// The network interface that has it.
+    /// The network interface that has this address.
     pub interface: String,
     /// The IP address, without a prefix length.
     pub ip: IpAddr,

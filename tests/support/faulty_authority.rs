@@ -77,7 +77,8 @@ impl Faulty {
             _ => {
                 let mut response = forward(pebble, &head, &body);
                 if line == "GET /dir" {
-                    // Announce this proxy's renewal information in the ACME directory.
+                    // Add a `renewalInfo` URL (ARI) to Pebble's ACME directory, so that clients ask this proxy when to
+                    // renew.
                     let opening = format!("{{\"renewalInfo\":\"https://{}/renewal\",", self.address);
                     let directory = response.split_once("\r\n\r\n").unwrap().1.trim();
                     response = ok_json(&directory.replacen('{', &opening, 1));

@@ -13,7 +13,7 @@ const FLOW_TIMEOUT: Duration = Duration::from_secs(20);
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[cfg_attr(not(test), expect(dead_code, reason = "the benchmark has only homes"))]
 pub(super) enum Site {
-    /// The host is in the common private network.
+    /// The host is in the simulation's main private network, without NAT or a firewall.
     Open,
     /// The host is behind its own NAT router, which sends from this port. All such hosts use one of the same two
     /// private addresses.
@@ -22,13 +22,14 @@ pub(super) enum Site {
     Firewalled,
     /// The host has only an IPv6 address.
     Ipv6,
-    /// The host is in the common network and also has an IPv6 address.
+    /// The host is in the simulation's main private network, and also has an IPv6 address.
     DualStack,
     /// The host is behind a router that forwards the gossip port, and advertises its private address.
     Forwarded,
 }
 
-/// The sites of all hosts, and the flows that their routers and firewalls know.
+/// How each simulated host is connected (NAT, firewall, IP family), and the UDP flows that the routers and firewalls
+/// track.
 #[derive(Debug, Default)]
 pub(super) struct Sites {
     pub(super) of: HashMap<u32, Site>,

@@ -61,7 +61,8 @@ pub(super) fn upstream(
     Some(upstream)
 }
 
-/// Adds the servers and the load balancing policy of an `upstream` block. `port` is the default port of its servers.
+/// Copies the servers and the load balancing policy of an nginx `upstream` block into `upstream`. `port` is the default
+/// port of its servers.
 fn members(block: &Directive, port: Port, upstream: &mut Upstream, plan: &mut Plan) {
     for directive in block.inner() {
         let position = &directive.position;

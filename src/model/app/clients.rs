@@ -136,7 +136,7 @@ impl Clients {
         Self(vec![ClientRange::Private, ClientRange::Members])
     }
 
-    /// Returns the entries, sorted.
+    /// Returns the address ranges of this allowlist, sorted.
     #[must_use]
     pub fn ranges(&self) -> &[ClientRange] {
         &self.0

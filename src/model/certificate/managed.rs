@@ -76,8 +76,8 @@ impl Managed {
     }
 }
 
-/// [`Managed`] without chains and keys. It holds no secret: the thumbprint is public, because any client of port 80 can
-/// request it.
+/// A summary of the ACME state in [`Managed`], without certificate chains and private keys. It holds no secret: the
+/// account key's thumbprint is public, because any client of port 80 can request it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ManagedSummary {
     /// The name and the [`ManagedCertificate::leaf_hash`] of each certificate that exists.

@@ -32,7 +32,7 @@ const SHARE: &str = "give one of the two applications another listen port, domai
 /// Listen port, transport, host and path prefix of a route.
 pub(super) type RouteKey = (Port, Transport, Option<DomainPattern>, PathPrefix);
 
-/// The claims for one route by application.
+/// The applications that compete for one route, each with its claim: the backends that offer to serve the route.
 pub(super) type Claims = BTreeMap<AppName, Claim>;
 
 /// One application's claim on one route: the backends that offer to serve the route for that application, and their
@@ -54,8 +54,8 @@ pub(super) struct Claim {
     /// Whether this claim on a route comes from service discovery, or from any node whose pass (credential) is not
     /// limited to certain domains, even a node that is down.
     pub(super) has_unlimited: bool,
-    /// The alphabetically first domain for which the application is offered by nodes whose credentials are limited to
-    /// certain domains.
+    /// The alphabetically first domain of the application, among the nodes whose credentials are limited to certain
+    /// domains. It tells apart applications of different sites that have the same name.
     pub(super) first_domain: Option<DomainPattern>,
     /// Since when all backends of the route have been drained by the user: see [`Pool::drained_since`].
     drained_since: Option<Instant>,
@@ -79,7 +79,7 @@ struct TransportBid<'a> {
     rank: Rank,
     /// Whether all nodes that offer the application on this port are down or gone.
     is_inactive: bool,
-    /// Whether this bid would change the port's current transport (HTTP or TCP).
+    /// Whether the port would switch between HTTP and TCP if this application won it.
     is_change: bool,
     app: &'a AppName,
     transport: Transport,
@@ -126,7 +126,7 @@ struct Selection {
     is_last_resort: bool,
 }
 
-/// The arguments of [`RuleTable::merge`].
+/// The settings from which [`RuleTable::merge`] builds a route's table of per-path rules.
 #[derive(Debug, PartialEq)]
 struct RuleSources {
     path: PathPrefix,
@@ -134,7 +134,8 @@ struct RuleSources {
     ready: Vec<Arc<AppSettings>>,
 }
 
-/// A merged rule table with its sources, so that it can be reused while they stay the same.
+/// The per-path rules of a route's backends, merged into one table. The settings that were merged are kept too, so that
+/// the table can be reused while they stay the same.
 #[derive(Debug)]
 pub struct MergedRules {
     sources: RuleSources,
@@ -142,10 +143,11 @@ pub struct MergedRules {
     table: Option<Arc<RuleTable>>,
 }
 
-/// The merged rule tables of each application. Its routes for different domains mostly share one table.
+/// For each application, the tables of per-path rules that were merged from its backends' settings. Its routes for
+/// different domains mostly share one table.
 pub(super) type Tables = HashMap<AppName, Vec<MergedRules>>;
 
-/// The result of an [`RouteBuilder`].
+/// The result of a [`RouteBuilder`]: the routes with their pools, and the offers that were refused.
 pub(super) struct Assigned {
     /// All routes, sorted by port, host and path.
     pub(super) routes: Vec<Route>,
@@ -173,7 +175,8 @@ pub(super) struct RouteBuilder<'a> {
     /// All pairs of an application and a node that claims a route for it, even if the application is not ready on that
     /// node.
     claimants: HashSet<(AppName, NodeName)>,
-    /// The ports that the balancer needs for HTTP, even without a claim. No TCP route is kept there.
+    /// The ports that the balancer needs for HTTP, even if no application uses them. A TCP route on such a port is
+    /// dropped as soon as no member offers it.
     pub(super) http_ports: Vec<Port>,
     routes: Vec<Route>,
     pub(super) refused: Vec<Refused>,
@@ -307,7 +310,7 @@ impl<'a> RouteBuilder<'a> {
 
     /// Chooses HTTP or TCP for each claimed port: the smallest [`TransportBid`] wins.
     fn transports(&self, claims: &BTreeMap<RouteKey, Claims>) -> BTreeMap<Port, Transport> {
-        // An HTTP route that is kept after its backends have gone still competes for its port.
+        // An HTTP route stays for a while after its backends have gone. Let such routes compete for their ports too.
         let mut best_bids: BTreeMap<Port, TransportBid<'_>> = BTreeMap::new();
         for route in self.orphans().into_iter().filter(|route| route.transport == Transport::Http) {
             let bid = TransportBid {
@@ -399,8 +402,8 @@ impl<'a> RouteBuilder<'a> {
         });
     }
 
-    /// Returns since when the route of `claim` has been in maintenance, or `None` if it is not. `last` is the
-    /// application's route in the last pools.
+    /// Returns since when a route has been in maintenance, which means that the user has drained all backends in
+    /// `claim`. Returns `None` if it is not. `last` is the route from the previous computation of the pools.
     fn drained_since(&self, claim: &Claim, last: Option<&Route>) -> Option<Instant> {
         if !claim.is_drained() {
             return None;
@@ -516,7 +519,8 @@ impl<'a> RouteBuilder<'a> {
         let pool = self.pool(route.pool.app.clone(), claim, route.pool.rules.clone(), Some(&route.pool));
 
         // Keep the route for up to `lifetime` in case its nodes return, because a broader route would otherwise get its
-        // requests. Stop waiting for them once all of them are in the set `accounted_for`.
+        // requests. Stop waiting once each of them is in `accounted_for`, which means that it is known not to offer the
+        // route any more.
         let (accounted_for, lifetime) = match drained_since {
             // During maintenance, keep the route even if its nodes have left the cluster, because they are expected
             // back.
@@ -541,7 +545,8 @@ impl<'a> RouteBuilder<'a> {
             return;
         }
 
-        // Only HTTP needs a grace period with 503. For a TCP or UDP client, a closed port says as much.
+        // Once no node is expected to return, only an HTTP route stays for a grace period, in which clients get status
+        // 503. Drop a TCP or UDP route at once: a closed port tells its clients the same.
         let ends_soon = nodes.iter().all(|node| accounted_for.contains(node));
         if ends_soon && !is_http {
             return;
@@ -647,8 +652,8 @@ impl<'a> RouteBuilder<'a> {
             ready.extend(draining);
         }
 
-        // Outliers sort last. So if all backends with the best priority are outliers, the next priority serves too, and
-        // the outliers can be ejected.
+        // Choose the priority that serves from the backends that are not outliers, if there are any. So if all backends
+        // with the best priority are outliers, those with the next priority serve too, and the outliers can be ejected.
         let outliers = &self.inputs.findings.outliers;
         let is_outlier = |backend: &Backend| outliers.contains_key(&(app.clone(), backend.address));
         let class = |ready: &ReadyBackend| (ready.health, is_outlier(&ready.backend), ready.backend.priority);
@@ -737,7 +742,8 @@ impl<'a> RouteBuilder<'a> {
 /// A claim with a node that is not down beats all others. Next comes `former_owner`, which lost the route while its
 /// members were gone, if it is ready again. Then comes `last_owner`, and then the smallest name.
 fn choose_owner(claims: &Claims, last_owner: Option<&AppName>, former_owner: Option<&AppName>) -> Option<AppName> {
-    // `false` sorts first. The claims are sorted by name, and `min_by_key` returns the first of equal elements.
+    // The criteria are negated because `false` sorts first. In a tie the smallest name wins: `claims` is sorted by
+    // name, and `min_by_key` returns the first of equal elements.
     let (owner, _) = claims.iter().min_by_key(|&(app, claim)| {
         let is_back = former_owner == Some(app) && claim.is_ready();
         (!claim.is_active(), !is_back, last_owner != Some(app))
@@ -745,7 +751,7 @@ fn choose_owner(claims: &Claims, last_owner: Option<&AppName>, former_owner: Opt
     Some(owner.clone())
 }
 
-/// Returns the refusal for the other applications that claim a route of `owner`.
+/// Returns the reason for refusing any other application that claims the route `key`: it already belongs to `owner`.
 pub(super) fn belongs_to(key: &RouteKey, owner: &AppName) -> Refusal {
     Refusal { reason: format!("{} belongs to application {owner}", describe(key)), remedy: SHARE }
 }

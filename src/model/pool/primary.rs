@@ -62,7 +62,7 @@ impl Candidate {
     }
 }
 
-/// One balancer's state of one database.
+/// One balancer's state in the election of one database's primary.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 struct Election {
     /// Counts the changes of the primary. When balancers disagree, the later term wins.
@@ -75,8 +75,8 @@ struct Election {
     vote: Option<NodeName>,
     /// Whether the primary's offer has a health check that reports if its machine is the primary.
     has_check: bool,
-    /// The machines that may have outdated data, because another machine offered the database too. Only `scrimp undrain
-    /// NAME` makes one of them the primary.
+    /// The machines whose copy of the database may be outdated, because another machine offered it at the same time.
+    /// Such a machine becomes the primary only through `scrimp undrain NAME`.
     stale: BTreeSet<NodeName>,
 }
 
@@ -102,8 +102,8 @@ impl Election {
         }
     }
 
-    /// Records which machines are stale, and whether the primary has a health check. These facts are needed later, when
-    /// the machines may be gone.
+    /// Records which machines may have an outdated copy of the database, and whether the primary has a health check.
+    /// Later votes need these facts, when the machines and their offers may be gone.
     fn observe(&mut self, offers: &[Candidate]) {
         self.has_check = self.offers_of_primary(offers).first().map_or(self.has_check, |offer| offer.has_check());
 
@@ -264,7 +264,7 @@ pub struct Database {
     pub waiting: Vec<WaitingOffer>,
 }
 
-/// An offer of a database that gets no connections.
+/// A machine that offers a database, but to which the balancer sends no connections.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct WaitingOffer {
     /// The node that makes the offer.
@@ -276,8 +276,8 @@ pub struct WaitingOffer {
 }
 
 impl Elections {
-    /// Parses the `primary` lines in the result of [`Pools::known_routes`](super::Pools::known_routes). Skips all other
-    /// lines.
+    /// Parses the election states in `text`, which comes from [`Pools::known_routes`](super::Pools::known_routes). Each
+    /// is a line that starts with `primary`. Skips all other lines.
     #[must_use]
     pub fn read(text: &str) -> Self {
         let read_line = |line: &str| {
@@ -295,7 +295,7 @@ impl Elections {
     }
 
     /// Advances the election of each database's primary by one step. Returns the next state, and a [`Database`] for
-    /// each offered application of which only one machine may get connections.
+    /// each offered application that needs a primary instead of load balancing.
     pub(super) fn next(
         &self,
         offers: &BTreeMap<AppName, Vec<Candidate>>,
@@ -363,7 +363,8 @@ impl Database {
                 return is_other(offer) || !is_open;
             }
 
-            // A standby with a health check and a drained former primary are idle on purpose, so do not report them.
+            // Do not report a machine as waiting for connections if it is idle on purpose: a standby with a health
+            // check, or a drained former primary.
             let is_idle_on_purpose = offer.has_check() || election.former.as_ref() == Some(&offer.name);
             is_other(offer) && behind.is_some() && !is_idle_on_purpose
         };

@@ -22,7 +22,8 @@ use tracing::warn;
 use crate::Node;
 use crate::upgrade::FINISH_TIMEOUT;
 
-/// The proxy or the generator, checked and not yet running.
+/// The built-in proxy, or the generator of nginx's or HAProxy's configuration, after its settings were checked and
+/// before it starts.
 pub(super) enum Output {
     Proxy,
     Generate(Box<Generator>, Arc<GenerateCounters>),
@@ -34,7 +35,7 @@ pub(super) enum Running {
     Generate(Box<Generating>),
 }
 
-/// A running generator.
+/// The running generator of nginx's or HAProxy's configuration.
 pub(super) struct Generating {
     channels: GeneratorChannels,
     /// The hash of the files that the generated configuration refers to. If a reload changes it, nginx or HAProxy must
@@ -45,17 +46,18 @@ pub(super) struct Generating {
     /// Stops `task`.
     stop: CancellationToken,
     task: tokio::task::JoinHandle<()>,
-    /// Responds to requests for the ready path. `None` if the template has no ready path.
+    /// Serves the balancer's readiness URL (the ready path). `None` if the nginx or HAProxy template has no such URL.
     responder: Option<Responder>,
 }
 
-/// The connections of the generator to the other parts. They stay when a reload replaces the generator.
+/// The channels between the generator of nginx's or HAProxy's configuration and the rest of the balancer. They are kept
+/// when a reload replaces the generator.
 #[derive(Clone)]
 struct GeneratorChannels {
     pools: watch::Receiver<Arc<Pools>>,
     /// The certificates from ACME.
     managed: watch::Receiver<Arc<Managed>>,
-    /// The state of this balancer, for the ready path.
+    /// The state of this balancer, from which its readiness URL reports whether it can take requests.
     state: watch::Receiver<Arc<BalancerState>>,
     report: watch::Sender<Arc<GenerateReport>>,
     counters: Arc<GenerateCounters>,
@@ -64,7 +66,8 @@ struct GeneratorChannels {
 }
 
 impl Output {
-    /// Checks the template and the certificates, without binding a socket or writing a file.
+    /// Checks what the balancer needs to start: the nginx or HAProxy template in generate mode, and otherwise the
+    /// proxy's certificates. Binds no socket and writes no file.
     pub(super) fn prepare(config: &Config) -> anyhow::Result<Self> {
         match &config.lb.generate {
             Some(generate) => {
@@ -81,8 +84,8 @@ impl Output {
         }
     }
 
-    /// Starts to serve the `pools`, and adds the reports of the proxy or the generator to `sources`. The certificates
-    /// from ACME come from `sources` too.
+    /// Starts the proxy or the configuration generator for `pools`. `sources` is the data behind the admin API: this
+    /// reads the ACME certificates from it, and adds the status and counters of the proxy or generator.
     pub(super) fn start(
         self,
         node: &Node,
@@ -251,7 +254,8 @@ impl Generating {
         let stop = CancellationToken::new();
         let run = generator.run(pools.clone(), managed.clone(), report.clone(), stop.clone());
 
-        // The guard reports a failure if the task panics, or exits without being stopped.
+        // Report a failure if the generator's task panics, or exits without being stopped: dropping this guard cancels
+        // the token `failed`.
         let failure_guard = failed.clone().drop_guard();
         let stopped = stop.clone();
         let task = tokio::spawn(async move {

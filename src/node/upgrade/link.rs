@@ -1,11 +1,11 @@
-//! The protocol of a binary upgrade, between the old process and the new one. After the sockets, both send lines of
-//! text.
+//! The protocol of a binary upgrade, between the old process and the new one. The old one first passes its sockets, and
+//! then both send lines of text.
 //!
 //! ```text
 //!  old process                               new process
 //!  starts it with all sockets ─────────────► reads its configuration and takes the sockets
 //!                             ◄── prepared ─
-//!  sends an OldNode           ── node ─────► keeps the routes, certificates and removals
+//!  sends an OldNode           ── node ─────► keeps the routes, certificates and list of removed backends
 //!  pauses its gossip          ── begin ────► joins the cluster, checks the result, opens its ports
 //!                             ◄── ready ────
 //!  tells systemd              ── finish ───► is this node now
@@ -44,7 +44,7 @@ impl Link {
         Ok(Self { stream: BufReader::new(UnixStream::from_std(stream)?), line: Vec::new() })
     }
 
-    /// Sends a word, and further text after a space.
+    /// Sends one line to the other process: the message type `word`, a space, and the payload `text`.
     pub(crate) async fn send(&mut self, word: &str, text: &str) -> io::Result<()> {
         self.stream.write_all(format!("{word} {text}\n").as_bytes()).await
     }

@@ -44,7 +44,8 @@ pub(crate) struct Client {
     /// The bandwidth that this connection uses, for uploads and for downloads. Created when an application first limits
     /// it.
     paces: OnceCell<[Arc<Pace>; 2]>,
-    /// Connections to backends on which the client has authenticated itself.
+    /// The idle backend connections that are reserved for this client, because it has authenticated on them with NTLM
+    /// or Negotiate.
     pub(crate) private_connections: PrivateConnections,
 }
 
@@ -98,7 +99,7 @@ impl Client {
     }
 
     /// Creates a temporary file for the body of `request` or of its response. Behind a trusted proxy, the file counts
-    /// for that proxy's client.
+    /// toward the original client's share of temporary files.
     ///
     /// # Errors
     /// Fails if no file descriptor is available.
@@ -144,8 +145,8 @@ impl Client {
         });
     }
 
-    /// Logs and counts a request that fails with `page`, unless the client is to blame. `failed` is its last failed
-    /// attempt.
+    /// Logs and counts a request that gets the error page `page`, unless the client is to blame. `failed` is the
+    /// request's last failed attempt at a backend.
     pub(crate) fn log_page(&self, request: &Request, page: Page, failed: Option<&FailedAttempt>) {
         let status = page.status();
         let counts = &self.worker.shared.counters.unanswered;

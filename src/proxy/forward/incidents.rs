@@ -9,8 +9,8 @@ use tokio::time::Instant;
 use crate::forward::attempt::{Attempt, AttemptError, AttemptResult};
 use crate::http::request::Request;
 
-/// Maximum length of a path that the judge repeats in a page check. Together with the limit on incidents, this bounds
-/// their memory.
+/// Maximum length of a failed request's path that is stored, so that outlier detection can request it again. The number
+/// of stored requests is limited too, so their memory is bounded.
 const PATH_BYTES_MAX: usize = 512;
 
 /// Maximum length of a request's head for a page check with the original headers. A longer request is checked without
@@ -62,7 +62,8 @@ impl Attempt<'_> {
         }
     }
 
-    /// Reports the attempt's result to the judge's split, if the request takes part in one.
+    /// If the request is part of a split (an A/B test of a suspected backend), reports to outlier detection whether
+    /// this attempt failed.
     #[cold]
     pub(super) fn finish_split(&mut self, result: &Result<AttemptResult, AttemptError>) {
         let Some(split) = self.request.split.take() else { return };
@@ -98,7 +99,8 @@ pub(crate) fn report(backend: &Backend, kind: IncidentKind, request: &Request) {
     report_page(backend, kind, request, false);
 }
 
-/// Like [`report`]. If `is_exact`, the judge may repeat the request with its query and headers, including cookies.
+/// Reports a failed or slow request to outlier detection, like [`report`]. If `is_exact`, outlier detection may repeat
+/// the request with its query and headers, including cookies.
 #[cold]
 fn report_page(backend: &Backend, kind: IncidentKind, request: &Request, is_exact: bool) {
     let (host, line) = request.host_and_line().unwrap_or_default();

@@ -33,7 +33,7 @@ impl From<Length> for Body {
     }
 }
 
-/// A request that was accepted.
+/// A request that the HTTP parser has accepted.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Request {
     /// Length of the head, without empty lines before it.
@@ -46,7 +46,7 @@ pub struct Request {
     pub forwarded: Vec<u8>,
 }
 
-/// A response that was accepted.
+/// A response that the HTTP parser has accepted.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Response {
     /// Length of the head.
@@ -99,7 +99,7 @@ pub fn check_response(bytes: &[u8]) -> Result<Option<Response>, &'static str> {
 /// A decoded chunked body.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Dechunked {
-    /// The body, with new framing or without any.
+    /// The decoded body. It is encoded in chunks again if `dechunk` was called with `is_framed`.
     pub bytes: Vec<u8>,
     /// The trailers as HTTP/1 header lines, if the body was decoded without chunk framing.
     pub trailers: Vec<u8>,

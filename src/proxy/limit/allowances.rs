@@ -12,10 +12,10 @@ use std::time::{Duration, Instant};
 
 use parking_lot::{Mutex, MutexGuard};
 
-/// Number of entries in a set.
+/// Number of entries in each bucket (`Set`) of the hash table.
 const WAYS: usize = 8;
 
-/// The state of one client. The default is a full allowance.
+/// How much of a limit, such as a rate limit, one client has used. The default value means that nothing is used.
 pub(crate) trait Allowance: Default {
     /// Number of entries in the table.
     const ENTRIES: usize;
@@ -25,7 +25,8 @@ pub(crate) trait Allowance: Default {
     fn used(&self, now: Duration) -> f64;
 }
 
-/// The entries among which a key is searched, each with the hash of its key.
+/// One bucket of the hash table. Each entry is the hash of a client's key, and how much of its limit that client has
+/// used.
 type Set<A> = [(u64, A); WAYS];
 
 /// A hash table with how much of its limit each client has used, shared by all workers. Each bucket (`Set`) has its own
@@ -74,7 +75,7 @@ impl<A: Allowance> Allowances<A> {
         Some(change(allowance, now))
     }
 
-    /// Locks the set to which `hash` belongs.
+    /// Locks the bucket of the hash table that `hash` selects.
     fn lock(&self, hash: u64) -> MutexGuard<'_, Set<A>> {
         let sets = self.sets.get_or_init(|| (0..A::ENTRIES.div_ceil(WAYS)).map(|_| Mutex::default()).collect());
         let at = usize::try_from(hash % sets.len() as u64).unwrap_or(0);

@@ -1,5 +1,5 @@
-//! Fair sharing of slots among client IP addresses: counts the slots of each, and decides which may be evicted.
-//! This module does no I/O.
+//! Shares a limited number of slots (for connections or UDP flows) fairly among client IP addresses: counts the slots
+//! of each address, and decides whether it must give one up. This module does no I/O.
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
@@ -7,7 +7,8 @@ use std::net::IpAddr;
 
 pub(crate) use scrimp_model::network::network;
 
-/// An address is busy if it has at least 1/16 of all slots.
+/// A client address can lose a connection or UDP flow to another client only if it has at least 1/16 of them all. Such
+/// an address is called busy.
 const BUSY_PART: usize = 16;
 
 /// The number of slots that each address has.

@@ -13,7 +13,8 @@ use crate::worker::Worker;
 /// Maximum number of backends on which a request may fail before it is given up. Most pools have fewer.
 const BACKENDS_MAX: usize = 10;
 
-/// Maximum number of failed backends if the failures take longer than one connect timeout.
+/// Maximum number of backends that one request tries if its failed attempts together take longer than one connect
+/// timeout.
 const SLOW_MAX: usize = 3;
 
 /// Maximum number of backends that may fail after receiving the request. It is low because the request itself may be
@@ -81,7 +82,8 @@ impl Attempts {
         deadline.saturating_duration_since(now).max(CONNECT_MIN).min(connect)
     }
 
-    /// Returns when the request must stop waiting, if it has tried a backend that seems to be gone.
+    /// Returns the time at which the request stops trying backends that seem to be down, or `None` if it has not tried
+    /// such a backend.
     pub(crate) fn deadline(&self) -> Option<Instant> {
         self.deadline
     }

@@ -15,7 +15,8 @@ use crate::aliases::slots::Slots;
 
 const MOMENT: Duration = Duration::from_millis(20);
 
-/// Listeners at the loopback aliases of the nodes `web-1` and `web-2`, with room for 4 connections. Only `web-1` has a
+/// The tunnel's listeners at the loopback aliases (local addresses that stand for tunnelled backends) of the nodes
+/// `web-1` and `web-2`. Tests connect to them in place of nginx. They allow 4 connections, and only `web-1` has a
 /// tunnel.
 struct FakeNginx {
     aliases: [SocketAddr; 2],

@@ -19,7 +19,7 @@ use tokio::sync::watch;
 /// addresses, so that a backend can tell a broken floating IP from having no route to the balancer.
 pub(crate) type WitnessedAddresses = Vec<(IpAddr, IpAddr)>;
 
-/// The receiving ends of the channels that feed the pools.
+/// The receiving ends of the channels with the inputs from which the balancer computes its pools.
 pub(crate) struct InputChannels {
     /// The list of removed backends, whose offers must not be used.
     pub(crate) trust: Trust,

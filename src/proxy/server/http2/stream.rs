@@ -46,7 +46,8 @@ pub(super) fn spawn(future: impl Future<Output = ()> + 'static) {
     drop(tokio::task::spawn_local(Box::pin(future)));
 }
 
-/// Runs the remaining phases of a request, and finishes its stream.
+/// Handles a validated HTTP/2 request, and finishes its stream. `phases` does the asynchronous work, from receiving the
+/// body to logging.
 pub(crate) async fn run(mut exchange: Exchange, phases: Box<impl LaterPhases<Exchange>>) {
     let session = Rc::clone(&exchange.open.session);
     // Do nothing if the client has already cancelled the request.
@@ -79,7 +80,7 @@ pub(crate) async fn run(mut exchange: Exchange, phases: Box<impl LaterPhases<Exc
         Outcome::Interrupted(AttemptError::InvalidRequestBody(_)) => return exchange.reset(Reason::PROTOCOL_ERROR),
         Outcome::Interrupted(AttemptError::ClientGone) | Outcome::ClientGone => return,
         Outcome::Refused => return exchange.reset(Reason::REFUSED_STREAM),
-        // An upgrade is impossible, since HTTP/2 requests never ask for one.
+        // `Upgraded` cannot occur here, because HTTP/2 requests never ask for a protocol upgrade.
         Outcome::Interrupted(_) | Outcome::Upgraded(_) => exchange.reset(Reason::INTERNAL_ERROR),
     }
 
@@ -100,7 +101,7 @@ pub(crate) struct Exchange {
     /// The last piece of a request body with known length. It is held back until the stream ends, so that a backend
     /// never gets a complete request if the client sends more than it has declared.
     held_back: Bytes,
-    /// The piece that is being forwarded.
+    /// The piece of the request body that is being forwarded to the backend.
     piece: Bytes,
     /// The trailers of the request, serialized as HTTP/1 header lines.
     trailers: Box<[u8]>,
@@ -108,7 +109,7 @@ pub(crate) struct Exchange {
     unreleased: usize,
     awaits_continue: bool,
     respond: SendResponse<Piece>,
-    /// `None` until the response has begun.
+    /// The stream on which the response body is sent. `None` until the response has begun.
     send: Option<SendStream<Piece>>,
     held: BlockedBytes,
     /// How much of a response body with known length was not sent yet.
@@ -121,8 +122,8 @@ pub(crate) struct Exchange {
 }
 
 impl Exchange {
-    /// Validates a request and begins its phases. An invalid request gets an error page or a stream reset, and the
-    /// reason is returned.
+    /// Validates an HTTP/2 request. Returns its exchange, and an async closure that handles the rest of the request. An
+    /// invalid request gets an error page or a stream reset, and the reason is returned.
     pub(crate) fn new(
         open: OpenRequest,
         parts: &request::Parts,
@@ -142,7 +143,8 @@ impl Exchange {
             }
         };
 
-        // Box the phases: as an argument of the stream's `async fn`, they would otherwise take room in the task twice.
+        // Box the closure that handles the rest of the request. As an argument of the stream's `async fn`, it would
+        // otherwise be stored twice in the task's future.
         let phases = Box::new(forward::run_phases(&session.client, head));
         let exchange = Self {
             is_body_read: is_whole,
@@ -323,7 +325,8 @@ impl Downstream for Exchange {
         self.is_ended = length == Length::None || (length == Length::Known(0) && !self.may_trail);
         self.unsent = if let Length::Known(length) = length { Some(length) } else { None };
 
-        // Ignore an error here: with `send` left empty, sending the body fails and reports it.
+        // Ignore a failure to send the response head. `self.send` is then `None`, so sending the body fails and reports
+        // the error.
         self.send = self.respond.send_response(response, self.is_ended).ok();
         Output::Plain
     }
@@ -348,7 +351,8 @@ impl Downstream for Exchange {
     fn poll_send(&mut self, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         let send = self.send.as_mut().ok_or(io::ErrorKind::BrokenPipe)?;
 
-        // Count all bytes as held before waiting for capacity: they stay in memory while the stream is blocked.
+        // Record `bytes` as blocked before waiting for flow-control capacity, because they stay in memory until the
+        // stream can send them.
         self.held.set(bytes.len());
         let wanted = bytes.len().min(PIECE_BYTES);
         let count = ready!(poll_capacity(send, wanted, cx))?.min(wanted);
